@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
 use anyhow::Context;
-use izar_common::model::{self, encoder::BERT};
+use izar_common::model;
 use izar_common::text::{self, Bundle, Text};
 use serde::Serialize;
 
@@ -108,7 +108,7 @@ fn shape(source: &Source, path: &Path) -> Result<Summary, model::Error> {
     let (parameters, quantization, bytes, tensors) = (0, String::new(), 0, BTreeMap::new());
     if let Some(encoder) = source.check_encoder()? {
         return Ok(Summary {
-            architecture: BERT.to_owned(),
+            architecture: encoder.architecture().to_owned(),
             context: encoder.context,
             vocabulary: encoder.vocabulary,
             layers: encoder.layers,

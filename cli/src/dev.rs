@@ -53,7 +53,7 @@ pub struct Options {
     /// Echo model: milliseconds between tokens
     #[arg(long, default_value_t = 0.0)]
     echo_next_ms: f64,
-    /// Also serve all-MiniLM-L6-v2 for embeddings, once the model is ready; never beside echo
+    /// Also serve small models for embeddings and rankings, once the first is ready; never beside echo
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     embeddings: bool,
     /// Number of replicas [default: one for each agent]

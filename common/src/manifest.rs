@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::Hash;
-use crate::model::encoder::BERT;
+use crate::model::encoder::{BERT, CROSS_ENCODER};
 
 /// A file of a model, identified by its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,10 +48,15 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// Whether the model makes embeddings and writes no text. The echo model does both, so it does
-    /// not count.
+    /// Whether the model only makes embeddings or rankings. The echo model also writes text, so it
+    /// does not count.
     pub fn is_encoder(&self) -> bool {
-        self.architecture == BERT
+        self.architecture == BERT || self.is_cross_encoder()
+    }
+
+    /// Whether the model only ranks documents.
+    pub fn is_cross_encoder(&self) -> bool {
+        self.architecture == CROSS_ENCODER
     }
     /// The id of this revision: SHA-256 of its JSON.
     pub fn revision(&self) -> Hash {

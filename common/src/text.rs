@@ -26,6 +26,7 @@ use serde::Deserialize;
 pub use bundle::{Bundle, Defaults, gguf_ends};
 pub use decode::Detokenizer;
 pub use embedding::{Embedding, Pooling};
+pub use input::{PAIR_MARKERS, pair};
 pub use stop::{Released, StopMatcher};
 
 use crate::chat::{Conversation, Grammar, Token, Tool, ToolChoice};
@@ -387,6 +388,17 @@ impl Text {
             Language::Model(model) => Some(model.embedding?.dimensions),
         }
     }
+    /// The token between query and document, if the model is a cross-encoder.
+    pub fn separator(&self) -> Option<Token> {
+        let Language::Model(model) = &self.language else {
+            return None;
+        };
+        match model.embedding?.pooling {
+            Pooling::Score { separator } => Some(separator),
+            Pooling::Mean | Pooling::First => None,
+        }
+    }
+
     /// One more than the highest token that the tokenizer knows. The model itself may have more
     /// rows.
     pub fn vocabulary(&self) -> u32 {

@@ -13,7 +13,7 @@ use izar_common::chat::{DIMENSIONS, Message, Role};
 use izar_common::id::{self, DeploymentId, Hash};
 use izar_common::manifest::{File, Kind, Manifest};
 use izar_common::model::config::Config;
-use izar_common::model::encoder::{BERT, Encoder};
+use izar_common::model::encoder::Encoder;
 use izar_common::model::weights::Source;
 use izar_common::safetensors::{self, Checkpoint, Fault, INDEX};
 use izar_common::text::{self, Bundle, Text};
@@ -285,7 +285,7 @@ impl Shape {
             reason,
         };
         let embedding = bundle.embedding.as_ref().expect("it is an encoder's");
-        if embedding.dimensions as usize != encoder.hidden {
+        if !encoder.is_cross && embedding.dimensions as usize != encoder.hidden {
             return Err(malformed(format!(
                 "its pooling expects vectors of {} numbers, but the encoder makes {}",
                 embedding.dimensions, encoder.hidden
@@ -303,7 +303,7 @@ impl Shape {
                 .context
                 .map_or(context, |limit| limit.min(context)),
             vocabulary: encoder.vocabulary as u32,
-            architecture: BERT,
+            architecture: encoder.architecture(),
         })
     }
 }

@@ -133,6 +133,11 @@ fn a_newcomer_gets_a_model_for_embeddings_beside_the_one_for_chats() {
     assert!(cosine(&vectors[0], &vectors[1]) > 0.5);
     assert!(cosine(&vectors[0], &vectors[2]) < 0.3);
     documents_are_ranked(&client, &name);
+    waiting::until("a model for rankings", DOWNLOAD, || {
+        anyhow::ensure!(cluster.output().contains("ready, for rankings"));
+        Ok(())
+    });
+    the_cross_encoder_scores_like_sentence_transformers(&client);
     each_model_is_asked_for_what_it_makes(&client, &name);
     waiting::until("the line that says so", SOON, || {
         anyhow::ensure!(cluster.output().contains("ready, for embeddings"));
@@ -151,12 +156,46 @@ fn documents_are_ranked(client: &Client, model: &str) {
     assert_eq!(ranked.json()["results"][0]["index"], 1, "{}", ranked.text());
 }
 
+fn the_cross_encoder_scores_like_sentence_transformers(client: &Client) {
+    let mut body = json!({
+        "model": "ms-marco-reranker",
+        "query": "What is the capital of France?",
+        "documents": ["Cats sleep all day.", "Paris is in France.", "Paris is the capital of France."],
+    });
+    let ranked = client.post("/v1/rerank", &body).unwrap().json();
+    // The logits of `CrossEncoder.predict` in sentence-transformers 6.3.0.
+    for (place, (index, logit)) in [(2, 8.5007), (1, -1.0508), (0, -11.1248)]
+        .into_iter()
+        .enumerate()
+    {
+        let result = &ranked["results"][place];
+        assert_eq!(result["index"], index, "{ranked}");
+        let score = result["relevance_score"].as_f64().unwrap();
+        assert!(
+            ((score / (1.0 - score)).ln() - logit).abs() < 0.05,
+            "{ranked}"
+        );
+    }
+
+    body["documents"] = json!(["word ".repeat(505)]);
+    let refused = client.post("/v1/rerank", &body).unwrap().json();
+    assert_eq!(refused["error"]["param"], "documents[0]", "{refused}");
+    body["truncate_prompt_tokens"] = json!(-1);
+    let cut = client.post("/v1/rerank", &body).unwrap().json();
+    assert_eq!(cut["usage"]["total_tokens"], 512, "{cut}");
+}
+
 fn each_model_is_asked_for_what_it_makes(client: &Client, model: &str) {
     let chat = json!({"model": model, "messages": [{"role": "user", "content": "hi"}]});
     let input = json!({"model": "smollm2-135m", "input": "hi"});
     for (path, body, other) in [
         ("/v1/chat/completions", chat, "smollm2-135m"),
         ("/v1/embeddings", input, model),
+        (
+            "/v1/embeddings",
+            json!({"model": "ms-marco-reranker", "input": "hi"}),
+            model,
+        ),
     ] {
         let refused = client.post(path, &body).unwrap();
         let message = refused.error_message();

@@ -1,5 +1,5 @@
 //! BERT encoders, which make embeddings: every input is computed whole, and its tokens' vectors
-//! become one.
+//! become one. A cross-encoder turns that vector into a score.
 //!
 //! The inputs of a step follow each other without padding. All their tokens pass through the linear
 //! layers together, and attention treats each input alone, so a vector depends only on its own
@@ -28,10 +28,20 @@ pub struct Encoder {
     embedding: Embedding,
     /// `[vocabulary, hidden]`.
     words: Vec<f32>,
-    /// The vectors of positions, `[context, hidden]`, each with that of the first token type.
+    /// `[context, hidden]`.
     positions: Vec<f32>,
+    /// The vectors of token types, `[types, hidden]`.
+    types: Vec<f32>,
     norm: LayerNorm,
     layers: Vec<Layer>,
+    classifier: Option<Classifier>,
+}
+
+/// The head of a cross-encoder.
+#[derive(Debug)]
+struct Classifier {
+    pooler: Linear,
+    output: Linear,
 }
 
 #[derive(Debug)]
@@ -66,22 +76,23 @@ impl Encoder {
             let name = format!("embeddings.{name}_embeddings.weight");
             Ok::<_, Error>(source.encoder_rows(&name, &[rows, hidden])?)
         };
-        let types = table("token_type", shape.types)?;
-        let mut positions = table("position", shape.context)?;
-        for position in positions.chunks_exact_mut(hidden) {
-            let first_type = &types[..hidden];
-            position
-                .iter_mut()
-                .zip(first_type)
-                .for_each(|(p, t)| *p += t);
-        }
+        let classifier = if shape.is_cross {
+            Some(Classifier {
+                pooler: loading.linear(&["pooler.dense".to_owned()], hidden, hidden)?,
+                output: loading.linear(&["classifier".to_owned()], 1, hidden)?,
+            })
+        } else {
+            None
+        };
         let layers = (0..shape.layers)
             .into_par_iter()
             .map(|index| Layer::load(&loading, index, shape.intermediate))
             .collect::<Result<_, _>>()?;
         Ok(Self {
             words: table("word", shape.vocabulary)?,
-            positions,
+            positions: table("position", shape.context)?,
+            types: table("token_type", shape.types)?,
+            classifier,
             norm: loading.norm("embeddings")?,
             layers,
             shape,
@@ -124,13 +135,15 @@ impl Encoder {
         let rows: usize = inputs.iter().map(|input| input.len()).sum();
         let mut x = Vec::with_capacity(rows * hidden);
         for input in inputs {
+            let mut token_type = &self.types[..hidden];
             for (token, position) in input.iter().zip(self.positions.chunks_exact(hidden)) {
                 let word = &self.words[*token as usize * hidden..][..hidden];
-                x.extend(
-                    word.iter()
-                        .zip(position)
-                        .map(|(word, position)| word + position),
-                );
+                let parts = word.iter().zip(position).zip(token_type);
+                x.extend(parts.map(|((word, position), kind)| word + (position + kind)));
+                // The separator still belongs to the query; the document follows it.
+                if self.embedding.pooling == (Pooling::Score { separator: *token }) {
+                    token_type = &self.types[hidden..][..hidden];
+                }
             }
         }
         self.ops.tensor(x, [rows, hidden])
@@ -140,6 +153,11 @@ impl Encoder {
     fn pool(&self, rows: &[f32]) -> Vec<f32> {
         let hidden = self.shape.hidden;
         let mut vector = rows[..hidden].to_vec();
+        if let Some(Classifier { pooler, output }) = &self.classifier {
+            let mut pooled = values(pooler.forward(self.ops.tensor(vector, [1, hidden])));
+            pooled.iter_mut().for_each(|x| *x = x.tanh());
+            return values(output.forward(self.ops.tensor(pooled, [1, hidden])));
+        }
         if self.embedding.pooling == Pooling::Mean {
             for row in rows[hidden..].chunks_exact(hidden) {
                 vector.iter_mut().zip(row).for_each(|(sum, x)| *sum += x);

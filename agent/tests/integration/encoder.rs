@@ -16,7 +16,7 @@ use izar_agent::serve;
 use izar_common::chat::{Class, Inputs, Job, JobEvent, Sampling, Task, Token};
 use izar_common::id::{DeploymentId, Hash, TurnId};
 use izar_common::manifest::{File, Kind, Manifest};
-use izar_common::text::{Bundle, Embedding, Pooling, Text};
+use izar_common::text::{Bundle, Embedding, Pooling, Text, pair};
 use izar_common::wire::agent::{EngineOptions, Quant};
 use serde::Deserialize;
 
@@ -156,6 +156,50 @@ fn a_vector_has_the_same_bits_alone_and_in_any_batch_and_with_every_instruction_
             vectors.reverse();
             assert_eq!(bits(&vectors), bits(&portable), "{isa:?} {format:?}");
         }
+    }
+}
+
+#[test]
+fn a_cross_encoder_cuts_and_scores_pairs_like_transformers() {
+    #[derive(Deserialize)]
+    struct Pair {
+        query: String,
+        document: String,
+        most: usize,
+        tokens: Vec<Token>,
+        logit: f32,
+    }
+    let folder = folder().with_file_name("bert-cross");
+    let cases = std::fs::read(folder.join("scores.json")).unwrap();
+    let cases: Vec<Pair> = serde_json::from_slice(&cases).unwrap();
+    let bundle = Bundle::from_encoder_folder(&folder).unwrap();
+    let text = Text::new(&bundle).unwrap();
+    for case in &cases {
+        let query = text.encode(&case.query).unwrap();
+        let document = text.encode(&case.document).unwrap();
+        assert_eq!(
+            pair(&query, &document, text.separator().unwrap(), case.most),
+            case.tokens
+        );
+    }
+
+    let source = Source::open(&folder).unwrap();
+    let inputs: Vec<&[Token]> = cases.iter().map(|case| &case.tokens[..]).collect();
+    let expected: Vec<f32> = cases.iter().map(|case| case.logit).collect();
+    for path in paths() {
+        let shape = source.check_encoder().unwrap().unwrap();
+        let options = Options {
+            format: Format::F32,
+            path,
+            ..Options::default()
+        };
+        let encoder = Encoder::load(shape, bundle.embedding.unwrap(), &source, &options).unwrap();
+        close(
+            &encoder.embed(&inputs).concat(),
+            &expected,
+            1e-4,
+            &format!("{path:?}"),
+        );
     }
 }
 

@@ -1,8 +1,8 @@
-//! The model for embeddings that `izar dev` serves beside the first one: all-MiniLM-L6-v2, 22
-//! million parameters, Apache-2.0.
+//! The encoders that `izar dev` serves beside the first model: all-MiniLM-L6-v2 for embeddings, and
+//! ms-marco-MiniLM-L6-v2 for rankings. Each has 22 million parameters and is licensed under Apache-2.0.
 //!
-//! It is fetched and deployed once chats are answered, and nothing depends on it. So a failure is one
-//! line of text.
+//! They are fetched and deployed once chats are answered, and nothing depends on them. So a failure
+//! is one line of text.
 
 use anyhow::Context;
 use izar_controller::control::view::{DeploymentView, ModelView};
@@ -13,10 +13,8 @@ use super::layout::Layout;
 use super::package::{Package, Source};
 use crate::admin::{Admin, IMPORT_TIMEOUT};
 
-const NAME: &str = "all-minilm-l6-v2";
-
-const PACKAGE: Package = Package {
-    name: NAME,
+const EMBEDDER: Package = Package {
+    name: "all-minilm-l6-v2",
     source: Source::Hub {
         repository: "sentence-transformers/all-MiniLM-L6-v2",
         files: &[
@@ -30,38 +28,58 @@ const PACKAGE: Package = Package {
         ],
     },
     bytes: 91_337_000,
-    kept_as: NAME,
+    kept_as: "all-minilm-l6-v2",
     weights: Some("model.safetensors"),
     sha256: "53aa51172d142c89d9012cce15ae4d6cc0ca6895895114379cacb4fab128d9db",
 };
 
-/// Serves the model, and prints one line when it is ready or cannot be served.
+const RERANKER: Package = Package {
+    name: "ms-marco-reranker",
+    source: Source::Hub {
+        repository: "cross-encoder/ms-marco-MiniLM-L6-v2",
+        files: &[
+            "config.json",
+            "model.safetensors",
+            "tokenizer.json",
+            "tokenizer_config.json",
+        ],
+    },
+    bytes: 91_584_000,
+    kept_as: "ms-marco-reranker",
+    weights: Some("model.safetensors"),
+    sha256: "821d1aa69520101d6e0737f78a042ae25b19e5cb9160701909d10434f4aeb0ae",
+};
+
+/// Serves the models, and prints one line for each when it is ready or cannot be served.
 pub async fn serve(layout: &Layout) {
-    match deploy(layout).await {
-        Ok(()) => println!("{NAME} is ready, for embeddings."),
-        Err(error) => eprintln!("izar dev: there is no model for embeddings: {error:#}"),
+    for (package, purpose) in [(&EMBEDDER, "embeddings"), (&RERANKER, "rankings")] {
+        match deploy(layout, package).await {
+            Ok(()) => println!("{} is ready, for {purpose}.", package.name),
+            Err(error) => eprintln!("izar dev: there is no model for {purpose}: {error:#}"),
+        }
     }
 }
 
-async fn deploy(layout: &Layout) -> anyhow::Result<()> {
-    PACKAGE
+async fn deploy(layout: &Layout, package: &Package) -> anyhow::Result<()> {
+    let name = package.name;
+    package
         .fetch(|_| ())
         .await
-        .with_context(|| format!("download {NAME}"))?;
+        .with_context(|| format!("download {name}"))?;
     let first = layout
         .controllers
         .first()
         .context("the cluster has no controller")?;
     let admin = Admin::new(first.socket.clone());
-    let order = json!({ "name": NAME, "path": PACKAGE.path()? });
+    let order = json!({ "name": name, "path": package.path()? });
     let model: ModelView = admin
         .post_within("/v1/models", &order, IMPORT_TIMEOUT)
         .await
-        .with_context(|| format!("import {NAME}"))?;
-    let order = json!({ "name": NAME, "model": model.revision, "replicas": 1 });
+        .with_context(|| format!("import {name}"))?;
+    let order = json!({ "name": name, "model": model.revision, "replicas": 1 });
     let deployment: DeploymentView = admin
         .post("/v1/deployments", &order)
         .await
-        .with_context(|| format!("deploy {NAME}"))?;
+        .with_context(|| format!("deploy {name}"))?;
     wait_for_replicas(&admin, &deployment, |_| ()).await
 }

@@ -1,5 +1,6 @@
 //! The shape of a BERT encoder, read from `config.json`. Embedding models are such encoders:
-//! all-MiniLM, bge, e5 and gte in their BERT versions.
+//! all-MiniLM, bge, e5 and gte in their BERT versions. So are cross-encoders, which rank documents:
+//! they have a classifier on top.
 //!
 //! As in `config`, keys that might change the computation and are not supported are refused by name.
 
@@ -11,6 +12,8 @@ use super::tensors::{List, Wanted};
 
 /// The name of the architecture, `model_type` in `config.json`.
 pub const BERT: &str = "bert";
+/// The architecture of a BERT encoder with a classifier, in manifests.
+pub const CROSS_ENCODER: &str = "bert-cross-encoder";
 
 /// Keys of `config.json` that do not affect the computation.
 const HARMLESS: &[&str] = &[
@@ -34,7 +37,12 @@ const HARMLESS: &[&str] = &[
     "pooler_num_fc_layers",
     "pooler_size_per_head",
     "pooler_type",
+    "problem_type",
     "return_dict",
+    // These two name the function that sentence-transformers applies to a score. Izar always
+    // applies the sigmoid, which keeps the order.
+    "sbert_ce_default_activation_function",
+    "sentence_transformers",
     "tie_word_embeddings",
     "torch_dtype",
     "transformers_version",
@@ -47,7 +55,7 @@ pub struct Encoder {
     pub vocabulary: usize,
     /// The rows of the table of positions: the most tokens of an input.
     pub context: usize,
-    /// The rows of the table of token types. Only the first is used.
+    /// The rows of the table of token types. Only cross-encoders use the second.
     pub types: usize,
     pub layers: usize,
     pub hidden: usize,
@@ -56,6 +64,8 @@ pub struct Encoder {
     /// Number of attention heads; divides `hidden`.
     pub heads: usize,
     pub norm_epsilon: f32,
+    /// A classifier turns the first token's vector into a score.
+    pub is_cross: bool,
 }
 
 impl Encoder {
@@ -81,14 +91,33 @@ impl Encoder {
             intermediate: keys.size("intermediate_size")?,
             heads: keys.size("num_attention_heads")?,
             norm_epsilon: keys.positive("layer_norm_eps")?.unwrap_or(1e-12),
+            is_cross: is_cross(&value),
         };
         if !encoder.hidden.is_multiple_of(encoder.heads) {
             return Err(keys.bad("num_attention_heads", "does not divide `hidden_size`"));
+        }
+        if encoder.is_cross && encoder.types < 2 {
+            return Err(keys.bad("type_vocab_size", "must be at least 2 in a cross-encoder"));
+        }
+        // Without this key, transformers assumes two labels.
+        let labels = value["id2label"]
+            .as_object()
+            .map_or(2, |labels| labels.len());
+        if encoder.is_cross && labels != 1 {
+            return Err(keys.bad(
+                "id2label",
+                "must have exactly one label, the score of a document",
+            ));
         }
         keys.only("hidden_act", "gelu")?;
         keys.only("position_embedding_type", "absolute")?;
         keys.refuse_unknown(HARMLESS)?;
         Ok(Some(encoder))
+    }
+
+    /// Its architecture in a manifest.
+    pub fn architecture(&self) -> &'static str {
+        if self.is_cross { CROSS_ENCODER } else { BERT }
     }
 
     /// Lists every tensor that the encoder reads.
@@ -125,8 +154,19 @@ impl Encoder {
             norm(&mut list, &name("attention.output"));
             norm(&mut list, &name("output"));
         }
+        if self.is_cross {
+            for (name, outputs) in [("pooler.dense", hidden), ("classifier", 1)] {
+                list.add(format!("{name}.weight"), &[outputs, hidden]);
+                list.add(format!("{name}.bias"), &[outputs]);
+            }
+        }
         list.into_wanted()
     }
+}
+
+/// Whether a `config.json` describes a cross-encoder.
+pub(crate) fn is_cross(config: &Value) -> bool {
+    config["architectures"][0] == "BertForSequenceClassification"
 }
 
 #[cfg(test)]

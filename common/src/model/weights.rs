@@ -130,7 +130,7 @@ impl Source {
             return Ok(None);
         };
         for wanted in encoder.tensors() {
-            folder.check(&wanted.name, &wanted.shape)?;
+            folder.check(&folder.encoder_name(&wanted.name), &wanted.shape)?;
         }
         Ok(Some(encoder))
     }
@@ -171,7 +171,10 @@ impl Source {
     /// Like `rows`, for encoders.
     pub fn encoder_rows(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
         match self {
-            Self::Safetensors(folder) => self.finite(name, folder.rows(name, shape)?),
+            Self::Safetensors(folder) => {
+                let name = folder.encoder_name(name);
+                self.finite(&name, folder.rows(&name, shape)?)
+            }
             Self::Gguf { .. } => Err(self.bad(
                 name,
                 "belongs to an encoder, which GGUF is not supported for".into(),

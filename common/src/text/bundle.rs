@@ -11,6 +11,7 @@ use super::embedding::Embedding;
 use super::{Error, ggml};
 use crate::chat::Token;
 use crate::gguf;
+use crate::model::encoder;
 
 /// The name of the template for conversations with tools, where a model has several.
 const TOOL_TEMPLATE: &str = "tool_use";
@@ -260,14 +261,20 @@ impl Bundle {
 }
 
 impl Bundle {
-    /// Reads that of an embedding model from a folder in the format of sentence-transformers.
+    /// Reads that of an encoder from a folder in the format of sentence-transformers.
     pub fn from_encoder_folder(folder: &Path) -> Result<Self, Error> {
         let tokenizer = json(folder, "tokenizer.json")?.ok_or(Error::Missing {
             name: "tokenizer.json",
         })?;
         let lowercase = tokenizer["normalizer"]["lowercase"] == Value::Bool(true);
+        let config = json(folder, "config.json")?.unwrap_or_default();
+        let embedding = if encoder::is_cross(&config) {
+            Embedding::of_cross_encoder(folder, id_of(&tokenizer, "[SEP]"))?
+        } else {
+            Embedding::from_folder(folder, lowercase)?
+        };
         Ok(Self {
-            embedding: Some(Embedding::from_folder(folder, lowercase)?),
+            embedding: Some(embedding),
             tokenizer: Some(tokenizer),
             ..Self::echo()
         })

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::Error;
 use super::bundle::{json, read};
+use crate::chat::Token;
 
 const MODULES: &str = "modules.json";
 const OPTIONS: &str = "sentence_bert_config.json";
@@ -26,6 +27,9 @@ pub enum Pooling {
     Mean,
     /// The vector of the first token, `[CLS]`.
     First,
+    /// A cross-encoder's logit, as a vector of one number. Its input is `[CLS] query [SEP] document
+    /// [SEP]`, where `[SEP]` is `separator`.
+    Score { separator: Token },
 }
 
 /// What an embedding model returns for a text.
@@ -42,6 +46,19 @@ pub struct Embedding {
 }
 
 impl Embedding {
+    /// Reads that of a cross-encoder, which needs no `modules.json`.
+    pub(super) fn of_cross_encoder(folder: &Path, separator: Option<Token>) -> Result<Self, Error> {
+        let separator =
+            separator.ok_or_else(|| malformed("tokenizer.json", "it has no token [SEP]"))?;
+        let options = json(folder, TOKENIZER)?.unwrap_or_default();
+        Ok(Self {
+            dimensions: 1,
+            context: size(&options["model_max_length"]).filter(|tokens| *tokens > 0),
+            pooling: Pooling::Score { separator },
+            normalized: false,
+        })
+    }
+
     /// Reads it from `modules.json` and the files that belong to the modules. `lowercase` says
     /// whether the tokenizer turns text into lower case.
     pub(super) fn from_folder(folder: &Path, lowercase: bool) -> Result<Self, Error> {
@@ -71,7 +88,6 @@ impl Embedding {
         let tokenizer = json(folder, TOKENIZER)?.unwrap_or_default();
         // Without a limit, the second is a number with 31 digits.
         let limits = [&options["max_seq_length"], &tokenizer["model_max_length"]];
-        let size = |value: &Value| value.as_u64().and_then(|n| u32::try_from(n).ok());
         let dimensions = ["word_embedding_dimension", "embedding_dimension"]
             .into_iter()
             .find_map(|key| size(&config[key]));
@@ -127,6 +143,10 @@ fn pooling(name: &str, config: &Value) -> Result<Pooling, Error> {
             modes.join(" and ")
         ))),
     }
+}
+
+fn size(value: &Value) -> Option<u32> {
+    value.as_u64().and_then(|n| u32::try_from(n).ok())
 }
 
 fn malformed(name: &str, reason: &str) -> Error {

@@ -71,13 +71,15 @@ pub fn find(
 pub enum Wanted {
     Text,
     Embeddings,
+    Rankings,
 }
 
 impl Wanted {
     fn is_made_by(self, manifest: &Manifest) -> bool {
         match self {
             Wanted::Text => !manifest.is_encoder(),
-            Wanted::Embeddings => {
+            Wanted::Embeddings if manifest.is_cross_encoder() => false,
+            Wanted::Embeddings | Wanted::Rankings => {
                 manifest.is_encoder() || matches!(manifest.kind, Kind::Echo { .. })
             }
         }
@@ -97,8 +99,9 @@ pub fn unsuited(config: &Config, name: &str, wanted: Wanted) -> Error {
         .take(SUGGESTED)
         .collect();
     let (makes, lacks) = match wanted {
-        Wanted::Text => ("makes embeddings and writes no text", "text"),
-        Wanted::Embeddings => ("writes text and makes no embeddings", "embeddings"),
+        Wanted::Text => ("writes no text", "text"),
+        Wanted::Embeddings => ("makes no embeddings", "embeddings"),
+        Wanted::Rankings => ("cannot rank documents", "rankings"),
     };
     let instead = match suited.is_empty() {
         true => format!("no model for {lacks} is deployed"),
@@ -211,7 +214,7 @@ mod tests {
         let text = unsuited(&config, "minilm", Wanted::Text);
         assert_eq!(
             text.to_string(),
-            "the model `minilm` makes embeddings and writes no text; for text, use echo"
+            "the model `minilm` writes no text; for text, use echo"
         );
         let (revision, mut model) = config.models.pop_first().unwrap();
         model.manifest.kind = Kind::Gguf;

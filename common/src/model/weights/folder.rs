@@ -73,6 +73,18 @@ impl Folder {
             None => Err(Error::NoFile(CONFIG.into())),
         }
     }
+
+    /// The name under which an encoder's tensor is stored. A checkpoint with a head, such as a
+    /// classifier, has the encoder's own tensors under `bert.`.
+    pub fn encoder_name(&self, name: &str) -> String {
+        let nested = format!("bert.{name}");
+        if self.has(&nested) {
+            nested
+        } else {
+            name.to_owned()
+        }
+    }
+
     /// The tokens that end an answer, according to both JSON files.
     pub fn eos(&self) -> Result<Vec<Token>, Error> {
         let mut eos = Vec::new();

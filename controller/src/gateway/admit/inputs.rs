@@ -1,4 +1,4 @@
-//! Checks a request for vectors: embeddings, and rankings that are made from them.
+//! Checks a request for vectors: embeddings or rankings.
 //!
 //! All inputs of a request are one turn, so it waits, counts and is recorded once. Their tokens
 //! follow each other in the prompt.
@@ -24,6 +24,8 @@ pub const INPUT_TOKENS: usize = 300_000;
 pub struct Inputs {
     /// The model's name as the client wrote it.
     pub model: String,
+    /// For rankings, the first text is the query, and the others are documents.
+    pub wanted: Wanted,
     /// Texts or tokens, at most [`chat::INPUTS`]. None is empty.
     pub texts: Vec<Prompt>,
     /// Returns the field that holds an input, for errors.
@@ -52,8 +54,9 @@ pub async fn admit(
     let key = &caller.key.id;
     let config = gateway.config();
     let served = models::find(&config, &gateway.agents, &gateway.catalog, &inputs.model)?;
-    let Some(dimensions) = served.text.dimensions() else {
-        return Err(models::unsuited(&config, &inputs.model, Wanted::Embeddings));
+    let is_suited = inputs.wanted == Wanted::Rankings || served.text.separator().is_none();
+    let Some(dimensions) = served.text.dimensions().filter(|_| is_suited) else {
+        return Err(models::unsuited(&config, &inputs.model, inputs.wanted));
     };
     check_dimensions(inputs.dimensions, dimensions)?;
     check_cut(inputs.cut, served.context)?;
@@ -130,6 +133,16 @@ fn check_cut(cut: Option<Cut>, context: u32) -> Result<(), Error> {
     }
 }
 
+/// Refuses a cut that leaves no token of the query or of the document.
+fn check_pair_cut(cut: Option<usize>) -> Result<(), Error> {
+    let least = text::PAIR_MARKERS + 2;
+    if cut.is_some_and(|most| most < least) {
+        let message = format!("`truncate_prompt_tokens` must be at least {least} for this model");
+        return Err(Error::invalid("truncate_prompt_tokens", message));
+    }
+    Ok(())
+}
+
 /// Turns the inputs into tokens. Returns all of them, and the length of each input.
 fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>), Error> {
     let context = served.context as usize;
@@ -138,9 +151,31 @@ fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>), Err
         Cut::Tokens(most) => most as usize,
     });
     let (mut all, mut lengths) = (Vec::new(), Vec::with_capacity(inputs.texts.len()));
-    for (at, input) in inputs.texts.into_iter().enumerate() {
+    let mut texts = inputs.texts.into_iter().enumerate();
+
+    // A cross-encoder reads the query together with each document. If the client allows cuts, both
+    // are encoded whole, because their lengths decide how they share the room.
+    let whole = cut.map(|_| usize::MAX);
+    let mut query = None;
+    if let Some(separator) = served.text.separator()
+        && let Some((at, text)) = texts.next()
+    {
+        check_pair_cut(cut)?;
+        let mut tokens = encode_one(served, text, whole, &|| (inputs.field)(at))?;
+        // No pair can use more, and each one copies the query.
+        tokens.truncate(2 * context);
+        query = Some((tokens, separator));
+    }
+
+    for (at, input) in texts {
         let field = || (inputs.field)(at);
-        let tokens = encode_one(served, input, cut, &field)?;
+        let tokens = match &query {
+            None => encode_one(served, input, cut, &field)?,
+            Some((query, separator)) => {
+                let document = encode_one(served, input, whole, &field)?;
+                text::pair(query, &document, *separator, cut.unwrap_or(usize::MAX))
+            }
+        };
         if tokens.len() > context {
             return Err(too_long(field(), served.context));
         }

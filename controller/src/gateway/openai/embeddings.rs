@@ -18,6 +18,7 @@ use crate::gateway::admit::inputs::{Cut, Inputs};
 use crate::gateway::body;
 use crate::gateway::dialect::Head;
 use crate::gateway::error::Error;
+use crate::gateway::models::Wanted;
 use crate::gateway::openapi::{ANY, Errors, Limit, Note, Route, Shape, note};
 use crate::gateway::request::vectors::Asked;
 
@@ -61,6 +62,7 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
     let texts = prompts("input", fields.input, INPUTS)?;
     let inputs = Inputs {
         model: model(fields.model)?,
+        wanted: Wanted::Embeddings,
         field: match texts.len() {
             1 => |_| "input".to_owned(),
             _ => |at| format!("input[{at}]"),

@@ -1,8 +1,8 @@
 //! `POST /v1/rerank`: sorts documents by how well they answer a query, in the form that Jina, Cohere
 //! and vLLM share.
 //!
-//! The score is the cosine between the embeddings of the query and the document. Models that read
-//! both together judge better, but Izar runs none yet.
+//! A cross-encoder reads the query together with each document; the score is the sigmoid of its
+//! logit. With a model for embeddings, it is the cosine between the vectors of both.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -19,6 +19,7 @@ use crate::gateway::admit::inputs::Inputs;
 use crate::gateway::body;
 use crate::gateway::dialect::{Head, Prompt};
 use crate::gateway::error::Error;
+use crate::gateway::models::Wanted;
 use crate::gateway::openapi::{ANY, Errors, Limit, Note, Route, Shape, note};
 use crate::gateway::request::vectors::Asked;
 
@@ -92,23 +93,26 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
     let texts = std::iter::once(&query).chain(&documents);
     let inputs = Inputs {
         model: model(fields.model)?,
+        wanted: Wanted::Rankings,
         texts: texts.map(|text| Prompt::Text(text.clone())).collect(),
         field,
         cut: cut(fields.truncate_prompt_tokens)?,
         dimensions: None,
     };
+    let count = documents.len();
     let documents = match fields.return_documents {
         Some(false) => Vec::new(),
         _ => documents,
     };
-    let write =
-        Box::new(move |head: &Head, vectors: Vec<_>| write(head, &vectors, documents, most));
+    let write = Box::new(move |head: &Head, vectors: Vec<_>| {
+        write(head, scores(&vectors, count), documents, most)
+    });
     Ok(Asked { inputs, write })
 }
 
 /// What the fields mean, for `/openapi.json`.
 const NOTES: &[Note] = &[
-    note("model", "The name of a model for embeddings.")
+    note("model", "A cross-encoder, or a model for embeddings.")
         .within(&[Limit::Length(1, ANY)])
         .required(),
     note("query", "What the documents are compared with.").required(),
@@ -208,10 +212,12 @@ struct Document {
     text: String,
 }
 
-/// Writes the ranking. `vectors`: the query's, then one for each document. `documents` is empty if
-/// the client does not want their texts.
-fn write(head: &Head, vectors: &[Vec<f32>], mut documents: Vec<String>, most: usize) -> Vec<u8> {
-    let ranked = rank(vectors).into_iter().take(most);
+/// Writes the ranking, best first; equal scores keep their order. `documents` is empty if the client
+/// does not want their texts.
+fn write(head: &Head, scores: Vec<f64>, mut documents: Vec<String>, most: usize) -> Vec<u8> {
+    let mut ranked: Vec<_> = scores.into_iter().enumerate().collect();
+    ranked.sort_by(|(_, a), (_, b)| b.partial_cmp(a).unwrap_or(Ordering::Equal));
+    let ranked = ranked.into_iter().take(most);
     let ranked = ranked.map(|(index, relevance_score)| Ranked {
         index,
         document: documents.get_mut(index).map(|text| Document {
@@ -228,16 +234,20 @@ fn write(head: &Head, vectors: &[Vec<f32>], mut documents: Vec<String>, most: us
     serde_json::to_vec(&ranking).expect("strings and numbers are JSON")
 }
 
-/// Compares all vectors with the first. Returns the place of each other one and its score, best
-/// first; equal ones keep their order.
-fn rank(vectors: &[Vec<f32>]) -> Vec<(usize, f64)> {
-    let Some((query, documents)) = vectors.split_first() else {
-        return Vec::new();
-    };
-    let scores = documents.iter().map(|document| cosine(query, document));
-    let mut ranked: Vec<_> = scores.enumerate().collect();
-    ranked.sort_by(|(_, a), (_, b)| b.partial_cmp(a).unwrap_or(Ordering::Equal));
-    ranked
+/// Scores `count` documents. A model for embeddings returns the query's vector before theirs; a
+/// cross-encoder returns only one logit for each.
+fn scores(vectors: &[Vec<f32>], count: usize) -> Vec<f64> {
+    match vectors {
+        [query, documents @ ..] if documents.len() == count => documents
+            .iter()
+            .map(|document| cosine(query, document))
+            .collect(),
+        logits => logits.iter().flatten().copied().map(sigmoid).collect(),
+    }
+}
+
+fn sigmoid(logit: f32) -> f64 {
+    1.0 / (1.0 + f64::from(-logit).exp())
 }
 
 /// The cosine of the angle between two vectors, -1 to 1; 0 if one of them has no length.
