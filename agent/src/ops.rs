@@ -13,7 +13,7 @@ pub mod reference;
 use std::ops::Range;
 use std::sync::Arc;
 
-use burn::tensor::{Device, Tensor};
+use burn::tensor::{Device, Tensor, s};
 
 use cpu::attention::Span;
 pub use cpu::attention::{Grouped, Latent, TOKENS};
@@ -415,6 +415,26 @@ impl Linear {
             Self::Reference { linear, .. } => linear.bytes(),
         }
     }
+}
+
+/// Multiplies the first `inputs` numbers of each head by the head's own weights. `x` is `[rows,
+/// heads, width]`. Returns `[rows, heads, outputs]`.
+pub fn per_head(heads: &[Linear], x: Tensor<3>, inputs: usize) -> Tensor<3> {
+    let packed = heads.iter().map(|head| match head {
+        Linear::Kernels { isa, layer } => Some((*isa, &**layer)),
+        Linear::Reference { .. } => None,
+    });
+    if let Some(packed) = packed.collect::<Option<Vec<_>>>() {
+        return cpu::per_head(&packed, x);
+    }
+    let rows = x.dims()[0];
+    let one = |(head, linear): (usize, &Linear)| {
+        let x = x.clone().slice(s![.., head..head + 1, 0..inputs]);
+        let y = linear.forward(x.reshape([rows, inputs]));
+        let outputs = y.dims()[1];
+        y.reshape([rows, 1, outputs])
+    };
+    Tensor::cat(heads.iter().enumerate().map(one).collect(), 1)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ pub fn beside(name: &str) -> anyhow::Result<PathBuf> {
     let path = own.with_file_name(name);
     ensure!(
         path.is_file(),
-        "{} does not exist; build all programs with: cargo build --release",
+        "{} does not exist; build all programs with `cargo build`, in the same profile",
         path.display()
     );
     Ok(path)

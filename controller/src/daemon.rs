@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use anyhow::Context;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use izar_common::clock::Clock;
 use izar_common::id::Role;
 use izar_common::seal::MasterKey;
@@ -113,11 +113,11 @@ impl Daemon {
             TaskTracker::new(),
             CancellationToken::new(),
         );
-        links.spawn(refuse_revoked(
-            raft.config(),
-            endpoint.clone(),
-            links_end.clone(),
-        ));
+        // Runs a task that may be dropped at any point when the daemon stops.
+        let background = |task: BoxFuture<'static, ()>| {
+            links.spawn(links_end.clone().run_until_cancelled_owned(task));
+        };
+        background(Box::pin(refuse_revoked(raft.config(), endpoint.clone())));
         let store = blob::Store::open(config.data_dir.join("blobs"))?;
         let agents = Agents::start(raft.clone(), store.clone());
         let others = config.others();
@@ -129,11 +129,7 @@ impl Daemon {
             &links,
             links_end.clone(),
         );
-        let (sweeping, sweep_end) = (
-            catalog::sweep::run(raft.clone(), store.clone()),
-            links_end.clone(),
-        );
-        links.spawn(async move { sweep_end.run_until_cancelled(sweeping).await });
+        background(Box::pin(catalog::sweep::run(raft.clone(), store.clone())));
         match TcpListener::bind(endpoint.local_addr()).await {
             Ok(listener) => agents.serve_tripwires(listener),
             // Without it, dead agents are noticed by their missing reports.
@@ -218,15 +214,9 @@ impl Daemon {
             plain,
             shutdown.clone(),
         ));
-        links.spawn(close_orphans(raft.clone(), links_end.clone()));
+        background(Box::pin(close_orphans(raft.clone())));
         let trail = trail::complete(raft.on_disk(), endpoint.clone(), config.others());
-        let trail_end = links_end.clone();
-        links.spawn(async move {
-            trail_end
-                .run_until_cancelled(trail)
-                .await
-                .unwrap_or_default()
-        });
+        background(Box::pin(trail));
         let certificates = Arc::new(tls::Certificates::new(node_tls, Some(api_tls)));
         let (dates, disk_of, seen) = (
             certificates.clone(),
@@ -237,28 +227,14 @@ impl Daemon {
         measured::agents(gateway.metrics(), &agents);
         let ahead_ms = Arc::new(AtomicU64::new(0));
         measured::clock(gateway.metrics(), raft.state().clone(), ahead_ms.clone());
-        let until = |end: &CancellationToken| end.clone().cancelled_owned();
-        let (dates_end, disk_end, leadership_end) =
-            (until(&links_end), until(&links_end), until(&links_end));
-        let (staying, stay_end) = (leaving.clone(), until(&links_end));
-        links.spawn(async move {
-            tokio::select! { () = staying.watch() => {}, () = stay_end => {} }
-        });
-        let (asking, others, clocks_end) = (endpoint.clone(), config.others(), until(&links_end));
-        links.spawn(async move {
-            let watching = control::peers::watch_clocks(&asking, &others, &ahead_ms, &clock);
-            tokio::select! { () = watching => {}, () = clocks_end => {} }
-        });
-        links.spawn(async move {
-            tokio::select! { () = dates.watch_dates() => {}, () = dates_end => {} }
-        });
-        links.spawn(async move {
-            tokio::select! { () = disk::watch(&disk_of, &seen) => {}, () = disk_end => {} }
-        });
-        let leadership = raft.leadership();
-        links.spawn(async move {
-            tokio::select! { () = leadership::report(leadership) => {}, () = leadership_end => {} }
-        });
+        let (staying, asking, others) = (leaving.clone(), endpoint.clone(), config.others());
+        background(Box::pin(async move { staying.watch().await }));
+        background(Box::pin(async move {
+            control::peers::watch_clocks(&asking, &others, &ahead_ms, &clock).await
+        }));
+        background(Box::pin(async move { dates.watch_dates().await }));
+        background(Box::pin(async move { disk::watch(&disk_of, &seen).await }));
+        background(Box::pin(leadership::report(raft.leadership())));
         write_endpoints(&config.data_dir, &endpoints)?;
         log::info!(node:% = config.node, api:% = endpoints.api, quic:% = endpoints.quic; "controller is serving");
         Ok(Self {
@@ -480,11 +456,10 @@ impl Peers {
 fn refuse_revoked(
     mut config: watch::Receiver<Arc<state::Config>>,
     endpoint: Arc<quic::Endpoint>,
-    end: CancellationToken,
 ) -> impl Future<Output = ()> {
     endpoint.revoke(config.borrow_and_update().revoked.iter());
     async move {
-        while let Some(Ok(())) = end.run_until_cancelled(config.changed()).await {
+        while config.changed().await.is_ok() {
             let revoked = config.borrow_and_update().revoked.clone();
             endpoint.revoke(revoked.iter());
         }
@@ -492,19 +467,17 @@ fn refuse_revoked(
 }
 
 /// Closes, as abandoned, the turns that earlier runs of this controller left open.
-async fn close_orphans(raft: Raft, end: CancellationToken) {
+async fn close_orphans(raft: Raft) {
     let origin = raft.origin().clone();
     let command = Command::CloseOrphans {
         node: origin.node,
         before_incarnation: origin.incarnation,
     };
-    let retry = async {
-        while let Err(unavailable) = raft.propose(command.clone()).await {
-            log::debug!(reason = unavailable.reason; "cannot close orphaned turns without a leader; retrying");
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-    };
-    end.run_until_cancelled(retry).await;
+
+    while let Err(unavailable) = raft.propose(command.clone()).await {
+        log::debug!(reason = unavailable.reason; "cannot close orphaned turns without a leader; retrying");
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
 }
 
 fn write_endpoints(data_dir: &Path, endpoints: &Endpoints) -> anyhow::Result<()> {

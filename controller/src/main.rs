@@ -11,6 +11,11 @@ use izar_controller::config::Config;
 use izar_controller::daemon::{self, Daemon};
 use tokio::signal::unix::{SignalKind, signal};
 
+/// A request allocates on one thread and frees on others, which is slow with the C library's
+/// allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Most threads of the runtime, which gets half of the cores. The other half is for Raft, which has
 /// its own threads, and for other processes. Fewer threads also mean fewer wake-ups, because more
 /// work stays on the same thread.

@@ -8,7 +8,7 @@ pub fn path(name: &str) -> PathBuf {
     let path = profile_folder().join(name);
     assert!(
         path.exists(),
-        "{} is not there: run `cargo build --release` first",
+        "{} is not there: run `cargo build` first, with the same profile",
         path.display()
     );
     path

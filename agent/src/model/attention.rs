@@ -7,7 +7,7 @@ use burn::tensor::{Tensor, s};
 use super::Error;
 use super::config::{self, Config};
 use super::layers::Loading;
-use crate::ops::{Cache, CacheFormat, Grouped, HeadNorms, Latent, Linear, Ops, Plan};
+use crate::ops::{Cache, CacheFormat, Grouped, HeadNorms, Latent, Linear, Ops, Plan, per_head};
 
 /// The epsilon of the norms inside latent attention. No configuration file contains it; the value
 /// is the one in transformers.
@@ -252,12 +252,13 @@ impl LatentAttention {
             .query
             .forward(from)
             .reshape([rows, heads, nope_dim + rope_dim]);
-        let absorbed = per_head(&self.absorb, q.clone().slice(s![.., .., 0..nope_dim]));
+        let absorbed = per_head(&self.absorb, q.clone(), nope_dim);
         let turned = ops.rotate(q.slice(s![.., .., nope_dim..]), plan, interleaved);
         let queries = Tensor::cat(vec![absorbed, turned], 2);
         let mixed = per_head(
             &self.expand,
             ops.attend_latent(self.shape, queries, new, cache, plan),
+            rank,
         );
         self.output.forward_onto(
             mixed.reshape([rows, heads * self.sizes.value_dim]),
@@ -275,20 +276,4 @@ impl LatentAttention {
             .map(Linear::bytes)
             .sum()
     }
-}
-
-/// Multiplies each head by its own weights. `x` is `[rows, heads, inputs]`. Returns `[rows, heads,
-/// outputs]`.
-fn per_head(heads: &[Linear], x: Tensor<3>) -> Tensor<3> {
-    let [rows, _, inputs] = x.dims();
-    let one = |(head, linear): (usize, &Linear)| {
-        let x = x
-            .clone()
-            .slice(s![.., head..head + 1, ..])
-            .reshape([rows, inputs]);
-        let y = linear.forward(x);
-        let outputs = y.dims()[1];
-        y.reshape([rows, 1, outputs])
-    };
-    Tensor::cat(heads.iter().enumerate().map(one).collect(), 1)
 }

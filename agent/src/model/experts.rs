@@ -89,7 +89,10 @@ impl Experts {
                     .for_each(|(sum, y)| *sum += weight * y);
             }
         }
-        let residual = residual + ops.tensor(sum, [rows, hidden]);
+        sum.iter_mut()
+            .zip(values(residual))
+            .for_each(|(sum, x)| *sum += x);
+        let residual = ops.tensor(sum, [rows, hidden]);
         match &self.shared {
             Some(shared) => shared.forward_onto(ops, x, residual),
             None => residual,

@@ -147,6 +147,38 @@ pub fn linear(
     })
 }
 
+/// [`super::per_head`] on plain slices. A head's product is so small that making a tensor for it
+/// would take longer than computing it.
+pub fn per_head(heads: &[(Isa, &Layer)], x: Tensor<3>) -> Tensor<3> {
+    let ([rows, count, width], device) = (x.dims(), x.device());
+    let weights = &heads[0].1.weights;
+    let (inputs, outputs) = (weights.inputs(), weights.outputs());
+    let x = super::values(x);
+    let mut out = vec![0.0; rows * count * outputs];
+    let (mut gathered, mut product) = (vec![0.0; rows * inputs], vec![0.0; rows * outputs]);
+    for (head, (isa, layer)) in heads.iter().enumerate() {
+        for (row, to) in gathered.chunks_exact_mut(inputs).enumerate() {
+            to.copy_from_slice(&x[(row * count + head) * width..][..inputs]);
+        }
+        let epilogue = Epilogue {
+            bias: layer.bias.as_deref(),
+            residual: None,
+        };
+        linear::linear(
+            *isa,
+            &gathered,
+            &layer.weights,
+            layer.terms,
+            epilogue,
+            &mut product,
+        );
+        for (row, from) in product.chunks_exact(outputs).enumerate() {
+            out[(row * count + head) * outputs..][..outputs].copy_from_slice(from);
+        }
+    }
+    super::tensor(out, [rows, count, outputs], &device)
+}
+
 pub fn rms_norm(isa: Isa, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Tensor<2> {
     Tensor::from_dispatch(Dispatch::norm_rows(
         x.into_dispatch(),

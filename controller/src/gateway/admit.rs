@@ -97,6 +97,8 @@ impl Claim {
 }
 
 /// A request that has passed all checks and may run as soon as there is room.
+///
+/// It is large and passes through several futures, so it stays in a box.
 pub struct Admitted {
     pub arrival: Arrival,
     pub caller: Caller,
@@ -174,7 +176,7 @@ impl Admitted {
 }
 
 /// Checks a request, step by step.
-pub async fn admit(gateway: &Gateway, query: Query) -> Result<Admitted, Error> {
+pub async fn admit(gateway: &Gateway, query: Query) -> Result<Box<Admitted>, Error> {
     let Query {
         arrival,
         caller,
@@ -286,7 +288,7 @@ pub async fn admit(gateway: &Gateway, query: Query) -> Result<Admitted, Error> {
             }
         }),
     };
-    Ok(Admitted {
+    Ok(Box::new(Admitted {
         arrival,
         caller,
         served,
@@ -309,7 +311,7 @@ pub async fn admit(gateway: &Gateway, query: Query) -> Result<Admitted, Error> {
         capsule: Vec::new(),
         place: None,
         memory,
-    })
+    }))
 }
 
 /// Counts the tokens of a request's prompt, which may be longer than the context.

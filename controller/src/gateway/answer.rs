@@ -41,7 +41,7 @@ use record::{record_begin, record_end, try_record_end};
 const PLACE_AGAIN: Duration = Duration::from_millis(20);
 
 /// Runs a request and returns its whole answer.
-pub async fn whole(gateway: &Gateway, request: Admitted) -> Result<Answer, Error> {
+pub async fn whole(gateway: &Gateway, request: Box<Admitted>) -> Result<Answer, Error> {
     let (sender, answer) = oneshot::channel();
     let client = Client::whole(sender, request.choices);
     gateway.tasks.spawn(run(gateway.clone(), request, client));
@@ -51,7 +51,7 @@ pub async fn whole(gateway: &Gateway, request: Admitted) -> Result<Answer, Error
 /// Runs a request and returns the body of its streamed answer, once that has begun.
 pub async fn stream(
     gateway: &Gateway,
-    request: Admitted,
+    request: Box<Admitted>,
     events: Box<dyn Events>,
 ) -> Result<OutletBody, Error> {
     let (head, begun) = oneshot::channel();
@@ -156,7 +156,7 @@ impl Stopped {
 }
 
 /// The task of a turn.
-async fn run(gateway: Gateway, mut request: Admitted, mut client: Client) {
+async fn run(gateway: Gateway, mut request: Box<Admitted>, mut client: Client) {
     let _running = gateway.metrics.running_requests.hold();
     let listed = list(&gateway, &request);
 
@@ -233,7 +233,7 @@ fn list(gateway: &Gateway, request: &Admitted) -> Listed {
 /// Tells the client and the record that a turn has ended.
 async fn end(
     gateway: &Gateway,
-    mut request: Admitted,
+    mut request: Box<Admitted>,
     client: Client,
     listed: Listed,
     ended: Ended,

@@ -59,7 +59,7 @@ impl Dialect for Messages {
     }
 
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        let body: request::Body = body::parse(body, |_| ())?;
+        let body: request::Body = body::parse(body)?;
         body.read()
     }
 

@@ -98,11 +98,27 @@ async fn collect(body: &mut Body, limits: &Limits, charge: &mut Charge) -> Resul
     Ok(if all.is_empty() { first } else { all.freeze() })
 }
 
-/// Parses a body in one pass. An error names the field. `unread` is called with the path of every
-/// field that `T` does not have.
-pub fn parse<T: DeserializeOwned>(
+/// Parses a body in one pass. An error names the field.
+pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    parse_with(body, |json| serde_path_to_error::deserialize(json))
+}
+
+/// Like [`parse`], and calls `unread` with the path of every field that `T` does not have.
+pub fn parse_noting<T: DeserializeOwned>(
     body: &[u8],
-    mut unread: impl FnMut(&Path<'_>),
+    mut unread: &mut dyn FnMut(Path<'_>),
+) -> Result<T, Error> {
+    parse_with(body, |json| {
+        serde_path_to_error::deserialize(serde_ignored::Deserializer::new(json, &mut unread))
+    })
+}
+
+type Json<'a> = serde_json::Deserializer<serde_json::de::SliceRead<'a>>;
+type Mistake = serde_path_to_error::Error<serde_json::Error>;
+
+fn parse_with<T>(
+    body: &[u8],
+    read: impl FnOnce(&mut Json<'_>) -> Result<T, Mistake>,
 ) -> Result<T, Error> {
     // serde would accept an array and assign its elements to the fields of `T` in order.
     if body.trim_ascii_start().first() == Some(&b'[') {
@@ -111,20 +127,14 @@ pub fn parse<T: DeserializeOwned>(
         ));
     }
     let mut json = serde_json::Deserializer::from_slice(body);
-    let parsed = serde_ignored::deserialize(&mut json, |path| unread(&path));
-    match parsed.and_then(|value| json.end().map(|()| value)) {
-        Ok(value) => Ok(value),
-        Err(_) => Err(explain::<T>(body)),
-    }
+    let value = read(&mut json).map_err(|mistake| explain(body, mistake))?;
+    json.end()
+        .map_err(|_| not_json("the body has more text after its JSON object"))?;
+    Ok(value)
 }
 
-/// Parses an invalid body again to find the path of the mistake. This is slower than `parse`.
-fn explain<T: DeserializeOwned>(body: &[u8]) -> Error {
-    let mut json = serde_json::Deserializer::from_slice(body);
-    let error = match serde_path_to_error::deserialize::<_, T>(&mut json) {
-        Ok(_) => return not_json("the body has more text after its JSON object"),
-        Err(error) => error,
-    };
+/// Says where the mistake in a body is.
+fn explain(body: &[u8], error: Mistake) -> Error {
     let path = error.path().to_string();
     let cause = error.into_inner();
     match cause.classify() {
@@ -168,7 +178,7 @@ mod tests {
     }
 
     fn check(body: &str, field: Option<&str>, words: &str) {
-        let error = parse::<Sheet>(body.as_bytes(), |_| ()).unwrap_err();
+        let error = parse::<Sheet>(body.as_bytes()).unwrap_err();
         assert_eq!(error.field(), field, "{error}");
         assert!(error.to_string().contains(words), "{error}");
     }
@@ -190,10 +200,7 @@ mod tests {
         check("[]", None, "not the expected object");
         check(r#"{"rows":[]} tail"#, None, "more text");
         assert_eq!(
-            parse::<Sheet>(br#"{"rows":[{"height":7}]}"#, |_| ())
-                .unwrap()
-                .rows[0]
-                .height,
+            parse::<Sheet>(br#"{"rows":[{"height":7}]}"#).unwrap().rows[0].height,
             7
         );
     }

@@ -244,27 +244,23 @@ impl Acceptor {
         // The protocol that TLS has negotiated. Guessing it from the first bytes would let a silent
         // client stall here.
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        self.serve(stream, http2).await;
+        self.serve(Box::new(stream), http2).await;
     }
 
     async fn plain(&self, stream: TcpStream, _place: OwnedSemaphorePermit) {
         let _open = self.front.metrics.connections.hold();
         if let Ok(stream) = Paced::new(stream, self.front.limits.write_stall()) {
-            self.serve(stream, false).await;
+            self.serve(Box::new(stream), false).await;
         }
     }
 
-    async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-        &self,
-        stream: S,
-        http2: bool,
-    ) {
+    async fn serve(&self, stream: Box<dyn Io>, http2: bool) {
         if !http2 {
-            self.drive(stream, None::<&Goaway<S>>).await;
+            self.drive(stream, None).await;
             return;
         }
         let (stream, goaway) = goaway::watch(stream);
-        if !self.drive(stream, Some(&goaway)).await {
+        if !self.drive(Box::new(stream), Some(&goaway)).await {
             return;
         }
         let stopped = async {
@@ -280,10 +276,7 @@ impl Acceptor {
 
     /// Serves a connection until it ends. Returns true if it is an HTTP/2 connection (`goaway`)
     /// that should now get GOAWAY from us.
-    async fn drive<S, P>(&self, stream: S, goaway: Option<&Goaway<P>>) -> bool
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
+    async fn drive(&self, stream: Box<dyn Io>, goaway: Option<&Goaway<Box<dyn Io>>>) -> bool {
         let http2 = goaway.is_some();
         // Cleared by the first request from a client that loses answers after GOAWAY.
         let client_handles_goaway = Arc::new(AtomicBool::new(true));
@@ -443,6 +436,11 @@ fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
         .max_header_list_size(limits.header_bytes as u32);
     builder
 }
+
+/// Any kind of connection. With a single type for all of them, hyper is compiled only once.
+trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Io for S {}
 
 /// The network that counts as one client: an IPv4 address, or an IPv6 /64, because a single
 /// household or server usually has a whole /64.

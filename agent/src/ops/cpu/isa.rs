@@ -189,7 +189,6 @@ pub trait Simd: Copy {
 pub struct Portable;
 
 /// Reads the scales or minima of a block, which start at byte `at`.
-#[inline(always)]
 fn scales(block: &[u8], at: usize) -> Lanes {
     std::array::from_fn(|lane| {
         f16::from_le_bytes([block[at + 2 * lane], block[at + 2 * lane + 1]]).to_f32_const()
@@ -219,11 +218,15 @@ impl Simd for Portable {
     fn add(self, a: Lanes, b: Lanes) -> Lanes {
         std::array::from_fn(|i| a[i] + b[i])
     }
-    #[inline(always)]
+    // On x86-64 without AVX2, these two are long sequences of calls and branches. Inlining them
+    // into every kernel would make up half of all kernel code.
+    #[cfg_attr(target_arch = "x86_64", inline(never))]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn fused(self, a: Lanes, b: Lanes, c: Lanes) -> Lanes {
         std::array::from_fn(|i| a[i].mul_add(b[i], c[i]))
     }
-    #[inline(always)]
+    #[cfg_attr(target_arch = "x86_64", inline(never))]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     fn widen(self, x: &[f16; LANES]) -> Lanes {
         x.map(f16::to_f32_const)
     }
@@ -389,6 +392,20 @@ pub mod x86 {
         }
     }
 
+    /// Prefetches the next group for AVX2, half a block in each `step`. Those kernels pass over a group
+    /// twice; with few rows, the first pass would wait for memory and the second would leave it idle.
+    #[inline(always)]
+    fn next_group<const M: usize, const BYTES: usize>(weights: &[u8], step: usize) {
+        if M >= 4 {
+            return;
+        }
+        let part = weights.as_ptr_range().end.wrapping_add(step * BYTES / 2);
+        for line in (0..BYTES / 2).step_by(64) {
+            // SAFETY: a hint, which cannot fault, wherever it points.
+            unsafe { _mm_prefetch(part.wrapping_add(line).cast(), _MM_HINT_T0) }
+        }
+    }
+
     impl Simd for Avx2 {
         const ROWS: usize = 4;
         const WIDE: bool = true;
@@ -474,6 +491,7 @@ pub mod x86 {
                         if half == 0 {
                             ahead::<M, BYTES>(block);
                         }
+                        next_group::<M, BYTES>(weights, half * acts.blocks + index);
                         let mut w = [_mm256_setzero_si256(); 8];
                         for j in 0..4 {
                             let both = _mm256_loadu_si256(block.add(j * 64 + half * 32).cast());
@@ -532,6 +550,7 @@ pub mod x86 {
                         if half == 0 {
                             ahead::<M, INT8_BYTES>(block);
                         }
+                        next_group::<M, INT8_BYTES>(weights, half * acts.blocks + index);
                         // Two partial sums for each of eight outputs: first outputs 0 to 3, then 4
                         // to 7.
                         let mut partial = [[_mm256_setzero_si256(); 2]; M];

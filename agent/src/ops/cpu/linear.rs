@@ -178,8 +178,7 @@ fn quantize(
     let blocks = inputs.div_ceil(BLOCK);
     for (row, x) in x.chunks_exact(inputs).enumerate() {
         for (block, x) in x.chunks(BLOCK).enumerate() {
-            let mut rest = [0.0; BLOCK];
-            rest[..x.len()].copy_from_slice(x);
+            let mut rest: [f32; BLOCK] = padded(x);
             for term in 0..terms {
                 let at = (row * terms + term) * blocks + block;
                 let values: &mut [i8; BLOCK] = (&mut values[at * BLOCK..][..BLOCK])
@@ -211,6 +210,18 @@ fn quantize(
             }
         }
     }
+}
+
+/// Fills up at most `N` numbers with zeros. Nearly always none are missing, and a copy of a known
+/// length needs no call.
+#[inline(always)]
+fn padded<const N: usize>(x: &[f32]) -> [f32; N] {
+    if let Some(whole) = x.first_chunk() {
+        return *whole;
+    }
+    let mut all = [0.0; N];
+    all[..x.len()].copy_from_slice(x);
+    all
 }
 
 /// Rounds a number of at most 22 bits to the nearest integer, ties to even. Vectorizes with every
@@ -246,7 +257,7 @@ impl Product<'_> {
         for first in (from..to).step_by(each) {
             let groups = first..to.min(first + each);
             let mut row = 0;
-            while self.rows - row >= S::ROWS && S::ROWS == 8 {
+            while const { S::ROWS == 8 } && self.rows - row >= 8 {
                 self.tiles::<S, 8>(simd, groups.clone(), row);
                 row += 8;
             }
@@ -275,6 +286,14 @@ impl Product<'_> {
     /// Computes `M` rows for a group of outputs.
     #[inline(always)]
     fn tile<S: Simd, const M: usize>(&self, simd: S, group: usize, row: usize) {
+        let (outputs, first) = (self.weights.outputs(), group * LANES);
+        let first_row = row / self.terms;
+        // Each row of the residual is in another cache line, which can arrive during the product.
+        if let Some(residual) = self.epilogue.residual {
+            for m in 0..M / self.terms {
+                simd.soon(&residual[(first_row + m) * outputs + first]);
+            }
+        }
         let sums: [Lanes; M] = match (self.weights.format(), &self.acts) {
             (Format::Int16, _) => {
                 let words = self.words.as_ref().expect("activations are rounded, too");
@@ -302,26 +321,29 @@ impl Product<'_> {
                 |w| simd.load(w),
             ),
         };
-        let (outputs, first) = (self.weights.outputs(), group * LANES);
         let count = LANES.min(outputs - first);
         for (m, terms) in sums.chunks_exact(self.terms).enumerate() {
-            let mut sum = terms[0];
+            let mut sum = simd.load(&terms[0]);
             for term in &terms[1..] {
-                (0..LANES).for_each(|i| sum[i] += term[i]);
+                sum = simd.add(sum, simd.load(term));
             }
-            let at = (row / self.terms + m) * outputs + first;
+            let at = (first_row + m) * outputs + first;
             if let Some(bias) = self.epilogue.bias {
-                sum.iter_mut()
-                    .zip(&bias[first..first + count])
-                    .for_each(|(sum, bias)| *sum += bias);
+                sum = simd.add(sum, simd.load(&padded(&bias[first..][..count])));
             }
             if let Some(residual) = self.epilogue.residual {
-                sum.iter_mut()
-                    .zip(&residual[at..at + count])
-                    .for_each(|(sum, residual)| *sum += residual);
+                sum = simd.add(sum, simd.load(&padded(&residual[at..][..count])));
             }
             // SAFETY: groups of outputs and rows do not overlap, and one task computes each.
-            unsafe { self.out.part(at, count) }.copy_from_slice(&sum[..count]);
+            let out = unsafe { self.out.part(at, count) };
+            match out.first_chunk_mut() {
+                Some(whole) => simd.store(sum, whole),
+                None => {
+                    let mut lanes = [0.0; LANES];
+                    simd.store(sum, &mut lanes);
+                    out.copy_from_slice(&lanes[..count]);
+                }
+            }
         }
     }
 

@@ -50,7 +50,7 @@ pub async fn admit(
     arrival: Arrival,
     caller: Caller,
     inputs: Inputs,
-) -> Result<Admitted, Error> {
+) -> Result<Box<Admitted>, Error> {
     let key = &caller.key.id;
     let config = gateway.config();
     let served = models::find(&config, &gateway.agents, &gateway.catalog, &inputs.model)?;
@@ -77,7 +77,7 @@ pub async fn admit(
     };
     memory.grow(memory::TURN_BYTES + memory::PROMPT_TOKEN_BYTES * prompt.len())?;
 
-    Ok(Admitted {
+    Ok(Box::new(Admitted {
         cursor: Cursor::begin(arrival.turn, Seal::default(), 1),
         arrival,
         caller,
@@ -106,7 +106,7 @@ pub async fn admit(
         capsule: Vec::new(),
         place: None,
         memory,
-    })
+    }))
 }
 
 fn check_dimensions(wanted: Option<u32>, model: u32) -> Result<(), Error> {

@@ -23,7 +23,7 @@ pub async fn count(State(gateway): State<Gateway>, request: Request<Body>) -> Re
         let key = Messages.key(&parts.headers)?;
         let taken =
             request::take_in(&gateway, key, &mut arrival, &parts.headers, &mut body).await?;
-        let asked: MessagesIn = body::parse(&taken.body, |_| ())?;
+        let asked: MessagesIn = body::parse(&taken.body)?;
         let tokens = admit::count(&gateway, &taken.caller, asked.read_prompt()?).await?;
         Ok::<_, Error>(json!({"input_tokens": tokens}))
     };

@@ -49,7 +49,7 @@ enum Format {
 
 /// Reads a request.
 pub fn parse(json: &[u8]) -> Result<Asked, Error> {
-    let fields: Fields = body::parse(json, |_| ())?;
+    let fields: Fields = body::parse(json)?;
     check_fixed(&fields)?;
     let format = match fields.encoding_format.as_deref() {
         None | Some("float") => Format::Float,

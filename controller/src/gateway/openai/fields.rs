@@ -220,8 +220,8 @@ fn find(rows: &'static [Row], name: &str) -> Option<&'static Row> {
 /// Refuses a body with a field that would change the answer and that Izar does not support.
 pub fn check(kind: Kind, json: &[u8]) -> Result<(), Error> {
     let found = match kind {
-        Kind::Chat => body::parse::<Scanned<true>>(json, |_| ())?.0,
-        Kind::Completion => body::parse::<Scanned<false>>(json, |_| ())?.0,
+        Kind::Chat => body::parse::<Scanned<true>>(json)?.0,
+        Kind::Completion => body::parse::<Scanned<false>>(json)?.0,
     };
     match found {
         Some(Found { path, detail }) => Err(Error::Unsupported {

@@ -110,7 +110,8 @@ impl<M: DeserializeOwned, P: DeserializeOwned> Parameters<M, P> {
     /// supported.
     pub fn parse(kind: Kind, json: &[u8]) -> Result<Self, Error> {
         let mut suspect = false;
-        let parameters = body::parse(json, |path| suspect |= fields::is_suspect(path))?;
+        let parameters =
+            body::parse_noting(json, &mut |path| suspect |= fields::is_suspect(&path))?;
         if suspect {
             fields::check(kind, json)?;
         }

@@ -69,7 +69,7 @@ impl<'de> Deserialize<'de> for TextIn {
 
 /// Reads a request.
 pub fn parse(json: &[u8]) -> Result<Asked, Error> {
-    let fields: Fields = body::parse(json, |_| ())?;
+    let fields: Fields = body::parse(json)?;
     check_fixed(&fields)?;
     let query = text(fields.query, "query")?;
     let documents = fields.documents.unwrap_or_default();

@@ -41,7 +41,7 @@ impl Dialect for Responses {
     }
 
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {
-        let body: request::Body = body::parse(body, |_| ())?;
+        let body: request::Body = body::parse(body)?;
         body.read()
     }
 

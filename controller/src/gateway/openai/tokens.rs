@@ -139,7 +139,7 @@ async fn to_tokens(gateway: &Gateway, taken: Taken) -> Result<Response<Body>, Er
 }
 
 async fn to_text(gateway: &Gateway, taken: Taken) -> Result<Response<Body>, Error> {
-    let asked: Detokenize = body::parse(&taken.body, |_| ())?;
+    let asked: Detokenize = body::parse(&taken.body)?;
     let served = find(gateway, &model(asked.model)?)?;
     let tokens = tokens(asked.tokens, served.vocabulary)?;
     let work = move || {
@@ -172,7 +172,7 @@ async fn prepare(
 
 /// Reads a request. Conversations are read like those of chats, with all their fields.
 fn parse(json: &[u8]) -> Result<Asked, Error> {
-    let fields: Tokenize = body::parse(json, |_| ())?;
+    let fields: Tokenize = body::parse(json)?;
     let names = fields.return_token_strs.unwrap_or(false);
     let invalid = |message: &str| Err(Error::invalid("prompt", message));
     match (fields.prompt, fields.messages) {

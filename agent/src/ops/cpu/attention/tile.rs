@@ -84,7 +84,7 @@ impl<'a, T: Stored, K: Fn(usize) -> &'a [T], V: Fn(usize) -> &'a [T]> Blocks<'a>
         });
         for d in 0..self.dim {
             next.iter().for_each(|next| simd.soon(&next[d]));
-            let keys: [S::Vector; N] = std::array::from_fn(|n| T::widen(simd, &keys[n][d]));
+            let keys: [S::Vector; N] = widened(simd, |n| &keys[n][d]);
             for (sums, query) in sums.iter_mut().zip(queries) {
                 let q = simd.splat(query[d]);
                 for (sum, key) in sums.iter_mut().zip(keys) {
@@ -145,10 +145,7 @@ impl<'a, T: Stored, B: Fn(usize) -> &'a [T]> Blocks<'a> for LatentBlocks<B> {
                 let mut sums = [[simd.splat(0.0); 2]; M];
                 for at in 0..count {
                     simd.soon(&next[2 * at]);
-                    let keys = rows.map(
-                        #[inline(always)]
-                        |row| T::widen(simd, &row[at]),
-                    );
+                    let keys: [S::Vector; 2] = widened(simd, |n| &rows[n][at]);
                     for (sums, query) in sums.iter_mut().zip(queries) {
                         let q = simd.load(&query[at]);
                         for (sum, key) in sums.iter_mut().zip(keys) {
@@ -192,15 +189,21 @@ macro_rules! sized {
                 $run
             }};
         }
-        match ($queries, $simd::SUMS >= 16) {
-            (1, true) => with!(1, 8),
-            (2, true) => with!(2, 4),
-            (3, true) => with!(3, 4),
-            (_, true) => with!(4, 4),
-            (1, false) => with!(1, 4),
-            (2, false) => with!(2, 2),
-            (3, false) => with!(3, 1),
-            (_, false) => with!(4, 1),
+        // With `const`, the compiler never instantiates the sizes of the other branch.
+        if const { $simd::SUMS >= 16 } {
+            match $queries {
+                1 => with!(1, 8),
+                2 => with!(2, 4),
+                3 => with!(3, 4),
+                _ => with!(4, 4),
+            }
+        } else {
+            match $queries {
+                1 => with!(1, 4),
+                2 => with!(2, 2),
+                3 => with!(3, 1),
+                _ => with!(4, 1),
+            }
         }
     }};
 }
@@ -238,7 +241,7 @@ pub fn tile<'a, S: Simd, B: Blocks<'a>>(simd: S, mut queries: Vec<Query<'_>>, so
             .filter(|(_, q)| q.visible > common)
         {
             let (scores, sums) = (&scores[i * context..], &mut sums[i * width..][..width]);
-            sized!(S, 1, M, N => mix::<S, B, M, N>(simd, source, common..query.visible, scores, context, sums));
+            mix::<S, B, 1, 4>(simd, source, common..query.visible, scores, context, sums);
         }
         for (query, sums) in queries.iter_mut().zip(sums.chunks_exact(width)) {
             query
@@ -379,7 +382,7 @@ fn mix_vectors<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
             let value = values[position % TOKENS * stride + at * LANES..][..N * LANES]
                 .as_chunks::<LANES>()
                 .0;
-            let value: [S::Vector; N] = std::array::from_fn(|n| B::Number::widen(simd, &value[n]));
+            let value: [S::Vector; N] = widened(simd, |n| &value[n]);
             for (held, weights) in held.iter_mut().zip(weights) {
                 let weight = simd.splat(weights[position]);
                 for (held, value) in held.iter_mut().zip(value) {
@@ -397,4 +400,18 @@ fn mix_vectors<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
             .zip(held)
             .for_each(|(sum, held)| simd.store(held, sum));
     }
+}
+
+/// Loads `N` stored vectors into registers. `array::from_fn` is not always inlined, and outside of
+/// the kernel it would be compiled without the kernel's instructions.
+#[inline(always)]
+fn widened<'a, S: Simd, T: Stored + 'a, const N: usize>(
+    simd: S,
+    stored: impl Fn(usize) -> &'a [T; LANES],
+) -> [S::Vector; N] {
+    let mut vectors = [simd.splat(0.0); N];
+    for (n, vector) in vectors.iter_mut().enumerate() {
+        *vector = T::widen(simd, stored(n));
+    }
+    vectors
 }
