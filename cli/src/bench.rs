@@ -10,6 +10,7 @@ mod ceiling;
 mod client;
 mod cpu;
 mod load;
+mod pair;
 mod parser;
 mod report;
 mod schedule;
@@ -29,6 +30,7 @@ use crate::ready::Ready;
 use crate::show;
 use client::{Requests, Targets};
 use load::{Load, Loop, Until};
+use pair::Pair;
 use report::{About, Report};
 use schedule::Arrivals;
 
@@ -70,7 +72,8 @@ pub struct Options {
     /// CA certificate for https [default: from the ready file]
     #[arg(long)]
     ca: Option<PathBuf>,
-    /// API key [default: $IZAR_KEY, else from the ready file]
+    /// API key, or ACCESS_KEY:SECRET_KEY to measure the signed API [default: $IZAR_KEY, else
+    /// from the ready file]
     #[arg(long)]
     key: Option<String>,
     /// File written by `izar dev --ready-file`, with the endpoint, CA, key, model and processes
@@ -231,7 +234,9 @@ impl Options {
             (endpoint, requests)
         };
         Load {
-            targets: Targets::new(endpoints.into_iter().map(target).collect()).into(),
+            targets: Targets::new(endpoints.into_iter().map(target).collect())
+                .signed_by(Pair::read(key))
+                .into(),
             spread,
             connections: self.connections(),
             threads: self.threads.min(self.connections()),
@@ -308,8 +313,15 @@ impl Options {
         } else {
             ""
         };
+        let (route, bearer) = match Pair::read(key) {
+            Some(_) => (pair::ROUTE, String::new()),
+            None => (
+                "/v1/chat/completions",
+                format!("authorization: Bearer {key}\r\n"),
+            ),
+        };
         let head = format!(
-            "POST /v1/chat/completions HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {key}\r\n{ids}\
+            "POST {route} HTTP/1.1\r\nhost: {}\r\n{bearer}{ids}\
              content-type: application/json\r\ncontent-length: {}\r\n\r\n",
             endpoint.authority(),
             body.len()
@@ -378,6 +390,10 @@ fn measure(options: &Options) -> anyhow::Result<Report> {
     ensure!(
         key.bytes().all(|b| b.is_ascii_graphic()),
         "--key: the key contains spaces or special characters"
+    );
+    ensure!(
+        !options.stream || Pair::read(&key).is_none(),
+        "--stream: only whole answers can be measured with a key pair"
     );
     let model = options
         .model

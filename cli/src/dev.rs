@@ -195,7 +195,7 @@ async fn serve(
         replicas: options.replicas.unwrap_or(options.agents as u32),
         max_batch: options.max_batch.or(model.default_batch()),
     };
-    let key = bring_up::run(layout, &wanted, children, options.dir.is_some()).await?;
+    let keys = bring_up::run(layout, &wanted, children, options.dir.is_some()).await?;
     let file = options.ready_file(layout);
     let first = layout
         .controllers
@@ -205,7 +205,9 @@ async fn serve(
         endpoint: first.endpoint(),
         plaintext_endpoint: first.plaintext_endpoint(),
         ca: layout.ca(),
-        key,
+        key: keys.bearer.key,
+        access_key: keys.pair.view.access_key.unwrap_or_default(),
+        secret_key: keys.pair.key,
         model: model.name().to_owned(),
         dir: layout.dir.clone(),
         processes: Vec::new(),
@@ -254,7 +256,8 @@ fn print(ready: &Ready, layout: &Layout) {
         println!("plain     {plain}");
     }
     println!("ca        {}", ready.ca.display());
-    println!("key       {}\n", ready.key);
+    println!("key       {}", ready.key);
+    println!("key pair  {} {}\n", ready.access_key, ready.secret_key);
     println!("{}\n", curl(ready));
     println!("In another terminal, try `izar chat`, `izar status` or `izar models list`.");
     println!("Ctrl-C stops everything.");

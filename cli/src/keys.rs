@@ -1,5 +1,6 @@
 //! `izar keys`: API keys.
 
+use anyhow::{Context, ensure};
 use clap::Subcommand;
 use izar_common::seal::Under;
 use izar_controller::control::view::{CreatedKey, KeyView, Keys};
@@ -7,7 +8,7 @@ use izar_controller::state::KeyStatus;
 use serde_json::json;
 
 use crate::admin::escape;
-use crate::{Common, show};
+use crate::{Common, policy, show};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -22,68 +23,136 @@ pub enum Command {
         /// Project that the key belongs to
         #[arg(long, default_value = "default")]
         project: String,
+        /// Create an access key and a secret key for the signed API, instead of a bearer key
+        #[arg(long)]
+        pair: bool,
+        #[command(flatten)]
+        policy: Box<policy::Options>,
     },
+    /// Change the scopes and quotas of a key; options that are not given stay unchanged
+    Set {
+        /// Key id or access key
+        id: String,
+        #[command(flatten)]
+        policy: Box<policy::Options>,
+    },
+    /// Give a key pair a second secret key; both work until the older one is retired
+    Rotate {
+        /// Key id or access key
+        id: String,
+    },
+    /// Withdraw the older secret key of a key pair
+    Retire(Target),
     /// List keys, without their secrets
     List,
     /// Revoke a key permanently
-    Revoke {
-        /// Key id, as shown by `izar keys list`
-        id: String,
-    },
+    Revoke(Target),
     /// Delete a revoked key from the list; the records of its requests remain
-    Delete {
-        /// Key id, as shown by `izar keys list`
-        id: String,
-    },
+    Delete(Target),
+}
+
+/// The key of a command that cannot be undone.
+#[derive(Debug, clap::Args)]
+pub struct Target {
+    /// Key id or access key, as shown by `izar keys list`
+    id: String,
+    /// Only show the key that would be affected
+    #[arg(long)]
+    dry_run: bool,
 }
 
 pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
     let admin = common.admin();
+    let path = |id: &str, action: &str| format!("/v1/keys/{}/{action}", escape(id));
     match command {
         Command::Create {
             note,
             max_concurrent,
             project,
+            pair,
+            policy,
         } => {
-            let body =
-                json!({ "note": note, "max_concurrent": max_concurrent, "project": project });
-            let created: CreatedKey = admin.post("/v1/keys", &body).await?;
-            show::print(common.json, &created, |c| {
-                format!(
-                    "{}\n\nThis is key {}. It is not stored and cannot be shown again.\n",
-                    c.key, c.view.id
-                )
+            let body = json!({
+                "note": note, "max_concurrent": max_concurrent, "project": project,
+                "pair": pair, "policy": policy.changes(),
+            });
+            show::print(common.json, &admin.post("/v1/keys", &body).await?, secret)
+        }
+        Command::Set { id, policy } => {
+            let changes = policy.changes();
+            ensure!(
+                changes != json!({}),
+                "nothing to change; see: izar keys set --help"
+            );
+            let view: KeyView = admin.put(&path(&id, "policy"), &changes).await?;
+            show::print(common.json, &view, describe)
+        }
+        Command::Rotate { id } => {
+            let rotated = admin.post(&path(&id, "rotate"), &json!({})).await?;
+            show::print(common.json, &rotated, secret)
+        }
+        Command::Retire(target) | Command::Revoke(target) | Command::Delete(target)
+            if target.dry_run =>
+        {
+            let Keys { keys, .. } = admin.get("/v1/keys").await?;
+            let is_named = |key: &&KeyView| {
+                key.id.as_str() == target.id || key.access_key.as_ref() == Some(&target.id)
+            };
+            let key = keys
+                .iter()
+                .find(is_named)
+                .with_context(|| format!("there is no key {}", target.id))?;
+            show::print(common.json, key, |key| {
+                format!("{}\nNothing was changed.\n", describe(key))
+            })
+        }
+        Command::Retire(Target { id, .. }) => {
+            let view: KeyView = admin.post(&path(&id, "retire"), &json!({})).await?;
+            show::print(common.json, &view, |v| {
+                format!("the older secret of key {} is retired\n", v.id)
             })
         }
         Command::List => show::print(
             common.json,
             &admin.get::<Keys>(&common.listing("/v1/keys")).await?,
-            human,
+            |all| table(&all.keys),
         ),
-        Command::Revoke { id } => {
-            let view: KeyView = admin
-                .post(&format!("/v1/keys/{}/revoke", escape(&id)), &json!({}))
-                .await?;
+        Command::Revoke(Target { id, .. }) => {
+            let view: KeyView = admin.post(&path(&id, "revoke"), &json!({})).await?;
             show::print(common.json, &view, |v| format!("key {} is revoked\n", v.id))
         }
-        Command::Delete { id } => {
+        Command::Delete(Target { id, .. }) => {
             let view: KeyView = admin.delete(&format!("/v1/keys/{}", escape(&id))).await?;
             show::print(common.json, &view, |v| format!("key {} is deleted\n", v.id))
         }
     }
 }
 
-fn human(keys: &Keys) -> String {
+fn secret(CreatedKey { key, view }: &CreatedKey) -> String {
+    let id = &view.id;
+    match &view.access_key {
+        None => format!("{key}\n\nThis is key {id}. It is not stored and cannot be shown again.\n"),
+        Some(access) => format!(
+            "access key  {access}\nsecret key  {key}\n\nThe secret key cannot be shown again.\n"
+        ),
+    }
+}
+
+fn describe(key: &KeyView) -> String {
+    table(std::slice::from_ref(key))
+}
+
+fn table(keys: &[KeyView]) -> String {
     let rows: Vec<Vec<String>> = keys
-        .keys
         .iter()
         .map(|k| {
             let status = match k.status {
+                KeyStatus::Active if k.secrets > 1 => "rotating",
                 KeyStatus::Active => "active",
                 KeyStatus::Revoked => "revoked",
             };
             vec![
-                k.id.to_string(),
+                k.access_key.clone().unwrap_or_else(|| k.id.to_string()),
                 k.project.to_string(),
                 status.to_owned(),
                 k.max_concurrent.to_string(),
@@ -95,6 +164,7 @@ fn human(keys: &Keys) -> String {
                     Under::Unknown => "unknown",
                 }
                 .to_owned(),
+                policy::summary(&k.policy),
                 k.note.clone(),
             ]
         })
@@ -107,6 +177,7 @@ fn human(keys: &Keys) -> String {
             "AT ONCE",
             "CREATED (UTC)",
             "PEPPER",
+            "LIMITS",
             "NOTE",
         ],
         &rows,

@@ -19,6 +19,7 @@ mod keys;
 mod listings;
 mod models;
 mod pki;
+mod policy;
 mod programs;
 mod ready;
 mod restore;
@@ -27,6 +28,7 @@ mod show;
 mod sse;
 mod status;
 mod tenants;
+mod usage;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -92,15 +94,20 @@ impl Common {
 enum Command {
     /// Show the state of this controller, its deployments and its agents
     Status,
-    /// Create, list and revoke API keys
+    /// Manage API keys and key pairs, with their scopes and quotas
     #[command(subcommand)]
     Keys(keys::Command),
     /// Manage tenants and their shares
     #[command(subcommand)]
     Tenants(tenants::Tenants),
-    /// Manage projects: their tenant, and the urgency of their requests
+    /// Manage projects: their tenant, scopes, quotas and urgency
     #[command(subcommand)]
     Projects(tenants::Projects),
+    /// Show calls and tokens by day, project, key and model
+    Usage(usage::Options),
+    /// List and delete stored conversations
+    #[command(subcommand)]
+    Contexts(usage::Contexts),
     /// Import and deploy models
     #[command(subcommand)]
     Models(models::Command),
@@ -183,6 +190,8 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Keys(command) => keys::run(command, &common).await,
             Command::Tenants(command) => tenants::tenants(command, &common).await,
             Command::Projects(command) => tenants::projects(command, &common).await,
+            Command::Usage(options) => usage::usage(options, &common).await,
+            Command::Contexts(command) => usage::contexts(command, &common).await,
             Command::Models(command) => models::run(command, &common).await,
             Command::Agents(command) => listings::agents(command, &common).await,
             Command::Gpus(command) => gpus::run(command, &common).await,

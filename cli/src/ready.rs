@@ -18,6 +18,11 @@ pub struct Ready {
     /// The CA that signed the API's certificate.
     pub ca: PathBuf,
     pub key: String,
+    /// A key pair for the signed API.
+    #[serde(default)]
+    pub access_key: String,
+    #[serde(default)]
+    pub secret_key: String,
     /// The deployment's name.
     pub model: String,
     /// The cluster's folder: configuration, data, `logs/`.
@@ -116,6 +121,8 @@ mod tests {
             plaintext_endpoint: None,
         };
         let ready = Ready {
+            access_key: "AK_1".into(),
+            secret_key: "SK_2".into(),
             endpoint: "https://127.0.0.1:8443".into(),
             plaintext_endpoint: None,
             ca: "/ca.pem".into(),

@@ -8,17 +8,27 @@ use izar_controller::state::{Project, Tenant};
 use serde_json::json;
 
 use crate::admin::escape;
-use crate::{Common, show};
+use crate::{Common, policy, show};
 
 #[derive(Debug, Subcommand)]
 pub enum Tenants {
-    /// Create a tenant, or change its weight
+    /// Create a tenant, or change it; options that are not given stay unchanged
     Set {
         name: String,
         /// Share of scarce capacity, relative to other tenants: 1 to 1000 [default: unchanged, or 1
         /// for a new tenant]
         #[arg(long)]
         weight: Option<u32>,
+        /// Time zone in which daily quotas reset, such as Asia/Shanghai [default: UTC]
+        #[arg(long)]
+        time_zone: Option<String>,
+        /// Hours to keep a conversation after its last turn [default: 24]
+        #[arg(long)]
+        context_hours: Option<u32>,
+        /// Memory for stored conversations on each controller, in MiB; beyond it, signed chats are
+        /// refused unless `store` is false [default: 256]
+        #[arg(long)]
+        context_mib: Option<u32>,
     },
     /// List tenants
     List,
@@ -43,29 +53,44 @@ pub enum Projects {
         /// false]
         #[arg(long)]
         available: Option<bool>,
+        #[command(flatten)]
+        policy: Box<policy::Options>,
     },
     /// List projects
     List,
 }
 
 pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
+    const HEADERS: [&str; 4] = ["TENANT", "WEIGHT", "TIME ZONE", "CONVERSATIONS"];
+    let row = |t: &Tenant| {
+        vec![
+            t.id.to_string(),
+            t.weight.to_string(),
+            t.time_zone.clone(),
+            format!("{} h, up to {} MiB", t.context_hours, t.context_mib),
+        ]
+    };
     match command {
-        Tenants::Set { name, weight } => {
+        Tenants::Set {
+            name,
+            weight,
+            time_zone,
+            context_hours,
+            context_mib,
+        } => {
+            let body = json!({
+                "weight": weight, "time_zone": time_zone,
+                "context_hours": context_hours, "context_mib": context_mib,
+            });
             let path = format!("/v1/tenants/{}", escape(&name));
-            let tenant: Tenant = common
-                .admin()
-                .put(&path, &json!({ "weight": weight }))
-                .await?;
-            show::print(common.json, &tenant, |t| {
-                format!("tenant {} has weight {}\n", t.id, t.weight)
-            })
+            let tenant: Tenant = common.admin().put(&path, &body).await?;
+            show::print(common.json, &tenant, |t| show::table(&HEADERS, &[row(t)]))
         }
         Tenants::List => {
             let tenants: view::Tenants = common.admin().get(&common.listing("/v1/tenants")).await?;
             show::print(common.json, &tenants, |tenants| {
-                let row = |t: &Tenant| vec![t.id.to_string(), t.weight.to_string()];
                 show::table(
-                    &["TENANT", "WEIGHT"],
+                    &HEADERS,
                     &tenants.tenants.iter().map(row).collect::<Vec<_>>(),
                 )
             })
@@ -98,11 +123,19 @@ fn row(project: &Project) -> Vec<String> {
             "refuse"
         }
         .to_owned(),
+        policy::summary(&project.policy),
     ]
 }
 
 pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 5] = ["PROJECT", "TENANT", "CLASS", "DEADLINE", "WITHOUT A QUORUM"];
+    const HEADERS: [&str; 6] = [
+        "PROJECT",
+        "TENANT",
+        "CLASS",
+        "DEADLINE",
+        "WITHOUT A QUORUM",
+        "LIMITS",
+    ];
     match command {
         Projects::Set {
             name,
@@ -110,6 +143,7 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
             class,
             deadline_ms,
             available,
+            policy,
         } => {
             let known = |class: &String| {
                 [Class::Urgent, Class::Interactive, Class::Batch]
@@ -121,6 +155,7 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
             }
             let body = json!({
                 "tenant": tenant, "class": class, "deadline_ms": deadline_ms, "available": available,
+                "policy": policy.changes(),
             });
             let path = format!("/v1/projects/{}", escape(&name));
             let project: Project = common.admin().put(&path, &body).await?;

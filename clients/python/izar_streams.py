@@ -63,7 +63,7 @@ class Place:
         # Without an id to resume from, the answer starts again. So chunks before the first id are held back until it arrives.
         waiting = []
         with client.chat.completions.with_streaming_response.create(**request) as response:
-            for event_id, data in events(response.iter_lines()):
+            for event_id, data in events(lines(response.iter_bytes())):
                 if data == "[DONE]":
                     yield from waiting
                     return
@@ -76,6 +76,14 @@ class Place:
                     yield from waiting
                     waiting = []
         raise BrokenOff("the connection closed before the answer was complete")
+
+
+def lines(pieces):
+    """Splits bytes into lines. httpx's own method also splits at U+2028 and U+0085, which an answer may contain."""
+    rest = b""
+    for piece in pieces:
+        *complete, rest = (rest + piece).split(b"\n")
+        yield from (line.decode().rstrip("\r") for line in complete)
 
 
 def events(lines):

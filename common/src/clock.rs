@@ -40,6 +40,8 @@ impl fmt::Display for Hlc {
 /// Times further ahead of the wall clock than this are ignored. Otherwise one clock that runs ahead
 /// would freeze everybody's time until the others have caught up.
 const AHEAD_MS: u64 = 5 * 60_000;
+/// How long [`Clock::moving_ms`] can stand still.
+const STILL_MS: u64 = 5_000;
 
 /// A node's hybrid clock.
 #[derive(Debug, Default)]
@@ -63,6 +65,17 @@ impl Clock {
         *last = before.next(now_ms);
         *last
     }
+    /// Milliseconds for measuring rates. Hybrid time evens out small differences between clocks, but
+    /// stands still after it has seen one that is far ahead; then the wall clock is used instead.
+    pub fn moving_ms(&self) -> u64 {
+        let (hybrid_ms, wall_ms) = (self.now().ms(), self.wall_ms());
+        if hybrid_ms > wall_ms + STILL_MS {
+            wall_ms
+        } else {
+            hybrid_ms
+        }
+    }
+
     /// Moves past a time that another node gave, unless it is too far ahead.
     pub fn see(&self, other: Hlc) {
         let mut last = self.last.lock().expect("no panic while the clock is held");
@@ -157,5 +170,12 @@ mod tests {
         // One of the three nodes does not answer: no majority, so nothing is corrected.
         clock.compare([DAY_MS as i64], 3);
         assert!(near(clock.now(), wall_ms()));
+    }
+
+    #[test]
+    fn the_time_for_rates_ignores_a_clock_that_is_minutes_ahead() {
+        let clock = Clock::default();
+        clock.see(Hlc::from_ms(wall_ms() + 120_000));
+        assert!(clock.moving_ms() <= wall_ms());
     }
 }

@@ -31,6 +31,8 @@ pub enum Error {
     Hash(String),
     #[error("`{0}` is not a turn id: `turn_` and 32 hexadecimal digits are needed")]
     Turn(String),
+    #[error("`{0}` is not a context id: `ctx_` and 32 hexadecimal digits are needed")]
+    Context(String),
     #[error("`{0}` is not a numerics id: 16 hexadecimal digits are needed")]
     Numerics(String),
 }
@@ -260,6 +262,29 @@ impl<'de> Deserialize<'de> for TurnId {
         } else {
             u128::deserialize(deserializer).map(Self)
         }
+    }
+}
+
+/// A stored conversation. It is named after its first turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ContextId(pub TurnId);
+
+impl fmt::Display for ContextId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ctx_{:032x}", self.0.0)
+    }
+}
+
+impl FromStr for ContextId {
+    type Err = Error;
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let digits = text
+            .strip_prefix("ctx_")
+            .filter(|digits| digits.len() == 32);
+        let number = digits.and_then(|digits| u128::from_str_radix(digits, 16).ok());
+        number
+            .map(|number| Self(TurnId(number)))
+            .ok_or_else(|| Error::Context(text.to_owned()))
     }
 }
 

@@ -34,6 +34,7 @@ pub mod safetensors;
 pub mod seal;
 pub mod secrecy;
 pub mod service;
+pub mod signature;
 mod source;
 pub mod text;
 pub mod tls;

@@ -316,6 +316,13 @@ impl MasterKey {
     pub fn store(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         store_key(path.as_ref(), &self.bytes)
     }
+    /// Derives the key that seals a tenant's conversations.
+    pub fn of_tenant(&self, tenant: &TenantId) -> Self {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.bytes);
+        let tag = hmac::sign(&key, format!("data key of tenant {tenant}").as_bytes());
+        Self::from_bytes(tag.as_ref().try_into().expect("HMAC-SHA256 has 32 bytes"))
+    }
+
     /// Encrypts `plain`. `aad` describes where the value belongs. It is not stored, and opening
     /// needs the same.
     pub fn seal(&self, aad: &[u8], plain: &[u8]) -> Vec<u8> {

@@ -4,7 +4,7 @@
 //! The kernel identifies the caller (`peer`). `view` defines the JSON answers, `listings` reads the
 //! state, and the other modules change it. Every change is a replicated command, and its answer
 //! comes once this node has applied the command. The socket never shows prompts, answers or stored
-//! keys, because this module has no access to them.
+//! keys, and has no route that decrypts them.
 
 mod agents;
 pub mod backup;
@@ -19,9 +19,11 @@ mod models;
 mod orders;
 pub mod peer;
 pub mod peers;
+mod policy;
 mod redeploy;
 pub mod revocations;
 mod tenants;
+mod usage;
 pub mod view;
 
 use std::net::SocketAddr;
@@ -69,7 +71,7 @@ pub struct Parts {
     /// Storage for imported files.
     pub store: blob::Store,
     pub pepper: Arc<Pepper>,
-    /// Encrypts backups.
+    /// Encrypts backups and the secrets of key pairs.
     pub master_key: Arc<MasterKey>,
     pub cluster: ClusterId,
     /// Whether this controller is draining or stopping.
@@ -200,6 +202,9 @@ impl Control {
             .route("/v1/backup/segments/{name}", get(backup::one_segment))
             .route("/v1/keys", get(listings::keys).post(keys::create_key))
             .route("/v1/keys/{id}", delete(keys::delete_key))
+            .route("/v1/keys/{id}/policy", put(keys::set_policy))
+            .route("/v1/keys/{id}/rotate", post(keys::rotate))
+            .route("/v1/keys/{id}/retire", post(keys::retire))
             .route("/v1/keys/{id}/revoke", post(keys::revoke_key))
             .route(
                 "/v1/revocations",
@@ -226,6 +231,11 @@ impl Control {
             .route("/v1/tenants/{name}", put(tenants::put_tenant))
             .route("/v1/projects", get(listings::projects))
             .route("/v1/projects/{name}", put(tenants::put_project))
+            .route(
+                "/v1/projects/{name}/contexts",
+                get(usage::contexts).delete(usage::delete_contexts),
+            )
+            .route("/v1/usage", get(usage::usage))
             .route("/v1/requests", get(listings::requests))
             .route("/v1/requests/{id}", get(explain::explain))
             .route("/v1/turns", get(listings::turns))

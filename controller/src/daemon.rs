@@ -28,8 +28,8 @@ use crate::agents::Agents;
 use crate::catalog::{self, Catalog};
 use crate::config::Config;
 use crate::control::{self, Control};
-use crate::gateway::Gateway;
 use crate::gateway::provisional::Provisional;
+use crate::gateway::{self, Gateway};
 use crate::leave::Leaving;
 use crate::raft::{self, Raft};
 use crate::rejoin::{self, Giver};
@@ -45,6 +45,8 @@ const DRAIN: Duration = Duration::from_secs(10);
 
 /// Length of the queue of unaccepted connections, the same as tokio's default.
 const BACKLOG: u32 = 1024;
+/// How often the leader looks for expired nonces and conversations.
+const EXPIRE_EVERY: Duration = Duration::from_secs(5);
 
 /// The addresses of this controller. They are written to `endpoints.json` in the data directory
 /// once it listens.
@@ -146,7 +148,10 @@ impl Daemon {
             raft.clone(),
             agents.clone(),
             catalog.clone(),
-            pepper_too,
+            gateway::Secrets {
+                pepper: pepper_too,
+                master_key: master_key.clone(),
+            },
             provisional,
             limits,
             access,
@@ -215,6 +220,7 @@ impl Daemon {
             shutdown.clone(),
         ));
         background(Box::pin(close_orphans(raft.clone())));
+        background(Box::pin(expire(raft.clone())));
         let trail = trail::complete(raft.on_disk(), endpoint.clone(), config.others());
         background(Box::pin(trail));
         let certificates = Arc::new(tls::Certificates::new(node_tls, Some(api_tls)));
@@ -477,6 +483,19 @@ async fn close_orphans(raft: Raft) {
     while let Err(unavailable) = raft.propose(command.clone()).await {
         log::debug!(reason = unavailable.reason; "cannot close orphaned turns without a leader; retrying");
         tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Removes expired nonces and conversations whenever this controller leads.
+async fn expire(raft: Raft) {
+    let is_due = |now_ms| {
+        let leads = raft.leadership().borrow().here;
+        leads && raft.state().read(|state| state.has_expired(now_ms))
+    };
+    loop {
+        tokio::time::sleep(EXPIRE_EVERY).await;
+        let now_ms = raft.clock().now().ms();
+        while is_due(now_ms) && raft.propose(Command::Expire).await.is_ok() {}
     }
 }
 

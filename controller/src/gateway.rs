@@ -27,9 +27,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::agents::Agents;
+use crate::calendar::Calendar;
 use crate::catalog::Catalog;
 use crate::metrics::{Kind, Metrics};
 use crate::raft::{Leadership, Raft};
+use crate::state::policy::Operation;
 use crate::state::{Config, Key};
 use dialect::Dialect;
 use error::Error;
@@ -40,6 +42,7 @@ use permits::Permits;
 use provisional::Provisional;
 use queues::Queues;
 use ready::{Leaderless, Readiness};
+use request::Endpoint;
 
 mod access;
 mod admit;
@@ -49,6 +52,7 @@ mod auth;
 mod body;
 mod capsule;
 mod content;
+mod contexts;
 mod cursor;
 mod dialect;
 pub mod error;
@@ -67,10 +71,13 @@ mod outlet;
 mod permits;
 pub mod provisional;
 mod queues;
+mod quota;
 mod ready;
 mod request;
 pub mod running;
 mod schema;
+mod signature;
+mod signed;
 mod surrogate;
 mod tools;
 pub mod trace;
@@ -107,6 +114,7 @@ static DIALECTS: &[&dyn Dialect] = &[
     &openai::Completions,
     &openai::Responses,
     &anthropic::Messages,
+    &signed::Chat,
 ];
 
 /// Finds the dialect that takes requests at a path.
@@ -127,6 +135,10 @@ fn label(path: &str) -> Label {
         let dialect = openai::NAME;
         return Label { dialect, route };
     }
+    if let Some(route) = signed::route(path) {
+        let dialect = signed::NAME;
+        return Label { dialect, route };
+    }
     let (dialect, route) = match path {
         anthropic::count::ROUTE => (anthropic::NAME, anthropic::count::ROUTE),
         path if path.starts_with("/v1/models/") => (openai::NAME, "/v1/models/{id}"),
@@ -145,6 +157,12 @@ fn label(path: &str) -> Label {
 #[derive(Clone)]
 pub struct Gateway(Arc<Inner>);
 
+/// The secrets that the gateway needs.
+pub struct Secrets {
+    pub pepper: Arc<Pepper>,
+    pub master_key: Arc<MasterKey>,
+}
+
 /// Everything that requests share.
 pub struct Inner {
     raft: Raft,
@@ -153,6 +171,9 @@ pub struct Inner {
     agents: Agents,
     catalog: Catalog,
     pepper: Arc<Pepper>,
+    /// Opens the secrets of key pairs, and derives the keys of tenants.
+    master_key: Arc<MasterKey>,
+    calendar: Calendar,
     /// Encrypts the requests that agents keep.
     capsules: MasterKey,
     limits: Arc<Limits>,
@@ -198,7 +219,7 @@ impl Gateway {
         raft: Raft,
         agents: Agents,
         catalog: Catalog,
-        pepper: Arc<Pepper>,
+        Secrets { pepper, master_key }: Secrets,
         provisional: Provisional,
         limits: Limits,
         access: Access,
@@ -222,6 +243,8 @@ impl Gateway {
             agents,
             catalog,
             capsules: pepper.capsule_key(),
+            master_key,
+            calendar: Calendar::default(),
             pepper,
             metrics,
             intake: Permits::new(usize::MAX),
@@ -412,13 +435,18 @@ impl Gateway {
             .route("/metrics", get(metrics))
             .route("/openapi.json", get(document))
             .route("/v1/streams/{id}", get(request::resume))
-            .route(anthropic::count::ROUTE, post(anthropic::count::count))
-            .merge(openai::routes());
+            .route(
+                anthropic::count::ROUTE,
+                post(Endpoint::new(
+                    &anthropic::Messages,
+                    Operation::Chat,
+                    anthropic::count::count,
+                )),
+            )
+            .merge(openai::routes())
+            .merge(signed::routes());
         for dialect in DIALECTS.iter().copied() {
-            let handle = move |State(gateway): State<Gateway>, request: Request| async move {
-                request::handle(&gateway, dialect, request).await
-            };
-            router = router.route(dialect.route(), post(handle));
+            router = router.route(dialect.route(), post(Endpoint::of(dialect)));
         }
         let router = complete(router.with_state(self.clone()));
         // The outermost layer, so that browsers can also read errors.
@@ -432,18 +460,28 @@ impl Gateway {
 /// Answers paths and methods that have no route.
 fn complete(router: Router) -> Router {
     let shorten = |uri: &Uri| uri.path().chars().take(200).collect();
+    let refuse = |uri: &Uri, error: &Error| match signed::route(uri.path()) {
+        Some(_) => signed::Chat.error(error, false),
+        None => write_error(error),
+    };
     router
         .fallback(move |method: Method, uri: Uri| async move {
-            write_error(&Error::UnknownRoute {
-                method: method.to_string(),
-                path: shorten(&uri),
-            })
+            refuse(
+                &uri,
+                &Error::UnknownRoute {
+                    method: method.to_string(),
+                    path: shorten(&uri),
+                },
+            )
         })
         .method_not_allowed_fallback(move |method: Method, uri: Uri| async move {
-            write_error(&Error::WrongMethod {
-                method: method.to_string(),
-                path: shorten(&uri),
-            })
+            refuse(
+                &uri,
+                &Error::WrongMethod {
+                    method: method.to_string(),
+                    path: shorten(&uri),
+                },
+            )
         })
 }
 
@@ -465,17 +503,19 @@ async fn health() -> &'static str {
 
 /// Without an API key, only the status is returned, which is enough for load balancers. With a key,
 /// the body lists the deployments and what is missing.
-async fn readyz(State(gateway): State<Gateway>, headers: HeaderMap) -> Response<Body> {
+async fn readyz(State(gateway): State<Gateway>, request: Request) -> Response<Body> {
     let readiness = gateway.readiness();
-    let mut response = match auth::bearer(&headers)
-        .and_then(|secret| auth::authenticate(secret, &gateway.pepper, &gateway.config()))
-    {
-        Ok(_) => typed(
-            "application/json",
-            serde_json::to_vec(&readiness).expect("strings are JSON"),
-        ),
-        Err(_) => Response::new(Body::empty()),
-    };
+    let address = request::arrival(request.extensions()).address;
+    let caller = auth::bearer(request.headers())
+        .and_then(|secret| auth::authenticate(secret, &gateway.pepper, &gateway.config()));
+    let mut response =
+        match caller.and_then(|caller| caller.check(Operation::Models, address, wall_ms())) {
+            Ok(()) => typed(
+                "application/json",
+                serde_json::to_vec(&readiness).expect("strings are JSON"),
+            ),
+            Err(_) => Response::new(Body::empty()),
+        };
     if !readiness.ready && !readiness.available {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         response

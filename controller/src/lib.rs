@@ -8,6 +8,7 @@
 
 pub mod agents;
 pub mod backup;
+pub mod calendar;
 pub mod catalog;
 pub mod config;
 pub mod control;
@@ -24,6 +25,7 @@ pub mod prefixes;
 pub mod queue;
 pub mod raft;
 pub mod rejoin;
+pub mod reports;
 pub mod room;
 pub mod sampling;
 pub mod scheduler;

@@ -17,6 +17,7 @@ use izar_common::manifest::Manifest;
 pub mod audit;
 pub mod command;
 pub mod config;
+pub mod contexts;
 mod dedupe;
 pub mod deployments;
 pub mod gpus;
@@ -25,7 +26,10 @@ pub mod keys;
 pub mod last_backup;
 pub mod level;
 pub mod models;
+pub mod nonces;
 pub mod plan;
+pub mod policy;
+pub mod quota;
 pub mod rebirth;
 pub mod repairs;
 mod revoked;
@@ -33,13 +37,14 @@ pub mod rows;
 pub mod store;
 pub mod tenants;
 pub mod turns;
+pub mod usage;
 
 use command::{Batch, Command, Origin, Rejection, Reply};
 pub use config::Config;
 use dedupe::Origins;
 pub use deployments::{Constraints, Deployment, REPLICA_LIMIT};
 pub use gpus::GpuRecord;
-pub use keys::{Key, KeyStatus};
+pub use keys::{Credential, Key, KeyStatus};
 use last_backup::LastBackup;
 use level::Program;
 pub use models::Model;
@@ -47,6 +52,9 @@ pub use plan::{Placement, Plan, Standing};
 use rows::{Head, Replicated, Row};
 pub use tenants::{Project, Tenant};
 use turns::{Turn, Turns};
+
+/// Nonces and contexts that one `Expire` command removes, so that it takes only milliseconds.
+const EXPIRED_AT_ONCE: usize = 2_000;
 
 /// A row that became different: one element of the feed of changes.
 ///
@@ -94,6 +102,10 @@ pub struct State {
     programs: BTreeMap<NodeId, Program>,
     last_backup: Option<LastBackup>,
     turns: Turns,
+    ledger: usage::Ledger,
+    meters: quota::Meters,
+    nonces: nonces::Nonces,
+    contexts: contexts::Contexts,
     origins: Origins,
     /// Index of the last entry that was applied. Not part of the rows: the store keeps it.
     applied: u64,
@@ -117,6 +129,10 @@ impl State {
             programs: BTreeMap::new(),
             last_backup: None,
             turns: Turns::default(),
+            ledger: usage::Ledger::default(),
+            meters: quota::Meters::default(),
+            nonces: nonces::Nonces::default(),
+            contexts: contexts::Contexts::default(),
             origins: Origins::default(),
             applied: 0,
         }
@@ -174,6 +190,22 @@ impl State {
                 secret_hash,
                 pepper,
             } => self.rehash_key(step, key, *secret_hash, *pepper),
+            Command::SetPolicy { key, policy } => self.set_policy(step, key, policy),
+            Command::AddSecret { key, sealed } => self.add_secret(step, key, sealed),
+            Command::RetireSecret(key) => self.retire_secret(step, key),
+            Command::CountRequest(request) => self.count_request(step, request),
+            Command::AppendTurn {
+                turn,
+                outcome,
+                sealed,
+            } => self.append_turn(step, *turn, outcome, sealed),
+            Command::DeleteContexts { project, context } => {
+                self.delete_contexts(step, project, *context)
+            }
+            Command::Expire => {
+                self.expire(step);
+                Ok(())
+            }
             Command::PutTenant(tenant) => self.put_tenant(step, tenant),
             Command::PutProject(project) => self.put_project(step, project),
             Command::RegisterModel(manifest) => self.register_model(step, manifest),
@@ -233,6 +265,28 @@ impl State {
             }
             #[cfg(test)]
             Command::Later => Ok(()),
+        }
+    }
+
+    /// Whether [`Command::Expire`] would remove anything.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.nonces.expired(now_ms).next().is_some()
+            || self.contexts.expired(now_ms).next().is_some()
+    }
+
+    fn expire(&mut self, step: &mut Step) {
+        let now_ms = step.at.ms();
+        let nonces: Vec<_> = self.nonces.expired(now_ms).take(EXPIRED_AT_ONCE).collect();
+        for nonce in nonces {
+            self.nonces.forget(step, nonce);
+        }
+        let contexts: Vec<_> = self
+            .contexts
+            .expired(now_ms)
+            .take(EXPIRED_AT_ONCE)
+            .collect();
+        for name in contexts {
+            self.contexts.remove(step, &name);
         }
     }
 

@@ -28,6 +28,22 @@ pub fn with_anthropic() -> &'static Path {
     PYTHON.get_or_init(|| interpreter("python-anthropic", &["anthropic==2.22.0"], "anthropic"))
 }
 
+/// Returns a Python interpreter with `clients/python` as it is now, installed as a user would.
+pub fn with_izar_client() -> &'static Path {
+    static PYTHON: OnceLock<PathBuf> = OnceLock::new();
+    PYTHON.get_or_init(|| {
+        let python = interpreter("python-izar", &["tenacity"], "tenacity");
+        let package = crate::binaries::repository().join("clients/python");
+        command(
+            Command::new(&python)
+                .args(["-m", "pip", "install", "--quiet"])
+                .arg(package),
+        )
+        .expect("the package can be installed");
+        python
+    })
+}
+
 /// Returns a Python interpreter with `moto`, which simulates an S3-compatible store. Installs it on
 /// first use.
 pub fn with_moto() -> &'static Path {

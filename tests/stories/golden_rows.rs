@@ -12,15 +12,14 @@ use izar_controller::state::State;
 use izar_controller::state::command::{Command, Origin, Reply};
 use izar_controller::state::rows::Row;
 use izar_controller::state::tenants::DEFAULT;
-use izar_controller::state::turns::Outcome;
 use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{all_commands, batch};
 use crate::golden_bytes::hex;
-use crate::golden_bytes::samples::{job, name, usage};
+use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 16] = [
+const KINDS: [&str; 20] = [
     "head",
     "tenant",
     "project",
@@ -37,6 +36,10 @@ const KINDS: [&str; 16] = [
     "repair",
     "program",
     "revoked",
+    "tally",
+    "bucket",
+    "nonce",
+    "exchange",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -63,6 +66,7 @@ fn state() -> State {
             // These would remove what the other commands add.
             Command::RevokeKey(_)
             | Command::DeleteKey(_)
+            | Command::DeleteContexts { .. }
             | Command::Undeploy(_)
             | Command::RemoveModel(_)
             | Command::CloseOrphans { .. }
@@ -70,6 +74,10 @@ fn state() -> State {
             | Command::Readmit { .. }
             | Command::Redeploy { .. }
             | Command::EndRepair { .. } => continue,
+            // These need a key pair.
+            Command::AddSecret { .. } | Command::RetireSecret(_) | Command::CountRequest(_) => {
+                continue;
+            }
             // No repair can be ordered for a quarantined GPU.
             Command::HoldGpu { hold, .. } => hold.quarantined = false,
             Command::RegisterModel(manifest) => revision = Some(manifest.revision()),
@@ -84,10 +92,7 @@ fn state() -> State {
         }
         commands.push(command);
     }
-    commands.push(Command::CloseTurn {
-        turn: job().turn,
-        outcome: Outcome::Cancelled { usage: usage() },
-    });
+
     let applied = state.apply(1, &batch(&origin, commands));
     assert!(
         applied.replies.iter().all(|reply| *reply == Reply::Done),
@@ -125,7 +130,7 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
     assert_eq!(
         golden.len(),
-        18,
+        22,
         "one row of each kind, two of tenants and of projects"
     );
     let read =

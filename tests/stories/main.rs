@@ -36,6 +36,7 @@ mod refusals;
 mod sampling;
 mod secrets;
 mod shared_prefixes;
+mod signed_api;
 mod slow_workers;
 mod strangers;
 mod streams_resumed;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::pair::Pair;
 use super::parser::{Parser, PromptTokens};
 use crate::http::{Endpoint, Io};
 
@@ -84,6 +85,7 @@ pub struct Targets {
     endpoints: Vec<(Endpoint, Requests)>,
     /// For each request: the fingerprint of an uninterrupted answer, or 0 if there is none yet.
     heard: Vec<AtomicU64>,
+    pair: Option<Pair>,
 }
 
 impl Targets {
@@ -99,7 +101,13 @@ impl Targets {
         Self {
             endpoints,
             heard: (0..count).map(|_| AtomicU64::new(0)).collect(),
+            pair: None,
         }
+    }
+
+    /// Signs every request with a key pair, if there is one.
+    pub fn signed_by(self, pair: Option<Pair>) -> Self {
+        Self { pair, ..self }
     }
 
     /// Stores the fingerprint of an uninterrupted answer. At temperature 0, all answers to a
@@ -232,8 +240,9 @@ impl Client {
                 .await
                 .map_err(|_| Failure::Connect)?,
         };
+        let signed = self.targets.pair.as_ref().map(|pair| pair.sign(request));
         connection
-            .write_all(request)
+            .write_all(signed.as_deref().unwrap_or(request))
             .await
             .map_err(|_| Failure::Cut)?;
         connection.flush().await.map_err(|_| Failure::Cut)?;

@@ -257,8 +257,11 @@ fn words(text: &str, hash: bool) -> String {
                 .unwrap_or(rest.len())];
         }
         let digits = word.len() == KEY_DIGITS && word.bytes().all(|b| b.is_ascii_hexdigit());
-        let secret =
-            word.starts_with("sk-") || word.contains(OUR_KEY) || (digits && !hash) || bearer;
+        let secret = word.starts_with("sk-")
+            || word.starts_with("SK_")
+            || word.contains(OUR_KEY)
+            || (digits && !hash)
+            || bearer;
         out += if secret { GONE } else { word };
         bearer = word.eq_ignore_ascii_case("bearer");
         rest = &rest[word.len()..];
@@ -375,6 +378,7 @@ mod tests {
             &format!("\"x\\n{digits}\\u000a{digits}\""),
             "\"x\\n(redacted)\\u000a(redacted)\"",
         );
+        check("SK_AbC9", "(redacted)");
         check("prefix_sk-izar-AbC", "(redacted)");
         check("C:\\dir \\u1 \\", "C:\\dir \\u1 \\");
     }

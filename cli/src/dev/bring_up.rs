@@ -48,21 +48,21 @@ pub struct Wanted<'a> {
     pub max_batch: Option<u32>,
 }
 
-/// An API key from an earlier run in the same folder.
+/// The keys of the cluster. Neither has a quota.
 #[derive(Debug, Serialize, Deserialize)]
-struct KeptKey {
-    id: String,
-    key: String,
+pub struct DevKeys {
+    pub bearer: CreatedKey,
+    pub pair: CreatedKey,
 }
 
-/// Gets the cluster ready and returns its API key. `keep_key` stores the key for the next run in
+/// Gets the cluster ready and returns its keys. `keep_key` stores them for the next run in
 /// the same folder.
 pub async fn run(
     layout: &Layout,
     wanted: &Wanted<'_>,
     children: &Children,
     keep_key: bool,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<DevKeys> {
     let deaths = async {
         let mut states = children.states();
         // The children outlive this wait, so the channel does not close.
@@ -98,7 +98,7 @@ fn hopeless(layout: &Layout, dead: Option<State>) -> anyhow::Error {
     )
 }
 
-async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::Result<String> {
+async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::Result<DevKeys> {
     for controller in &layout.controllers {
         wait_for_nodes(controller, layout.agents.len()).await?;
     }
@@ -127,15 +127,15 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
         .post("/v1/deployments", &order)
         .await
         .context("deploy the model")?;
-    let key = key(layout, &admin, keep_key)
+    let keys = keys(layout, &admin, keep_key)
         .await
         .context("create an API key")?;
     let say = |text: &str| eprintln!("izar dev: still waiting: {text}");
     wait_for_replicas(&admin, &deployment, say).await?;
     for controller in &layout.controllers {
-        wait_for_readiness(layout, controller, &key).await?;
+        wait_for_readiness(layout, controller, &keys.bearer.key).await?;
     }
-    Ok(key)
+    Ok(keys)
 }
 
 /// Waits until a controller knows a leader and all agents, so that replicas are spread over all
@@ -165,33 +165,33 @@ async fn wait_for_nodes(controller: &Controller, agents: usize) -> anyhow::Resul
     }
 }
 
-/// The stored key if it is still valid, else a new one.
-async fn key(layout: &Layout, admin: &Admin, keep: bool) -> anyhow::Result<String> {
+/// The stored keys if they are still valid, else new ones.
+async fn keys(layout: &Layout, admin: &Admin, keep: bool) -> anyhow::Result<DevKeys> {
     let file = layout.key_file();
     if let Some(kept) = std::fs::read(&file)
         .ok()
-        .and_then(|text| serde_json::from_slice::<KeptKey>(&text).ok())
+        .and_then(|text| serde_json::from_slice::<DevKeys>(&text).ok())
     {
         let keys: Keys = admin.get("/v1/keys").await?;
-        if keys
-            .keys
-            .iter()
-            .any(|k| k.id.as_str() == kept.id && k.status == KeyStatus::Active)
-        {
-            return Ok(kept.key);
+        let is_active = |kept: &CreatedKey| {
+            keys.keys
+                .iter()
+                .any(|k| k.id == kept.view.id && k.status == KeyStatus::Active)
+        };
+        if is_active(&kept.bearer) && is_active(&kept.pair) {
+            return Ok(kept);
         }
     }
-    let created: CreatedKey = admin
-        .post("/v1/keys", &json!({ "note": "izar dev" }))
-        .await?;
+    let unlimited = json!({ "calls_per_day": null, "requests_per_second": null });
+    let order = |pair| json!({ "note": "izar dev", "pair": pair, "policy": unlimited });
+    let created = DevKeys {
+        bearer: admin.post("/v1/keys", &order(false)).await?,
+        pair: admin.post("/v1/keys", &order(true)).await?,
+    };
     if keep {
-        let kept = KeptKey {
-            id: created.view.id.to_string(),
-            key: created.key.clone(),
-        };
-        write_private(&file, &serde_json::to_vec_pretty(&kept)?)?;
+        write_private(&file, &serde_json::to_vec_pretty(&created)?)?;
     }
-    Ok(created.key)
+    Ok(created)
 }
 
 /// Waits until a deployment has all its replicas. `say` gets the reason if that takes long.

@@ -511,6 +511,9 @@ mod tests {
                     KeyStatus::Active,
                 );
                 KeyView {
+                    access_key: None,
+                    secrets: 1,
+                    policy: Default::default(),
                     id,
                     project,
                     status,

@@ -63,6 +63,7 @@ impl From<Rejection> for Error {
             | Rejection::UnknownTenant(_)
             | Rejection::UnknownAlias(_)
             | Rejection::UnknownRepair(_)
+            | Rejection::UnknownContext(_)
             | Rejection::UnknownTurn(_) => Self::NotFound(text),
             Rejection::KeyExists(_)
             | Rejection::KeyRevoked(_)
@@ -84,6 +85,15 @@ impl From<Rejection> for Error {
             | Rejection::TooOften(_)
             | Rejection::KeyActive(_)
             | Rejection::ManyNames { .. }
+            | Rejection::Quota(_)
+            | Rejection::NotPair(_)
+            | Rejection::TwoSecrets(_)
+            | Rejection::LastSecret(_)
+            | Rejection::UsedNonce
+            | Rejection::OldNonce { .. }
+            | Rejection::ContextBusy
+            | Rejection::ContextFull
+            | Rejection::StorageFull { .. }
             | Rejection::Full { .. } => Self::Conflict(text),
         }
     }

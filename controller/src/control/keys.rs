@@ -1,4 +1,4 @@
-//! Creates, revokes and deletes API keys.
+//! Creates, changes, revokes and deletes bearer keys and key pairs.
 
 use axum::Json;
 use axum::body::Body;
@@ -7,11 +7,14 @@ use izar_common::id::{KeyId, ProjectId};
 use rand::Rng;
 use serde::Deserialize;
 
-use super::Shared;
 use super::error::Error;
 use super::orders::{in_range, read};
+use super::policy::{self, Changes};
 use super::view::{CreatedKey, KeyView};
+use super::{Control, Shared};
 use crate::state::command::Command;
+use crate::state::keys::{self, Credential};
+use crate::state::policy::Policy;
 use crate::state::tenants::DEFAULT;
 use crate::state::{Key, KeyStatus};
 
@@ -25,6 +28,8 @@ const NOTE_BYTES: usize = 256;
 
 /// The prefix of every key, which makes leaked keys easy to recognize.
 const KEY_PREFIX: &str = "sk-izar-";
+/// The same for the secret key of a pair.
+const SECRET_PREFIX: &str = "SK_";
 
 /// Random characters in a key after the prefix: 62^40 is 238 bits.
 const KEY_CHARACTERS: usize = 40;
@@ -36,17 +41,33 @@ struct CreateKey {
     note: String,
     max_concurrent: Option<u32>,
     project: Option<String>,
+    #[serde(default)]
+    pair: bool,
+    #[serde(default)]
+    policy: Changes,
 }
 
 pub async fn create_key(Extract(control): Shared, body: Body) -> Result<Json<CreatedKey>, Error> {
     let order: CreateKey = read(body).await?;
-    let secret = new_secret();
+    let id = new_key_id();
+    let (secret, credential, defaults) = if order.pair {
+        let (secret, sealed) = new_signing_secret(&control, &id);
+        let secrets = vec![sealed];
+        (secret, Credential::Pair { secrets }, Policy::of_new_pair())
+    } else {
+        let (secret, pepper) = (new_secret(KEY_PREFIX), &control.parts.pepper);
+        let credential = Credential::Bearer {
+            secret_hash: pepper.keyed_hash(&secret),
+            pepper: pepper.name(),
+        };
+        (secret, credential, Policy::default())
+    };
     let at = control.parts.raft.clock().now();
     let key = Key {
-        id: new_key_id(),
+        id,
         project: check_project(order.project.as_deref())?,
-        secret_hash: control.parts.pepper.keyed_hash(&secret),
-        pepper: control.parts.pepper.name(),
+        credential,
+        policy: policy::changed(&defaults, &order.policy)?,
         max_concurrent: check_concurrent(order.max_concurrent)?,
         status: KeyStatus::Active,
         created: at,
@@ -58,21 +79,61 @@ pub async fn create_key(Extract(control): Shared, body: Body) -> Result<Json<Cre
     Ok(Json(CreatedKey { key: secret, view }))
 }
 
+pub async fn set_policy(
+    Extract(control): Shared,
+    Path(id): Path<String>,
+    body: Body,
+) -> Result<Json<KeyView>, Error> {
+    let changes: Changes = read(body).await?;
+    let key = find(&control, &id).await?;
+    let policy = policy::changed(&key.policy, &changes)?;
+    control
+        .order(Command::SetPolicy {
+            key: key.id.clone(),
+            policy: policy.clone(),
+        })
+        .await?;
+    log::info!(key:% = key.id; "key changed");
+    Ok(Json(KeyView { policy, ..key }))
+}
+
+pub async fn rotate(
+    Extract(control): Shared,
+    Path(id): Path<String>,
+) -> Result<Json<CreatedKey>, Error> {
+    let key = find(&control, &id).await?;
+    let (secret, sealed) = new_signing_secret(&control, &key.id);
+    control
+        .order(Command::AddSecret {
+            key: key.id.clone(),
+            sealed,
+        })
+        .await?;
+    log::info!(key:% = key.id; "secret added");
+    let view = KeyView { secrets: 2, ..key };
+    Ok(Json(CreatedKey { key: secret, view }))
+}
+
+pub async fn retire(
+    Extract(control): Shared,
+    Path(id): Path<String>,
+) -> Result<Json<KeyView>, Error> {
+    let key = find(&control, &id).await?;
+    control.order(Command::RetireSecret(key.id.clone())).await?;
+    log::info!(key:% = key.id; "secret retired");
+    Ok(Json(KeyView { secrets: 1, ..key }))
+}
+
 pub async fn revoke_key(
     Extract(control): Shared,
     Path(id): Path<String>,
 ) -> Result<Json<KeyView>, Error> {
-    let id = KeyId::new(&id).map_err(|e| Error::Invalid(format!("id: {e}")))?;
-    let config = control.current().await?;
-    let key = config
-        .keys
-        .get(&id)
-        .ok_or_else(|| Error::NotFound(format!("there is no key {id}")))?;
-    control.order(Command::RevokeKey(id)).await?;
+    let key = find(&control, &id).await?;
+    control.order(Command::RevokeKey(key.id.clone())).await?;
     log::info!(key:% = key.id; "key revoked");
     Ok(Json(KeyView {
         status: KeyStatus::Revoked,
-        ..KeyView::new(key, &control.parts.pepper)
+        ..key
     }))
 }
 
@@ -80,23 +141,42 @@ pub async fn delete_key(
     Extract(control): Shared,
     Path(id): Path<String>,
 ) -> Result<Json<KeyView>, Error> {
-    let id = KeyId::new(&id).map_err(|e| Error::Invalid(format!("id: {e}")))?;
+    let key = find(&control, &id).await?;
+    control.order(Command::DeleteKey(key.id.clone())).await?;
+    log::info!(key:% = key.id; "key deleted");
+    Ok(Json(key))
+}
+
+/// Finds a key by its id or its access key.
+async fn find(control: &Control, name: &str) -> Result<KeyView, Error> {
+    let id = match keys::id_of(name) {
+        Some(id) => id,
+        None => KeyId::new(name).map_err(|e| Error::Invalid(format!("id: {e}")))?,
+    };
     let config = control.current().await?;
     let key = config
         .keys
         .get(&id)
-        .ok_or_else(|| Error::NotFound(format!("there is no key {id}")))?;
-    control.order(Command::DeleteKey(id)).await?;
-    log::info!(key:% = key.id; "key deleted");
-    Ok(Json(KeyView::new(key, &control.parts.pepper)))
+        .ok_or_else(|| Error::NotFound(format!("there is no key {name}")))?;
+    Ok(KeyView::new(key, &control.parts.pepper))
 }
 
-fn new_secret() -> String {
+/// Returns a secret key for a pair, and the same sealed.
+fn new_signing_secret(control: &Control, id: &KeyId) -> (String, Vec<u8>) {
+    let (secret, place) = (new_secret(SECRET_PREFIX), keys::access_key(id));
+    let sealed = control
+        .parts
+        .master_key
+        .seal(place.as_bytes(), secret.as_bytes());
+    (secret, sealed)
+}
+
+fn new_secret(prefix: &str) -> String {
     let random = rand::rng()
         .sample_iter(rand::distr::Alphanumeric)
         .take(KEY_CHARACTERS)
         .map(char::from);
-    KEY_PREFIX.chars().chain(random).collect()
+    prefix.chars().chain(random).collect()
 }
 
 fn new_key_id() -> KeyId {
@@ -138,7 +218,7 @@ mod tests {
 
     #[test]
     fn keys_are_long_random_and_recognizable() {
-        let (a, b) = (new_secret(), new_secret());
+        let (a, b) = (new_secret(KEY_PREFIX), new_secret(KEY_PREFIX));
         assert_ne!(a, b);
         assert_eq!(a.len(), KEY_PREFIX.len() + KEY_CHARACTERS);
         assert!(

@@ -51,9 +51,9 @@ fn default_turns() -> usize {
     DEFAULT_TURNS
 }
 
-type Asked<T> = Result<Query<T>, QueryRejection>;
+pub(super) type Asked<T> = Result<Query<T>, QueryRejection>;
 
-fn query<T>(asked: Asked<T>) -> Result<T, Error> {
+pub(super) fn query<T>(asked: Asked<T>) -> Result<T, Error> {
     asked
         .map(|Query(query)| query)
         .map_err(|e| Error::Invalid(e.body_text()))
@@ -61,7 +61,7 @@ fn query<T>(asked: Asked<T>) -> Result<T, Error> {
 
 impl Control {
     /// The configuration. Unless it may be stale, this waits until the node has caught up.
-    async fn config(&self, stale: bool) -> Result<Arc<Config>, Error> {
+    pub(super) async fn config(&self, stale: bool) -> Result<Arc<Config>, Error> {
         self.caught_up(stale).await?;
         Ok(self.parts.raft.config().borrow().clone())
     }

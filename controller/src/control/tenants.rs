@@ -10,14 +10,24 @@ use serde::Deserialize;
 use super::Shared;
 use super::error::Error;
 use super::orders::{in_range, read};
+use super::policy::{self, Changes};
+use crate::calendar;
 use crate::state::command::Command;
 use crate::state::tenants::{DEADLINE_LIMIT_MS, DEFAULT, WEIGHT_LIMIT};
 use crate::state::{Config, Project, Tenant};
+
+/// The longest time that conversations can be kept: ten years.
+const CONTEXT_HOURS: u32 = 87_600;
+/// The most memory for a tenant's conversations. A backup holds several copies of them in memory.
+const CONTEXT_MIB: u32 = 4096;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PutTenant {
     weight: Option<u32>,
+    time_zone: Option<String>,
+    context_hours: Option<u32>,
+    context_mib: Option<u32>,
 }
 
 /// Missing fields stay unchanged, or get their default in a new project.
@@ -28,6 +38,8 @@ struct PutProject {
     class: Option<Class>,
     deadline_ms: Option<u32>,
     available: Option<bool>,
+    #[serde(default)]
+    policy: Changes,
 }
 
 pub async fn put_tenant(
@@ -45,6 +57,16 @@ pub async fn put_tenant(
         .unwrap_or_else(|| Tenant::new(id));
     if let Some(weight) = order.weight {
         tenant.weight = in_range("weight", weight, 1, WEIGHT_LIMIT)?;
+    }
+    if let Some(zone) = order.time_zone {
+        let unknown = format!("time_zone: `{zone}` is unknown; use a name such as Asia/Shanghai");
+        tenant.time_zone = calendar::zone_name(&zone).ok_or(Error::Invalid(unknown))?;
+    }
+    if let Some(hours) = order.context_hours {
+        tenant.context_hours = in_range("context_hours", hours, 1, CONTEXT_HOURS)?;
+    }
+    if let Some(mib) = order.context_mib {
+        tenant.context_mib = in_range("context_mib", mib, 0, CONTEXT_MIB)?;
     }
     control.order(Command::PutTenant(tenant.clone())).await?;
     log::info!(tenant:% = tenant.id, weight = tenant.weight; "tenant changed");
@@ -85,6 +107,7 @@ fn changed_project(id: ProjectId, order: &PutProject, config: &Config) -> Result
     if let Some(available) = order.available {
         project.available = available;
     }
+    project.policy = policy::changed(&project.policy, &order.policy)?;
     Ok(project)
 }
 

@@ -22,8 +22,11 @@ pub use deployments::{
 pub use requests::{Explained, Requests, Story, TurnView, Turns};
 
 use crate::raft::Leadership;
+use crate::reports::UsageLine;
+use crate::state::keys::{Credential, access_key};
 use crate::state::last_backup::LastBackup;
 use crate::state::level::Program;
+use crate::state::policy::Policy;
 use crate::state::{Key, KeyStatus, Project, Tenant};
 
 /// `GET /v1/status`. Also works without a quorum; then `leader` is null.
@@ -134,8 +137,13 @@ pub struct KeyView {
     pub max_concurrent: u32,
     pub created_ms: u64,
     pub note: String,
-    /// The pepper that its hash was made with.
+    /// The pepper that its hash was made with. Key pairs need none, and show `current`.
     pub pepper: Under,
+    /// Set for key pairs.
+    pub access_key: Option<String>,
+    /// How many secrets are valid: two during a rotation.
+    pub secrets: usize,
+    pub policy: Policy,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -145,9 +153,10 @@ pub struct Keys {
     pub previous_pepper: bool,
 }
 
-/// The answer to `POST /v1/keys`, the only one that contains the key itself.
+/// The answer to creating or rotating a key, the only one that contains a secret.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CreatedKey {
+    /// The bearer key, or the secret key of a pair.
     pub key: String,
     #[serde(flatten)]
     pub view: KeyView,
@@ -163,8 +172,27 @@ pub struct Projects {
     pub projects: Vec<Project>,
 }
 
+/// `GET /v1/usage`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Usage {
+    pub usage: Vec<UsageLine>,
+}
+
+/// How many conversations were deleted, or would be.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DeletedContexts {
+    pub contexts: usize,
+    pub dry_run: bool,
+}
+
 impl KeyView {
     pub fn new(key: &Key, pepper: &Pepper) -> Self {
+        let (pepper, access_key, secrets) = match &key.credential {
+            Credential::Bearer { pepper: name, .. } => (pepper.under(*name), None, 1),
+            Credential::Pair { secrets } => {
+                (Under::Current, Some(access_key(&key.id)), secrets.len())
+            }
+        };
         Self {
             id: key.id.clone(),
             project: key.project.clone(),
@@ -172,7 +200,10 @@ impl KeyView {
             max_concurrent: key.max_concurrent,
             created_ms: key.created.ms(),
             note: key.note.clone(),
-            pepper: pepper.under(key.pepper),
+            pepper,
+            access_key,
+            secrets,
+            policy: key.policy.clone(),
         }
     }
 }

@@ -10,6 +10,7 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 use super::auth;
 use super::error::Error;
 use super::front::REQUEST_ID;
+use super::quota;
 
 /// How long a browser may cache the answer to a preflight request.
 const PREFLIGHT_CACHE: Duration = Duration::from_secs(600);
@@ -55,10 +56,15 @@ impl Access {
             some => AllowOrigin::list(some.iter().cloned()),
         };
         let exposed = ["x-should-retry", "idempotent-replayed"].map(HeaderName::from_static);
-        let exposed = exposed.into_iter().chain([REQUEST_ID, header::RETRY_AFTER]);
-        let layer = CorsLayer::new()
-            .allow_origin(origins)
-            .allow_methods([Method::GET, Method::POST]);
+        let exposed = exposed
+            .into_iter()
+            .chain(quota::HEADERS.into_iter().flatten());
+        let exposed = exposed.chain([REQUEST_ID, header::RETRY_AFTER]);
+        let layer = CorsLayer::new().allow_origin(origins).allow_methods([
+            Method::GET,
+            Method::POST,
+            Method::DELETE,
+        ]);
         // The `openai` packages send a dozen headers about themselves, so all headers are allowed.
         let layer = layer.allow_headers(AllowHeaders::mirror_request());
         Some(

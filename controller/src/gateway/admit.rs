@@ -5,6 +5,7 @@
 //! requests, add a step there. Everything that a request has to wait for comes later, in
 //! `answer::wait`.
 
+mod history;
 mod words;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Gateway;
 use super::auth::Caller;
+use super::contexts::Pending;
 use super::cursor::{self, Cursor, Seal};
 use super::dialect::{Options, Prompt, Reasoning, Request, Truncation};
 use super::error::Error;
@@ -138,6 +140,8 @@ pub struct Admitted {
     pub place: Option<OwnedSemaphorePermit>,
     /// Memory for its tokens and everything that belongs to them.
     pub memory: Charge,
+    /// Set if the turn is added to a stored conversation.
+    pub pending: Option<Pending>,
 }
 
 impl Admitted {
@@ -176,25 +180,30 @@ impl Admitted {
 }
 
 /// Checks a request, step by step.
-pub async fn admit(gateway: &Gateway, query: Query) -> Result<Box<Admitted>, Error> {
+pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>, Error> {
+    let served = models::find(gateway, &query.caller, &query.model)?;
+    if !served.text.has_answers() {
+        return Err(models::unsuited(
+            &gateway.config(),
+            &query.model,
+            Wanted::Text,
+        ));
+    }
+    let mut memory = gateway
+        .memory
+        .open(&query.caller.tenant, &query.caller.key.id);
+    let pending = history::recall(gateway, &served, &mut query, &mut memory).await?;
+
     let Query {
         arrival,
         caller,
-        model,
         mut prompt,
         prompt_field,
         mut options,
         claim,
+        ..
     } = query;
     let key = &caller.key.id;
-
-    let config = gateway.config();
-    let served = models::find(&config, &gateway.agents, &gateway.catalog, &model)?;
-    if !served.text.has_answers() {
-        return Err(models::unsuited(&config, &model, Wanted::Text));
-    }
-
-    let mut memory = gateway.memory.open(&caller.tenant, key);
     let is_chat = matches!(prompt, Prompt::Chat(_));
     let continues = match &prompt {
         Prompt::Chat(chat) => chat.continues,
@@ -310,6 +319,7 @@ pub async fn admit(gateway: &Gateway, query: Query) -> Result<Box<Admitted>, Err
         claim,
         capsule: Vec::new(),
         place: None,
+        pending,
         memory,
     }))
 }
@@ -322,7 +332,7 @@ pub async fn count(gateway: &Gateway, caller: &Caller, request: Request) -> Resu
         prompt_field,
         mut options,
     } = request;
-    let mut served = models::find(&gateway.config(), &gateway.agents, &gateway.catalog, &model)?;
+    let mut served = models::find(gateway, caller, &model)?;
     served.context = u32::MAX;
     let mut prompt = prompts.remove(0);
     set_variables(&served, &mut prompt, &mut options)?;

@@ -86,6 +86,8 @@ enum Ended {
         recorded: Finish,
         inexact: bool,
         numerics: Option<NumericsId>,
+        /// The answer, if it is to be stored.
+        text: String,
     },
     /// The client left.
     Gone,
@@ -236,7 +238,7 @@ async fn end(
     mut request: Box<Admitted>,
     client: Client,
     listed: Listed,
-    ended: Ended,
+    mut ended: Ended,
     usage: Usage,
     recorder: Recorder,
 ) {
@@ -246,14 +248,18 @@ async fn end(
         Recorder::Here if !listed.is_current() => Recorder::Resumed,
         recorder => recorder,
     };
+    // A client that sees the end of its answer can rely on the turn being in its context.
+    let mut recorded = false;
+    if let (Some(pending), Ended::Finished { text, .. }) = (&request.pending, &ended) {
+        match record::append(gateway, &request, pending, text, ended.outcome(usage)).await {
+            Ok(()) => recorded = true,
+            Err(error) => ended = Ended::Failed(error),
+        }
+    }
     let (outcome, name) = (ended.outcome(usage), ended.name());
-
-    // A client may repeat the request right after the last byte. By then, the record must say what
-    // computed the answer.
-    let first = recorder == Recorder::Here
-        && request.claim.repeatable()
-        && matches!(ended, Ended::Finished { .. });
-    let recorded = first && try_record_end(gateway, &request, &outcome).await;
+    if !recorded && recorder == Recorder::Here && is_awaited(&request, &ended) {
+        recorded = try_record_end(gateway, &request, &outcome).await;
+    }
 
     // The key's place is free before the client knows that its answer has ended.
     request.permit = None;
@@ -295,6 +301,20 @@ async fn end(
     drop((listed, request));
     if let Some(unsent) = unsent {
         unsent.drain(gateway.limits.write_stall()).await;
+    }
+}
+
+/// Whether the client's next request depends on this end being recorded. A repeated request must
+/// know what computed the answer; others need the turn's place in a quota, or its context.
+fn is_awaited(request: &Admitted, ended: &Ended) -> bool {
+    let policies = request.caller.policies();
+    let holds_place = policies
+        .iter()
+        .any(|policy| policy.concurrent_requests.is_some());
+    match ended {
+        Ended::Finished { .. } => holds_place || request.claim.repeatable(),
+        Ended::Gone | Ended::Failed(Error::Unavailable { .. }) => false,
+        Ended::Failed(_) => holds_place || request.pending.is_some(),
     }
 }
 

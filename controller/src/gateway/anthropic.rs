@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::auth;
 use super::body;
-use super::dialect::{self, Answer, Choice, Dialect, Ending, Events, Head, Request};
+use super::dialect::{self, Answer, Choice, Dialect, Ending, Events, Head, Proof, Request};
 use super::error::Error;
 use super::openapi::Shape;
 
@@ -51,11 +51,12 @@ impl Dialect for Messages {
         "/v1/messages"
     }
 
-    fn key<'a>(&self, headers: &'a HeaderMap) -> Result<&'a str, Error> {
-        match headers.get(API_KEY) {
+    fn proof<'a>(&self, headers: &'a HeaderMap) -> Result<Proof<'a>, Error> {
+        let key = match headers.get(API_KEY) {
             Some(key) => key.to_str().map_err(|_| Error::WrongKey),
             None => auth::bearer(headers),
-        }
+        };
+        key.map(Proof::Bearer)
     }
 
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {

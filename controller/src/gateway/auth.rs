@@ -1,14 +1,18 @@
-//! Finds the caller of a request by its API key.
+//! Finds the caller of a request by its API key, and checks its scopes.
 //!
 //! The key itself is hashed at once, compared only as a hash, and appears nowhere else.
 
+use std::net::IpAddr;
+
 use axum::http::{HeaderMap, header};
-use izar_common::id::TenantId;
+use izar_common::id::{KeyId, TenantId};
 use izar_common::seal::{Pepper, Under};
 
 use super::error::Error;
 use crate::state::command::Command;
-use crate::state::{Config, Key, KeyStatus, Project};
+use crate::state::nonces::Nonce;
+use crate::state::policy::{Operation, Policy};
+use crate::state::{Config, Credential, Key, KeyStatus, Project};
 
 /// The longest key that is hashed. Ours have about 50 bytes.
 const KEY_BYTES: usize = 512;
@@ -21,29 +25,89 @@ pub struct Caller {
     pub weight: u32,
     pub project: Project,
     pub key: Key,
+    /// The tenant's time zone.
+    pub time_zone: String,
+    /// The nonce of a signed request, until it is used up.
+    pub nonce: Option<Nonce>,
+}
+
+impl Caller {
+    /// The caller with this key, if the key is active.
+    pub fn of(id: &KeyId, config: &Config) -> Result<Self, Error> {
+        let key = config
+            .keys
+            .get(id)
+            .filter(|key| key.status == KeyStatus::Active)
+            .ok_or(Error::WrongKey)?;
+        let project = config.projects.get(&key.project).ok_or(Error::WrongKey)?;
+        let tenant = config.tenants.get(&project.tenant).ok_or(Error::WrongKey)?;
+        Ok(Self {
+            tenant: tenant.id.clone(),
+            weight: tenant.weight,
+            project: project.clone(),
+            key: key.clone(),
+            time_zone: tenant.time_zone.clone(),
+            nonce: None,
+        })
+    }
+
+    /// The policies of its key and of its project.
+    pub fn policies(&self) -> [&Policy; 2] {
+        [&self.key.policy, &self.project.policy]
+    }
+
+    /// Whether its key or its project has a quota.
+    pub fn has_quota(&self) -> bool {
+        self.policies().into_iter().any(Policy::has_quota)
+    }
+
+    /// Checks every scope but that of models, which `models::find` checks.
+    pub fn check(&self, operation: Operation, address: IpAddr, now_ms: u64) -> Result<(), Error> {
+        self.check_address(address)?;
+        for policy in self.policies() {
+            if policy.expires_ms.is_some_and(|end_ms| end_ms <= now_ms) {
+                return Err(Error::ExpiredKey);
+            }
+            if policy
+                .operations
+                .as_ref()
+                .is_some_and(|allowed| !allowed.contains(&operation))
+            {
+                let what = format!("the operation `{}`", operation.as_str());
+                return Err(Error::OutOfScope { what });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks where the connection comes from.
+    pub fn check_address(&self, address: IpAddr) -> Result<(), Error> {
+        if self
+            .policies()
+            .iter()
+            .all(|policy| policy.allows_address(address))
+        {
+            return Ok(());
+        }
+        let what = format!("connections from {}", address.to_canonical());
+        Err(Error::OutOfScope { what })
+    }
 }
 
 /// Finds the caller that an API key belongs to.
 pub fn authenticate(secret: &str, pepper: &Pepper, config: &Config) -> Result<Caller, Error> {
     let find = |pepper: &Pepper| config.keys_by_hash.get(&pepper.keyed_hash(secret));
     let key = pepper.accepted().find_map(find).ok_or(Error::WrongKey)?;
-    if key.status != KeyStatus::Active {
-        return Err(Error::WrongKey);
-    }
-    let project = config.projects.get(&key.project).ok_or(Error::WrongKey)?;
-    let tenant = config.tenants.get(&project.tenant).ok_or(Error::WrongKey)?;
-    Ok(Caller {
-        tenant: tenant.id.clone(),
-        weight: tenant.weight,
-        project: project.clone(),
-        key: key.clone(),
-    })
+    Caller::of(key, config)
 }
 
 /// The command that stores a key's hash under the current pepper, if it is still under the previous
 /// one.
 pub fn rehashed(secret: &str, pepper: &Pepper, key: &Key) -> Option<Command> {
-    if pepper.under(key.pepper) != Under::Previous {
+    let Credential::Bearer { pepper: name, .. } = key.credential else {
+        return None;
+    };
+    if pepper.under(name) != Under::Previous {
         return None;
     }
     let secret_hash = pepper.keyed_hash(secret);
@@ -72,7 +136,7 @@ mod tests {
     use super::*;
     use crate::state::Tenant;
     use izar_common::clock::Hlc;
-    use izar_common::id::{KeyId, ProjectId};
+    use izar_common::id::ProjectId;
 
     const SECRET: &str = "izar-test-secret";
 
@@ -84,15 +148,21 @@ mod tests {
         let key = Key {
             id: KeyId::new("k1").unwrap(),
             project: project.clone(),
-            secret_hash: pepper.keyed_hash(SECRET),
-            pepper: pepper.name(),
+            credential: Credential::Bearer {
+                secret_hash: pepper.keyed_hash(SECRET),
+                pepper: pepper.name(),
+            },
+            policy: Default::default(),
             max_concurrent: 4,
             status,
             created: Hlc::default(),
             note: String::new(),
         };
         let mut config = Config::default();
-        config.keys_by_hash.insert(key.secret_hash, key);
+        config
+            .keys_by_hash
+            .insert(pepper.keyed_hash(SECRET), key.id.clone());
+        config.keys.insert(key.id.clone(), key);
         config
             .tenants
             .insert(tenant.clone(), Tenant::new(tenant.clone()));
@@ -136,7 +206,10 @@ mod tests {
             pepper,
         };
         assert_eq!(rehashed(SECRET, &current, &key), Some(rehash));
-        (key.secret_hash, key.pepper) = (secret_hash, pepper);
+        key.credential = Credential::Bearer {
+            secret_hash,
+            pepper,
+        };
         assert_eq!(rehashed(SECRET, &current, &key), None);
         assert_eq!(rehashed(SECRET, &after, &key), None);
     }

@@ -7,19 +7,23 @@
 //!
 //! To add a dialect, implement [`Dialect`] in a file of its own and list it in `gateway.rs`.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Response};
 use bytes::BytesMut;
 use izar_common::chat::{Conversation, Finish, Grammar, Token, ToolChoice, Usage};
-use izar_common::id::{DeploymentId, NumericsId, TurnId};
+use izar_common::id::{ContextId, DeploymentId, NumericsId, TurnId};
 use izar_common::text::reply::Kind;
 use serde_json::Value;
 
+use super::auth;
 use super::cursor::Cursor;
 use super::error::Error;
 use super::generation::{Piece, Scored};
+use super::signature::Signature;
+use crate::state::policy::Operation;
 
 /// A way to write requests and answers.
 pub trait Dialect: Sync {
@@ -30,8 +34,15 @@ pub trait Dialect: Sync {
     /// requests.
     fn route(&self) -> &'static str;
 
-    /// Finds the API key in the headers of a request.
-    fn key<'a>(&self, headers: &'a HeaderMap) -> Result<&'a str, Error>;
+    /// The scope that its requests need.
+    fn operation(&self) -> Operation {
+        Operation::Chat
+    }
+
+    /// Finds the API key or the signature in the headers of a request.
+    fn proof<'a>(&self, headers: &'a HeaderMap) -> Result<Proof<'a>, Error> {
+        auth::bearer(headers).map(Proof::Bearer)
+    }
 
     /// Reads a body and checks the range of every value.
     fn parse(&self, body: &[u8]) -> Result<Request, Error>;
@@ -44,6 +55,12 @@ pub trait Dialect: Sync {
 
     /// Writes an error as a response. `retry`: the client may repeat the same request by itself.
     fn error(&self, error: &Error, retry: bool) -> Response<Body>;
+}
+
+/// How a request shows who sent it.
+pub enum Proof<'a> {
+    Bearer(&'a str),
+    Signed(Signature<'a>),
 }
 
 /// Writes the events of one streamed answer, whose choices are numbered from 0.
@@ -173,6 +190,15 @@ pub struct Options {
     pub reasoning: Reasoning,
     /// What the answer repeats from the request, in the dialect's own form. Usually nothing.
     pub repeated: Arc<str>,
+    /// `None`: the prompt and the answer are not stored.
+    pub store: Option<Store>,
+}
+
+/// The stored conversation that a turn is added to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Store {
+    New,
+    Continue(ContextId),
 }
 
 /// A variable of a chat template.
@@ -236,6 +262,7 @@ impl Default for Options {
             hints: Vec::new(),
             reasoning: Reasoning::Apart,
             repeated: Arc::default(),
+            store: None,
         }
     }
 }
@@ -268,6 +295,25 @@ pub fn check_stops(field: &str, stops: &[String]) -> Result<(), Error> {
     }
 }
 
+/// Checks that a number is in a range.
+pub fn within(
+    name: &str,
+    value: Option<f64>,
+    range: RangeInclusive<f64>,
+) -> Result<Option<f32>, Error> {
+    match value {
+        Some(value) if !range.contains(&value) => {
+            let message = format!(
+                "`{name}` is {value}; it must be from {} to {}",
+                range.start(),
+                range.end()
+            );
+            Err(Error::invalid(name, message))
+        }
+        value => Ok(value.map(|value| value as f32)),
+    }
+}
+
 /// Where a client expects the ids of events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum EventIds {
@@ -284,6 +330,8 @@ pub enum EventIds {
 #[derive(Debug, Clone)]
 pub struct Head {
     pub turn: TurnId,
+    /// The stored conversation that the turn belongs to.
+    pub context: Option<ContextId>,
     /// When the turn began, in Unix seconds.
     pub created: u64,
     pub model: DeploymentId,
@@ -304,6 +352,7 @@ impl Head {
     pub fn sample() -> Self {
         Self {
             turn: TurnId(1),
+            context: None,
             created: 1,
             model: DeploymentId::new("m").expect("a valid name"),
             prompt_tokens: 1,

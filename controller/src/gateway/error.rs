@@ -1,14 +1,17 @@
 //! Every error that a client can see, and the table that gives each one its status.
 //!
-//! Dialects differ in how they write an error, never in its status. A message names the thing that
-//! is wrong. It never contains a prompt, an answer or a key.
+//! The signed API has fewer statuses than the others; [`Error::number`] derives its codes from the
+//! same table. A message names the thing that is wrong. It never contains a prompt, an answer or a
+//! key.
 
+use axum::extract::rejection::QueryRejection;
 use axum::http::StatusCode;
 use izar_common::chat::Class;
 use izar_common::id::TurnId;
 
 use super::memory::Full;
 use super::permits::Busy;
+use crate::raft::Unavailable;
 use crate::scheduler::NoPlace;
 use crate::state::command::Rejection;
 
@@ -22,6 +25,37 @@ pub enum Error {
     NoKey,
     #[error("the API key is invalid or revoked")]
     WrongKey,
+    #[error("the key or its project has expired; ask an operator to extend it")]
+    ExpiredKey,
+    #[error("the request is not signed correctly; send one {name} header with {form}")]
+    Unsigned {
+        name: &'static str,
+        form: &'static str,
+    },
+    #[error("the signature does not match; check the secret key and the canonical string")]
+    WrongSignature,
+    #[error("X-DS-Timestamp is more than 300 s from the server's time, {} in Unix seconds; correct the clock and sign again", now_ms / 1000)]
+    Skewed { now_ms: u64 },
+    #[error("X-DS-Nonce was used before; sign every attempt with a new nonce")]
+    Replayed,
+    #[error(
+        "the scopes of this key or its project do not allow {what}; ask an operator for access"
+    )]
+    OutOfScope { what: String },
+    #[error("{reason}; retry in {retry_after_s} s")]
+    RateLimited { reason: String, retry_after_s: u32 },
+    #[error("{reason}; the quota resets in {retry_after_s} s")]
+    QuotaSpent { reason: String, retry_after_s: u32 },
+    #[error(
+        "the tenant's conversations are at their limit of {mib} MiB; delete some, or omit `context_id` and set `store` to false"
+    )]
+    StorageFull { mib: u32 },
+    #[error(
+        "the context is unknown, expired or deleted; leave out `context_id` to start a new one"
+    )]
+    UnknownContext,
+    #[error("another turn of this context is running or has just finished; retry shortly")]
+    ContextBusy,
     #[error(
         "metrics are only available on the admin socket (`izar metrics`); to serve them here, set \
          api.metrics_token_sha256 in the controller's configuration"
@@ -178,6 +212,7 @@ pub struct Row {
 
 const REQUEST: &str = "invalid_request_error";
 const SERVER: &str = "server_error";
+const QUOTA: &str = "insufficient_quota";
 
 impl Error {
     /// A field without which the request means nothing.
@@ -209,6 +244,33 @@ impl Error {
         }
     }
 
+    /// Something in the replicated state cannot be decrypted.
+    pub fn wrong_master_key() -> Self {
+        Self::Failed {
+            reason: "stored data cannot be decrypted with this controller's master key".into(),
+        }
+    }
+
+    /// The error's code in the signed API, and the status that goes with that code.
+    pub fn number(&self) -> (u32, StatusCode) {
+        let row = self.row();
+        let number = match (self, row.status.as_u16()) {
+            (Error::DeadlineUnreachable { .. }, _) => return (50003, StatusCode::GATEWAY_TIMEOUT),
+            (Error::Skewed { .. }, _) => 40102,
+            (Error::Replayed, _) => 40103,
+            (Error::QuotaSpent { .. } | Error::StorageFull { .. }, _) => 42902,
+            (_, 401) => 40101,
+            (_, 403) => 40301,
+            (_, 404) => 40401,
+            (_, 409) if row.repeatable => 40901,
+            (_, 429) => 42901,
+            (_, 500) => 50001,
+            (_, 503) => 50301,
+            _ => return (40001, StatusCode::BAD_REQUEST),
+        };
+        (number, row.status)
+    }
+
     /// Looks the error up in the table.
     pub fn row(&self) -> Row {
         let row = |status, kind, code, retry_after_s: Option<u32>| {
@@ -224,6 +286,28 @@ impl Error {
         match self {
             Error::NoKey => row(StatusCode::UNAUTHORIZED, REQUEST, "missing_api_key", None),
             Error::WrongKey => row(StatusCode::UNAUTHORIZED, REQUEST, "invalid_api_key", None),
+            Error::ExpiredKey => row(StatusCode::UNAUTHORIZED, REQUEST, "expired_api_key", None),
+            Error::Unsigned { .. } | Error::WrongSignature => {
+                row(StatusCode::UNAUTHORIZED, REQUEST, "invalid_signature", None)
+            }
+            Error::Skewed { .. } => row(StatusCode::UNAUTHORIZED, REQUEST, "clock_skew", None),
+            Error::Replayed => row(StatusCode::UNAUTHORIZED, REQUEST, "nonce_used", None),
+            Error::OutOfScope { .. } => row(StatusCode::FORBIDDEN, REQUEST, "out_of_scope", None),
+            // A library would wait for hours, or retry in vain.
+            Error::QuotaSpent { retry_after_s, .. } => Row {
+                repeatable: false,
+                ..row(
+                    StatusCode::TOO_MANY_REQUESTS,
+                    QUOTA,
+                    QUOTA,
+                    Some(*retry_after_s),
+                )
+            },
+            Error::StorageFull { .. } => {
+                row(StatusCode::TOO_MANY_REQUESTS, QUOTA, "storage_full", None)
+            }
+            Error::UnknownContext => row(StatusCode::NOT_FOUND, REQUEST, "context_not_found", None),
+            Error::ContextBusy => row(StatusCode::CONFLICT, REQUEST, "context_busy", Some(1)),
             Error::NoMetrics => row(StatusCode::FORBIDDEN, REQUEST, "metrics_not_shown", None),
             Error::WrongMetricsToken => row(
                 StatusCode::UNAUTHORIZED,
@@ -271,7 +355,8 @@ impl Error {
                 "body_too_large",
                 None,
             ),
-            Error::TooManyRequests { retry_after_s, .. } => row(
+            Error::TooManyRequests { retry_after_s, .. }
+            | Error::RateLimited { retry_after_s, .. } => row(
                 StatusCode::TOO_MANY_REQUESTS,
                 "rate_limit_error",
                 "rate_limit_exceeded",
@@ -411,7 +496,22 @@ impl From<NoPlace> for Error {
     }
 }
 
-/// The replicated state rejected an `OpenTurn` command.
+impl From<Unavailable> for Error {
+    fn from(Unavailable { reason }: Unavailable) -> Self {
+        Error::Unavailable { reason }
+    }
+}
+
+impl From<QueryRejection> for Error {
+    fn from(rejection: QueryRejection) -> Self {
+        Error::Invalid {
+            field: None,
+            message: rejection.body_text(),
+        }
+    }
+}
+
+/// The replicated state rejected a request's command.
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
         match rejection {
@@ -420,6 +520,16 @@ impl From<Rejection> for Error {
                 name: id.to_string(),
                 models: Vec::new(),
             },
+            Rejection::Quota(exceeded) => Error::RateLimited {
+                reason: exceeded.to_string(),
+                retry_after_s: 1,
+            },
+            Rejection::UsedNonce => Error::Replayed,
+            Rejection::OldNonce { now_ms } => Error::Skewed { now_ms },
+            Rejection::UnknownContext(_) => Error::UnknownContext,
+            Rejection::ContextBusy => Error::ContextBusy,
+            Rejection::ContextFull => Error::invalid("context_id", rejection.to_string()),
+            Rejection::StorageFull { mib } => Error::StorageFull { mib },
             Rejection::Full { .. } => Error::Overloaded,
             Rejection::ManyNames { limit, retry_ms } => Error::ManyKeys {
                 limit,

@@ -4,6 +4,7 @@
 //! Behind it is a plain axum router, so it can be tested without a cluster.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -32,6 +33,8 @@ pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub struct Arrival {
     pub turn: TurnId,
     pub at: Instant,
+    /// Where the connection comes from. Behind a proxy, that is the proxy.
+    pub address: IpAddr,
     pub label: Label,
     /// The default until the headers are read.
     pub urgency: Urgency,
@@ -64,7 +67,7 @@ pub struct Front {
 
 impl Front {
     /// Answers one request.
-    pub async fn handle<B>(&self, request: Request<B>) -> Response<Body>
+    pub async fn handle<B>(&self, request: Request<B>, address: IpAddr) -> Response<Body>
     where
         B: HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
     {
@@ -75,6 +78,7 @@ impl Front {
         let arrival = Arrival {
             turn,
             at: Instant::now(),
+            address,
             label,
             urgency: Urgency::default(),
             event_ids: EventIds::default(),

@@ -184,11 +184,11 @@ impl Acceptor {
                     };
                     let (tls, places) = (tls.clone(), (place, permit));
                     self.tasks
-                        .spawn(async move { acceptor.https(stream, tls, places).await });
+                        .spawn(async move { acceptor.https(stream, peer.ip(), tls, places).await });
                 }
                 Listener::Plain(_) => {
                     self.tasks
-                        .spawn(async move { acceptor.plain(stream, place).await });
+                        .spawn(async move { acceptor.plain(stream, peer.ip(), place).await });
                 }
             }
         }
@@ -203,6 +203,7 @@ impl Acceptor {
     async fn https(
         &self,
         stream: TcpStream,
+        peer: IpAddr,
         tls: Arc<ServerConfig>,
         _places: (OwnedSemaphorePermit, Permit<IpAddr>),
     ) {
@@ -244,23 +245,23 @@ impl Acceptor {
         // The protocol that TLS has negotiated. Guessing it from the first bytes would let a silent
         // client stall here.
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        self.serve(Box::new(stream), http2).await;
+        self.serve(Box::new(stream), peer, http2).await;
     }
 
-    async fn plain(&self, stream: TcpStream, _place: OwnedSemaphorePermit) {
+    async fn plain(&self, stream: TcpStream, peer: IpAddr, _place: OwnedSemaphorePermit) {
         let _open = self.front.metrics.connections.hold();
         if let Ok(stream) = Paced::new(stream, self.front.limits.write_stall()) {
-            self.serve(Box::new(stream), false).await;
+            self.serve(Box::new(stream), peer, false).await;
         }
     }
 
-    async fn serve(&self, stream: Box<dyn Io>, http2: bool) {
+    async fn serve(&self, stream: Box<dyn Io>, peer: IpAddr, http2: bool) {
         if !http2 {
-            self.drive(stream, None).await;
+            self.drive(stream, peer, None).await;
             return;
         }
         let (stream, goaway) = goaway::watch(stream);
-        if !self.drive(Box::new(stream), Some(&goaway)).await {
+        if !self.drive(Box::new(stream), peer, Some(&goaway)).await {
             return;
         }
         let stopped = async {
@@ -276,7 +277,12 @@ impl Acceptor {
 
     /// Serves a connection until it ends. Returns true if it is an HTTP/2 connection (`goaway`)
     /// that should now get GOAWAY from us.
-    async fn drive(&self, stream: Box<dyn Io>, goaway: Option<&Goaway<Box<dyn Io>>>) -> bool {
+    async fn drive(
+        &self,
+        stream: Box<dyn Io>,
+        peer: IpAddr,
+        goaway: Option<&Goaway<Box<dyn Io>>>,
+    ) -> bool {
         let http2 = goaway.is_some();
         // Cleared by the first request from a client that loses answers after GOAWAY.
         let client_handles_goaway = Arc::new(AtomicBool::new(true));
@@ -292,7 +298,7 @@ impl Acceptor {
                 let (front, active, draining) =
                     (front.clone(), Active::new(&requests), draining.clone());
                 async move {
-                    let mut response = front.handle(request).await;
+                    let mut response = front.handle(request, peer).await;
                     if !http2 && *draining.borrow() {
                         response
                             .headers_mut()

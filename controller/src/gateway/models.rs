@@ -7,9 +7,9 @@ use izar_common::id::{DeploymentId, Hash};
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::text::{Defaults, Text};
 
+use super::Gateway;
+use super::auth::Caller;
 use super::error::Error;
-use crate::agents::Agents;
-use crate::catalog::Catalog;
 use crate::state::{Config, Deployment, Model};
 
 /// The most models that an error suggests.
@@ -38,24 +38,24 @@ pub fn context(model: &Model, deployment: &Deployment) -> u32 {
 
 /// Finds the model that a name stands for. During a rollout, that is the old revision until workers
 /// of the new one are ready.
-pub fn find(
-    config: &Config,
-    agents: &Agents,
-    catalog: &Catalog,
-    name: &str,
-) -> Result<Served, Error> {
+pub fn find(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Error> {
+    let config = &*gateway.config();
+    check_scope(config, caller, name)?;
     let deployment = look_up(config, name).ok_or_else(|| unknown(config, name))?;
     let revision = match config.rolling.contains(&deployment.id) {
-        true => agents.revision(config, deployment),
+        true => gateway.agents.revision(config, deployment),
         false => deployment.revision,
     };
     let model = config
         .models
         .get(&revision)
         .ok_or_else(|| unknown(config, name))?;
-    let text = catalog.text(&revision).ok_or_else(|| Error::NoReplica {
-        reason: format!("this controller has not received the tokenizer of {name} yet"),
-    })?;
+    let text = gateway
+        .catalog
+        .text(&revision)
+        .ok_or_else(|| Error::NoReplica {
+            reason: format!("this controller has not received the tokenizer of {name} yet"),
+        })?;
     Ok(Served {
         deployment: deployment.id.clone(),
         revision,
@@ -64,6 +64,37 @@ pub fn find(
         defaults: deployment.sampling.over(text.defaults()),
         text,
     })
+}
+
+/// Checks that the caller may use a model, under any of its names.
+pub fn check_scope(config: &Config, caller: &Caller, name: &str) -> Result<(), Error> {
+    let target = |name| config.aliases.get(name).map_or(name, DeploymentId::as_str);
+    let mut scopes = caller
+        .policies()
+        .into_iter()
+        .filter_map(|policy| policy.models.as_ref());
+    if scopes.all(|models| {
+        models
+            .iter()
+            .any(|model| target(model.as_str()) == target(name))
+    }) {
+        return Ok(());
+    }
+    let what = format!("the model `{name:.100}`");
+    Err(Error::OutOfScope { what })
+}
+
+/// Every name that the caller can use: deployments, then aliases. Encoders come last, because many
+/// clients chat with the first model.
+pub fn listed<'a>(config: &'a Config, caller: &Caller) -> Vec<(&'a DeploymentId, &'a Deployment)> {
+    let names = config.deployments.keys().chain(config.aliases.keys());
+    let allowed = names.filter(|name| check_scope(config, caller, name.as_str()).is_ok());
+    let found = allowed.filter_map(|name| Some((name, look_up(config, name.as_str())?)));
+    let (encoders, others): (Vec<_>, Vec<_>) = found.partition(|(_, deployment)| {
+        let model = config.models.get(&deployment.revision);
+        model.is_some_and(|model| model.manifest.is_encoder())
+    });
+    [others, encoders].concat()
 }
 
 /// What a request wants from a model.

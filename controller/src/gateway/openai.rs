@@ -7,8 +7,8 @@
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, State};
-use axum::http::{HeaderMap, HeaderValue, Request, Response, header};
+use axum::extract::{FromRequestParts, Path};
+use axum::http::{HeaderValue, Response, header};
 use axum::routing::{get, post};
 use izar_common::chat::{Finish, Usage};
 use izar_common::id::NumericsId;
@@ -16,10 +16,10 @@ use serde::Serialize;
 
 use super::dialect::Ending;
 use super::error::Error;
-use super::front::Arrival;
 use super::request::vectors::{self, Parse};
-use super::request::{self, Taken};
-use super::{Gateway, auth};
+use super::request::{Endpoint, Taken};
+use super::{Gateway, quota};
+use crate::state::policy::Operation;
 pub use chat::Chat;
 pub use completions::Completions;
 pub use document::routes as documented;
@@ -62,7 +62,7 @@ const VECTORS: [(&str, Parse); 4] = [
 ];
 
 /// Other routes of this API, for metrics.
-const OTHERS: [&str; 3] = ["/v1/models", "/tokenize", "/detokenize"];
+const OTHERS: [&str; 4] = ["/v1/usage", "/v1/models", "/tokenize", "/detokenize"];
 
 /// Finds the route that serves a path, unless it belongs to a dialect.
 pub fn route(path: &str) -> Option<&'static str> {
@@ -74,67 +74,51 @@ pub fn route(path: &str) -> Option<&'static str> {
 pub fn routes() -> Router<Gateway> {
     let mut router = Router::new();
     for (route, parse) in VECTORS {
-        let handle = move |State(gateway): State<Gateway>, request: Request<Body>| async move {
-            let (arrival, taken) = take(&gateway, request).await;
-            let answered = match taken {
-                Ok(taken) => vectors::answer(&gateway, arrival, taken, parse).await,
-                Err(error) => Err(error),
-            };
-            finish(&gateway, &arrival, answered)
-        };
-        router = router.route(route, post(handle));
+        let answer = move |gateway, taken| vectors::answer(gateway, taken, parse);
+        router = router.route(
+            route,
+            post(Endpoint::new(&Chat, Operation::Embeddings, answer)),
+        );
     }
     router
-        .route("/tokenize", post(tokens::tokenize))
-        .route("/detokenize", post(tokens::detokenize))
-        .route("/v1/models", get(list_models))
+        .route(
+            "/tokenize",
+            post(Endpoint::new(&Chat, Operation::Models, tokens::tokenize)),
+        )
+        .route(
+            "/detokenize",
+            post(Endpoint::new(&Chat, Operation::Models, tokens::detokenize)),
+        )
+        .route(
+            "/v1/usage",
+            get(Endpoint::new(&Chat, Operation::Usage, usage)),
+        )
+        .route(
+            "/v1/models",
+            get(Endpoint::new(&Chat, Operation::Models, list_models)),
+        )
         // A model's name may contain slashes, either plain or encoded as `%2F`.
-        .route("/v1/models/{*id}", get(show_model))
+        .route(
+            "/v1/models/{*id}",
+            get(Endpoint::new(&Chat, Operation::Models, show_model)),
+        )
 }
 
-/// Takes in a request that belongs to no dialect.
-async fn take(gateway: &Gateway, request: Request<Body>) -> (Arrival, Result<Taken, Error>) {
-    let (parts, mut body) = request.into_parts();
-    let mut arrival = request::arrival(&parts.extensions);
-    let taken = match auth::bearer(&parts.headers) {
-        Ok(secret) => {
-            request::take_in(gateway, secret, &mut arrival, &parts.headers, &mut body).await
-        }
-        Err(error) => Err(error),
-    };
-    (arrival, taken)
+async fn usage(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+    let lines = quota::usage(&gateway, &taken.caller, &taken.head.uri).await?;
+    let list = serde_json::json!({"object": "list", "data": lines});
+    Ok(json(list.to_string().into_bytes()))
 }
 
-/// Returns the response to such a request. Errors have the same form as those of chats.
-fn finish(
-    gateway: &Gateway,
-    arrival: &Arrival,
-    answered: Result<Response<Body>, Error>,
-) -> Response<Body> {
-    answered.unwrap_or_else(|error| request::refuse(gateway, &Chat, &error, arrival.urgency))
+async fn list_models(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+    Ok(json(models::list(&gateway.config(), &taken.caller)))
 }
 
-async fn list_models(State(gateway): State<Gateway>, headers: HeaderMap) -> Response<Body> {
-    let config = gateway.config();
-    match auth::bearer(&headers).and_then(|key| auth::authenticate(key, &gateway.pepper, &config)) {
-        Ok(_) => json(models::list(&config)),
-        Err(error) => gateway.refuse(&error),
-    }
-}
-
-async fn show_model(
-    State(gateway): State<Gateway>,
-    Path(id): Path<String>,
-    headers: HeaderMap,
-) -> Response<Body> {
-    let config = gateway.config();
-    let shown = auth::bearer(&headers)
-        .and_then(|key| auth::authenticate(key, &gateway.pepper, &config))
-        .and_then(|_| models::one(&config, &id));
-    match shown {
-        Ok(shown) => json(shown),
-        Err(error) => gateway.refuse(&error),
-    }
+async fn show_model(gateway: Gateway, mut taken: Taken) -> Result<Response<Body>, Error> {
+    // A name that is not UTF-8 is as unknown as an empty one.
+    let name = Path::<String>::from_request_parts(&mut taken.head, &()).await;
+    let name = name.map(|Path(name)| name).unwrap_or_default();
+    models::one(&gateway.config(), &taken.caller, &name).map(json)
 }
 
 fn json(body: Vec<u8>) -> Response<Body> {

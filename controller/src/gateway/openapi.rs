@@ -365,7 +365,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::gateway::{DIALECTS, documented};
+    use crate::gateway::{DIALECTS, documented, signed};
 
     fn written() -> Value {
         serde_json::from_slice(&document(&documented())).unwrap()
@@ -444,7 +444,8 @@ mod tests {
     fn the_ranges_in_the_document_are_those_that_requests_are_checked_for() {
         let document = written();
         let mut checked = 0;
-        for dialect in DIALECTS {
+        // Generated clients cannot sign, so the document leaves out the signed API.
+        for dialect in DIALECTS.iter().filter(|d| d.name() != signed::NAME) {
             let body = &document["paths"][dialect.route()]["post"]["requestBody"]["content"][JSON];
             let mut request = body["example"].clone();
             if dialect.route().contains("chat") {

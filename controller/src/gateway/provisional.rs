@@ -48,7 +48,7 @@ const RECORD_AGAIN: Duration = Duration::from_millis(500);
 /// One entry of the file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 enum Note {
-    Opened(Opening),
+    Opened(Box<Opening>),
     /// The end of a turn whose opening is noted here, too.
     Closed {
         turn: TurnId,
@@ -105,7 +105,7 @@ impl Book {
         let mut book = Self::default();
         for note in notes {
             match note {
-                Note::Opened(opening) => book.open(opening),
+                Note::Opened(opening) => book.open(*opening),
                 Note::Closed { turn, outcome } => book.close(turn, outcome),
                 Note::Ended { turn, outcome } => book.end(turn, outcome),
             }
@@ -232,7 +232,7 @@ impl Provisional {
     /// Notes that a turn begins. Returns once the note is on disk.
     pub async fn begin(&self, opening: Opening) -> Result<(), Refused> {
         self.book().admits(Instant::now())?;
-        self.write(Note::Opened(opening)).await.map_err(|error| {
+        self.write(Note::Opened(opening.into())).await.map_err(|error| {
             log::error!(error = format!("{error:#}"); "cannot write the opening of a turn to provisional.log");
             Refused::Write
         })
@@ -278,7 +278,7 @@ impl Provisional {
             // The file is still locked, so that the book always agrees with it. The end of a turn
             // that was opened here is kept in memory even if it could not be written.
             match note {
-                Note::Opened(opening) if written.is_ok() => this.book().open(opening),
+                Note::Opened(opening) if written.is_ok() => this.book().open(*opening),
                 Note::Closed { turn, outcome } => this.book().close(turn, outcome),
                 Note::Ended { turn, outcome } if written.is_ok() => this.book().end(turn, outcome),
                 Note::Opened(_) | Note::Ended { .. } => {}
@@ -407,6 +407,7 @@ mod tests {
             },
             once: None,
             provisional: true,
+            terms: Default::default(),
         }
     }
 
@@ -428,7 +429,7 @@ mod tests {
         drop(first);
         let path = dir.path().join(FILE);
         let mut bytes = std::fs::read(&path).unwrap();
-        bytes.extend_from_slice(&wire::to_bytes(&Note::Opened(opening(4)))[..20]);
+        bytes.extend_from_slice(&wire::to_bytes(&Note::Opened(opening(4).into()))[..20]);
         std::fs::write(&path, bytes).unwrap();
         let second = Provisional::open(dir.path()).unwrap();
         let ends: Vec<_> = second

@@ -4,13 +4,12 @@
 //! the turn that the request belongs to, admit it, answer it. Only the first and the last steps
 //! depend on the dialect ([`Dialect`]).
 
-use std::time::Duration;
-
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{self, HeaderMap, HeaderName, HeaderValue, Response, header};
 use bytes::Bytes;
 use izar_common::chat::CAPSULE_BYTES;
+use izar_common::clock::wall_ms;
 use izar_common::id::KeyId;
 use izar_common::seal::MasterKey;
 use tokio::time::Instant;
@@ -23,10 +22,12 @@ use super::dialect::{Dialect, EventIds, Head, Request};
 use super::error::Error;
 use super::front::{Arrival, REQUEST_ID, Streamed};
 use super::permits::Permit;
-use super::urgency::Urgency;
-use super::{Gateway, answer, body, count_refusal, idempotency, memory, urgency};
+use super::{Gateway, answer, body, idempotency, memory};
 use crate::state::turns::Once;
 
+pub use endpoint::{Endpoint, Taken, count_request};
+
+mod endpoint;
 mod prompts;
 pub mod vectors;
 
@@ -61,28 +62,6 @@ struct Received {
     body: Bytes,
 }
 
-/// What every route needs of a request: who sent it, and its body.
-pub struct Taken {
-    pub caller: Caller,
-    pub body: Bytes,
-    /// For preparing the request; returned as soon as that is done.
-    pub permit: Permit<KeyId>,
-}
-
-/// Answers a request in any dialect.
-pub async fn handle(
-    gateway: &Gateway,
-    dialect: &'static dyn Dialect,
-    request: http::Request<Body>,
-) -> Response<Body> {
-    let (parts, mut body) = request.into_parts();
-    let mut arrival = arrival(&parts.extensions);
-    match receive(gateway, dialect, &mut arrival, &parts.headers, &mut body).await {
-        Ok(response) => response,
-        Err(error) => refuse(gateway, dialect, &error, arrival.urgency),
-    }
-}
-
 /// Resumes a stream whose request an agent keeps (`GET /v1/streams/{id}`). Browsers that reconnect
 /// send the id of a later event in the header; it replaces the one in the path.
 pub async fn resume(
@@ -104,68 +83,33 @@ pub fn arrival(extensions: &http::Extensions) -> Arrival {
         .expect("every request came through the front")
 }
 
-/// Writes an error. If the request's deadline will have passed when the client may retry, the error
-/// tells it not to.
-pub fn refuse(
-    gateway: &Gateway,
-    dialect: &dyn Dialect,
-    error: &Error,
-    urgency: Urgency,
-) -> Response<Body> {
-    count_refusal(&gateway.metrics, error);
-    let row = error.row();
-    let wait = Duration::from_secs(row.retry_after_s.unwrap_or(0).into());
-    dialect.error(error, row.repeatable && !urgency.is_over_after(wait))
-}
-
-/// Authenticates the caller and reads the body, within the limits of the caller's key.
-pub async fn take_in(
-    gateway: &Gateway,
-    secret: &str,
-    arrival: &mut Arrival,
-    headers: &HeaderMap,
-    body: &mut Body,
-) -> Result<Taken, Error> {
-    let caller = auth::authenticate(secret, &gateway.pepper, &gateway.config())?;
-    gateway.rehash(secret, &caller.key);
-    let (class, deadline_ms) = (caller.project.class, caller.project.deadline_ms);
-    arrival.urgency = urgency::read(headers, class, deadline_ms, arrival.at)?;
-    arrival.event_ids = event_ids(headers, false)?;
-
-    let permit = wait_for_intake(gateway, &caller, arrival).await?;
-    let charge = gateway.memory.open(&caller.tenant, &caller.key.id);
-    let body = body::read(body, &gateway.limits, charge).await?;
-    Ok(Taken {
-        caller,
-        body,
-        permit,
-    })
-}
-
-/// Reads and parses a request, and answers it.
+/// Parses a request and answers it.
 async fn receive(
-    gateway: &Gateway,
+    gateway: Gateway,
     dialect: &'static dyn Dialect,
-    arrival: &mut Arrival,
-    headers: &HeaderMap,
-    body: &mut Body,
+    taken: Taken,
 ) -> Result<Response<Body>, Error> {
-    let taken = take_in(gateway, dialect.key(headers)?, arrival, headers, body).await?;
     let Taken {
+        arrival,
+        head,
         caller,
         body,
         permit,
     } = taken;
+    let (gateway, headers) = (&gateway, &head.headers);
     let request = parse(dialect, &body)?;
 
-    let received = Received {
+    let mut received = Received {
         dialect,
-        arrival: *arrival,
+        arrival,
         caller,
         body,
     };
     let claim = match last_event(headers)? {
-        Some(cursor) => Claim::Resume(cursor),
+        Some(cursor) => {
+            count_request(gateway, &mut received.caller).await?;
+            Claim::Resume(cursor)
+        }
         None => match once(gateway, headers, &received)? {
             Some(once) => return respond_once(gateway, received, request, once, permit).await,
             None => Claim::Begin { once: None },
@@ -224,7 +168,7 @@ fn once(
 /// received that. If this is the first one, it runs normally.
 async fn respond_once(
     gateway: &Gateway,
-    received: Received,
+    mut received: Received,
     request: Request,
     once: Once,
     permit: Permit<KeyId>,
@@ -238,6 +182,9 @@ async fn respond_once(
             Some(first) if first.opening.once == Some(once) => Claim::Repeat(Box::new(first)),
             Some(_) => return Err(Error::OtherRequest),
         };
+        if claim.turn().is_some() {
+            count_request(gateway, &mut received.caller).await?;
+        }
         match respond(gateway, received.clone(), request, claim, permit.take()).await {
             Err(Error::Repeats { .. }) if round < ROUNDS => {
                 round += 1;
@@ -254,7 +201,8 @@ async fn resume_kept(
     id: &str,
     headers: &HeaderMap,
 ) -> Result<Response<Body>, Error> {
-    let caller = auth::authenticate(auth::bearer(headers)?, &gateway.pepper, &gateway.config())?;
+    let mut caller =
+        auth::authenticate(auth::bearer(headers)?, &gateway.pepper, &gateway.config())?;
     let in_path: Cursor = id.parse().map_err(|_| Error::UnknownStream)?;
     let cursor = match last_event(headers)? {
         None => in_path,
@@ -290,6 +238,8 @@ async fn resume_kept(
         None => return Err(Error::NoRequest { reason: NOT_KEPT }),
     };
     let dialect = dialect.ok_or(Error::NoRequest { reason: NOT_KEPT })?;
+    caller.check(dialect.operation(), arrival.address, wall_ms())?;
+    count_request(gateway, &mut caller).await?;
     let request = parse(dialect, &body)?;
     let received = Received {
         dialect,
@@ -359,6 +309,10 @@ async fn respond(
 
     let head = Head {
         turn,
+        context: admitted
+            .pending
+            .as_ref()
+            .map(|pending| pending.link.context),
         created: turn.ms() / 1000,
         model: admitted.deployment().clone(),
         prompt_tokens: admitted.prompt.len() as u32,

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::*;
+use crate::state::Credential;
 use crate::state::turns::Opening;
 use crate::state::{Digest, Key, KeyStatus};
 use izar_common::clock::Hlc;
@@ -242,8 +243,11 @@ fn key(id: &str) -> Command {
     Command::CreateKey(Key {
         id: name(id),
         project,
-        secret_hash,
-        pepper,
+        credential: Credential::Bearer {
+            secret_hash,
+            pepper,
+        },
+        policy: Default::default(),
         max_concurrent: 8,
         status,
         created,
@@ -265,6 +269,7 @@ fn turn(id: u128, origin: &Origin) -> Command {
         origin: origin.clone(),
         once: None,
         provisional: false,
+        terms: Default::default(),
     })
 }
 

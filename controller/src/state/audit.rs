@@ -5,12 +5,15 @@
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::RepairOutcome;
-use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId};
+use izar_common::id::{
+    ContextId, DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId,
+};
 use izar_common::tls::Revocation;
 use izar_common::wire::checksum;
 use serde::{Deserialize, Serialize};
 
 use super::last_backup::LastBackup;
+use super::policy::Policy;
 use super::repairs::OpenRepair;
 use super::turns::{Opening, Outcome};
 use super::{Project, Standing, Tenant};
@@ -46,6 +49,24 @@ pub enum Event {
     KeyCreated {
         key: KeyId,
         project: ProjectId,
+        policy: Policy,
+    },
+    PolicySet {
+        key: KeyId,
+        before: Box<Policy>,
+        after: Box<Policy>,
+    },
+    SecretAdded {
+        key: KeyId,
+    },
+    SecretRetired {
+        key: KeyId,
+    },
+    /// `context` is `None` if all contexts of the project were deleted.
+    ContextsDeleted {
+        project: ProjectId,
+        context: Option<ContextId>,
+        count: u64,
     },
     KeyRevoked {
         key: KeyId,

@@ -5,7 +5,9 @@
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, Hold, RepairOutcome};
-use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId};
+use izar_common::id::{
+    ContextId, DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId,
+};
 use izar_common::tls::Revocation;
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
@@ -13,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use super::{Deployment, Key, Plan, Project, Standing, Tenant};
 use crate::state::last_backup::LastBackup;
 use crate::state::level::{FIRST, Program};
+use crate::state::policy::Policy;
+use crate::state::quota::{self, Exceeded};
 use crate::state::repairs::Target;
 use crate::state::turns::{Opening, Outcome};
 use izar_common::manifest::Manifest;
@@ -151,6 +155,33 @@ pub enum Command {
     },
     /// Deletes a model revision; refused while anything uses it.
     RemoveModel(Hash),
+    /// Replaces the scopes and quotas of a key.
+    SetPolicy {
+        key: KeyId,
+        policy: Policy,
+    },
+    /// Gives a key pair a second secret, sealed under the master key.
+    AddSecret {
+        key: KeyId,
+        sealed: Vec<u8>,
+    },
+    /// Withdraws the older of a key pair's two secrets.
+    RetireSecret(KeyId),
+    /// Counts a request that opens no turn against rate limits, and uses up its nonce.
+    CountRequest(quota::Request),
+    /// Closes a finished turn, and appends its sealed messages to its context.
+    AppendTurn {
+        turn: TurnId,
+        outcome: Outcome,
+        sealed: Vec<u8>,
+    },
+    /// Deletes one context of a project; `None` deletes all of them.
+    DeleteContexts {
+        project: ProjectId,
+        context: Option<ContextId>,
+    },
+    /// Removes some of the nonces and contexts that have expired. Proposed by the leader.
+    Expire,
 }
 
 impl Command {
@@ -178,6 +209,8 @@ impl Command {
         const TARGET: usize = 80;
         /// A name and its length.
         const NAME: usize = 64;
+        /// A policy whose lists are as long as the admin socket allows.
+        const POLICY: usize = 8 << 10;
         let labels = |deployment: &Deployment| -> usize {
             deployment
                 .constraints
@@ -188,7 +221,9 @@ impl Command {
         };
         FIXED
             + match self {
-                Command::CreateKey(key) => key.note.len(),
+                Command::CreateKey(key) => POLICY + key.note.len(),
+                Command::SetPolicy { .. } | Command::PutProject(_) => POLICY,
+                Command::AppendTurn { sealed, .. } => sealed.len(),
                 Command::RegisterModel(manifest) => {
                     let files = manifest
                         .all_files()
@@ -301,4 +336,24 @@ pub enum Rejection {
         revision: Hash,
         deployment: DeploymentId,
     },
+    #[error(transparent)]
+    Quota(#[from] Exceeded),
+    #[error("key {0} is a bearer key; to replace it, create another one and revoke this one")]
+    NotPair(KeyId),
+    #[error("key {0} already has two secrets; retire the older one first (izar keys retire {0})")]
+    TwoSecrets(KeyId),
+    #[error("key {0} has only one secret; add another one first (izar keys rotate {0})")]
+    LastSecret(KeyId),
+    #[error("the nonce was used before")]
+    UsedNonce,
+    #[error("the request's timestamp is too old")]
+    OldNonce { now_ms: u64 },
+    #[error("there is no context {0}")]
+    UnknownContext(ContextId),
+    #[error("another turn of this context is running")]
+    ContextBusy,
+    #[error("the conversation is at its limit of 1,000 turns or 1 MiB; start a new one")]
+    ContextFull,
+    #[error("the tenant's conversations are at their limit of {mib} MiB")]
+    StorageFull { mib: u32 },
 }

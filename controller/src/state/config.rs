@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId};
 use izar_common::tls::Revoked;
 
+use super::keys::Credential;
 use super::repairs::OpenRepair;
 use super::{Deployment, GpuRecord, Key, Model, Placement, Plan, Project, Standing, State, Tenant};
 
@@ -27,7 +28,7 @@ pub struct Config {
     pub plan: Plan,
 
     // Everything below is computed for the readers by `State::config_snapshot`.
-    pub keys_by_hash: HashMap<Hash, Key>,
+    pub keys_by_hash: HashMap<Hash, KeyId>,
     /// Deployments whose workers are being replaced by those of another revision.
     pub rolling: BTreeSet<DeploymentId>,
     /// Index of the entry that last changed the configuration; with `incarnation` it orders
@@ -40,9 +41,16 @@ pub struct Config {
 impl State {
     /// Copies the configuration for its readers.
     pub fn config_snapshot(&self) -> Config {
-        let keys = self.config.keys.values();
+        let bearers = self
+            .config
+            .keys
+            .values()
+            .filter_map(|key| match key.credential {
+                Credential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
+                Credential::Pair { .. } => None,
+            });
         Config {
-            keys_by_hash: keys.map(|key| (key.secret_hash, key.clone())).collect(),
+            keys_by_hash: bearers.collect(),
             rolling: self.rolling(),
             applied: self.head.config_index,
             incarnation: self.head.incarnation,

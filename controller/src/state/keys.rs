@@ -6,6 +6,7 @@ use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use super::command::Rejection;
+use super::policy::Policy;
 use super::rows::{self, Replicated};
 use super::{State, Step, audit, check_room};
 
@@ -13,21 +14,47 @@ use super::{State, Step, audit, check_room};
 /// memory, and copies them on a change.
 pub const KEY_LIMIT: usize = 10_000;
 
-/// A bearer key. The key itself is shown once, when it is made; only its keyed hash is stored.
+/// A bearer key or a key pair. Its secret is shown once, when it is made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Key {
     pub id: KeyId,
     pub project: ProjectId,
-    /// HMAC-SHA256 of the bearer key under the cluster's pepper.
-    pub secret_hash: Hash,
-    /// The name of that pepper.
-    pub pepper: Hash,
+    pub credential: Credential,
+    pub policy: Policy,
     /// Requests that may run at once through one controller.
     pub max_concurrent: u32,
     pub status: KeyStatus,
     pub created: Hlc,
     /// What it is for, in its owner's words.
     pub note: String,
+}
+
+/// How a client proves that it has a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Credential {
+    /// It sends the key.
+    Bearer {
+        /// HMAC-SHA256 of the key under the cluster's pepper.
+        secret_hash: Hash,
+        /// The name of that pepper.
+        pepper: Hash,
+    },
+    /// It signs its requests.
+    Pair {
+        /// One secret, or two during a rotation, oldest first. Verifying a signature needs the secret
+        /// itself, so they are sealed under the master key, with the access key as their context.
+        secrets: Vec<Vec<u8>>,
+    },
+}
+
+/// The public half of a key pair: `AK_` and the digits of its id.
+pub fn access_key(id: &KeyId) -> String {
+    id.as_str().replacen("key-", "AK_", 1)
+}
+
+/// The id behind an access key.
+pub fn id_of(access_key: &str) -> Option<KeyId> {
+    KeyId::new(&format!("key-{}", access_key.strip_prefix("AK_")?)).ok()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,6 +98,7 @@ impl State {
         let event = audit::Event::KeyCreated {
             key: key.id.clone(),
             project: key.project.clone(),
+            policy: key.policy.clone(),
         };
         self.audit(step, event);
         Ok(())
@@ -96,8 +124,12 @@ impl State {
         pepper: Hash,
     ) -> Result<(), Rejection> {
         let key = self.key_mut(id)?;
-        if (key.secret_hash, key.pepper) != (secret_hash, pepper) {
-            (key.secret_hash, key.pepper) = (secret_hash, pepper);
+        let rehashed = Credential::Bearer {
+            secret_hash,
+            pepper,
+        };
+        if key.credential != rehashed {
+            key.credential = rehashed;
             step.save(key);
         }
         Ok(())
@@ -110,9 +142,72 @@ impl State {
         }
         if let Some(key) = self.config.keys.remove(id) {
             step.delete(&key);
+            self.meters.forget(step, id);
         }
         self.audit(step, audit::Event::KeyDeleted { key: id.clone() });
         Ok(())
+    }
+
+    pub(super) fn set_policy(
+        &mut self,
+        step: &mut Step,
+        id: &KeyId,
+        policy: &Policy,
+    ) -> Result<(), Rejection> {
+        self.check_active(id)?;
+        let key = self.key_mut(id)?;
+        let before = std::mem::replace(&mut key.policy, policy.clone());
+        step.save(key);
+        let event = audit::Event::PolicySet {
+            key: id.clone(),
+            before: before.into(),
+            after: policy.clone().into(),
+        };
+        self.audit(step, event);
+        Ok(())
+    }
+
+    pub(super) fn add_secret(
+        &mut self,
+        step: &mut Step,
+        id: &KeyId,
+        sealed: &[u8],
+    ) -> Result<(), Rejection> {
+        let secrets = self.secrets_mut(id)?;
+        if secrets.len() > 1 {
+            return Err(Rejection::TwoSecrets(id.clone()));
+        }
+        secrets.push(sealed.to_vec());
+        step.save(self.key_mut(id)?);
+        self.audit(step, audit::Event::SecretAdded { key: id.clone() });
+        Ok(())
+    }
+
+    pub(super) fn retire_secret(&mut self, step: &mut Step, id: &KeyId) -> Result<(), Rejection> {
+        let secrets = self.secrets_mut(id)?;
+        if secrets.len() < 2 {
+            return Err(Rejection::LastSecret(id.clone()));
+        }
+        secrets.remove(0);
+        step.save(self.key_mut(id)?);
+        self.audit(step, audit::Event::SecretRetired { key: id.clone() });
+        Ok(())
+    }
+
+    pub(super) fn check_active(&self, id: &KeyId) -> Result<(), Rejection> {
+        match self.config.keys.get(id).map(|key| key.status) {
+            Some(KeyStatus::Active) => Ok(()),
+            Some(KeyStatus::Revoked) => Err(Rejection::KeyRevoked(id.clone())),
+            None => Err(Rejection::UnknownKey(id.clone())),
+        }
+    }
+
+    fn secrets_mut(&mut self, id: &KeyId) -> Result<&mut Vec<Vec<u8>>, Rejection> {
+        self.check_active(id)?;
+        match &mut self.key_mut(id)?.credential {
+            Credential::Pair { secrets } => Ok(secrets),
+            Credential::Bearer { .. } => Err(Rejection::NotPair(id.clone())),
+        }
     }
 
     fn key_mut(&mut self, id: &KeyId) -> Result<&mut Key, Rejection> {

@@ -12,6 +12,7 @@ use izar_common::id::SiteId;
 use izar_common::wire::{self, Wire};
 use serde::{Deserialize, Serialize};
 
+use super::contexts::Exchange;
 use super::dedupe::Proposer;
 use super::deployments::{Alias, Deployment};
 use super::gpus::GpuRecord;
@@ -19,11 +20,14 @@ use super::keys::Key;
 use super::last_backup::LastBackup;
 use super::level::{self, Program, Running};
 use super::models::Model;
+use super::nonces::Nonce;
 use super::plan::{AgentStanding, Plan};
+use super::quota::Bucket;
 use super::repairs::OpenRepair;
 use super::revoked::Revocations;
 use super::tenants::{Project, Tenant};
 use super::turns::Remembered;
+use super::usage::Tally;
 use super::{Digest, State};
 
 /// Frames of rows have the types from here on, in the order of [`KINDS`].
@@ -49,7 +53,7 @@ pub(super) trait Replicated: Wire {
 }
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 16] = [
+static KINDS: [Kind; 20] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -66,6 +70,10 @@ static KINDS: [Kind; 16] = [
     Kind::of::<OpenRepair>(),
     Kind::of::<Running>(),
     Kind::of::<Revocations>(),
+    Kind::of::<Tally>(),
+    Kind::of::<Bucket>(),
+    Kind::of::<Nonce>(),
+    Kind::of::<Exchange>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.

@@ -6,6 +6,7 @@ use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use super::command::Rejection;
+use super::policy::Policy;
 use super::rows::{self, Replicated};
 use super::{State, Step, audit, check_room};
 
@@ -27,11 +28,23 @@ pub struct Tenant {
     /// Its share of a deployment that has more work than it can do, relative to the other tenants'
     /// weights. 1 unless an operator sets it.
     pub weight: u32,
+    /// The IANA time zone in which its days begin and end.
+    pub time_zone: String,
+    /// How long a conversation is kept after its last turn.
+    pub context_hours: u32,
+    /// The memory that its conversations may take on each controller.
+    pub context_mib: u32,
 }
 
 impl Tenant {
     pub fn new(id: TenantId) -> Self {
-        Self { id, weight: 1 }
+        Self {
+            id,
+            weight: 1,
+            time_zone: "UTC".to_owned(),
+            context_hours: 24,
+            context_mib: 256,
+        }
     }
 }
 
@@ -46,6 +59,8 @@ pub struct Project {
     pub deadline_ms: u32,
     /// Whether requests are answered while the cluster cannot record them. They are recorded later.
     pub available: bool,
+    /// Applies to all its keys together.
+    pub policy: Policy,
 }
 
 impl Project {
@@ -56,6 +71,7 @@ impl Project {
             class: Class::default(),
             deadline_ms: 0,
             available: false,
+            policy: Policy::default(),
         }
     }
 }

@@ -10,6 +10,8 @@ use izar_common::id::NodeId;
 use izar_common::manifest::{File, Kind};
 use proptest::prelude::*;
 
+mod access;
+
 fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
@@ -21,8 +23,11 @@ fn key(id: &str) -> Command {
     Command::CreateKey(Key {
         id: name(id),
         project,
-        secret_hash,
-        pepper: Hash([0; 32]),
+        credential: Credential::Bearer {
+            secret_hash,
+            pepper: Hash([0; 32]),
+        },
+        policy: Default::default(),
         max_concurrent: 8,
         status,
         created,
@@ -44,6 +49,7 @@ fn open(turn: u128, key: &str, incarnation: u64) -> Command {
         origin: origin(incarnation),
         once: None,
         provisional: false,
+        terms: Default::default(),
     })
 }
 

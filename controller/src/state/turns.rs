@@ -14,9 +14,12 @@ use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Origin, Rejection};
+use super::contexts::Link;
 use super::kept::{self, KEPT_MS, Kept};
+use super::nonces::Nonce;
 use super::rows::{self, Replicated};
-use super::{KeyStatus, State, Step, audit};
+use super::usage::{Bill, Day};
+use super::{State, Step, audit};
 
 /// Turns that may be open at once in a site: far more than its agents can run, so only a bug that
 /// never closes turns reaches it.
@@ -47,6 +50,22 @@ pub struct Opening {
     pub once: Option<Once>,
     /// Whether it was answered while there was no quorum, and is recorded afterwards.
     pub provisional: bool,
+    pub terms: Terms,
+}
+
+/// What decides whether a turn may open.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The day that it is charged to.
+    pub day: Day,
+    /// Its time for rate limits (`Clock::moving_ms`).
+    pub rate_ms: u64,
+    /// The most tokens that it can use: its prompt and all its choices.
+    pub tokens: u64,
+    /// Set if the request is signed.
+    pub nonce: Option<Nonce>,
+    /// Set if the turn belongs to a stored conversation.
+    pub link: Option<Link>,
 }
 
 /// A request that gets one answer, however often the client repeats it. Both fields are keyed
@@ -110,6 +129,7 @@ pub(super) struct Remembered {
     /// Counts the closed turns in the order of the log; 0 while the turn is open. The smallest is
     /// forgotten first.
     pub order: u64,
+    pub bill: Bill,
 }
 
 impl Wire for Remembered {
@@ -127,6 +147,9 @@ impl Replicated for Remembered {
         state.turns.iter().for_each(visit);
     }
     fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        if self.turn.closed.is_none() {
+            state.occupy(&self.turn.opening);
+        }
         state.turns.restore(self);
         Ok(())
     }
@@ -229,6 +252,7 @@ impl Turns {
                     closed: None,
                 },
                 order: 0,
+                bill: Bill::default(),
             },
         );
         Ok(forgotten)
@@ -313,7 +337,7 @@ impl Turns {
     }
     /// Puts a closed turn into the list from which it is forgotten one day.
     fn line_up(&mut self, id: TurnId) {
-        let Some(Remembered { turn, order }) = self.by_id.get(&id) else {
+        let Some(Remembered { turn, order, .. }) = self.by_id.get(&id) else {
             return;
         };
         match &turn.closed {
@@ -376,6 +400,25 @@ impl Outcome {
 }
 
 impl State {
+    /// Checks whether a turn could open now. Gateways ask this first, so that most refusals cost
+    /// neither a write nor a worker's time.
+    pub fn check_opening(&self, opening: &Opening, at: Hlc) -> Result<(), Rejection> {
+        self.check_active(&opening.key)?;
+        if let Some(nonce) = opening.terms.nonce {
+            self.nonces.check(nonce, at)?;
+        }
+        // A repeated request is referred to the first one, which may have used the last call.
+        if opening
+            .once
+            .is_some_and(|once| self.turns.named(&once.name).is_some())
+        {
+            return Ok(());
+        }
+        self.check_context(opening)?;
+        self.check_quota(opening, 1, opening.terms.tokens)?;
+        Ok(self.check_rate(&opening.key, opening.terms.rate_ms)?)
+    }
+
     pub(super) fn open_turn(
         &mut self,
         step: &mut Step,
@@ -384,17 +427,16 @@ impl State {
         // A provisional turn was already answered. It is recorded even if its key has been revoked
         // since.
         if !opening.provisional {
-            let key = self
-                .config
-                .keys
-                .get(&opening.key)
-                .ok_or_else(|| Rejection::UnknownKey(opening.key.clone()))?;
-            if key.status == KeyStatus::Revoked {
-                return Err(Rejection::KeyRevoked(key.id.clone()));
-            }
+            self.check_opening(opening, step.at)?;
         }
         let share = kept::share(self.config.tenants.len());
         let forgotten = self.turns.open(opening.clone(), step.at, share)?;
+        self.use_rate(step, &opening.key, opening.terms.rate_ms);
+        if let Some(nonce) = opening.terms.nonce {
+            self.nonces.remember(step, nonce);
+        }
+        self.occupy(opening);
+        self.reserve(step, opening.turn);
         self.save_turn(step, opening.turn, &forgotten);
         let opening = opening.clone();
         self.audit(step, audit::Event::TurnOpened { opening });
@@ -425,6 +467,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let outcome = outcome.bounded();
         let order = self.head.closed_turns + 1;
+        self.settle(step, turn, &outcome);
         let forgotten = self.turns.close(turn, outcome.clone(), step.at, order)?;
         self.head.closed_turns = order;
         self.save_turn(step, turn, &forgotten);
@@ -444,7 +487,12 @@ impl State {
         key: &KeyId,
         origin: &Origin,
     ) -> Result<(), Rejection> {
+        let reopened = self.check_reopening(turn, key)?;
         if self.turns.resume(turn, key, origin)? {
+            if let Some(opening) = reopened {
+                self.occupy(&opening);
+            }
+            self.reserve(step, turn);
             self.save_turn(step, turn, &[]);
             let node = origin.node.clone();
             self.audit(step, audit::Event::TurnResumed { turn, node });
@@ -463,6 +511,58 @@ impl State {
             self.close_turn(step, turn, Outcome::Abandoned, End::First)?;
         }
         Ok(())
+    }
+
+    /// A turn that ended without an answer needs its place in the quotas and in its context again.
+    /// Returns its opening, or `None` for any other turn.
+    fn check_reopening(&self, id: TurnId, key: &KeyId) -> Result<Option<Opening>, Rejection> {
+        let Some(Remembered { turn, bill, .. }) = self.turns.get(&id) else {
+            return Ok(None);
+        };
+        let opening = &turn.opening;
+        if opening.key != *key || matches!(turn.closed, None | Some((_, Outcome::Finished { .. })))
+        {
+            return Ok(None);
+        }
+        self.check_active(key)?;
+        self.check_context(opening)?;
+        self.check_quota(
+            opening,
+            0,
+            opening.terms.tokens.saturating_sub(bill.spent.tokens()),
+        )?;
+        Ok(Some(opening.clone()))
+    }
+
+    /// Counts a turn as running, and locks its context.
+    fn occupy(&mut self, opening: &Opening) {
+        self.meters.count(opening, 1);
+        if let Some(link) = opening.terms.link {
+            self.contexts.locks.insert(link.context, opening.turn);
+        }
+    }
+
+    /// Reserves all the tokens that a turn can still use.
+    fn reserve(&mut self, step: &mut Step, id: TurnId) {
+        if let Some(Remembered { turn, bill, .. }) = self.turns.by_id.get_mut(&id) {
+            let new = bill.running(turn.opening.terms.tokens);
+            self.ledger.charge(step, &turn.opening, bill, new);
+        }
+    }
+
+    /// Undoes `occupy` and `reserve` for a turn that is about to close, and charges what it used.
+    fn settle(&mut self, step: &mut Step, id: TurnId, outcome: &Outcome) {
+        let Some(Remembered { turn, bill, .. }) = self.turns.by_id.get_mut(&id) else {
+            return;
+        };
+        let new = bill.ended(outcome);
+        self.ledger.charge(step, &turn.opening, bill, new);
+        if turn.closed.is_none() {
+            self.meters.count(&turn.opening, -1);
+            if let Some(link) = turn.opening.terms.link {
+                self.contexts.locks.remove(&link.context);
+            }
+        }
     }
 
     fn save_turn(&self, step: &mut Step, turn: TurnId, forgotten: &[Remembered]) {

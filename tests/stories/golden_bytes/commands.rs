@@ -3,16 +3,21 @@
 use izar_common::chat::{Class, Finish};
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, RepairOutcome};
-use izar_common::id::{DeploymentId, KeyId, NodeId, NumericsId, ProjectId, TenantId};
+use izar_common::id::{ContextId, DeploymentId, KeyId, NodeId, NumericsId, ProjectId, TenantId};
 use izar_common::manifest::Kind;
 use izar_controller::sampling::Sampling as Sampled;
 use izar_controller::state::command::{Batch, Command, Origin};
+use izar_controller::state::contexts::Link;
 use izar_controller::state::last_backup::LastBackup;
 use izar_controller::state::level::Program;
+use izar_controller::state::nonces::Nonce;
+use izar_controller::state::policy::{Operation, Policy};
+use izar_controller::state::quota;
 use izar_controller::state::repairs::Target;
-use izar_controller::state::turns::{Once, Opening, Outcome};
+use izar_controller::state::turns::{Once, Opening, Outcome, Terms};
+use izar_controller::state::usage::Day;
 use izar_controller::state::{
-    Constraints, Deployment, Key, KeyStatus, Placement, Plan, Project, Standing, Tenant,
+    Constraints, Credential, Deployment, Key, KeyStatus, Placement, Plan, Project, Standing, Tenant,
 };
 
 use super::Frames;
@@ -47,6 +52,13 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::DeleteKey(_) => "delete-key",
         Command::RevokeCertificates(_) => "revoke-certificates",
         Command::RehashKey { .. } => "rehash-key",
+        Command::SetPolicy { .. } => "set-policy",
+        Command::AddSecret { .. } => "add-secret",
+        Command::RetireSecret(_) => "retire-secret",
+        Command::CountRequest(_) => "count-request",
+        Command::AppendTurn { .. } => "append-turn",
+        Command::DeleteContexts { .. } => "delete-contexts",
+        Command::Expire => "expire",
     };
     let origin = Origin {
         node: name::<NodeId>("c1"),
@@ -105,11 +117,30 @@ pub fn batch(origin: &Origin, commands: Vec<Command>) -> Batch {
 /// One command of each kind. `CloseTurn` is missing, because it has a separate file for each
 /// outcome.
 pub fn all_commands(origin: &Origin) -> Vec<Command> {
+    let policy = Policy {
+        operations: Some(vec![Operation::Chat, Operation::Usage]),
+        models: Some(vec![name("echo")]),
+        networks: Some(vec![name("192.0.2.0/24"), name("2001:db8::/32")]),
+        expires_ms: Some(1 << 41),
+        calls_per_day: Some(1000),
+        tokens_per_day: Some(1 << 33),
+        requests_per_second: Some(200),
+        burst: Some(400),
+        concurrent_requests: Some(8),
+    };
+    let nonce = Nonce {
+        signed_ms: 1_795_521_600_000,
+        digest: 1 << 60,
+    };
+    let context = ContextId(job().turn);
     let key = Key {
         id: name::<KeyId>("key-1"),
         project: name::<ProjectId>("default"),
-        secret_hash: hash(8),
-        pepper: hash(13),
+        credential: Credential::Bearer {
+            secret_hash: hash(8),
+            pepper: hash(13),
+        },
+        policy: policy.clone(),
         max_concurrent: 256,
         status: KeyStatus::Active,
         created: Hlc(1 << 50),
@@ -146,6 +177,16 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             request: hash(12),
         }),
         provisional: true,
+        terms: Terms {
+            day: Day(20_261_124),
+            tokens: 316,
+            rate_ms: 1 << 40,
+            nonce: Some(nonce),
+            link: Some(Link {
+                context,
+                parent: None,
+            }),
+        },
     };
     let labels = [("rack".to_owned(), "r7".to_owned())].into();
     let constraints = Constraints {
@@ -170,6 +211,9 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
     let tenant = Tenant {
         id: name("bank"),
         weight: 3,
+        time_zone: "Asia/Shanghai".into(),
+        context_hours: 48,
+        context_mib: 300,
     };
     let project = Project {
         id: name("desk"),
@@ -177,6 +221,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         class: Class::Urgent,
         deadline_ms: 200,
         available: true,
+        policy: Policy::default(),
     };
     let draining = Standing::Draining { within_ms: 30_000 };
     vec![
@@ -262,5 +307,34 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             secret_hash: hash(14),
             pepper: hash(15),
         },
+        Command::SetPolicy {
+            key: name("key-1"),
+            policy,
+        },
+        Command::AddSecret {
+            key: name("key-2"),
+            sealed: vec![1, 2, 3],
+        },
+        Command::RetireSecret(name("key-2")),
+        Command::CountRequest(quota::Request {
+            key: name("key-2"),
+            nonce: Some(nonce),
+            rate_ms: 1 << 40,
+        }),
+        Command::AppendTurn {
+            turn: job().turn,
+            outcome: Outcome::Finished {
+                finish: Finish::Stop,
+                usage: usage(),
+                inexact: false,
+                numerics: None,
+            },
+            sealed: vec![4, 5, 6],
+        },
+        Command::DeleteContexts {
+            project: name("desk"),
+            context: Some(context),
+        },
+        Command::Expire,
     ]
 }

@@ -148,6 +148,7 @@ mod tests {
                 },
                 once: None,
                 provisional: false,
+                terms: Default::default(),
             },
             opened: Hlc::from_ms(11_535),
             closed: None,

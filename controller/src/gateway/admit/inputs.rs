@@ -44,6 +44,21 @@ pub enum Cut {
     Tokens(u32),
 }
 
+impl Cut {
+    /// Reads `truncate_prompt_tokens` as vLLM does: -1 stands for the model's context length.
+    pub fn read(most: i128) -> Result<Self, Error> {
+        match u32::try_from(most) {
+            Ok(most) if most > 0 => Ok(Cut::Tokens(most)),
+            _ if most == -1 => Ok(Cut::Context),
+            _ => {
+                let field = "truncate_prompt_tokens";
+                let message = format!("`{field}` is {most}; it must be -1 or a number of tokens");
+                Err(Error::invalid(field, message))
+            }
+        }
+    }
+}
+
 /// Checks a request for vectors, step by step.
 pub async fn admit(
     gateway: &Gateway,
@@ -53,7 +68,7 @@ pub async fn admit(
 ) -> Result<Box<Admitted>, Error> {
     let key = &caller.key.id;
     let config = gateway.config();
-    let served = models::find(&config, &gateway.agents, &gateway.catalog, &inputs.model)?;
+    let served = models::find(gateway, &caller, &inputs.model)?;
     let is_suited = inputs.wanted == Wanted::Rankings || served.text.separator().is_none();
     let Some(dimensions) = served.text.dimensions().filter(|_| is_suited) else {
         return Err(models::unsuited(&config, &inputs.model, inputs.wanted));
@@ -105,6 +120,7 @@ pub async fn admit(
         claim: Claim::Begin { once: None },
         capsule: Vec::new(),
         place: None,
+        pending: None,
         memory,
     }))
 }

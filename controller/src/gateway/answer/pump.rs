@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
 use izar_common::id::{NumericsId, WorkerId};
+use izar_common::text::reply::Kind;
 use tokio::time::Instant;
 
-use super::{Client, Ended, job};
+use super::{Client, Ended, job, record};
 use crate::agents::{AgentLost, JobStream, NoPlace};
 use crate::gateway::Gateway;
 use crate::gateway::admit::Admitted;
@@ -67,6 +68,10 @@ pub async fn pump(
                 }
             }
         };
+        if request.caller.has_quota() && record::is_given_up(gateway, request.arrival.turn) {
+            let reason = "another connection to the same answer has ended it".to_owned();
+            return (Ended::Failed(Error::Interrupted { reason }), pump.usage());
+        }
         let ended = match happened {
             Happened::Event(event) => pump.event(at, event, client),
             Happened::Placed(placed) => pump.placed(at, placed, client),
@@ -238,6 +243,8 @@ struct Pump<'a> {
     inexact: bool,
     /// A choice has just lost its worker, so the client needs keep-alives more often.
     moving: bool,
+    /// The answer so far, if it is to be stored.
+    text: String,
 }
 
 impl<'a> Pump<'a> {
@@ -296,6 +303,7 @@ impl<'a> Pump<'a> {
             finish: Finish::Stop,
             inexact,
             moving: false,
+            text: String::new(),
         }
     }
 
@@ -382,6 +390,10 @@ impl<'a> Pump<'a> {
         }
         if !step.shown.is_empty() {
             self.listed.enter(Stage::Answering);
+            if self.request.pending.is_some() {
+                let said = step.shown.pieces().filter(|piece| piece.kind == Kind::Text);
+                self.text.extend(said.map(|piece| piece.text));
+            }
             if client.text(choice, &step.shown, now).is_err() {
                 return Some(Ended::Gone);
             }
@@ -435,6 +447,7 @@ impl<'a> Pump<'a> {
                 recorded,
                 inexact,
                 numerics,
+                text: std::mem::take(&mut self.text),
             });
         }
         client.ended(choice, ending).err().map(|_| Ended::Gone)

@@ -6,41 +6,46 @@
 
 use std::time::Duration;
 
+use izar_common::id::TurnId;
 use tokio::time::Instant;
 
 use super::Stopped;
-use crate::gateway::Gateway;
 use crate::gateway::admit::{Admitted, Claim};
+use crate::gateway::contexts::Pending;
 use crate::gateway::error::Error;
+use crate::gateway::{Gateway, quota};
 use crate::state::command::{Command, Rejection, Reply};
-use crate::state::turns::{Opening, Outcome};
+use crate::state::quota::Exceeded;
+use crate::state::turns::{Opening, Outcome, Terms};
 
 /// Pause after the first failed attempt to record the end of a turn. It doubles after each further
 /// one, up to `MAX_RECORD_PAUSE`.
 const FIRST_RECORD_PAUSE: Duration = Duration::from_millis(100);
 const MAX_RECORD_PAUSE: Duration = Duration::from_secs(2);
 
+/// Refuses a new turn that the replicated state would reject, before it waits for a worker.
+pub(super) fn check_begin(gateway: &Gateway, request: &Admitted) -> Result<(), Error> {
+    if !request.is_new() || !needs_quorum(request) {
+        return Ok(());
+    }
+    let (opening, now) = (opening(gateway, request), gateway.raft.clock().now());
+    match gateway
+        .raft
+        .state()
+        .read(|state| state.check_opening(&opening, now))
+    {
+        // The end of the client's last request may still be on its way to this controller.
+        Ok(()) | Err(Rejection::Quota(Exceeded::Concurrent { .. } | Exceeded::Reserved { .. })) => {
+            Ok(())
+        }
+        Err(rejection) => Err(quota::refusal(gateway, &request.caller, rejection)),
+    }
+}
+
 /// Records that a turn begins, or that this controller continues it. No byte of the answer is sent
 /// before that.
 pub(super) async fn record_begin(gateway: &Gateway, request: &Admitted) -> Result<(), Stopped> {
-    let opening = Opening {
-        turn: request.arrival.turn,
-        tenant: request.caller.tenant.clone(),
-        project: request.caller.key.project.clone(),
-        key: request.caller.key.id.clone(),
-        deployment: request.served.deployment.clone(),
-        revision: request.served.revision,
-        prompt_tokens: request.prompt.len() as u32,
-        max_tokens: request.sampling.max_tokens,
-        stream: request.stream,
-        origin: gateway.raft.origin().clone(),
-        once: if let Claim::Begin { once } = request.claim {
-            once
-        } else {
-            None
-        },
-        provisional: false,
-    };
+    let opening = opening(gateway, request);
     if !gateway.leaderless.ends(&gateway.leadership).await {
         return note_begin(gateway, request, opening, "no leader is known", false).await;
     }
@@ -61,10 +66,47 @@ pub(super) async fn record_begin(gateway: &Gateway, request: &Admitted) -> Resul
         Ok(Reply::Rejected(Rejection::UnknownTurn(_))) => {
             Err(Stopped::failed(Error::UnknownStream, false))
         }
-        Ok(Reply::Rejected(rejection)) => Err(Stopped::failed(rejection.into(), false)),
+        Ok(Reply::Rejected(rejection)) => Err(Stopped::failed(
+            quota::refusal(gateway, &request.caller, rejection),
+            false,
+        )),
         // It may still be committed after we have stopped waiting.
         Err(unavailable) => note_begin(gateway, request, opening, &unavailable.reason, true).await,
     }
+}
+
+fn opening(gateway: &Gateway, request: &Admitted) -> Opening {
+    let answers = u64::from(request.sampling.max_tokens) * u64::from(request.choices);
+    Opening {
+        turn: request.arrival.turn,
+        tenant: request.caller.tenant.clone(),
+        project: request.caller.key.project.clone(),
+        key: request.caller.key.id.clone(),
+        deployment: request.served.deployment.clone(),
+        revision: request.served.revision,
+        prompt_tokens: request.prompt.len() as u32,
+        max_tokens: request.sampling.max_tokens,
+        stream: request.stream,
+        origin: gateway.raft.origin().clone(),
+        once: if let Claim::Begin { once } = request.claim {
+            once
+        } else {
+            None
+        },
+        provisional: false,
+        terms: Terms {
+            day: quota::today(gateway, &request.caller).0,
+            rate_ms: gateway.raft.clock().moving_ms(),
+            tokens: request.prompt.len() as u64 + answers,
+            nonce: request.caller.nonce,
+            link: request.pending.as_ref().map(|pending| pending.link),
+        },
+    }
+}
+
+/// Whether only the replicated state can allow the turn.
+fn needs_quorum(request: &Admitted) -> bool {
+    request.caller.has_quota() || request.caller.nonce.is_some() || request.pending.is_some()
 }
 
 /// Notes a turn that cannot be recorded now on the local disk, if its project allows that.
@@ -79,6 +121,11 @@ async fn note_begin(
     let refused = |reason: String| Err(Stopped::failed(Error::Unavailable { reason }, proposed));
     if !request.caller.project.available {
         return refused(reason.to_owned());
+    }
+    if needs_quorum(request) {
+        return refused(format!(
+            "{reason}; quotas and signed requests need a quorum"
+        ));
     }
     if !matches!(request.claim, Claim::Begin { once: None }) {
         return refused(format!(
@@ -95,6 +142,39 @@ async fn note_begin(
     {
         Ok(()) => Ok(()),
         Err(error) => refused(format!("{reason}; {error}")),
+    }
+}
+
+/// Whether a turn is recorded as cancelled or failed. Several connections can read one turn, and the
+/// end of one of them returns the turn's share of the quotas; the others must not go on without it.
+pub(super) fn is_given_up(gateway: &Gateway, turn: TurnId) -> bool {
+    gateway.raft.state().read(|state| {
+        let closed = state.turn(&turn).and_then(|turn| turn.closed.as_ref());
+        matches!(
+            closed,
+            Some((_, Outcome::Cancelled { .. } | Outcome::Failed { .. }))
+        )
+    })
+}
+
+/// Records that a turn has finished, and adds it to its context.
+pub(super) async fn append(
+    gateway: &Gateway,
+    request: &Admitted,
+    pending: &Pending,
+    answer: &str,
+    outcome: Outcome,
+) -> Result<(), Error> {
+    let turn = request.arrival.turn;
+    let sealed = pending.seal(gateway, &request.caller, turn, answer);
+    let command = Command::AppendTurn {
+        turn,
+        outcome,
+        sealed,
+    };
+    match gateway.raft.propose(command).await? {
+        Reply::Done => Ok(()),
+        Reply::Rejected(rejection) => Err(quota::refusal(gateway, &request.caller, rejection)),
     }
 }
 

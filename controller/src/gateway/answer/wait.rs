@@ -9,7 +9,7 @@ use izar_common::chat::Class;
 use izar_common::id::TenantId;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Client, Ended};
+use super::{Client, Ended, record};
 use crate::gateway::Gateway;
 use crate::gateway::admit::Admitted;
 use crate::gateway::error::Error;
@@ -29,6 +29,7 @@ pub(super) async fn wait(
     listed: &Listed,
     client: &mut Client,
 ) -> Result<(), Ended> {
+    record::check_begin(gateway, request).map_err(Ended::Failed)?;
     let waited = wait_for_key(gateway, request, listed, client).await?;
     let place = gateway.places.clone().try_acquire_owned();
     request.place = Some(place.map_err(|_| Ended::Failed(Error::Overloaded))?);

@@ -452,7 +452,11 @@ impl Http2 {
     async fn connect(server: &Server) -> (Self, tokio::task::JoinHandle<()>) {
         let (mut ours, theirs) = tokio::io::duplex(1 << 16);
         let acceptor = server.acceptor.clone();
-        let serving = tokio::spawn(async move { acceptor.serve(theirs, true).await });
+        let serving = tokio::spawn(async move {
+            acceptor
+                .serve(Box::new(theirs), [127, 0, 0, 1].into(), true)
+                .await
+        });
         ours.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
             .await
             .unwrap();

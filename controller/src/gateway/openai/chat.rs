@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use std::fmt;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Response};
+use axum::http::Response;
 use izar_common::chat::{Conversation, Message, Role, ToolCall, ToolChoice};
 use izar_common::id::TurnId;
 use serde::de::{self, Deserialize, Deserializer, SeqAccess, Visitor};
@@ -15,7 +15,6 @@ use serde_json::Value;
 
 use super::parameters::Parameters;
 use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse};
-use crate::gateway::auth;
 use crate::gateway::dialect::{
     self, Answer, Dialect, Events, Head, Options, Prompt, Reasoning, Request,
 };
@@ -39,10 +38,6 @@ impl Dialect for Chat {
 
     fn route(&self) -> &'static str {
         "/v1/chat/completions"
-    }
-
-    fn key<'a>(&self, headers: &'a HeaderMap) -> Result<&'a str, Error> {
-        auth::bearer(headers)
     }
 
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {

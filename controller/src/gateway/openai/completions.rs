@@ -3,7 +3,7 @@
 use std::fmt;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Response};
+use axum::http::Response;
 use izar_common::chat::Token;
 use serde::Serialize;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, SeqAccess, Visitor};
@@ -11,10 +11,10 @@ use serde_json::Value;
 
 use super::parameters::Parameters;
 use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse};
-use crate::gateway::auth;
 use crate::gateway::dialect::{self, Answer, Dialect, Events, Head, Prompt, Request};
 use crate::gateway::error::Error;
 use crate::gateway::openapi::Shape;
+use crate::state::policy::Operation;
 
 /// OpenAI's default for `max_tokens` of completions. Without a limit, a base model might never end.
 pub const MAX_TOKENS: u64 = 16;
@@ -42,8 +42,8 @@ impl Dialect for Completions {
         "/v1/completions"
     }
 
-    fn key<'a>(&self, headers: &'a HeaderMap) -> Result<&'a str, Error> {
-        auth::bearer(headers)
+    fn operation(&self) -> Operation {
+        Operation::Completions
     }
 
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {

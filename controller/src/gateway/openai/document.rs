@@ -304,6 +304,10 @@ pub fn routes() -> Vec<Route> {
     let model = json!({
         "id": "smollm2-135m", "object": "model", "created": 1_766_000_000, "owned_by": "izar", "max_model_len": 2048,
     });
+    let usage = json!({
+        "day": "2026-12-24", "project": "default", "key": "key-5f0c2a9e41d7b386", "model": "smollm2-135m",
+        "calls": 2, "prompt_tokens": 62, "completion_tokens": 40, "reserved_tokens": 0,
+    });
     vec![
         Route::of(&Chat, "Answers a conversation", CHAT_ANSWER, refuse).reads(
             &Chat::body().without(&["prompt", "echo", "best_of"]),
@@ -338,6 +342,13 @@ pub fn routes() -> Vec<Route> {
         rerank::documented("/v1/rerank", refuse),
         rerank::documented("/v2/rerank", refuse),
         rerank::documented("/rerank", refuse),
+        Route::get(
+            "/v1/usage",
+            "Lists the project's usage by day, key and model",
+            Errors::Run,
+            refuse,
+        )
+        .answers(vec![json!({"object": "list", "data": [usage]})], &[]),
         Route::get("/v1/models", "Lists the models", Errors::Key, refuse)
             .answers(vec![json!({"object": "list", "data": [model]})], &[]),
         Route::get("/v1/models/{id}", "Shows a model", Errors::Model, refuse)

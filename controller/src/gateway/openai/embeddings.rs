@@ -168,20 +168,9 @@ pub fn model(model: Option<String>) -> Result<String, Error> {
         .ok_or_else(|| Error::invalid("model", "`model` is required"))
 }
 
-/// Reads `truncate_prompt_tokens` as vLLM does: -1 stands for the model's context length.
+/// Reads `truncate_prompt_tokens`.
 pub fn cut(most: Option<Whole>) -> Result<Option<Cut>, Error> {
-    let Some(Whole(most)) = most else {
-        return Ok(None);
-    };
-    match u32::try_from(most) {
-        Ok(most) if most > 0 => Ok(Some(Cut::Tokens(most))),
-        _ if most == -1 => Ok(Some(Cut::Context)),
-        _ => {
-            let field = "truncate_prompt_tokens";
-            let message = format!("`{field}` is {most}; it must be -1 or a number of tokens");
-            Err(Error::invalid(field, message))
-        }
-    }
+    most.map(|Whole(most)| Cut::read(most)).transpose()
 }
 
 fn dimensions(wanted: Option<Whole>) -> Result<Option<u32>, Error> {

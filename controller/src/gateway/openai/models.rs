@@ -3,6 +3,7 @@
 use izar_common::id::DeploymentId;
 use serde::Serialize;
 
+use crate::gateway::auth::Caller;
 use crate::gateway::error::Error;
 use crate::gateway::models;
 use crate::state::{Config, Deployment};
@@ -35,18 +36,9 @@ fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Optio
     })
 }
 
-/// Lists every name that requests can use: deployments, then aliases. Models that only make
-/// embeddings come last, because many clients chat with the first model.
-pub fn list(config: &Config) -> Vec<u8> {
-    let names = config.deployments.keys().chain(config.aliases.keys());
-    let mut found: Vec<_> = names
-        .filter_map(|name| Some((name, models::look_up(config, name.as_str())?)))
-        .collect();
-    found.sort_by_key(|(_, deployment)| {
-        let model = config.models.get(&deployment.revision);
-        model.is_some_and(|model| model.manifest.is_encoder())
-    });
-    let data = found
+/// Lists every name that the caller can use.
+pub fn list(config: &Config, caller: &Caller) -> Vec<u8> {
+    let data = models::listed(config, caller)
         .into_iter()
         .filter_map(|(name, deployment)| model(config, name, deployment))
         .collect();
@@ -58,7 +50,8 @@ pub fn list(config: &Config) -> Vec<u8> {
 }
 
 /// Describes one deployment or alias.
-pub fn one(config: &Config, name: &str) -> Result<Vec<u8>, Error> {
+pub fn one(config: &Config, caller: &Caller, name: &str) -> Result<Vec<u8>, Error> {
+    models::check_scope(config, caller, name)?;
     let named = name.parse().ok().zip(models::look_up(config, name));
     let found = named.and_then(|(name, deployment)| model(config, &name, deployment));
     let model = found.ok_or_else(|| models::unknown(config, name))?;

@@ -8,7 +8,6 @@ mod form;
 mod tokens;
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
 use izar_common::chat::{TOP_LOGPROBS, Token, Tool, ToolChoice};
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -18,7 +17,7 @@ use super::thinking::{self, ReasoningIn, Switch};
 use super::values::{Biases, Logprobs, Stop, Whole};
 use super::{Kind, completions, fields, tools};
 use crate::gateway::body;
-use crate::gateway::dialect::{self, Options, Truncation, Variable};
+use crate::gateway::dialect::{self, Options, Truncation, Variable, within};
 use crate::gateway::error::Error;
 
 /// The most choices of a request. Each one is computed separately and costs as much as another
@@ -325,25 +324,6 @@ fn seed(Whole(seed): Whole) -> Result<Option<u64>, Error> {
             "seed",
             format!("`seed` is {seed}; it must fit into 64 bits"),
         )),
-    }
-}
-
-/// Checks that a number is in a range.
-pub fn within(
-    name: &str,
-    value: Option<f64>,
-    range: RangeInclusive<f64>,
-) -> Result<Option<f32>, Error> {
-    match value {
-        Some(value) if !range.contains(&value) => {
-            let message = format!(
-                "`{name}` is {value}; it must be from {} to {}",
-                range.start(),
-                range.end()
-            );
-            Err(Error::invalid(name, message))
-        }
-        value => Ok(value.map(|value| value as f32)),
     }
 }
 

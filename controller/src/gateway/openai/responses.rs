@@ -8,13 +8,13 @@ mod output;
 mod request;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Response};
+use axum::http::Response;
 
 use super::error;
+use crate::gateway::body;
 use crate::gateway::dialect::{Answer, Dialect, Events, Head, Request};
 use crate::gateway::error::Error;
 use crate::gateway::openapi::Shape;
-use crate::gateway::{auth, body};
 use output::Output;
 
 /// The dialect of `POST /v1/responses`.
@@ -34,10 +34,6 @@ impl Dialect for Responses {
 
     fn route(&self) -> &'static str {
         "/v1/responses"
-    }
-
-    fn key<'a>(&self, headers: &'a HeaderMap) -> Result<&'a str, Error> {
-        auth::bearer(headers)
     }
 
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {

@@ -5,15 +5,14 @@
 //! limits of their key while they are prepared, like any other.
 
 use axum::body::Body;
-use axum::extract::State;
-use axum::http::{Request, Response};
+use axum::http::Response;
 use izar_common::chat::Token;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::Chat;
 use super::completions::Item;
 use super::embeddings::model;
-use super::{Chat, finish, take};
 use crate::gateway::admit;
 use crate::gateway::dialect::{Dialect, Options, Prompt};
 use crate::gateway::error::Error;
@@ -64,26 +63,6 @@ struct Detokenized {
     prompt: String,
 }
 
-/// Answers `POST /tokenize`.
-pub async fn tokenize(State(gateway): State<Gateway>, request: Request<Body>) -> Response<Body> {
-    let (arrival, taken) = take(&gateway, request).await;
-    let answered = match taken {
-        Ok(taken) => to_tokens(&gateway, taken).await,
-        Err(error) => Err(error),
-    };
-    finish(&gateway, &arrival, answered)
-}
-
-/// Answers `POST /detokenize`.
-pub async fn detokenize(State(gateway): State<Gateway>, request: Request<Body>) -> Response<Body> {
-    let (arrival, taken) = take(&gateway, request).await;
-    let answered = match taken {
-        Ok(taken) => to_text(&gateway, taken).await,
-        Err(error) => Err(error),
-    };
-    finish(&gateway, &arrival, answered)
-}
-
 /// Describes `POST /tokenize` for `/openapi.json`.
 pub fn to_tokens_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
     let notes = [
@@ -124,7 +103,8 @@ pub fn to_text_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
         .answers(vec![json!({"prompt": "Hello"})], &[])
 }
 
-async fn to_tokens(gateway: &Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+/// Answers `POST /tokenize`.
+pub async fn tokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
     let Asked {
         model,
         mut prompt,
@@ -132,25 +112,22 @@ async fn to_tokens(gateway: &Gateway, taken: Taken) -> Result<Response<Body>, Er
         special,
         names,
     } = parse(&taken.body)?;
-    let served = find(gateway, &model)?;
+    let served = models::find(&gateway, &taken.caller, &model)?;
     admit::set_variables(&served, &mut prompt, &mut options)?;
     let work = move || encode(&served, &prompt, special, names);
-    prepare(gateway, taken, work).await
+    prepare(&gateway, taken, work).await
 }
 
-async fn to_text(gateway: &Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+/// Answers `POST /detokenize`.
+pub async fn detokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
     let asked: Detokenize = body::parse(&taken.body)?;
-    let served = find(gateway, &model(asked.model)?)?;
+    let served = models::find(&gateway, &taken.caller, &model(asked.model)?)?;
     let tokens = tokens(asked.tokens, served.vocabulary)?;
     let work = move || {
         let prompt = served.text.decode(&tokens);
         Ok(write(&Detokenized { prompt }))
     };
-    prepare(gateway, taken, work).await
-}
-
-fn find(gateway: &Gateway, name: &str) -> Result<Served, Error> {
-    models::find(&gateway.config(), &gateway.agents, &gateway.catalog, name)
+    prepare(&gateway, taken, work).await
 }
 
 /// Does the work on one of the threads for long prompts. Its memory depends on the body's size.

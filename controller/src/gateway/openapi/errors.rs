@@ -9,7 +9,14 @@ use crate::gateway::error::Error;
 pub fn of(routes: Errors) -> Vec<Error> {
     match routes {
         Errors::Never => Vec::new(),
-        Errors::Key => vec![Error::NoKey, Error::WrongKey],
+        Errors::Key => vec![
+            Error::NoKey,
+            Error::WrongKey,
+            Error::ExpiredKey,
+            Error::OutOfScope {
+                what: "the operation `chat`".into(),
+            },
+        ],
         Errors::Model => [of(Errors::Key), vec![unknown_model()]].concat(),
         Errors::Metrics => vec![Error::NoMetrics, Error::WrongMetricsToken],
         Errors::Run => [of(Errors::Model), run()].concat(),
@@ -59,6 +66,14 @@ fn run() -> Vec<Error> {
             limit: 4,
             retry_after_s: 2,
         },
+        Error::RateLimited {
+            reason: "this key is at its limit of 200 requests per second".into(),
+            retry_after_s: 1,
+        },
+        Error::QuotaSpent {
+            reason: "this key has used its 100000 calls for today".into(),
+            retry_after_s: 3600,
+        },
         Error::MemoryShare,
         Error::ReplicasFull {
             reason: "all replicas of smollm2-135m are busy".into(),
@@ -105,7 +120,16 @@ mod tests {
         let mut codes: Vec<&str> = table.split('"').skip(1).step_by(2).collect();
         // A type, and the errors of paths and methods that have no route.
         let others = ["rate_limit_error", "unknown_url", "method_not_supported"];
-        codes.retain(|code| !others.contains(code));
+        // Only the signed API has these, and `docs/signed-api.md` lists them.
+        let signed = [
+            "invalid_signature",
+            "clock_skew",
+            "nonce_used",
+            "storage_full",
+            "context_not_found",
+            "context_busy",
+        ];
+        codes.retain(|code| !others.contains(code) && !signed.contains(code));
         assert!(codes.len() > 20, "{codes:?}");
         let documented: Vec<_> = [of(Errors::Run), of(Errors::Metrics)]
             .concat()

@@ -40,6 +40,7 @@ fn head(dialect: &dyn Dialect, requests: &[&str]) -> Option<Head> {
     let options = request?.options;
     Some(Head {
         turn: TurnId(0x0197_3a5c_0f2e_4b6d_8c1a_7e5f_3d2b_1c09),
+        context: None,
         created: 1_766_000_000,
         model: DeploymentId::new("smollm2-135m").expect("a valid name"),
         prompt_tokens: USAGE.prompt_tokens,

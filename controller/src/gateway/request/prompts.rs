@@ -69,15 +69,11 @@ pub async fn answer(
             "Idempotency-Key and Last-Event-ID are not supported for requests with several prompts";
         return Err(Error::invalid(request.prompt_field, message));
     }
-    let served = models::find(
-        &gateway.config(),
-        &gateway.agents,
-        &gateway.catalog,
-        &request.model,
-    )?;
+    let served = models::find(gateway, &received.caller, &request.model)?;
     let turn = received.arrival.turn;
     let head = Head {
         turn,
+        context: None,
         created: turn.ms() / 1000,
         model: served.deployment,
         prompt_tokens: 0,
@@ -163,7 +159,9 @@ where
     loop {
         let answer = attempt().await;
         let Err(
-            Error::TooManyRequests { retry_after_s, .. } | Error::QueueFull { retry_after_s, .. },
+            Error::TooManyRequests { retry_after_s, .. }
+            | Error::RateLimited { retry_after_s, .. }
+            | Error::QueueFull { retry_after_s, .. },
         ) = &answer
         else {
             return answer;

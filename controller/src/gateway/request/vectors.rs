@@ -11,7 +11,6 @@ use super::{LARGE_BYTES, Taken, body, json};
 use crate::gateway::admit::inputs::{self, Inputs};
 use crate::gateway::dialect::{Head, Reasoning};
 use crate::gateway::error::Error;
-use crate::gateway::front::Arrival;
 use crate::gateway::{Gateway, answer as turn};
 
 /// Memory for each number of a vector: 4 bytes as it arrives, and at most 16 as text.
@@ -30,22 +29,19 @@ pub struct Asked {
 }
 
 /// Answers a request that `parse` reads.
-pub async fn answer(
-    gateway: &Gateway,
-    arrival: Arrival,
-    taken: Taken,
-    parse: Parse,
-) -> Result<Response<Body>, Error> {
+pub async fn answer(gateway: Gateway, taken: Taken, parse: Parse) -> Result<Response<Body>, Error> {
     // The received body's memory stays reserved until the end: the answer may repeat parts of it.
     let Taken {
         caller,
+        arrival,
         body: received,
         permit,
+        ..
     } = taken;
     let Asked { inputs, write } = at_length(received.len(), || parse(&received))?;
     let (key, model) = (caller.key.id.clone(), inputs.model.clone());
     let dimensions = inputs.dimensions;
-    let admitted = inputs::admit(gateway, arrival, caller, inputs).await;
+    let admitted = inputs::admit(&gateway, arrival, caller, inputs).await;
     let admitted = admitted.inspect_err(|error| {
         let at_ms = arrival.at.elapsed().as_millis() as u64;
         let (code, reason) = (error.row().code, error.to_string());
@@ -60,6 +56,7 @@ pub async fn answer(
 
     let head = Head {
         turn: arrival.turn,
+        context: None,
         created: arrival.turn.ms() / 1000,
         model: admitted.deployment().clone(),
         prompt_tokens: admitted.prompt.len() as u32,
@@ -70,7 +67,7 @@ pub async fn answer(
         reasoning: Reasoning::default(),
         repeated: Default::default(),
     };
-    let mut answer = turn::whole(gateway, admitted).await?;
+    let mut answer = turn::whole(&gateway, admitted).await?;
     let mut vectors = std::mem::take(&mut answer.choices[0].vectors);
     let written = at_length(size_of::<f32>() * numbers, || {
         if let Some(dimensions) = dimensions {

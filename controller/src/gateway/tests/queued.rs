@@ -5,6 +5,7 @@ use serde_json::json;
 use super::world::{KEY, LIMIT, MODEL, Response, World, chat_body, until};
 use crate::gateway::Limits;
 use crate::gateway::running::Stage;
+use crate::state::Credential;
 use crate::state::command::{Command, Reply};
 use crate::state::{Deployment, Key};
 
@@ -23,11 +24,14 @@ async fn narrow() -> World {
     let mut deployment: Deployment = config.deployments[MODEL].clone();
     deployment.id = NARROW.parse().unwrap();
     deployment.engine.max_batch = 1;
-    let first = config.keys_by_hash.values().next().unwrap().clone();
+    let first = config.keys.values().next().unwrap().clone();
     let secret_hash = world.gateway.pepper.keyed_hash(OTHER_KEY);
     let key = Key {
         id: "k3".parse().unwrap(),
-        secret_hash,
+        credential: Credential::Bearer {
+            secret_hash,
+            pepper: world.gateway.pepper.name(),
+        },
         max_concurrent: 1000,
         ..first
     };

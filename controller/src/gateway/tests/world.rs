@@ -18,7 +18,7 @@ use izar_common::clock::{Clock, Hlc};
 use izar_common::health::{Generation, Load, Report, WorkerReport, WorkerState};
 use izar_common::id::{Identity, KeyId, NodeId, NumericsId, ProjectId, Role, TurnId};
 use izar_common::quic::{self, Endpoint, Profile, Sender};
-use izar_common::seal::Pepper;
+use izar_common::seal::{MasterKey, Pepper};
 use izar_common::tls::{Files, NodeTls, pki};
 use izar_common::wire::agent::{
     Assignment, Down, EngineOptions, Recall, Recalled, Resume, Resumed, Submit, Up,
@@ -33,11 +33,13 @@ use tokio_util::task::TaskTracker;
 
 use crate::agents::Agents;
 use crate::catalog::Catalog;
+use crate::gateway::Secrets;
 use crate::gateway::provisional::Provisional;
 use crate::gateway::running::Stage;
 use crate::gateway::{Access, Gateway, Limits};
 use crate::import;
 use crate::raft::{self, Driver, Raft};
+use crate::state::Credential;
 use crate::state::command::{Command, Reply};
 use crate::state::level::Program;
 use crate::state::turns::Turn;
@@ -157,7 +159,10 @@ impl World {
                 raft.clone(),
                 agents.clone(),
                 catalog,
-                pepper.clone(),
+                Secrets {
+                    pepper: pepper.clone(),
+                    master_key: Arc::new(MasterKey::generate()),
+                },
                 provisional,
                 limits,
                 access,
@@ -213,8 +218,11 @@ impl World {
         let key = |id: &str, secret: &str| Key {
             id: KeyId::new(id).unwrap(),
             project: ProjectId::new("default").unwrap(),
-            secret_hash: pepper.keyed_hash(secret),
-            pepper: pepper.name(),
+            credential: Credential::Bearer {
+                secret_hash: pepper.keyed_hash(secret),
+                pepper: pepper.name(),
+            },
+            policy: Default::default(),
             max_concurrent: MAX_CONCURRENT,
             status: KeyStatus::Active,
             created: Hlc::default(),

@@ -15,9 +15,9 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use crate::gateway::content::Content;
-use crate::gateway::dialect::{self, Options, Prompt, Request};
+use crate::gateway::dialect::{self, Options, Prompt, Request, within};
 use crate::gateway::error::Error;
-use crate::gateway::openai::parameters::{share, within};
+use crate::gateway::openai::parameters::share;
 use crate::gateway::openai::thinking;
 use crate::gateway::schema;
 use crate::gateway::tools::Tools;

@@ -1,0 +1,144 @@
+//! The options that set scopes and quotas, the same for keys and projects.
+
+use std::net::IpAddr;
+
+use clap::Args;
+use izar_controller::calendar;
+use izar_controller::state::policy::Policy;
+use serde_json::{Value, json};
+
+use crate::show;
+
+#[derive(Debug, Args)]
+#[group(id = "policy")]
+#[command(next_help_heading = "Scopes and quotas")]
+pub struct Options {
+    /// Allowed operations, separated by commas (chat, completions, embeddings, models, usage), or
+    /// `any`
+    #[arg(long, value_name = "LIST", value_parser = names)]
+    operations: Option<Value>,
+    /// Allowed models or aliases, separated by commas, or `any`
+    #[arg(long, value_name = "LIST", value_parser = names)]
+    models: Option<Value>,
+    /// Allowed client addresses or networks, such as 192.0.2.0/24, separated by commas, or `any`
+    #[arg(long, value_name = "LIST", value_parser = networks)]
+    networks: Option<Value>,
+    /// When access ends, such as 2027-06-30T18:00:00+08:00, or `never`
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    expires: Option<Value>,
+    /// Calls per day in the tenant's time zone, or `unlimited` [new key pairs: 100000]
+    #[arg(long, value_name = "N", value_parser = limit)]
+    calls_per_day: Option<Value>,
+    /// Tokens of prompts and answers per day, or `unlimited`
+    #[arg(long, value_name = "N", value_parser = limit)]
+    tokens_per_day: Option<Value>,
+    /// Requests per second, or `unlimited` [new key pairs: 200]
+    #[arg(long, value_name = "N", value_parser = limit)]
+    requests_per_second: Option<Value>,
+    /// Requests that may arrive at once after a pause [default: the same as --requests-per-second]
+    #[arg(long, value_name = "N")]
+    burst: Option<u64>,
+    /// Requests running at once on all controllers together, or `unlimited`
+    #[arg(long, value_name = "N", value_parser = limit)]
+    concurrent_requests: Option<Value>,
+}
+
+impl Options {
+    /// The fields that change, as the admin socket expects them.
+    pub fn changes(self) -> Value {
+        // A burst belongs to its rate, so a new rate resets it.
+        let sets_burst = self.burst.is_some() || self.requests_per_second.is_some();
+        let fields = [
+            ("operations", self.operations),
+            ("models", self.models),
+            ("networks", self.networks),
+            ("expires_ms", self.expires),
+            ("calls_per_day", self.calls_per_day),
+            ("tokens_per_day", self.tokens_per_day),
+            ("requests_per_second", self.requests_per_second),
+            ("burst", sets_burst.then(|| json!(self.burst))),
+            ("concurrent_requests", self.concurrent_requests),
+        ];
+        fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+            .collect()
+    }
+}
+
+/// A policy in one line; a dash if it allows everything.
+pub fn summary(policy: &Policy) -> String {
+    fn list<T>(items: &Option<Vec<T>>, word: fn(&T) -> String) -> Option<String> {
+        Some(
+            items
+                .as_ref()?
+                .iter()
+                .map(word)
+                .collect::<Vec<_>>()
+                .join(","),
+        )
+    }
+    let parts = [
+        list(&policy.operations, |operation| {
+            operation.as_str().to_owned()
+        }),
+        list(&policy.models, ToString::to_string).map(|models| format!("with {models}")),
+        list(&policy.networks, ToString::to_string).map(|networks| format!("from {networks}")),
+        policy
+            .expires_ms
+            .map(|ms| format!("until {} UTC", show::time(ms))),
+        policy.calls_per_day.map(|n| format!("{n} calls/day")),
+        policy.tokens_per_day.map(|n| format!("{n} tokens/day")),
+        policy
+            .requests_per_second
+            .map(|n| format!("{n} requests/s")),
+        policy.burst.map(|n| format!("burst {n}")),
+        policy
+            .concurrent_requests
+            .map(|n| format!("{n} concurrent")),
+    ];
+    show::or_dash(
+        parts
+            .into_iter()
+            .flatten()
+            .reduce(|all, part| format!("{all}; {part}")),
+    )
+}
+
+fn names(text: &str) -> Result<Value, String> {
+    Ok(entries(text, str::to_owned))
+}
+
+fn networks(text: &str) -> Result<Value, String> {
+    Ok(entries(text, |entry| match entry.parse() {
+        Ok(IpAddr::V4(_)) => format!("{entry}/32"),
+        Ok(IpAddr::V6(_)) => format!("{entry}/128"),
+        Err(_) => entry.to_owned(),
+    }))
+}
+
+fn entries(text: &str, read: fn(&str) -> String) -> Value {
+    match text {
+        "any" => Value::Null,
+        _ => text.split(',').map(str::trim).map(read).collect(),
+    }
+}
+
+fn time(text: &str) -> Result<Value, &'static str> {
+    match text {
+        "never" => Ok(Value::Null),
+        _ => calendar::parse_time(text)
+            .map(Value::from)
+            .ok_or("use a time with its offset, such as 2027-06-30T18:00:00+08:00, or `never`"),
+    }
+}
+
+fn limit(text: &str) -> Result<Value, &'static str> {
+    match text {
+        "unlimited" => Ok(Value::Null),
+        _ => text
+            .parse::<u64>()
+            .map(Value::from)
+            .map_err(|_| "use a whole number or `unlimited`"),
+    }
+}

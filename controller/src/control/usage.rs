@@ -1,0 +1,104 @@
+//! What projects have used and stored. Operators can list and delete conversations, but not read them.
+
+use axum::Json;
+use axum::extract::{Path, State as Extract};
+use izar_common::id::{ContextId, ProjectId};
+use serde::Deserialize;
+
+use super::Shared;
+use super::error::Error;
+use super::listings::{Asked, query};
+use super::view::{DeletedContexts, Usage};
+use crate::reports::{self, ContextPage, Period};
+use crate::state::Config;
+use crate::state::command::{Command, Rejection};
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct UsageQuery {
+    project: Option<String>,
+    from: Option<String>,
+    to: Option<String>,
+    stale: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct PageQuery {
+    after: Option<String>,
+    stale: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct DeleteQuery {
+    /// `None`: all contexts of the project.
+    context: Option<String>,
+    dry_run: bool,
+}
+
+pub async fn usage(
+    Extract(control): Shared,
+    asked: Asked<UsageQuery>,
+) -> Result<Json<Usage>, Error> {
+    let asked = query(asked)?;
+    let config = control.config(asked.stale).await?;
+    let project = asked
+        .project
+        .map(|name| project(&config, name))
+        .transpose()?;
+    let period = Period {
+        from: asked.from,
+        to: asked.to,
+    };
+    let state = control.parts.raft.state();
+    let usage = state.read(|state| reports::usage(state, project.as_ref(), &period));
+    let usage = usage.map_err(|error| Error::Invalid(error.to_string()))?;
+    Ok(Json(Usage { usage }))
+}
+
+pub async fn contexts(
+    Extract(control): Shared,
+    Path(name): Path<String>,
+    asked: Asked<PageQuery>,
+) -> Result<Json<ContextPage>, Error> {
+    let asked = query(asked)?;
+    let project = project(&*control.config(asked.stale).await?, name)?;
+    let after = context_id(asked.after)?;
+    let state = control.parts.raft.state();
+    Ok(Json(
+        state.read(|state| reports::contexts(state, &project, after)),
+    ))
+}
+
+pub async fn delete_contexts(
+    Extract(control): Shared,
+    Path(name): Path<String>,
+    asked: Asked<DeleteQuery>,
+) -> Result<Json<DeletedContexts>, Error> {
+    let DeleteQuery { context, dry_run } = query(asked)?;
+    let project = project(&*control.current().await?, name)?;
+    let context = context_id(context)?;
+    let contexts = control.parts.raft.state().read(|state| match context {
+        Some(id) => usize::from(state.context(&project, id, 0).is_some()),
+        None => state.contexts(&project, None).count(),
+    });
+    if !dry_run {
+        control
+            .order(Command::DeleteContexts { project, context })
+            .await?;
+    }
+    Ok(Json(DeletedContexts { contexts, dry_run }))
+}
+
+fn project(config: &Config, name: String) -> Result<ProjectId, Rejection> {
+    let found = config.projects.get(name.as_str());
+    found
+        .map(|project| project.id.clone())
+        .ok_or(Rejection::UnknownProject(name))
+}
+
+fn context_id(text: Option<String>) -> Result<Option<ContextId>, Error> {
+    let id = text.map(|text| text.parse::<ContextId>()).transpose();
+    id.map_err(|error| Error::Invalid(error.to_string()))
+}

@@ -1,0 +1,168 @@
+//! The way into every route that needs a key: authenticate, check scopes, read the body. On the way
+//! out, errors are written in the route's dialect, and responses get the caller's quotas.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::handler::Handler;
+use axum::http::{Request, Response, request};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use izar_common::clock::wall_ms;
+use izar_common::id::KeyId;
+
+use super::{arrival, event_ids, receive, wait_for_intake};
+use crate::gateway::auth::{self, Caller};
+use crate::gateway::dialect::{Dialect, Proof};
+use crate::gateway::error::Error;
+use crate::gateway::front::Arrival;
+use crate::gateway::permits::Permit;
+use crate::gateway::urgency::{self, Urgency};
+use crate::gateway::{Gateway, body, count_refusal, quota};
+use crate::state;
+use crate::state::command::{Command, Reply};
+use crate::state::policy::Operation;
+
+/// The handler of a route that needs a key.
+#[derive(Clone)]
+pub struct Endpoint {
+    /// Decides how callers authenticate and how errors look.
+    dialect: &'static dyn Dialect,
+    operation: Operation,
+    answer: Arc<dyn Fn(Gateway, Taken) -> BoxFuture<'static, Answered> + Send + Sync>,
+}
+
+/// A request whose caller is known and may use the route.
+pub struct Taken {
+    pub arrival: Arrival,
+    pub head: request::Parts,
+    pub caller: Caller,
+    pub body: Bytes,
+    /// For preparing the request; returned as soon as that is done.
+    pub permit: Permit<KeyId>,
+}
+
+type Answered = Result<Response<Body>, Error>;
+
+impl Endpoint {
+    /// A route that `answer` serves.
+    pub fn new<F>(
+        dialect: &'static dyn Dialect,
+        operation: Operation,
+        answer: impl Fn(Gateway, Taken) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Answered> + Send + 'static,
+    {
+        Self {
+            dialect,
+            operation,
+            answer: Arc::new(move |gateway, taken| Box::pin(answer(gateway, taken))),
+        }
+    }
+
+    /// The dialect's own route, which answers with text.
+    pub fn of(dialect: &'static dyn Dialect) -> Self {
+        Self::new(dialect, dialect.operation(), move |gateway, taken| {
+            receive(gateway, dialect, taken)
+        })
+    }
+
+    async fn serve(self, gateway: Gateway, request: Request<Body>) -> Response<Body> {
+        let mut arrival = arrival(request.extensions());
+        let taken = match self.take_in(&gateway, &mut arrival, request).await {
+            Ok(taken) => taken,
+            Err(error) => return self.refuse(&gateway, &error, arrival.urgency),
+        };
+        let limited = taken.caller.has_quota().then(|| taken.caller.clone());
+        let answered = (self.answer)(gateway.clone(), taken).await;
+        let mut response =
+            answered.unwrap_or_else(|error| self.refuse(&gateway, &error, arrival.urgency));
+        if let Some(caller) = limited {
+            quota::write_headers(&gateway, &caller, response.headers_mut());
+        }
+        response
+    }
+
+    /// Authenticates the caller and reads the body, within the limits of the caller's key.
+    async fn take_in(
+        &self,
+        gateway: &Gateway,
+        arrival: &mut Arrival,
+        request: Request<Body>,
+    ) -> Result<Taken, Error> {
+        let (head, mut body) = request.into_parts();
+        let (proof, now_ms) = (self.dialect.proof(&head.headers)?, wall_ms());
+        let caller = match &proof {
+            Proof::Signed(signature) => signature.claimed(&gateway.config(), now_ms)?,
+            Proof::Bearer(secret) => {
+                let caller = auth::authenticate(secret, &gateway.pepper, &gateway.config())?;
+                gateway.rehash(secret, &caller.key);
+                caller
+            }
+        };
+        // Before the body, so that other networks cannot use up the key's permits.
+        caller.check_address(arrival.address)?;
+        let (class, deadline_ms) = (caller.project.class, caller.project.deadline_ms);
+        arrival.urgency = urgency::read(&head.headers, class, deadline_ms, arrival.at)?;
+        arrival.event_ids = event_ids(&head.headers, false)?;
+
+        let permit = wait_for_intake(gateway, &caller, arrival).await?;
+        let charge = gateway.memory.open(&caller.tenant, &caller.key.id);
+        let body = body::read(&mut body, &gateway.limits, charge).await?;
+        if let Proof::Signed(signature) = proof {
+            signature.verify(&caller, &gateway.master_key, &head, &body)?;
+        }
+        caller.check(self.operation, arrival.address, now_ms)?;
+        Ok(Taken {
+            arrival: *arrival,
+            head,
+            caller,
+            body,
+            permit,
+        })
+    }
+
+    /// Writes an error. If the request's deadline will have passed when the client may retry, the
+    /// error tells it not to.
+    fn refuse(&self, gateway: &Gateway, error: &Error, urgency: Urgency) -> Response<Body> {
+        count_refusal(&gateway.metrics, error);
+        let row = error.row();
+        let wait = Duration::from_secs(row.retry_after_s.unwrap_or(0).into());
+        self.dialect
+            .error(error, row.repeatable && !urgency.is_over_after(wait))
+    }
+}
+
+impl Handler<(), Gateway> for Endpoint {
+    type Future = BoxFuture<'static, Response<Body>>;
+
+    fn call(self, request: Request<Body>, gateway: Gateway) -> Self::Future {
+        Box::pin(self.serve(gateway, request))
+    }
+}
+
+/// Counts a request that opens no turn against rate limits, and uses up its nonce. After a signed
+/// request, this controller has applied everything that was acknowledged before it.
+pub async fn count_request(gateway: &Gateway, caller: &mut Caller) -> Result<(), Error> {
+    let has_rate = caller
+        .policies()
+        .iter()
+        .any(|policy| policy.requests_per_second.is_some());
+    if caller.nonce.is_none() && !has_rate {
+        return Ok(());
+    }
+    let (raft, now) = (&gateway.raft, gateway.raft.clock().now());
+    let request = state::quota::Request {
+        key: caller.key.id.clone(),
+        nonce: caller.nonce.take(),
+        rate_ms: raft.clock().moving_ms(),
+    };
+    raft.state()
+        .read(|state| state.check_request(&request, now))?;
+    match raft.propose(Command::CountRequest(request)).await? {
+        Reply::Done => Ok(()),
+        Reply::Rejected(rejection) => Err(rejection.into()),
+    }
+}

@@ -1,0 +1,95 @@
+"""A real cluster of three controllers for one class of tests."""
+
+import json
+import os
+import pathlib
+import secrets
+import signal
+import subprocess
+import tempfile
+import time
+import unittest
+
+import httpx
+from izar_client import APIError, Client, sign
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+IZAR = os.environ.get("IZAR", ROOT / "target/debug/izar")
+HELLO = {"model": "echo", "prompt": "hello", "max_tokens": 4}
+
+
+def until(condition, seconds=60):
+    """Waits until `condition` returns something true."""
+    limit = time.monotonic() + seconds
+    while True:
+        try:
+            seen = condition()
+            if seen:
+                return seen
+        except (APIError, httpx.TransportError, subprocess.CalledProcessError) as error:
+            seen = error
+        assert time.monotonic() < limit, f"still {seen!r} after {seconds} s"
+        time.sleep(0.05)
+
+
+class Cluster(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        folder = tempfile.TemporaryDirectory(prefix="izar-signed-")
+        cls.addClassCleanup(folder.cleanup)
+        cls.folder = pathlib.Path(folder.name)
+        cls.file = cls.folder / "ready.json"
+        line = [IZAR, "dev", "--model", "echo", "--echo-next-ms", "5", "--controllers", "3"]
+        dev = subprocess.Popen([*line, "--dir", cls.folder / "cluster", "--ready-file", cls.file], stdout=subprocess.DEVNULL)
+        cls.addClassCleanup(dev.wait, 60)
+        cls.addClassCleanup(dev.send_signal, signal.SIGINT)
+        until(cls.file.exists)
+        cls.ready = json.loads(cls.file.read_text())
+        os.environ["SSL_CERT_FILE"] = cls.ready["ca"]
+        cls.endpoints = [controller["endpoint"] for controller in cls.controllers()]
+        cls.http = httpx.Client(timeout=30)
+        cls.addClassCleanup(cls.http.close)
+        # It is about noon in this zone, so no quota resets during a test.
+        cls.izar(f"tenants set default --time-zone Etc/GMT{time.gmtime().tm_hour - 12:+}")
+
+    @classmethod
+    def controllers(cls):
+        return [process for process in json.loads(cls.file.read_text())["processes"] if process["role"] == "controller"]
+
+    @classmethod
+    def izar(cls, words, at=0):
+        socket = cls.controllers()[at]["admin_socket"]
+        return json.loads(subprocess.check_output([IZAR, "--json", "--socket", socket, *words.split()]))
+
+    def change(self, words):
+        """Runs a command, and waits until every controller has applied it."""
+        answer = self.izar(words)
+        for at in (1, 2):
+            self.izar("tenants list", at)
+        return answer
+
+    def pair(self, options=""):
+        return self.change(f"keys create --pair {options}")
+
+    def client(self, pair, at=0, max_retries=0, **options):
+        endpoints = self.endpoints[at:] + self.endpoints[:at]
+        client = Client(pair["access_key"], pair["key"], endpoints, max_retries=max_retries, **options)
+        self.addCleanup(client.close)
+        return client
+
+    def signed(self, pair, body=json.dumps(HELLO).encode(), route="POST chat/complete", timestamp=None):
+        """A signed request, for `send`."""
+        method, path = route.replace(" ", " /api/v1/").split()
+        timestamp, nonce = str(timestamp or int(time.time())), secrets.token_hex(8)
+        headers = {"X-DS-AccessKey": pair["access_key"], "X-DS-Timestamp": timestamp, "X-DS-Nonce": nonce}
+        headers["X-DS-Signature"] = sign(pair["key"], method, path, "", timestamp, nonce, body)
+        return {"method": method, "url": path, "headers": headers, "content": body}
+
+    def send(self, request, at=0):
+        return self.http.request(**{**request, "url": self.endpoints[at] + request["url"]})
+
+    def refused(self, code, call, *arguments, **options):
+        with self.assertRaises(APIError) as caught:
+            call(*arguments, **options)
+        self.assertEqual(caught.exception.code, code, caught.exception)
+        return caught.exception
