@@ -25,6 +25,16 @@ use crate::gateway::request::vectors::Asked;
 
 /// The most documents of a request, as Cohere recommends.
 const DOCUMENTS: usize = 1000;
+/// Fields of other servers that are only read to refuse them.
+const REFUSED: &[&str] = &[
+    "max_tokens_per_doc",
+    "max_tokens_per_query",
+    "max_chunks_per_doc",
+    "truncation_side",
+    "use_activation",
+    "raw_scores",
+    "top_k",
+];
 
 #[derive(Debug, FromJson)]
 struct Fields {
@@ -34,7 +44,12 @@ struct Fields {
     top_n: Option<Whole>,
     return_documents: Option<bool>,
     truncate_prompt_tokens: Option<Whole>,
-    max_tokens_per_doc: Option<de::IgnoredAny>,
+    max_tokens_per_doc: Option<u64>,
+    max_tokens_per_query: Option<u64>,
+    truncation_side: Option<String>,
+    use_activation: Option<bool>,
+    raw_scores: Option<bool>,
+    top_k: Option<de::IgnoredAny>,
     max_chunks_per_doc: Option<de::IgnoredAny>,
     rank_fields: Option<Vec<String>>,
 }
@@ -86,7 +101,7 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
         // vLLM's default is 0, which stands for all of them.
         None | Some(Whole(0)) => usize::MAX,
         Some(Whole(most)) => usize::try_from(most).map_err(|_| {
-            let message = format!("`top_n` is {most}; it must be at least 1");
+            let message = format!("`top_n` is {most}; it must be at least 1, or 0 for all");
             Error::invalid("top_n", message)
         })?,
     };
@@ -134,7 +149,7 @@ pub fn documented(path: &'static str, write_error: fn(&Error) -> Response<Body>)
     let documents = ["Cats sleep all day.", "Paris is in France."];
     Route::get(path, summary, Errors::Run, write_error)
         .reads(
-            &Shape::read_by::<Fields>().without(&["max_tokens_per_doc", "max_chunks_per_doc"]),
+            &Shape::read_by::<Fields>().without(REFUSED),
             NOTES,
             json!({"model": "all-minilm-l6-v2", "query": "What is the capital of France?", "documents": documents}),
         )
@@ -152,13 +167,27 @@ fn field(at: usize) -> String {
 /// Refuses what would change the ranking in a way that Izar does not support.
 fn check_fixed(fields: &Fields) -> Result<(), Error> {
     let cut = "to cut long documents, send `truncate_prompt_tokens`";
+    let raw = "scores are never raw logits";
     let by_text = |fields: &Vec<String>| fields.iter().all(|field| field == "text");
     let fixed = [
         (
             "max_tokens_per_doc",
-            fields.max_tokens_per_doc.is_none(),
+            matches!(fields.max_tokens_per_doc, None | Some(0)),
             cut,
         ),
+        (
+            "max_tokens_per_query",
+            matches!(fields.max_tokens_per_query, None | Some(0)),
+            cut,
+        ),
+        (
+            "truncation_side",
+            matches!(fields.truncation_side.as_deref(), None | Some("right")),
+            "texts are cut at their end",
+        ),
+        ("use_activation", fields.use_activation != Some(false), raw),
+        ("raw_scores", fields.raw_scores != Some(true), raw),
+        ("top_k", fields.top_k.is_none(), "use `top_n`"),
         (
             "max_chunks_per_doc",
             fields.max_chunks_per_doc.is_none(),
@@ -314,6 +343,15 @@ mod tests {
                 "documents[0]",
                 "only texts",
             ),
+            (json!({"raw_scores": true}), "raw_scores", "logits"),
+            (json!({"use_activation": false}), "use_activation", "logits"),
+            (json!({"truncation_side": "left"}), "truncation_side", "end"),
+            (
+                json!({"max_tokens_per_query": 1}),
+                "max_tokens_per_query",
+                "cut",
+            ),
+            (json!({"top_k": 1}), "top_k", "top_n"),
             (json!({"top_n": -1}), "top_n", "at least 1"),
             (
                 json!({"max_tokens_per_doc": 9}),
