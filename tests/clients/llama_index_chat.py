@@ -9,7 +9,7 @@ from llama_index.llms.openai_like import OpenAILike
 from report import test
 
 llm = OpenAILike(model=os.environ["IZAR_MODEL"], api_base=os.environ["IZAR_URL"] + "/v1", api_key=os.environ["IZAR_KEY"],
-                 is_chat_model=True, is_function_calling_model=True, max_tokens=100, timeout=300)
+                 is_chat_model=True, is_function_calling_model=True, max_tokens=100, temperature=0, timeout=300)
 question = [ChatMessage(role="user", content="What is the capital of France?")]
 
 
