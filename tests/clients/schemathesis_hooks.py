@@ -9,6 +9,8 @@ import schemathesis
 SELDOM = {"last-event-id", "x-izar-deadline-ms", "x-schemathesis-unknown-property"}
 # The longest answers, because without a limit they can take minutes.
 LIMITS = {"/v1/chat/completions": "max_tokens", "/v1/responses": "max_output_tokens"}
+# The model's context length; larger limits are refused.
+CONTEXT = 8192
 
 
 @schemathesis.hook
@@ -17,7 +19,11 @@ def map_body(context, body):
         if isinstance(body.get("model"), str) and body["model"]:
             body["model"] = os.environ["IZAR_MODEL"]
         if context.operation.path in LIMITS:
-            body.setdefault(LIMITS[context.operation.path], 5)
+            field = LIMITS[context.operation.path]
+            limit = body.get(field)
+            # Invalid limits stay, because they must be refused.
+            if limit is None or (isinstance(limit, int) and 5 < limit <= CONTEXT):
+                body[field] = 5
     return body
 
 
