@@ -168,6 +168,10 @@ impl Link {
             jobs: jobs.clone(),
             sessions: sessions_tx,
         });
+        tasks.spawn(
+            stop.clone()
+                .run_until_cancelled_owned(parts.kept.clone().expire()),
+        );
         for controller in controllers {
             tasks.spawn(keep(parts.clone(), *controller));
         }

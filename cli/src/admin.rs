@@ -4,13 +4,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use futures_util::TryStreamExt;
+use http_body_util::StreamBody;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Frame;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
+use tokio_util::io::ReaderStream;
 
 /// The admin socket of a controller that systemd started.
 pub const DEFAULT_SOCKET: &str = "/run/izar/admin.sock";
@@ -26,6 +31,9 @@ const ANSWER_LIMIT: usize = 64 << 20;
 
 /// The task that drives a connection until it ends.
 type Driver = tokio::task::JoinHandle<hyper::Result<()>>;
+
+/// The body of a request.
+type Outgoing = UnsyncBoxBody<Bytes, std::io::Error>;
 
 /// A controller's admin socket.
 #[derive(Debug, Clone)]
@@ -43,11 +51,13 @@ impl Admin {
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        self.call(Method::GET, path, None, TIMEOUT).await
+        self.call(Method::GET, path, Outgoing::default(), TIMEOUT)
+            .await
     }
 
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        self.call(Method::DELETE, path, None, TIMEOUT).await
+        self.call(Method::DELETE, path, Outgoing::default(), TIMEOUT)
+            .await
     }
 
     pub async fn post<T: DeserializeOwned>(
@@ -64,7 +74,7 @@ impl Admin {
         body: &impl Serialize,
     ) -> anyhow::Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.call(Method::PUT, path, Some(body), TIMEOUT).await
+        self.call(Method::PUT, path, whole(body), TIMEOUT).await
     }
 
     /// Like `post`, with a timeout for long requests.
@@ -75,13 +85,32 @@ impl Admin {
         limit: Duration,
     ) -> anyhow::Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.call(Method::POST, path, Some(body), limit).await
+        self.call(Method::POST, path, whole(body), limit).await
+    }
+
+    /// Sends a file with PUT.
+    pub async fn upload<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        file: tokio::fs::File,
+    ) -> anyhow::Result<T> {
+        let pieces = ReaderStream::with_capacity(file, 256 << 10).map_ok(Frame::data);
+        self.call(
+            Method::PUT,
+            path,
+            StreamBody::new(pieces).boxed_unsync(),
+            IMPORT_TIMEOUT,
+        )
+        .await
     }
 
     /// Returns the metrics in Prometheus format.
     pub async fn metrics(&self) -> anyhow::Result<String> {
-        let answer =
-            tokio::time::timeout(TIMEOUT, self.exchange(Method::GET, "/metrics", None)).await;
+        let answer = tokio::time::timeout(
+            TIMEOUT,
+            self.exchange(Method::GET, "/metrics", Outgoing::default()),
+        )
+        .await;
         let (status, bytes) = answer.context("the controller did not answer within 30 s")??;
         if !status.is_success() {
             bail!("{}", refusal(status.as_u16(), &bytes));
@@ -93,7 +122,7 @@ impl Admin {
         &self,
         method: Method,
         path: &str,
-        body: Option<Vec<u8>>,
+        body: Outgoing,
         limit: Duration,
     ) -> anyhow::Result<T> {
         let listing = method == Method::GET;
@@ -115,14 +144,15 @@ impl Admin {
 
     /// Starts a download. The timeout applies to the beginning of the answer, not to its body.
     pub async fn open(&self, path: &str) -> anyhow::Result<Incoming> {
-        let (response, driver) = tokio::time::timeout(TIMEOUT, self.send(Method::GET, path, None))
-            .await
-            .map_err(|_| {
-                anyhow!(
-                    "the controller did not answer within {} s",
-                    TIMEOUT.as_secs()
-                )
-            })??;
+        let (response, driver) =
+            tokio::time::timeout(TIMEOUT, self.send(Method::GET, path, Outgoing::default()))
+                .await
+                .map_err(|_| {
+                    anyhow!(
+                        "the controller did not answer within {} s",
+                        TIMEOUT.as_secs()
+                    )
+                })??;
         // The task ends with the body.
         drop(driver);
         let status = response.status();
@@ -142,7 +172,7 @@ impl Admin {
         &self,
         method: Method,
         path: &str,
-        body: Option<Vec<u8>>,
+        body: Outgoing,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
         let (response, driver) = self.send(method, path, body).await?;
         let status = response.status();
@@ -162,7 +192,7 @@ impl Admin {
         &self,
         method: Method,
         path: &str,
-        body: Option<Vec<u8>>,
+        body: Outgoing,
     ) -> anyhow::Result<(Response<Incoming>, Driver)> {
         let stream = UnixStream::connect(&self.socket).await.with_context(|| {
             format!(
@@ -179,7 +209,7 @@ impl Admin {
             .uri(path)
             .header("host", "izar")
             .header("content-type", "application/json")
-            .body(Full::new(Bytes::from(body.unwrap_or_default())))
+            .body(body)
             .context("build the request")?;
         let response = sender
             .send_request(request)
@@ -187,6 +217,12 @@ impl Admin {
             .context("send the request to the controller")?;
         Ok((response, driver))
     }
+}
+
+fn whole(body: Vec<u8>) -> Outgoing {
+    Full::from(body)
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 /// The message of an error answer.

@@ -20,6 +20,7 @@ use hyper::body::{Bytes, Incoming};
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
 use izar_controller::backup::archive::Reader;
+use izar_controller::backup::erasures;
 use izar_controller::backup::load::{NeededModel, load};
 use izar_controller::backup::{Header, segment};
 use izar_controller::config::Config;
@@ -123,6 +124,8 @@ pub async fn run(backup: Backup, common: &Common) -> anyhow::Result<()> {
 #[derive(Debug, Serialize)]
 struct Taken {
     kept_as: String,
+    /// Where the list of erasures is.
+    erasures: String,
     bytes: u64,
     #[serde(flatten)]
     header: Header,
@@ -151,15 +154,16 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
         },
     };
     let (header, begin) = coming.begin().await?;
-    let mut upload = place.begin(&header.file_name(), header.models).await?;
-    let poured = tokio::select! {
-        poured = pour(begin, &mut coming, &mut upload) => poured,
-        stopped = interrupted() => stopped.and_then(|()| Err(anyhow!("stopped by a signal"))),
-    };
-    let (kept_as, bytes) = match poured {
-        Ok(()) => upload.finish().await?,
-        Err(error) => return Err(upload.abort(error).await),
-    };
+    let upload = place.begin(&header.file_name(), header.models).await?;
+    let (kept_as, bytes) = store(begin, &mut coming, upload).await?;
+    let (erasures, _) = download(
+        &admin,
+        "/v1/backup/erasures",
+        &place,
+        &erasures::file_name(&header),
+    )
+    .await
+    .with_context(|| format!("{kept_as} is stored, but the list of erasures is not"))?;
     // Segments that were sealed in the meantime.
     ship_trail(&admin, &place)
         .await
@@ -184,6 +188,7 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
         common.json,
         &Taken {
             kept_as,
+            erasures,
             bytes,
             header,
             removed,
@@ -209,20 +214,7 @@ async fn ship_trail(admin: &Admin, place: &Place) -> anyhow::Result<()> {
     let Names { names } = admin.get("/v1/backup/segments").await?;
     let there: BTreeSet<String> = place.names().await?.into_iter().collect();
     for name in names.iter().filter(|name| !there.contains(*name)) {
-        let body = admin.open(&format!("/v1/backup/segments/{name}")).await?;
-        let mut coming = Coming {
-            body,
-            wait: PIECE_TIMEOUT,
-        };
-        let mut upload = place.begin(name, false).await?;
-        let poured = tokio::select! {
-            poured = pour(Bytes::new(), &mut coming, &mut upload) => poured,
-            stopped = interrupted() => stopped.and_then(|()| Err(anyhow!("stopped by a signal"))),
-        };
-        let kept = match poured {
-            Ok(()) => upload.finish().await,
-            Err(error) => return Err(upload.abort(error).await),
-        };
+        let kept = download(admin, &format!("/v1/backup/segments/{name}"), place, name).await;
         // Another controller may have stored it first.
         if let Err(error) = kept
             && !place.names().await?.contains(name)
@@ -231,6 +223,36 @@ async fn ship_trail(admin: &Admin, place: &Place) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Stores what the controller sends for `path`. Returns its location and size.
+pub async fn download(
+    admin: &Admin,
+    path: &str,
+    place: &Place,
+    name: &str,
+) -> anyhow::Result<(String, u64)> {
+    let mut coming = Coming {
+        body: admin.open(path).await?,
+        wait: PIECE_TIMEOUT,
+    };
+    store(Bytes::new(), &mut coming, place.begin(name, false).await?).await
+}
+
+/// Completes an upload, or leaves nothing of it.
+async fn store(
+    begin: Bytes,
+    coming: &mut Coming,
+    mut upload: Upload,
+) -> anyhow::Result<(String, u64)> {
+    let poured = tokio::select! {
+        poured = pour(begin, coming, &mut upload) => poured,
+        stopped = interrupted() => stopped.and_then(|()| Err(anyhow!("stopped by a signal"))),
+    };
+    match poured {
+        Ok(()) => upload.finish().await,
+        Err(error) => Err(upload.abort(error).await),
+    }
 }
 
 /// A backup on its way from the controller.
@@ -333,6 +355,14 @@ async fn prune(place: &Place, like: &Header, keep: usize) -> anyhow::Result<Vec<
     for name in unneeded(place.names().await?, &headers, like) {
         place.remove(&name).await?;
         removed.push(name);
+    }
+    for name in place.names().await? {
+        let position = erasures::position_of(&name, &like.cluster, &like.site);
+        if position
+            .is_some_and(|(life, applied)| life == like.incarnation && applied < like.applied)
+        {
+            place.remove(&name).await?;
+        }
     }
     Ok(removed)
 }
@@ -552,6 +582,7 @@ mod tests {
             version: "0".into(),
             master_key: "0".into(),
             models: false,
+            conversations: false,
             damaged_files: 0,
             trail_from: 0,
             nonce: "0".into(),

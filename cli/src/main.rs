@@ -5,6 +5,7 @@
 //! with `--json`, exactly as the controller sent it.
 #![forbid(unsafe_code)]
 
+mod acts;
 mod admin;
 mod backup;
 mod bench;
@@ -97,7 +98,7 @@ enum Command {
     /// Manage API keys and key pairs, with their scopes and quotas
     #[command(subcommand)]
     Keys(keys::Command),
-    /// Manage tenants and their shares
+    /// Manage tenants, their shares and their storage
     #[command(subcommand)]
     Tenants(tenants::Tenants),
     /// Manage projects: their tenant, scopes, quotas and urgency
@@ -108,6 +109,10 @@ enum Command {
     /// List and delete stored conversations
     #[command(subcommand)]
     Contexts(usage::Contexts),
+    /// Show your name and roles as an administrator
+    Whoami,
+    /// List what administrators changed, newest first; needs the audit role
+    Acts(acts::Options),
     /// Import and deploy models
     #[command(subcommand)]
     Models(models::Command),
@@ -192,6 +197,8 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Projects(command) => tenants::projects(command, &common).await,
             Command::Usage(options) => usage::usage(options, &common).await,
             Command::Contexts(command) => usage::contexts(command, &common).await,
+            Command::Whoami => acts::whoami(&common).await,
+            Command::Acts(options) => acts::list(options, &common).await,
             Command::Models(command) => models::run(command, &common).await,
             Command::Agents(command) => listings::agents(command, &common).await,
             Command::Gpus(command) => gpus::run(command, &common).await,

@@ -6,12 +6,14 @@
 //! directory first. A new life always begins with a backup that every member restores, so that all
 //! members start with the same state.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_common::clock::wall_ms;
 use izar_controller::backup::contents::{Contents, Maker};
+use izar_controller::backup::erasures;
 use izar_controller::backup::restore::{Restored, restore as restore_member};
 use izar_controller::backup::segment;
 use izar_controller::config::Config;
@@ -37,6 +39,9 @@ pub struct Restore {
     /// was restored before
     #[arg(long, value_name = "N")]
     incarnation: Option<u64>,
+    /// Restore even if no list of erasures is next to the backup; erased conversations may come back
+    #[arg(long)]
+    without_erasures: bool,
 }
 
 /// After a majority is lost for good: create a backup from one stopped controller, and show what
@@ -72,6 +77,7 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
         command.key.load()?,
     );
     let input = place::open(&command.file).await?;
+    let lists = erasure_lists(&command.file, &options).await?;
     let node = options.node.clone();
     let (runtime, shown) = (tokio::runtime::Handle::current(), command.file.clone());
     let restore = move || {
@@ -83,13 +89,51 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
                 &segment::file_name(&cluster, &site, sealed),
             )
         };
-        restore_member(input, &key, &options, command.incarnation, beside)
+        let mut erased = command.without_erasures.then(Vec::new);
+        for list in lists {
+            let read = erasures::read(runtime.block_on(place::open(&list))?, &key).context(list)?;
+            erased.get_or_insert_default().extend(read);
+        }
+        restore_member(
+            input,
+            &key,
+            &options,
+            command.incarnation,
+            erased.as_deref(),
+            beside,
+        )
     };
     // This needs its own thread, because reading may wait for a download on this one.
     let restored = tokio::task::spawn_blocking(restore)
         .await?
         .with_context(|| command.file.clone())?;
     show::print(common.json, &restored, |r| restored_text(r, node.as_str()))
+}
+
+/// Finds the newest list of erasures of each life next to a backup.
+async fn erasure_lists(
+    file: &str,
+    options: &izar_controller::raft::Options,
+) -> anyhow::Result<Vec<String>> {
+    let folder = file.rfind('/').map_or("./", |slash| &file[..=slash]);
+    let names = Place::parse(folder)?.names().await?.into_iter();
+    let all: BTreeMap<_, _> = names
+        .filter_map(|name| {
+            Some((
+                erasures::position_of(&name, &options.cluster, &options.site)?,
+                name,
+            ))
+        })
+        .collect();
+    // Later lists replace earlier ones.
+    let newest: BTreeMap<_, _> = all
+        .into_iter()
+        .map(|((life, _), name)| (life, name))
+        .collect();
+    Ok(newest
+        .values()
+        .map(|name| format!("{folder}{name}"))
+        .collect())
 }
 
 fn restored_text(r: &Restored, node: &str) -> String {
@@ -167,8 +211,16 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
             &key,
             tempfile::tempfile().context("create a temporary file")?,
         )?;
-        kept_as =
-            Some(place::keep(&Place::parse(to)?, file, &header.file_name(), header.models).await?);
+        let (place, list) = (Place::parse(to)?, erasures::file_name(&header));
+        if !place.names().await?.contains(&list) {
+            let file = erasures::write(
+                contents.state().erasures(),
+                &key,
+                tempfile::tempfile().context("create a temporary file")?,
+            )?;
+            place::keep(&place, file, &list, false).await?;
+        }
+        kept_as = Some(place::keep(&place, file, &header.file_name(), header.models).await?);
     }
     let undecided = reach.last.saturating_sub(reach.committed);
     let recovered = Recovered {

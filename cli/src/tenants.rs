@@ -1,13 +1,22 @@
 //! `izar tenants` and `izar projects`: who keys belong to, and the settings of their requests.
 
+use std::path::PathBuf;
+
+use anyhow::Context;
 use anyhow::ensure;
 use clap::Subcommand;
 use izar_common::chat::Class;
+use izar_common::clock::wall_ms;
+use izar_common::id::TenantId;
+use izar_controller::backup::tenant;
+use izar_controller::control::storage::Imported;
 use izar_controller::control::view;
 use izar_controller::state::{Project, Tenant};
 use serde_json::json;
 
 use crate::admin::escape;
+use crate::backup::{download, place::Place};
+use crate::usage;
 use crate::{Common, policy, show};
 
 #[derive(Debug, Subcommand)]
@@ -25,13 +34,32 @@ pub enum Tenants {
         /// Hours to keep a conversation after its last turn [default: 24]
         #[arg(long)]
         context_hours: Option<u32>,
-        /// Memory for stored conversations on each controller, in MiB; beyond it, signed chats are
-        /// refused unless `store` is false [default: 256]
+        /// Space for stored conversations on each controller, in MiB [default: 1024]
         #[arg(long)]
         context_mib: Option<u32>,
+        /// Folder for its conversations, the same on every controller; `default` is the data directory.
+        /// Conversations in a custom folder are excluded from `izar backup`: use `izar tenants backup`
+        #[arg(long, value_name = "DIR")]
+        storage: Option<String>,
     },
     /// List tenants
     List,
+    /// Create an encrypted backup of a tenant's conversations
+    Backup {
+        name: TenantId,
+        /// Where to store it: a folder, or s3://BUCKET/PREFIX
+        #[arg(long, value_name = "PLACE")]
+        to: String,
+    },
+    /// Add the conversations in a tenant's backup to the running cluster, except for erased ones
+    Restore { name: TenantId, file: PathBuf },
+    /// Erase all conversations of a tenant
+    Erase {
+        name: TenantId,
+        /// Only count what would be erased
+        #[arg(long)]
+        dry_run: bool,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -61,13 +89,14 @@ pub enum Projects {
 }
 
 pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 4] = ["TENANT", "WEIGHT", "TIME ZONE", "CONVERSATIONS"];
+    const HEADERS: [&str; 5] = ["TENANT", "WEIGHT", "TIME ZONE", "CONVERSATIONS", "STORAGE"];
     let row = |t: &Tenant| {
         vec![
             t.id.to_string(),
             t.weight.to_string(),
             t.time_zone.clone(),
             format!("{} h, up to {} MiB", t.context_hours, t.context_mib),
+            show::or_dash(t.storage.as_ref()),
         ]
     };
     match command {
@@ -77,14 +106,24 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
             time_zone,
             context_hours,
             context_mib,
+            storage,
         } => {
             let body = json!({
                 "weight": weight, "time_zone": time_zone,
-                "context_hours": context_hours, "context_mib": context_mib,
+                "context_hours": context_hours, "context_mib": context_mib, "storage": storage,
             });
             let path = format!("/v1/tenants/{}", escape(&name));
             let tenant: Tenant = common.admin().put(&path, &body).await?;
             show::print(common.json, &tenant, |t| show::table(&HEADERS, &[row(t)]))
+        }
+        Tenants::Backup { name, to } => backup(&name, &to, common).await,
+        Tenants::Restore { name, file } => restore(&name, file, common).await,
+        Tenants::Erase { name, dry_run } => {
+            usage::erase(
+                &format!("/v1/tenants/{name}/contexts?dry_run={dry_run}"),
+                common,
+            )
+            .await
         }
         Tenants::List => {
             let tenants: view::Tenants = common.admin().get(&common.listing("/v1/tenants")).await?;
@@ -96,6 +135,32 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
             })
         }
     }
+}
+
+async fn backup(name: &TenantId, to: &str, common: &Common) -> anyhow::Result<()> {
+    let (path, file) = (
+        format!("/v1/tenants/{name}/backup"),
+        tenant::file_name(name, wall_ms()),
+    );
+    let (kept_as, bytes) = download(&common.admin(), &path, &Place::parse(to)?, &file).await?;
+    show::print(
+        common.json,
+        &json!({"kept_as": kept_as, "bytes": bytes}),
+        |_| format!("{kept_as} ({})\n", show::bytes(bytes)),
+    )
+}
+
+async fn restore(name: &TenantId, path: PathBuf, common: &Common) -> anyhow::Result<()> {
+    let file = tokio::fs::File::open(&path)
+        .await
+        .with_context(|| format!("open {}", path.display()))?;
+    let imported = common
+        .admin()
+        .upload(&format!("/v1/tenants/{name}/backup"), file)
+        .await?;
+    show::print(common.json, &imported, |Imported { restored, skipped }| {
+        format!("turns restored: {restored}; skipped as erased, expired or replaced: {skipped}\n")
+    })
 }
 
 fn word(class: Class) -> &'static str {

@@ -1,6 +1,7 @@
 //! `izar usage` and `izar contexts`: what projects have used, and the conversations they have stored.
 
 use clap::{Args, Subcommand};
+use izar_controller::control::storage::Progress;
 use izar_controller::control::view::{DeletedContexts, Usage};
 use izar_controller::reports::{ContextLine, ContextPage, UsageLine};
 
@@ -41,6 +42,8 @@ pub enum Contexts {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Show whether the erasure of deleted conversations is complete
+    Erasures,
 }
 
 pub async fn usage(options: Options, common: &Common) -> anyhow::Result<()> {
@@ -92,14 +95,46 @@ pub async fn contexts(command: Contexts, common: &Common) -> anyhow::Result<()> 
             ..
         } => {
             let query = query(&[("context", context), ("dry_run", Some(dry_run.to_string()))]);
-            let deleted: DeletedContexts = common.admin().delete(&path(&project, query)).await?;
-            let verb = if dry_run { "would delete" } else { "deleted" };
-            let plural = if deleted.contexts == 1 { "" } else { "s" };
-            show::print(common.json, &deleted, |deleted| {
-                format!("{verb} {} conversation{plural}\n", deleted.contexts)
-            })
+            erase(&path(&project, query), common).await
         }
+        Contexts::Erasures => show::print(
+            common.json,
+            &common.admin().get("/v1/erasures").await?,
+            progress,
+        ),
     }
+}
+
+/// Sends a request that erases conversations.
+pub async fn erase(path: &str, common: &Common) -> anyhow::Result<()> {
+    let deleted = common.admin().delete(path).await?;
+    show::print(
+        common.json,
+        &deleted,
+        |&DeletedContexts { contexts, dry_run }| {
+            let plural = if contexts == 1 { "" } else { "s" };
+            match dry_run {
+                true => format!("would delete {contexts} conversation{plural}\n"),
+                false => format!(
+                    "deleted {contexts} conversation{plural}; `izar contexts erasures` shows when the erasure is complete\n"
+                ),
+            }
+        },
+    )
+}
+
+fn progress(progress: &Progress) -> String {
+    let line = match (progress.log_purged, progress.listed_with_backups) {
+        _ if !progress.storage_usable => {
+            "pending: this controller cannot use a tenant's storage; see its log"
+        }
+        (false, _) => {
+            "pending: the Raft log is not purged yet; that takes a few seconds once every controller is running"
+        }
+        (true, false) => "pending: a restore could still undo the latest erasure; run izar backup",
+        (true, true) => "all erasures are complete on this controller and in backups",
+    };
+    format!("{line}\n")
 }
 
 fn page(page: &ContextPage) -> String {

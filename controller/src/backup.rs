@@ -19,10 +19,13 @@ use serde::{Deserialize, Serialize};
 
 pub mod archive;
 pub mod contents;
+pub mod erasures;
+mod list;
 pub mod load;
 pub mod restore;
 pub mod segment;
 pub mod take;
+pub mod tenant;
 
 const MAGIC: &[u8; 8] = b"izar.bak";
 /// Version of the file format.
@@ -53,6 +56,9 @@ pub struct Header {
     pub master_key: String,
     /// Whether it includes the weights of models.
     pub models: bool,
+    /// Whether the state had conversations. Restoring it then needs the list of `erasures`.
+    #[serde(default)]
+    pub conversations: bool,
     /// Number of damaged model files on the controller, which were left out.
     #[serde(default, skip_serializing_if = "none")]
     pub damaged_files: u64,

@@ -14,6 +14,7 @@ use izar_common::seal::{self, Pepper};
 use izar_common::{config, service, tls};
 use serde::Deserialize;
 
+use crate::control::{oidc, roles};
 use crate::gateway::{Access, Limits};
 use crate::raft;
 use crate::state::level::Program;
@@ -105,7 +106,7 @@ impl Api {
     }
 }
 
-/// The admin socket.
+/// The admin API.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Admin {
@@ -116,6 +117,12 @@ pub struct Admin {
     /// Default: none.
     #[serde(default)]
     pub group: Option<String>,
+    /// The Unix groups that have each role. Default: whoever may use the socket has all roles.
+    #[serde(default)]
+    pub roles: Option<roles::Groups>,
+    /// The provider whose tokens grant access to `/admin/v1` on the API's address. Default: none (disabled).
+    #[serde(default)]
+    pub oidc: Option<oidc::Settings>,
 }
 
 /// Files with 64 hexadecimal digits and mode 0600, the same on all controllers of all sites. They
@@ -235,6 +242,7 @@ impl Config {
         ]
         .into_iter()
         .flatten()
+        .chain(config.admin.oidc.as_mut().map(|oidc| &mut oidc.ca))
         {
             *file = config::locate(base, file, credentials.as_deref());
         }
@@ -278,6 +286,13 @@ impl Config {
             ensure!(
                 plain.ip().is_loopback(),
                 "api.plaintext_listen: {plain} is not a loopback address"
+            );
+        }
+        if let Some(oidc) = &self.admin.oidc {
+            ensure!(
+                oidc.issuer.starts_with("https://"),
+                "admin.oidc.issuer: {} must begin with https://",
+                oidc.issuer
             );
         }
         self.api.access()?;

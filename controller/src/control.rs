@@ -1,11 +1,13 @@
-//! The admin socket: HTTP and JSON over a Unix socket, for operators on this machine (`izar` or
-//! `curl --unix-socket`).
+//! The admin API: HTTP and JSON over a Unix socket for operators on this machine, and the same under
+//! `/admin` of the API's address if an OIDC provider is configured.
 //!
-//! The kernel identifies the caller (`peer`). `view` defines the JSON answers, `listings` reads the
+//! `peer` and `oidc` identify the caller, and `routes` says which role each call needs.
+//! `view` defines the JSON answers, `listings` reads the
 //! state, and the other modules change it. Every change is a replicated command, and its answer
 //! comes once this node has applied the command. The socket never shows prompts, answers or stored
 //! keys, and has no route that decrypts them.
 
+pub mod acts;
 mod agents;
 pub mod backup;
 mod deploy;
@@ -16,12 +18,16 @@ pub mod gpus;
 mod keys;
 mod listings;
 mod models;
+pub mod oidc;
 mod orders;
 pub mod peer;
 pub mod peers;
 mod policy;
 mod redeploy;
 pub mod revocations;
+pub mod roles;
+mod routes;
+pub mod storage;
 mod tenants;
 mod usage;
 pub mod view;
@@ -31,9 +37,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use axum::Extension;
 use axum::Router;
-use axum::http::{Method, Uri};
-use axum::routing::{delete, get, post, put};
+use axum::middleware::from_fn_with_state;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use izar_common::id::{ClusterId, NodeId};
@@ -81,6 +87,8 @@ pub struct Parts {
     /// The addresses of the API.
     pub api: view::Api,
     pub members: Vec<view::Member>,
+    /// The Unix groups that have each role; `None`: whoever may use the socket has all roles.
+    pub roles: Option<roles::Groups>,
     /// The other controllers and their addresses.
     pub others: Vec<(NodeId, SocketAddr)>,
 }
@@ -112,7 +120,7 @@ impl Control {
     /// the socket's file if it created it.
     pub async fn serve(self: Arc<Self>, listener: Listener, stop: CancellationToken) {
         let (places, connections) = (Arc::new(Semaphore::new(CONNECTIONS)), TaskTracker::new());
-        let app = self.router();
+        let app = routes::all(&self);
         while let Some(Some((stream, place))) =
             stop.run_until_cancelled(accept(&listener, &places)).await
         {
@@ -143,10 +151,9 @@ impl Control {
         gate: Gate,
         stop: CancellationToken,
     ) {
-        let app = if self.admits(&stream, gate).await {
-            app
-        } else {
-            Router::new().fallback(refuse)
+        let app = match self.identify(&stream, gate).await {
+            Some(caller) => app.layer(Extension(caller)),
+            None => Router::new().fallback(refuse),
         };
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder
@@ -167,7 +174,8 @@ impl Control {
         }
     }
 
-    async fn admits(&self, stream: &UnixStream, gate: Gate) -> bool {
+    /// Returns the caller, if it may use the socket.
+    async fn identify(&self, stream: &UnixStream, gate: Gate) -> Option<roles::Administrator> {
         let caller = match stream.peer_cred() {
             Ok(cred) => Caller {
                 uid: cred.uid(),
@@ -176,75 +184,33 @@ impl Control {
             },
             Err(error) => {
                 log::warn!(error:%; "cannot identify the caller of the admin socket");
-                return false;
+                return None;
             }
         };
-        if gate.admits_without_lookup(caller) {
-            return true;
+        if let Some(owner) = gate.owner(caller) {
+            return Some(owner);
         }
         // The user database may be a remote directory server, so this can block.
-        let admitted = tokio::task::spawn_blocking(move || gate.admits(caller))
-            .await
-            .unwrap_or(false);
-        if !admitted {
+        let groups = self.parts.roles.clone();
+        let look_up = move || {
+            gate.admits(caller)
+                .then(|| caller.identify(groups.as_ref()))
+        };
+        let admitted = tokio::task::spawn_blocking(look_up).await.ok().flatten();
+        if admitted.is_none() {
             self.refused.fetch_add(1, Relaxed);
             log::warn!(uid = caller.uid, gid = caller.gid, pid = caller.pid.unwrap_or(0); "refused a caller of the admin socket");
         }
         admitted
     }
 
-    fn router(self: &Arc<Self>) -> Router {
-        Router::new()
-            .route("/v1/status", get(listings::status))
-            .route("/v1/peers", get(peers::peers))
-            .route("/v1/backup", get(backup::backup).post(backup::kept))
-            .route("/v1/backup/segments", get(backup::segment_names))
-            .route("/v1/backup/segments/{name}", get(backup::one_segment))
-            .route("/v1/keys", get(listings::keys).post(keys::create_key))
-            .route("/v1/keys/{id}", delete(keys::delete_key))
-            .route("/v1/keys/{id}/policy", put(keys::set_policy))
-            .route("/v1/keys/{id}/rotate", post(keys::rotate))
-            .route("/v1/keys/{id}/retire", post(keys::retire))
-            .route("/v1/keys/{id}/revoke", post(keys::revoke_key))
-            .route(
-                "/v1/revocations",
-                get(listings::revocations).post(revocations::revoke),
-            )
-            .route("/v1/models", get(listings::models).post(models::import))
-            .route("/v1/models/{name}", delete(models::remove_model))
-            .route(
-                "/v1/deployments",
-                get(listings::deployments).post(deploy::deploy),
-            )
-            .route("/v1/deployments/{name}", delete(deploy::undeploy))
-            .route("/v1/deployments/{name}/replicas", put(redeploy::scale))
-            .route(
-                "/v1/aliases/{name}",
-                put(deploy::set_alias).delete(deploy::remove_alias),
-            )
-            .route("/v1/agents", get(listings::agents))
-            .route("/v1/agents/{name}", delete(agents::forget_agent))
-            .route("/v1/agents/{name}/standing", put(agents::set_standing))
-            .route("/v1/gpus", get(gpus::list))
-            .route("/v1/gpus/release", post(gpus::release))
-            .route("/v1/tenants", get(listings::tenants))
-            .route("/v1/tenants/{name}", put(tenants::put_tenant))
-            .route("/v1/projects", get(listings::projects))
-            .route("/v1/projects/{name}", put(tenants::put_project))
-            .route(
-                "/v1/projects/{name}/contexts",
-                get(usage::contexts).delete(usage::delete_contexts),
-            )
-            .route("/v1/usage", get(usage::usage))
-            .route("/v1/requests", get(listings::requests))
-            .route("/v1/requests/{id}", get(explain::explain))
-            .route("/v1/turns", get(listings::turns))
-            .route("/metrics", get(metrics))
-            .route("/v1/drain", post(drain::drain))
-            .route("/v1/undrain", post(drain::undrain))
-            .fallback(unknown)
-            .method_not_allowed_fallback(unknown)
-            .with_state(self.clone())
+    /// The routes under `/admin`, for the API's listener.
+    pub fn over_https(self: &Arc<Self>, oidc: Option<Arc<oidc::Oidc>>) -> Router {
+        let routes = match oidc {
+Some(oidc) => routes::all(self).layer(from_fn_with_state(oidc, oidc::authenticate)),
+None => Router::new().fallback(async || Error::NotFound("the admin API is disabled here; configure [admin.oidc], or use the admin socket".into())),
+};
+        Router::new().nest_service("/admin", routes)
     }
 }
 
@@ -266,14 +232,6 @@ async fn accept(
     }
 }
 
-async fn metrics(axum::extract::State(control): Shared) -> String {
-    control.parts.gateway.metrics().render()
-}
-
 async fn refuse() -> Error {
     Error::Forbidden
-}
-
-async fn unknown(method: Method, uri: Uri) -> Error {
-    Error::NotFound(format!("there is no {method} {}", uri.path()))
 }

@@ -25,8 +25,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::agents::Agents;
+use crate::backup::erasures;
 use crate::catalog::{self, Catalog};
 use crate::config::Config;
+use crate::control::oidc::Oidc;
 use crate::control::{self, Control};
 use crate::gateway::provisional::Provisional;
 use crate::gateway::{self, Gateway};
@@ -95,6 +97,7 @@ impl Daemon {
         let pepper = Arc::new(config.secrets.load_pepper()?);
         let master_key = Arc::new(MasterKey::load(&config.secrets.master_key)?);
         let api_tls = tls::ApiTls::load(&config.api.cert, &config.api.key)?;
+        let oidc = oidc(&config)?;
         let options = config.raft_options();
 
         let endpoint = Arc::new(quic::Endpoint::bind(config.quic.listen, &node_tls)?);
@@ -206,6 +209,7 @@ impl Daemon {
                     .map(|address| format!("http://{address}")),
             },
             members: members(&config),
+            roles: config.admin.roles.clone(),
             others: config.others(),
         });
         let serving = TaskTracker::new();
@@ -213,12 +217,25 @@ impl Daemon {
             Some(inherited) => control::inherit(inherited)?,
             None => control::bind(&config.admin.socket, config.admin.group.as_deref())?,
         };
-        serving.spawn(control.serve(admin, shutdown.clone()));
-        serving.spawn(gateway.clone().serve(
+        let api = gateway.clone().serve(
             Some((https, api_tls.server()?)),
             plain,
+            control.over_https(oidc.clone()),
             shutdown.clone(),
-        ));
+        );
+        serving.spawn(control.serve(admin, shutdown.clone()));
+        // After a restore, no client may read what was erased since the backup.
+        let erased = shutdown
+            .clone()
+            .run_until_cancelled_owned(erasures::repeat(raft.clone(), &config.data_dir)?);
+        serving.spawn(async move {
+            if erased.await.is_some() {
+                api.await;
+            }
+        });
+        if let Some(oidc) = oidc {
+            background(Box::pin(oidc.follow()));
+        }
         background(Box::pin(close_orphans(raft.clone())));
         background(Box::pin(expire(raft.clone())));
         let trail = trail::complete(raft.on_disk(), endpoint.clone(), config.others());
@@ -311,6 +328,7 @@ impl Daemon {
 pub fn unusable(config: &Config) -> Vec<String> {
     let looks = [
         ("tls", node_tls(config).map(drop)),
+        ("admin.oidc", oidc(config).map(drop)),
         (
             "secrets.pepper",
             config.secrets.load_pepper().map(drop).map_err(Into::into),
@@ -330,6 +348,13 @@ pub fn unusable(config: &Config) -> Vec<String> {
         .into_iter()
         .filter_map(|(key, look)| Some(format!("{key}: {:#}", look.err()?)))
         .collect()
+}
+
+fn oidc(config: &Config) -> anyhow::Result<Option<Arc<Oidc>>> {
+    let settings = config.admin.oidc.as_ref();
+    settings
+        .map(|settings| Oidc::new(settings, &config.data_dir).map(Arc::new))
+        .transpose()
 }
 
 fn node_tls(config: &Config) -> anyhow::Result<tls::NodeTls> {

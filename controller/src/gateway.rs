@@ -142,6 +142,8 @@ fn label(path: &str) -> Label {
     let (dialect, route) = match path {
         anthropic::count::ROUTE => (anthropic::NAME, anthropic::count::ROUTE),
         path if path.starts_with("/v1/models/") => (openai::NAME, "/v1/models/{id}"),
+        path if path.starts_with("/v1/responses/") => (openai::NAME, "/v1/responses/{id}"),
+        path if path.starts_with("/admin/") => ("none", "admin"),
         path if path.starts_with("/v1/streams/") => (openai::NAME, "/v1/streams/{id}"),
         path if path.starts_with("/v1/") => (openai::NAME, "other"),
         "/healthz" | "/health" => ("none", "/healthz"),
@@ -331,7 +333,7 @@ impl Gateway {
         let _ = tokio::time::timeout(SETTLE, settled).await;
     }
 
-    /// Serves the API until `shutdown`.
+    /// Serves the API, and the routes in `admin`, until `shutdown`.
     ///
     /// It starts to accept connections once the controller can answer. Earlier ones wait in the
     /// kernel's backlog; otherwise they would be refused because of agents that connect a moment
@@ -348,11 +350,17 @@ impl Gateway {
         self,
         https: Option<(TcpListener, Arc<ServerConfig>)>,
         plain: Option<TcpListener>,
+        admin: Router,
         shutdown: CancellationToken,
     ) {
         shutdown.run_until_cancelled(self.settle()).await;
         let (stop, abort) = (CancellationToken::new(), CancellationToken::new());
-        let acceptor = Acceptor::new(self.front(), self.draining(), stop.clone(), abort.clone());
+        let acceptor = Acceptor::new(
+            self.front(admin),
+            self.draining(),
+            stop.clone(),
+            abort.clone(),
+        );
         let accepting = TaskTracker::new();
         if let Some((socket, config)) = https {
             accepting.spawn(acceptor.clone().accept(Listener::https(socket, config)));
@@ -365,6 +373,10 @@ impl Gateway {
                 log::error!(error:%; "cannot read the address of the plaintext listener")
             }
         }
+        accepting.spawn(
+            stop.clone()
+                .run_until_cancelled_owned(request::background::run(self.clone())),
+        );
         let (queues, end) = (self.queues.clone(), abort.clone());
         let verdicts = tokio::spawn(async move { end.run_until_cancelled(queues.run()).await });
         shutdown.cancelled().await;
@@ -416,9 +428,9 @@ impl Gateway {
         write_error(error)
     }
 
-    fn front(&self) -> Front {
+    fn front(&self, admin: Router) -> Front {
         Front {
-            router: self.router(),
+            router: self.router().merge(admin),
             label,
             limits: self.limits.clone(),
             metrics: self.metrics.clone(),
@@ -508,14 +520,21 @@ async fn readyz(State(gateway): State<Gateway>, request: Request) -> Response<Bo
     let address = request::arrival(request.extensions()).address;
     let caller = auth::bearer(request.headers())
         .and_then(|secret| auth::authenticate(secret, &gateway.pepper, &gateway.config()));
-    let mut response =
-        match caller.and_then(|caller| caller.check(Operation::Models, address, wall_ms())) {
-            Ok(()) => typed(
-                "application/json",
-                serde_json::to_vec(&readiness).expect("strings are JSON"),
-            ),
-            Err(_) => Response::new(Body::empty()),
-        };
+    // The body names every deployment.
+    let sees_all = |caller: auth::Caller| {
+        caller.check(Operation::Models, address, wall_ms()).is_ok()
+            && caller
+                .policies()
+                .iter()
+                .all(|policy| policy.models.is_none())
+    };
+    let mut response = match caller.is_ok_and(sees_all) {
+        true => typed(
+            "application/json",
+            serde_json::to_vec(&readiness).expect("strings are JSON"),
+        ),
+        false => Response::new(Body::empty()),
+    };
     if !readiness.ready && !readiness.available {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         response

@@ -30,4 +30,5 @@ pub mod room;
 pub mod sampling;
 pub mod scheduler;
 pub mod state;
+pub mod texts;
 pub mod trail;

@@ -39,6 +39,7 @@ mod message;
 mod net;
 mod node;
 mod proposer;
+mod purge;
 mod reads;
 pub mod rebuild;
 mod start;
@@ -52,6 +53,7 @@ use crate::state::command::{Batch, Command, Origin, Rejection, Reply};
 use crate::state::level::{FIRST, Program};
 use crate::state::store::Reader;
 use crate::state::{self, Config, State};
+use crate::texts::{self, Texts};
 use inbox::Inbox;
 use net::Net;
 use proposer::Waiting;
@@ -62,6 +64,8 @@ const LOG_FILE: &str = "raft.redb";
 const STATE_FILE: &str = "state.redb";
 /// The folder of audit segments in the data directory.
 const AUDIT_DIR: &str = "audit";
+/// The folder of texts in the data directory.
+const TEXTS_DIR: &str = "texts";
 
 /// How a member is configured.
 #[derive(Debug, Clone)]
@@ -81,6 +85,22 @@ pub struct Options {
     pub log_bytes: u64,
     /// How long audit records are kept at least, in milliseconds.
     pub audit_ms: u64,
+}
+
+impl Options {
+    /// Finds this member's texts. `state` says which ones exist.
+    fn open_texts(&self, state: &State) -> anyhow::Result<texts::Writer> {
+        let (home, config) = (self.data_dir.join(TEXTS_DIR), state.config_snapshot());
+        // With the life in it, neither a restore nor a drill erases texts that are newer than its backup.
+        let owner = format!(
+            "{}-{}-{}.{}",
+            self.cluster,
+            self.site,
+            self.node,
+            state.incarnation()
+        );
+        texts::Writer::open(home, owner, &config, &|| state.text_ids())
+    }
 }
 
 /// A voter.
@@ -116,6 +136,8 @@ pub struct Raft {
     config: watch::Receiver<Arc<Config>>,
     leadership: watch::Receiver<Leadership>,
     state: state::Shared,
+    applied: watch::Receiver<u64>,
+    texts: Texts,
     durable: Durable,
     behind: watch::Receiver<bool>,
     origin: Origin,
@@ -269,6 +291,16 @@ impl Raft {
     pub fn state(&self) -> &state::Shared {
         &self.state
     }
+    /// Follows the index of the last applied entry.
+    pub fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.clone()
+    }
+
+    /// The texts that the state names.
+    pub fn texts(&self) -> &Texts {
+        &self.texts
+    }
+
     /// The other members that this one cannot reach, and for how long.
     pub fn away(&self) -> Vec<(NodeId, Duration)> {
         self.net.away()

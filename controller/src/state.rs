@@ -14,12 +14,15 @@ use izar_common::clock::Hlc;
 use izar_common::id::{Hash, NodeId, ProjectId, SiteId, TenantId, TurnId};
 use izar_common::manifest::Manifest;
 
+pub mod acts;
 pub mod audit;
+pub mod background;
 pub mod command;
 pub mod config;
 pub mod contexts;
 mod dedupe;
 pub mod deployments;
+pub mod erasures;
 pub mod gpus;
 pub mod kept;
 pub mod keys;
@@ -36,6 +39,7 @@ mod revoked;
 pub mod rows;
 pub mod store;
 pub mod tenants;
+pub mod text;
 pub mod turns;
 pub mod usage;
 
@@ -53,7 +57,7 @@ use rows::{Head, Replicated, Row};
 pub use tenants::{Project, Tenant};
 use turns::{Turn, Turns};
 
-/// Nonces and contexts that one `Expire` command removes, so that it takes only milliseconds.
+/// Things of each kind that one `Expire` command removes, so that it takes only milliseconds.
 const EXPIRED_AT_ONCE: usize = 2_000;
 
 /// A row that became different: one element of the feed of changes.
@@ -81,6 +85,7 @@ pub struct Applied {
     /// One for each command, in order; none if the batch was ignored.
     pub replies: Vec<Reply>,
     pub changes: Vec<Change>,
+    pub texts: Vec<text::TextChange>,
     pub audit: Vec<audit::Record>,
 }
 
@@ -106,6 +111,8 @@ pub struct State {
     meters: quota::Meters,
     nonces: nonces::Nonces,
     contexts: contexts::Contexts,
+    erasures: erasures::Erasures,
+    backgrounds: background::Backgrounds,
     origins: Origins,
     /// Index of the last entry that was applied. Not part of the rows: the store keeps it.
     applied: u64,
@@ -133,6 +140,8 @@ impl State {
             meters: quota::Meters::default(),
             nonces: nonces::Nonces::default(),
             contexts: contexts::Contexts::default(),
+            erasures: erasures::Erasures::default(),
+            backgrounds: background::Backgrounds::default(),
             origins: Origins::default(),
             applied: 0,
         }
@@ -181,6 +190,9 @@ impl State {
         proposer: &Origin,
         command: &Command,
     ) -> Result<(), Rejection> {
+        if command.has_text() {
+            self.head.last_text = step.index;
+        }
         match command {
             Command::CreateKey(key) => self.create_key(step, key),
             Command::RevokeKey(id) => self.revoke_key(step, id),
@@ -199,9 +211,24 @@ impl State {
                 outcome,
                 sealed,
             } => self.append_turn(step, *turn, outcome, sealed),
-            Command::DeleteContexts { project, context } => {
-                self.delete_contexts(step, project, *context)
+            Command::Erase { project, turn } => self.erase(step, project, *turn),
+            Command::RepeatErasures(erasures) => {
+                self.repeat_erasures(step, erasures);
+                Ok(())
             }
+            Command::ImportExchanges(all) => all
+                .iter()
+                .try_for_each(|(exchange, sealed)| self.import_exchange(step, exchange, sealed)),
+            Command::Submit { request, sealed } => self.submit(step, request, sealed),
+            Command::StopBackground {
+                project,
+                turn,
+                stop,
+            } => {
+                self.stop_background(step, (project.clone(), *turn), stop);
+                Ok(())
+            }
+            Command::Administer { call, effect } => self.administer(step, proposer, call, effect),
             Command::Expire => {
                 self.expire(step);
                 Ok(())
@@ -259,6 +286,11 @@ impl State {
                 self.report_program(step, &proposer.node, program, members);
                 Ok(())
             }
+            Command::PurgeLog { through } => {
+                self.head.purged = self.head.purged.max((*through).min(step.index));
+                self.head.compacted = self.head.compacted.max(self.head.purged);
+                Ok(())
+            }
             Command::CompactLog { through } => {
                 self.head.compacted = self.head.compacted.max((*through).min(step.index));
                 Ok(())
@@ -272,21 +304,23 @@ impl State {
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.nonces.expired(now_ms).next().is_some()
             || self.contexts.expired(now_ms).next().is_some()
+            || self.erasures.expired(now_ms).next().is_some()
+            || self.backgrounds.expired(now_ms).next().is_some()
     }
 
     fn expire(&mut self, step: &mut Step) {
         let now_ms = step.at.ms();
-        let nonces: Vec<_> = self.nonces.expired(now_ms).take(EXPIRED_AT_ONCE).collect();
-        for nonce in nonces {
+        for nonce in some(self.nonces.expired(now_ms)) {
             self.nonces.forget(step, nonce);
         }
-        let contexts: Vec<_> = self
-            .contexts
-            .expired(now_ms)
-            .take(EXPIRED_AT_ONCE)
-            .collect();
-        for name in contexts {
-            self.contexts.remove(step, &name);
+        for (project, id) in some(self.contexts.expired(now_ms)) {
+            self.contexts.remove(step, &project, id.0);
+        }
+        for name in some(self.erasures.expired(now_ms)) {
+            self.forget_erasure(step, name);
+        }
+        for name in some(self.backgrounds.expired(now_ms)) {
+            self.remove_background(step, name);
         }
     }
 
@@ -355,6 +389,11 @@ impl State {
     pub fn open_turns_of(&self, node: &NodeId) -> usize {
         self.turns.orphans(node, u64::MAX).len()
     }
+}
+
+/// As many expired things as one command removes.
+fn some<T>(expired: impl Iterator<Item = T>) -> Vec<T> {
+    expired.take(EXPIRED_AT_ONCE).collect()
 }
 
 /// Refuses one more of `what` if there are `limit` already.

@@ -82,7 +82,7 @@ class Servers:
 
     def create(self, node):
         mounts = ["--volume", f"{self.shared}:/srv/site"] if node == CONTROL else []
-        # mount --make-rshared: without it credentials are empty. SYS_PTRACE: PrivateUsers with ProtectProc needs it.
+        # mount --make-rshared: without it credentials are empty. SYS_PTRACE: for reading other users' processes in /proc.
         docker(
             *("run", "--detach", "--name", name(node), "--hostname", node, "--stop-signal", "SIGRTMIN+3"),
             *("--cap-add", "SYS_ADMIN", "--cap-add", "SYS_PTRACE", "--security-opt", "seccomp=unconfined"),

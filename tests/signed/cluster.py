@@ -39,11 +39,7 @@ class Cluster(unittest.TestCase):
         cls.addClassCleanup(folder.cleanup)
         cls.folder = pathlib.Path(folder.name)
         cls.file = cls.folder / "ready.json"
-        line = [IZAR, "dev", "--model", "echo", "--echo-next-ms", "5", "--controllers", "3"]
-        dev = subprocess.Popen([*line, "--dir", cls.folder / "cluster", "--ready-file", cls.file], stdout=subprocess.DEVNULL)
-        cls.addClassCleanup(dev.wait, 60)
-        cls.addClassCleanup(dev.send_signal, signal.SIGINT)
-        until(cls.file.exists)
+        cls.start()
         cls.ready = json.loads(cls.file.read_text())
         os.environ["SSL_CERT_FILE"] = cls.ready["ca"]
         cls.endpoints = [controller["endpoint"] for controller in cls.controllers()]
@@ -53,12 +49,49 @@ class Cluster(unittest.TestCase):
         cls.izar(f"tenants set default --time-zone Etc/GMT{time.gmtime().tm_hour - 12:+}")
 
     @classmethod
+    def start(cls):
+        cls.file.unlink(missing_ok=True)
+        line = [IZAR, "dev", "--model", "echo", "--echo-next-ms", "5", "--controllers", "3"]
+        cls.dev = subprocess.Popen([*line, "--dir", cls.folder / "cluster", "--ready-file", cls.file], stdout=subprocess.DEVNULL)
+        cls.addClassCleanup(cls.stop)
+        until(cls.file.exists)
+
+    @classmethod
+    def stop(cls):
+        cls.dev.send_signal(signal.SIGINT)
+        cls.dev.wait(60)
+
+    @classmethod
+    def config(cls, at):
+        return cls.folder / f"cluster/c{at + 1}/controller.toml"
+
+    @classmethod
+    def kill(cls, at):
+        """Kills a controller. `izar dev` starts it again."""
+        os.kill(cls.controllers()[at]["pid"], signal.SIGKILL)
+
+    @classmethod
+    def recover(cls):
+        until(lambda: all(cls.http.get(f"{url}/readyz").is_success for url in cls.endpoints))
+        until(lambda: sum(os.path.exists(f"/proc/{process['pid']}") for process in cls.controllers()) == 3)
+
+    @classmethod
+    def reconfigure(cls, at, edit):
+        cls.config(at).write_text(edit(cls.config(at).read_text()))
+        cls.kill(at)
+        cls.recover()
+
+    @classmethod
+    def leader(cls):
+        return int(until(lambda: cls.izar("status")["leader"])[1:]) - 1
+
+    @classmethod
     def controllers(cls):
         return [process for process in json.loads(cls.file.read_text())["processes"] if process["role"] == "controller"]
 
     @classmethod
     def izar(cls, words, at=0):
-        socket = cls.controllers()[at]["admin_socket"]
+        socket = cls.config(at).with_name("admin.sock")
         return json.loads(subprocess.check_output([IZAR, "--json", "--socket", socket, *words.split()]))
 
     def change(self, words):
@@ -76,6 +109,13 @@ class Cluster(unittest.TestCase):
         client = Client(pair["access_key"], pair["key"], endpoints, max_retries=max_retries, **options)
         self.addCleanup(client.close)
         return client
+
+    def fails(self, words):
+        """Runs a command that must fail, and returns its error."""
+        line = [IZAR, "--socket", self.config(0).with_name("admin.sock"), *words.split()]
+        done = subprocess.run(line, capture_output=True, text=True)
+        self.assertEqual(done.returncode, 1, done.stdout)
+        return done.stderr
 
     def signed(self, pair, body=json.dumps(HELLO).encode(), route="POST chat/complete", timestamp=None):
         """A signed request, for `send`."""

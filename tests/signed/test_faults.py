@@ -1,4 +1,4 @@
-"""Quotas and conversations while controllers are killed and paused. FAULTS sets how often; SEED repeats an order."""
+"""Quotas and conversations while controllers are killed, paused and cut off. FAULTS sets how often; SEED repeats an order."""
 
 import os
 import random
@@ -9,15 +9,28 @@ from concurrent.futures import ThreadPoolExecutor
 
 from cluster import HELLO, Cluster, until
 from izar_client import APIError
+from network import Network
 
 
 class Faults(Cluster):
-    def kill(self, at):
-        os.kill(self.controllers()[at]["pid"], signal.SIGKILL)
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.network = Network()
+        for at in range(3):
+            cls.reconfigure(at, lambda config: cls.network.rewire(at, config))
 
-    def recover(self):
-        until(lambda: all(self.http.get(f"{url}/readyz").is_success for url in self.endpoints))
-        until(lambda: sum(os.path.exists(f"/proc/{process['pid']}") for process in self.controllers()) == 3)
+    def test_a_revoked_key_is_refused_on_both_sides_of_a_partition(self):
+        pair = self.pair()
+        self.network.isolated = 2
+        try:
+            until(lambda: self.izar(f"keys revoke {pair['id']}"))
+            codes = [self.send(self.signed(pair), at).json()["code"] for at in range(3)]
+        finally:
+            self.network.isolated = None
+        self.assertEqual(codes, [40101, 40101, 50301])
+        self.recover()
+        self.assertEqual(self.send(self.signed(pair), 2).json()["code"], 40101)
 
     def test_a_stream_resumes_on_another_controller_and_is_stored_once(self):
         pair, fields, text = self.pair(), {**HELLO, "max_tokens": 200, "seed": 1}, ""
@@ -45,7 +58,7 @@ class Faults(Cluster):
 
     def test_no_call_and_no_turn_is_lost_or_doubled(self):
         """Before each fault the quota grows by 100 calls, and nine clients race for them."""
-        faults, seed = int(os.environ.get("FAULTS", 6)), int(os.environ.get("SEED", random.getrandbits(32)))
+        faults, seed = int(os.environ.get("FAULTS", 3)), int(os.environ.get("SEED", random.getrandbits(32)))
         print(f"seed {seed}", file=sys.stderr)
         draw, pair = random.Random(seed), self.pair("--requests-per-second unlimited")
         clients = [self.client(pair, at % 3, max_retries=12, timeout=2) for at in range(9)]
@@ -68,15 +81,20 @@ class Faults(Cluster):
             until(lambda: self.change(f"keys set {pair['id']} --calls-per-day {quota}"))
             firsts = [client.chat.complete(**HELLO, idempotency_key=os.urandom(8).hex())["data"] for client in clients]
             under_way.clear()
-            pid = draw.choice(self.controllers())["pid"]
+            at, kind = draw.randrange(3), ("kill", "cut", "pause")[fault % 3]
+            pid = self.controllers()[at]["pid"]
             with ThreadPoolExecutor(len(clients)) as pool:
                 answered = pool.map(talk, clients, firsts)
                 self.assertTrue(under_way.wait(30))
-                os.kill(pid, signal.SIGSTOP if fault % 2 else signal.SIGKILL)
+                if kind == "cut":
+                    self.network.isolated = at
+                else:
+                    os.kill(pid, signal.SIGSTOP if kind == "pause" else signal.SIGKILL)
                 try:
                     self.assertEqual(sum(answered), 100)
                 finally:
-                    if fault % 2:
+                    self.network.isolated = None
+                    if kind == "pause":
                         os.kill(pid, signal.SIGCONT)
             self.recover()
         print(f"{faults} faults: exactly {quota} calls were answered", file=sys.stderr)

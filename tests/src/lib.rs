@@ -23,6 +23,7 @@ pub mod journal;
 pub mod logs;
 pub mod manager;
 pub mod nodes;
+pub mod npm;
 pub mod openai;
 pub mod process;
 pub mod program;

@@ -168,39 +168,7 @@ impl Reader {
 /// The folder with npm's package, installed on first use; `None` without Node.js.
 fn node_modules() -> Option<&'static Path> {
     static MODULES: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let install = || {
-        let runs = |program| {
-            Command::new(program)
-                .arg("--version")
-                .output()
-                .is_ok_and(|output| output.status.success())
-        };
-        if !runs("node") || !runs("npm") {
-            eprintln!(
-                "skipped: reading through the openai package of npm, for node and npm are not installed"
-            );
-            return None;
-        }
-        let folder = crate::binaries::target_folder()
-            .join("npm")
-            .join(NPM_PACKAGE);
-        let modules = folder.join("node_modules");
-        if !modules.join("openai/package.json").exists() {
-            std::fs::create_dir_all(&folder).expect("target/ is ours");
-            let mut npm = Command::new("npm");
-            npm.args([
-                "install",
-                "--no-save",
-                "--no-audit",
-                "--no-fund",
-                "--prefix",
-            ])
-            .arg(&folder)
-            .arg(NPM_PACKAGE);
-            python::command(&mut npm)
-                .unwrap_or_else(|error| panic!("{NPM_PACKAGE} is needed: {error:#}"));
-        }
-        Some(modules)
-    };
-    MODULES.get_or_init(install).as_deref()
+    MODULES
+        .get_or_init(|| crate::npm::install(NPM_PACKAGE))
+        .as_deref()
 }

@@ -32,7 +32,11 @@ pub fn with_anthropic() -> &'static Path {
 pub fn with_izar_client() -> &'static Path {
     static PYTHON: OnceLock<PathBuf> = OnceLock::new();
     PYTHON.get_or_init(|| {
-        let python = interpreter("python-izar", &["tenacity"], "tenacity");
+        let python = interpreter(
+            "python-izar",
+            &["tenacity", "openai==2.54.0"],
+            "tenacity, openai",
+        );
         let package = crate::binaries::repository().join("clients/python");
         command(
             Command::new(&python)

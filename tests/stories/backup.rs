@@ -125,8 +125,8 @@ fn an_audit_segment_is_copied_to_a_place_once_and_comes_back_to_a_controller_tha
     let _machine = izar_tests::shared();
     let mut site = Site::new(3, false);
     site.start_controllers();
-    // Enough to fill a segment of 16 MiB.
-    site.note_backups(1, 4_100);
+    // Enough to fill a segment of 16 MiB: each note is recorded three times, including before and after.
+    site.note_backups(1, 1_400);
     let sealed = |node: &str| names(&site.data(node).join("audit/sealed"), "");
     until_true("a segment to be sealed", SOON, || {
         sealed("c1").len() == 1 && sealed("c3").len() == 1

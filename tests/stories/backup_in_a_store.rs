@@ -94,8 +94,8 @@ fn a_cluster_can_be_restored_from_a_backup_in_a_store() {
     let here = store.look("backups");
     assert_eq!(
         (here["objects"].as_array().map(Vec::len), &here["uploads"]),
-        (Some(2), &json!(0)),
-        "{here}"
+        (Some(3), &json!(0)),
+        "two backups and the newest list of erasures: {here}"
     );
     let verify = [
         "backup",

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use izar_tests::binaries::repository;
 
@@ -22,7 +23,12 @@ struct Source {
     code: Vec<String>,
 }
 
-fn sources() -> Vec<Source> {
+fn sources() -> &'static [Source] {
+    static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(read_sources);
+    &SOURCES
+}
+
+fn read_sources() -> Vec<Source> {
     let root = repository();
     let mut paths = Vec::new();
     for member in ["common", "controller", "agent", "cli", "tests"] {
@@ -104,7 +110,7 @@ fn check(rule: &str, mut wrong: impl FnMut(&Source, &str) -> bool) {
     let mut places = Vec::new();
     for source in sources() {
         for (i, line) in source.code.iter().enumerate() {
-            if wrong(&source, line) {
+            if wrong(source, line) {
                 places.push(format!("{}:{}: {}", source.path, i + 1, line.trim()));
             }
         }
@@ -132,6 +138,8 @@ fn each_library_has_one_home() {
                 "tests/src/bin/acceptance/api",
             ],
         ),
+        ("jsonwebtoken", &["controller/src/control/oidc"]),
+        ("ureq", &["controller/src/control/oidc"]),
         ("rcgen", &["common/src/tls"]),
         ("x509_parser", &["common/src/tls"]),
         ("bincode", &["common/src/wire"]),
@@ -145,6 +153,7 @@ fn each_library_has_one_home() {
                 "common/src/seal",
                 "common/src/signature",
                 "common/src/blob",
+                "controller/src/control/oidc",
                 "common/src/tls",
                 "common/src/quic",
             ],
@@ -192,9 +201,8 @@ fn each_library_has_one_home() {
         check(
             &format!("{library} is named outside {allowed:?}"),
             |source, line| {
-                let home = allowed.iter().any(|home| in_home(&source.path, home));
-                !home
-                    && names(line, library)
+                names(line, library)
+                    && !allowed.iter().any(|home| in_home(&source.path, home))
                     && !own_module_named_raft(&source.path, line)
                     && !is_own_module(source, library)
             },
@@ -350,8 +358,8 @@ fn no_code_is_unfinished_and_no_test_is_ignored() {
 #[test]
 fn unsafe_code_is_limited_to_kernels_and_the_fake_gpu_library() {
     let heads: BTreeMap<String, String> = sources()
-        .into_iter()
-        .map(|source| (source.path, source.text))
+        .iter()
+        .map(|source| (source.path.clone(), source.text.clone()))
         .collect();
     for root in [
         "common/src/lib.rs",

@@ -97,9 +97,7 @@ fn the_real_openai_client_gets_embeddings_in_either_format() {
     site.finish(&[]);
 }
 
-#[test]
-fn a_newcomer_gets_a_model_for_embeddings_beside_the_one_for_chats() {
-    let _machine = izar_tests::exclusive();
+pub fn a_newcomer_gets_a_model_for_embeddings_beside_the_one_for_chats() {
     let cluster = Options::model("smollm2-135m", 1, 1)
         .with_embeddings()
         .start();

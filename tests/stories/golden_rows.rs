@@ -19,7 +19,7 @@ use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 20] = [
+const KINDS: [&str; 22] = [
     "head",
     "tenant",
     "project",
@@ -40,6 +40,8 @@ const KINDS: [&str; 20] = [
     "bucket",
     "nonce",
     "exchange",
+    "erasure",
+    "background",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -66,7 +68,7 @@ fn state() -> State {
             // These would remove what the other commands add.
             Command::RevokeKey(_)
             | Command::DeleteKey(_)
-            | Command::DeleteContexts { .. }
+            | Command::Erase { .. }
             | Command::Undeploy(_)
             | Command::RemoveModel(_)
             | Command::CloseOrphans { .. }
@@ -130,7 +132,7 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
     assert_eq!(
         golden.len(),
-        22,
+        24,
         "one row of each kind, two of tenants and of projects"
     );
     let read =

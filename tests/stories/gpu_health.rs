@@ -426,9 +426,7 @@ const FENCING: [(&str, &str, &str); 9] = [
     ("gpu2 xid 62", "cordoned: Xid 62", ""),
 ];
 
-#[test]
-fn every_fault_fences_within_a_second_without_any_client_noticing() {
-    let _machine = izar_tests::exclusive();
+pub fn every_fault_fences_within_a_second_without_any_client_noticing() {
     let mut site = Site::new(1, false);
     site.start_controllers();
     // On the first server, one GPU reports no double-bit errors, one supports no events at all, and

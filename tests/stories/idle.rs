@@ -13,9 +13,7 @@ const WATCH: Duration = Duration::from_secs(10);
 /// percent.
 const SHARE: f64 = 0.08;
 
-#[test]
-fn an_idle_cluster_uses_almost_no_cpu_time_and_ends_on_ctrl_c() {
-    let _machine = izar_tests::exclusive();
+pub fn an_idle_cluster_uses_almost_no_cpu_time_and_ends_on_ctrl_c() {
     let cluster = Options::echo(3, 2).start();
     cluster.wait_serving(3, "echo", 2);
     let processes = cluster.ready().processes;

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod alerts;
+mod alone;
 mod answers;
 mod anthropic_client;
 mod asked_twice;

@@ -97,9 +97,7 @@ fn run(client: &Client, site: &Site, key: &str, what: &str) -> Value {
         .unwrap_or_else(|error| panic!("{what}: {error}: {}", output.stdout))
 }
 
-#[test]
-fn the_real_openai_client_gets_answers_and_its_own_exceptions() {
-    let _machine = izar_tests::exclusive();
+pub fn the_real_openai_client_gets_answers_and_its_own_exceptions() {
     let mut site = Site::new(1, false);
     site.edit_config("c1", "[log]", "[limits]\nstream_silence_ms = 200\n\n[log]");
     site.start_controllers();

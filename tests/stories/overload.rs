@@ -76,9 +76,7 @@ fn wait_for(client: &Client, count: u32) {
     });
 }
 
-#[test]
-fn requests_that_cannot_finish_in_time_are_refused_and_abandoned_ones_make_room() {
-    let _machine = izar_tests::exclusive();
+pub fn requests_that_cannot_finish_in_time_are_refused_and_abandoned_ones_make_room() {
     let (site, client) = site();
     bad_headers_are_refused_by_name(&client);
     assert_eq!(

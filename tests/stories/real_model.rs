@@ -18,9 +18,7 @@ fn ask(question: &str, stream: bool) -> Value {
     })
 }
 
-#[test]
-fn the_small_model_knows_the_capital_of_france() {
-    let _machine = izar_tests::exclusive();
+pub fn the_small_model_knows_the_capital_of_france() {
     let cluster = Options::model("smollm2-135m", 1, 1).start();
     let said = cluster.output();
     assert!(

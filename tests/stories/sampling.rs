@@ -87,9 +87,7 @@ fn program(cluster: &Cluster) -> Value {
         .unwrap_or_else(|error| panic!("{error}: {}", output.stdout))
 }
 
-#[test]
-fn answers_have_the_requested_form_number_and_probabilities() {
-    let _machine = izar_tests::exclusive();
+pub fn answers_have_the_requested_form_number_and_probabilities() {
     let cluster = Options::model("smollm2-135m", 1, 1).start();
     let out = program(&cluster);
     forms(&out);

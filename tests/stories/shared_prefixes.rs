@@ -52,9 +52,7 @@ fn ask_all(clients: &[Client], questions: impl Iterator<Item = (u64, u64)>) -> u
     })
 }
 
-#[test]
-fn a_computed_prefix_is_reused_on_either_of_two_agents() {
-    let _machine = izar_tests::exclusive();
+pub fn a_computed_prefix_is_reused_on_either_of_two_agents() {
     let cluster = Options::model(MODEL, 1, 2).start();
     cluster.admin().wait_ready(MODEL, 2);
     let first = cluster.client();

@@ -1,16 +1,23 @@
-//! Applications use key pairs, quotas and conversations through the Python package, also while
-//! controllers fail. The programs are in `tests/signed`.
+//! Applications use key pairs, quotas and conversations through Python packages, also while
+//! controllers fail, and administrators manage them. The programs are in `tests/signed`.
 
+use std::path::Path;
 use std::process::Command;
 
 use izar_tests::binaries::{self, repository};
+use izar_tests::npm;
 use izar_tests::python;
 
 fn run(module: &str) {
+    run_with(module, &[]);
+}
+
+fn run_with(module: &str, variables: &[(&str, &Path)]) {
     let output = Command::new(python::with_izar_client())
         .args(["-B", "-m", "unittest", module])
         .current_dir(repository().join("tests/signed"))
         .env("IZAR", binaries::path("izar"))
+        .envs(variables.iter().copied())
         .output()
         .expect("Python starts");
     assert!(
@@ -22,12 +29,33 @@ fn run(module: &str) {
 
 #[test]
 fn signed_requests_get_what_their_scopes_and_quotas_allow() {
-    let _machine = izar_tests::exclusive();
+    let _machine = izar_tests::shared();
     run("test_api");
 }
 
 #[test]
 fn quotas_and_conversations_stay_exact_while_controllers_fail() {
-    let _machine = izar_tests::exclusive();
+    let _machine = izar_tests::shared();
     run("test_faults");
+}
+
+#[test]
+fn responses_are_continued_and_answered_in_the_background() {
+    let _machine = izar_tests::shared();
+    run("test_responses");
+}
+
+#[test]
+fn erased_conversations_stay_out_of_every_file_and_every_restore() {
+    let _machine = izar_tests::shared();
+    run("test_storage");
+}
+
+#[test]
+fn administrators_can_do_only_the_work_of_their_roles() {
+    let _machine = izar_tests::shared();
+    match npm::install("oidc-provider@9.16.1") {
+        Some(modules) => run_with("test_admin", &[("NODE_PATH", &modules)]),
+        None => run("test_admin.Socket"),
+    }
 }

@@ -29,9 +29,7 @@ fn running(site: &Site, agent: &str) -> usize {
         .count()
 }
 
-#[test]
-fn a_worker_far_slower_than_its_peer_is_taken_out_of_service_without_any_error() {
-    let _machine = izar_tests::exclusive();
+pub fn a_worker_far_slower_than_its_peer_is_taken_out_of_service_without_any_error() {
     let mut site = Site::new(1, false);
     site.start_controllers();
     // A fortieth of the other's speed.

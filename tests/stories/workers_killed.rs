@@ -165,9 +165,7 @@ fn answers_on_a_stopped_agent_continue_elsewhere_and_it_can_return() {
 }
 
 /// The computing thread hangs while the process lives, so only the missing steps reveal it.
-#[test]
-fn an_answer_of_a_worker_that_hangs_in_a_step_continues_in_another() {
-    let _machine = izar_tests::exclusive();
+pub fn an_answer_of_a_worker_that_hangs_in_a_step_continues_in_another() {
     let cluster = Options::model("smollm2-135m", 1, 2).start();
     cluster.admin().wait_ready("smollm2-135m", 2);
     let client = cluster.client();

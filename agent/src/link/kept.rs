@@ -125,6 +125,22 @@ impl Kept {
         entry
     }
 
+    /// Drops old answers even while no new job arrives, or an older one still runs. Their conversations
+    /// may have been erased.
+    pub async fn expire(self) {
+        loop {
+            tokio::time::sleep(GRACE).await;
+            let (all, now) = (&mut *self.all(), Instant::now());
+            let is_over = |_: &Key, entry: &mut Arc<Entry>| {
+                entry.log().ended.is_some_and(|ended| ended + GRACE <= now)
+            };
+            for (_, entry) in all.entries.extract_if(.., is_over) {
+                all.bytes -= entry.drop_log();
+            }
+            all.order.retain(|(_, entry)| entry.log().bytes > 0);
+        }
+    }
+
     /// Finds a job's answer. Returns `None` if the job failed, because then the turn needs a new
     /// job.
     pub fn find(&self, turn: TurnId, choice: u32) -> Option<Arc<Entry>> {

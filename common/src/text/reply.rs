@@ -20,7 +20,7 @@ use calls::Calls;
 pub(crate) use format::Format;
 
 /// What a piece of an answer belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum Kind {
     /// What the model says.
     #[default]

@@ -6,6 +6,7 @@
 //! 2 segment  number u64 | length u64 | bytes
 //! 4 listed   length u32 | what is known of a sealed segment that is elsewhere
 //! 3 file     hash 32    | length u64 | bytes
+//! 5 text     length u32 | tenant | id 17 | length u32 | bytes
 //! 9 end      length u32 | summary, JSON
 //! ```
 //! Integers are big-endian. Everything that a reader returns was sealed by someone with the master
@@ -23,11 +24,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{FORMAT, HEADER_LIMIT, Header, MAGIC, PURPOSE};
 use crate::state::store::Sealed;
+use crate::state::text::{Text, TextId};
 
 const ROW: u8 = 1;
 const SEGMENT: u8 = 2;
 const FILE: u8 = 3;
 const LISTED: u8 = 4;
+const TEXT: u8 = 5;
 const END: u8 = 9;
 
 /// Longest row; the state has the same limit.
@@ -52,6 +55,7 @@ pub struct Summary {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item {
     Row(Vec<u8>),
+    Text(Text),
     Segment {
         number: u64,
         bytes: u64,
@@ -99,8 +103,19 @@ impl<W: Write> Writer<W> {
     pub fn row(&mut self, row: &[u8]) -> io::Result<()> {
         self.summary.rows += 1;
         self.out.write_all(&[ROW])?;
-        self.out.write_all(&(row.len() as u32).to_be_bytes())?;
-        self.out.write_all(row)
+        self.short(row)
+    }
+
+    pub fn text(&mut self, text: &Text) -> io::Result<()> {
+        self.out.write_all(&[TEXT])?;
+        self.short(text.tenant.as_str().as_bytes())?;
+        self.out.write_all(&text.id.0)?;
+        self.short(&text.sealed)
+    }
+
+    fn short(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.out.write_all(&(bytes.len() as u32).to_be_bytes())?;
+        self.out.write_all(bytes)
     }
 
     /// Writes a segment: exactly `bytes` bytes of `input`.
@@ -116,8 +131,7 @@ impl<W: Write> Writer<W> {
     pub fn listed(&mut self, sealed: &Sealed) -> io::Result<()> {
         let frame = wire::to_bytes(sealed);
         self.out.write_all(&[LISTED])?;
-        self.out.write_all(&(frame.len() as u32).to_be_bytes())?;
-        self.out.write_all(&frame)
+        self.short(&frame)
     }
 
     /// Writes a file: exactly `bytes` bytes of `input`.
@@ -198,6 +212,11 @@ impl<R: Read> Reader<R> {
         let [kind] = self.array()?;
         Ok(Some(match kind {
             ROW => Item::Row(self.short(ROW_LIMIT)?),
+            TEXT => Item::Text(Text {
+                tenant: String::from_utf8(self.short(ROW_LIMIT)?)?.parse()?,
+                id: TextId(self.array()?),
+                sealed: self.short(ROW_LIMIT)?.into(),
+            }),
             SEGMENT => {
                 let number = u64::from_be_bytes(self.array()?);
                 self.left = u64::from_be_bytes(self.array()?);

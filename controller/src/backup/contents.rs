@@ -14,8 +14,11 @@ use izar_common::seal::MasterKey;
 use super::archive::{Summary, Writer};
 use super::{FORMAT, Header};
 use crate::raft::rebuild::Remains;
+use crate::state::Shared;
 use crate::state::store::{Cut, Held, Sealed, Segment};
+use crate::state::text::Text;
 use crate::state::{State, audit};
+use crate::texts::Texts;
 
 /// The cluster, site and controller that a backup comes from, and its time.
 #[derive(Debug, Clone)]
@@ -28,11 +31,23 @@ pub struct Maker {
     pub nonce: u128,
 }
 
+/// Whose texts go into a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tenants {
+    All,
+    /// Tenants with storage of their own also have backups of their own (`tenant`).
+    WithoutStorage,
+}
+
 /// The contents of one backup.
 #[derive(Debug)]
 pub struct Contents {
     state: State,
     rows: Vec<Vec<u8>>,
+    texts: Texts,
+    /// The state of a running member, which may have erased texts since.
+    live: Option<Shared>,
+    tenants: Tenants,
     segments: Vec<Segment>,
     /// Audit records that are in no segment yet; they become one.
     tail: Vec<u8>,
@@ -55,6 +70,9 @@ impl Contents {
         Ok(Self {
             state,
             rows: cut.rows,
+            texts: Texts::default(),
+            live: None,
+            tenants: Tenants::All,
             segments: cut.segments,
             tail: Vec::new(),
             files: BTreeMap::new(),
@@ -69,6 +87,7 @@ impl Contents {
     pub fn of_remains(remains: Remains) -> Self {
         let Remains {
             state,
+            texts,
             segments,
             tail,
             ..
@@ -78,6 +97,9 @@ impl Contents {
         Self {
             state,
             rows,
+            texts,
+            live: None,
+            tenants: Tenants::All,
             segments,
             tail,
             files,
@@ -86,6 +108,20 @@ impl Contents {
             trail_listed: false,
             _held: None,
         }
+    }
+
+    /// Adds the texts of a running member.
+    pub fn with_texts(self, texts: Texts, live: Shared, tenants: Tenants) -> Self {
+        Self {
+            texts,
+            live: Some(live),
+            tenants,
+            ..self
+        }
+    }
+
+    pub fn state(&self) -> &State {
+        &self.state
     }
 
     /// Lists the sealed audit segments instead of including them: they are stored or fetched
@@ -141,6 +177,7 @@ impl Contents {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             master_key: key.fingerprint(),
             models: self.weights,
+            conversations: self.state.texts().next().is_some(),
             damaged_files: self.damaged.len() as u64,
             trail_from: self.listed().next().map_or(0, |sealed| sealed.number),
             nonce: format!("{nonce:032x}"),
@@ -174,6 +211,7 @@ impl Contents {
         for row in &self.rows {
             writer.row(row)?;
         }
+        self.write_texts(&mut writer)?;
         let mut records = None;
         for segment in &self.segments {
             if let Some(sealed) = self.if_listed(segment) {
@@ -208,6 +246,37 @@ impl Contents {
             writer.file(hash, bytes, file).with_context(shown)?;
         }
         Ok(writer.finish(self.state.digest().hash)?)
+    }
+
+    /// Leaves out texts that were erased since the rows were read, and those that cannot be read: the
+    /// state is more important.
+    fn write_texts(&self, writer: &mut Writer<impl Write>) -> std::io::Result<()> {
+        let (config, mut missing) = (self.state.config_snapshot(), Vec::new());
+        for (tenant, id) in self.state.texts() {
+            let has_storage = config
+                .tenants
+                .get(tenant)
+                .is_some_and(|tenant| tenant.storage.is_some());
+            if has_storage && self.tenants == Tenants::WithoutStorage {
+                continue;
+            }
+            match self.texts.read(id) {
+                Ok(Some(sealed)) => writer.text(&Text {
+                    tenant: tenant.clone(),
+                    id,
+                    sealed,
+                })?,
+                Ok(None) | Err(_) => missing.push(id),
+            }
+        }
+        if let Some(live) = self.live.as_ref().filter(|_| !missing.is_empty()) {
+            let named = live.read(State::text_ids);
+            missing.retain(|id| named.binary_search(id).is_ok());
+        }
+        if !missing.is_empty() {
+            log::error!(texts = missing.len(); "state copy omits unreadable conversations; use another controller, or restore their tenant");
+        }
+        Ok(())
     }
 }
 

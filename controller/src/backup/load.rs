@@ -137,6 +137,7 @@ impl Load {
         self.part_ends()?;
         match item {
             Item::Row(row) => self.rows.push(row.clone()),
+            Item::Text(_) => {}
             Item::Segment { number, bytes } => {
                 ensure!(
                     *number > self.segments.open,

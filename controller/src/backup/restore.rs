@@ -17,12 +17,17 @@ use izar_common::seal::MasterKey;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{Item, Reader};
+use super::erasures;
 use super::load::{Loaded, NeededModel, load};
 use super::segment;
 use crate::raft::{self, rebuild};
+use crate::state::Config;
+use crate::state::erasures::Erasure;
 use crate::state::rebirth::LAST_LIFE;
 use crate::state::store::{Sealed, Segments};
+use crate::state::text::TextChange;
 use crate::state::{State, audit};
+use crate::texts;
 
 /// Describes a restored member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,11 +52,13 @@ pub struct Restored {
 
 /// Restores a member. `incarnation` is the number of the new life; `None` means the one after the
 /// backup's. `beside` opens the file of a sealed audit segment, if it is stored next to the backup.
+/// `erased` lists the erasures that the member must repeat before it serves (`None`: no list was found).
 pub fn restore<R: Read, S: Read>(
     input: R,
     key: &MasterKey,
     options: &raft::Options,
     incarnation: Option<u64>,
+    erased: Option<&[Erasure]>,
     beside: impl FnMut(&Sealed) -> Option<S>,
 ) -> anyhow::Result<Restored> {
     let reader = Reader::open(input, key)?;
@@ -66,9 +73,19 @@ pub fn restore<R: Read, S: Read>(
         life <= LAST_LIFE,
         "--incarnation: {life} is above {LAST_LIFE}: take the next number after the last life's"
     );
+    ensure!(
+        erased.is_some() || !reader.header.conversations,
+        "there is no .izarerased file next to the backup, so erased conversations could come back; copy the newest one there, or add --without-erasures"
+    );
     rebuild::claim(options)?;
     let mut loaded = receive(reader, options)?;
     let missing_segments = bring(&loaded.segments.sealed, key, options, beside)?;
+    if let Some(erased @ [_, ..]) = erased {
+        write_synced(
+            &options.data_dir.join(erasures::PENDING),
+            &serde_json::to_vec(erased)?,
+        )?;
+    }
     let rebirth = loaded.state.begin_life(life);
     let models = loaded.models();
     let segments = Segments {
@@ -119,10 +136,12 @@ pub fn join<R: Read>(
 fn receive<R: Read>(reader: Reader<R>, options: &raft::Options) -> anyhow::Result<Loaded> {
     let mut files = Files {
         options,
+        texts: rebuild::texts(options)?,
         open: None,
     };
     let loaded = load(reader, |item| files.take(item))?;
     files.close()?;
+    files.texts.flush(&Config::default())?;
     Ok(loaded)
 }
 
@@ -149,6 +168,7 @@ fn bring<S: Read>(
 /// Writes segments and model files as they arrive.
 struct Files<'a> {
     options: &'a raft::Options,
+    texts: texts::Writer,
     /// The file that is being written, its partial name, and the name that it gets when it is
     /// complete.
     open: Option<(File, PathBuf, PathBuf)>,
@@ -168,6 +188,13 @@ impl Files<'_> {
         // The loader has checked the previous file by now.
         self.close()?;
         match item {
+            Item::Text(text) => {
+                self.texts.apply(TextChange::Put(text.clone()));
+                if self.texts.is_full() {
+                    self.texts.flush(&Config::default())?;
+                }
+                Ok(())
+            }
             Item::Segment { number, .. } => {
                 self.create(rebuild::audit_segment(self.options, *number))
             }

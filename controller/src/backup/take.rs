@@ -12,9 +12,12 @@ use izar_common::id::{ClusterId, Hash};
 use izar_common::seal::MasterKey;
 use tokio::sync::mpsc;
 
+use super::contents::Tenants;
 use super::contents::{Contents, Maker};
 use crate::raft::Raft;
+use crate::state::Shared;
 use crate::state::store::{Cut, Reader};
+use crate::texts::Texts;
 
 /// Pieces that wait for a slow receiver, at most a megabyte each.
 const PIECES: usize = 4;
@@ -24,6 +27,9 @@ pub struct Taking {
     maker: Maker,
     key: Arc<MasterKey>,
     cut: Cut,
+    texts: Texts,
+    live: Shared,
+    tenants: Tenants,
     /// Whether to include the weights of models.
     models: bool,
     /// Whether sealed audit segments are only listed.
@@ -53,6 +59,9 @@ impl Taking {
             maker,
             key: key.clone(),
             cut,
+            texts: raft.texts().clone(),
+            live: raft.state().clone(),
+            tenants: Tenants::All,
             models,
             trail_listed: false,
         })
@@ -65,6 +74,11 @@ impl Taking {
             trail_listed: true,
             ..self
         }
+    }
+
+    /// Includes only the texts of these tenants.
+    pub fn of_tenants(self, tenants: Tenants) -> Self {
+        Self { tenants, ..self }
     }
 
     /// Index of the last entry in it.
@@ -91,10 +105,15 @@ impl Taking {
             maker,
             key,
             cut,
+            texts,
+            live,
+            tenants,
             models,
             trail_listed,
         } = self;
-        let contents = Contents::of_cut(&maker.site, cut)?.with_files(models, place);
+        let contents = Contents::of_cut(&maker.site, cut)?
+            .with_texts(texts, live, tenants)
+            .with_files(models, place);
         let contents = if trail_listed {
             contents.with_trail_listed()
         } else {

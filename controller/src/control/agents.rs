@@ -93,6 +93,7 @@ pub async fn forget_agent(
             "agent {agent} is connected; stop it first"
         )));
     }
+    control.note_local("listed", "removed").await;
     log::info!(agent:%; "removed an agent from the list");
     Ok(Json(json!({ "agent": agent })))
 }

@@ -17,10 +17,12 @@ use bytes::Bytes;
 use futures_util::stream;
 use izar_common::id::Hash;
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::Error;
 use super::orders::read;
 use super::{Control, Shared};
+use crate::backup::contents::Tenants;
 use crate::backup::segment;
 use crate::backup::take::{self, Taking};
 use crate::state::command::Command;
@@ -45,12 +47,8 @@ pub async fn backup(
 ) -> Result<Response, Error> {
     let Query(Asked { models, apart }) =
         asked.map_err(|error| Error::Invalid(error.body_text()))?;
-    let busy = || Error::Conflict("this controller is already creating a backup".into());
-    let place = control
-        .backing_up
-        .clone()
-        .try_acquire_owned()
-        .map_err(|_| busy())?;
+    let place = control.backup_place()?;
+    control.note_local("stored", "copied").await;
     let store = control.parts.raft.durable().await?;
     let parts = &control.parts;
     let taking = Taking::of(
@@ -62,6 +60,7 @@ pub async fn backup(
     )
     .await;
     let taking = taking.map_err(|error| Error::Internal(format!("{error:#}")))?;
+    let taking = taking.of_tenants(Tenants::WithoutStorage);
     let taking = if apart {
         taking.with_trail_listed()
     } else {
@@ -76,7 +75,17 @@ pub async fn backup(
     Ok(streamed(taking.start(path, place)))
 }
 
-fn streamed(taken: mpsc::Receiver<io::Result<Bytes>>) -> Response {
+impl Control {
+    /// Permission to make or read a backup.
+    pub(super) fn backup_place(&self) -> Result<OwnedSemaphorePermit, Error> {
+        let place = self.backing_up.clone().try_acquire_owned();
+        place.map_err(|_| {
+            Error::Conflict("this controller is already creating or restoring a backup".into())
+        })
+    }
+}
+
+pub(super) fn streamed(taken: mpsc::Receiver<io::Result<Bytes>>) -> Response {
     // An empty piece marks the end. Without it, the stream must end with an error.
     let pieces = stream::unfold(taken, |mut taken| async {
         let broken = || Err(io::Error::other("the backup ended early"));

@@ -21,6 +21,14 @@ struct Order {
 }
 
 impl Control {
+    fn service(&self) -> &'static str {
+        if *self.parts.gateway.draining().borrow() {
+            "draining"
+        } else {
+            "serving"
+        }
+    }
+
     fn drain_view(&self) -> Drain {
         let raft = &self.parts.raft;
         Drain {
@@ -39,6 +47,7 @@ pub async fn drain(Extract(control): Shared, body: Bytes) -> Result<Json<Drain>,
     } else {
         orders::parse(&body)?
     };
+    let before = control.service();
     let (leaving, gateway) = (&control.parts.leaving, control.parts.gateway.clone());
     let begun = move || gateway.drain(true);
     leaving
@@ -46,14 +55,17 @@ pub async fn drain(Extract(control): Shared, body: Bytes) -> Result<Json<Drain>,
         .await
         .map_err(|last| Error::Conflict(last.to_string()))?;
     leaving.hand_over().await;
+    control.note_local(before, control.service()).await;
     Ok(Json(control.drain_view()))
 }
 
 pub async fn undrain(Extract(control): Shared) -> Json<Drain> {
+    let before = control.service();
     control
         .parts
         .leaving
         .stay(|| control.parts.gateway.drain(false))
         .await;
+    control.note_local(before, control.service()).await;
     Json(control.drain_view())
 }

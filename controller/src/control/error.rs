@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::http::StatusCode;
+use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
@@ -16,6 +17,16 @@ pub enum Error {
     Invalid(String),
     #[error("only root, the controller's user and members of the admin group may use this socket")]
     Forbidden,
+    /// The caller lacks a role.
+    #[error("{0}")]
+    Role(String),
+    /// The caller's OIDC token is missing or invalid.
+    #[error("{0}")]
+    Token(String),
+    #[error(
+        "the token's signing key is unknown, and the OIDC provider's keys cannot be fetched (see the controller's log); retry later, or use the admin socket"
+    )]
+    Provider,
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
@@ -31,10 +42,11 @@ impl Error {
     fn status(&self) -> StatusCode {
         match self {
             Self::Invalid(_) => StatusCode::BAD_REQUEST,
-            Self::Forbidden => StatusCode::FORBIDDEN,
+            Self::Token(_) => StatusCode::UNAUTHORIZED,
+            Self::Forbidden | Self::Role(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Conflict(_) => StatusCode::CONFLICT,
-            Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Unavailable(_) | Self::Provider => StatusCode::SERVICE_UNAVAILABLE,
             Self::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
@@ -42,7 +54,13 @@ impl Error {
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        (self.status(), Json(json!({ "error": self.to_string() }))).into_response()
+        let challenge = matches!(self, Self::Token(_)).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+        (
+            self.status(),
+            challenge,
+            Json(json!({ "error": self.to_string() })),
+        )
+            .into_response()
     }
 }
 
@@ -93,6 +111,7 @@ impl From<Rejection> for Error {
             | Rejection::OldNonce { .. }
             | Rejection::ContextBusy
             | Rejection::ContextFull
+            | Rejection::ManyBackgrounds { .. }
             | Rejection::StorageFull { .. }
             | Rejection::Full { .. } => Self::Conflict(text),
         }

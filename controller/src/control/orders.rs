@@ -2,6 +2,7 @@
 //! command.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use serde::de::DeserializeOwned;
@@ -9,10 +10,18 @@ use serde::de::DeserializeOwned;
 use super::Control;
 use super::error::Error;
 use crate::state::Config;
+use crate::state::acts::{Call, Effect};
 use crate::state::command::{Command, Reply};
 
 /// Largest request body. Bodies have a few fields; the longest is a path, with up to 4 KiB.
 const BODY_LIMIT: usize = 64 << 10;
+/// How long an act that needs no quorum waits for its record.
+const NOTE_WITHIN: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// The call that is being answered. `roles::guard` sets it, so that no handler can forget it.
+    pub(super) static CALL: Call;
+}
 
 /// Reads and parses a request body.
 pub(super) async fn read<T: DeserializeOwned>(body: Body) -> Result<T, Error> {
@@ -49,10 +58,36 @@ pub(super) fn in_range(field: &str, value: u32, low: u32, high: u32) -> Result<u
 impl Control {
     /// Proposes a command, and waits until this node has applied it.
     pub(super) async fn order(&self, command: Command) -> Result<(), Error> {
-        match self.parts.raft.propose(command).await? {
+        match self.administer(Effect::Change(command.into())).await? {
             Reply::Done => Ok(()),
             Reply::Rejected(rejection) => Err(rejection.into()),
         }
+    }
+
+    /// Proposes an act in the caller's name.
+    pub(super) async fn administer(&self, effect: Effect) -> Result<Reply, Error> {
+        let call = CALL.get();
+        Ok(self
+            .parts
+            .raft
+            .propose(Command::Administer { call, effect })
+            .await?)
+    }
+
+    /// Records an act that changes nothing replicated. Without a quorum, only the log has it.
+    pub(super) async fn note(&self, effect: Effect) {
+        let Call { actor, request } = CALL.get();
+        log::info!(actor, request, effect:?; "administrative act");
+        let _ = tokio::time::timeout(NOTE_WITHIN, self.administer(effect)).await;
+    }
+
+    /// Like `note`, for an act that succeeded.
+    pub(super) async fn note_local(&self, before: &str, after: &str) {
+        self.note(Effect::Local {
+            before: before.to_owned(),
+            after: after.to_owned(),
+        })
+        .await;
     }
 
     /// The configuration, including every change that was committed before this call.

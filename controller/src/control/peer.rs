@@ -2,9 +2,10 @@
 //! group. The kernel identifies the caller (SO_PEERCRED). The file's mode also keeps others from
 //! connecting.
 //!
-//! A socket created by systemd is different. The daemon then runs in a user namespace where it can
-//! identify only root and itself. So the group and mode from the socket's unit decide, which the
-//! kernel checks for each connection. The daemon refuses to start if that mode lets everyone in.
+//! If systemd created the socket, the group and mode from its unit decide, which the kernel checks for
+//! each connection. The daemon refuses to start if that mode lets everyone in.
+
+use super::roles::{Administrator, Groups, Role};
 
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -139,6 +140,20 @@ fn remove_stale(path: &Path) -> anyhow::Result<()> {
 }
 
 impl Gate {
+    /// Root and the daemon's own user have every role, because they can read its keys anyway. They are
+    /// known without the user database, which may be down.
+    pub fn owner(&self, caller: Caller) -> Option<Administrator> {
+        let name = match caller.uid {
+            0 => "root",
+            uid if uid == self.own.as_raw() => "controller",
+            _ => return None,
+        };
+        Some(Administrator {
+            name: format!("unix:{name} ({})", caller.uid),
+            roles: Role::ALL.into(),
+        })
+    }
+
     /// Whether the caller may use the socket. Except for root and the daemon's user, this reads the
     /// user database, so that changes to the group take effect at once. It may block.
     pub fn admits(&self, caller: Caller) -> bool {
@@ -148,23 +163,43 @@ impl Gate {
         let Some(group) = &self.group else {
             return false;
         };
-        let Ok(Some(user)) = User::from_uid(Uid::from_raw(caller.uid)) else {
-            return false;
-        };
-        user.gid == group.gid
-            || matches!(Group::from_gid(group.gid), Ok(Some(now)) if now.mem.contains(&user.name))
+        caller.groups().contains(&group.gid)
     }
 
     /// The part of `admits` without the user database: root, the daemon's user, and the caller's
     /// effective group.
     pub fn admits_without_lookup(&self, caller: Caller) -> bool {
         self.by_mode
-            || caller.uid == 0
-            || caller.uid == self.own.as_raw()
+            || self.owner(caller).is_some()
             || self
                 .group
                 .as_ref()
                 .is_some_and(|g| g.gid == Gid::from_raw(caller.gid))
+    }
+}
+
+impl Caller {
+    /// Looks up the caller's name and roles. It may block.
+    pub fn identify(self, groups: Option<&Groups>) -> Administrator {
+        let own = self.groups();
+        let is_member = |name: &str| find_group(name).is_ok_and(|group| own.contains(&group.gid));
+        let name = self.user().map_or("unknown".to_owned(), |user| user.name);
+        Administrator {
+            name: format!("unix:{name} ({})", self.uid),
+            roles: groups.map_or(Role::ALL.into(), |groups| groups.roles(is_member)),
+        }
+    }
+
+    fn user(self) -> Option<User> {
+        User::from_uid(Uid::from_raw(self.uid)).ok()?
+    }
+
+    /// The groups of the caller's user now, not when it logged in.
+    fn groups(self) -> Vec<Gid> {
+        let list = |user: User| {
+            nix::unistd::getgrouplist(&std::ffi::CString::new(user.name).ok()?, user.gid).ok()
+        };
+        self.user().and_then(list).unwrap_or_default()
     }
 }
 

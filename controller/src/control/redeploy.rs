@@ -13,6 +13,7 @@ use super::error::Error;
 use super::orders::{in_range, read};
 use super::view::{self, Change, Deployed};
 use super::{Control, Shared};
+use crate::state::acts::Effect;
 use crate::state::command::{Command, Rejection, Reply};
 use crate::state::{Config, Deployment, REPLICA_LIMIT};
 
@@ -58,7 +59,7 @@ impl Control {
                 },
                 None => Command::Deploy(deployment.clone()),
             };
-            match self.parts.raft.propose(command).await? {
+            match self.administer(Effect::Change(command.into())).await? {
                 Reply::Done => break (was, deployment),
                 Reply::Rejected(Rejection::ChangedMeanwhile(_)) if attempt < ATTEMPTS => {
                     attempt += 1

@@ -18,8 +18,8 @@ use crate::state::{Config, Project, Tenant};
 
 /// The longest time that conversations can be kept: ten years.
 const CONTEXT_HOURS: u32 = 87_600;
-/// The most memory for a tenant's conversations. A backup holds several copies of them in memory.
-const CONTEXT_MIB: u32 = 4096;
+/// The most space for a tenant's conversations. A controller reads all of them when it starts.
+const CONTEXT_MIB: u32 = 16_384;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -28,6 +28,8 @@ struct PutTenant {
     time_zone: Option<String>,
     context_hours: Option<u32>,
     context_mib: Option<u32>,
+    /// An absolute path, or `default` for the data directory.
+    storage: Option<String>,
 }
 
 /// Missing fields stay unchanged, or get their default in a new project.
@@ -68,6 +70,9 @@ pub async fn put_tenant(
     if let Some(mib) = order.context_mib {
         tenant.context_mib = in_range("context_mib", mib, 0, CONTEXT_MIB)?;
     }
+    if let Some(storage) = order.storage {
+        tenant.storage = tokio::task::block_in_place(|| check_storage(storage))?;
+    }
     control.order(Command::PutTenant(tenant.clone())).await?;
     log::info!(tenant:% = tenant.id, weight = tenant.weight; "tenant changed");
     Ok(Json(tenant))
@@ -85,6 +90,19 @@ pub async fn put_project(
     control.order(Command::PutProject(project.clone())).await?;
     log::info!(project:% = project.id; "project changed");
     Ok(Json(project))
+}
+
+fn check_storage(storage: String) -> Result<Option<String>, Error> {
+    if storage == "default" {
+        return Ok(None);
+    }
+    if !storage.starts_with('/') {
+        return Err(Error::Invalid(
+            "storage: use an absolute path, or `default`".into(),
+        ));
+    }
+    crate::texts::check_storage(storage.as_ref()).map_err(|error| Error::Invalid(format!("storage: cannot write to {storage}: {error}; create it for the controller's user on every controller, and add it to ReadWritePaths= of the unit")))?;
+    Ok(Some(storage))
 }
 
 fn changed_project(id: ProjectId, order: &PutProject, config: &Config) -> Result<Project, Error> {

@@ -37,6 +37,12 @@ pub struct DeleteQuery {
     dry_run: bool,
 }
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct EraseQuery {
+    dry_run: bool,
+}
+
 pub async fn usage(
     Extract(control): Shared,
     asked: Asked<UsageQuery>,
@@ -85,8 +91,38 @@ pub async fn delete_contexts(
     });
     if !dry_run {
         control
-            .order(Command::DeleteContexts { project, context })
+            .order(Command::Erase {
+                project,
+                turn: context.map(|id| id.0),
+            })
             .await?;
+    }
+    Ok(Json(DeletedContexts { contexts, dry_run }))
+}
+
+/// Erases the conversations of all of a tenant's projects.
+pub async fn erase_tenant(
+    Extract(control): Shared,
+    Path(name): Path<String>,
+    asked: Asked<EraseQuery>,
+) -> Result<Json<DeletedContexts>, Error> {
+    let EraseQuery { dry_run } = query(asked)?;
+    let (_, projects) = super::storage::find(&control, &name).await?;
+    let mut contexts = 0;
+    for project in projects {
+        contexts += control
+            .parts
+            .raft
+            .state()
+            .read(|state| state.contexts(&project, None).count());
+        if !dry_run {
+            control
+                .order(Command::Erase {
+                    project,
+                    turn: None,
+                })
+                .await?;
+        }
     }
     Ok(Json(DeletedContexts { contexts, dry_run }))
 }

@@ -5,7 +5,7 @@
 //! requests, add a step there. Everything that a request has to wait for comes later, in
 //! `answer::wait`.
 
-mod history;
+pub mod history;
 mod words;
 
 use std::sync::Arc;

@@ -11,6 +11,8 @@ mod record;
 mod repeat;
 mod wait;
 
+pub use record::check_begin;
+
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
@@ -24,6 +26,7 @@ use tokio::sync::oneshot;
 
 use super::Gateway;
 use super::admit::{Admitted, Claim};
+use super::contexts::Pieces;
 use super::dialect::{Answer, Ending, Events, OTHER_EVENTS};
 use super::error::Error;
 use super::outlet::{OutletBody, outlet};
@@ -87,7 +90,7 @@ enum Ended {
         inexact: bool,
         numerics: Option<NumericsId>,
         /// The answer, if it is to be stored.
-        text: String,
+        pieces: Pieces,
     },
     /// The client left.
     Gone,
@@ -250,14 +253,18 @@ async fn end(
     };
     // A client that sees the end of its answer can rely on the turn being in its context.
     let mut recorded = false;
-    if let (Some(pending), Ended::Finished { text, .. }) = (&request.pending, &ended) {
-        match record::append(gateway, &request, pending, text, ended.outcome(usage)).await {
+    let (outcome, is_stored) = (ended.outcome(usage), request.pending.is_some());
+    if let (Some(pending), Ended::Finished { pieces, ending, .. }) =
+        (request.pending.take(), &mut ended)
+    {
+        let stored = pending.finish(std::mem::take(pieces), ending, usage);
+        match record::append(gateway, &request, &stored, outcome).await {
             Ok(()) => recorded = true,
             Err(error) => ended = Ended::Failed(error),
         }
     }
     let (outcome, name) = (ended.outcome(usage), ended.name());
-    if !recorded && recorder == Recorder::Here && is_awaited(&request, &ended) {
+    if !recorded && recorder == Recorder::Here && is_awaited(&request, &ended, is_stored) {
         recorded = try_record_end(gateway, &request, &outcome).await;
     }
 
@@ -306,7 +313,7 @@ async fn end(
 
 /// Whether the client's next request depends on this end being recorded. A repeated request must
 /// know what computed the answer; others need the turn's place in a quota, or its context.
-fn is_awaited(request: &Admitted, ended: &Ended) -> bool {
+fn is_awaited(request: &Admitted, ended: &Ended, is_stored: bool) -> bool {
     let policies = request.caller.policies();
     let holds_place = policies
         .iter()
@@ -314,7 +321,7 @@ fn is_awaited(request: &Admitted, ended: &Ended) -> bool {
     match ended {
         Ended::Finished { .. } => holds_place || request.claim.repeatable(),
         Ended::Gone | Ended::Failed(Error::Unavailable { .. }) => false,
-        Ended::Failed(_) => holds_place || request.pending.is_some(),
+        Ended::Failed(_) => holds_place || is_stored,
     }
 }
 

@@ -16,6 +16,7 @@ use bytes::BytesMut;
 use izar_common::chat::{Conversation, Finish, Grammar, Token, ToolChoice, Usage};
 use izar_common::id::{ContextId, DeploymentId, NumericsId, TurnId};
 use izar_common::text::reply::Kind;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::auth;
@@ -23,6 +24,7 @@ use super::cursor::Cursor;
 use super::error::Error;
 use super::generation::{Piece, Scored};
 use super::signature::Signature;
+use crate::state::background::Stop;
 use crate::state::policy::Operation;
 
 /// A way to write requests and answers.
@@ -49,6 +51,12 @@ pub trait Dialect: Sync {
 
     /// Writes a whole answer as the body of a response.
     fn answer(&self, head: &Head, answer: &Answer) -> Vec<u8>;
+
+    /// Writes what stands in for the answer of a background request. Only a dialect that sets
+    /// [`Options::background`] needs this.
+    fn unanswered(&self, _head: &Head, _progress: &Progress) -> Vec<u8> {
+        Vec::new()
+    }
 
     /// Writes the events of one streamed answer.
     fn events(&self, head: &Head) -> Box<dyn Events>;
@@ -192,6 +200,10 @@ pub struct Options {
     pub repeated: Arc<str>,
     /// `None`: the prompt and the answer are not stored.
     pub store: Option<Store>,
+    /// A system message for this turn alone: later turns of a stored conversation do not have it.
+    pub instructions: String,
+    /// The request is stored and acknowledged, and its answer is fetched later.
+    pub background: bool,
 }
 
 /// The stored conversation that a turn is added to.
@@ -199,6 +211,20 @@ pub struct Options {
 pub enum Store {
     New,
     Continue(ContextId),
+    /// A turn that begins a tree, or follows any turn of one.
+    Branch {
+        parent: Option<TurnId>,
+        /// Whether the turn itself is stored; `None`: if that costs nobody an answer.
+        keep: Option<bool>,
+    },
+}
+
+/// Why a background request has no answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Progress {
+    Queued,
+    Running,
+    Stopped(Stop),
 }
 
 /// A variable of a chat template.
@@ -213,7 +239,7 @@ pub struct Variable {
 }
 
 /// Where a client wants to read what the model thinks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Reasoning {
     /// Apart from the answer.
     #[default]
@@ -263,6 +289,8 @@ impl Default for Options {
             reasoning: Reasoning::Apart,
             repeated: Arc::default(),
             store: None,
+            instructions: String::new(),
+            background: false,
         }
     }
 }
@@ -315,7 +343,7 @@ pub fn within(
 }
 
 /// Where a client expects the ids of events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum EventIds {
     /// In a field of the event's JSON. Many clients cannot read `id:` lines.
     #[default]
@@ -327,11 +355,12 @@ pub enum EventIds {
 }
 
 /// What a dialect knows of a request when it writes the answer.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Head {
     pub turn: TurnId,
     /// The stored conversation that the turn belongs to.
     pub context: Option<ContextId>,
+    pub background: bool,
     /// When the turn began, in Unix seconds.
     pub created: u64,
     pub model: DeploymentId,
@@ -353,6 +382,7 @@ impl Head {
         Self {
             turn: TurnId(1),
             context: None,
+            background: false,
             created: 1,
             model: DeploymentId::new("m").expect("a valid name"),
             prompt_tokens: 1,
@@ -475,7 +505,7 @@ pub fn call_id(turn: TurnId, choice: u32, index: u32) -> String {
 }
 
 /// How a choice ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ending {
     pub finish: Finish,
     /// The model waits for the results of the tools that it called.

@@ -47,15 +47,19 @@ pub enum Error {
     #[error("{reason}; the quota resets in {retry_after_s} s")]
     QuotaSpent { reason: String, retry_after_s: u32 },
     #[error(
-        "the tenant's conversations are at their limit of {mib} MiB; delete some, or omit `context_id` and set `store` to false"
+        "the tenant's conversations are at their limit of {mib} MiB; delete some, or start a new one with `store` set to false"
     )]
     StorageFull { mib: u32 },
     #[error(
-        "the context is unknown, expired or deleted; leave out `context_id` to start a new one"
+        "the conversation is unknown, expired or deleted; to start a new one, leave out `context_id` or `previous_response_id`"
     )]
     UnknownContext,
     #[error("another turn of this context is running or has just finished; retry shortly")]
     ContextBusy,
+    #[error(
+        "this controller cannot read the stored conversation; use another controller, or ask an operator to repair or restore the tenant's storage"
+    )]
+    MissingText,
     #[error(
         "metrics are only available on the admin socket (`izar metrics`); to serve them here, set \
          api.metrics_token_sha256 in the controller's configuration"
@@ -308,6 +312,12 @@ impl Error {
             }
             Error::UnknownContext => row(StatusCode::NOT_FOUND, REQUEST, "context_not_found", None),
             Error::ContextBusy => row(StatusCode::CONFLICT, REQUEST, "context_busy", Some(1)),
+            Error::MissingText => row(
+                StatusCode::SERVICE_UNAVAILABLE,
+                SERVER,
+                "storage_unavailable",
+                Some(1),
+            ),
             Error::NoMetrics => row(StatusCode::FORBIDDEN, REQUEST, "metrics_not_shown", None),
             Error::WrongMetricsToken => row(
                 StatusCode::UNAUTHORIZED,
@@ -528,14 +538,21 @@ impl From<Rejection> for Error {
             Rejection::OldNonce { now_ms } => Error::Skewed { now_ms },
             Rejection::UnknownContext(_) => Error::UnknownContext,
             Rejection::ContextBusy => Error::ContextBusy,
-            Rejection::ContextFull => Error::invalid("context_id", rejection.to_string()),
+            Rejection::ContextFull => Error::Invalid {
+                field: None,
+                message: rejection.to_string(),
+            },
             Rejection::StorageFull { mib } => Error::StorageFull { mib },
             Rejection::Full { .. } => Error::Overloaded,
             Rejection::ManyNames { limit, retry_ms } => Error::ManyKeys {
                 limit,
                 retry_after_s: retry_ms.div_ceil(1000).try_into().unwrap_or(u32::MAX),
             },
-            Rejection::Repeats(turn) => Error::Repeats { turn },
+            Rejection::ManyBackgrounds { .. } => Error::QueueFull {
+                reason: rejection.to_string(),
+                retry_after_s: 10,
+            },
+            Rejection::Repeats(turn) | Rejection::TurnExists(turn) => Error::Repeats { turn },
             Rejection::OtherRequest(_) => Error::OtherRequest,
             // The deployment moved to another revision after the request was admitted. The same
             // request will succeed now.

@@ -72,7 +72,7 @@ pub fn route(path: &str) -> Option<&'static str> {
 
 /// The routes that do not answer with text.
 pub fn routes() -> Router<Gateway> {
-    let mut router = Router::new();
+    let mut router = responses::routes::all();
     for (route, parse) in VECTORS {
         let answer = move |gateway, taken| vectors::answer(gateway, taken, parse);
         router = router.route(

@@ -92,6 +92,7 @@ pub enum Errors {
 
 /// One route of the API.
 pub struct Route {
+    method: HttpMethod,
     path: &'static str,
     summary: &'static str,
     /// Which API it belongs to. Its errors have the same form on every route.
@@ -113,6 +114,7 @@ impl Route {
         write_error: fn(&Error) -> Response<Body>,
     ) -> Self {
         Self {
+            method: HttpMethod::Get,
             path,
             summary,
             api: OWN,
@@ -142,7 +144,31 @@ impl Route {
     /// Adds the body that it takes, which makes it a route for POST.
     pub fn reads(self, body: &Shape, notes: &[Note], example: Value) -> Self {
         let body = Some((schema::schema(body, notes), example));
-        Self { body, ..self }
+        Self {
+            body,
+            ..self.post()
+        }
+    }
+
+    /// Makes it a route for POST.
+    pub fn post(self) -> Self {
+        Self {
+            method: HttpMethod::Post,
+            ..self
+        }
+    }
+
+    /// Makes it a route for DELETE.
+    pub fn delete(self) -> Self {
+        Self {
+            method: HttpMethod::Delete,
+            ..self
+        }
+    }
+
+    /// Moves it to another path.
+    pub fn at(self, path: &'static str) -> Self {
+        Self { path, ..self }
     }
 
     /// Adds the JSON that it answers with: its schema covers all `examples`.
@@ -212,7 +238,11 @@ impl Route {
 
     /// A name for generated clients, such as `post_v1_chat_completions`.
     fn id(&self) -> String {
-        let method = if self.body.is_some() { "post" } else { "get" };
+        let method = match self.method {
+            HttpMethod::Post => "post",
+            HttpMethod::Delete => "delete",
+            _ => "get",
+        };
         let words = self.path.split(|c: char| !c.is_alphanumeric());
         let words = words.filter(|word| !word.is_empty());
         words.fold(method.to_owned(), |id, word| format!("{id}_{word}"))
@@ -333,11 +363,10 @@ pub fn operating(write_error: fn(&Error) -> Response<Body>) -> Vec<Route> {
 pub fn document(routes: &[Route]) -> Vec<u8> {
     let (mut paths, mut components) = (PathsBuilder::new(), ComponentsBuilder::new());
     for route in routes {
-        let method = match route.body {
-            Some(_) => HttpMethod::Post,
-            None => HttpMethod::Get,
-        };
-        paths = paths.path(route.path, PathItem::new(method, route.operation()));
+        paths = paths.path(
+            route.path,
+            PathItem::new(route.method.clone(), route.operation()),
+        );
         for (status, errors) in route.errors() {
             components = components.response(route.error_name(status), route.error(&errors));
         }

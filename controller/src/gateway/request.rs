@@ -11,9 +11,11 @@ use bytes::Bytes;
 use izar_common::chat::CAPSULE_BYTES;
 use izar_common::clock::wall_ms;
 use izar_common::id::KeyId;
+use izar_common::id::TurnId;
 use izar_common::seal::MasterKey;
 use tokio::time::Instant;
 
+use super::admit::Admitted;
 use super::admit::{Claim, Query, admit};
 use super::auth::{self, Caller};
 use super::capsule::{self, Content};
@@ -27,8 +29,10 @@ use crate::state::turns::Once;
 
 pub use endpoint::{Endpoint, Taken, count_request};
 
+pub mod background;
 mod endpoint;
 mod prompts;
+pub mod stored;
 pub mod vectors;
 
 /// The id of the last event that a client has received. With it, the client repeats a request whose
@@ -105,6 +109,23 @@ async fn receive(
         caller,
         body,
     };
+    if request.options.background {
+        if headers.contains_key(LAST_EVENT_ID) {
+            return Err(Error::invalid(
+                "Last-Event-ID",
+                "to resume a background request, fetch it by id with `starting_after`",
+            ));
+        }
+        let (once, stream) = (once(gateway, headers, &received)?, request.options.stream);
+        count_request(gateway, &mut received.caller).await?;
+        let caller = received.caller.clone();
+        let turn = background::submit(gateway, received, request, once).await?;
+        drop(permit);
+        let mut response =
+            stored::fetch(gateway, dialect, caller, turn, stream.then_some(0)).await?;
+        response.headers_mut().insert(REQUEST_ID, request_id(turn));
+        return Ok(response);
+    }
     let claim = match last_event(headers)? {
         Some(cursor) => {
             count_request(gateway, &mut received.caller).await?;
@@ -256,7 +277,7 @@ async fn resume_kept(
 async fn respond(
     gateway: &Gateway,
     received: Received,
-    mut request: Request,
+    request: Request,
     claim: Claim,
     permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
@@ -265,6 +286,36 @@ async fn respond(
         drop(permit);
         return prompts::answer(gateway, received, request, &claim).await;
     }
+    let (dialect, is_repeated) = (received.dialect, matches!(claim, Claim::Repeat(_)));
+    let (admitted, head) = prepare(gateway, received, request, claim).await?;
+    drop(permit);
+
+    let mut response = if admitted.stream {
+        let events = dialect.events(&head);
+        let body = answer::stream(gateway, admitted, events).await?;
+        let mut response = event_stream(Body::new(body));
+        response.extensions_mut().insert(Streamed);
+        response
+    } else {
+        let answer = answer::whole(gateway, admitted).await?;
+        json(dialect.answer(&head, &answer))
+    };
+    let headers = response.headers_mut();
+    headers.insert(REQUEST_ID, request_id(head.turn));
+    if is_repeated {
+        headers.insert(REPLAYED, HeaderValue::from_static("true"));
+    }
+    Ok(response)
+}
+
+/// Admits a request with one prompt.
+async fn prepare(
+    gateway: &Gateway,
+    received: Received,
+    mut request: Request,
+    claim: Claim,
+) -> Result<(Box<Admitted>, Head), Error> {
+    let background = request.options.background;
     let (stream, include_usage) = (request.options.stream, request.options.include_usage);
     let (reasoning, repeated) = (request.options.reasoning, request.options.repeated.clone());
     if matches!(claim, Claim::Resume(_)) && !stream {
@@ -283,7 +334,7 @@ async fn respond(
     let turn = claim.turn().unwrap_or(arrival.turn);
     let arrival = Arrival { turn, ..arrival };
     let (key, model) = (caller.key.id.clone(), request.model.clone());
-    let is_repeated = matches!(claim, Claim::Repeat(_));
+
     let query = Query {
         arrival,
         caller,
@@ -300,15 +351,16 @@ async fn respond(
             .list
             .refused(turn, &key, &model, at_ms, code, &reason);
     })?;
-    if stream {
+    if stream && !background {
         let route = dialect.route();
         admitted.keep(capsule::seal(&gateway.capsules, turn, &key, route, &body));
     }
-    drop((body, permit));
+
     admitted.memory.grow(repeated.len())?;
 
     let head = Head {
         turn,
+        background,
         context: admitted
             .pending
             .as_ref()
@@ -323,25 +375,18 @@ async fn respond(
         reasoning,
         repeated,
     };
-    let mut response = if stream {
-        let events = dialect.events(&head);
-        let body = answer::stream(gateway, admitted, events).await?;
-        let mut response = event_stream(Body::new(body));
-        response.extensions_mut().insert(Streamed);
-        response
-    } else {
-        let answer = answer::whole(gateway, admitted).await?;
-        json(dialect.answer(&head, &answer))
-    };
-    let headers = response.headers_mut();
-    headers.insert(
-        REQUEST_ID,
-        HeaderValue::try_from(turn.to_string()).expect("a turn id is plain ASCII"),
-    );
-    if is_repeated {
-        headers.insert(REPLAYED, HeaderValue::from_static("true"));
+    if let Some(pending) = admitted
+        .pending
+        .as_mut()
+        .filter(|pending| pending.link.branches)
+    {
+        pending.head = Some(head.clone());
     }
-    Ok(response)
+    Ok((admitted, head))
+}
+
+fn request_id(turn: TurnId) -> HeaderValue {
+    HeaderValue::try_from(turn.to_string()).expect("a turn id is plain ASCII")
 }
 
 /// Reads from the headers where a client that reconnects was in its stream.

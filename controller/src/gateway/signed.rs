@@ -23,7 +23,6 @@ use super::request::vectors::{self, Asked};
 use super::request::{Endpoint, Taken, count_request};
 use super::{Gateway, body, contexts, quota, typed};
 use crate::reports;
-use crate::state::command::{Command, Reply};
 use crate::state::policy::Operation;
 pub use chat::Chat;
 
@@ -118,7 +117,11 @@ async fn list_contexts(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
 async fn export_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
     let id = context_id(&taken)?;
     let mut messages = Vec::new();
-    for past in contexts::read(&gateway, &taken.caller, id)? {
+    let chain = contexts::chain(&gateway, &taken.caller, id)?;
+    let mut memory = gateway
+        .memory
+        .open(&taken.caller.tenant, &taken.caller.key.id);
+    for past in contexts::read(&gateway, &chain, &mut memory).await? {
         for said in past.messages {
             messages
                 .push(json!({"role": said.role, "content": said.content, "request_id": past.turn}));
@@ -129,14 +132,8 @@ async fn export_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> 
 
 async fn delete_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
     let id = context_id(&taken)?;
-    let command = Command::DeleteContexts {
-        project: taken.caller.project.id.clone(),
-        context: Some(id),
-    };
-    match gateway.raft.propose(command).await? {
-        Reply::Done => Ok(json!({"context_id": id.to_string(), "deleted": true})),
-        Reply::Rejected(rejection) => Err(rejection.into()),
-    }
+    contexts::erase(&gateway, &taken.caller, id.0).await?;
+    Ok(json!({"context_id": id.to_string(), "deleted": true}))
 }
 
 fn context_id(taken: &Taken) -> Result<ContextId, Error> {

@@ -14,6 +14,8 @@ pub struct Transcript {
     messages: Vec<Message>,
     /// The ids of all calls so far.
     calls: HashSet<String>,
+    /// Stored turns come before it, whose calls are not known yet.
+    has_past: bool,
 }
 
 /// A result belongs to a call that is not in the conversation.
@@ -21,6 +23,14 @@ pub struct Transcript {
 pub struct UnknownCall;
 
 impl Transcript {
+    /// Begins a conversation that continues a stored one.
+    pub fn continued() -> Self {
+        Self {
+            has_past: true,
+            ..Self::default()
+        }
+    }
+
     /// Adds what somebody says. A line break separates it from what they said just before.
     pub fn say(&mut self, role: Role, text: &str) {
         append(&mut self.speaker(role).content, text);
@@ -40,7 +50,7 @@ impl Transcript {
 
     /// Adds the result of a call.
     pub fn result(&mut self, call_id: String, text: String) -> Result<(), UnknownCall> {
-        if !self.calls.contains(&call_id) {
+        if !self.has_past && !self.calls.contains(&call_id) {
             return Err(UnknownCall);
         }
         self.messages.push(Message {

@@ -23,6 +23,7 @@ use crate::state::command::{Batch, Origin};
 use crate::state::level::Program;
 use crate::state::store::Write;
 use crate::state::{Config, Shared};
+use crate::texts::Texts;
 
 /// Lots of committed entries that may wait for the applier, 4 MiB each at most. When the queue is
 /// full, the raft loop waits: a node whose state is that far behind would be a poor leader.
@@ -35,6 +36,7 @@ const LOCKED: usize = 16;
 #[derive(Debug)]
 pub struct Applier {
     pub state: Shared,
+    pub texts: Texts,
     pub config: watch::Sender<Arc<Config>>,
     pub applied: watch::Sender<u64>,
     pub unsettled: Arc<Unsettled>,
@@ -73,7 +75,7 @@ impl Applier {
             .map(batch_of)
             .collect::<anyhow::Result<Vec<_>>>()?;
         let mut results = Vec::with_capacity(batches.len());
-        let (compacted, latest, config, level) = self.state.write(|state| {
+        let (compacted, purged, latest, config, level) = self.state.write(|state| {
             let config_before = state.config_index();
             for (entry, batch) in entries.iter().zip(&batches) {
                 match batch {
@@ -81,8 +83,18 @@ impl Applier {
                     None => state.pass(entry.index),
                 }
             }
+            // Under the lock, so that no reader finds an exchange without its text.
+            for (_, result) in &results {
+                self.texts.stage(&result.texts);
+            }
             let config = (state.config_index() != config_before).then(|| state.config_snapshot());
-            (state.compacted(), state.latest(), config, state.level())
+            (
+                state.compacted(),
+                state.purged(),
+                state.latest(),
+                config,
+                state.level(),
+            )
         });
         // The entries that follow may need a later version of the program. Stop here, and write
         // nothing of them to this disk.
@@ -98,19 +110,23 @@ impl Applier {
             changes: Vec::new(),
             audit: Frames::default(),
         };
+        let mut texts = Vec::new();
         for (batch, result) in results {
             self.clock.see(batch.at);
             if batch.origin == self.origin && !result.ignored {
                 self.unsettled.settle(batch.seq, result.replies);
             }
             write.changes.extend(result.changes);
+            texts.extend(result.texts);
             for record in &result.audit {
                 write.audit.push(record);
             }
         }
         Ok(Lot {
             write,
+            texts,
             compacted,
+            purged,
             latest_ms: latest.ms(),
         })
     }
@@ -162,6 +178,7 @@ mod tests {
             incarnation: 1,
         };
         let applier = Applier {
+            texts: Texts::default(),
             state: Shared::new(State::new("east".parse().unwrap())),
             config: watch::Sender::new(Arc::default()),
             applied: watch::Sender::new(0),

@@ -29,6 +29,7 @@ pub struct Loop {
     pub leadership: watch::Sender<Leadership>,
     pub answers: watch::Sender<Answer>,
     pub compactable: watch::Sender<u64>,
+    pub replicated: watch::Sender<u64>,
     pub behind: watch::Sender<bool>,
 }
 
@@ -79,6 +80,9 @@ impl Loop {
         }
         if let Some(through) = effects.compactable {
             self.compactable.send_replace(through);
+        }
+        if let Some(through) = effects.replicated {
+            self.replicated.send_replace(through);
         }
         if effects.behind && !self.behind.send_replace(true) {
             log::warn!("this member was away for longer than the leader's log reaches back");

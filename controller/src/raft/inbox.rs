@@ -34,6 +34,8 @@ pub struct Inputs {
     pub applied: u64,
     /// Every entry up to this index may be dropped from the log.
     pub compact: u64,
+    /// Those up to this index must leave no trace in the log's file.
+    pub purge: u64,
     pub urgent: VecDeque<Message>,
     pub bulk: VecDeque<Message>,
     pub proposals: VecDeque<Bytes>,
@@ -78,8 +80,11 @@ impl Inbox {
     pub fn applied(&self, index: u64) {
         self.put(|inputs| inputs.applied = inputs.applied.max(index));
     }
-    pub fn compact(&self, index: u64) {
-        self.put(|inputs| inputs.compact = inputs.compact.max(index));
+    pub fn compact(&self, index: u64, purge: u64) {
+        self.put(|inputs| {
+            inputs.compact = inputs.compact.max(index);
+            inputs.purge = inputs.purge.max(purge);
+        });
     }
     pub fn read(&self, context: Vec<u8>) {
         self.put(|inputs| inputs.read = Some(context));
@@ -164,6 +169,7 @@ impl Inbox {
             persisted: inputs.persisted,
             applied: inputs.applied,
             compact: inputs.compact,
+            purge: inputs.purge,
             shutdown: inputs.shutdown,
             ..Inputs::default()
         };

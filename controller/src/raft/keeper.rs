@@ -4,6 +4,7 @@
 //! on disk must know that an entry is committed before the state on disk may contain it. And only
 //! entries that the state on disk contains may be dropped from the log.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,9 @@ use super::fatal;
 use super::inbox::Inbox;
 use super::writer::LoggedCommit;
 use crate::state::store::{Store, Write};
+use crate::state::text::TextChange;
+use crate::state::{Config, Shared, State};
+use crate::texts;
 
 /// Lots that may wait for the disk. When the queue is full, the applier waits, and then the raft
 /// loop.
@@ -32,73 +36,127 @@ const LOG_PATIENCE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Lot {
     pub write: Write,
+    pub texts: Vec<TextChange>,
     /// Index through which every voter has the log on disk.
     pub compacted: u64,
+    /// Index through which the log must leave no trace.
+    pub purged: u64,
     /// The latest time in the state.
     pub latest_ms: u64,
 }
 
 /// Time between two searches for expired audit segments.
 const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
+/// How often an idle keeper checks whether a tenant's storage has come back.
+const TIDY_EVERY: Duration = Duration::from_secs(5);
 
 /// Creates the keeper's queue.
 pub fn queue() -> (SyncSender<Lot>, Receiver<Lot>) {
     sync_channel(QUEUE)
 }
 
-/// Makes changes durable until the applier closes the queue; then everything is on disk. Publishes
-/// the index that it has reached in `durable`. Removes audit segments that are older than
-/// `audit_ms`.
-pub fn run(
-    mut store: Store,
-    lots: &Receiver<Lot>,
-    inbox: &Inbox,
-    logged: &LoggedCommit,
-    durable: &watch::Sender<u64>,
-    audit_ms: u64,
-) {
-    let vital = Vital::new("state-keep");
-    let (mut compacted, mut latest_ms, mut expire_at) = (0, 0, Instant::now());
-    while let Ok(lot) = lots.recv() {
-        vital.work();
+/// What the keeper works with.
+pub struct Keeper {
+    pub store: Store,
+    pub texts: texts::Writer,
+    pub state: Shared,
+    pub config: watch::Receiver<Arc<Config>>,
+    pub inbox: Arc<Inbox>,
+    pub logged: Arc<LoggedCommit>,
+    /// Publishes the index that the disk has reached.
+    pub durable: watch::Sender<u64>,
+    /// How long audit segments are kept.
+    pub audit_ms: u64,
+}
+
+impl Keeper {
+    /// Makes changes durable until the applier closes the queue; then everything is on disk.
+    pub fn run(mut self, lots: &Receiver<Lot>) {
+        let vital = Vital::new("state-keep");
+        let (mut expire_at, mut pause) = (Instant::now(), Duration::ZERO);
+        loop {
+            let first = match lots.recv_timeout(pause) {
+                Err(RecvTimeoutError::Disconnected) => return,
+                received => received.ok(),
+            };
+            vital.work();
+            let last = first.map(|first| self.collect(first, lots));
+            if let Some(applied) = self.store.pending_applied() {
+                wait_for_log(applied, &self.inbox, &self.logged);
+            }
+
+            let is_moving = self
+                .flush_texts()
+                .unwrap_or_else(|error| fatal("store texts", &error));
+            pause = if is_moving {
+                Duration::ZERO
+            } else {
+                TIDY_EVERY
+            };
+            if let Some(last) = last {
+                self.flush_state(&last);
+                if Instant::now() >= expire_at {
+                    expire_at = Instant::now() + EXPIRE_EVERY;
+                    self.expire(last.latest_ms);
+                }
+            }
+            vital.rest();
+        }
+    }
+
+    /// Takes the changes of lots until they are due. Returns what is left of the last lot.
+    fn collect(&mut self, mut lot: Lot, lots: &Receiver<Lot>) -> Lot {
         let deadline = Instant::now() + DURABLE_AFTER;
-        let mut more = true;
-        let mut take = |store: &mut Store, lot: Lot| {
-            (compacted, latest_ms) = (lot.compacted, lot.latest_ms);
-            store.put(lot.write);
-        };
-        take(&mut store, lot);
-        while more && store.pending_bytes() < DURABLE_BYTES {
+        loop {
+            self.store.put(std::mem::take(&mut lot.write));
+            lot.texts
+                .drain(..)
+                .for_each(|change| self.texts.apply(change));
+            if self.store.pending_bytes() >= DURABLE_BYTES || self.texts.is_full() {
+                return lot;
+            }
             match lots.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(lot) => take(&mut store, lot),
-                Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => more = false,
+                Ok(next) => lot = next,
+                Err(_) => return lot,
             }
         }
-        let applied = store.pending_applied().expect("the lot was just put");
-        wait_for_log(applied, inbox, logged);
-        if let Err(error) = store.flush() {
+    }
+
+    /// Returns whether texts are being moved.
+    fn flush_texts(&mut self) -> anyhow::Result<bool> {
+        let config = self.config.borrow().clone();
+        let is_moving = self
+            .texts
+            .tidy(&config, &|| self.state.read(State::text_ids))?;
+        self.texts.flush(&config)?;
+        Ok(is_moving)
+    }
+
+    fn flush_state(&mut self, last: &Lot) {
+        let applied = self.store.pending_applied().expect("a lot was just put");
+        if let Err(error) = self.store.flush() {
             fatal("make the state durable", &error);
         }
-        durable.send_replace(applied);
-        inbox.compact(compacted.min(applied));
-        if Instant::now() >= expire_at {
-            expire_at = Instant::now() + EXPIRE_EVERY;
-            // Both clocks must agree, so that one that runs ahead cannot remove anything.
-            let now_ms = latest_ms.min(wall_ms());
-            match store.expire(now_ms.saturating_sub(audit_ms)) {
-                Ok(0) => {}
-                Ok(segments) => log::info!(segments; "removed expired audit segments"),
-                Err(error) => fatal("remove old audit segments", &error),
-            }
+        self.durable.send_replace(applied);
+        self.inbox.compact(last.compacted.min(applied), last.purged);
+    }
+
+    fn expire(&mut self, latest_ms: u64) {
+        // Both clocks must agree, so that one that runs ahead cannot remove anything.
+        let now_ms = latest_ms.min(wall_ms());
+        match self.store.expire(now_ms.saturating_sub(self.audit_ms)) {
+            Ok(0) => {}
+            Ok(segments) => log::info!(segments; "removed expired audit segments"),
+            Err(error) => fatal("remove old audit segments", &error),
         }
-        vital.rest();
     }
 }
 
 fn wait_for_log(applied: u64, inbox: &Inbox, logged: &LoggedCommit) {
     while !logged.wait(applied, Duration::ZERO) {
         inbox.log_commit();
-        if !logged.wait(applied, LOG_PATIENCE) {
+        // In two halves, so that a process that was only paused does not blame its disk.
+        if !(0..2).any(|_| logged.wait(applied, LOG_PATIENCE / 2)) {
             log::warn!(applied; "the log is slow to record the commit index");
         }
     }

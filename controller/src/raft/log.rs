@@ -11,10 +11,11 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use arc_swap::ArcSwap;
 use izar_common::wire::peer::RaftEntry;
 use izar_common::wire::{self, Wire};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
@@ -34,6 +35,7 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const HARD_STATE: &str = "hard_state";
 const TRUNCATED: &str = "truncated";
 const INCARNATION: &str = "incarnation";
+const PURGED: &str = "purged";
 
 /// Bytes of entries that stay in memory after they are on disk, so that followers and the applier
 /// rarely read from disk.
@@ -95,7 +97,9 @@ pub struct Opened {
 /// The half that writes to disk.
 #[derive(Debug)]
 pub struct Disk {
-    database: Arc<Database>,
+    path: PathBuf,
+    /// Replaced by every purge.
+    database: Arc<ArcSwap<Database>>,
     /// Index of the last entry on disk.
     last: u64,
 }
@@ -156,7 +160,8 @@ impl Disk {
             transaction.commit()?;
             let (hard_state, truncated, last, incarnation) = opened;
             let disk = Disk {
-                database: Arc::new(database),
+                path: path.to_owned(),
+                database: Arc::new(ArcSwap::from_pointee(database)),
                 last: last.index,
             };
             Ok(Opened {
@@ -179,7 +184,7 @@ impl Disk {
         hard_state: Option<&HardState>,
         truncated: Option<Position>,
     ) -> Result<(), redb::Error> {
-        let transaction = self.database.begin_write()?;
+        let transaction = self.database.load().begin_write()?;
         {
             let mut table = transaction.open_table(ENTRIES)?;
             for entry in entries {
@@ -209,16 +214,61 @@ impl Disk {
         transaction.commit()?;
         Ok(())
     }
+
+    /// Replaces the file with a copy of its contents, unless that was done for `through` before. redb
+    /// keeps dropped entries in free pages; the copy does not have them.
+    pub fn purge(&mut self, through: u64) -> anyhow::Result<()> {
+        let (old, mark) = (self.database.load_full(), through.to_be_bytes());
+        let from = old.begin_read()?;
+        if from
+            .open_table(META)?
+            .get(PURGED)?
+            .is_some_and(|done| done.value() >= &mark[..])
+        {
+            return Ok(());
+        }
+
+        let partial = self.path.with_extension("new");
+        // Empties what a crash may have left.
+        std::fs::File::create(&partial)?;
+        let new = Database::builder()
+            .set_cache_size(DATABASE_CACHE_BYTES)
+            .create(&partial)?;
+        let to = new.begin_write()?;
+        copy_table(ENTRIES, &from, &to)?;
+        copy_table(META, &from, &to)?;
+        to.open_table(META)?.insert(PURGED, &mark[..])?;
+        to.commit()?;
+
+        std::fs::rename(&partial, &self.path)?;
+        super::marker::sync_dir(&self.path.with_file_name("."))?;
+        self.database.store(Arc::new(new));
+        Ok(())
+    }
+}
+
+fn copy_table<K: redb::Key + 'static>(
+    table: TableDefinition<'_, K, &'static [u8]>,
+    from: &redb::ReadTransaction,
+    to: &redb::WriteTransaction,
+) -> anyhow::Result<()> {
+    let mut copy = to.open_table(table)?;
+    for row in from.open_table(table)?.iter()? {
+        let (key, value) = row?;
+        copy.insert(key.value(), value.value())?;
+    }
+    Ok(())
 }
 
 /// Looks up the term of an entry on disk. Cheap to clone; any thread may use one.
 #[derive(Debug, Clone)]
-pub struct Terms(Arc<Database>);
+pub struct Terms(Arc<ArcSwap<Database>>);
 
 impl Terms {
     /// Fails if the entry was dropped or is not on disk yet.
     pub fn of(&self, index: u64) -> anyhow::Result<u64> {
-        let transaction = self.0.begin_read()?;
+        let database = self.0.load_full();
+        let transaction = database.begin_read()?;
         if let Some(bytes) = transaction.open_table(ENTRIES)?.get(index)? {
             let StoredEntry(entry) = whole(bytes.value())?;
             return Ok(entry.term);
@@ -248,7 +298,7 @@ fn whole<M: Wire>(bytes: &[u8]) -> anyhow::Result<M> {
 /// The half that the raft crate reads. Only the raft loop uses it.
 #[derive(Debug)]
 pub struct Log {
-    database: Arc<Database>,
+    database: Arc<ArcSwap<Database>>,
     initial: RaftState,
     truncated: Position,
     /// The newest entries, without a gap up to the last one. Earlier ones are only on disk.
@@ -394,7 +444,8 @@ impl Log {
     /// of them must exist.
     fn read_disk(&self, low: u64, high: u64, max_bytes: u64) -> Vec<Entry> {
         let read = || -> anyhow::Result<Vec<Entry>> {
-            let table = self.database.begin_read()?.open_table(ENTRIES)?;
+            let database = self.database.load_full();
+            let table = database.begin_read()?.open_table(ENTRIES)?;
             let mut entries = Vec::new();
             let mut bytes = 0;
             for row in table.range(low..high)? {

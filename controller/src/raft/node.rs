@@ -74,6 +74,8 @@ pub struct Effects {
     pub lead: Option<Lead>,
     /// Index through which the log is no longer needed, if that is worth a `CompactLog`.
     pub compactable: Option<u64>,
+    /// Index through which every voter has the log on disk. Only a leader knows it.
+    pub replicated: Option<u64>,
     /// Whether the leader's log no longer reaches back to what this node has.
     pub behind: bool,
 }
@@ -93,6 +95,8 @@ pub struct Node {
     applied: u64,
     lead: Lead,
     proposed_compaction: u64,
+    /// The last purge that was given to the disk.
+    purged: u64,
     times: Times,
     /// Bytes of the log that are kept for members that are away.
     log_bytes: u64,
@@ -155,6 +159,7 @@ impl Node {
             applied,
             lead: Lead::default(),
             proposed_compaction: 0,
+            purged: 0,
             times,
             log_bytes,
             silent: BTreeMap::new(),
@@ -269,6 +274,13 @@ impl Node {
                 ..Job::default()
             });
         }
+        if inputs.purge > self.purged && inputs.purge <= through {
+            self.purged = inputs.purge;
+            effects.jobs.push(Job {
+                purge: inputs.purge,
+                ..Job::default()
+            });
+        }
     }
 
     /// Tells voters that need dropped entries where the log begins.
@@ -374,7 +386,7 @@ impl Node {
                     entries,
                     hard_state,
                     messages: held,
-                    truncated: None,
+                    ..Job::default()
                 },
             );
         } else if self.persisted >= self.submitted {
@@ -456,6 +468,7 @@ impl Node {
                 }
             })
             .collect();
+        effects.replicated = voters.iter().map(|voter| voter.matched).min();
         let held = self.raw.store().held();
         let held = compaction::Held {
             dropping: self.proposed_compaction,

@@ -13,6 +13,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use izar_common::id::NodeId;
 
+use super::TEXTS_DIR;
 use super::applier::batch_of;
 use super::log::{self, Position, Promise};
 use super::marker::{self, Memory};
@@ -20,11 +21,13 @@ use super::{AUDIT_DIR, LOG_FILE, Options, STATE_FILE};
 use crate::state::rebirth::Rebirth;
 use crate::state::store::{self, Segment, Segments, Store};
 use crate::state::{State, audit};
+use crate::texts::{self, Texts};
 
 /// The data of a stopped member, with its whole log applied.
 #[derive(Debug)]
 pub struct Remains {
     pub state: State,
+    pub texts: Texts,
     /// The audit trail on its disk, in order.
     pub segments: Vec<Segment>,
     /// The audit records after it, from entries that the state on disk did not contain yet.
@@ -72,11 +75,19 @@ pub fn remains(options: &Options) -> anyhow::Result<Remains> {
         first + 1,
         last.index
     );
+    let texts = Options {
+        node: node.clone(),
+        ..options.clone()
+    }
+    .open_texts(&state)?
+    .reader();
     let mut tail = Vec::new();
     for entry in &kept.entries[(applied - first) as usize..] {
         match batch_of(entry)? {
             Some(batch) => {
-                for record in state.apply(entry.index, &batch).audit {
+                let applied = state.apply(entry.index, &batch);
+                texts.stage(&applied.texts);
+                for record in applied.audit {
                     audit::encode(&record, &mut tail);
                 }
             }
@@ -94,6 +105,7 @@ pub fn remains(options: &Options) -> anyhow::Result<Remains> {
     };
     Ok(Remains {
         state,
+        texts,
         segments,
         tail,
         reach,
@@ -140,8 +152,10 @@ pub fn claim_to_join(options: &Options) -> anyhow::Result<()> {
     for file in [LOG_FILE, STATE_FILE] {
         absent(std::fs::remove_file(dir.join(file))).with_context(|| format!("remove {file}"))?;
     }
-    absent(std::fs::remove_dir_all(dir.join(AUDIT_DIR)))
-        .with_context(|| format!("remove {AUDIT_DIR}"))?;
+    for folder in [AUDIT_DIR, TEXTS_DIR] {
+        absent(std::fs::remove_dir_all(dir.join(folder)))
+            .with_context(|| format!("remove {folder}"))?;
+    }
     create_audit(dir)
 }
 
@@ -192,6 +206,11 @@ const BLOBS: &str = "blobs";
 /// The folder of a member's sealed audit segments.
 pub fn sealed_segments(options: &Options) -> std::path::PathBuf {
     options.data_dir.join(AUDIT_DIR).join(store::SEALED_DIR)
+}
+
+/// Writes texts into a claimed directory. The daemon moves them to their tenants' storage.
+pub fn texts(options: &Options) -> anyhow::Result<texts::Writer> {
+    texts::Writer::empty(options.data_dir.join(TEXTS_DIR), options.node.to_string())
 }
 
 /// The path of a plain audit segment in a member's directory.
@@ -342,6 +361,7 @@ pub fn refill(options: &Options) -> anyhow::Result<bool> {
         Path::new(AUDIT_DIR),
         &Path::new(AUDIT_DIR).join(store::SEALED_DIR),
         Path::new(BLOBS),
+        Path::new(TEXTS_DIR),
     ] {
         std::fs::create_dir_all(dir.join(folder))
             .with_context(|| format!("create {}", folder.display()))?;

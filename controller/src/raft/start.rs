@@ -30,6 +30,7 @@ use crate::state::command::{Command, Origin};
 use crate::state::level::Program;
 use crate::state::store::{Reader, Store};
 use crate::state::{self, Config};
+use crate::texts::{self, Texts};
 
 /// Pause before this node's version is reported again.
 const REPORT_AGAIN: Duration = Duration::from_millis(500);
@@ -39,6 +40,7 @@ pub struct Found {
     me: u64,
     log: log::Opened,
     state: state::store::Opened,
+    texts: texts::Writer,
 }
 
 /// Checks and opens the data directory, or creates its contents.
@@ -92,7 +94,13 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
         marker::sync_dir(&options.data_dir)?;
         marker::set_ready(options)?;
     }
-    Ok(Found { me, log, state })
+    let texts = options.open_texts(&state.state)?;
+    Ok(Found {
+        me,
+        log,
+        state,
+        texts,
+    })
 }
 
 /// What threads and tasks share.
@@ -104,6 +112,7 @@ struct Common {
     net: Arc<Net>,
     unsettled: Arc<Unsettled>,
     state: state::Shared,
+    texts: Texts,
 }
 
 /// What the threads publish.
@@ -113,6 +122,7 @@ struct Published {
     applied: watch::Receiver<u64>,
     answers: watch::Receiver<Answer>,
     compactable: watch::Receiver<u64>,
+    replicated: watch::Receiver<u64>,
     behind: watch::Receiver<bool>,
     durable: watch::Receiver<u64>,
 }
@@ -127,6 +137,7 @@ pub fn run(
     let Found {
         me,
         log,
+        texts,
         state:
             state::store::Opened {
                 store,
@@ -153,8 +164,9 @@ pub fn run(
         net: Arc::new(Net::new(&options.members, me)),
         unsettled: Arc::default(),
         state: state::Shared::new(state),
+        texts: texts.reader(),
     };
-    let (threads, published) = start_threads(options, &common, log, voters, store);
+    let (threads, published) = start_threads(options, &common, log, voters, store, texts);
     let (raft, driver) = start_tasks(common, published, (reader, terms), endpoint, threads);
     let members = options
         .members
@@ -176,6 +188,7 @@ fn start_threads(
     found: log::Opened,
     voters: Vec<u64>,
     store: Store,
+    texts: texts::Writer,
 ) -> (Vec<JoinHandle<()>>, Published) {
     let (applied_index, snapshot) = common
         .state
@@ -191,6 +204,7 @@ fn start_threads(
     let (leadership_tx, leadership) = watch::channel(begun);
     let (answers_tx, answers) = watch::channel(Answer::default());
     let (compactable_tx, compactable) = watch::channel(0);
+    let (replicated_tx, replicated) = watch::channel(0);
     let (behind_tx, behind) = watch::channel(false);
     let (durable_tx, durable) = watch::channel(applied_index);
     let (jobs, jobs_rx) = writer::queue();
@@ -216,10 +230,12 @@ fn start_threads(
         leadership: leadership_tx,
         answers: answers_tx,
         compactable: compactable_tx,
+        replicated: replicated_tx,
         behind: behind_tx,
     };
     let applier = Applier {
         state: common.state.clone(),
+        texts: common.texts.clone(),
         config: config_tx,
         applied: applied_tx,
         unsettled: common.unsettled.clone(),
@@ -228,7 +244,16 @@ fn start_threads(
         inbox: inbox.clone(),
         program: options.program.clone(),
     };
-    let (keeper_inbox, keeper_logged, audit_ms) = (inbox.clone(), logged.clone(), options.audit_ms);
+    let keeper = keeper::Keeper {
+        store,
+        texts,
+        state: common.state.clone(),
+        config: config.clone(),
+        inbox: inbox.clone(),
+        logged: logged.clone(),
+        durable: durable_tx,
+        audit_ms: options.audit_ms,
+    };
     let threads = vec![
         thread("raft", move || {
             let node = Node::new(me, log, applied_index, times, log_bytes);
@@ -238,16 +263,7 @@ fn start_threads(
             writer::run(found.disk, &jobs_rx, &inbox, &net, &logged)
         }),
         thread("raft-apply", move || applier.run(&committed_rx, &lots)),
-        thread("state-keep", move || {
-            keeper::run(
-                store,
-                &lots_rx,
-                &keeper_inbox,
-                &keeper_logged,
-                &durable_tx,
-                audit_ms,
-            );
-        }),
+        thread("state-keep", move || keeper.run(&lots_rx)),
     ];
     (
         threads,
@@ -257,6 +273,7 @@ fn start_threads(
             applied,
             answers,
             compactable,
+            replicated,
             behind,
             durable,
         },
@@ -278,6 +295,7 @@ fn start_tasks(
         net,
         unsettled,
         state,
+        texts,
     } = common;
     let Published {
         config,
@@ -285,6 +303,7 @@ fn start_tasks(
         applied,
         answers,
         compactable,
+        replicated,
         behind,
         durable,
     } = published;
@@ -309,7 +328,7 @@ fn start_tasks(
         first: origin.incarnation << 32,
         readers: readers_rx,
         answers,
-        applied,
+        applied: applied.clone(),
         inbox: inbox.clone(),
         end: end.clone(),
     };
@@ -331,6 +350,8 @@ fn start_tasks(
         config,
         leadership,
         state,
+        applied,
+        texts,
         durable,
         behind,
         origin,
@@ -338,6 +359,10 @@ fn start_tasks(
         net: net_too,
         inbox: inbox_too,
     };
+    tasks.spawn(
+        end.clone()
+            .run_until_cancelled_owned(super::purge::run(raft.clone(), replicated)),
+    );
     (
         raft,
         Driver {

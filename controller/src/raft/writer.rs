@@ -32,6 +32,8 @@ pub struct Job {
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
     pub truncated: Option<Position>,
+    /// Dropped entries up to this index must leave no trace in the file; 0 for none.
+    pub purge: u64,
     /// Messages to send once this job and all earlier ones are durable.
     pub messages: Vec<Message>,
 }
@@ -101,6 +103,7 @@ pub fn run(
             entries,
             hard_state,
             truncated,
+            purge,
             messages,
         } = group;
         let anything = !entries.is_empty() || hard_state.is_some() || truncated.is_some();
@@ -112,6 +115,11 @@ pub fn run(
         }
         inbox.persisted(number);
         net.send(messages, inbox);
+        if purge > 0
+            && let Err(error) = disk.purge(purge)
+        {
+            fatal("purge the raft log", &error);
+        }
         vital.rest();
     }
 }
@@ -125,6 +133,7 @@ fn join(group: &mut Job, next: Job) {
     group.entries.extend(next.entries);
     group.hard_state = next.hard_state.or(group.hard_state.take());
     group.truncated = next.truncated.or(group.truncated);
+    group.purge = group.purge.max(next.purge);
     group.messages.extend(next.messages);
 }
 

@@ -5,22 +5,21 @@
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::RepairOutcome;
-use izar_common::id::{
-    ContextId, DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId,
-};
+use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId};
 use izar_common::tls::Revocation;
 use izar_common::wire::checksum;
 use serde::{Deserialize, Serialize};
 
+use super::acts::Act;
 use super::last_backup::LastBackup;
 use super::policy::Policy;
 use super::repairs::OpenRepair;
 use super::turns::{Opening, Outcome};
 use super::{Project, Standing, Tenant};
 
-/// Largest record that is accepted when a segment is read. Openings have about 700 bytes; reasons
-/// have 512 at most.
-pub const RECORD_LIMIT: usize = 64 << 10;
+/// Largest record that is accepted when a segment is read. Openings have about 700 bytes; an act
+/// holds two versions of what an admin request can carry.
+pub const RECORD_LIMIT: usize = 1 << 20;
 /// Length and checksum before a record's JSON.
 const HEADER_BYTES: usize = 8;
 
@@ -62,11 +61,14 @@ pub enum Event {
     SecretRetired {
         key: KeyId,
     },
-    /// `context` is `None` if all contexts of the project were deleted.
-    ContextsDeleted {
+    /// `turn` is `None` if all conversations of the project were erased. `count` is in turns.
+    Erased {
         project: ProjectId,
-        context: Option<ContextId>,
+        turn: Option<TurnId>,
         count: u64,
+    },
+    Administered {
+        act: Box<Act>,
     },
     KeyRevoked {
         key: KeyId,
@@ -233,6 +235,19 @@ pub fn decode(segment: &[u8]) -> Result<Vec<Record>, Error> {
     while at < segment.len() {
         let (json, end) = frame(segment, at)?;
         records.push(serde_json::from_slice(json).map_err(|_| Error::Damaged(at))?);
+        at = end;
+    }
+    Ok(records)
+}
+
+/// Reads the administrative acts of a segment, without decoding the many records of turns.
+pub fn acts(segment: &[u8]) -> Result<Vec<Record>, Error> {
+    let (mut records, mut at) = (Vec::new(), 0);
+    while at < segment.len() {
+        let (json, end) = frame(segment, at)?;
+        if std::str::from_utf8(json).is_ok_and(|json| json.contains(r#""event":"administered""#)) {
+            records.push(serde_json::from_slice(json).map_err(|_| Error::Damaged(at))?);
+        }
         at = end;
     }
     Ok(records)

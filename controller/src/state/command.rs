@@ -12,6 +12,10 @@ use izar_common::tls::Revocation;
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
+use super::acts::{Call, Effect};
+use super::background::{Background, Stop};
+use super::contexts::Exchange;
+use super::erasures::Erasure;
 use super::{Deployment, Key, Plan, Project, Standing, Tenant};
 use crate::state::last_backup::LastBackup;
 use crate::state::level::{FIRST, Program};
@@ -175,13 +179,37 @@ pub enum Command {
         outcome: Outcome,
         sealed: Vec<u8>,
     },
-    /// Deletes one context of a project; `None` deletes all of them.
-    DeleteContexts {
+    /// Erases a stored turn and all that follow from it; `None` erases all of the project's.
+    Erase {
         project: ProjectId,
-        context: Option<ContextId>,
+        turn: Option<TurnId>,
     },
-    /// Removes some of the nonces and contexts that have expired. Proposed by the leader.
+    /// Removes some of what has expired. Proposed by the leader.
     Expire,
+    /// Like `CompactLog`, and every member also removes what is left of the entries in its file.
+    PurgeLog {
+        through: u64,
+    },
+    /// Applies erasures that were stored next to a backup.
+    RepeatErasures(Vec<Erasure>),
+    /// Adds exchanges with their sealed texts from a tenant's backup, parents first.
+    ImportExchanges(Vec<(Exchange, Vec<u8>)>),
+    /// Accepts a request that is answered in the background.
+    Submit {
+        request: Background,
+        sealed: Vec<u8>,
+    },
+    /// Gives up such a request.
+    StopBackground {
+        project: ProjectId,
+        turn: TurnId,
+        stop: Stop,
+    },
+    /// Carries out and records a call of the admin API.
+    Administer {
+        call: Call,
+        effect: Effect,
+    },
 }
 
 impl Command {
@@ -190,9 +218,21 @@ impl Command {
         match self {
             #[cfg(test)]
             Command::Later => FIRST + 1,
+            Command::Administer {
+                effect: Effect::Change(command),
+                ..
+            } => command.level(),
             _ => FIRST,
         }
     }
+    /// Whether the command puts a sealed text into the log, even if it is refused.
+    pub(super) fn has_text(&self) -> bool {
+        matches!(
+            self,
+            Command::AppendTurn { .. } | Command::Submit { .. } | Command::ImportExchanges(_)
+        )
+    }
+
     /// Whether the command may wait for the next batch, because no request waits for its reply.
     pub fn may_ride(&self) -> bool {
         matches!(self, Command::CloseTurn { .. })
@@ -223,7 +263,23 @@ impl Command {
             + match self {
                 Command::CreateKey(key) => POLICY + key.note.len(),
                 Command::SetPolicy { .. } | Command::PutProject(_) => POLICY,
-                Command::AppendTurn { sealed, .. } => sealed.len(),
+                Command::AppendTurn { sealed, .. } | Command::Submit { sealed, .. } => sealed.len(),
+                Command::PutTenant(tenant) => tenant.storage.as_ref().map_or(0, String::len),
+                Command::RepeatErasures(all) => all.len() * FIXED,
+                Command::ImportExchanges(all) => {
+                    all.iter().map(|(_, sealed)| FIXED + sealed.len()).sum()
+                }
+                Command::StopBackground {
+                    stop: Stop::Failed { reason },
+                    ..
+                } => reason.len(),
+                Command::Administer { call, effect } => {
+                    let inner = match effect {
+                        Effect::Change(command) => command.weight(),
+                        Effect::Local { .. } | Effect::Refused(_) => 0,
+                    };
+                    call.actor.len() + call.request.len() + inner
+                }
                 Command::RegisterModel(manifest) => {
                     let files = manifest
                         .all_files()
@@ -352,8 +408,12 @@ pub enum Rejection {
     UnknownContext(ContextId),
     #[error("another turn of this context is running")]
     ContextBusy,
-    #[error("the conversation is at its limit of 1,000 turns or 1 MiB; start a new one")]
+    #[error("the conversation is at its limit of 1,000 turns or 16 MiB; start a new one")]
     ContextFull,
     #[error("the tenant's conversations are at their limit of {mib} MiB")]
     StorageFull { mib: u32 },
+    #[error(
+        "the project is at its limit of {limit} background requests without an answer (failed and cancelled ones count until they are deleted)"
+    )]
+    ManyBackgrounds { limit: u64 },
 }

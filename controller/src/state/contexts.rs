@@ -1,6 +1,7 @@
-//! Stored conversations. A context is a chain of exchanges, each sealed under its tenant's key.
+//! Stored conversations. A context is a chain of exchanges, or a tree if its turns may branch. Their
+//! texts are on disk (`text`).
 //!
-//! An open turn locks its context. One command closes the turn and appends its exchange, so a
+//! An open turn locks its chain. One command closes the turn and appends its exchange, so a
 //! finished turn is in the context exactly once, and a failed one leaves no trace there. When a limit
 //! is reached, new turns are refused; nothing is dropped before it expires.
 
@@ -13,16 +14,17 @@ use serde::{Deserialize, Serialize};
 
 use super::command::Rejection;
 use super::rows::{self, Replicated};
+use super::text::TextId;
 use super::turns::{End, Opening, Outcome};
-use super::{State, Step, audit};
+use super::{State, Step};
 
 /// A context takes no further turn once it has this many, or this many bytes. Every turn decrypts
-/// all earlier ones, and a megabyte is more than most models can read.
+/// all earlier ones, and agents repeat long lists of tools in each.
 pub const TURN_LIMIT: usize = 1000;
 /// See [`TURN_LIMIT`].
-pub const BYTE_LIMIT: usize = 1 << 20;
+pub const BYTE_LIMIT: usize = 16 << 20;
 /// The memory of an exchange and its index entries, without its text.
-const OVERHEAD_BYTES: u64 = 400;
+pub(super) const OVERHEAD_BYTES: i64 = 500;
 
 /// The place of a turn in a context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +32,8 @@ pub struct Link {
     pub context: ContextId,
     /// The turn that it follows; `None` if it begins the context.
     pub parent: Option<TurnId>,
+    /// Whether any turn of the context may be continued, by several requests at once.
+    pub branches: bool,
 }
 
 /// What a client said in one turn, and the answer. It never changes.
@@ -39,12 +43,12 @@ pub struct Exchange {
     pub project: ProjectId,
     pub link: Link,
     pub turn: TurnId,
-    /// How many exchanges precede it.
+    /// Orders the exchanges of a context.
     pub place: u32,
     /// When the context expires if no exchange follows, in Unix milliseconds.
     pub expires_ms: u64,
-    /// The messages, encrypted.
-    pub sealed: Vec<u8>,
+    /// The size of its sealed text.
+    pub bytes: u32,
 }
 
 /// All contexts. Everything but `chains` is derived.
@@ -52,14 +56,16 @@ pub struct Exchange {
 pub(super) struct Contexts {
     chains: BTreeMap<(ProjectId, ContextId), Vec<Exchange>>,
     by_expiry: BTreeSet<(u64, ProjectId, ContextId)>,
+    /// The context of each turn of a tree, except for the first, which names it.
+    branches: BTreeMap<TurnId, ContextId>,
     bytes: HashMap<TenantId, u64>,
-    /// The open turn of each context that has one.
-    pub locks: BTreeMap<ContextId, TurnId>,
+    /// The open turns that belong to a context.
+    pub open: BTreeSet<(ContextId, TurnId)>,
 }
 
 impl Exchange {
-    fn bytes(&self) -> u64 {
-        OVERHEAD_BYTES + self.sealed.len() as u64
+    fn cost(&self) -> i64 {
+        OVERHEAD_BYTES + i64::from(self.bytes)
     }
 
     fn expiry(&self) -> (u64, ProjectId, ContextId) {
@@ -68,24 +74,52 @@ impl Exchange {
 }
 
 impl Contexts {
-    /// Checks that a turn is the next one of its context. Returns the exchanges before it.
-    pub fn check_next(&self, opening: &Opening, link: Link) -> Result<&[Exchange], Rejection> {
-        let chain = self.chains.get(&(opening.project.clone(), link.context));
+    /// Checks that a turn can take its place. Returns the exchanges of its context.
+    fn check_next(
+        &self,
+        project: &ProjectId,
+        turn: TurnId,
+        link: Link,
+    ) -> Result<&[Exchange], Rejection> {
+        let chain = self.chains.get(&(project.clone(), link.context));
         let chain = chain.map_or(&[][..], Vec::as_slice);
-        if chain.is_empty() && link.parent.is_some() {
+        let is_parent = |other: &Exchange| {
+            Some(other.turn) == link.parent && other.link.branches == link.branches
+        };
+        if link.parent.is_some() && !chain.iter().rev().any(is_parent) {
             return Err(Rejection::UnknownContext(link.context));
         }
-        if self
-            .locks
-            .get(&link.context)
-            .is_some_and(|turn| *turn != opening.turn)
-        {
-            return Err(Rejection::ContextBusy);
-        }
-        if chain.last().map(|head| head.turn) != link.parent {
+        let is_locked = self.running(link.context).any(|other| other != turn);
+        if !link.branches && (is_locked || chain.last().map(|head| head.turn) != link.parent) {
             return Err(Rejection::ContextBusy);
         }
         Ok(chain)
+    }
+
+    /// The context that begins with a turn, or the tree that contains it.
+    pub fn holding(&self, project: &ProjectId, turn: TurnId) -> Option<&[Exchange]> {
+        let id = self.branches.get(&turn).copied().unwrap_or(ContextId(turn));
+        self.chains.get(&(project.clone(), id)).map(Vec::as_slice)
+    }
+
+    pub fn texts(&self) -> impl Iterator<Item = (&TenantId, TextId)> {
+        self.chains
+            .values()
+            .flatten()
+            .map(|exchange| (&exchange.tenant, TextId::exchange(exchange.turn)))
+    }
+
+    /// Changes what a tenant has stored.
+    pub fn charge(&mut self, tenant: &TenantId, bytes: i64) {
+        let stored = self.bytes.entry(tenant.clone()).or_default();
+        *stored = stored.saturating_add_signed(bytes);
+    }
+
+    /// The turns of a context that are open.
+    fn running(&self, id: ContextId) -> impl Iterator<Item = TurnId> {
+        self.open
+            .range((id, TurnId(0))..=(id, TurnId(u128::MAX)))
+            .map(|(_, turn)| *turn)
     }
 
     /// The contexts that have expired and have no open turn, oldest first.
@@ -93,19 +127,62 @@ impl Contexts {
         self.by_expiry
             .iter()
             .take_while(move |(expires_ms, ..)| *expires_ms <= now_ms)
-            .filter(|(.., id)| !self.locks.contains_key(id))
+            .filter(|(.., id)| self.running(*id).next().is_none())
             .map(|(_, project, id)| (project.clone(), *id))
     }
 
-    pub fn remove(&mut self, step: &mut Step, name: &(ProjectId, ContextId)) {
-        for exchange in self.chains.remove(name).into_iter().flatten() {
-            step.delete(&exchange);
-            self.by_expiry.remove(&exchange.expiry());
-            *self.bytes.entry(exchange.tenant.clone()).or_default() -= exchange.bytes();
+    /// Removes a turn and all that follow from it, and returns them.
+    pub fn remove(
+        &mut self,
+        step: &mut Step,
+        project: &ProjectId,
+        first: TurnId,
+    ) -> BTreeSet<TurnId> {
+        let id = self
+            .branches
+            .get(&first)
+            .copied()
+            .unwrap_or(ContextId(first));
+        let chain = self
+            .chains
+            .remove(&(project.clone(), id))
+            .unwrap_or_default();
+        if let Some(head) = chain.last() {
+            self.by_expiry.remove(&head.expiry());
         }
+
+        // A parent always precedes its children.
+        let mut removed = BTreeSet::new();
+        for exchange in chain {
+            self.charge(&exchange.tenant, -exchange.cost());
+            if exchange.turn == first
+                || exchange
+                    .link
+                    .parent
+                    .is_some_and(|parent| removed.contains(&parent))
+            {
+                step.delete(&exchange);
+                step.erase_text(TextId::exchange(exchange.turn));
+                self.branches.remove(&exchange.turn);
+                removed.insert(exchange.turn);
+            } else {
+                self.push(exchange);
+            }
+        }
+        removed
+    }
+
+    fn add(&mut self, step: &mut Step, exchange: Exchange, sealed: &[u8]) {
+        step.put_text(&exchange.tenant, TextId::exchange(exchange.turn), sealed);
+        step.save(&exchange);
+        self.push(exchange);
     }
 
     fn push(&mut self, exchange: Exchange) {
+        self.charge(&exchange.tenant, exchange.cost());
+        if exchange.link.branches && exchange.link.parent.is_some() {
+            self.branches.insert(exchange.turn, exchange.link.context);
+        }
         let name = (exchange.project.clone(), exchange.link.context);
         // Most contexts never get a second turn.
         let chain = self
@@ -116,7 +193,6 @@ impl Contexts {
             self.by_expiry.remove(&head.expiry());
         }
         self.by_expiry.insert(exchange.expiry());
-        *self.bytes.entry(exchange.tenant.clone()).or_default() += exchange.bytes();
         chain.push(exchange);
     }
 }
@@ -126,6 +202,12 @@ impl State {
     pub fn context(&self, project: &ProjectId, id: ContextId, now_ms: u64) -> Option<&[Exchange]> {
         let chain = self.contexts.chains.get(&(project.clone(), id))?;
         (chain.last()?.expires_ms > now_ms).then_some(chain)
+    }
+
+    /// The tree that contains a turn, unless it has expired.
+    pub fn tree(&self, project: &ProjectId, turn: TurnId, now_ms: u64) -> Option<&[Exchange]> {
+        let chain = self.contexts.holding(project, turn)?;
+        (chain[0].link.branches && chain.last()?.expires_ms > now_ms).then_some(chain)
     }
 
     /// Why [`State::context`] found nothing. A stream shows the id before the first exchange is stored.
@@ -152,7 +234,7 @@ impl State {
             .map(|(_, chain)| chain.as_slice())
     }
 
-    /// The memory that a tenant's contexts take.
+    /// What a tenant's conversations count against its limit.
     pub fn context_bytes(&self, tenant: &TenantId) -> u64 {
         self.contexts.bytes.get(tenant).copied().unwrap_or(0)
     }
@@ -162,17 +244,69 @@ impl State {
         let Some(link) = opening.terms.link else {
             return Ok(());
         };
-        let chain = self.contexts.check_next(opening, link)?;
-        let bytes: usize = chain.iter().map(|exchange| exchange.sealed.len()).sum();
+        let chain = self.check_link(&opening.project, opening.turn, link)?;
+        let bytes: usize = chain.iter().map(|exchange| exchange.bytes as usize).sum();
         if chain.len() >= TURN_LIMIT || bytes >= BYTE_LIMIT {
             return Err(Rejection::ContextFull);
         }
-        let tenant = self.config.tenants.get(&opening.tenant);
-        let mib = tenant.map_or(0, |tenant| tenant.context_mib);
-        if self.context_bytes(&opening.tenant) >= u64::from(mib) << 20 {
+        // A request in the background was checked when it was accepted.
+        match self.background(&opening.project, opening.turn) {
+            Some(_) => Ok(()),
+            None => self.check_storage(&opening.tenant),
+        }
+    }
+
+    /// Whether a tenant has used less than half of its limit.
+    pub fn has_spare_storage(&self, tenant: &TenantId) -> bool {
+        let mib = self
+            .config
+            .tenants
+            .get(tenant)
+            .map_or(0, |tenant| tenant.context_mib);
+        2 * self.context_bytes(tenant) < u64::from(mib) << 20
+    }
+
+    /// Checks that a tenant may store more.
+    pub(super) fn check_storage(&self, tenant: &TenantId) -> Result<(), Rejection> {
+        let mib = self
+            .config
+            .tenants
+            .get(tenant)
+            .map_or(0, |tenant| tenant.context_mib);
+        if self.context_bytes(tenant) >= u64::from(mib) << 20 {
             return Err(Rejection::StorageFull { mib });
         }
         Ok(())
+    }
+
+    /// When something expires that a tenant stores now.
+    pub(super) fn expiry_ms(&self, step: &Step, tenant: &TenantId) -> u64 {
+        let hours = self
+            .config
+            .tenants
+            .get(tenant)
+            .map_or(0, |tenant| tenant.context_hours);
+        step.at.ms() + u64::from(hours) * 3_600_000
+    }
+
+    /// Like `check_next`, and refuses a turn that was erased or given up.
+    fn check_link(
+        &self,
+        project: &ProjectId,
+        turn: TurnId,
+        link: Link,
+    ) -> Result<&[Exchange], Rejection> {
+        let is_stopped = self
+            .background(project, turn)
+            .is_some_and(|request| request.stop.is_some());
+        if is_stopped || self.erasures.get(project, Some(turn)).is_some() {
+            return Err(Rejection::UnknownContext(link.context));
+        }
+        let chain = self.contexts.check_next(project, turn, link)?;
+        if chain.iter().any(|exchange| exchange.turn == turn) {
+            return Err(Rejection::TurnExists(turn));
+        }
+        Ok(chain)
     }
 
     /// Closes a finished turn and appends its exchange. Several controllers may have read the answer
@@ -192,17 +326,15 @@ impl State {
         };
         let opening = &turn.opening;
         let link = opening.terms.link.ok_or(Rejection::UnknownTurn(id))?;
-        let place = self.contexts.check_next(opening, link)?.len() as u32;
-        let tenant = self.config.tenants.get(&opening.tenant);
-        let hours = tenant.map_or(0, |tenant| tenant.context_hours);
+        let head = self.check_link(&opening.project, id, link)?.last();
         let exchange = Exchange {
             tenant: opening.tenant.clone(),
             project: opening.project.clone(),
             link,
             turn: id,
-            place,
-            expires_ms: step.at.ms() + u64::from(hours) * 3_600_000,
-            sealed: sealed.to_vec(),
+            place: head.map_or(0, |head| head.place + 1),
+            expires_ms: self.expiry_ms(step, &opening.tenant),
+            bytes: sealed.len() as u32,
         };
         if end == End::Correction {
             // The turn has given up its lock, and perhaps its reservation.
@@ -210,35 +342,63 @@ impl State {
             self.resume_turn(step, id, &key, &origin)?;
         }
         self.close_turn(step, id, outcome.clone(), end)?;
-        step.save(&exchange);
-        self.contexts.push(exchange);
+        self.remove_background(step, (exchange.project.clone(), id));
+        self.contexts.add(step, exchange, sealed);
         Ok(())
     }
 
-    /// Deletes one context of a project, or all of them. A turn that is continuing one will fail.
-    pub(super) fn delete_contexts(
+    /// Brings back an exchange from its tenant's backup, unless it was erased, has expired, or its
+    /// conversation has taken another course since. If only its text is lost, that is replaced.
+    pub(super) fn import_exchange(
         &mut self,
         step: &mut Step,
-        project: &ProjectId,
-        context: Option<ContextId>,
+        exchange: &Exchange,
+        sealed: &[u8],
     ) -> Result<(), Rejection> {
-        let ids = match context {
-            None => self
-                .contexts(project, None)
-                .map(|chain| chain[0].link.context)
-                .collect(),
-            Some(id) if self.context(project, id, 0).is_some() => vec![id],
-            Some(id) => return Err(self.missing_context(project, id)),
-        };
-        for id in &ids {
-            self.contexts.remove(step, &(project.clone(), *id));
+        let Exchange {
+            tenant,
+            project,
+            link,
+            turn,
+            ..
+        } = exchange;
+        if self
+            .config
+            .projects
+            .get(project)
+            .is_none_or(|project| project.tenant != *tenant)
+        {
+            return Err(Rejection::UnknownProject(format!(
+                "{project} of tenant {tenant}"
+            )));
         }
-        let event = audit::Event::ContextsDeleted {
-            project: project.clone(),
-            context,
-            count: ids.len() as u64,
-        };
-        self.audit(step, event);
+        let chain = self
+            .contexts
+            .holding(project, link.context.0)
+            .unwrap_or_default();
+        if chain.iter().any(|known| known.turn == *turn) {
+            step.put_text(tenant, TextId::exchange(*turn), sealed);
+            return Ok(());
+        }
+
+        let is_erased = self
+            .erasures
+            .get(project, None)
+            .is_some_and(|all| link.context.0.ms() < all.at_ms);
+        if is_erased
+            || exchange.expires_ms <= step.at.ms()
+            || self.check_link(project, *turn, *link).is_err()
+        {
+            return Ok(());
+        }
+        self.check_storage(tenant)?;
+        let mut exchange = exchange.clone();
+        if let Some(head) = chain.last() {
+            exchange.place = head.place + 1;
+            exchange.expires_ms = exchange.expires_ms.max(head.expires_ms);
+        }
+        self.remove_background(step, (project.clone(), *turn));
+        self.contexts.add(step, exchange, sealed);
         Ok(())
     }
 }

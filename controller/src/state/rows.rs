@@ -12,9 +12,11 @@ use izar_common::id::SiteId;
 use izar_common::wire::{self, Wire};
 use serde::{Deserialize, Serialize};
 
+use super::background::Background;
 use super::contexts::Exchange;
 use super::dedupe::Proposer;
 use super::deployments::{Alias, Deployment};
+use super::erasures::Erasure;
 use super::gpus::GpuRecord;
 use super::keys::Key;
 use super::last_backup::LastBackup;
@@ -53,7 +55,7 @@ pub(super) trait Replicated: Wire {
 }
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 20] = [
+static KINDS: [Kind; 22] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -74,6 +76,8 @@ static KINDS: [Kind; 20] = [
     Kind::of::<Bucket>(),
     Kind::of::<Nonce>(),
     Kind::of::<Exchange>(),
+    Kind::of::<Erasure>(),
+    Kind::of::<Background>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.
@@ -144,6 +148,12 @@ pub(super) struct Head {
     pub config_index: u64,
     /// Index through which the log may be dropped.
     pub compacted: u64,
+    /// Index through which the log must leave no trace (`state/text`).
+    pub purged: u64,
+    /// Index of the last entry that carried a text.
+    pub last_text: u64,
+    /// Index of the last entry that erased something.
+    pub last_erasure: u64,
     /// What all controllers understand (`state/level`).
     pub level: u16,
 }
@@ -158,6 +168,9 @@ impl Head {
             latest: Hlc::default(),
             config_index: 0,
             compacted: 0,
+            purged: 0,
+            last_text: 0,
+            last_erasure: 0,
             level: level::FIRST,
         }
     }

@@ -32,8 +32,10 @@ pub struct Tenant {
     pub time_zone: String,
     /// How long a conversation is kept after its last turn.
     pub context_hours: u32,
-    /// The memory that its conversations may take on each controller.
+    /// The space that its conversations may take on each controller.
     pub context_mib: u32,
+    /// The folder for its texts on every controller; `None`: the data directory.
+    pub storage: Option<String>,
 }
 
 impl Tenant {
@@ -43,7 +45,8 @@ impl Tenant {
             weight: 1,
             time_zone: "UTC".to_owned(),
             context_hours: 24,
-            context_mib: 256,
+            context_mib: 1024,
+            storage: None,
         }
     }
 }

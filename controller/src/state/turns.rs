@@ -538,7 +538,7 @@ impl State {
     fn occupy(&mut self, opening: &Opening) {
         self.meters.count(opening, 1);
         if let Some(link) = opening.terms.link {
-            self.contexts.locks.insert(link.context, opening.turn);
+            self.contexts.open.insert((link.context, opening.turn));
         }
     }
 
@@ -560,7 +560,7 @@ impl State {
         if turn.closed.is_none() {
             self.meters.count(&turn.opening, -1);
             if let Some(link) = turn.opening.terms.link {
-                self.contexts.locks.remove(&link.context);
+                self.contexts.open.remove(&(link.context, id));
             }
         }
     }

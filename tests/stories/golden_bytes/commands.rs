@@ -3,11 +3,16 @@
 use izar_common::chat::{Class, Finish};
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, RepairOutcome};
+use izar_common::id::TurnId;
 use izar_common::id::{ContextId, DeploymentId, KeyId, NodeId, NumericsId, ProjectId, TenantId};
 use izar_common::manifest::Kind;
 use izar_controller::sampling::Sampling as Sampled;
+use izar_controller::state::acts::{Call, Effect};
+use izar_controller::state::background::{Background, Stop};
 use izar_controller::state::command::{Batch, Command, Origin};
+use izar_controller::state::contexts::Exchange;
 use izar_controller::state::contexts::Link;
+use izar_controller::state::erasures::Erasure;
 use izar_controller::state::last_backup::LastBackup;
 use izar_controller::state::level::Program;
 use izar_controller::state::nonces::Nonce;
@@ -57,7 +62,13 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::RetireSecret(_) => "retire-secret",
         Command::CountRequest(_) => "count-request",
         Command::AppendTurn { .. } => "append-turn",
-        Command::DeleteContexts { .. } => "delete-contexts",
+        Command::Erase { .. } => "erase",
+        Command::PurgeLog { .. } => "purge-log",
+        Command::RepeatErasures(_) => "repeat-erasures",
+        Command::ImportExchanges(_) => "import-exchanges",
+        Command::Submit { .. } => "submit",
+        Command::StopBackground { .. } => "stop-background",
+        Command::Administer { .. } => "administer",
         Command::Expire => "expire",
     };
     let origin = Origin {
@@ -183,6 +194,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             rate_ms: 1 << 40,
             nonce: Some(nonce),
             link: Some(Link {
+                branches: false,
                 context,
                 parent: None,
             }),
@@ -213,6 +225,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         weight: 3,
         time_zone: "Asia/Shanghai".into(),
         context_hours: 48,
+        storage: Some("/srv/ward".into()),
         context_mib: 300,
     };
     let project = Project {
@@ -227,7 +240,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
     vec![
         Command::CreateKey(key.clone()),
         Command::RevokeKey(key.id.clone()),
-        Command::DeleteKey(key.id),
+        Command::DeleteKey(key.id.clone()),
         Command::RegisterModel(manifest(Kind::Echo {
             first_token_us: 5000,
             next_token_us: 300,
@@ -331,10 +344,62 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             },
             sealed: vec![4, 5, 6],
         },
-        Command::DeleteContexts {
+        Command::Erase {
             project: name("desk"),
-            context: Some(context),
+            turn: Some(context.0),
         },
         Command::Expire,
+        Command::PurgeLog { through: 1 },
+        Command::RepeatErasures(vec![Erasure {
+            tenant: name("bank"),
+            project: name("desk"),
+            turn: Some(TurnId(7)),
+            at_ms: 1 << 40,
+            expires_ms: 1 << 41,
+        }]),
+        Command::ImportExchanges(vec![(
+            Exchange {
+                tenant: name("default"),
+                project: name("default"),
+                link: Link {
+                    context,
+                    parent: Some(TurnId(7)),
+                    branches: true,
+                },
+                turn: TurnId(8),
+                place: 1,
+                expires_ms: 1 << 41,
+                bytes: 1,
+            },
+            vec![9],
+        )]),
+        Command::Submit {
+            request: Background {
+                tenant: name("default"),
+                project: name("default"),
+                key: key.id.clone(),
+                turn: TurnId(9),
+                parent: None,
+                once: None,
+                bytes: 1,
+                expires_ms: 0,
+                stop: None,
+            },
+            sealed: vec![9],
+        },
+        Command::StopBackground {
+            project: name("default"),
+            turn: TurnId(9),
+            stop: Stop::Failed {
+                reason: "no replica".into(),
+            },
+        },
+        Command::Administer {
+            call: Call {
+                actor: "unix:alice (1000)".into(),
+                request: "POST /v1/drain".into(),
+            },
+            effect: Effect::Change(Command::Expire.into()),
+        },
     ]
 }

@@ -13,6 +13,8 @@ controller_allowed_origins: []
 controller_settings: {}
 # Networks of clients, controllers and agents. Default: those in the unit, which are all private networks.
 controller_networks: []
+# Folders for `izar tenants set --storage`.
+controller_storage: []
 # Where hourly backups go: a folder that izar-controller can write to, or s3://BUCKET/PREFIX. Empty: no hourly backups.
 controller_backup_to: ""
 # Access to the bucket, from a vault: {AWS_ENDPOINT_URL: …, AWS_ACCESS_KEY_ID: …, AWS_SECRET_ACCESS_KEY: …, SSL_CERT_FILE: …}.

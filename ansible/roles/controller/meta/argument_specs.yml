@@ -37,6 +37,10 @@ argument_specs:
         type: list
         elements: str
         description: Networks of clients, controllers and agents; others are blocked.
+      controller_storage:
+        type: list
+        elements: str
+        description: Folders in which tenants keep their conversations.
       controller_backup_to:
         type: str
         description: The folder or bucket for hourly backups; empty for no hourly backups.

@@ -25,9 +25,10 @@
   block:
     - name: Copy it to the control node
       ansible.builtin.fetch:
-        src: "{{ (controller_backup.stdout | from_json).kept_as }}"
+        src: "{{ (controller_backup.stdout | from_json)[item] }}"
         dest: "{{ controller_backup_fetch }}/"
         flat: true
+      loop: [kept_as, erasures]
       when: controller_backup_fetch | length > 0
 
     - name: Report where it is

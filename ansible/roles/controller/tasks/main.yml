@@ -37,6 +37,23 @@
     state: absent
   when: controller_networks | length == 0
 
+- name: Create tenant storage folders
+  ansible.builtin.file:
+    path: "{{ item }}"
+    state: directory
+    owner: izar-controller
+    group: izar-controller
+    mode: "0700"
+  loop: "{{ controller_storage }}"
+
+- name: Let the controller write there
+  ansible.builtin.template:
+    src: storage.conf.j2
+    dest: /etc/systemd/system/izar-controller.service.d/storage.conf
+    owner: root
+    group: root
+    mode: "0644"
+
 - name: Write the configuration
   ansible.builtin.template:
     src: controller.toml.j2

@@ -24,6 +24,16 @@
     mode: "0600"
   when: not controller_restore_file.startswith('s3://')
 
+- name: Copy the erasure lists next to the backup
+  ansible.builtin.copy:
+    src: "{{ item }}"
+    dest: "{{ controller_state }}/{{ item | basename }}"
+    owner: root
+    group: root
+    mode: "0600"
+  with_fileglob: "{{ controller_restore_file | dirname }}/*.izarerased"
+  when: not controller_restore_file.startswith('s3://')
+
 # One controller is enough: the others fetch the segments from it.
 - name: Copy the audit segments beside it
   ansible.builtin.copy:
@@ -145,7 +155,7 @@
     - name: Find the copied audit segments
       ansible.builtin.find:
         paths: "{{ controller_state }}"
-        patterns: "*.izaraudit"
+        patterns: ["*.izaraudit", "*.izarerased"]
       register: controller_restored_segments
 
     - name: Delete them

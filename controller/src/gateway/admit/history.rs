@@ -3,10 +3,12 @@
 //! If they do not all fit into the model's context, the system message stays, and whole turns are
 //! left out, oldest first. They remain stored.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use izar_common::chat::{Conversation, Message, Role};
 use izar_common::id::ContextId;
+use izar_common::id::TurnId;
 
 use super::{Query, chat_bytes, tokenize};
 use crate::gateway::Gateway;
@@ -15,13 +17,25 @@ use crate::gateway::dialect::{Prompt, Store};
 use crate::gateway::error::Error;
 use crate::gateway::memory::Charge;
 use crate::gateway::models::Served;
-use crate::state::contexts::{BYTE_LIMIT, Link};
+use crate::state::contexts::Exchange;
+use crate::state::contexts::Link;
 use crate::state::turns::Outcome;
 
 /// More tokens than a chat template adds by itself, such as for a default system message.
 const TEMPLATE_TOKENS: usize = 1024;
 
-/// Completes the prompt of a turn that is to be stored, and returns what will be stored.
+/// The most that a client can have stored in one turn. With the answer, it must fit into a command.
+pub const TURN_BYTES: usize = 1 << 20;
+
+/// Which turns provide the system message.
+#[derive(Clone, Copy, PartialEq)]
+enum System {
+    All,
+    /// The latest one that has any.
+    Latest,
+}
+
+/// Completes the prompt of a turn, and returns what will be stored.
 pub async fn recall(
     gateway: &Gateway,
     served: &Served,
@@ -31,52 +45,145 @@ pub async fn recall(
     let (Some(store), Prompt::Chat(own)) = (query.options.store, &query.prompt) else {
         return Ok(None);
     };
-    let bytes = chat_bytes(own);
-    if bytes > BYTE_LIMIT {
-        let message = "a stored turn is limited to 1 MiB; shorten it";
-        return Err(Error::invalid(query.prompt_field, message));
+    let bytes = chat_bytes(own) + query.options.repeated.len();
+    let (link, earlier) = find(gateway, query, store, bytes).await?;
+    if link.is_some() {
+        if bytes > TURN_BYTES {
+            let message = "a stored turn is limited to 1 MiB; shorten it";
+            return Err(Error::invalid(query.prompt_field, message));
+        }
+        memory.grow(bytes)?;
     }
-    memory.grow(bytes)?;
-    let (link, past) = find(gateway, query, store).await?;
-    let messages = own.messages.clone();
+    let pending = link.map(|link| Pending {
+        link,
+        messages: own.messages.clone(),
+        head: None,
+    });
+
+    let mut reading = memory.another();
+    let past = contexts::read(gateway, &earlier, &mut reading).await?;
     if !past.is_empty() {
-        query.prompt = Prompt::Chat(fit(gateway, served, query, &past, &messages, memory).await?);
+        check_results(&past, &own.messages, query.prompt_field)?;
+        query.prompt = Prompt::Chat(fit(gateway, served, query, &past, own, memory).await?);
+    } else if let Prompt::Chat(own) = &mut query.prompt {
+        instruct(&mut own.messages, &query.options.instructions);
     }
-    Ok(Some(Pending { link, messages }))
+    Ok(pending)
 }
 
-/// Finds the turn's place in its context, and the turns before it.
-async fn find(gateway: &Gateway, query: &Query, store: Store) -> Result<(Link, Vec<Past>), Error> {
-    let read = |context| contexts::read(gateway, &query.caller, context);
-    if let Some(turn) = query.claim.turn() {
-        // A repeated or resumed turn keeps its place, whatever has followed it since.
-        let turn = gateway
+/// Finds the turn's place if it is to be stored, and the exchanges before it.
+async fn find(
+    gateway: &Gateway,
+    query: &Query,
+    store: Store,
+    bytes: usize,
+) -> Result<(Option<Link>, Vec<Exchange>), Error> {
+    let (caller, turn) = (&query.caller, query.arrival.turn);
+    let is_new = query.claim.turn().is_none();
+    if !is_new || !matches!(store, Store::New | Store::Branch { parent: None, .. }) {
+        // Another controller may have acknowledged the last turn a moment ago.
+        gateway.raft.read_index().await?;
+    }
+    let chain = match store {
+        Store::Continue(context) => contexts::chain(gateway, caller, context)?,
+        Store::Branch {
+            parent: Some(parent),
+            ..
+        } => contexts::tree(gateway, caller, parent)?,
+        _ => Vec::new(),
+    };
+
+    let context = chain
+        .first()
+        .map_or(ContextId(turn), |first| first.link.context);
+    let (parent, branches, keep) = match store {
+        Store::Branch { parent, keep } => (parent, true, keep),
+        _ => (chain.last().map(|head| head.turn), false, Some(true)),
+    };
+    let can_keep = || {
+        // The rest is for clients that have asked for storage.
+        let has_room = gateway
             .raft
             .state()
-            .read(|state| state.turn(&turn).cloned());
-        let turn = turn
-            .filter(|turn| turn.opening.key == query.caller.key.id)
-            .ok_or(Error::UnknownStream)?;
-        let link = turn.opening.terms.link.ok_or(Error::UnknownStream)?;
-        let is_stored = matches!(turn.closed, Some((_, Outcome::Finished { .. })));
-        if link.parent.is_none() && !is_stored {
-            return Ok((link, Vec::new()));
-        }
-        let mut past = read(link.context)?;
-        let parent = past.iter().position(|past| Some(past.turn) == link.parent);
-        past.truncate(parent.map_or(0, |at| at + 1));
-        return Ok((link, past));
-    }
-    let (context, past) = match store {
-        Store::New => (ContextId(query.arrival.turn), Vec::new()),
-        Store::Continue(context) => {
-            // Another controller may have acknowledged the last turn a moment ago.
-            gateway.raft.read_index().await?;
-            (context, read(context)?)
-        }
+            .read(|state| state.has_spare_storage(&caller.tenant));
+        // Storing needs a quorum, which such a project does not want to depend on.
+        has_room && bytes <= TURN_BYTES && !caller.project.available
     };
-    let parent = past.last().map(|past| past.turn);
-    Ok((Link { context, parent }, past))
+    let link = match is_new {
+        true => keep.unwrap_or_else(can_keep).then_some(Link {
+            context,
+            parent,
+            branches,
+        }),
+        false => recorded_link(gateway, query)?,
+    };
+    Ok((
+        link,
+        ancestry(chain, link.map_or(parent, |link| link.parent)),
+    ))
+}
+
+/// A repeated or resumed turn keeps its place, whatever has followed it since.
+fn recorded_link(gateway: &Gateway, query: &Query) -> Result<Option<Link>, Error> {
+    let id = query.arrival.turn;
+    let turn = gateway.raft.state().read(|state| state.turn(&id).cloned());
+    let turn = turn
+        .filter(|turn| turn.opening.key == query.caller.key.id)
+        .ok_or(Error::UnknownStream)?;
+    if let (Some(link), Some((_, Outcome::Finished { .. }))) =
+        (turn.opening.terms.link, &turn.closed)
+    {
+        // An agent may still have an answer that was erased.
+        let chain = contexts::chain(gateway, &query.caller, link.context)?;
+        if chain.iter().all(|exchange| exchange.turn != id) {
+            return Err(Error::UnknownContext);
+        }
+    }
+    Ok(turn.opening.terms.link)
+}
+
+/// The exchanges from the first one to `last`, without other branches.
+fn ancestry(chain: Vec<Exchange>, mut last: Option<TurnId>) -> Vec<Exchange> {
+    let mut path = Vec::new();
+    for exchange in chain.into_iter().rev() {
+        if Some(exchange.turn) == last {
+            last = exchange.link.parent;
+            path.push(exchange);
+        }
+    }
+    path.reverse();
+    path
+}
+
+/// Checks that each result of a tool belongs to a call.
+fn check_results(past: &[Past], own: &[Message], field: &str) -> Result<(), Error> {
+    let messages = past.iter().flat_map(|past| &past.messages).chain(own);
+    let calls: HashSet<_> = messages
+        .flat_map(|message| &message.calls)
+        .map(|call| &call.id)
+        .collect();
+    match own
+        .iter()
+        .filter_map(|message| message.call_id.as_ref())
+        .find(|id| !calls.contains(id))
+    {
+        Some(id) => Err(Error::invalid(
+            field,
+            format!("`{field}`: `{id:.100}` is not the `call_id` of an earlier function call"),
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Puts instructions first. Many chat templates take only one system message.
+fn instruct(messages: &mut Vec<Message>, instructions: &str) {
+    match messages.first_mut() {
+        _ if instructions.is_empty() => {}
+        Some(first) if first.role == Role::System => {
+            first.content = format!("{instructions}\n{}", first.content)
+        }
+        _ => messages.insert(0, Message::new(Role::System, instructions)),
+    }
 }
 
 /// Keeps as many turns as leave room for the answer.
@@ -85,7 +192,7 @@ async fn fit(
     served: &Served,
     query: &Query,
     past: &[Past],
-    own: &[Message],
+    own: &Conversation,
     memory: &Charge,
 ) -> Result<Conversation, Error> {
     let context = u64::from(served.context);
@@ -96,8 +203,22 @@ async fn fit(
         .min(context / 2);
     let room = (context - answer) as usize;
 
+    let system = match query.options.store {
+        Some(Store::Branch { .. }) => System::All,
+        _ => System::Latest,
+    };
+    let cuts = cuts(past, &own.messages);
+    let candidate = |cut: usize| {
+        let mut messages = join(past, cuts[cut], &own.messages, system);
+        instruct(&mut messages, &query.options.instructions);
+        Conversation {
+            messages,
+            ..own.clone()
+        }
+    };
+
     // A token has at least one byte, so most conversations fit without counting.
-    let whole = join(past, 0, own);
+    let whole = candidate(0);
     if chat_bytes(&whole) + TEMPLATE_TOKENS <= room {
         return Ok(whole);
     }
@@ -106,9 +227,9 @@ async fn fit(
     copies.grow(3 * chat_bytes(&whole))?;
 
     // A binary search for the number of turns to skip, which tries 0 first.
-    let (mut low, mut high, mut skipped) = (0, past.len(), 0);
+    let (mut low, mut high, mut skipped) = (0, cuts.len() - 1, 0);
     while low < high {
-        let prompt = Arc::new(Prompt::Chat(join(past, skipped, own)));
+        let prompt = Arc::new(Prompt::Chat(candidate(skipped)));
         let (field, key) = (query.prompt_field, &query.caller.key.id);
         match tokenize(gateway, served, &prompt, field, room, key, memory).await {
             Ok(tokens) if tokens.len() <= room => high = skipped,
@@ -117,26 +238,49 @@ async fn fit(
         }
         skipped = low.midpoint(high);
     }
-    Ok(join(past, low, own))
+    Ok(candidate(low))
 }
 
-/// Joins all turns but the first `skipped`. The latest turn with system messages provides them.
-fn join(past: &[Past], skipped: usize, own: &[Message]) -> Conversation {
+/// The numbers of turns that can be left out without separating a tool's result from its call.
+fn cuts(past: &[Past], own: &[Message]) -> Vec<usize> {
+    let turns = past
+        .iter()
+        .map(|past| &past.messages[..])
+        .chain([own])
+        .enumerate();
+    let can_begin = |(at, messages): &(usize, &[Message])| {
+        *at == 0 || messages.iter().all(|message| message.role != Role::Tool)
+    };
+    turns.filter(can_begin).map(|(at, _)| at).collect()
+}
+
+/// Joins all turns but the first `skipped`. Their system messages become the first message.
+fn join(past: &[Past], skipped: usize, own: &[Message], system: System) -> Vec<Message> {
     let is_system = |message: &&Message| message.role == Role::System;
     let turns = || past.iter().map(|past| &past.messages[..]).chain([own]);
-    let latest = turns().rfind(|messages| messages.iter().any(|message| is_system(&message)));
-    let system = latest.into_iter().flatten().filter(is_system);
+
     let others = turns()
         .skip(skipped)
         .flatten()
         .filter(|message| !is_system(message));
-    system.chain(others).cloned().collect::<Vec<_>>().into()
+    let mut messages = others.cloned().collect();
+    for turn in turns()
+        .rev()
+        .filter(|turn| turn.iter().any(|message| is_system(&message)))
+    {
+        turn.iter()
+            .rev()
+            .filter(is_system)
+            .for_each(|message| instruct(&mut messages, &message.content));
+        if system == System::Latest {
+            break;
+        }
+    }
+    messages
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_common::id::TurnId;
-
     use super::*;
 
     #[test]
@@ -155,8 +299,18 @@ mod tests {
             messages,
         });
         assert_eq!(
-            join(&past, 2, &[user("d")]).messages,
+            join(&past, 2, &[user("d")], System::Latest),
             [system("new"), user("c"), user("d")]
         );
+        assert_eq!(join(&past, 3, &[], System::All), [system("old\nnew")]);
+    }
+
+    #[test]
+    fn the_result_of_a_tool_stays_with_its_call() {
+        let past = [Role::User, Role::Tool, Role::User].map(|role| Past {
+            turn: TurnId(1),
+            messages: vec![Message::new(role, "")],
+        });
+        assert_eq!(cuts(&past, &[Message::new(Role::Tool, "")]), [0, 2]);
     }
 }

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
 use izar_common::id::{NumericsId, WorkerId};
-use izar_common::text::reply::Kind;
 use tokio::time::Instant;
 
 use super::{Client, Ended, job, record};
 use crate::agents::{AgentLost, JobStream, NoPlace};
 use crate::gateway::Gateway;
 use crate::gateway::admit::Admitted;
+use crate::gateway::contexts::Pieces;
 use crate::gateway::dialect::Ending;
 use crate::gateway::error::Error;
 use crate::gateway::generation::{End, Generation, Settings};
@@ -244,7 +244,7 @@ struct Pump<'a> {
     /// A choice has just lost its worker, so the client needs keep-alives more often.
     moving: bool,
     /// The answer so far, if it is to be stored.
-    text: String,
+    pieces: Pieces,
 }
 
 impl<'a> Pump<'a> {
@@ -303,7 +303,7 @@ impl<'a> Pump<'a> {
             finish: Finish::Stop,
             inexact,
             moving: false,
-            text: String::new(),
+            pieces: Pieces::default(),
         }
     }
 
@@ -390,9 +390,10 @@ impl<'a> Pump<'a> {
         }
         if !step.shown.is_empty() {
             self.listed.enter(Stage::Answering);
-            if self.request.pending.is_some() {
-                let said = step.shown.pieces().filter(|piece| piece.kind == Kind::Text);
-                self.text.extend(said.map(|piece| piece.text));
+            if let Some(pending) = &self.request.pending {
+                step.shown
+                    .pieces()
+                    .for_each(|piece| pending.collect(&mut self.pieces, piece));
             }
             if client.text(choice, &step.shown, now).is_err() {
                 return Some(Ended::Gone);
@@ -447,7 +448,7 @@ impl<'a> Pump<'a> {
                 recorded,
                 inexact,
                 numerics,
-                text: std::mem::take(&mut self.text),
+                pieces: std::mem::take(&mut self.pieces),
             });
         }
         client.ended(choice, ending).err().map(|_| Ended::Gone)

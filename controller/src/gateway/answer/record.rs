@@ -11,11 +11,12 @@ use tokio::time::Instant;
 
 use super::Stopped;
 use crate::gateway::admit::{Admitted, Claim};
-use crate::gateway::contexts::Pending;
+use crate::gateway::contexts::{self, Stored};
 use crate::gateway::error::Error;
 use crate::gateway::{Gateway, quota};
 use crate::state::command::{Command, Rejection, Reply};
 use crate::state::quota::Exceeded;
+use crate::state::text::TextId;
 use crate::state::turns::{Opening, Outcome, Terms};
 
 /// Pause after the first failed attempt to record the end of a turn. It doubles after each further
@@ -24,7 +25,7 @@ const FIRST_RECORD_PAUSE: Duration = Duration::from_millis(100);
 const MAX_RECORD_PAUSE: Duration = Duration::from_secs(2);
 
 /// Refuses a new turn that the replicated state would reject, before it waits for a worker.
-pub(super) fn check_begin(gateway: &Gateway, request: &Admitted) -> Result<(), Error> {
+pub fn check_begin(gateway: &Gateway, request: &Admitted) -> Result<(), Error> {
     if !request.is_new() || !needs_quorum(request) {
         return Ok(());
     }
@@ -124,7 +125,7 @@ async fn note_begin(
     }
     if needs_quorum(request) {
         return refused(format!(
-            "{reason}; quotas and signed requests need a quorum"
+            "{reason}; quotas, signed requests and stored turns need a quorum"
         ));
     }
     if !matches!(request.claim, Claim::Begin { once: None }) {
@@ -161,12 +162,16 @@ pub(super) fn is_given_up(gateway: &Gateway, turn: TurnId) -> bool {
 pub(super) async fn append(
     gateway: &Gateway,
     request: &Admitted,
-    pending: &Pending,
-    answer: &str,
+    stored: &Stored,
     outcome: Outcome,
 ) -> Result<(), Error> {
     let turn = request.arrival.turn;
-    let sealed = pending.seal(gateway, &request.caller, turn, answer);
+    let sealed = contexts::seal(
+        gateway,
+        &request.caller.tenant,
+        TextId::exchange(turn),
+        stored,
+    );
     let command = Command::AppendTurn {
         turn,
         outcome,

@@ -246,6 +246,15 @@ const RESPONSES: &[Note] = &[
         .within(&[Limit::Count(1, ANY)])
         .required(),
     note("instructions", "Becomes the first system message."),
+    note("store", "False: the response is not stored."),
+    note(
+        "previous_response_id",
+        "The stored response that this one continues.",
+    ),
+    note(
+        "background",
+        "Return at once, and answer even if the client disconnects.",
+    ),
     note("max_output_tokens", "The longest answer in tokens.")
         .within(&[Limit::Range(1.0, f64::INFINITY)]),
     note(
@@ -336,7 +345,9 @@ pub fn routes() -> Vec<Route> {
             RESPONSES,
             json!({"model": "smollm2-135m", "input": "Hello!", "max_output_tokens": 50}),
         ),
-        embeddings::documented(refuse),
+        Route::of(&Responses, "Shows a stored response; `?stream=true&starting_after=N` streams one that runs in the background", &[], refuse).at("/v1/responses/{id}"),
+Route::of(&Responses, "Cancels a response that runs in the background", &[], refuse).at("/v1/responses/{id}/cancel").post(),
+Route::get("/v1/responses/{id}", "Erases a response and all that continue from it", Errors::Run, refuse).answers(vec![json!({"id": "resp_1", "object": "response", "deleted": true})], &[]).delete(),embeddings::documented(refuse),
         tokens::to_tokens_documented(refuse),
         tokens::to_text_documented(refuse),
         rerank::documented("/v1/rerank", refuse),

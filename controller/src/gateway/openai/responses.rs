@@ -1,17 +1,20 @@
 //! `POST /v1/responses`: items go in, items come out.
 //!
-//! This is OpenAI's newer form of a chat, which agents use. Responses are not stored, so the client
-//! sends the whole conversation each time.
+//! This is OpenAI's newer form of a chat, which agents use. Responses are stored unless the
+//! client declines, and a later request can continue from any of them.
 
 mod events;
 mod output;
 mod request;
+pub mod routes;
 
 use axum::body::Body;
 use axum::http::Response;
+use izar_common::id::TurnId;
 
 use super::error;
 use crate::gateway::body;
+use crate::gateway::dialect::Progress;
 use crate::gateway::dialect::{Answer, Dialect, Events, Head, Request};
 use crate::gateway::error::Error;
 use crate::gateway::openapi::Shape;
@@ -49,6 +52,10 @@ impl Dialect for Responses {
         response.into_bytes()
     }
 
+    fn unanswered(&self, head: &Head, progress: &Progress) -> Vec<u8> {
+        Output::new(head).unanswered(progress).into_bytes()
+    }
+
     fn events(&self, head: &Head) -> Box<dyn Events> {
         Box::new(events::Writer::new(head))
     }
@@ -56,6 +63,21 @@ impl Dialect for Responses {
     fn error(&self, error: &Error, retry: bool) -> Response<Body> {
         error::response(error, retry)
     }
+}
+
+/// The id of a turn's response.
+fn id(turn: TurnId) -> String {
+    format!("resp_{:032x}", turn.0)
+}
+
+fn turn_of(id: &str) -> Result<TurnId, Error> {
+    let number = id
+        .strip_prefix("resp_")
+        .and_then(|digits| u128::from_str_radix(digits, 16).ok());
+    number
+        .filter(|number| *number > 0)
+        .map(TurnId)
+        .ok_or(Error::UnknownContext)
 }
 
 #[cfg(test)]

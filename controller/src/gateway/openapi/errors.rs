@@ -56,6 +56,10 @@ fn run() -> Vec<Error> {
             after_ms: 5000,
         },
         Error::UnknownStream,
+        Error::UnknownContext,
+        Error::ContextBusy,
+        Error::MissingText,
+        Error::StorageFull { mib: 1024 },
         Error::InProgress,
         Error::AnswerLost {
             reason: "it was not kept".into(),

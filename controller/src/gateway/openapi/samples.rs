@@ -6,8 +6,10 @@ use izar_common::chat::{Finish, Usage};
 use izar_common::id::{DeploymentId, TurnId};
 use serde_json::Value;
 
+use crate::gateway::dialect::Progress;
 use crate::gateway::dialect::{Answer, Call, Choice, Dialect, Ending, EventIds, Head};
 use crate::gateway::generation::Scored;
+use crate::state::background::Stop;
 
 const USAGE: Usage = Usage {
     prompt_tokens: 14,
@@ -25,7 +27,8 @@ const REQUESTS: [&str; 3] = [
 
 /// Requests whose answers repeat all that can be repeated.
 const REPEATED: [&str; 1] = [
-    r#"{"model": "m", "input": "Hello!", "instructions": "Be brief.", "max_output_tokens": 50, "top_logprobs": 1,
+    r#"{"model": "m", "input": "Hello!", "instructions": "Be brief.", "max_output_tokens": 50,
+        "previous_response_id": "resp_1", "top_logprobs": 1,
         "frequency_penalty": 0.5, "presence_penalty": 0.5, "metadata": {}, "prompt_cache_key": "a",
         "safety_identifier": "b", "reasoning": {"effort": "low", "summary": "auto"},
         "text": {"format": {"type": "json_schema", "name": "a", "description": "b", "schema": {}, "strict": true}},
@@ -41,6 +44,7 @@ fn head(dialect: &dyn Dialect, requests: &[&str]) -> Option<Head> {
     Some(Head {
         turn: TurnId(0x0197_3a5c_0f2e_4b6d_8c1a_7e5f_3d2b_1c09),
         context: None,
+        background: false,
         created: 1_766_000_000,
         model: DeploymentId::new("smollm2-135m").expect("a valid name"),
         prompt_tokens: USAGE.prompt_tokens,
@@ -114,6 +118,10 @@ pub fn answers(dialect: &dyn Dialect) -> Vec<Value> {
         .map(|choice| write(&usual, choice))
         .into();
     answers.extend(head(dialect, &REPEATED).map(|head| write(&head, text())));
+    let failed = Progress::Stopped(Stop::Failed {
+        reason: "the worker stopped".into(),
+    });
+    answers.extend(serde_json::from_slice::<Value>(&dialect.unanswered(&usual, &failed)).ok());
     answers
 }
 

@@ -74,6 +74,7 @@ pub async fn answer(
     let head = Head {
         turn,
         context: None,
+        background: false,
         created: turn.ms() / 1000,
         model: served.deployment,
         prompt_tokens: 0,

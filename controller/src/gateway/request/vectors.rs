@@ -57,6 +57,7 @@ pub async fn answer(gateway: Gateway, taken: Taken, parse: Parse) -> Result<Resp
     let head = Head {
         turn: arrival.turn,
         context: None,
+        background: false,
         created: arrival.turn.ms() / 1000,
         model: admitted.deployment().clone(),
         prompt_tokens: admitted.prompt.len() as u32,

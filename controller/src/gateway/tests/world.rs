@@ -170,7 +170,11 @@ impl World {
         };
         let plain = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = plain.local_addr().unwrap();
-        tasks.spawn(gateway.clone().serve(None, Some(plain), shutdown.clone()));
+        tasks.spawn(
+            gateway
+                .clone()
+                .serve(None, Some(plain), Default::default(), shutdown.clone()),
+        );
         let (go, (cancel, cancelled)) = (Arc::new(Notify::new()), mpsc::channel(16));
         let numerics = Arc::new(AtomicU64::new(0));
         let tls = node(dir.path(), Role::Agent, "a1");

@@ -51,6 +51,15 @@ impl Reader {
 
     /// Reads everything in the newest commit. Blocks on the disk.
     pub fn cut(&self) -> anyhow::Result<Cut> {
+        self.read(usize::MAX)
+    }
+
+    /// Like `cut`, without the rows.
+    pub fn trail(&self) -> anyhow::Result<Cut> {
+        self.read(0)
+    }
+
+    fn read(&self, row_limit: usize) -> anyhow::Result<Cut> {
         let held = self.reading.hold();
         let read = || -> anyhow::Result<(Head, Vec<Vec<u8>>, Vec<Sealed>)> {
             let transaction = self.database.begin_read()?;
@@ -62,6 +71,7 @@ impl Reader {
             let rows = transaction.open_table(ROWS)?;
             let rows = rows
                 .range::<&[u8]>(..)?
+                .take(row_limit)
                 .map(|row| row.map(|(_, value)| value.value().to_vec()));
             Ok((
                 head,

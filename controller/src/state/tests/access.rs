@@ -1,11 +1,15 @@
 //! Quotas, nonces and contexts: their bounds under any order of commands, and what depends on time.
 
+use std::collections::BTreeSet;
+
 use izar_common::id::ContextId;
 
 use super::*;
+use crate::state::background::{Background, Stop};
 use crate::state::contexts::Link;
 use crate::state::nonces::Nonce;
 use crate::state::policy::Policy;
+use crate::state::text::{TextChange, TextId};
 use crate::state::turns::Terms;
 use crate::state::usage::{Account, Day};
 
@@ -37,6 +41,7 @@ fn after(parent: Option<TurnId>) -> Option<Link> {
     Some(Link {
         context: CONTEXT,
         parent,
+        branches: false,
     })
 }
 
@@ -71,6 +76,52 @@ fn resume(turn: u128) -> Command {
     }
 }
 
+fn erase(turn: Option<u128>) -> Command {
+    Command::Erase {
+        project: name("default"),
+        turn: turn.map(TurnId),
+    }
+}
+
+/// Opens a turn of a tree in which turn `n` follows turn `n / 2`.
+fn branch(turn: u128) -> Command {
+    let parent = (turn > 1).then_some(TurnId(turn / 2));
+    open_on(
+        turn,
+        1,
+        Some(Link {
+            context: CONTEXT,
+            parent,
+            branches: true,
+        }),
+    )
+}
+
+fn submit(turn: u128) -> Command {
+    let request = Background {
+        tenant: name("default"),
+        project: name("default"),
+        key: name("k"),
+        turn: TurnId(turn),
+        parent: (turn > 1).then_some(TurnId(turn / 2)),
+        once: None,
+        bytes: 1,
+        expires_ms: 0,
+        stop: None,
+    };
+    Command::Submit {
+        request,
+        sealed: vec![0],
+    }
+}
+
+fn stored(state: &State) -> Vec<contexts::Exchange> {
+    state
+        .context(&name("default"), CONTEXT, 0)
+        .unwrap_or_default()
+        .to_vec()
+}
+
 fn abandon() -> Command {
     Command::CloseOrphans {
         node: name("c1"),
@@ -97,12 +148,18 @@ fn accepts(state: &mut State, ms: u64, mut command: Command) -> bool {
 struct Twins {
     state: State,
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The texts on its disk.
+    texts: BTreeSet<TextId>,
 }
 
 impl Twins {
     fn new(state: State) -> Self {
         let rows = state.rows().map(|row| (row.key, row.value)).collect();
-        Self { state, rows }
+        Self {
+            state,
+            rows,
+            texts: BTreeSet::new(),
+        }
     }
 
     /// Applies a command to both; they must agree.
@@ -121,6 +178,18 @@ impl Twins {
                 None => self.rows.remove(&row),
             };
         }
+        for change in applied.texts {
+            match change {
+                TextChange::Put(text) => self.texts.insert(text.id),
+                TextChange::Erase(id) => self.texts.remove(&id),
+            };
+        }
+        assert!(self.texts.iter().eq(&self.state.text_ids()));
+        let tenant = name("default");
+        assert_eq!(
+            restarted.context_bytes(&tenant),
+            self.state.context_bytes(&tenant)
+        );
         applied.replies == [Reply::Done]
     }
 }
@@ -242,6 +311,26 @@ fn a_full_context_refuses_the_next_turn_and_keeps_the_others() {
     );
 }
 
+#[test]
+fn a_running_turn_that_is_erased_or_cancelled_is_never_stored() {
+    let cancel = Command::StopBackground {
+        project: name("default"),
+        turn: TurnId(1),
+        stop: Stop::Cancelled,
+    };
+    for commands in [
+        vec![branch(1), erase(None)],
+        vec![branch(1), abandon(), erase(None)],
+        vec![submit(1), branch(1), erase(Some(1))],
+        vec![submit(1), branch(1), cancel],
+    ] {
+        let mut twins = Twins::new(state());
+        assert!(commands.into_iter().all(|command| twins.accepts(command)));
+        assert!(!twins.accepts(append(1)));
+        assert!(twins.accepts(abandon()) && !twins.accepts(resume(1)));
+    }
+}
+
 proptest! {
     #[test]
     fn no_order_of_commands_exceeds_a_quota(
@@ -298,6 +387,33 @@ proptest! {
             prop_assert!(chain.iter().map(|exchange| &exchange.turn).eq(&acknowledged));
             prop_assert!(chain.windows(2).all(|two| two[1].link.parent == Some(two[0].turn)));
             prop_assert!(twins.state.open_turns() <= 1);
+        }
+    }
+
+    #[test]
+    fn no_backup_brings_back_an_erased_turn_or_loses_another(
+        erased in prop::collection::vec(prop::option::weighted(0.9, 1..12_u128), 0..4),
+    ) {
+        let mut live = Twins::new(state());
+        for turn in 1..12 {
+            for command in [submit(turn), branch(turn), append(turn)] {
+                prop_assert!(live.accepts(command));
+            }
+        }
+        let backup = State::from_rows(name("east"), live.state.applied(), live.rows.values());
+        let of_tenant = stored(&live.state).into_iter().map(|exchange| (exchange, vec![0; 10]));
+        let import = Command::ImportExchanges(of_tenant.collect());
+        for turn in &erased {
+            live.accepts(erase(*turn));
+        }
+
+        let is_erased = |turn: u128| (0..4).any(|up| erased.contains(&Some(turn >> up)));
+        let expected: Vec<_> = (1..12).filter(|turn| !is_erased(*turn) && !erased.contains(&None)).collect();
+        let list = Command::RepeatErasures(live.state.erasures().cloned().collect());
+        for mut state in [live.state, backup.unwrap(), state()] {
+            apply(&mut state, vec![list.clone(), import.clone()]);
+            let turns: Vec<_> = stored(&state).iter().map(|exchange| exchange.turn.0).collect();
+            prop_assert_eq!(&turns, &expected);
         }
     }
 }

@@ -7,9 +7,11 @@ use izar_common::chat::{Finish, Usage};
 use izar_common::text::reply::Kind;
 use serde_json::{Value, json};
 
+use crate::gateway::dialect::Progress;
 use crate::gateway::dialect::{self, Ending, Head, Reasoning};
 use crate::gateway::generation::{Piece, Scored};
 use crate::gateway::openai::logprobs;
+use crate::state::background::Stop;
 
 /// A response that grows.
 #[derive(Debug)]
@@ -157,6 +159,26 @@ impl Output {
 
     /// The whole response as JSON. Without an `ending`, it has just begun.
     pub fn response(&self, ending: Option<(&Ending, Usage)>) -> String {
+        self.with_repeated(&self.fields(ending))
+    }
+
+    /// A background response without an answer, as JSON.
+    pub fn unanswered(&self, progress: &Progress) -> String {
+        let mut fields = self.fields(None);
+        let status = match progress {
+            Progress::Queued => "queued",
+            Progress::Running => "in_progress",
+            Progress::Stopped(Stop::Cancelled) => "cancelled",
+            Progress::Stopped(Stop::Failed { reason }) => {
+                fields["error"] = json!({"code": "server_error", "message": reason});
+                "failed"
+            }
+        };
+        fields["status"] = status.into();
+        self.with_repeated(&fields)
+    }
+
+    fn fields(&self, ending: Option<(&Ending, Usage)>) -> Value {
         let (status, incomplete) = match ending {
             None => ("in_progress", Value::Null),
             Some((ending, _)) if ending.finish == Finish::Length => {
@@ -166,8 +188,8 @@ impl Output {
         };
         let items = self.items.iter().map(|item| self.item(item, true));
         let head = &self.head;
-        let own = json!({
-            "id": format!("resp_{:032x}", head.turn.0),
+        json!({
+            "id": super::id(head.turn),
             "object": "response",
             "created_at": head.created,
             "completed_at": null,
@@ -179,16 +201,17 @@ impl Output {
             "usage": ending.map(|(_, usage)| usage_json(usage)),
             "temperature": number(head.temperature),
             "top_p": number(head.top_p),
-            "previous_response_id": null,
-            "background": false,
-            "store": false,
+            "background": head.background,
+            "store": head.context.is_some(),
             "service_tier": "default",
-            "truncation": "disabled",
             "max_tool_calls": null,
         })
-        .to_string();
-        // Two objects become one.
-        match head.repeated.strip_prefix('{') {
+    }
+
+    /// Joins two objects into one.
+    fn with_repeated(&self, own: &Value) -> String {
+        let own = own.to_string();
+        match self.head.repeated.strip_prefix('{') {
             Some(fields) => format!("{},{fields}", own.trim_end_matches('}')),
             None => own,
         }

@@ -1,7 +1,6 @@
 //! The body of a request for a response.
 //!
-//! What would change the answer and is not supported is refused with an error that names it. That
-//! includes everything that needs stored responses, such as `previous_response_id`.
+//! What would change the answer and is not supported is refused with an error that names it.
 
 use std::fmt;
 
@@ -27,13 +26,9 @@ use crate::gateway::transcript::{Transcript, UnknownCall};
 const LOGPROBS: &str = "message.output_text.logprobs";
 /// The most pairs in `metadata`, as in OpenAI's API.
 const METADATA: usize = 16;
-/// What to do instead of using a stored response.
-const NOT_STORED: &str = "no response is stored; send the whole conversation in `input`";
 
 /// Fields that are only read to refuse them.
 pub const REFUSED: &[&str] = &[
-    "background",
-    "previous_response_id",
     "conversation",
     "prompt",
     "context_management",
@@ -74,9 +69,10 @@ pub struct Body {
     metadata: Option<Map<String, Value>>,
     prompt_cache_key: Option<String>,
     safety_identifier: Option<String>,
-    // The same fields as in `REFUSED`.
+    store: Option<bool>,
     background: Option<bool>,
-    previous_response_id: Option<IgnoredAny>,
+    previous_response_id: Option<String>,
+    // The same fields as in `REFUSED`.
     conversation: Option<IgnoredAny>,
     prompt: Option<IgnoredAny>,
     context_management: Option<Vec<IgnoredAny>>,
@@ -193,6 +189,8 @@ impl<'de> Deserialize<'de> for Choice {
 /// The fields of a response that say how it was requested.
 #[derive(Serialize)]
 struct Repeated<'a> {
+    previous_response_id: Option<&'a str>,
+    truncation: &'static str,
     instructions: Option<&'a str>,
     tools: &'a [ToolIn],
     tool_choice: Value,
@@ -273,9 +271,16 @@ impl Body {
         let text = self.read_text(&mut options)?;
         let chosen = choose(self.read_tools()?, self.tool_choice.take())?;
         options.tool_choice = chosen.choice;
-        let messages = messages(self.instructions.as_deref(), self.input.take())?;
+        self.read_storage(&mut options)?;
+        let messages = messages(self.previous_response_id.is_some(), self.input.take())?;
         let metadata = self.read_metadata()?;
         let repeated = Repeated {
+            truncation: if self.previous_response_id.is_some() {
+                "auto"
+            } else {
+                "disabled"
+            },
+            previous_response_id: self.previous_response_id.as_deref(),
             instructions: self.instructions.as_deref(),
             tools: self.tools.as_deref().unwrap_or_default(),
             tool_choice: chosen.repeated,
@@ -305,21 +310,42 @@ impl Body {
         })
     }
 
+    /// Reads what is stored, and what the request continues.
+    fn read_storage(&self, options: &mut Options) -> Result<(), Error> {
+        options.background = self.background.unwrap_or(false);
+        if options.background && self.store == Some(false) {
+            return Err(Error::invalid(
+                "store",
+                "`store` cannot be false if `background` is true",
+            ));
+        }
+        if options.background && options.logprobs.is_some() {
+            return Err(Error::unsupported(
+                "include",
+                "log-probabilities are not stored, so they do not work with `background`",
+            ));
+        }
+        options.instructions = self.instructions.clone().unwrap_or_default();
+        options.store = Some(dialect::Store::Branch {
+            parent: self
+                .previous_response_id
+                .as_deref()
+                .map(super::turn_of)
+                .transpose()?,
+            keep: self.store.or(options.background.then_some(true)),
+        });
+        Ok(())
+    }
+
     /// Refuses features that would change the answer.
     fn check_supported(&self) -> Result<(), Error> {
         const IN_CHATS: &str = "it works with /v1/chat/completions";
         let management = self.context_management.as_ref();
         let fields = [
             (
-                "previous_response_id",
-                self.previous_response_id.is_some(),
-                NOT_STORED,
-            ),
-            ("conversation", self.conversation.is_some(), NOT_STORED),
-            (
-                "background",
-                self.background == Some(true),
-                "read the answer as a stream",
+                "conversation",
+                self.conversation.is_some(),
+                "use `previous_response_id`",
             ),
             (
                 "prompt",
@@ -546,14 +572,12 @@ fn short(word: &str) -> String {
 }
 
 /// Builds the conversation.
-fn messages(
-    instructions: Option<&str>,
-    input: Option<Content<Item>>,
-) -> Result<Vec<Message>, Error> {
-    let mut transcript = Transcript::default();
-    if let Some(instructions) = instructions.filter(|text| !text.is_empty()) {
-        transcript.say(Role::System, instructions);
-    }
+fn messages(has_past: bool, input: Option<Content<Item>>) -> Result<Vec<Message>, Error> {
+    let mut transcript = if has_past {
+        Transcript::continued()
+    } else {
+        Transcript::default()
+    };
     match input {
         None => return Err(Error::required("input")),
         Some(Content::Parts(items)) if items.is_empty() => {
@@ -626,7 +650,7 @@ fn add(transcript: &mut Transcript, item: Item, path: &str) -> Result<(), Error>
         }
         // Clients that expect a store refer to earlier items instead of sending them.
         Some("item_reference") => {
-            let detail = "no response is stored; with `store`: false, clients send the item itself";
+            let detail = "use `previous_response_id`, or set `store` to false so that the client sends the full item";
             return Err(Error::unsupported(&at("type"), detail));
         }
         Some(kind) => {

@@ -58,7 +58,8 @@ fn a_text_or_items_become_a_conversation() {
     let read = conversation(json!({"input": "hi", "instructions": "be brief", "store": true}));
     assert_eq!(
         texts(&read),
-        [(Role::System, "be brief"), (Role::User, "hi")]
+        [(Role::User, "hi")],
+        "instructions are added later, and not stored"
     );
     let read = conversation(json!({"input": [
         {"role": "developer", "content": "be brief"},
@@ -136,12 +137,8 @@ fn what_is_not_supported_is_refused_by_name() {
         json!([{"type": "input_text", "text": "a"}, {"type": "input_image", "image_url": "data:"}]);
     for (field, more) in [
         ("input", json!({})),
-        (
-            "previous_response_id",
-            json!({"previous_response_id": "resp_1"}),
-        ),
         ("conversation", json!({"conversation": "conv_1"})),
-        ("background", json!({"background": true})),
+        ("store", json!({"background": true, "store": false})),
         ("messages", json!({"messages": []})),
         ("max_tokens", json!({"max_tokens": 5})),
         ("stop", json!({"stop": "x"})),

@@ -1,0 +1,77 @@
+//! `izar whoami` and `izar acts`: administrators, and what they did.
+
+use clap::Args;
+use izar_controller::control::acts::{Acts, Line};
+use izar_controller::control::roles::Administrator;
+use serde_json::{Value, json};
+
+use crate::{Common, show};
+
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Maximum number of entries to show
+    #[arg(long, default_value_t = 50)]
+    limit: usize,
+}
+
+pub async fn whoami(common: &Common) -> anyhow::Result<()> {
+    let caller: Administrator = common.admin().get("/v1/whoami").await?;
+    let roles: Vec<_> = caller.roles.iter().map(|role| role.as_str()).collect();
+    let roles = if roles.is_empty() {
+        "no role".to_owned()
+    } else {
+        roles.join(", ")
+    };
+    show::print(common.json, &caller, |caller| {
+        format!("{}: {roles}\n", caller.name)
+    })
+}
+
+pub async fn list(Options { limit }: Options, common: &Common) -> anyhow::Result<()> {
+    let (mut acts, mut next) = (Vec::new(), Some(u64::MAX));
+    while let Some(before) = next.filter(|_| acts.len() < limit) {
+        let page: Acts = common
+            .admin()
+            .get(&common.listing(&format!("/v1/acts?before={before}")))
+            .await?;
+        acts.extend(page.acts);
+        next = page.next;
+    }
+    acts.truncate(limit);
+
+    let row = |Line { at_ms, act, .. }: &Line| {
+        let change = match &act.refused {
+            Some(reason) => format!("refused: {reason}"),
+            None => differences("", &act.before, &act.after).join(", "),
+        };
+        vec![
+            show::time(*at_ms),
+            act.call.actor.clone(),
+            act.call.request.clone(),
+            change,
+        ]
+    };
+    show::print(common.json, &json!({"acts": acts}), |_| {
+        show::table(
+            &["TIME (UTC)", "WHO", "CALL", "CHANGE"],
+            &acts.iter().map(row).collect::<Vec<_>>(),
+        )
+    })
+}
+
+/// Describes each field that has changed.
+fn differences(label: &str, before: &Value, after: &Value) -> Vec<String> {
+    match (before, after) {
+        _ if before == after => Vec::new(),
+        (Value::Object(_), Value::Object(fields)) => fields
+            .iter()
+            .flat_map(|(name, value)| differences(&format!("{name} "), &before[name], value))
+            .collect(),
+        (Value::Null, Value::Object(_)) => vec![format!(
+            "{label}created {}",
+            after["id"].as_str().unwrap_or_default()
+        )],
+        (Value::Object(_), Value::Null) => vec![format!("{label}removed")],
+        _ => vec![format!("{label}{before} -> {after}")],
+    }
+}

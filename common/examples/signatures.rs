@@ -1,0 +1,32 @@
+//! Measures what a controller computes to verify one signature: it opens the sealed secret, hashes a
+//! body of 1 KiB, and checks the HMAC.
+
+use std::hint::black_box;
+use std::time::Instant;
+
+use izar_common::seal::MasterKey;
+use izar_common::signature::{Canonical, Parts};
+
+const ROUNDS: u32 = 200_000;
+
+fn main() {
+    let (key, secret, body) = (MasterKey::generate(), [b's'; 43], [b'x'; 1024]);
+    let canonical = || {
+        Canonical::new(black_box(Parts {
+            method: "POST",
+            path: "/api/v1/chat/complete",
+            query: "",
+            timestamp: "1798156800",
+            nonce: "0123456789abcdef",
+            body: &body,
+        }))
+    };
+    let (sealed, signature) = (key.seal(b"AK", &secret), canonical().sign(&secret));
+
+    let began = Instant::now();
+    for _ in 0..ROUNDS {
+        let secret = key.open(b"AK", &sealed).expect("it was just sealed");
+        assert!(canonical().verify(&secret, &signature));
+    }
+    println!("{:?} for each signature", began.elapsed() / ROUNDS);
+}

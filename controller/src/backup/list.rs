@@ -1,0 +1,59 @@
+//! A sealed file of byte strings: `nonce 16 | sealed stream of (length u32 | bytes)`.
+//!
+//! The key depends on a purpose, which is not in the file. A file that was made for another one does not
+//! open.
+
+use std::io::{self, Read, Write};
+
+use anyhow::{Context, ensure};
+use izar_common::seal::MasterKey;
+use izar_common::seal::stream::{Opening, Sealing};
+
+/// The longest string; no log entry can hold more.
+const LIMIT: usize = 8 << 20;
+
+pub struct Writer<W: Write>(Sealing<W>);
+
+pub struct Reader<R: Read>(Opening<R>);
+
+impl<W: Write> Writer<W> {
+    pub fn begin(mut out: W, key: &MasterKey, purpose: &str) -> io::Result<Self> {
+        let nonce: [u8; 16] = rand::random();
+        out.write_all(&nonce)?;
+        Ok(Self(key.seal_stream(purpose, &nonce, out)))
+    }
+
+    pub fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all(&(bytes.len() as u32).to_be_bytes())?;
+        self.0.write_all(bytes)
+    }
+
+    pub fn finish(self) -> io::Result<W> {
+        self.0.finish()
+    }
+}
+
+impl<R: Read> Reader<R> {
+    pub fn open(mut input: R, key: &MasterKey, purpose: &str) -> anyhow::Result<Self> {
+        let mut nonce = [0; 16];
+        input.read_exact(&mut nonce).context("it is too short")?;
+        Ok(Self(key.open_stream(purpose, &nonce, input)))
+    }
+
+    /// The next string; `None` at the end of a complete file.
+    pub fn next(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+        let mut length = [0; 4];
+        if self.0.read(&mut length[..1])? == 0 {
+            return Ok(None);
+        }
+        self.0.read_exact(&mut length[1..])?;
+        let length = u32::from_be_bytes(length) as usize;
+        ensure!(
+            length <= LIMIT,
+            "an item has {length} bytes; the limit is {LIMIT}"
+        );
+        let mut bytes = vec![0; length];
+        self.0.read_exact(&mut bytes)?;
+        Ok(Some(bytes))
+    }
+}

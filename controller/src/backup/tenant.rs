@@ -1,0 +1,100 @@
+//! A backup of one tenant's conversations: each exchange, followed by its text.
+//!
+//! It is taken from a running cluster and restored into one, without affecting other tenants. The state
+//! decides what comes back (`Command::ImportExchanges`).
+
+use std::io::{Read, Write};
+
+use anyhow::{Context, ensure};
+use izar_common::id::{ProjectId, TenantId};
+use izar_common::seal::MasterKey;
+use izar_common::wire;
+
+use super::{list, time_in_name};
+use crate::raft::Raft;
+use crate::state::contexts::Exchange;
+use crate::state::text::TextId;
+
+/// Exchanges with their sealed texts.
+pub type Batch = Vec<(Exchange, Vec<u8>)>;
+
+/// A batch has at most this many exchanges and bytes, unless one exchange alone is larger.
+const BATCH: usize = 500;
+const BATCH_BYTES: usize = 512 << 10;
+
+/// The name of a backup's file. Those of a tenant sort by time.
+pub fn file_name(tenant: &TenantId, now_ms: u64) -> String {
+    format!(
+        "{tenant}-{}-{:03}.izartenant",
+        time_in_name(now_ms),
+        now_ms % 1000
+    )
+}
+
+/// Writes the conversations of a tenant's projects. Blocks on the disk and on the receiver.
+pub fn write(
+    raft: &Raft,
+    tenant: &TenantId,
+    projects: &[ProjectId],
+    key: &MasterKey,
+    out: impl Write,
+) -> anyhow::Result<()> {
+    let mut list = list::Writer::begin(out, key, &purpose(tenant))?;
+    for project in projects {
+        let next = |after| {
+            raft.state()
+                .read(|state| state.contexts(project, after).next().map(<[_]>::to_vec))
+        };
+        let mut after = None;
+        while let Some(chain) = next(after) {
+            let (context, expires_ms) = (chain[0].link.context, chain[chain.len() - 1].expires_ms);
+            for exchange in chain {
+                let Some(sealed) = raft.texts().read(TextId::exchange(exchange.turn))? else {
+                    let was_erased = next(after).is_none_or(|now| !now.contains(&exchange));
+                    ensure!(
+                        was_erased,
+                        "this controller is missing part of {context}; use another controller, or restore or delete that conversation"
+                    );
+                    continue;
+                };
+                list.push(&wire::to_bytes(&Exchange {
+                    expires_ms,
+                    ..exchange
+                }))?;
+                list.push(&sealed)?;
+            }
+            after = Some(context);
+        }
+    }
+    list.finish()?;
+    Ok(())
+}
+
+/// Reads a backup, and passes it to `sink` in batches that fit into a command.
+pub fn read(
+    input: impl Read,
+    tenant: &TenantId,
+    key: &MasterKey,
+    mut sink: impl FnMut(Batch) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut list = list::Reader::open(input, key, &purpose(tenant))?;
+    let mut next = || {
+        list.next()
+            .context("it is damaged, or belongs to another tenant or master key")
+    };
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while let Some(frame) = next()? {
+        let sealed = next()?.context("its last text is missing")?;
+        if batch.len() == BATCH || (bytes > 0 && bytes + sealed.len() > BATCH_BYTES) {
+            sink(std::mem::take(&mut batch))?;
+            bytes = 0;
+        }
+        bytes += sealed.len();
+        batch.push((wire::decode(&frame)?.0, sealed));
+    }
+    sink(batch)
+}
+
+fn purpose(tenant: &TenantId) -> String {
+    format!("backup of tenant {tenant}")
+}

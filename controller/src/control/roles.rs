@@ -1,0 +1,108 @@
+//! Administrators and their roles. Every role can look at the cluster, and none can do another's work.
+//!
+//! `peer` identifies callers of the admin socket, and `oidc` those of `/admin/v1`. From here on, both
+//! are treated alike.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use axum::{Extension, Json};
+use serde::{Deserialize, Serialize};
+
+use super::Control;
+use super::error::Error;
+use super::orders::CALL;
+use crate::state::acts::{Call, Effect};
+
+/// A kind of administrative work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Models, agents, GPUs, drains and backups.
+    System,
+    /// Tenants, projects, keys, certificates and erasure.
+    Security,
+    /// The record of what administrators did.
+    Audit,
+}
+
+/// The group whose members have each role.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Groups {
+    pub system: String,
+    pub security: String,
+    pub audit: String,
+}
+
+/// An identified caller.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Administrator {
+    /// As in audit records.
+    pub name: String,
+    pub roles: BTreeSet<Role>,
+}
+
+impl Role {
+    pub const ALL: [Self; 3] = [Self::System, Self::Security, Self::Audit];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::System => "system",
+            Self::Security => "security",
+            Self::Audit => "audit",
+        }
+    }
+}
+
+impl Groups {
+    /// The roles of a person.
+    pub fn roles(&self, is_member: impl Fn(&str) -> bool) -> BTreeSet<Role> {
+        let groups = Role::ALL
+            .into_iter()
+            .zip([&self.system, &self.security, &self.audit]);
+        groups
+            .filter(|(_, group)| is_member(group))
+            .map(|(role, _)| role)
+            .collect()
+    }
+}
+
+/// Lets a call through if its caller has the `needed` role; `None` means any role.
+pub(super) async fn guard(
+    State((control, needed)): State<(Arc<Control>, Option<Role>)>,
+    Extension(Administrator { name, roles }): Extension<Administrator>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Error> {
+    let target = request
+        .uri()
+        .path_and_query()
+        .map_or("", |target| target.as_str());
+    let call = Call {
+        actor: name.clone(),
+        request: format!("{} {target:.300}", request.method()),
+    };
+    if needed.map_or(!roles.is_empty(), |role| roles.contains(&role)) {
+        return Ok(CALL.scope(call, next.run(request)).await);
+    }
+
+    control.refused.fetch_add(1, Relaxed);
+    let role = needed.map_or("system, security or audit", Role::as_str);
+    let reason = format!("this needs the {role} role, which {name} does not have");
+    // Anyone at a company may be able to get a token. They must not be able to fill the audit trail.
+    if !roles.is_empty() {
+        CALL.scope(call, control.note(Effect::Refused(reason.clone())))
+            .await;
+    }
+    Err(Error::Role(reason))
+}
+
+/// `GET /v1/whoami`.
+pub(super) async fn whoami(Extension(caller): Extension<Administrator>) -> Json<Administrator> {
+    Json(caller)
+}

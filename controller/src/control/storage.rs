@@ -1,0 +1,159 @@
+//! A tenant's conversations as a whole: their backup, their restore, and how far erasures have got.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, State as Extract};
+use axum::response::Response;
+use futures_util::StreamExt;
+use izar_common::id::{ProjectId, TenantId};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::backup::streamed;
+use super::error::Error;
+use super::{Control, Shared};
+use crate::backup::take::{Given, give};
+use crate::backup::{erasures, tenant};
+use crate::state::command::{Command, Rejection};
+
+/// The longest pause in an upload.
+const STALL: Duration = Duration::from_secs(60);
+
+/// The result of a restore, in turns.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Imported {
+    /// Those of the backup that can be read now.
+    pub restored: usize,
+    /// Those that were erased, have expired, or were replaced by others.
+    pub skipped: usize,
+}
+
+/// How far the latest erasure has got, and with it all earlier ones.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Progress {
+    /// This controller can write to the storage of every tenant.
+    pub storage_usable: bool,
+    /// Every controller has received it, and the log is purged of the texts.
+    pub log_purged: bool,
+    /// It is listed next to the latest backup, if there is one.
+    pub listed_with_backups: bool,
+}
+
+/// `GET /v1/erasures`.
+pub(super) async fn progress(Extract(control): Shared) -> Result<Json<Progress>, Error> {
+    control.parts.raft.durable().await?;
+    Ok(Json(control.parts.raft.state().read(|state| {
+        Progress {
+            storage_usable: !control.parts.raft.texts().is_impaired(),
+            log_purged: state.purged() >= state.last_erasure(),
+            listed_with_backups: state
+                .last_backup()
+                .is_none_or(|backup| backup.applied >= state.last_erasure()),
+        }
+    })))
+}
+
+/// `GET /v1/backup/erasures`: the sealed list.
+pub(super) async fn erasures(Extract(control): Shared) -> Response {
+    let all: Vec<_> = control
+        .parts
+        .raft
+        .state()
+        .read(|state| state.erasures().cloned().collect());
+    streamed(give(move |out| {
+        erasures::write(all.iter(), &control.parts.master_key, out).map(drop)
+    }))
+}
+
+/// `GET /v1/tenants/{name}/backup`.
+pub(super) async fn backup(
+    Extract(control): Shared,
+    Path(name): Path<String>,
+) -> Result<Response, Error> {
+    let (tenant, projects) = find(&control, &name).await?;
+    let place = control.backup_place()?;
+    control.note_local("stored", "copied").await;
+    Ok(streamed(give(move |out| {
+        let _place = place;
+        tenant::write(
+            &control.parts.raft,
+            &tenant,
+            &projects,
+            &control.parts.master_key,
+            out,
+        )
+    })))
+}
+
+/// `PUT /v1/tenants/{name}/backup`. If it fails halfway, it can be repeated.
+pub(super) async fn restore(
+    Extract(control): Shared,
+    Path(name): Path<String>,
+    body: Body,
+) -> Result<Json<Imported>, Error> {
+    let (tenant, _) = find(&control, &name).await?;
+    let _place = control.backup_place()?;
+    let ((pieces, given), (put, batches)) = (Given::queue(), mpsc::channel(1));
+    let key = control.parts.master_key.clone();
+
+    let receiving = async move {
+        let mut body = body.into_data_stream();
+        while let Ok(Some(Ok(piece))) = tokio::time::timeout(STALL, body.next()).await {
+            // After an error, the rest is still read, so that the client gets to see the error.
+            let _ = pieces.send(piece).await;
+        }
+    };
+    let reading = tokio::task::spawn_blocking(move || {
+        tenant::read(given, &tenant, &key, |batch| Ok(put.blocking_send(batch)?))
+    });
+    let ((), read, imported) = tokio::join!(receiving, reading, import(&control, batches));
+
+    let imported = imported?;
+    read.expect("reading does not panic")
+        .map_err(|error| Error::Invalid(format!("the backup is unusable: {error:#}")))?;
+    Ok(Json(imported))
+}
+
+async fn import(
+    control: &Control,
+    mut batches: mpsc::Receiver<tenant::Batch>,
+) -> Result<Imported, Error> {
+    let mut imported = Imported::default();
+    while let Some(batch) = batches.recv().await {
+        control
+            .order(Command::ImportExchanges(batch.clone()))
+            .await?;
+        control.parts.raft.state().read(|state| {
+            for (exchange, _) in &batch {
+                let chain = state
+                    .context(&exchange.project, exchange.link.context, 0)
+                    .unwrap_or_default();
+                match chain.iter().any(|stored| stored.turn == exchange.turn) {
+                    true => imported.restored += 1,
+                    false => imported.skipped += 1,
+                }
+            }
+        });
+    }
+    Ok(imported)
+}
+
+/// A tenant and its projects.
+pub(super) async fn find(
+    control: &Control,
+    name: &str,
+) -> Result<(TenantId, Vec<ProjectId>), Error> {
+    let tenant = TenantId::new(name).map_err(|error| Error::Invalid(format!("name: {error}")))?;
+    let config = control.current().await?;
+    if !config.tenants.contains_key(&tenant) {
+        return Err(Rejection::UnknownTenant(tenant).into());
+    }
+    let projects = config
+        .projects
+        .values()
+        .filter(|project| project.tenant == tenant);
+    let projects = projects.map(|project| project.id.clone()).collect();
+    Ok((tenant, projects))
+}

@@ -1,0 +1,68 @@
+//! The routes of a stored response: fetch it, stream it again, cancel it, erase it.
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Query;
+use axum::http::Response;
+use axum::routing::{get, post};
+use izar_common::id::TurnId;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{Responses, id, turn_of};
+use crate::gateway::error::Error;
+use crate::gateway::request::{Endpoint, Taken, count_request, stored};
+use crate::gateway::{Gateway, contexts, typed};
+use crate::state::policy::Operation;
+
+#[derive(Deserialize)]
+struct Wanted {
+    #[serde(default)]
+    stream: bool,
+    /// The `sequence_number` of the last event that the client has.
+    starting_after: Option<u64>,
+}
+
+pub fn all() -> Router<Gateway> {
+    let fetch = get(Endpoint::new(&Responses, Operation::Chat, fetch));
+    Router::new()
+        .route(
+            "/v1/responses/{id}",
+            fetch.delete(Endpoint::new(&Responses, Operation::Chat, erase)),
+        )
+        .route(
+            "/v1/responses/{id}/cancel",
+            post(Endpoint::new(&Responses, Operation::Chat, cancel)),
+        )
+}
+
+async fn fetch(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+    let Query(Wanted {
+        stream,
+        starting_after,
+    }) = Query::try_from_uri(&taken.head.uri)?;
+    let skip = stream.then(|| starting_after.map_or(0, |last| last.saturating_add(1)));
+    let turn = named_turn(&gateway, &taken).await?;
+    stored::fetch(&gateway, &Responses, taken.caller, turn, skip).await
+}
+
+async fn cancel(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+    let turn = named_turn(&gateway, &taken).await?;
+    stored::cancel(&gateway, &Responses, taken.caller.clone(), turn).await?;
+    stored::fetch(&gateway, &Responses, taken.caller, turn, None).await
+}
+
+async fn erase(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+    let turn = named_turn(&gateway, &taken).await?;
+    contexts::erase(&gateway, &taken.caller, turn).await?;
+    let deleted = json!({"id": id(turn), "object": "response", "deleted": true});
+    Ok(typed("application/json", deleted.to_string()))
+}
+
+/// Reads the id in the path, and catches up: another controller may have just stored the turn.
+async fn named_turn(gateway: &Gateway, taken: &Taken) -> Result<TurnId, Error> {
+    let turn = turn_of(taken.head.uri.path().split('/').nth(3).unwrap_or_default())?;
+    count_request(gateway, &mut taken.caller.clone()).await?;
+    gateway.raft.read_index().await?;
+    Ok(turn)
+}

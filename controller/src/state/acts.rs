@@ -1,0 +1,148 @@
+//! Administrative acts: who changed what, and how it was before and after.
+//!
+//! The record is made by the entry that makes the change, so neither exists without the other.
+
+use izar_common::id::{KeyId, NodeId};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::command::{Command, Origin, Rejection};
+use super::{Credential, State, Step, audit};
+
+/// A call of the admin API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Call {
+    /// Such as `unix:alice (1000)` or `oidc:alice (SUBJECT)`.
+    pub actor: String,
+    /// The method and the path.
+    pub request: String,
+}
+
+/// The record of a call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Act {
+    #[serde(flatten)]
+    pub call: Call,
+    /// The controller that took the call.
+    pub node: NodeId,
+    /// Null if the thing did not exist.
+    pub before: Value,
+    pub after: Value,
+    /// Why it had no effect.
+    pub refused: Option<String>,
+}
+
+/// What a call does.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Effect {
+    Change(Box<Command>),
+    /// It changes nothing that is replicated. The two texts describe what it does change.
+    Local {
+        before: String,
+        after: String,
+    },
+    Refused(String),
+}
+
+impl State {
+    pub(super) fn administer(
+        &mut self,
+        step: &mut Step,
+        proposer: &Origin,
+        call: &Call,
+        effect: &Effect,
+    ) -> Result<(), Rejection> {
+        let mut result = Ok(());
+        let (before, after, refused) = match effect {
+            Effect::Change(command) => {
+                let before = self.subject(command);
+                result = self.run(step, proposer, command);
+                (
+                    before,
+                    self.subject(command),
+                    result.as_ref().err().map(Rejection::to_string),
+                )
+            }
+            Effect::Local { before, after } => (json!(before), json!(after), None),
+            Effect::Refused(reason) => (Value::Null, Value::Null, Some(reason.clone())),
+        };
+        let act = Act {
+            call: call.clone(),
+            node: proposer.node.clone(),
+            before,
+            after,
+            refused,
+        };
+        self.audit(step, audit::Event::Administered { act: act.into() });
+        result
+    }
+
+    /// Describes what a command is about, as it is now. Leaves out secrets, even sealed or hashed.
+    fn subject(&self, command: &Command) -> Value {
+        let config = &self.config;
+        let model = |revision| {
+            json!(
+                config
+                    .models
+                    .get(&revision)
+                    .map(|model| json!({"name": model.manifest.name, "revision": revision}))
+            )
+        };
+        let stored = |tenant| json!({"stored_bytes": self.context_bytes(tenant)});
+        match command {
+            Command::CreateKey(key) => self.describe_key(&key.id),
+            Command::RevokeKey(key)
+            | Command::DeleteKey(key)
+            | Command::RetireSecret(key)
+            | Command::SetPolicy { key, .. }
+            | Command::AddSecret { key, .. } => self.describe_key(key),
+            Command::PutTenant(tenant) => json!(config.tenants.get(&tenant.id)),
+            Command::PutProject(project) => json!(config.projects.get(&project.id)),
+            Command::RegisterModel(manifest) => model(manifest.revision()),
+            Command::RemoveModel(revision) => model(*revision),
+            Command::Deploy(deployment) | Command::Redeploy { deployment, .. } => {
+                json!(config.deployments.get(&deployment.id))
+            }
+            Command::Undeploy(id) => json!(config.deployments.get(id)),
+            Command::SetAlias { alias, .. } => json!(config.aliases.get(alias)),
+            Command::SetStanding { agent, .. } => json!(config.standings.get(agent)),
+            Command::ReleaseGpu { gpu, .. } => json!(config.gpus.get(gpu)),
+            Command::RevokeCertificates(new) => {
+                json!(
+                    config
+                        .revoked
+                        .iter()
+                        .find(|old| (old.role, &old.node) == (new.role, &new.node))
+                )
+            }
+            Command::NoteBackup(_) => json!(self.last_backup),
+            Command::Erase {
+                project,
+                turn: None,
+            } => json!({"conversations": self.contexts(project, None).count()}),
+            Command::Erase {
+                project,
+                turn: Some(turn),
+            } => json!({"turns": self.contexts.holding(project, *turn).map_or(0, <[_]>::len)}),
+            Command::ImportExchanges(all) => {
+                json!(all.first().map(|(first, _)| stored(&first.tenant)))
+            }
+            // Only controllers propose the others.
+            _ => Value::Null,
+        }
+    }
+
+    fn describe_key(&self, id: &KeyId) -> Value {
+        let Some(key) = self.config.keys.get(id) else {
+            return Value::Null;
+        };
+        let secrets = match &key.credential {
+            Credential::Bearer { .. } => 1,
+            Credential::Pair { secrets } => secrets.len(),
+        };
+        json!({
+            "id": id, "project": key.project, "status": key.status, "secrets": secrets,
+            "max_concurrent": key.max_concurrent, "policy": key.policy, "note": key.note,
+        })
+    }
+}

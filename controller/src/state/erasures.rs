@@ -1,0 +1,229 @@
+//! Erasing conversations, and remembering that they were erased.
+//!
+//! Older backups still hold what was erased. So each erasure leaves a row, until the conversation would
+//! have expired anyway. These rows are stored next to the backups, and every restore applies them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
+use izar_common::wire::Wire;
+use serde::{Deserialize, Serialize};
+
+use super::command::Rejection;
+use super::rows::{self, Replicated};
+use super::turns::Outcome;
+use super::{State, Step, audit};
+
+/// What an erasure counts against its tenant's limit, which thereby limits their number.
+const BYTES: i64 = 200;
+
+/// The record of an erasure. It says nothing about what the texts were.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Erasure {
+    pub tenant: TenantId,
+    pub project: ProjectId,
+    /// This turn and all that follow from it; `None`: every conversation that began before `at_ms`.
+    pub turn: Option<TurnId>,
+    pub at_ms: u64,
+    pub expires_ms: u64,
+}
+
+type Name = (ProjectId, Option<TurnId>);
+
+/// All erasures that are remembered.
+#[derive(Debug, Default)]
+pub(super) struct Erasures {
+    all: BTreeMap<Name, Erasure>,
+    by_expiry: BTreeSet<(u64, Name)>,
+}
+
+impl Erasures {
+    pub fn get(&self, project: &ProjectId, turn: Option<TurnId>) -> Option<&Erasure> {
+        self.all.get(&(project.clone(), turn))
+    }
+
+    /// Those that can be forgotten, oldest first.
+    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
+        let expired = self
+            .by_expiry
+            .iter()
+            .take_while(move |(expires_ms, _)| *expires_ms <= now_ms);
+        expired.map(|(_, name)| name.clone())
+    }
+}
+
+impl State {
+    /// The erasures that a restore must repeat.
+    pub fn erasures(&self) -> impl Iterator<Item = &Erasure> {
+        self.erasures.all.values()
+    }
+
+    /// Index of the entry with the latest erasure; 0 if there was none.
+    pub fn last_erasure(&self) -> u64 {
+        self.head.last_erasure
+    }
+
+    /// Erases a turn and all that follow from it, or with `None` all conversations of a project.
+    pub(super) fn erase(
+        &mut self,
+        step: &mut Step,
+        project: &ProjectId,
+        turn: Option<TurnId>,
+    ) -> Result<(), Rejection> {
+        let owner = self.config.projects.get(project);
+        let tenant = owner
+            .ok_or_else(|| Rejection::UnknownProject(project.to_string()))?
+            .tenant
+            .clone();
+        let all = Erasure {
+            tenant,
+            project: project.clone(),
+            turn: None,
+            at_ms: step.at.ms(),
+            expires_ms: u64::MAX,
+        };
+
+        let mut count = 0;
+        let turns = match turn {
+            // A client may repeat a request whose answer it lost.
+            Some(_) if self.erasures.get(project, turn).is_some() => return Ok(()),
+            Some(turn)
+                if self.contexts.holding(project, turn).is_some()
+                    || self.background(project, turn).is_some() =>
+            {
+                vec![turn]
+            }
+            Some(turn) => return Err(self.missing_context(project, ContextId(turn))),
+            None => {
+                count += self.carry_out(step, &all);
+                // What is left came from a clock that is ahead, or can still be answered.
+                let running = self.turns().filter(|turn| {
+                    !matches!(turn.closed, Some((_, Outcome::Finished { .. })))
+                        && turn.opening.project == *project
+                });
+                let running = running.filter_map(|turn| Some(turn.opening.terms.link?.context.0));
+                self.first_turns(project).chain(running).collect()
+            }
+        };
+        for turn in turns {
+            let chain = self.contexts.holding(project, turn).unwrap_or_default();
+            let stored = chain.iter().map(|exchange| exchange.expires_ms);
+            let waiting = self
+                .background(project, turn)
+                .map(|request| request.expires_ms);
+            let expires_ms = stored
+                .chain(waiting)
+                .fold(self.expiry_ms(step, &all.tenant), u64::max);
+            count += self.carry_out(
+                step,
+                &Erasure {
+                    turn: Some(turn),
+                    expires_ms,
+                    ..all.clone()
+                },
+            );
+        }
+        self.audit(
+            step,
+            audit::Event::Erased {
+                project: project.clone(),
+                turn,
+                count,
+            },
+        );
+        Ok(())
+    }
+
+    /// Repeats erasures that were made after the backup from which this state was restored.
+    pub(super) fn repeat_erasures(&mut self, step: &mut Step, erasures: &[Erasure]) {
+        for erasure in erasures {
+            let Erasure { project, turn, .. } = erasure.clone();
+            if self
+                .erasures
+                .get(&project, turn)
+                .is_none_or(|known| known.at_ms < erasure.at_ms)
+            {
+                let count = self.carry_out(step, erasure);
+                self.audit(
+                    step,
+                    audit::Event::Erased {
+                        project,
+                        turn,
+                        count,
+                    },
+                );
+            }
+        }
+    }
+
+    pub(super) fn forget_erasure(&mut self, step: &mut Step, name: Name) {
+        if let Some(erasure) = self.erasures.all.remove(&name) {
+            step.delete(&erasure);
+            self.erasures.by_expiry.remove(&(erasure.expires_ms, name));
+            self.contexts.charge(&erasure.tenant, -BYTES);
+        }
+    }
+
+    /// Removes what an erasure covers, and remembers it. Returns the number of removed turns.
+    fn carry_out(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
+        let project = &erasure.project;
+        let firsts = match erasure.turn {
+            Some(turn) => vec![turn],
+            None => self
+                .first_turns(project)
+                .filter(|turn| turn.ms() < erasure.at_ms)
+                .collect(),
+        };
+        let mut removed = BTreeSet::new();
+        for first in &firsts {
+            removed.extend(self.contexts.remove(step, project, *first));
+        }
+        let count = removed.len() as u64;
+        removed.extend(firsts);
+        let count = count + self.erase_backgrounds(step, project, &removed);
+
+        self.forget_erasure(step, (project.clone(), erasure.turn));
+        step.save(erasure);
+        self.remember_erasure(erasure.clone());
+        self.head.last_erasure = step.index;
+        count
+    }
+
+    /// The turns from which everything follows that a project has stored.
+    fn first_turns(&self, project: &ProjectId) -> impl Iterator<Item = TurnId> {
+        let stored = self.contexts(project, None).map(|chain| chain[0].turn);
+        stored.chain(self.backgrounds.of(project).map(|request| request.turn))
+    }
+
+    fn remember_erasure(&mut self, erasure: Erasure) {
+        let name = (erasure.project.clone(), erasure.turn);
+        self.contexts.charge(&erasure.tenant, BYTES);
+        self.erasures
+            .by_expiry
+            .insert((erasure.expires_ms, name.clone()));
+        self.erasures.all.insert(name, erasure);
+    }
+}
+
+impl Wire for Erasure {
+    const TYPE: u16 = rows::FIRST_TYPE + 20;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Erasure {
+    const IS_CONFIG: bool = false;
+
+    fn id(&self) -> impl AsRef<[u8]> {
+        let turn = self.turn.map_or(0, |turn| turn.0);
+        [self.project.as_str().as_bytes(), &[0], &turn.to_be_bytes()].concat()
+    }
+
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.erasures().for_each(visit);
+    }
+
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.remember_erasure(self);
+        Ok(())
+    }
+}

@@ -1,0 +1,90 @@
+//! The sealed texts of conversations, on disk and apart for each tenant.
+//!
+//! The replicated state says which texts exist; their bytes are only here. They are not in a database,
+//! because a database keeps deleted values in its free pages. An erased text is overwritten where it
+//! lies.
+//!
+//! Texts become durable before the state that names them. After a crash, texts that the state does
+//! not name are erased, and the log replays whatever is missing.
+
+mod folders;
+mod segment;
+mod writer;
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+
+use anyhow::Context;
+use bytes::Bytes;
+
+use crate::state::text::{TextChange, TextId};
+pub use folders::check_storage;
+pub use writer::Writer;
+
+/// A handle that reads texts. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Texts {
+    /// Texts that are applied but not yet on disk. The keeper's queue limits them.
+    unwritten: Arc<Mutex<HashMap<TextId, Bytes>>>,
+    index: Arc<RwLock<Index>>,
+    impaired: Arc<AtomicBool>,
+}
+
+/// Where the texts are. It is rebuilt from the files at every start.
+#[derive(Debug, Default)]
+struct Index {
+    records: BTreeMap<TextId, (SegmentId, segment::Span)>,
+    paths: HashMap<SegmentId, PathBuf>,
+}
+
+/// Identifies a file while the process runs.
+type SegmentId = u32;
+
+impl Texts {
+    /// Reads a text; `None` if this controller does not have it. Blocks on the disk.
+    pub fn read(&self, id: TextId) -> anyhow::Result<Option<Bytes>> {
+        if let Some(sealed) = self.unwritten().get(&id) {
+            return Ok(Some(sealed.clone()));
+        }
+        // The lock keeps the text from being moved or erased while it is read.
+        let index = self.index.read().expect("no panic while the index is held");
+        let Some((segment, span)) = index.records.get(&id) else {
+            return Ok(None);
+        };
+        let path = &index.paths[segment];
+        let sealed =
+            segment::read(path, *span).with_context(|| format!("read {}", path.display()))?;
+        Ok(Some(sealed))
+    }
+
+    /// Whether a tenant's storage cannot be used, so that erased texts may remain in it.
+    pub fn is_impaired(&self) -> bool {
+        self.impaired.load(Ordering::Relaxed)
+    }
+
+    /// Makes new texts readable until the [`Writer`] has stored them.
+    pub fn stage(&self, changes: &[TextChange]) {
+        for change in changes {
+            if let TextChange::Put(text) = change {
+                self.unwritten().insert(text.id, text.sealed.clone());
+            }
+        }
+    }
+
+    fn unwritten(&self) -> MutexGuard<'_, HashMap<TextId, Bytes>> {
+        self.unwritten
+            .lock()
+            .expect("no panic while the texts are held")
+    }
+
+    fn index(&self) -> RwLockWriteGuard<'_, Index> {
+        self.index
+            .write()
+            .expect("no panic while the index is held")
+    }
+}
+
+#[cfg(test)]
+mod tests;
