@@ -24,7 +24,7 @@ pub use reference::{tensor, values};
 
 /// The version of the kernels, part of the numerics id. Increase it with every change that affects
 /// results, even in the last bit.
-pub const KERNELS: u32 = 3;
+pub const KERNELS: u32 = 4;
 
 /// The implementation of the operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

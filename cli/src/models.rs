@@ -116,8 +116,7 @@ pub struct Deploy {
     /// models]
     #[arg(long)]
     quant: Option<Quant>,
-    /// Precision of activations with integer weights: int8 or int16 [default: int16 for int8
-    /// weights, int8 for int4]
+    /// Precision of activations with int4 weights: int8 or int16 [default: int8]
     #[arg(long)]
     activations: Option<Activations>,
     /// Kernels: auto (the fastest for the processor), reference, portable, avx2 or avx512 [default:

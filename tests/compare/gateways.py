@@ -213,6 +213,9 @@ def main():
             print("| --- | --- | --- | --- | --- | --- |")
             base = measure("the program asked itself", behind, seconds, FIXED_KEY, [upstream.process.pid], None)
             for name, (line, endpoint) in peers.items():
+                if not line[0].exists():
+                    print(f"| {name}: not installed |")
+                    continue
                 program = Program(name, line, folder)
                 try:
                     program.wait(lambda: answers(endpoint))

@@ -17,7 +17,7 @@ pub struct EngineArguments {
     /// The device: cpu, or cuda:0 for the first card
     #[arg(long, default_value = "cpu")]
     pub device: Device,
-    /// Precision of activations for integer weights: auto, int8 or int16
+    /// Precision of activations for int4 weights: auto, int8 or int16
     #[arg(long, default_value = "auto")]
     pub activations: Activations,
     /// The kernels: auto, reference, portable, avx2 or avx512

@@ -87,7 +87,7 @@ impl Decoder {
             frequencies,
             embedding,
             layers,
-            caches: (0..config.layers).map(cache).collect(),
+            caches: (0..config.layers).into_par_iter().map(cache).collect(),
             norm: loading.vector("model.norm.weight", config.hidden)?,
             head,
             config: config.clone(),
@@ -148,28 +148,27 @@ impl CausalLm for Decoder {
         let mut x = self
             .embedding
             .embed(ops, batch.tokens.iter().map(|token| *token as usize));
-        for (layer, cache) in self.layers.iter().zip(&mut self.caches) {
+        let wanted = batch.wanted();
+        for (number, (layer, cache)) in (1..).zip(self.layers.iter().zip(&mut self.caches)) {
             // Checked often enough: a layer takes a few milliseconds at most.
             if stop.load(Relaxed) {
                 return None;
             }
             let normed = ops.rms_norm(x.clone(), &layer.attention_norm, epsilon);
             x = layer.attention.forward_onto(ops, normed, x, cache, &plan);
+            // After the last attention, nothing depends on rows whose logits nobody wants.
+            if number == self.layers.len() && wanted.len() < rows {
+                if wanted.is_empty() {
+                    return Some(Logits::new(Vec::new(), self.config.vocabulary));
+                }
+                x = x.select(0, indices(wanted.iter().copied(), ops.device()));
+            }
             let normed = ops.rms_norm(x.clone(), &layer.mlp_norm, epsilon);
             x = match &layer.feed_forward {
                 FeedForward::Dense(mlp) => mlp.forward_onto(ops, normed, x),
                 FeedForward::Experts(experts) => experts.forward_onto(ops, normed, x),
             };
         }
-        let wanted = batch.wanted();
-        if wanted.is_empty() {
-            return Some(Logits::new(Vec::new(), self.config.vocabulary));
-        }
-        let x = if wanted.len() == batch.tokens.len() {
-            x
-        } else {
-            x.select(0, indices(wanted.into_iter(), ops.device()))
-        };
         let logits = self.head.forward(ops.rms_norm(x, &self.norm, epsilon));
         Some(Logits::new(values(logits), self.config.vocabulary))
     }

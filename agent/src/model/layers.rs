@@ -85,9 +85,6 @@ impl Loading<'_> {
     }
 
     /// Reads several projections of the same input as one layer. Their outputs follow each other.
-    ///
-    /// By default, activations have two terms if the weights are int8. With a single one, rounding
-    /// the activations would lose more precision than rounding the weights.
     pub fn linear(
         &self,
         format: Format,
@@ -95,9 +92,9 @@ impl Loading<'_> {
         inputs: usize,
         biased: bool,
     ) -> Result<Linear, Error> {
-        let terms = match (self.options.activations, format) {
-            (Activations::Int16, _) | (Activations::Auto, Format::Int8) => 2,
-            _ => 1,
+        let terms = match self.options.activations {
+            Activations::Int16 => 2,
+            Activations::Auto | Activations::Int8 => 1,
         };
         self.layer(format, terms, projections, inputs, biased)
     }

@@ -9,6 +9,7 @@
 )]
 
 pub mod attention;
+pub mod integers;
 pub mod isa;
 pub mod linear;
 pub mod memory;
@@ -38,7 +39,7 @@ pub struct Layer {
     pub weights: Packed,
     /// `[outputs]`.
     pub bias: Option<Vec<f32>>,
-    /// How many 8-bit integers approximate an activation if the weights are integers: 1 or 2.
+    /// How many 8-bit integers approximate an activation if the weights are int4: 1 or 2.
     pub terms: usize,
 }
 
@@ -591,23 +592,4 @@ fn move_all<T: Stored>(cache: &mut [T], size: usize, moves: &[(Option<u32>, u32)
 }
 
 #[cfg(test)]
-pub mod tests {
-    use super::isa::Isa;
-
-    /// The instruction sets that this processor has.
-    pub fn isas() -> impl Iterator<Item = Isa> {
-        Isa::ALL.into_iter().filter(|isa| isa.available())
-    }
-    /// Numbers without a pattern, the same at each call.
-    pub fn numbers(count: usize, seed: usize) -> Vec<f32> {
-        (0..count)
-            .map(|i| ((i * 7919 + seed * 104_729 + 13) % 1009) as f32 / 504.5 - 1.0)
-            .collect()
-    }
-    pub fn close(a: &[f32], b: &[f32]) {
-        assert_eq!(a.len(), b.len());
-        for (i, (a, b)) in a.iter().zip(b).enumerate() {
-            assert!((a - b).abs() < 1e-5, "element {i}: {a} and {b}");
-        }
-    }
-}
+pub mod tests;

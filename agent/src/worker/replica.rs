@@ -22,7 +22,7 @@ use crate::backoff::Backoff;
 use crate::gpu::Fit;
 
 /// Waits before a restart: short after a single crash, long for a worker that keeps crashing.
-const RESTART_FIRST: Duration = Duration::from_millis(200);
+const RESTART_FIRST: Duration = Duration::from_millis(50);
 const RESTART_MOST: Duration = Duration::from_secs(10);
 
 /// A worker that was ready for this long counts as healthy: its next crash starts over with the

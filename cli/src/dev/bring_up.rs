@@ -29,7 +29,7 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 const SERVE_LIMIT: Duration = Duration::from_secs(900);
 
 /// Pause between two checks.
-const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(30);
 
 /// After this time without progress, the reason is printed.
 const SPEAK_AFTER: Duration = Duration::from_secs(10);

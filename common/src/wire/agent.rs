@@ -221,10 +221,10 @@ words! {
     }
 }
 words! {
-    /// Precision of activations that are multiplied with integer weights. 16 bits halve the speed
+    /// Precision of activations for int4 weights; int8 weights always get 16 bits. 16 bits halve the speed
     /// of large batches, hardly slow down a single stream, and leave a negligible error.
     Activations {
-        /// 16 bits for int8 weights, otherwise 8.
+        /// 8 bits.
         Auto = "auto",
         Int8 = "int8",
         Int16 = "int16",

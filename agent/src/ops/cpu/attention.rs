@@ -259,23 +259,19 @@ fn store<S: Simd, T: Stored>(
     );
     let (q, kv) = input.qkv[row * shape.row()..][..shape.row()].split_at(shape.heads * dim);
     let (k, v) = kv.split_at(shape.kv_heads * dim);
-    let turned = |from: &[f32], weight: Option<&[f32]>, to: &mut [f32]| {
-        match (weight, input.norms) {
-            (Some(weight), Some((_, _, epsilon))) => norm(from, weight, epsilon, to),
-            _ => to.copy_from_slice(from),
-        }
-        rotate(to, cos, sin, false);
-    };
+
     for (from, to) in q.chunks_exact(dim).zip(queries.chunks_exact_mut(dim)) {
-        turned(from, input.norms.map(|n| n.0), to);
+        turn_head(from, input.norms.map(|n| (n.0, n.2)), cos, sin, to);
         to.iter_mut().for_each(|x| *x *= shape.scale);
     }
     let mut key = [0.0; 1024];
     assert!(dim <= key.len(), "a head is not that wide");
     for head in 0..shape.kv_heads {
-        turned(
+        turn_head(
             &k[head * dim..][..dim],
-            input.norms.map(|n| n.1),
+            input.norms.map(|n| (n.1, n.2)),
+            cos,
+            sin,
             &mut key[..dim],
         );
         // The keys of a block's tokens are interleaved, so other rows may write between the
@@ -302,6 +298,16 @@ fn store<S: Simd, T: Stored>(
         };
         store_row(simd, &v[head * dim..][..dim], to);
     }
+}
+
+/// Normalizes a head with a weight and an epsilon, if the model has them, and rotates it.
+#[inline(always)]
+fn turn_head(from: &[f32], by: Option<(&[f32], f32)>, cos: &[f32], sin: &[f32], to: &mut [f32]) {
+    match by {
+        Some((weight, epsilon)) => norm(from, weight, epsilon, to),
+        None => to.copy_from_slice(from),
+    }
+    rotate(to, cos, sin, false);
 }
 
 /// Stores numbers, padded with zeros to whole vectors.

@@ -3,14 +3,15 @@
 //! The result of a row depends only on that row: sums run over the inputs from first to last,
 //! threads divide the outputs among them, and the lanes of a vector are different outputs.
 //! Quantized weights are multiplied as integers. For that, activations are quantized as well, in
-//! blocks of [`BLOCK`].
+//! blocks (`integers`).
 
 use std::ops::Range;
 
-use super::isa::{Acts, BLOCK, INT4_BYTES, Isa, LANES, Lanes, SYMMETRIC_BYTES, Simd, dispatch};
+use super::integers::{self, Narrow, Wide};
+use super::isa::{INT4_BYTES, Isa, LANES, Lanes, SYMMETRIC_BYTES, Simd, dispatch};
 use super::pack::{Format, Packed};
 use super::pool::{self, Parts};
-use super::words::{Rounded, Words};
+use super::words::Rounded;
 
 /// Fewest multiply-adds for a thread. With less work, sharing costs more than it saves.
 const SHARE: usize = 64 << 10;
@@ -33,9 +34,10 @@ pub struct Epilogue<'a> {
 
 /// Computes `out = x W + bias + residual`. `x` is `[rows, inputs]`; `out` is `[rows, outputs]`.
 ///
-/// For integer weights, each activation is rounded to a sum of `terms` 8-bit integers, each with a
+/// For int4 weights, each activation is rounded to a sum of `terms` 8-bit integers, each with a
 /// scale for its block. With one term, the error is at most 1/254 of the largest activation in the
-/// block. With two terms it is 1/64,516, for up to twice the work.
+/// block. With two terms it is 1/64,516, for up to twice the work. int8 weights always get that
+/// precision.
 pub fn linear(
     isa: Isa,
     x: &[f32],
@@ -60,22 +62,23 @@ pub fn linear(
             .is_none_or(|residual| residual.len() == out.len()),
         "the residual has the shape of the result"
     );
-    let (quantized, terms) = match weights.format() {
-        Format::F32 | Format::F16 | Format::Int16 => (None, 1),
-        Format::Int8 | Format::Int4 => (Some(Quantized::new(isa, x, weights, terms)), terms),
-    };
-    let acts = quantized.as_ref().map(Quantized::acts);
-    let rounded = match weights.format() {
-        Format::Int16 => Some(Rounded::new(isa, x, weights.inputs())),
-        _ => None,
+    let (acts, terms) = match weights.format() {
+        Format::F32 | Format::F16 => (Acts::Floats, 1),
+        Format::Int16 => (Acts::Words(Rounded::new(isa, x, weights.inputs())), 1),
+        Format::Int8 => (Acts::Wide(integers::wide(isa, x, weights.inputs())), 1),
+        Format::Int4 => (
+            Acts::Narrow(integers::narrow(isa, x, weights.inputs(), terms)),
+            terms,
+        ),
     };
     let job = Product {
+        isa,
         x,
         rows: rows * terms,
         terms,
         weights,
         acts,
-        words: rounded.as_ref().map(Rounded::words),
+
         epilogue,
         out: Parts::new(out),
     };
@@ -87,135 +90,18 @@ pub fn linear(
     );
 }
 
-/// Quantized activations, in blocks.
-struct Quantized {
-    values: Vec<i8>,
-    wide: Vec<i16>,
-    scales: Vec<f32>,
-    sums: Vec<f32>,
-    blocks: usize,
-}
-
-impl Quantized {
-    fn new(isa: Isa, x: &[f32], weights: &Packed, terms: usize) -> Self {
-        let inputs = weights.inputs();
-        let (rows, blocks) = (x.len() / inputs, inputs.div_ceil(BLOCK));
-        let widened = weights.format() == Format::Int8 && dispatch!(isa, simd => wide(simd));
-        let mut values = vec![0; rows * terms * blocks * BLOCK];
-        let mut wide = vec![0; if widened { values.len() } else { 0 }];
-        let (mut scales, mut sums) = (
-            vec![0.0; rows * terms * blocks],
-            vec![0.0; rows * terms * blocks],
-        );
-        let parts = (
-            Parts::new(&mut values),
-            Parts::new(&mut wide),
-            Parts::new(&mut scales),
-            Parts::new(&mut sums),
-        );
-        pool::split(rows, 16_384_usize.div_ceil(inputs), |from, to| {
-            let (first, count) = (from * terms, (to - from) * terms);
-            // SAFETY: ranges of rows do not overlap.
-            let (values, wide, scales, sums) = unsafe {
-                (
-                    parts.0.part(first * blocks * BLOCK, count * blocks * BLOCK),
-                    parts.1.part(
-                        if widened { first * blocks * BLOCK } else { 0 },
-                        if widened { count * blocks * BLOCK } else { 0 },
-                    ),
-                    parts.2.part(first * blocks, count * blocks),
-                    parts.3.part(first * blocks, count * blocks),
-                )
-            };
-            dispatch!(isa, _simd => quantize(&x[from * inputs..to * inputs], inputs, terms, values, scales, sums));
-            wide.iter_mut()
-                .zip(values)
-                .for_each(|(wide, value)| *wide = i16::from(*value));
-        });
-        Self {
-            values,
-            wide,
-            scales,
-            sums,
-            blocks,
-        }
-    }
-    fn acts(&self) -> Acts<'_> {
-        let Self {
-            values,
-            wide,
-            scales,
-            sums,
-            blocks,
-        } = self;
-        Acts {
-            values,
-            wide,
-            scales,
-            sums,
-            blocks: *blocks,
-        }
-    }
-}
-
-#[inline(always)]
-fn wide<S: Simd>(_simd: S) -> bool {
-    S::WIDE
-}
-
-/// Quantizes rows in blocks. The largest magnitude in a block becomes 127. Each further term,
-/// stored as a row of its own, quantizes the error that the previous terms leave. A block with an
-/// infinite value or NaN gives NaN.
-#[inline(always)]
-fn quantize(
-    x: &[f32],
-    inputs: usize,
-    terms: usize,
-    values: &mut [i8],
-    scales: &mut [f32],
-    sums: &mut [f32],
-) {
-    let blocks = inputs.div_ceil(BLOCK);
-    for (row, x) in x.chunks_exact(inputs).enumerate() {
-        for (block, x) in x.chunks(BLOCK).enumerate() {
-            let mut rest: [f32; BLOCK] = padded(x);
-            for term in 0..terms {
-                let at = (row * terms + term) * blocks + block;
-                let values: &mut [i8; BLOCK] = (&mut values[at * BLOCK..][..BLOCK])
-                    .try_into()
-                    .expect("a block");
-                // The bits of magnitudes have the same order as the numbers, and NaN comes last.
-                let mut largest = [0_u32; LANES];
-                for half in rest.chunks_exact(LANES) {
-                    largest
-                        .iter_mut()
-                        .zip(half)
-                        .for_each(|(l, x)| *l = (*l).max(x.abs().to_bits()));
-                }
-                let largest = f32::from_bits(largest.into_iter().fold(0, u32::max));
-                let inverse = if largest > 0.0 { 127.0 / largest } else { 0.0 };
-                let scale = if largest.is_finite() {
-                    largest / 127.0
-                } else {
-                    f32::NAN
-                };
-                let mut sum = 0_i32;
-                for (value, x) in values.iter_mut().zip(&mut rest) {
-                    let rounded = round(*x * inverse);
-                    sum = sum.wrapping_add(rounded);
-                    *value = rounded as i8;
-                    *x = (-scale).mul_add(rounded as f32, *x);
-                }
-                (scales[at], sums[at]) = (scale, scale * sum as f32);
-            }
-        }
-    }
+/// Activations in the form that the weights need.
+enum Acts {
+    Floats,
+    Words(Rounded),
+    Wide(Vec<Wide>),
+    Narrow(Vec<Narrow>),
 }
 
 /// Fills up at most `N` numbers with zeros. Nearly always none are missing, and a copy of a known
 /// length needs no call.
 #[inline(always)]
-fn padded<const N: usize>(x: &[f32]) -> [f32; N] {
+pub(super) fn padded<const N: usize>(x: &[f32]) -> [f32; N] {
     if let Some(whole) = x.first_chunk() {
         return *whole;
     }
@@ -236,13 +122,13 @@ pub(super) fn round(x: f32) -> i32 {
 
 /// A product that is being computed.
 struct Product<'a> {
+    isa: Isa,
     x: &'a [f32],
     /// The number of rows to multiply, `terms` for each row of `x`.
     rows: usize,
     terms: usize,
     weights: &'a Packed,
-    acts: Option<Acts<'a>>,
-    words: Option<Words<'a>>,
+    acts: Acts,
     epilogue: Epilogue<'a>,
     out: Parts<'a, f32>,
 }
@@ -294,26 +180,26 @@ impl Product<'_> {
                 simd.soon(&residual[(first_row + m) * outputs + first]);
             }
         }
-        let sums: [Lanes; M] = match (self.weights.format(), &self.acts) {
-            (Format::Int16, _) => {
-                let words = self.words.as_ref().expect("activations are rounded, too");
-                simd.int16(self.weights.group(group), words, row)
-            }
-            (Format::Int4, Some(acts)) if self.weights.symmetric() => {
-                simd.int4::<M, SYMMETRIC_BYTES>(self.weights.group(group), acts, row)
-            }
-            (Format::Int4, Some(acts)) => {
-                simd.int4::<M, INT4_BYTES>(self.weights.group(group), acts, row)
-            }
-            (Format::Int8, Some(acts)) => simd.int8(self.weights.group(group), acts, row),
-            (Format::F16, _) => self.floats(
+        let (isa, weights) = (self.isa, self.weights.group(group));
+        let sums: [Lanes; M] = match &self.acts {
+            Acts::Words(rounded) => simd.int16(weights, &rounded.words(), row),
+            // SAFETY: `dispatch!` has checked that the processor has the instruction set.
+            Acts::Wide(acts) => unsafe { integers::int8(isa, weights, acts, row) },
+            // SAFETY: as above.
+            Acts::Narrow(acts) => unsafe {
+                match self.weights.symmetric() {
+                    true => integers::int4::<M, SYMMETRIC_BYTES>(isa, weights, acts, row),
+                    false => integers::int4::<M, INT4_BYTES>(isa, weights, acts, row),
+                }
+            },
+            Acts::Floats if self.weights.format() == Format::F16 => self.floats(
                 simd,
                 row,
                 self.weights.group_f16(group),
                 #[inline(always)]
                 |w| simd.widen(w),
             ),
-            (_, _) => self.floats(
+            Acts::Floats => self.floats(
                 simd,
                 row,
                 self.weights.group_f32(group),
@@ -381,6 +267,7 @@ impl Product<'_> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::isa::BLOCK;
     use super::super::pack::Row;
     use super::super::tests::{isas, numbers};
     use super::*;
@@ -584,5 +471,55 @@ mod tests {
         cases
             .iter()
             .for_each(|(x, expected)| assert_eq!(round(*x), *expected));
+    }
+
+    #[test]
+    fn the_largest_and_smallest_numbers_overflow_no_kernel() {
+        // Blocks with the scale 1 whose weights are all 7, or all -128.
+        let (four, eight) = (
+            [&[0, 0x3c][..], &[0xff; 16]].concat(),
+            [&[0, 0x3c][..], &[0x80; 32]].concat(),
+        );
+        let sizes = [1.0, -1.0, 1e-38, 0.0];
+        let x = sizes.map(|size| [size; BLOCK]).concat();
+        for (format, row, weight) in [
+            (Format::Int4, Row::Q4_0(&four), 7.0),
+            (Format::Int8, Row::Q8_0(&eight), -128.0),
+        ] {
+            let weights = Packed::new(format, 1, BLOCK, |_| row);
+            for isa in isas() {
+                for (y, size) in product(isa, &x, &weights, Epilogue::default())
+                    .into_iter()
+                    .zip(sizes)
+                {
+                    assert!(
+                        (y - 32.0 * weight * size).abs() < 1e-2,
+                        "{format:?} {isa:?} {y}"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Answers move between servers token for token only if this holds across architectures, too.
+    #[test]
+    fn integer_products_have_the_same_bits_as_on_x86_64() {
+        let sums = [Format::Int4, Format::Int8].map(|format| {
+            let weights = Packed::from_rows(format, &numbers(40 * 96, 3), 40, 96);
+            let out = product(
+                Isa::best(),
+                &numbers(7 * 96, 4),
+                &weights,
+                Epilogue::default(),
+            );
+            bits(&out)
+                .into_iter()
+                .fold(0_u32, |sum, bits| sum.rotate_left(1) ^ bits)
+        });
+        assert_eq!(
+            sums,
+            [2482632064, 560649471],
+            "if this is intended, raise `ops::KERNELS`"
+        );
     }
 }

@@ -226,11 +226,11 @@ impl Packed {
 }
 
 /// Returns the index in a block of the weight for input `k` and output `lane`.
-fn position(k: usize, lane: usize) -> usize {
+pub(super) fn position(k: usize, lane: usize) -> usize {
     k / 4 * 4 * LANES + lane * 4 + k % 4
 }
 
-fn half_at(block: &[u8], at: usize) -> f32 {
+pub(super) fn half_at(block: &[u8], at: usize) -> f32 {
     f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const()
 }
 

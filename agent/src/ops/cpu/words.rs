@@ -128,6 +128,7 @@ pub struct Rounded {
 
 /// A view of [`Rounded`].
 #[derive(Debug, Clone, Copy)]
+#[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
 pub struct Words<'a> {
     values: &'a [i16],
     /// `[rows, blocks]`.
@@ -217,6 +218,7 @@ impl Words<'_> {
     /// Checks the sizes that the kernels rely on: `M` rows, starting at `row`, and a group of weights
     /// for their quads.
     #[inline(always)]
+    #[cfg(target_arch = "x86_64")]
     fn check<const M: usize>(&self, weights: &[u8], row: usize) {
         let (quads, blocks) = (self.quads, self.blocks);
         assert!(
