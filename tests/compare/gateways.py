@@ -29,6 +29,8 @@ MODEL = "echo"
 WORDS = 16
 # The time that the worker of `izar dev --model echo` takes for an answer.
 ECHO_MS = 5
+# The same for the program behind the other gateways. With 5, their cores also fall idle during every request.
+UPSTREAM_MS = float(os.environ.get("UPSTREAM_MS", 0))
 # LiteLLM does not start without one.
 FIXED_KEY = "sk-0123456789abcdef0123456789abcdef"
 
@@ -69,7 +71,11 @@ class Upstream(asyncio.Protocol):
                 return
             self.rest = self.rest[end + 4 + length :]
             path = head.split(b" ", 2)[1]
-            self.transport.write(CHAT if b"completions" in path else MODELS if b"/models" in path else FACTS)
+            answer = CHAT if b"completions" in path else MODELS if b"/models" in path else FACTS
+            if UPSTREAM_MS:
+                asyncio.get_running_loop().call_later(UPSTREAM_MS / 1000, self.transport.write, answer)
+            else:
+                self.transport.write(answer)
 
 
 async def serve(port):

@@ -53,7 +53,7 @@ def fill():
             began = time.perf_counter()
             client.contexts.get(random.choice(contexts))
             between = time.perf_counter()
-            client.models.list()
+            client.models()
             times.append((between - began, time.perf_counter() - between))
         fetch, other = (statistics.median(each) * 1e3 for each in zip(*times))
         kib = int(re.search(r"VmHWM:\s*(\d+)", pathlib.Path(f"/proc/{controller['pid']}/status").read_text())[1])
@@ -68,7 +68,7 @@ def fill():
 
 
 izar("tenants", "set", "default", "--context-mib", 4096)
-scopes = ["--operations", "chat", "--models", ready["model"], "--networks", "127.0.0.0/8"]
+scopes = ["--operations", "chat,models", "--models", ready["model"], "--networks", "127.0.0.0/8"]
 quotas = ["--calls-per-day", 10**9, "--tokens-per-day", 10**12, "--requests-per-second", 10**6]
 created = izar("keys", "create", "--pair", *scopes, *quotas)
 pair = f"{created['access_key']}:{created['key']}"

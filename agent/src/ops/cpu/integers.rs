@@ -10,9 +10,9 @@
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 #[cfg(target_arch = "x86_64")]
-mod avx512;
+pub(super) mod avx512;
 #[cfg(target_arch = "aarch64")]
-pub mod neon;
+pub(super) mod neon;
 mod portable;
 
 use super::isa::{BLOCK, INT8_BYTES, Isa, LANES, Lanes, dispatch};

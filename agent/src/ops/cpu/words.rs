@@ -274,6 +274,7 @@ pub mod x86 {
     use std::arch::x86_64::*;
 
     use super::*;
+    use crate::ops::cpu::integers::avx512::add_pairs;
 
     /// The kernel with AVX2 instructions.
     ///
@@ -478,8 +479,8 @@ pub mod x86 {
                         let row = words.values.as_ptr().add(at).cast::<i32>();
                         let a = _mm512_set1_epi32(row.read_unaligned());
                         let b = _mm512_set1_epi32(row.add(1).read_unaligned());
-                        *exact = _mm512_dpwssd_epi32(*exact, a, even);
-                        *exact = _mm512_dpwssd_epi32(*exact, b, odd);
+                        *exact = add_pairs(*exact, a, even);
+                        *exact = add_pairs(*exact, b, odd);
                     }
                 }
                 let scales = words.quads * QUAD_BYTES + block * LANES * 4;

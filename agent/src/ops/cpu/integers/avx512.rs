@@ -1,6 +1,7 @@
 //! Kernels for AVX-512 with VNNI. A register holds a whole group, and there are enough of them to unpack
 //! a block once for all rows.
 
+use std::arch::asm;
 use std::arch::x86_64::*;
 
 use super::avx2::{four_bytes, prefetch};
@@ -72,13 +73,31 @@ pub fn int8<const M: usize>(weights: &[[u8; INT8_BYTES]], acts: &[Wide]) -> [Lan
             for (quad, w) in w.iter().enumerate() {
                 for parity in 0..2 {
                     let pair = _mm512_set1_epi32(four_bytes(&act.values[parity], quad));
-                    exact[parity] = _mm512_dpwssd_epi32(exact[parity], w[parity], pair);
+                    exact[parity] = add_pairs(exact[parity], w[parity], pair);
                 }
             }
             sums[m] = add_scaled(sums[m], exact, scale, act.scale);
         }
     }
     sums.map(lanes)
+}
+
+/// Adds the products of two pairs of words to each sum. The compiler would turn the intrinsic for this into
+/// two instructions (`findings/vpdpwssd_is_split.sh`).
+#[inline]
+#[target_feature(enable = "avx512f,avx512vnni")]
+pub fn add_pairs(mut sums: __m512i, a: __m512i, b: __m512i) -> __m512i {
+    // SAFETY: uses only registers, and the processor has the instruction.
+    unsafe {
+        asm!(
+            "vpdpwssd {}, {}, {}",
+            inout(zmm_reg) sums,
+            in(zmm_reg) a,
+            in(zmm_reg) b,
+            options(pure, nomem, nostack, preserves_flags),
+        );
+    }
+    sums
 }
 
 #[inline(always)]
