@@ -56,7 +56,7 @@ struct Take {
     /// Where to store the backup: a folder, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "PLACE")]
     to: String,
-    /// Include the weights of models, not only the list of models
+    /// Include model weights, not just the list of models
     #[arg(long)]
     with_models: bool,
     /// Keep only the newest N backups of this cluster and site, and remove older ones. Backups with
@@ -78,7 +78,7 @@ enum Command {
     },
     /// Check every byte of a backup, and show what it contains
     Verify {
-        /// File of the backup, or s3://BUCKET/PREFIX/NAME
+        /// Backup file, or s3://BUCKET/PREFIX/NAME
         file: String,
         #[command(flatten)]
         key: KeySource,

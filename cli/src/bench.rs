@@ -122,7 +122,7 @@ pub struct Options {
     /// Seconds of load before measuring starts
     #[arg(long, default_value_t = 2.0)]
     warmup: f64,
-    /// Timeout of a request, in seconds
+    /// Request timeout, in seconds
     #[arg(long, default_value_t = 60.0)]
     timeout: f64,
     /// Also show latencies minus this many milliseconds, for example the worker's own time

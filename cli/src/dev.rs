@@ -53,13 +53,13 @@ pub struct Options {
     /// Echo model: milliseconds between tokens
     #[arg(long, default_value_t = 0.0)]
     echo_next_ms: f64,
-    /// Also serve small models for embeddings and rankings, once the first is ready; never beside echo
+    /// Also serve small embedding and reranking models once the main one is ready; not with echo
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     embeddings: bool,
     /// Number of replicas [default: one for each agent]
     #[arg(long)]
     replicas: Option<u32>,
-    /// Maximum number of requests that one replica computes at the same time [default: 32, or 256
+    /// Maximum number of requests that one replica processes concurrently [default: 32, or 256
     /// for echo]
     #[arg(long)]
     max_batch: Option<u32>,

@@ -18,7 +18,7 @@ use crate::{Common, show};
 pub enum Agents {
     /// List agents and their workers
     List,
-    /// Place no new workers on an agent, and send it requests only if no other agent can take them
+    /// Stop placing workers on an agent, and send it requests only if no other agent can take them
     Cordon { agent: String },
     /// Return a cordoned or draining agent to normal service
     Uncordon { agent: String },

@@ -150,7 +150,7 @@ enum Command {
     SupportBundle(bundle::Bundle),
     /// Chat with a model in the terminal
     Chat(chat::Options),
-    /// Manage the private CA and the certificates of nodes
+    /// Manage the private CA and node certificates
     #[command(subcommand)]
     Pki(pki::Command),
     /// Measure the API or the engine

@@ -102,10 +102,10 @@ pub struct Deploy {
     /// [default: 1]
     #[arg(long)]
     replicas: Option<u32>,
-    /// Maximum number of requests that one replica computes at the same time [default: 32]
+    /// Maximum number of requests that one replica processes concurrently [default: 32]
     #[arg(long)]
     max_batch: Option<u32>,
-    /// Maximum number of tokens in prompt and answer together; 0 is the model's own limit [default:
+    /// Maximum number of prompt and answer tokens combined; 0 means the model's own limit [default:
     /// 0]
     #[arg(long)]
     max_context: Option<u32>,
@@ -129,7 +129,7 @@ pub struct Deploy {
     /// Size of each replica's key-value cache, in MiB [default: 512]
     #[arg(long)]
     cache_mib: Option<u64>,
-    /// Memory to reserve for each worker, in MiB; 0 is the size of its files and its cache
+    /// Memory to reserve for each worker, in MiB; 0 means the size of its files and its cache
     /// [default: 0]
     #[arg(long)]
     memory_mib: Option<u64>,

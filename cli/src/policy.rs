@@ -29,7 +29,7 @@ pub struct Options {
     /// Calls per day in the tenant's time zone, or `unlimited` [new key pairs: 100000]
     #[arg(long, value_name = "N", value_parser = limit)]
     calls_per_day: Option<Value>,
-    /// Tokens of prompts and answers per day, or `unlimited`
+    /// Prompt and answer tokens per day, or `unlimited`
     #[arg(long, value_name = "N", value_parser = limit)]
     tokens_per_day: Option<Value>,
     /// Requests per second, or `unlimited` [new key pairs: 200]

@@ -28,15 +28,15 @@ use crate::{Common, show};
 /// Restore the cluster from a backup; run this on every controller, with the same file
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// File of the backup, or s3://BUCKET/PREFIX/NAME
+    /// Backup file, or s3://BUCKET/PREFIX/NAME
     file: String,
     #[command(flatten)]
     key: KeySource,
     /// Empty directory to restore to [default: data_dir in the configuration]
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// Number of the cluster's new life, the same on every controller; only needed if this backup
-    /// was restored before
+    /// Number of the cluster's new life, the same on every controller; only needed if this backup,
+    /// or a newer one, was restored before
     #[arg(long, value_name = "N")]
     incarnation: Option<u64>,
     /// Restore even if no list of erasures is next to the backup; erased conversations may come back
@@ -57,7 +57,7 @@ pub struct Recover {
     /// the data is]
     #[arg(long, value_name = "PLACE")]
     to: Option<String>,
-    /// Include the weights of models
+    /// Include model weights
     #[arg(long, requires = "to")]
     with_models: bool,
 }

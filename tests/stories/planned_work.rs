@@ -444,7 +444,10 @@ fn any_controller_explains_a_request_even_after_it_ended() {
         .json(&["explain", "chatcmpl-00000000000000000000000000000001"])
         .unwrap_err()
         .to_string();
-    assert!(unknown.contains("no controller knows request"), "{unknown}");
+    assert!(
+        unknown.contains("no controller has a record of request"),
+        "{unknown}"
+    );
     cluster.finish(&["worker failed and will be started again"]);
 }
 

@@ -78,7 +78,7 @@ pub async fn explain(
             format!(" (could not ask {})", lost.join(", "))
         };
         return Err(Error::NotFound(format!(
-            "no controller knows request {turn}{unasked}"
+            "no controller has a record of request {turn}{unasked}"
         )));
     }
     Ok(Json(Explained {

@@ -60,7 +60,7 @@ pub fn bind(path: &Path, group: Option<&str>) -> anyhow::Result<Listener> {
     let socket = UnixListener::bind(path).with_context(|| format!("admin.socket: bind {shown}"))?;
     let mode = if let Some(group) = &group {
         nix::unistd::chown(path, None, Some(group.gid))
-            .with_context(|| format!("admin.socket: give {shown} to the group {}", group.name))?;
+            .with_context(|| format!("admin.socket: set the group of {shown} to {}", group.name))?;
         0o660
     } else {
         0o600
@@ -128,10 +128,10 @@ fn remove_stale(path: &Path) -> anyhow::Result<()> {
         "admin.socket: {shown} exists and is not a socket"
     );
     match std::os::unix::net::UnixStream::connect(path) {
-        Ok(_) => bail!("admin.socket: another process answers on {shown}"),
+        Ok(_) => bail!("admin.socket: another process is listening on {shown}"),
         Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
             std::fs::remove_file(path)
-                .with_context(|| format!("admin.socket: remove the unused {shown}"))
+                .with_context(|| format!("admin.socket: remove stale socket {shown}"))
         }
         Err(error) => {
             Err(error).with_context(|| format!("admin.socket: check whether {shown} is in use"))
@@ -255,7 +255,7 @@ mod tests {
             bind(&path, None)
                 .unwrap_err()
                 .to_string()
-                .contains("another process answers")
+                .contains("another process is listening")
         );
         drop(first);
         bind(&path, None).unwrap();

@@ -36,7 +36,7 @@ pub enum Error {
     WrongSignature,
     #[error("X-DS-Timestamp is more than 300 s from the server's time, {} in Unix seconds; correct the clock and sign again", now_ms / 1000)]
     Skewed { now_ms: u64 },
-    #[error("X-DS-Nonce was used before; sign every attempt with a new nonce")]
+    #[error("X-DS-Nonce has already been used; sign every attempt with a new nonce")]
     Replayed,
     #[error(
         "the scopes of this key or its project do not allow {what}; ask an operator for access"
@@ -104,8 +104,8 @@ pub enum Error {
         least: usize,
     },
     #[error(
-        "`{field}` has more than {context} tokens, the most that this model reads; shorten it, or \
-         send `truncate_prompt_tokens`: -1 to have it cut"
+        "`{field}` has more than {context} tokens, the maximum for this model; shorten it, or \
+         send `truncate_prompt_tokens`: -1 to truncate it"
     )]
     InputTooLong { field: String, context: u32 },
     #[error("the body arrived too slowly: {bytes} bytes in {after_ms} ms")]
@@ -117,7 +117,7 @@ pub enum Error {
     )]
     TooManyRequests { limit: u32, retry_after_s: u32 },
     #[error(
-        "the running requests of this API key or its tenant use their full share of the server's \
+        "the running requests of this API key or its tenant are using their full share of the server's \
          memory; retry when some of them have finished"
     )]
     MemoryShare,

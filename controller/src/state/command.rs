@@ -364,7 +364,7 @@ pub enum Rejection {
     NotHeld(GpuId),
     #[error("GPU {0} is quarantined: only an operator can release it")]
     Quarantined(GpuId),
-    #[error("as many agents as allowed are already being repaired")]
+    #[error("the limit on concurrent agent repairs has been reached")]
     BudgetSpent,
     #[error("the state of GPU {0} has changed since its repair was chosen")]
     HeldOtherwise(GpuId),
@@ -400,7 +400,7 @@ pub enum Rejection {
     TwoSecrets(KeyId),
     #[error("key {0} has only one secret; add another one first (izar keys rotate {0})")]
     LastSecret(KeyId),
-    #[error("the nonce was used before")]
+    #[error("the nonce has already been used")]
     UsedNonce,
     #[error("the request's timestamp is too old")]
     OldNonce { now_ms: u64 },
