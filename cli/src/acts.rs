@@ -69,7 +69,7 @@ fn differences(label: &str, before: &Value, after: &Value) -> Vec<String> {
             .collect(),
         (Value::Null, Value::Object(_)) => vec![format!(
             "{label}created {}",
-            after["id"].as_str().unwrap_or_default()
+            after.get("id").or(after.get("name")).unwrap_or(after)
         )],
         (Value::Object(_), Value::Null) => vec![format!("{label}removed")],
         _ => vec![format!("{label}{before} -> {after}")],

@@ -132,7 +132,9 @@ fn progress(progress: &Progress) -> String {
             "pending: the Raft log is not purged yet; that takes a few seconds once every controller is running"
         }
         (true, false) => "pending: a restore could still undo the latest erasure; run izar backup",
-        (true, true) => "all erasures are complete on this controller and in backups",
+        (true, true) => {
+            "all erasures are complete on this controller; older backup files stay as they are, but a restore skips what was erased"
+        }
     };
     format!("{line}\n")
 }

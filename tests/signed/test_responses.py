@@ -4,7 +4,7 @@ import itertools
 from concurrent.futures import ThreadPoolExecutor
 
 import openai
-from cluster import Cluster, until
+from cluster import HELLO, Cluster, until
 
 
 class Responses(Cluster):
@@ -53,6 +53,18 @@ class Responses(Cluster):
         self.assertRaises(openai.NotFoundError, self.create, 0, key, previous_response_id=ours.id)
         self.assertFalse(self.create(0, key).store)
         self.assertRaises(openai.RateLimitError, self.create, 0, key, store=True)
+
+    def test_a_bearer_key_cannot_erase_a_signed_conversation(self):
+        client = self.client(self.pair())
+        context = client.chat.complete(**HELLO)["data"]["context_id"]
+        self.assertRaises(openai.NotFoundError, self.api().delete, context.replace("ctx", "resp"))
+        client.contexts.get(context)
+
+    def test_a_dry_run_counts_requests_without_an_answer(self):
+        self.change("projects set drafts")
+        key = self.change("keys create --project drafts")["key"]
+        self.api(0, key).cancel(self.create(0, key, background=True, max_output_tokens=30_000).id)
+        self.assertEqual(self.izar("contexts delete drafts --all --dry-run")["contexts"], 1)
 
     def test_the_result_of_a_tool_needs_a_stored_call(self):
         first = self.create(input=[{"type": "function_call", "call_id": "c1", "name": "f", "arguments": "{}"}])

@@ -48,7 +48,7 @@ pub async fn backup(
     let Query(Asked { models, apart }) =
         asked.map_err(|error| Error::Invalid(error.body_text()))?;
     let place = control.backup_place()?;
-    control.note_local("stored", "copied").await;
+    control.note_local("idle", "backup started").await;
     let store = control.parts.raft.durable().await?;
     let parts = &control.parts;
     let taking = Taking::of(

@@ -74,7 +74,7 @@ pub(super) async fn backup(
 ) -> Result<Response, Error> {
     let (tenant, projects) = find(&control, &name).await?;
     let place = control.backup_place()?;
-    control.note_local("stored", "copied").await;
+    control.note_local("idle", "backup started").await;
     Ok(streamed(give(move |out| {
         let _place = place;
         tenant::write(

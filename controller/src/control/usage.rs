@@ -87,7 +87,7 @@ pub async fn delete_contexts(
     let context = context_id(context)?;
     let contexts = control.parts.raft.state().read(|state| match context {
         Some(id) => usize::from(state.context(&project, id, 0).is_some()),
-        None => state.contexts(&project, None).count(),
+        None => state.erasable(&project),
     });
     if !dry_run {
         control
@@ -114,7 +114,7 @@ pub async fn erase_tenant(
             .parts
             .raft
             .state()
-            .read(|state| state.contexts(&project, None).count());
+            .read(|state| state.erasable(&project));
         if !dry_run {
             control
                 .order(Command::Erase {

@@ -119,7 +119,7 @@ impl State {
             Command::Erase {
                 project,
                 turn: None,
-            } => json!({"conversations": self.contexts(project, None).count()}),
+            } => json!({"conversations": self.erasable(project)}),
             Command::Erase {
                 project,
                 turn: Some(turn),

@@ -58,6 +58,11 @@ impl State {
         self.erasures.all.values()
     }
 
+    /// How many conversations and unanswered background requests a project has.
+    pub fn erasable(&self, project: &ProjectId) -> usize {
+        self.first_turns(project).count()
+    }
+
     /// Index of the entry with the latest erasure; 0 if there was none.
     pub fn last_erasure(&self) -> u64 {
         self.head.last_erasure

@@ -4,12 +4,15 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Query;
 use axum::http::Response;
+use axum::http::Uri;
 use axum::routing::{get, post};
+use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{Responses, id, turn_of};
+use crate::gateway::dialect::Dialect;
 use crate::gateway::error::Error;
 use crate::gateway::request::{Endpoint, Taken, count_request, stored};
 use crate::gateway::{Gateway, contexts, typed};
@@ -24,7 +27,7 @@ struct Wanted {
 }
 
 pub fn all() -> Router<Gateway> {
-    let fetch = get(Endpoint::new(&Responses, Operation::Chat, fetch));
+    let fetch = get(Endpoint::new(&Responses, Operation::Chat, fetch)).post(unknown);
     Router::new()
         .route(
             "/v1/responses/{id}",
@@ -54,9 +57,24 @@ async fn cancel(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error>
 
 async fn erase(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
     let turn = named_turn(&gateway, &taken).await?;
+    // The conversations of the signed API have ids of the same form, but a bearer key cannot touch them.
+    let project = &taken.caller.project.id;
+    let is_response = gateway.raft.state().read(|state| {
+        state.tree(project, turn, wall_ms()).is_some() || state.background(project, turn).is_some()
+    });
+    if !is_response {
+        return Err(Error::UnknownContext);
+    }
     contexts::erase(&gateway, &taken.caller, turn).await?;
     let deleted = json!({"id": id(turn), "object": "response", "deleted": true});
     Ok(typed("application/json", deleted.to_string()))
+}
+
+/// OpenAI has more routes here, such as `compact`. Clients take 404, but not 405, to mean that a server
+/// lacks them.
+async fn unknown(uri: Uri) -> Response<Body> {
+    let (method, path) = ("POST".to_owned(), format!("{:.200}", uri.path()));
+    Responses.error(&Error::UnknownRoute { method, path }, false)
 }
 
 /// Reads the id in the path, and catches up: another controller may have just stored the turn.
