@@ -117,7 +117,7 @@ pub struct Admin {
     /// Default: none.
     #[serde(default)]
     pub group: Option<String>,
-    /// The Unix groups that have each role. Default: whoever may use the socket has all roles.
+    /// The Unix groups that have each role. Default: every user of the socket has all roles.
     #[serde(default)]
     pub roles: Option<roles::Groups>,
     /// The provider whose tokens grant access to `/admin/v1` on the API's address. Default: none (disabled).

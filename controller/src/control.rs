@@ -87,7 +87,7 @@ pub struct Parts {
     /// The addresses of the API.
     pub api: view::Api,
     pub members: Vec<view::Member>,
-    /// The Unix groups that have each role; `None`: whoever may use the socket has all roles.
+    /// The Unix groups that have each role; `None`: every user of the socket has all roles.
     pub roles: Option<roles::Groups>,
     /// The other controllers and their addresses.
     pub others: Vec<(NodeId, SocketAddr)>,

@@ -214,7 +214,7 @@ pub enum Store {
     /// A turn that begins a tree, or follows any turn of one.
     Branch {
         parent: Option<TurnId>,
-        /// Whether the turn itself is stored; `None`: if that costs nobody an answer.
+        /// Whether the turn itself is stored; `None`: store it if there is spare room.
         keep: Option<bool>,
     },
 }
