@@ -300,3 +300,89 @@ tests:
           - exp_labels: {cluster: b, site: e, severity: warning}
             exp_annotations: {summary: "the clocks of the controllers at site e differ; deadlines and certificates depend on them"}
       - {eval_time: 12m, alertname: IzarClocksApart, exp_alerts: []}
+  # Two sites.
+  - interval: 1m
+    input_series:
+      - series: 'izar_partner_connected{cluster="b",site="e",node="c1",partner="w"}'
+        values: '1x9 0x9'
+      - series: 'izar_partner_lost{cluster="b",site="e",node="c1",partner="w"}'
+        values: '0x19'
+    alert_rule_test:
+      - {eval_time: 9m, alertname: IzarPartnerUnreachable, exp_alerts: []}
+      - eval_time: 16m
+        alertname: IzarPartnerUnreachable
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: critical}
+            exp_annotations: {summary: "site e cannot reach the other site and is serving alone"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_partner_connected{cluster="b",site="e",node="c1",partner="w"}'
+        values: '1x19'
+      - series: 'izar_partner_lag_seconds{cluster="b",site="e",node="c1",partner="w"}'
+        values: '0x9 30x9'
+    alert_rule_test:
+      - {eval_time: 9m, alertname: IzarPartnerLags, exp_alerts: []}
+      - eval_time: 16m
+        alertname: IzarPartnerLags
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: warning}
+            exp_annotations: {summary: "the other site is more than 10 s behind site e"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_partner_pending_withdrawals{cluster="b",site="e",node="c1",partner="w"}'
+        values: '0x9 1x9'
+      - series: 'izar_partner_lag_seconds{cluster="b",site="e",node="c1",partner="w"}'
+        values: '30x19'
+      - series: 'izar_partner_lost{cluster="b",site="e",node="c1",partner="w"}'
+        values: '0x19'
+    alert_rule_test:
+      - {eval_time: 9m, alertname: IzarPartnerMissesWithdrawals, exp_alerts: []}
+      - eval_time: 16m
+        alertname: IzarPartnerMissesWithdrawals
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: critical}
+            exp_annotations: {summary: "revocations or erasures from site e have not reached the other site"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_partner_catching_up{cluster="b",site="e",node="c1",partner="w"}'
+        values: '0x9 1x9'
+    alert_rule_test:
+      - {eval_time: 9m, alertname: IzarPartnerAwaited, exp_alerts: []}
+      - eval_time: 16m
+        alertname: IzarPartnerAwaited
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: critical}
+            exp_annotations: {summary: "site e refuses requests until it has the data of the other site"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_partner_clock_ahead_seconds{cluster="b",site="e",node="c1",partner="w"}'
+        values: '0x9 -2x9'
+    alert_rule_test:
+      - {eval_time: 9m, alertname: IzarPartnerClockDiffers, exp_alerts: []}
+      - eval_time: 16m
+        alertname: IzarPartnerClockDiffers
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: warning}
+            exp_annotations: {summary: "the clocks of site e and the other site differ"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_partner_conflicts_total{cluster="b",site="e",node="c1",partner="w"}'
+        values: '0x9 1x9'
+    alert_rule_test:
+      - {eval_time: 9m, alertname: IzarPartnerConflict, exp_alerts: []}
+      - eval_time: 16m
+        alertname: IzarPartnerConflict
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: warning}
+            exp_annotations: {summary: "site e and the other site changed the same setting; one change was discarded"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_partner_repairs_total{cluster="b",site="e",node="c1",partner="w"}'
+        values: '0x9 1x9'
+    alert_rule_test:
+      - {eval_time: 9m, alertname: IzarPartnerDiffered, exp_alerts: []}
+      - eval_time: 16m
+        alertname: IzarPartnerDiffered
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: warning}
+            exp_annotations: {summary: "the data of site e and the other site differed and was sent again"}

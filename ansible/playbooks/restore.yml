@@ -2,7 +2,8 @@
 # s3://BUCKET/PREFIX/NAME. With several sites, --limit the run to the controllers of one.
 #
 # All controllers are stopped, and clients get no answers until the restore is done. Everything after the backup is lost, so
-# keys that were revoked since then work again (docs/backup.md).
+# keys that were revoked since then work again (docs/backup.md). A site with a partner first fetches all of that from there
+# (docs/sites.md).
 #
 # The restored cluster is a new life, whose number must be higher than any before. It is derived from the backup, from the
 # controllers that answer, and from /var/lib/izar/life, where each restore notes it. If that is not enough, the playbook asks

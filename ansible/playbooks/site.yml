@@ -155,6 +155,18 @@
         tasks_from: gate
       when: not ansible_check_mode
 
+- name: Wait for the link between two sites
+  hosts: controllers
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Wait until it reaches the other site
+      ansible.builtin.include_role:
+        name: controller
+        tasks_from: partner
+      when: not ansible_check_mode
+
 - name: Configure Prometheus
   hosts: monitoring
   become: true

@@ -7,7 +7,7 @@
 
 mod agent;
 mod ceiling;
-mod client;
+pub mod client;
 mod cpu;
 mod load;
 mod pair;
@@ -307,26 +307,7 @@ impl Options {
         if self.prefixes.is_some() && self.stream {
             body["stream_options"] = json!({ "include_usage": true });
         }
-        let body = body.to_string();
-        let ids = if self.stream {
-            "x-izar-event-ids: true\r\n"
-        } else {
-            ""
-        };
-        let (route, bearer) = match Pair::read(key) {
-            Some(_) => (pair::ROUTE, String::new()),
-            None => (
-                "/v1/chat/completions",
-                format!("authorization: Bearer {key}\r\n"),
-            ),
-        };
-        let head = format!(
-            "POST {route} HTTP/1.1\r\nhost: {}\r\n{bearer}{ids}\
-             content-type: application/json\r\ncontent-length: {}\r\n\r\n",
-            endpoint.authority(),
-            body.len()
-        );
-        (head + &body).into_bytes()
+        client::chat_request(endpoint, key, &body)
     }
 
     fn about(&self, endpoints: Vec<String>, model: String) -> About {

@@ -21,13 +21,14 @@ use crate::sse::Scanner;
 /// Largest answer that is not a stream, such as an error or the list of models.
 const ANSWER_LIMIT: usize = 1 << 20;
 
-/// How often an answer is resumed, and the pause before each attempt. An election takes less than a
+/// How often all endpoints are tried, and the pause between two rounds. An election takes less than a
 /// second.
 const TRIES: usize = 20;
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// Where to send chats.
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct Target {
     /// URL of the API, or several separated by commas; if one fails, the next is used [default:
     /// $IZAR_ENDPOINT, else from the ready file]
     #[arg(long)]
@@ -45,6 +46,12 @@ pub struct Options {
     /// Model to talk to [default: the first in the list of models]
     #[arg(long)]
     model: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    target: Target,
     /// System message: instructions for the model
     #[arg(long)]
     system: Option<String>,
@@ -115,11 +122,7 @@ struct Chat {
 }
 
 pub async fn run(options: Options) -> anyhow::Result<()> {
-    let (endpoints, key) = target(&options)?;
-    let model = match &options.model {
-        Some(model) => model.clone(),
-        None => first_model(&endpoints[0], &key).await?,
-    };
+    let (endpoints, key, model) = options.target.resolve().await?;
     let messages = options
         .system
         .iter()
@@ -143,8 +146,28 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     }
 }
 
+impl Target {
+    /// Returns the endpoints, the key and the model.
+    pub async fn resolve(&self) -> anyhow::Result<(Vec<Endpoint>, String, String)> {
+        let (endpoints, key) = target(self)?;
+        let model = match &self.model {
+            Some(model) => model.clone(),
+            None => {
+                futures_util::future::select_ok(
+                    endpoints
+                        .iter()
+                        .map(|endpoint| Box::pin(first_model(endpoint, &key))),
+                )
+                .await?
+                .0
+            }
+        };
+        Ok((endpoints, key, model))
+    }
+}
+
 /// Flags take precedence over environment variables, and these over the ready file.
-fn target(options: &Options) -> anyhow::Result<(Vec<Endpoint>, String)> {
+fn target(options: &Target) -> anyhow::Result<(Vec<Endpoint>, String)> {
     let variable = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
     let file = options
         .ready_file
@@ -265,7 +288,7 @@ impl Chat {
     }
 
     /// Streams the answer, and resumes from another controller if one dies.
-    async fn stream(&self, answer: &mut String) -> anyhow::Result<()> {
+    async fn stream(&mut self, answer: &mut String) -> anyhow::Result<()> {
         let mut body = json!({
             "model": self.model,
             "messages": self.messages,
@@ -278,7 +301,7 @@ impl Chat {
         let body = serde_json::to_vec(&body)?;
         let (mut heard, mut tries) = (Scanner::with_ids(), 0);
         loop {
-            let endpoint = &self.endpoints[tries % self.endpoints.len()];
+            let endpoint = &self.endpoints[0];
             let cut = match self.read(endpoint, &body, &mut heard, answer).await {
                 Ok(End::Done) => return Ok(()),
                 Ok(End::Error(text)) => bail!(text),
@@ -286,11 +309,14 @@ impl Chat {
                 Err(error) => error,
             };
             tries += 1;
-            // Before the first event, there is nothing to resume. The user can repeat the question.
-            if heard.last_id().is_none() || tries == TRIES {
-                return Err(cut);
+            self.endpoints.rotate_left(1);
+            if tries % self.endpoints.len() == 0 {
+                // Before the first event, there is nothing to resume. The user can repeat the question.
+                if heard.last_id().is_none() || tries == TRIES * self.endpoints.len() {
+                    return Err(cut);
+                }
+                tokio::time::sleep(PAUSE).await;
             }
-            tokio::time::sleep(PAUSE).await;
         }
     }
 

@@ -7,6 +7,7 @@
 
 mod bring_up;
 mod children;
+mod faults;
 mod layout;
 mod minilm;
 pub mod model;
@@ -19,6 +20,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 
 use crate::ready::Ready;
 use crate::running;
@@ -34,13 +36,13 @@ const DEFAULT_PORT: u16 = 8443;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Number of controllers: 1, 3 or 5
+    /// Number of controllers at each site: 1, 3 or 5
     #[arg(long, default_value_t = 1)]
     controllers: usize,
-    /// Number of agents
+    /// Number of agents at each site
     #[arg(long, default_value_t = 1)]
     agents: usize,
-    /// Number of sites; only 1 is supported
+    /// Number of sites: 1, or 2 named a and b (see docs/sites.md)
     #[arg(long, default_value_t = 1)]
     sites: usize,
     /// Model to serve: smollm2-135m, echo (returns fixed words, needs no download), or the path of
@@ -86,8 +88,8 @@ pub struct Options {
 impl Options {
     fn check(&self) -> anyhow::Result<()> {
         ensure!(
-            self.sites == 1,
-            "--sites {}: only one site is supported",
+            matches!(self.sites, 1 | 2),
+            "--sites {}: use 1 or 2",
             self.sites
         );
         ensure!(
@@ -135,11 +137,12 @@ impl Options {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         layout::Wanted {
             controllers: self.controllers,
+            sites: self.sites,
             agents: self.agents,
             plaintext: self.plaintext,
             api_port: self.api_port,
             default_port: DEFAULT_PORT,
-            threads_per_agent: (cores / self.agents).max(1),
+            threads_per_agent: (cores / (self.sites * self.agents)).max(1),
             log_level: self.log_level.clone(),
         }
     }
@@ -167,7 +170,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         () = &mut stop_signal => return Ok(()),
     };
     let layout = Layout::prepare(&folder, &options.plan())?;
-    let children = Children::start(layout.specs()?)?;
+    let children = Children::start(layout.specs()?, link(&layout).await?)?;
     let result = tokio::select! {
         result = serve(&options, &layout, &model, &children) => result,
         () = &mut stop_signal => Ok(()),
@@ -180,6 +183,29 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         let _ = std::fs::remove_file(file);
     }
     result
+}
+
+/// Links the sites, if there are two. Returns the faults that the user asks for.
+async fn link(layout: &Layout) -> anyhow::Result<watch::Receiver<faults::Faults>> {
+    let (publish, faults) = watch::channel(faults::Faults::default());
+    if layout.sites.len() > 1 {
+        tokio::spawn(faults::follow(layout.dir.join("faults.json"), publish));
+    }
+    for link in layout
+        .controllers
+        .iter()
+        .filter_map(|controller| controller.link)
+    {
+        let relay = faults::Relay {
+            from: link.partner,
+            faults: faults.clone(),
+        };
+        relay
+            .start(link.relay, link.listen)
+            .await
+            .context("start the relay between the sites")?;
+    }
+    Ok(faults)
 }
 
 /// Starts serving, prints how to use the cluster, and keeps the ready file up to date. Returns only
@@ -201,6 +227,11 @@ async fn serve(
         .controllers
         .first()
         .context("the cluster has no controller")?;
+    let site = |first: &layout::Controller| crate::ready::Site {
+        id: first.site.to_owned(),
+        endpoint: first.endpoint(),
+        plaintext_endpoint: first.plaintext_endpoint(),
+    };
     let ready = Ready {
         endpoint: first.endpoint(),
         plaintext_endpoint: first.plaintext_endpoint(),
@@ -210,6 +241,7 @@ async fn serve(
         secret_key: keys.pair.key,
         model: model.name().to_owned(),
         dir: layout.dir.clone(),
+        sites: layout.first_controllers().map(site).collect(),
         processes: Vec::new(),
     };
     let printed = ready.clone();
@@ -254,6 +286,17 @@ fn print(ready: &Ready, layout: &Layout) {
     println!("endpoint  {}{more}", ready.endpoint);
     if let Some(plain) = &ready.plaintext_endpoint {
         println!("plain     {plain}");
+    }
+    for first in layout
+        .first_controllers()
+        .filter(|first| first.link.is_some())
+    {
+        println!(
+            "site {}    {}  --socket {}",
+            first.site,
+            first.endpoint(),
+            first.socket.display()
+        );
     }
     println!("ca        {}", ready.ca.display());
     println!("key       {}", ready.key);

@@ -12,6 +12,7 @@ mod cluster;
 mod credential;
 mod machine;
 mod secrecy;
+mod sites;
 mod unit;
 
 use std::io::ErrorKind;

@@ -10,6 +10,7 @@ use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
+use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -17,7 +18,9 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 /// Limit for connecting, including the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A server that loses power closes no connection. It counts as gone if its kernel is silent for this long.
+const SILENCE_MS: u32 = 3_000;
 
 /// A byte stream: TCP, or TLS over it.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -74,6 +77,7 @@ impl Endpoint {
             .await
             .with_context(name)?;
         tcp.set_nodelay(true).context("disable Nagle's algorithm")?;
+        watch_silence(&tcp).context("enable TCP keep-alives")?;
         Ok(match &self.tls {
             None => Box::new(tcp),
             Some((connector, name)) => {
@@ -128,6 +132,13 @@ impl Endpoint {
             .await
             .with_context(|| format!("send a request to {}", self.authority()))
     }
+}
+
+fn watch_silence(tcp: &TcpStream) -> nix::Result<()> {
+    setsockopt(tcp, sockopt::KeepAlive, &true)?;
+    setsockopt(tcp, sockopt::TcpKeepIdle, &1)?;
+    setsockopt(tcp, sockopt::TcpKeepInterval, &1)?;
+    setsockopt(tcp, sockopt::TcpUserTimeout, &SILENCE_MS)
 }
 
 fn connector(ca: &Path) -> anyhow::Result<TlsConnector> {

@@ -109,7 +109,11 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
         Command::Retire(Target { id, .. }) => {
             let view: KeyView = admin.post(&path(&id, "retire"), &json!({})).await?;
             show::print(common.json, &view, |v| {
-                format!("the older secret of key {} is retired\n", v.id)
+                format!(
+                    "the older secret of key {} is retired{}\n",
+                    v.id,
+                    pending(v)
+                )
             })
         }
         Command::List => show::print(
@@ -119,7 +123,9 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
         ),
         Command::Revoke(Target { id, .. }) => {
             let view: KeyView = admin.post(&path(&id, "revoke"), &json!({})).await?;
-            show::print(common.json, &view, |v| format!("key {} is revoked\n", v.id))
+            show::print(common.json, &view, |v| {
+                format!("key {} is revoked{}\n", v.id, pending(v))
+            })
         }
         Command::Delete(Target { id, .. }) => {
             let view: KeyView = admin.delete(&format!("/v1/keys/{}", escape(&id))).await?;
@@ -136,6 +142,15 @@ fn secret(CreatedKey { key, view }: &CreatedKey) -> String {
             "access key  {access}\nsecret key  {key}\n\nThe secret key cannot be shown again.\n"
         ),
     }
+}
+
+fn pending(key: &KeyView) -> String {
+    let warn = |site| {
+        format!(
+            " here, but pending at site {site}, which may still accept it; repeat this command there"
+        )
+    };
+    key.pending_at.as_ref().map(warn).unwrap_or_default()
 }
 
 fn describe(key: &KeyView) -> String {

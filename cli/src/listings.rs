@@ -319,6 +319,9 @@ fn human_story(explained: &view::Explained) -> String {
             .collect();
         lines.push(format!("  could not be reached: {}", nodes.join(", ")));
     }
+    if let Some(site) = &explained.unreachable_site {
+        lines.push(format!("  could not be reached: site {site}"));
+    }
     lines.join("\n") + "\n"
 }
 
@@ -374,6 +377,7 @@ pub async fn turns(command: Turns, common: &Common) -> anyhow::Result<()> {
                     show::time(t.arrived_ms),
                     t.deployment.to_string(),
                     t.key.to_string(),
+                    t.site.to_string(),
                     t.node.to_string(),
                     t.outcome.clone(),
                     t.prompt_tokens.to_string(),
@@ -388,6 +392,7 @@ pub async fn turns(command: Turns, common: &Common) -> anyhow::Result<()> {
             "ARRIVED (UTC)",
             "DEPLOYMENT",
             "KEY",
+            "SITE",
             "NODE",
             "OUTCOME",
             "IN",

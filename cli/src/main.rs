@@ -26,6 +26,7 @@ mod ready;
 mod restore;
 mod running;
 mod show;
+mod sites;
 mod sse;
 mod status;
 mod tenants;
@@ -95,6 +96,8 @@ impl Common {
 enum Command {
     /// Show the state of this controller, its deployments and its agents
     Status,
+    /// Show the link to the other site, declare that site lost, or run a drill
+    Sites(sites::Command),
     /// Manage API keys and key pairs, with their scopes and quotas
     #[command(subcommand)]
     Keys(keys::Command),
@@ -192,6 +195,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Doctor(command) => return doctor::run(command, &common).await,
             Command::SupportBundle(command) => bundle::run(command, &common).await,
             Command::Status => status::run(&common).await,
+            Command::Sites(command) => sites::run(command, &common).await,
             Command::Keys(command) => keys::run(command, &common).await,
             Command::Tenants(command) => tenants::tenants(command, &common).await,
             Command::Projects(command) => tenants::projects(command, &common).await,

@@ -145,6 +145,12 @@ pub struct Deploy {
     /// Never place two of its workers on one agent; `--apart=false` allows it again
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     apart: Option<bool>,
+    /// Serve it only at these sites, separated by commas [default: at both]
+    #[arg(long, value_delimiter = ',')]
+    sites: Vec<String>,
+    /// Serve it at both sites again
+    #[arg(long, conflicts_with = "sites")]
+    all_sites: bool,
     /// Sampling defaults for requests that set none, such as temperature=0.2,top_p=0.9 (also top_k,
     /// min_p and repetition_penalty); `model` uses the recommendation in the model's files
     #[arg(long, value_name = "KEY=VALUE,…", value_parser = sampling)]
@@ -286,6 +292,7 @@ fn deploy_body(deploy: &Deploy) -> Value {
             "gpus": deploy.gpus,
             "labels": labels,
             "apart": deploy.apart,
+            "sites": (deploy.all_sites || !deploy.sites.is_empty()).then_some(&deploy.sites),
         },
         "sampling": deploy.sampling,
     })
@@ -296,8 +303,9 @@ fn human_deployed(deployed: &Deployed) -> String {
     let d = &deployed.deployment;
     let (revision, replicas) = (show::short(&d.revision), d.wanted);
     let now = format!(
-        "{} (revision {revision}) with {replicas} replicas; see izar models list\n",
-        d.model
+        "{} (revision {revision}) with {replicas} replicas{}; see izar models list\n",
+        d.model,
+        limited_to(&d.constraints.sites)
     );
     if deployed.created {
         return format!("{} serves {now}", d.name);
@@ -317,6 +325,13 @@ fn human_deployed(deployed: &Deployed) -> String {
         d.name,
         changes.collect::<String>()
     )
+}
+
+fn limited_to(sites: &std::collections::BTreeSet<izar_common::id::SiteId>) -> String {
+    match sites.first() {
+        Some(site) if sites.len() == 1 => format!(" here (limited to site {site})"),
+        _ => String::new(),
+    }
 }
 
 /// Shortens revisions, and removes the quotes from strings.
@@ -373,7 +388,12 @@ fn human_models(models: &Models) -> String {
 fn human_deployments(deployments: &Deployments) -> String {
     let mut rows = Vec::new();
     for d in &deployments.deployments {
-        let reached = format!("{} of {}", d.ready, d.wanted);
+        let reached = format!(
+            "{} of {}{}",
+            d.ready,
+            d.wanted,
+            limited_to(&d.constraints.sites)
+        );
         let cache = format!("{} cache of {} MiB", d.cache_type, d.cache_bytes >> 20);
         let how = format!(
             "{}: {}, {} kernels, {cache}, batches of {}",

@@ -27,13 +27,25 @@ pub struct Ready {
     pub model: String,
     /// The cluster's folder: configuration, data, `logs/`.
     pub dir: PathBuf,
+    #[serde(default)]
+    pub sites: Vec<Site>,
     pub processes: Vec<Process>,
+}
+
+/// A site, with the addresses of its first controller.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    pub id: String,
+    pub endpoint: String,
+    pub plaintext_endpoint: Option<String>,
 }
 
 /// A running process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     pub role: Role,
+    #[serde(default)]
+    pub site: String,
     /// The node's name, or the worker's.
     pub id: String,
     pub pid: u32,
@@ -112,6 +124,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ready.json");
         let process = Process {
+            site: "local".into(),
             role: Role::Worker,
             id: "echo.0".into(),
             pid: 7,
@@ -121,6 +134,7 @@ mod tests {
             plaintext_endpoint: None,
         };
         let ready = Ready {
+            sites: Default::default(),
             access_key: "AK_1".into(),
             secret_key: "SK_2".into(),
             endpoint: "https://127.0.0.1:8443".into(),

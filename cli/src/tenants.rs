@@ -19,6 +19,9 @@ use crate::backup::{download, place::Place};
 use crate::usage;
 use crate::{Common, policy, show};
 
+/// The values of `--replicated`, in the order of `Replication`.
+const REPLICATED: [&str; 3] = ["async", "available", "strict"];
+
 #[derive(Debug, Subcommand)]
 pub enum Tenants {
     /// Create a tenant, or change it; options that are not given stay unchanged
@@ -41,6 +44,9 @@ pub enum Tenants {
         /// Conversations in a custom folder are excluded from `izar backup`: use `izar tenants backup`
         #[arg(long, value_name = "DIR")]
         storage: Option<String>,
+        /// Like `projects set --replicated`, for all turns of its stored conversations [default: async]
+        #[arg(long, value_parser = REPLICATED)]
+        replicated: Option<String>,
     },
     /// List tenants
     List,
@@ -81,6 +87,10 @@ pub enum Projects {
         /// false]
         #[arg(long)]
         available: Option<bool>,
+        /// Whether answers wait until the other site has their record; without that site, `available` continues
+        /// and `strict` answers 503 [default: async]
+        #[arg(long, value_parser = REPLICATED)]
+        replicated: Option<String>,
         #[command(flatten)]
         policy: Box<policy::Options>,
     },
@@ -89,13 +99,21 @@ pub enum Projects {
 }
 
 pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 5] = ["TENANT", "WEIGHT", "TIME ZONE", "CONVERSATIONS", "STORAGE"];
+    const HEADERS: [&str; 6] = [
+        "TENANT",
+        "WEIGHT",
+        "TIME ZONE",
+        "CONVERSATIONS",
+        "REPLICATED",
+        "STORAGE",
+    ];
     let row = |t: &Tenant| {
         vec![
             t.id.to_string(),
             t.weight.to_string(),
             t.time_zone.clone(),
             format!("{} h, up to {} MiB", t.context_hours, t.context_mib),
+            REPLICATED[t.replicated as usize].to_owned(),
             show::or_dash(t.storage.as_ref()),
         ]
     };
@@ -107,10 +125,12 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
             context_hours,
             context_mib,
             storage,
+            replicated,
         } => {
             let body = json!({
                 "weight": weight, "time_zone": time_zone,
                 "context_hours": context_hours, "context_mib": context_mib, "storage": storage,
+                "replicated": replicated,
             });
             let path = format!("/v1/tenants/{}", escape(&name));
             let tenant: Tenant = common.admin().put(&path, &body).await?;
@@ -188,17 +208,19 @@ fn row(project: &Project) -> Vec<String> {
             "refuse"
         }
         .to_owned(),
+        REPLICATED[project.replicated as usize].to_owned(),
         policy::summary(&project.policy),
     ]
 }
 
 pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 6] = [
+    const HEADERS: [&str; 7] = [
         "PROJECT",
         "TENANT",
         "CLASS",
         "DEADLINE",
         "WITHOUT A QUORUM",
+        "REPLICATED",
         "LIMITS",
     ];
     match command {
@@ -208,6 +230,7 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
             class,
             deadline_ms,
             available,
+            replicated,
             policy,
         } => {
             let known = |class: &String| {
@@ -220,7 +243,7 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
             }
             let body = json!({
                 "tenant": tenant, "class": class, "deadline_ms": deadline_ms, "available": available,
-                "policy": policy.changes(),
+                "policy": policy.changes(), "replicated": replicated,
             });
             let path = format!("/v1/projects/{}", escape(&name));
             let project: Project = common.admin().put(&path, &body).await?;

@@ -132,6 +132,9 @@ fn progress(progress: &Progress) -> String {
             "pending: the Raft log is not purged yet; that takes a few seconds once every controller is running"
         }
         (true, false) => "pending: a restore could still undo the latest erasure; run izar backup",
+        _ if !progress.confirmed_by_partner => {
+            "pending: the other site has not confirmed it; see izar sites, and run this command there"
+        }
         (true, true) => {
             "all erasures are complete on this controller; older backup files stay as they are, but a restore skips what was erased"
         }

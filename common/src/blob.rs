@@ -21,7 +21,7 @@ mod sweep;
 mod transfer;
 
 pub use sweep::{Hold, Removed, Sweep};
-pub use transfer::{FetchError, fetch, serve, serve_from};
+pub use transfer::{FetchError, fetch, serve, serve_at, serve_from};
 
 /// How much of a file is read at once: large enough for sequential disk speed, small enough for
 /// many transfers.

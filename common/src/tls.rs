@@ -210,6 +210,8 @@ impl Expected {
 #[derive(Clone)]
 pub struct NodeTls {
     identity: Identity,
+    /// The site that peers must belong to.
+    peer_site: SiteId,
     own: Arc<Renewed<Held>>,
     trust: Arc<Renewed<Trust>>,
     revoked: Arc<revoked::Known>,
@@ -223,6 +225,7 @@ impl NodeTls {
             .with_context(|| format!("use {}", files.cert.display()))?;
         let trust = Renewed::new(vec![files.ca.clone()], Trust::load)?;
         let tls = Self {
+            peer_site: identity.site.clone(),
             identity,
             own: Arc::new(own),
             trust: Arc::new(trust),
@@ -232,6 +235,16 @@ impl NodeTls {
         // to fail now.
         tls.check(&tls.own.get(), &tls.trust.get())?;
         Ok(tls)
+    }
+
+    /// The same certificate, for connections with the nodes of another site only. That site has its
+    /// own revocations, because it may use the same node names.
+    pub fn towards(&self, site: &SiteId) -> Self {
+        Self {
+            peer_site: site.clone(),
+            revoked: Arc::default(),
+            ..self.clone()
+        }
     }
 
     /// This node's identity.
@@ -249,10 +262,9 @@ impl NodeTls {
     }
 
     fn verifier(&self, role: Option<Role>, node: Option<&NodeId>) -> PeerVerifier {
-        let Identity { cluster, site, .. } = self.identity.clone();
         let expected = Expected {
-            cluster,
-            site,
+            cluster: self.identity.cluster.clone(),
+            site: self.peer_site.clone(),
             role,
             node: node.cloned(),
         };

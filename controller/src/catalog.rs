@@ -3,7 +3,8 @@
 //!
 //! Any controller can receive a request for any model, and agents fetch files from whichever
 //! controller they reach, so every controller has all of them. Missing files come from the other
-//! controllers. Texts are fetched in a lane of their own, so that requests do not wait for another
+//! controllers, or else from the other site; weights cross that link only once they are deployed here.
+//! Texts are fetched in a lane of their own, so that requests do not wait for another
 //! model's gigabytes of weights. The files of removed models are deleted (`sweep`).
 
 mod lane;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::sites::Sites;
 use crate::state::Config;
 use lane::{Lane, Next};
 
@@ -60,6 +62,7 @@ struct Inner {
     store: blob::Store,
     endpoint: Arc<Endpoint>,
     peers: Vec<(NodeId, SocketAddr)>,
+    partner: Option<Sites>,
     texts: RwLock<HashMap<Hash, Arc<Text>>>,
     /// The state of each part; only its own lane changes it.
     text_parts: Parts,
@@ -99,6 +102,7 @@ impl Catalog {
         store: blob::Store,
         endpoint: Arc<Endpoint>,
         peers: Vec<(NodeId, SocketAddr)>,
+        partner: Option<Sites>,
         tasks: &TaskTracker,
         end: CancellationToken,
     ) -> Self {
@@ -108,6 +112,7 @@ impl Catalog {
             store,
             endpoint,
             peers,
+            partner,
             texts,
             text_parts,
             file_parts,
@@ -166,7 +171,13 @@ impl Catalog {
             self.follow(kind, &newest, &mut lane);
             match lane.next(Instant::now()) {
                 Next::Fetch { revision, file } => {
-                    self.bring(kind, &mut lane, revision, &file).await
+                    let is_needed = kind == Kind::Texts
+                        || newest
+                            .deployments
+                            .values()
+                            .any(|wanted| wanted.revision == revision);
+                    self.bring(kind, &mut lane, revision, &file, is_needed)
+                        .await
                 }
                 Next::WaitUntil(when) => {
                     tokio::select! {
@@ -216,8 +227,15 @@ impl Catalog {
             .insert(revision, part);
     }
 
-    async fn bring(&self, kind: Kind, lane: &mut Lane, revision: Hash, file: &File) {
-        let result = match self.obtain(file).await {
+    async fn bring(
+        &self,
+        kind: Kind,
+        lane: &mut Lane,
+        revision: Hash,
+        file: &File,
+        is_needed: bool,
+    ) {
+        let result = match self.obtain(file, is_needed).await {
             Ok(()) if kind == Kind::Texts => self.load(revision, file).await,
             other => other,
         };
@@ -229,7 +247,13 @@ impl Catalog {
                 }
             }
             Err(Failure::Absent(reason)) => {
-                if lane.failed(&revision, Instant::now()) == QUIET_FAILURES {
+                // With two sites, other controllers wait for the leader's copy, however long it takes.
+                let is_expected = self
+                    .0
+                    .partner
+                    .as_ref()
+                    .is_some_and(|sites| !is_needed || !sites.fetches_files());
+                if lane.failed(&revision, Instant::now()) == QUIET_FAILURES && !is_expected {
                     log::warn!(revision:%, file = file.name, reason; "model file cannot be fetched yet");
                 }
                 self.hold(kind, revision, Part::Failed(reason));
@@ -243,7 +267,7 @@ impl Catalog {
     }
 
     /// Makes sure that a file is in the store, asking one peer after the other for it.
-    async fn obtain(&self, file: &File) -> Result<(), Failure> {
+    async fn obtain(&self, file: &File, is_needed: bool) -> Result<(), Failure> {
         let _hold = self.0.store.hold().await;
         if self.0.store.has(&file.hash) {
             return Ok(());
@@ -253,6 +277,15 @@ impl Catalog {
             match self.fetch_from(node, *address, file).await {
                 Ok(()) => return Ok(()),
                 Err(reason) => reasons.push(format!("{node}: {reason}")),
+            }
+        }
+        if let Some(sites) = &self.0.partner
+            && is_needed
+            && sites.fetches_files()
+        {
+            match sites.fetch(file).await {
+                Ok(()) => return Ok(()),
+                Err(failure) => reasons.push(failure.to_string()),
             }
         }
         let alone = "there is no other controller to fetch it from".to_owned();

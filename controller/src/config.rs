@@ -17,6 +17,7 @@ use serde::Deserialize;
 use crate::control::{oidc, roles};
 use crate::gateway::{Access, Limits};
 use crate::raft;
+use crate::sites;
 use crate::state::level::Program;
 
 /// All settings of a controller.
@@ -35,6 +36,9 @@ pub struct Config {
     pub quic: Quic,
     /// The controllers of this site, the same in every controller's configuration.
     pub members: Vec<Member>,
+    /// The other site. Default: none.
+    #[serde(default)]
+    pub partner: Option<sites::Settings>,
     pub api: Api,
     pub admin: Admin,
     #[serde(default)]
@@ -295,6 +299,9 @@ impl Config {
                 oidc.issuer
             );
         }
+        if let Some(partner) = &self.partner {
+            partner.check(&self.site, self.quic.listen)?;
+        }
         self.api.access()?;
         self.limits
             .check()
@@ -357,6 +364,7 @@ impl Config {
             program: Program::own(),
             log_bytes: self.raft.log_mib << 20,
             audit_ms: self.audit.retention_days * 86_400_000,
+            partner: self.partner.as_ref().map(|partner| partner.site.clone()),
         }
     }
 }

@@ -27,6 +27,7 @@ mod redeploy;
 pub mod revocations;
 pub mod roles;
 mod routes;
+pub mod sites;
 pub mod storage;
 mod tenants;
 mod usage;
@@ -54,6 +55,7 @@ use crate::agents::Agents;
 use crate::gateway::Gateway;
 use crate::leave::Leaving;
 use crate::raft::Raft;
+use crate::sites::Sites;
 use error::Error;
 use peer::{Caller, Gate};
 pub use peer::{Listener, bind, inherit};
@@ -72,6 +74,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 /// Everything that the admin socket needs.
 pub struct Parts {
     pub raft: Raft,
+    pub sites: Sites,
     pub agents: Agents,
     pub gateway: Gateway,
     /// Storage for imported files.
@@ -108,12 +111,17 @@ type Shared = axum::extract::State<Arc<Control>>;
 
 impl Control {
     pub fn new(parts: Parts) -> Arc<Self> {
-        Arc::new(Self {
+        let control = Arc::new(Self {
             parts,
             importing: Arc::new(Semaphore::new(1)),
             backing_up: Arc::new(Semaphore::new(1)),
             refused: AtomicU64::new(0),
-        })
+        });
+        let informant = Arc::downgrade(&control);
+        control.parts.sites.inform_with(Box::new(move |question| {
+            sites::inform(&informant, question)
+        }));
+        control
     }
 
     /// Serves the socket until `stop` is cancelled. Then it waits for running calls, and removes

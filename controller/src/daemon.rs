@@ -35,6 +35,7 @@ use crate::gateway::{self, Gateway};
 use crate::leave::Leaving;
 use crate::raft::{self, Raft};
 use crate::rejoin::{self, Giver};
+use crate::sites::{self, Sites};
 use crate::state;
 use crate::state::command::Command;
 use crate::trail;
@@ -70,6 +71,7 @@ pub struct Daemon {
     links_end: CancellationToken,
     raft: Raft,
     leaving: Leaving,
+    sites: Sites,
     gateway: Gateway,
     agents: Agents,
     endpoint: Arc<quic::Endpoint>,
@@ -124,6 +126,21 @@ impl Daemon {
         };
         background(Box::pin(refuse_revoked(raft.config(), endpoint.clone())));
         let store = blob::Store::open(config.data_dir.join("blobs"))?;
+        let sites = match config.partner.clone() {
+            Some(settings) => {
+                let parts = sites::Parts {
+                    raft: raft.clone(),
+                    store: store.clone(),
+                    pepper: pepper.clone(),
+                    master_key: master_key.clone(),
+                    tls: &node_tls,
+                    data_dir: &config.data_dir,
+                };
+                Sites::bind(settings, parts)?
+            }
+            None => Sites::alone(raft.clone()),
+        };
+        background(Box::pin(sites.clone().run()));
         let agents = Agents::start(raft.clone(), store.clone());
         let others = config.others();
         let catalog = Catalog::start(
@@ -131,6 +148,7 @@ impl Daemon {
             store.clone(),
             endpoint.clone(),
             others,
+            config.partner.as_ref().map(|_| sites.clone()),
             &links,
             links_end.clone(),
         );
@@ -148,9 +166,12 @@ impl Daemon {
         let (pepper_too, limits, access) =
             (pepper.clone(), config.limits.clone(), config.api.access()?);
         let gateway = Gateway::new(
-            raft.clone(),
-            agents.clone(),
-            catalog.clone(),
+            gateway::Cluster {
+                raft: raft.clone(),
+                sites: sites.clone(),
+                agents: agents.clone(),
+                catalog,
+            },
             gateway::Secrets {
                 pepper: pepper_too,
                 master_key: master_key.clone(),
@@ -181,6 +202,8 @@ impl Daemon {
             peers,
             links_end.clone(),
         ));
+        // Before listening, so that clients use the other site meanwhile.
+        sites.catch_up().await;
         let https = listen(https, config.api.listen, "api.listen")?;
         let plain = plain.zip(config.api.plaintext_listen);
         let plain = plain
@@ -194,6 +217,7 @@ impl Daemon {
         };
         let control = Control::new(control::Parts {
             raft: raft.clone(),
+            sites: sites.clone(),
             agents: agents.clone(),
             gateway: gateway.clone(),
             store,
@@ -248,6 +272,7 @@ impl Daemon {
         );
         measured::machine(gateway.metrics(), certificates.clone(), seen.clone());
         measured::agents(gateway.metrics(), &agents);
+        sites.measure(gateway.metrics());
         let ahead_ms = Arc::new(AtomicU64::new(0));
         measured::clock(gateway.metrics(), raft.state().clone(), ahead_ms.clone());
         let (staying, asking, others) = (leaving.clone(), endpoint.clone(), config.others());
@@ -267,6 +292,7 @@ impl Daemon {
             links_end,
             raft,
             leaving,
+            sites,
             gateway,
             agents,
             endpoint,
@@ -318,7 +344,7 @@ impl Daemon {
         self.agents.stop().await;
         self.driver.shutdown().await;
         self.links_end.cancel();
-        self.endpoint.close().await;
+        tokio::join!(self.endpoint.close(), self.sites.close());
         self.links.close();
         self.links.wait().await;
     }

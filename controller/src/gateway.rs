@@ -31,6 +31,7 @@ use crate::calendar::Calendar;
 use crate::catalog::Catalog;
 use crate::metrics::{Kind, Metrics};
 use crate::raft::{Leadership, Raft};
+use crate::sites::Sites;
 use crate::state::policy::Operation;
 use crate::state::{Config, Key};
 use dialect::Dialect;
@@ -159,6 +160,14 @@ fn label(path: &str) -> Label {
 #[derive(Clone)]
 pub struct Gateway(Arc<Inner>);
 
+/// The parts of the cluster that the gateway works with.
+pub struct Cluster {
+    pub raft: Raft,
+    pub sites: Sites,
+    pub agents: Agents,
+    pub catalog: Catalog,
+}
+
 /// The secrets that the gateway needs.
 pub struct Secrets {
     pub pepper: Arc<Pepper>,
@@ -168,6 +177,7 @@ pub struct Secrets {
 /// Everything that requests share.
 pub struct Inner {
     raft: Raft,
+    sites: Sites,
     config: watch::Receiver<Arc<Config>>,
     leadership: watch::Receiver<Leadership>,
     agents: Agents,
@@ -218,9 +228,12 @@ impl Deref for Gateway {
 
 impl Gateway {
     pub fn new(
-        raft: Raft,
-        agents: Agents,
-        catalog: Catalog,
+        Cluster {
+            raft,
+            sites,
+            agents,
+            catalog,
+        }: Cluster,
         Secrets { pepper, master_key }: Secrets,
         provisional: Provisional,
         limits: Limits,
@@ -242,6 +255,7 @@ impl Gateway {
             config: raft.config(),
             leadership: raft.leadership(),
             raft,
+            sites,
             agents,
             catalog,
             capsules: pepper.capsule_key(),

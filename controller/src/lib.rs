@@ -2,7 +2,8 @@
 //!
 //! `gateway` answers users, `control` answers operators, and `agents` talks to agents. `scheduler`
 //! and `planner` decide as pure functions over `fleet` and `prefixes` (what agents last reported)
-//! and `state` (what `raft` replicates). `daemon` builds all of it, starts it, and stops it in
+//! and `state` (what `raft` replicates). `sites` links this site to its partner.
+//! `daemon` builds all of it, starts it, and stops it in
 //! reverse order.
 #![forbid(unsafe_code)]
 
@@ -29,6 +30,7 @@ pub mod reports;
 pub mod room;
 pub mod sampling;
 pub mod scheduler;
+pub mod sites;
 pub mod state;
 pub mod texts;
 pub mod trail;

@@ -43,6 +43,7 @@ mod purge;
 mod reads;
 pub mod rebuild;
 mod start;
+pub mod tail;
 mod writer;
 
 pub use compaction::BYTES as LOG_BYTES;
@@ -85,6 +86,8 @@ pub struct Options {
     pub log_bytes: u64,
     /// How long audit records are kept at least, in milliseconds.
     pub audit_ms: u64,
+    /// The other site, if there is one.
+    pub partner: Option<SiteId>,
 }
 
 impl Options {
@@ -138,6 +141,7 @@ pub struct Raft {
     state: state::Shared,
     applied: watch::Receiver<u64>,
     texts: Texts,
+    tail: Arc<tail::Tail>,
     durable: Durable,
     behind: watch::Receiver<bool>,
     origin: Origin,
@@ -299,6 +303,11 @@ impl Raft {
     /// The texts that the state names.
     pub fn texts(&self) -> &Texts {
         &self.texts
+    }
+
+    /// The newest audit records, for the other site.
+    pub fn tail(&self) -> &tail::Tail {
+        &self.tail
     }
 
     /// The other members that this one cannot reach, and for how long.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::calendar;
 use crate::state::State;
 use crate::state::contexts::Exchange;
+use crate::state::usage::Spent;
 use crate::state::usage::{Day, Tally};
 
 /// Contexts on one page. No entry is applied while a page is made.
@@ -69,17 +70,26 @@ pub fn usage(
     };
     let days = read(&period.from, "from", 0)?..=read(&period.to, "to", u32::MAX)?;
     let is_wanted = |tally: &&Tally| project.is_none_or(|project| tally.project == *project);
-    let line = |tally: &Tally| UsageLine {
-        day: tally.day.to_string(),
-        project: tally.project.clone(),
-        key: tally.key.clone(),
-        model: tally.model.clone(),
-        calls: tally.spent.calls,
-        prompt_tokens: tally.spent.prompt_tokens,
-        completion_tokens: tally.spent.completion_tokens,
-        reserved_tokens: tally.spent.reserved_tokens,
+    // Each site has its own tally.
+    let is_same = |a: &&Tally, b: &&Tally| (a.day, &a.key, &a.model) == (b.day, &b.key, &b.model);
+    let line = |parts: &[&Tally]| {
+        let spent = parts
+            .iter()
+            .map(|part| part.spent)
+            .fold(Spent::default(), Spent::plus);
+        UsageLine {
+            day: parts[0].day.to_string(),
+            project: parts[0].project.clone(),
+            key: parts[0].key.clone(),
+            model: parts[0].model.clone(),
+            calls: spent.calls,
+            prompt_tokens: spent.prompt_tokens,
+            completion_tokens: spent.completion_tokens,
+            reserved_tokens: spent.reserved_tokens,
+        }
     };
-    Ok(state.tallies(days).filter(is_wanted).map(line).collect())
+    let tallies: Vec<_> = state.tallies(days).filter(is_wanted).collect();
+    Ok(tallies.chunk_by(is_same).map(line).collect())
 }
 
 /// The conversations of a project that follow `after`.
@@ -95,6 +105,7 @@ pub fn contexts(state: &State, project: &ProjectId, after: Option<ContextId>) ->
     };
     let contexts: Vec<_> = state
         .contexts(project, after)
+        .filter(|chain| state.is_readable(chain))
         .filter_map(line)
         .take(PAGE)
         .collect();

@@ -37,6 +37,7 @@ pub mod rebirth;
 pub mod repairs;
 mod revoked;
 pub mod rows;
+pub mod sites;
 pub mod store;
 pub mod tenants;
 pub mod text;
@@ -68,8 +69,7 @@ const EXPIRED_AT_ONCE: usize = 2_000;
 pub struct Change {
     /// Index of the log entry that made the change.
     pub position: u64,
-    /// Later than the time of every earlier position, whatever the proposers' clocks said. Two
-    /// sites that changed the same row compare these times.
+    /// Later than the time of every earlier position, whatever the proposers' clocks said.
     pub time: Hlc,
     /// The row's key.
     pub row: Vec<u8>,
@@ -87,6 +87,8 @@ pub struct Applied {
     pub changes: Vec<Change>,
     pub texts: Vec<text::TextChange>,
     pub audit: Vec<audit::Record>,
+    /// Something happened that the link to the other site, or a client, is waiting for.
+    pub wakes_link: bool,
 }
 
 /// A fingerprint of the state at an index of the log. It is the same on all members that have
@@ -113,6 +115,7 @@ pub struct State {
     contexts: contexts::Contexts,
     erasures: erasures::Erasures,
     backgrounds: background::Backgrounds,
+    sites: sites::Sites,
     origins: Origins,
     /// Index of the last entry that was applied. Not part of the rows: the store keeps it.
     applied: u64,
@@ -142,6 +145,7 @@ impl State {
             contexts: contexts::Contexts::default(),
             erasures: erasures::Erasures::default(),
             backgrounds: background::Backgrounds::default(),
+            sites: sites::Sites::default(),
             origins: Origins::default(),
             applied: 0,
         }
@@ -164,6 +168,7 @@ impl State {
         }
 
         self.head.latest = step.time;
+        step.moves = self.lives().map(|_| Vec::new());
         for command in &batch.commands {
             let reply = match self.run(&mut step, &batch.origin, command) {
                 Ok(()) => Reply::Done,
@@ -171,6 +176,7 @@ impl State {
             };
             step.applied.replies.push(reply);
         }
+        self.advance_feeds(&mut step);
         if step.config_changed {
             self.head.config_index = index;
         }
@@ -193,6 +199,17 @@ impl State {
         if command.has_text() {
             self.head.last_text = step.index;
         }
+        self.dispatch(step, proposer, command)?;
+        self.decide(step, command);
+        Ok(())
+    }
+
+    fn dispatch(
+        &mut self,
+        step: &mut Step,
+        proposer: &Origin,
+        command: &Command,
+    ) -> Result<(), Rejection> {
         match command {
             Command::CreateKey(key) => self.create_key(step, key),
             Command::RevokeKey(id) => self.revoke_key(step, id),
@@ -248,6 +265,8 @@ impl State {
             Command::OpenTurn(opening) => self.open_turn(step, opening),
             Command::CloseTurn { turn, outcome } => self.end_turn(step, proposer, *turn, outcome),
             Command::ResumeTurn { turn, key, origin } => self.resume_turn(step, *turn, key, origin),
+            Command::AdoptTurn(opening) => self.adopt_turn(step, opening),
+            Command::Sites(order) => self.run_order(step, order),
             Command::CloseOrphans {
                 node,
                 before_incarnation,
@@ -304,8 +323,9 @@ impl State {
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.nonces.expired(now_ms).next().is_some()
             || self.contexts.expired(now_ms).next().is_some()
-            || self.erasures.expired(now_ms).next().is_some()
+            || self.expired_erasures(now_ms).next().is_some()
             || self.backgrounds.expired(now_ms).next().is_some()
+            || self.expired_grants(now_ms).next().is_some()
     }
 
     fn expire(&mut self, step: &mut Step) {
@@ -316,11 +336,14 @@ impl State {
         for (project, id) in some(self.contexts.expired(now_ms)) {
             self.contexts.remove(step, &project, id.0);
         }
-        for name in some(self.erasures.expired(now_ms)) {
+        for name in some(self.expired_erasures(now_ms)) {
             self.forget_erasure(step, name);
         }
         for name in some(self.backgrounds.expired(now_ms)) {
             self.remove_background(step, name);
+        }
+        for grant in some(self.expired_grants(now_ms)) {
+            self.forget_grant(step, grant);
         }
     }
 
@@ -375,12 +398,39 @@ impl State {
     pub fn turns(&self) -> impl DoubleEndedIterator<Item = &Turn> {
         self.turns.iter().map(|remembered| &remembered.turn)
     }
+    /// A turn of either site.
     pub fn turn(&self, id: &TurnId) -> Option<&Turn> {
-        self.turns.get(id).map(|remembered| &remembered.turn)
+        let turns = if self.is_own_turn(id) {
+            &self.turns
+        } else {
+            &self.sites.turns
+        };
+        turns.get(id).map(|remembered| &remembered.turn)
     }
-    /// The turn that a request with this idempotency key opened.
+
+    /// Whether this site has a record of a turn, unless it broke off here and the partner finished it.
+    pub fn is_own_turn(&self, id: &TurnId) -> bool {
+        let has_moved = || {
+            self.sites
+                .turns
+                .get(id)
+                .is_some_and(|theirs| theirs.turn.is_finished())
+        };
+        self.turns
+            .get(id)
+            .is_some_and(|own| own.turn.closed.is_none() || own.turn.is_finished() || !has_moved())
+    }
+
+    /// The turn that a request with this idempotency key opened, at either site.
     pub fn named_turn(&self, name: &Hash) -> Option<&Turn> {
-        self.turns.named(name)
+        let first = self
+            .turns
+            .named(name)
+            .or_else(|| self.sites.turns.named(name))?;
+        let continued = self.turn(&first.opening.turn);
+        continued
+            .filter(|turn| turn.opening.once == first.opening.once)
+            .or(Some(first))
     }
     pub fn open_turns(&self) -> usize {
         self.turns.open_count()
@@ -416,6 +466,8 @@ struct Step {
     /// The time of this step's changes.
     time: Hlc,
     config_changed: bool,
+    /// Changes to the feeds for the other site; `None` without a partner.
+    moves: Option<Vec<sites::feed::Move>>,
     applied: Applied,
 }
 
@@ -428,6 +480,7 @@ impl Step {
             // A proposer's clock may be behind those of others.
             time: at.max(Hlc(latest.0 + 1)),
             config_changed: false,
+            moves: None,
             applied: Applied::default(),
         }
     }

@@ -17,6 +17,8 @@ SUBNETS = {CLUSTER: "198.18.1", CLIENTS: "198.18.2"}
 CONTROL = "control"
 CONTROLLERS = {"c1": 11, "c2": 12, "c3": 13}
 AGENTS = {"a1": 21, "a2": 22, "a3": 23}
+# The controller and the agent of a second site.
+FAR = {"far-c1": 31, "far-a1": 32}
 # A server boots within a few seconds, or a little longer on a busy machine.
 BOOT_S = 90
 # A command that takes longer hangs.
@@ -28,7 +30,7 @@ class Failed(Exception):
 
 
 def address(node, network=CLUSTER):
-    last = {CONTROL: 2, **CONTROLLERS, **AGENTS}[node]
+    last = {CONTROL: 2, **CONTROLLERS, **AGENTS, **FAR}[node]
     return f"{SUBNETS[network]}.{last}"
 
 
@@ -66,7 +68,7 @@ class Servers:
 
     def clear(self):
         """Removes what this run, or one that was killed, left behind."""
-        for node in (CONTROL, *CONTROLLERS, *AGENTS):
+        for node in (CONTROL, *CONTROLLERS, *AGENTS, *FAR):
             docker("rm", "--force", "--volumes", name(node), check=False)
         for network in SUBNETS:
             docker("network", "rm", network, check=False)
@@ -134,6 +136,14 @@ class Servers:
     def power_cut(self, node):
         """Pulls the plug: no process gets a chance to react."""
         docker("kill", name(node))
+
+    def black_out(self, nodes):
+        """Like `power_cut`, but the network goes first, so that no kernel closes a connection either."""
+        for node in nodes:
+            pid = docker("inspect", "--format", "{{.State.Pid}}", name(node)).strip()
+            down = "ip -o link | grep -o 'eth[0-9]*@' | tr -d @ | xargs -I % ip link set % down"
+            subprocess.run(["nsenter", "--target", pid, "--net", "--mount", "sh", "-c", down], check=True)
+        docker("kill", *map(name, nodes))
 
     def power_on(self, node):
         docker("start", name(node))

@@ -33,6 +33,8 @@ def until(condition, seconds=60):
 
 
 class Cluster(unittest.TestCase):
+    OPTIONS = "--echo-next-ms 5 --controllers 3"
+
     @classmethod
     def setUpClass(cls):
         folder = tempfile.TemporaryDirectory(prefix="izar-signed-")
@@ -51,7 +53,7 @@ class Cluster(unittest.TestCase):
     @classmethod
     def start(cls):
         cls.file.unlink(missing_ok=True)
-        line = [IZAR, "dev", "--model", "echo", "--echo-next-ms", "5", "--controllers", "3"]
+        line = [IZAR, "dev", "--model", "echo", *cls.OPTIONS.split()]
         cls.dev = subprocess.Popen([*line, "--dir", cls.folder / "cluster", "--ready-file", cls.file], stdout=subprocess.DEVNULL)
         cls.addClassCleanup(cls.stop)
         until(cls.file.exists)
@@ -73,7 +75,7 @@ class Cluster(unittest.TestCase):
     @classmethod
     def recover(cls):
         until(lambda: all(cls.http.get(f"{url}/readyz").is_success for url in cls.endpoints))
-        until(lambda: sum(os.path.exists(f"/proc/{process['pid']}") for process in cls.controllers()) == 3)
+        until(lambda: sum(os.path.exists(f"/proc/{process['pid']}") for process in cls.controllers()) == len(cls.endpoints))
 
     @classmethod
     def reconfigure(cls, at, edit):
@@ -110,9 +112,9 @@ class Cluster(unittest.TestCase):
         self.addCleanup(client.close)
         return client
 
-    def fails(self, words):
+    def fails(self, words, at=0):
         """Runs a command that must fail, and returns its error."""
-        line = [IZAR, "--socket", self.config(0).with_name("admin.sock"), *words.split()]
+        line = [IZAR, "--socket", self.config(at).with_name("admin.sock"), *words.split()]
         done = subprocess.run(line, capture_output=True, text=True)
         self.assertEqual(done.returncode, 1, done.stdout)
         return done.stderr

@@ -54,7 +54,7 @@ class Storage(Cluster):
 
         ward.contexts.delete(ward_erased)
         office.contexts.delete(office_erased)
-        until(lambda: self.izar("contexts erasures") == {"storage_usable": True, "log_purged": True, "listed_with_backups": False})
+        until(lambda: self.izar("contexts erasures") == {"storage_usable": True, "log_purged": True, "listed_with_backups": False, "confirmed_by_partner": True})
         until(lambda: (self.holders(erased_text), self.holders(kept_text)) == (set(), {"volume"}))
         self.izar(f"backup --to {backups} --keep 2")
         self.assertTrue(self.izar("contexts erasures")["listed_with_backups"])

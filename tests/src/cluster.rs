@@ -44,6 +44,7 @@ pub struct Process {
 /// How to start a cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
+    sites: usize,
     controllers: usize,
     agents: usize,
     model: String,
@@ -54,6 +55,7 @@ impl Options {
     /// The echo model with the default timing of `izar dev`.
     pub fn echo(controllers: usize, agents: usize) -> Self {
         Self {
+            sites: 1,
             controllers,
             agents,
             model: "echo".into(),
@@ -75,6 +77,11 @@ impl Options {
             embeddings: true,
             ..self
         }
+    }
+
+    /// Two sites, each with these controllers and agents.
+    pub fn two_sites(self) -> Self {
+        Self { sites: 2, ..self }
     }
 
     pub fn start(self) -> Cluster {
@@ -105,6 +112,7 @@ impl Options {
             &self.agents.to_string(),
         ]);
         command.args(["--model", &self.model]);
+        command.args(["--sites", &self.sites.to_string()]);
         command.args(["--embeddings", &self.embeddings.to_string()]);
         // `izar dev` records there that it is running. With its own folder, commands in other tests
         // do not find this cluster.
@@ -155,6 +163,12 @@ impl Cluster {
     pub fn dir(&self) -> &Path {
         &self.dir
     }
+    /// Sets the faults between two sites (see `docs/sites.md`).
+    pub fn set_faults(&self, faults: &serde_json::Value) {
+        std::fs::write(self.dir.join("faults.json"), faults.to_string())
+            .expect("the folder is ours");
+    }
+
     pub fn logs(&self) -> PathBuf {
         self.dir.join("logs")
     }

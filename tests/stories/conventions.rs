@@ -174,7 +174,13 @@ fn each_library_has_one_home() {
             "redb",
             &["controller/src/raft/log", "controller/src/state/store"],
         ),
-        ("lz4_flex", &["controller/src/state/store/trail"]),
+        (
+            "lz4_flex",
+            &[
+                "controller/src/state/store/trail",
+                "controller/src/state/audit",
+            ],
+        ),
         ("raft", &["controller/src/raft"]),
         ("protobuf", &["controller/src/raft"]),
         ("slog", &["controller/src/raft"]),

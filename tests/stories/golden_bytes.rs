@@ -23,6 +23,7 @@ use samples::{hash, job, name};
 mod agent;
 pub mod commands;
 pub mod samples;
+pub mod sites;
 
 fn folder() -> PathBuf {
     repository().join("tests/golden/wire")
@@ -95,6 +96,7 @@ fn every_message_matches_its_golden_bytes() {
     agent::worker(&mut frames);
     peer(&mut frames);
     commands::commands(&mut frames);
+    sites::messages(&mut frames);
     for entry in std::fs::read_dir(folder())
         .expect("the golden folder")
         .flatten()
@@ -137,6 +139,8 @@ fn no_message_is_without_golden_bytes() {
         "About",
         "BlobAnswer",
         "Batch",
+        "Request",
+        "Answer",
         // On disk: rows of the state, the store's head, sealed audit segments, and Raft's log.
         "Value",
         "Head",
@@ -220,6 +224,7 @@ fn handshake(frames: &mut Frames) {
         Open::Explain => "explain",
         Open::Rejoin => "rejoin",
         Open::About => "about",
+        Open::Partner => "partner",
     };
     let (jobs, peers) = (
         [Open::Job, Open::Resume, Open::Recall],
@@ -231,6 +236,7 @@ fn handshake(frames: &mut Frames) {
         Open::Explain,
         Open::Rejoin,
         Open::About,
+        Open::Partner,
     ]
     .into_iter()
     .chain(jobs)

@@ -19,7 +19,7 @@ use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 22] = [
+const KINDS: [&str; 28] = [
     "head",
     "tenant",
     "project",
@@ -42,6 +42,12 @@ const KINDS: [&str; 22] = [
     "exchange",
     "erasure",
     "background",
+    "partner",
+    "decision",
+    "queued",
+    "rights",
+    "loss",
+    "partner-turn",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -51,11 +57,14 @@ fn file(row: &Row) -> PathBuf {
     if ["tenant", "project"].contains(&&*name) && id != DEFAULT.as_bytes() {
         name += "-set";
     }
+    if ["decision", "queued"].contains(&&*name) {
+        name += &format!("-{}", hex(&izar_common::blob::hash(id).0[..2]));
+    }
     repository().join(format!("tests/golden/rows/{name}.bin"))
 }
 
 /// A state with one row of each kind.
-fn state() -> State {
+pub fn state() -> State {
     let mut state = State::new(name::<SiteId>("east"));
     let origin = Origin {
         node: name("c1"),
@@ -63,6 +72,7 @@ fn state() -> State {
     };
     let mut revision = None;
     let mut commands = Vec::new();
+    let mut between_sites = Vec::new();
     for mut command in all_commands(&origin) {
         match &mut command {
             // These would remove what the other commands add.
@@ -89,12 +99,16 @@ fn state() -> State {
             Command::OpenTurn(opening) => {
                 opening.revision = revision.expect("the model comes first")
             }
+            Command::AdoptTurn(opening) => {
+                between_sites.extend(crate::golden_bytes::sites::commands(opening.clone()))
+            }
             Command::SetPlan { based_on, .. } => *based_on = 0,
             _ => {}
         }
         commands.push(command);
     }
 
+    commands.extend(between_sites);
     let applied = state.apply(1, &batch(&origin, commands));
     assert!(
         applied.replies.iter().all(|reply| *reply == Reply::Done),
@@ -130,11 +144,8 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
-    assert_eq!(
-        golden.len(),
-        24,
-        "one row of each kind, two of tenants and of projects"
-    );
+    let kinds: std::collections::BTreeSet<_> = state.rows().map(|row| row.key[0]).collect();
+    assert_eq!(kinds.len(), KINDS.len(), "there is a row of each kind");
     let read =
         State::from_rows(name("east"), state.applied(), &golden).expect("golden rows are a state");
     assert_eq!(read.digest(), state.digest());

@@ -42,5 +42,6 @@ mod slow_workers;
 mod strangers;
 mod streams_resumed;
 mod tool_calls;
+mod two_sites;
 mod under_systemd;
 mod workers_killed;

@@ -8,7 +8,7 @@ use izar_tests::binaries::{self, repository};
 use izar_tests::npm;
 use izar_tests::python;
 
-fn run(module: &str) {
+pub fn run(module: &str) {
     run_with(module, &[]);
 }
 

@@ -1,4 +1,5 @@
-# Two sites. Each has its own controllers; the cluster's name, CA and secrets are shared. controller_member must be unique
+# Two sites that serve as one (docs/sites.md).
+# Each has its own controllers; the cluster's name, CA and secrets are shared. controller_member must be unique
 # within a site. Upgrade one site after the other: --limit berlin, then --limit munich.
 ---
 all:

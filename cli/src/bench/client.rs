@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::pair::Pair;
+use super::pair::{self, Pair};
 use super::parser::{Parser, PromptTokens};
 use crate::http::{Endpoint, Io};
 
@@ -150,8 +150,17 @@ impl Client {
         }
     }
 
+    /// Connects to the first endpoint that answers, beginning with its own.
     pub async fn connect(&mut self) -> anyhow::Result<()> {
-        self.connection = Some(self.targets.endpoints[self.at].0.connect().await?);
+        let endpoints = &self.targets.endpoints;
+        let mut connected = endpoints[self.at].0.connect().await;
+        for _ in 1..endpoints.len() {
+            if connected.is_err() {
+                self.at = (self.at + 1) % endpoints.len();
+                connected = endpoints[self.at].0.connect().await;
+            }
+        }
+        self.connection = Some(connected?);
         Ok(())
     }
 
@@ -283,6 +292,30 @@ impl Client {
         }
         Ok(())
     }
+}
+
+/// A chat request as bytes.
+pub fn chat_request(endpoint: &Endpoint, key: &str, body: &serde_json::Value) -> Vec<u8> {
+    let (stream, body) = (body["stream"] == true, body.to_string());
+    let ids = if stream {
+        "x-izar-event-ids: true\r\n"
+    } else {
+        ""
+    };
+    let (route, bearer) = match Pair::read(key) {
+        Some(_) => (pair::ROUTE, String::new()),
+        None => (
+            "/v1/chat/completions",
+            format!("authorization: Bearer {key}\r\n"),
+        ),
+    };
+    let head = format!(
+        "POST {route} HTTP/1.1\r\nhost: {}\r\n{bearer}{ids}\
+             content-type: application/json\r\ncontent-length: {}\r\n\r\n",
+        endpoint.authority(),
+        body.len()
+    );
+    (head + &body).into_bytes()
 }
 
 /// The same request with a `last-event-id` header, to resume after that event.

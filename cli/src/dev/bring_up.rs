@@ -100,13 +100,17 @@ fn hopeless(layout: &Layout, dead: Option<State>) -> anyhow::Error {
 
 async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::Result<DevKeys> {
     for controller in &layout.controllers {
-        wait_for_nodes(controller, layout.agents.len()).await?;
+        wait_for_nodes(controller, layout.agents.len() / layout.sites.len()).await?;
     }
     let first = layout
         .controllers
         .first()
         .context("the cluster has no controller")?;
     let admin = Admin::new(first.socket.clone());
+    // Before the deployment, so that a second site has them when it is ready.
+    let keys = keys(layout, &admin, keep_key)
+        .await
+        .context("create an API key")?;
     let order = wanted.model.import_order()?;
     let model: ModelView = admin
         .post_within("/v1/models", &order, IMPORT_TIMEOUT)
@@ -127,11 +131,11 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
         .post("/v1/deployments", &order)
         .await
         .context("deploy the model")?;
-    let keys = keys(layout, &admin, keep_key)
-        .await
-        .context("create an API key")?;
+
     let say = |text: &str| eprintln!("izar dev: still waiting: {text}");
-    wait_for_replicas(&admin, &deployment, say).await?;
+    for first in layout.first_controllers() {
+        wait_for_replicas(&Admin::new(first.socket.clone()), &deployment, say).await?;
+    }
     for controller in &layout.controllers {
         wait_for_readiness(layout, controller, &keys.bearer.key).await?;
     }

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::faults::Faults;
 use crate::ready::Role;
 
 /// Pause before a child is restarted. It doubles each time, up to the longest.
@@ -40,6 +41,7 @@ const ORPHAN_LIMIT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone)]
 pub struct Spec {
     pub id: String,
+    pub site: &'static str,
     pub role: Role,
     pub program: PathBuf,
     pub config: PathBuf,
@@ -50,6 +52,7 @@ pub struct Spec {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
     pub id: String,
+    pub site: &'static str,
     pub role: Role,
     /// `None` unless it is running.
     pub pid: Option<u32>,
@@ -74,11 +77,12 @@ struct Supervisor {
 
 impl Children {
     /// Starts all of them.
-    pub fn start(specs: Vec<Spec>) -> anyhow::Result<Self> {
+    pub fn start(specs: Vec<Spec>, faults: watch::Receiver<Faults>) -> anyhow::Result<Self> {
         nix::sys::prctl::set_child_subreaper(true)
             .context("become the subreaper of orphaned workers")?;
         let state = |spec: &Spec| State {
             id: spec.id.clone(),
+            site: spec.site,
             role: spec.role,
             pid: None,
             deaths: 0,
@@ -86,7 +90,13 @@ impl Children {
         let states = watch::Sender::new(specs.iter().map(state).collect::<Vec<_>>());
         let supervisor = |(index, spec): (usize, Spec)| {
             let (role, stop, ended) = (spec.role, CancellationToken::new(), TaskTracker::new());
-            ended.spawn(supervise(index, spec, states.clone(), stop.clone()));
+            ended.spawn(supervise(
+                index,
+                spec,
+                states.clone(),
+                faults.clone(),
+                stop.clone(),
+            ));
             ended.close();
             Supervisor { role, stop, ended }
         };
@@ -126,8 +136,10 @@ async fn supervise(
     index: usize,
     spec: Spec,
     states: watch::Sender<Vec<State>>,
+    mut faults: watch::Receiver<Faults>,
     stop: CancellationToken,
 ) {
+    let is_off = |faults: &Faults| faults.off.as_deref() == Some(spec.site);
     let mut backoff = FIRST_BACKOFF;
     loop {
         let started = Instant::now();
@@ -140,6 +152,10 @@ async fn supervise(
                 let lifeline = child.stdin.take();
                 let status = tokio::select! {
                     status = child.wait() => Some(status),
+                    true = async { faults.wait_for(is_off).await.is_ok() } => {
+                        let _ = child.start_kill();
+                        Some(child.wait().await)
+                    }
                     () = stop.cancelled() => None,
                 };
                 if status.is_none() {
@@ -155,6 +171,15 @@ async fn supervise(
                 }
             }
         };
+        if is_off(&faults.borrow()) {
+            match stop
+                .run_until_cancelled(faults.wait_for(|faults| !is_off(faults)))
+                .await
+            {
+                Some(_) => continue,
+                None => return,
+            }
+        }
         if started.elapsed() >= HEALTHY {
             backoff = FIRST_BACKOFF;
         }
@@ -297,6 +322,7 @@ mod tests {
         std::fs::write(&program, format!("#!/bin/sh\n{text}\n")).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
         Spec {
+            site: "local",
             id: "d".into(),
             role: Role::Agent,
             program,
@@ -323,7 +349,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spec = script(dir.path(), "sleep 1000 &\necho $!\nread line");
         let log = spec.log.clone();
-        let children = Children::start(vec![spec]).unwrap();
+        let children = Children::start(vec![spec], watch::channel(Faults::default()).1).unwrap();
         let mut states = children.states();
         let limit = Duration::from_secs(30);
         let first = tokio::time::timeout(limit, states.wait_for(|s| s[0].pid.is_some()))

@@ -5,7 +5,7 @@
 //! pki/ api/          the private CA and the nodes' certificates; the API's certificate
 //! pepper master.key  secrets that all controllers share
 //! metrics-token      the token for the controllers' `/metrics`
-//! c1/ a1/ …          configuration, data and admin socket of each daemon
+//! c1/ a1/ …          configuration, data and admin socket of each daemon (with two sites: a-c1/ …)
 //! logs/              <id>.log of each daemon
 //! ```
 
@@ -24,7 +24,8 @@ use crate::ready::write_private;
 use crate::{programs, ready};
 
 const CLUSTER: &str = "dev";
-const SITE: &str = "local";
+/// The names of one site, and of two.
+const SITES: [&[&str]; 2] = [&["local"], &["a", "b"]];
 
 /// The file with the token for the controllers' `/metrics`.
 const METRICS_TOKEN: &str = "metrics-token";
@@ -35,6 +36,8 @@ const SOCKET_LIMIT: usize = 107;
 /// The cluster to prepare.
 #[derive(Debug, Clone)]
 pub struct Wanted {
+    pub sites: usize,
+    /// At each site, like `agents`.
     pub controllers: usize,
     pub agents: usize,
     pub plaintext: bool,
@@ -49,7 +52,9 @@ pub struct Wanted {
 pub struct Layout {
     pub dir: PathBuf,
     pub controllers: Vec<Controller>,
-    pub agents: Vec<String>,
+    /// The site and the name of each agent.
+    pub agents: Vec<(&'static str, String)>,
+    pub sites: &'static [&'static str],
     /// The lock and the reserved ports are released when the layout is dropped.
     _lock: File,
     _ports: Ports,
@@ -59,10 +64,32 @@ pub struct Layout {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Controller {
     pub id: String,
+    pub site: &'static str,
+    pub link: Option<Link>,
     pub quic: u16,
     pub api: u16,
     pub plaintext: Option<u16>,
     pub socket: PathBuf,
+}
+
+/// The ports through which the other site reaches a controller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Link {
+    pub partner: &'static str,
+    pub relay: u16,
+    pub listen: u16,
+}
+
+impl Wanted {
+    /// The site and the name of each node, with `count` at each site.
+    fn nodes(&self, letter: char, count: usize) -> Vec<(&'static str, String)> {
+        let name = |site, number| match self.sites {
+            1 => format!("{letter}{number}"),
+            _ => format!("{site}-{letter}{number}"),
+        };
+        let of_site = |&site| (1..=count).map(move |number| (site, name(site, number)));
+        SITES[self.sites - 1].iter().flat_map(of_site).collect()
+    }
 }
 
 impl Controller {
@@ -95,7 +122,7 @@ impl Layout {
         let saved = read_saved(&dir.join("cluster.json"))?;
         if let Some(saved) = &saved {
             ensure!(
-                saved.controllers.len() == wanted.controllers,
+                saved.controllers.len() == wanted.sites * wanted.controllers,
                 "{} holds a cluster of {} controllers; use the same number, or another --dir",
                 dir.display(),
                 saved.controllers.len(),
@@ -113,11 +140,12 @@ impl Layout {
             "--dir: {} is too long, because it will hold Unix sockets; use a shorter path",
             dir.display()
         );
-        let agents: Vec<String> = (1..=wanted.agents).map(|i| format!("a{i}")).collect();
+
         let layout = Self {
             dir: dir.to_owned(),
             controllers,
-            agents,
+            agents: wanted.nodes('a', wanted.agents),
+            sites: SITES[wanted.sites - 1],
             _lock: lock,
             _ports: ports,
         };
@@ -126,6 +154,19 @@ impl Layout {
         layout.configurations(wanted)?;
         layout.save()?;
         Ok(layout)
+    }
+
+    pub fn controllers_of(&self, site: &str) -> impl Iterator<Item = &Controller> {
+        self.controllers
+            .iter()
+            .filter(move |controller| controller.site == site)
+    }
+
+    /// The first controller of each site.
+    pub fn first_controllers(&self) -> impl Iterator<Item = &Controller> {
+        self.sites
+            .iter()
+            .filter_map(|site| self.controllers_of(site).next())
     }
 
     pub fn ca(&self) -> PathBuf {
@@ -147,7 +188,8 @@ impl Layout {
             programs::beside("izar-controller")?,
             programs::beside("izar-agent")?,
         );
-        let spec = |id: &str, role, program: &Path, config: &str| Spec {
+        let spec = |site, id: &str, role, program: &Path, config: &str| Spec {
+            site,
             id: id.to_owned(),
             role,
             program: program.to_owned(),
@@ -156,6 +198,7 @@ impl Layout {
         };
         let controllers = self.controllers.iter().map(|c| {
             spec(
+                c.site,
                 &c.id,
                 ready::Role::Controller,
                 &controller,
@@ -165,7 +208,7 @@ impl Layout {
         let agents = self
             .agents
             .iter()
-            .map(|id| spec(id, ready::Role::Agent, &agent, "agent.toml"));
+            .map(|(site, id)| spec(site, id, ready::Role::Agent, &agent, "agent.toml"));
         Ok(controllers.chain(agents).collect())
     }
 
@@ -183,12 +226,16 @@ impl Layout {
         let nodes = self
             .controllers
             .iter()
-            .map(|c| (c.id.as_str(), Role::Controller));
-        for (id, role) in nodes.chain(self.agents.iter().map(|id| (id.as_str(), Role::Agent))) {
+            .map(|c| (c.site, c.id.as_str(), Role::Controller));
+        for (site, id, role) in nodes.chain(
+            self.agents
+                .iter()
+                .map(|(site, id)| (*site, id.as_str(), Role::Agent)),
+        ) {
             if !pki.join(format!("{id}.pem")).exists() {
                 let identity = Identity {
                     cluster: cluster.clone(),
-                    site: SiteId::new(SITE)?,
+                    site: SiteId::new(site)?,
                     role,
                     node: NodeId::new(id)?,
                 };
@@ -227,8 +274,8 @@ impl Layout {
             let text = self.controller_toml(controller, wanted, metrics);
             self.write_config(&controller.id, "controller.toml", &text)?;
         }
-        for agent in &self.agents {
-            self.write_config(agent, "agent.toml", &self.agent_toml(agent, wanted))?;
+        for (site, agent) in &self.agents {
+            self.write_config(agent, "agent.toml", &self.agent_toml(site, agent, wanted))?;
         }
         Ok(())
     }
@@ -241,15 +288,24 @@ impl Layout {
     }
 
     fn controller_toml(&self, controller: &Controller, wanted: &Wanted, metrics: Hash) -> String {
-        let mut text = self.node_toml(&controller.id);
+        let mut text = self.node_toml(controller.site, &controller.id);
         text += &format!("[quic]\nlisten = \"127.0.0.1:{}\"\n\n", controller.quic);
-        for (i, member) in self.controllers.iter().enumerate() {
+        for (i, member) in self.controllers_of(controller.site).enumerate() {
             text += &format!(
                 "[[members]]\nid = {}\nnode = \"{}\"\naddress = \"127.0.0.1:{}\"\n\n",
                 i + 1,
                 member.id,
                 member.quic
             );
+        }
+        if let Some(Link {
+            partner, listen, ..
+        }) = controller.link
+        {
+            let relay = |other: &Controller| Some(format!("127.0.0.1:{}", other.link?.relay));
+            let relays: Vec<_> = self.controllers_of(partner).filter_map(relay).collect();
+            text += &format!("[partner]\nsite = \"{partner}\"\nlisten = \"127.0.0.1:{listen}\"\n");
+            text += &format!("controllers = {relays:?}\ndrills = true\n\n");
         }
         let file = |name: &str| toml_string(&self.dir.join(name));
         text += &format!("[api]\nlisten = \"127.0.0.1:{}\"\n", controller.api);
@@ -271,14 +327,13 @@ impl Layout {
         text + &format!("\n[log]\nlevel = \"{}\"\n", wanted.log_level)
     }
 
-    fn agent_toml(&self, id: &str, wanted: &Wanted) -> String {
+    fn agent_toml(&self, site: &str, id: &str, wanted: &Wanted) -> String {
         let addresses: Vec<String> = self
-            .controllers
-            .iter()
+            .controllers_of(site)
             .map(|c| format!("\"127.0.0.1:{}\"", c.quic))
             .collect();
         format!("controllers = [{}]\n", addresses.join(", "))
-            + &self.node_toml(id)
+            + &self.node_toml(site, id)
             + &format!(
                 "[engine]\nthreads = {}\n\n[log]\nlevel = \"{}\"\n",
                 wanted.threads_per_agent, wanted.log_level
@@ -286,10 +341,10 @@ impl Layout {
     }
 
     /// The part that both daemons' configurations have in common.
-    fn node_toml(&self, id: &str) -> String {
+    fn node_toml(&self, site: &str, id: &str) -> String {
         let file = |name: &str| toml_string(&self.dir.join(name));
         format!(
-            "cluster = \"{CLUSTER}\"\nsite = \"{SITE}\"\nnode = \"{id}\"\ndata_dir = {}\n\n\
+            "cluster = \"{CLUSTER}\"\nsite = \"{site}\"\nnode = \"{id}\"\ndata_dir = {}\n\n\
              [tls]\nca = {}\ncert = {}\nkey = {}\n\n",
             file(&format!("{id}/data")),
             file("pki/ca.pem"),
@@ -340,7 +395,11 @@ fn choose_ports(
     saved: Option<&Saved>,
 ) -> anyhow::Result<Vec<Controller>> {
     let mut controllers = Vec::new();
-    for i in 0..wanted.controllers {
+    for (i, (site, id)) in wanted
+        .nodes('c', wanted.controllers)
+        .into_iter()
+        .enumerate()
+    {
         let earlier = saved.and_then(|s| s.controllers.get(i)).copied();
         let api = match wanted.api_port {
             Some(0) => ports.any(Kind::Tcp)?,
@@ -364,10 +423,19 @@ fn choose_ports(
             None
         };
         let quic = ports.again(Kind::Udp, earlier.map(|e| e.quic))?;
-        let id = format!("c{}", i + 1);
+        let link = match SITES[wanted.sites - 1].iter().find(|other| **other != site) {
+            Some(partner) => Some(Link {
+                partner,
+                relay: ports.any(Kind::Udp)?,
+                listen: ports.any(Kind::Udp)?,
+            }),
+            None => None,
+        };
         let socket = dir.join(&id).join("admin.sock");
         controllers.push(Controller {
             id,
+            site,
+            link,
             quic,
             api,
             plaintext,
@@ -388,6 +456,7 @@ mod tests {
 
     fn wanted(controllers: usize) -> Wanted {
         Wanted {
+            sites: 1,
             controllers,
             agents: 2,
             plaintext: true,

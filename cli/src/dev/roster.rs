@@ -34,8 +34,14 @@ pub async fn follow(
     let mut agents = view::Agents { agents: Vec::new() };
     loop {
         // If no controller answers, the last list remains. Dead workers are removed from it anyway.
-        if let Some(listed) = ask(layout).await {
-            agents = listed;
+        for site in layout.sites {
+            if let Some(listed) = ask(layout, site).await {
+                agents.agents.retain(|known| {
+                    !layout.agents.contains(&(site, known.agent.to_string()))
+                        && listed.agents.iter().all(|new| new.agent != known.agent)
+                });
+                agents.agents.extend(listed.agents);
+            }
         }
         let now = states.borrow_and_update().clone();
         let processes = processes(&layout.controllers, &now, &agents, |pid| {
@@ -55,9 +61,9 @@ pub async fn follow(
     }
 }
 
-/// The list of agents, from the first controller that answers.
-async fn ask(layout: &Layout) -> Option<view::Agents> {
-    for controller in &layout.controllers {
+/// A site's agents, from the first controller that answers.
+async fn ask(layout: &Layout, site: &str) -> Option<view::Agents> {
+    for controller in layout.controllers_of(site) {
         let admin = Admin::new(controller.socket.clone());
         if let Ok(Ok(agents)) = tokio::time::timeout(ASK_LIMIT, admin.get("/v1/agents")).await {
             return Some(agents);
@@ -80,6 +86,7 @@ fn processes(
         let controller = controllers.iter().find(|c| c.id == state.id);
         out.push(Process {
             role: state.role,
+            site: state.site.to_owned(),
             id: state.id.clone(),
             pid,
             agent: None,
@@ -95,6 +102,7 @@ fn processes(
             if let Some(pid) = worker.pid.filter(|&pid| lives(pid)) {
                 out.push(Process {
                     role: Role::Worker,
+                    site: state.site.to_owned(),
                     id: worker.worker.to_string(),
                     pid,
                     agent: Some(state.id.clone()),
@@ -116,6 +124,7 @@ mod tests {
 
     fn state(id: &str, role: Role, pid: Option<u32>) -> State {
         State {
+            site: "local",
             id: id.into(),
             role,
             pid,
@@ -126,6 +135,8 @@ mod tests {
     #[test]
     fn the_file_lists_exactly_the_running_processes() {
         let controller = Controller {
+            link: None,
+            site: "local",
             id: "c1".into(),
             quic: 1,
             api: 2,

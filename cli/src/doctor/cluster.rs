@@ -83,6 +83,7 @@ pub async fn examine(admin: &Admin) -> (Vec<Finding>, Daemon) {
             findings.push(Finding::warning("peer", format!("{error:#}"), fix));
         }
     }
+    findings.extend(super::sites::examine(admin).await);
     // From here on, this node's own view is enough. The quorum was checked above.
     let gpus = match admin.get::<Gpus>("/v1/gpus").await {
         Ok(gpus) => gpus,
@@ -511,6 +512,7 @@ mod tests {
                     KeyStatus::Active,
                 );
                 KeyView {
+                    pending_at: None,
                     access_key: None,
                     secrets: 1,
                     policy: Default::default(),

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import ssl
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote
+from urllib.request import getproxies
 
 import httpx
 
@@ -18,6 +20,12 @@ from .protocol import Answer, APIError, Call, Settings, read
 # An answer, or something to await for one.
 Result = TypeVar("Result")
 CUT_OFF = "the stream ended before the answer was complete"
+# A server that loses power closes no connection. With these options, it counts as gone after 3 to 4 s of silence from its kernel.
+TCP_OPTIONS = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 3000}
+SOCKET_OPTIONS = [
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    *((socket.IPPROTO_TCP, getattr(socket, name), value) for name, value in TCP_OPTIONS.items() if hasattr(socket, name)),
+]
 
 
 class Base(Generic[Result]):
@@ -46,7 +54,7 @@ class Base(Generic[Result]):
         )
         self._options: dict[str, Any] = {
             "verify": ssl.create_default_context(cafile=ca),
-            "timeout": httpx.Timeout(timeout, connect=min(timeout, 5)),
+            "timeout": httpx.Timeout(timeout, connect=min(timeout, 3)),
         }
         self._http: Any = self._connect()
         self.chat, self.contexts = Chat(self), Contexts(self)
@@ -62,6 +70,11 @@ class Base(Generic[Result]):
     def usage(self, first_day: str | None = None, last_day: str | None = None) -> Result:
         """Lists the project's usage. Days are written as 2026-12-24."""
         return self._call("GET", "usage", {"from": first_day, "to": last_day})
+
+    def _open(self, client: Any, transport: Any) -> Any:
+        """Creates an httpx client. With a proxy in the environment, httpx chooses the transports."""
+        direct = transport(verify=self._options["verify"], socket_options=SOCKET_OPTIONS)
+        return client(mounts={} if getproxies() else {"all://": direct}, **self._options)
 
     def _connect(self) -> httpx.Client | httpx.AsyncClient:
         raise NotImplementedError
@@ -83,7 +96,7 @@ class Client(Base[Answer]):
         self.close()
 
     def _connect(self) -> httpx.Client:
-        return httpx.Client(**self._options)
+        return self._open(httpx.Client, httpx.HTTPTransport)
 
     def _call(self, method: str, route: str, fields: dict[str, Any]) -> Answer:
         call = Call(self._settings, method, route, fields)
@@ -108,7 +121,7 @@ class AsyncClient(Base[Coroutine[Any, Any, Answer]]):
         await self.close()
 
     def _connect(self) -> httpx.AsyncClient:
-        return httpx.AsyncClient(**self._options)
+        return self._open(httpx.AsyncClient, httpx.AsyncHTTPTransport)
 
     async def _call(self, method: str, route: str, fields: dict[str, Any]) -> Answer:
         call = Call(self._settings, method, route, fields)
@@ -164,7 +177,7 @@ class Stream:
         call, http = self._call, self._client._http
         with ExitStack() as stack:
             if not isinstance(http, httpx.Client):
-                http = stack.enter_context(httpx.Client(**self._client._options))
+                http = stack.enter_context(self._client._open(httpx.Client, httpx.HTTPTransport))
             while not call.finished:
                 try:
                     with http.stream(**call.attempt()) as response:
@@ -181,7 +194,7 @@ class Stream:
         call, http = self._call, self._client._http
         async with AsyncExitStack() as stack:
             if not isinstance(http, httpx.AsyncClient):
-                http = await stack.enter_async_context(httpx.AsyncClient(**self._client._options))
+                http = await stack.enter_async_context(self._client._open(httpx.AsyncClient, httpx.AsyncHTTPTransport))
             while not call.finished:
                 try:
                     async with http.stream(**call.attempt()) as response:

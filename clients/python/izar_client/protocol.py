@@ -82,6 +82,7 @@ class Call:
         if once:
             self.headers["Idempotency-Key"] = once
         self.endpoint, self.failures = settings.preferred, 0
+        self.untried = len(settings.endpoints) - 1 if settings.max_retries else 0
         self.unread, self.finished = b"", False
 
     def attempt(self) -> dict[str, Any]:
@@ -119,6 +120,10 @@ class Call:
         is_down = error.code == 50301 or (error.code is None and (error.http_status or 500) >= 500)
         if is_down:
             self.endpoint = self.settings.preferred = (self.endpoint + 1) % len(self.settings.endpoints)
+        if is_down and self.untried:
+            # A lost site takes several endpoints with it, so the first round needs no pauses.
+            self.untried -= 1
+            return 0
         self.failures += 1
         pause = max(error.retry_after or 0, min(0.125 * 2**self.failures, 4))
         if not (is_down or error.code in PASSING) or self.failures > self.settings.max_retries or pause > LONGEST_WAIT_S:

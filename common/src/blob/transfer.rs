@@ -241,8 +241,18 @@ pub async fn serve(store: &Store, tx: Sender, rx: Receiver) -> anyhow::Result<()
 }
 
 /// Like `serve`, from whichever of two stores has the file.
-pub async fn serve_from(
+pub async fn serve_from(stores: [&Store; 2], tx: Sender, rx: Receiver) -> anyhow::Result<()> {
+    answer(stores, None, tx, rx).await
+}
+
+/// Like `serve`, at no more than this many bytes per second.
+pub async fn serve_at(rate: u64, store: &Store, tx: Sender, rx: Receiver) -> anyhow::Result<()> {
+    answer([store, store], Some(rate), tx, rx).await
+}
+
+async fn answer(
     stores: [&Store; 2],
+    rate: Option<u64>,
     mut tx: Sender,
     mut rx: Receiver,
 ) -> anyhow::Result<()> {
@@ -277,7 +287,7 @@ pub async fn serve_from(
     };
     let _ = tx.get_mut().set_priority(PRIORITY);
     tx.send(&BlobAnswer::Found { bytes }).await?;
-    let sent = send_rest(&mut tx, file).await;
+    let sent = send_rest(&mut tx, file, rate).await;
     // A truncated file must not look complete.
     if sent.is_ok() {
         quic::finish(&mut tx)
@@ -287,8 +297,9 @@ pub async fn serve_from(
     sent
 }
 
-async fn send_rest(tx: &mut Sender, mut file: File) -> anyhow::Result<()> {
+async fn send_rest(tx: &mut Sender, mut file: File, rate: Option<u64>) -> anyhow::Result<()> {
     loop {
+        let begun = tokio::time::Instant::now();
         let (back, piece) = blocking(move || {
             let mut piece = Vec::with_capacity(PIECE_BYTES);
             (&mut file)
@@ -301,9 +312,14 @@ async fn send_rest(tx: &mut Sender, mut file: File) -> anyhow::Result<()> {
         if piece.is_empty() {
             return Ok(());
         }
+        let due =
+            rate.map(|rate| begun + Duration::from_secs_f64(piece.len() as f64 / rate as f64));
         // A piece may leave in parts as the peer's window allows. On any usable link, the whole
         // piece takes less than a stall.
         timeout(STALL, tx.get_mut().write_chunk(piece.into())).await??;
+        if let Some(due) = due {
+            tokio::time::sleep_until(due).await;
+        }
     }
 }
 

@@ -291,9 +291,11 @@ fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
     match (opener, other, open) {
         (Agent, Controller, Open::Session | Open::Blob) => Some(Direction::Both),
         (Controller, Agent, Open::Job | Open::Resume | Open::Recall)
-        | (Controller, Controller, Open::Blob | Open::Explain | Open::Rejoin | Open::About) => {
-            Some(Direction::Both)
-        }
+        | (
+            Controller,
+            Controller,
+            Open::Blob | Open::Explain | Open::Rejoin | Open::About | Open::Partner,
+        ) => Some(Direction::Both),
         (Controller, Controller, Open::RaftUrgent | Open::RaftBulk | Open::Propose) => {
             Some(Direction::One)
         }

@@ -65,6 +65,9 @@ pub enum Open {
     /// Controller to controller, bidirectional: version, state and clock of the other one
     /// (`wire::peer`).
     About,
+    /// Controller to a controller of the other site, bidirectional: one request and its answer
+    /// (`controller/sites/protocol`).
+    Partner,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;

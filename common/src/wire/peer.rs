@@ -11,7 +11,7 @@ use crate::id::{Hash, NodeId, TurnId};
 
 /// Encodes bytes in one piece. The frame is the same as for a sequence of bytes, but without a call
 /// for each byte.
-mod raw {
+pub mod raw {
     use serde::de::{Error, Visitor};
     use serde::{Deserializer, Serializer};
 

@@ -292,7 +292,8 @@ pub(super) fn follow(last: Option<u64>, segment: &[u8]) -> anyhow::Result<Option
                 "found audit record {} in the place of record {expected}",
                 record.seq
             );
-            Ok(Some(record.seq))
+            let is_envelope = matches!(record.what, audit::Event::Envelope { .. });
+            Ok(Some(record.seq - u64::from(is_envelope)))
         })
 }
 

@@ -86,6 +86,9 @@ pub fn restore<R: Read, S: Read>(
             &serde_json::to_vec(erased)?,
         )?;
     }
+    if let Some(partner) = &options.partner {
+        loaded.state.expect_partner(partner);
+    }
     let rebirth = loaded.state.begin_life(life);
     let models = loaded.models();
     let segments = Segments {

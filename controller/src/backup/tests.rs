@@ -43,6 +43,7 @@ fn options(dir: &Path, node: &str) -> Options {
         address: format!("127.0.0.1:{id}").parse().unwrap(),
     };
     Options {
+        partner: None,
         data_dir: dir.join(node),
         cluster: "bank".parse().unwrap(),
         site: "east".parse().unwrap(),

@@ -74,6 +74,7 @@ impl Site {
             self.store.clone(),
             endpoint,
             peers,
+            None,
             &self.tasks,
             self.end.clone(),
         )

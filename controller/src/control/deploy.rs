@@ -1,10 +1,12 @@
 //! Deploys models: checks every setting of a deployment, and manages aliases.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
+use izar_common::id::SiteId;
 use izar_common::id::{DeploymentId, NAME_LIMIT, SERVED_LIMIT};
 use izar_common::text::Defaults;
 use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
@@ -63,6 +65,8 @@ struct SomeConstraints {
     /// Replaces all labels; an empty list removes them.
     labels: Option<BTreeMap<String, String>>,
     apart: Option<bool>,
+    /// An empty list means all sites.
+    sites: Option<BTreeSet<SiteId>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -73,6 +77,9 @@ struct SetAlias {
 
 pub async fn deploy(Extract(control): Shared, body: Body) -> Result<Json<Deployed>, Error> {
     let order: Deploy = read(body).await?;
+    for site in order.constraints.sites.iter().flatten() {
+        control.check_site(site)?;
+    }
     control
         .redeploy(|config| check_deployment(&order, config))
         .await
@@ -142,7 +149,7 @@ fn check_deployment(order: &Deploy, config: &Config) -> Result<Deployment, Error
     let model = find_model(&order.model, config)?;
     let name = order.name.as_deref().unwrap_or(&model.manifest.name);
     let id = check_name(name)?;
-    let was = config.deployments.get(&id);
+    let was = config.any_deployment(&id);
     let base = was.cloned().unwrap_or_else(|| Deployment {
         id,
         revision: model.revision,
@@ -243,6 +250,7 @@ fn check_constraints(order: &SomeConstraints, base: &Constraints) -> Result<Cons
         gpus: order.gpus.unwrap_or(base.gpus),
         labels: order.labels.clone().unwrap_or_else(|| base.labels.clone()),
         apart: order.apart.unwrap_or(base.apart),
+        sites: order.sites.clone().unwrap_or_else(|| base.sites.clone()),
     };
     let Constraints {
         memory_bytes,

@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
 use crate::raft::Unavailable;
+use crate::sites::protocol::Failure;
 use crate::state::command::Rejection;
 
 /// Why a call failed.
@@ -70,6 +71,12 @@ impl From<Unavailable> for Error {
     }
 }
 
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Conflict(failure.to_string())
+    }
+}
+
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
         let text = rejection.to_string();
@@ -110,6 +117,7 @@ impl From<Rejection> for Error {
             | Rejection::UsedNonce
             | Rejection::OldNonce { .. }
             | Rejection::ContextBusy
+            | Rejection::Sites(_)
             | Rejection::ContextFull
             | Rejection::ManyBackgrounds { .. }
             | Rejection::StorageFull { .. }

@@ -14,9 +14,12 @@ use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{ExplainAnswer, ExplainRequest};
 
 use super::error::Error;
+use super::view::TurnView;
 use super::view::{Explained, Story};
 use super::{Control, Shared};
 use crate::gateway::Gateway;
+use crate::gateway::trace::Trace;
+use crate::sites::protocol::Question;
 
 /// Longest wait for another controller, because an operator is waiting, too.
 const PEER_LIMIT: Duration = Duration::from_secs(2);
@@ -49,7 +52,13 @@ pub async fn explain(
         .others
         .iter()
         .map(|(node, _)| ask(&control, node, turn));
-    let answers = future::join_all(asked).await;
+    let (answers, far) = tokio::join!(
+        future::join_all(asked),
+        parts
+            .sites
+            .inquire::<Option<Trace>>(Question::Explain(turn))
+    );
+    let unreachable_site = control.partner().ok().filter(|_| far.is_empty());
     let here = parts.gateway.explain(turn).map(|trace| Story {
         node: parts.raft.origin().node.clone(),
         trace,
@@ -65,13 +74,27 @@ pub async fn explain(
             None => unreachable.push(node.clone()),
         }
     }
+    stories.extend(far.into_iter().filter_map(|(node, trace)| {
+        Some(Story {
+            node,
+            trace: trace?,
+        })
+    }));
     stories.sort_by_key(|story| story.trace.started_ms);
-    let record = parts
-        .raft
-        .state()
-        .read(|state| state.turn(&turn).map(Into::into));
+    let record = parts.raft.state().read(|state| {
+        let site = match state.is_own_turn(&turn) {
+            true => state.site(),
+            false => &state.partner()?.site,
+        };
+        Some(TurnView::at(site, state.turn(&turn)?))
+    });
     if record.is_none() && stories.is_empty() {
-        let lost: Vec<&str> = unreachable.iter().map(|node| node.as_str()).collect();
+        let site = unreachable_site.map(|site| format!("site {site}"));
+        let lost: Vec<_> = unreachable
+            .iter()
+            .map(NodeId::to_string)
+            .chain(site)
+            .collect();
         let unasked = if lost.is_empty() {
             String::new()
         } else {
@@ -86,15 +109,12 @@ pub async fn explain(
         record,
         stories,
         unreachable,
+        unreachable_site,
     }))
 }
 
 /// Asks another controller. `None` means that it did not answer.
-async fn ask(
-    control: &Control,
-    node: &NodeId,
-    turn: TurnId,
-) -> Option<Option<crate::gateway::trace::Trace>> {
+async fn ask(control: &Control, node: &NodeId, turn: TurnId) -> Option<Option<Trace>> {
     let (_, address) = control
         .parts
         .others

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
+use izar_common::id::SiteId;
 use izar_common::id::{KeyId, ProjectId};
 use rand::Rng;
 use serde::Deserialize;
@@ -13,6 +14,7 @@ use super::policy::{self, Changes};
 use super::view::{CreatedKey, KeyView};
 use super::{Control, Shared};
 use crate::state::command::Command;
+use crate::state::command::Rejection;
 use crate::state::keys::{self, Credential};
 use crate::state::policy::Policy;
 use crate::state::tenants::DEFAULT;
@@ -63,9 +65,18 @@ pub async fn create_key(Extract(control): Shared, body: Body) -> Result<Json<Cre
         (secret, credential, Policy::default())
     };
     let at = control.parts.raft.clock().now();
+    let (config, project) = (
+        control.current().await?,
+        check_project(order.project.as_deref())?,
+    );
+    let owner = config
+        .projects
+        .get(&project)
+        .ok_or_else(|| Rejection::UnknownProject(project.to_string()))?;
     let key = Key {
         id,
-        project: check_project(order.project.as_deref())?,
+        tenant: owner.tenant.clone(),
+        project,
         credential,
         policy: policy::changed(&defaults, &order.policy)?,
         max_concurrent: check_concurrent(order.max_concurrent)?,
@@ -121,7 +132,11 @@ pub async fn retire(
     let key = find(&control, &id).await?;
     control.order(Command::RetireSecret(key.id.clone())).await?;
     log::info!(key:% = key.id; "secret retired");
-    Ok(Json(KeyView { secrets: 1, ..key }))
+    Ok(Json(KeyView {
+        secrets: key.secrets - 1,
+        pending_at: pending_at(&control, &key.id).await,
+        ..key
+    }))
 }
 
 pub async fn revoke_key(
@@ -133,6 +148,7 @@ pub async fn revoke_key(
     log::info!(key:% = key.id; "key revoked");
     Ok(Json(KeyView {
         status: KeyStatus::Revoked,
+        pending_at: pending_at(&control, &key.id).await,
         ..key
     }))
 }
@@ -145,6 +161,12 @@ pub async fn delete_key(
     control.order(Command::DeleteKey(key.id.clone())).await?;
     log::info!(key:% = key.id; "key deleted");
     Ok(Json(key))
+}
+
+/// Waits briefly for the other site to confirm a change to a key. Returns its name if it has not.
+async fn pending_at(control: &Control, key: &KeyId) -> Option<SiteId> {
+    let is_pending = control.parts.sites.confirm_key(key).await;
+    control.partner().ok().filter(|_| is_pending)
 }
 
 /// Finds a key by its id or its access key.

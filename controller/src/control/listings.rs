@@ -21,6 +21,7 @@ use super::revocations::Revocations;
 use super::view::{self, DeploymentSummary};
 use super::{Control, Shared};
 use crate::state::Config;
+use crate::state::turns::Turn;
 
 /// Most turns in a listing: all closed turns that the state remembers.
 const TURN_LIMIT: usize = crate::state::turns::REMEMBERED;
@@ -82,57 +83,63 @@ fn away((node, time): (NodeId, Duration)) -> view::Away {
 }
 
 pub async fn status(Extract(control): Shared) -> Json<view::Status> {
-    let parts = &control.parts;
-    let leadership = parts.raft.leadership().borrow().clone();
-    let (config, fleet) = (parts.raft.config().borrow().clone(), parts.agents.fleet());
-    let summary = |d| {
-        let seen = view::deployment(d, &config, &fleet);
-        DeploymentSummary {
-            name: seen.name,
-            revision: seen.revision,
-            wanted: seen.wanted,
-            ready: seen.ready,
-        }
-    };
-    let (level, programs) = parts
-        .raft
-        .state()
-        .read(|state| (state.level(), state.programs().clone()));
-    let member = |m: &view::Member| view::Member {
-        program: programs.get(&m.node).cloned(),
-        ..m.clone()
-    };
-    let refused = BTreeMap::from([
-        ("peers".to_owned(), parts.peers.refused()),
-        ("admin".to_owned(), control.refused.load(Relaxed)),
-    ]);
-    Json(view::Status {
-        node: parts.raft.origin().node.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        role: view::role(&leadership).to_owned(),
-        leader: leadership.leader,
-        term: leadership.term,
-        applied: parts.raft.state().applied(),
-        incarnation: config.incarnation,
-        level,
-        members: parts.members.iter().map(member).collect(),
-        api: parts.api.clone(),
-        agents: fleet
-            .agents
-            .iter()
-            .map(|(id, agent)| view::agent_summary(id, agent))
-            .collect(),
-        deployments: config.deployments.values().map(summary).collect(),
-        running: parts.gateway.running().len(),
-        draining: *parts.gateway.draining().borrow(),
-        away: parts.raft.away().into_iter().map(away).collect(),
-        latest_ms: parts.raft.state().read(|state| state.latest().ms()),
-        last_backup: parts
+    Json(control.status())
+}
+
+impl Control {
+    pub(super) fn status(&self) -> view::Status {
+        let parts = &self.parts;
+        let leadership = parts.raft.leadership().borrow().clone();
+        let (config, fleet) = (parts.raft.config().borrow().clone(), parts.agents.fleet());
+        let summary = |d| {
+            let seen = view::deployment(d, &config, &fleet);
+            DeploymentSummary {
+                name: seen.name,
+                revision: seen.revision,
+                wanted: seen.wanted,
+                ready: seen.ready,
+            }
+        };
+        let (level, programs) = parts
             .raft
             .state()
-            .read(|state| state.last_backup().cloned()),
-        refused,
-    })
+            .read(|state| (state.level(), state.programs().clone()));
+        let member = |m: &view::Member| view::Member {
+            program: programs.get(&m.node).cloned(),
+            ..m.clone()
+        };
+        let refused = BTreeMap::from([
+            ("peers".to_owned(), parts.peers.refused()),
+            ("admin".to_owned(), self.refused.load(Relaxed)),
+        ]);
+        view::Status {
+            node: parts.raft.origin().node.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            role: view::role(&leadership).to_owned(),
+            leader: leadership.leader,
+            term: leadership.term,
+            applied: parts.raft.state().applied(),
+            incarnation: config.incarnation,
+            level,
+            members: parts.members.iter().map(member).collect(),
+            api: parts.api.clone(),
+            agents: fleet
+                .agents
+                .iter()
+                .map(|(id, agent)| view::agent_summary(id, agent))
+                .collect(),
+            deployments: config.deployments.values().map(summary).collect(),
+            running: parts.gateway.running().len(),
+            draining: *parts.gateway.draining().borrow(),
+            away: parts.raft.away().into_iter().map(away).collect(),
+            latest_ms: parts.raft.state().read(|state| state.latest().ms()),
+            last_backup: parts
+                .raft
+                .state()
+                .read(|state| state.last_backup().cloned()),
+            refused,
+        }
+    }
 }
 
 pub async fn keys(
@@ -182,6 +189,7 @@ pub async fn deployments(
     let deployments = config
         .deployments
         .values()
+        .chain(config.elsewhere.values())
         .map(|d| view::deployment(d, &config, &fleet))
         .collect();
     Ok(Json(view::Deployments { deployments }))
@@ -239,12 +247,22 @@ pub async fn turns(
         )));
     }
     control.caught_up(stale).await?;
-    let turns = control
-        .parts
-        .raft
-        .state()
-        .turns(limit, |turn| !open || turn.closed.is_none());
-    Ok(Json(view::Turns {
-        turns: turns.iter().map(Into::into).collect(),
-    }))
+    let mut turns = Vec::new();
+    let mut add = |site, all: &mut dyn DoubleEndedIterator<Item = &Turn>| {
+        let wanted = all.rev().filter(|turn| !open || turn.closed.is_none());
+        turns.extend(
+            wanted
+                .take(limit)
+                .map(|turn| view::TurnView::at(&site, turn)),
+        );
+    };
+    control.parts.raft.state().read(|state| {
+        add(state.site().clone(), &mut state.turns());
+        if let Some(partner) = state.partner() {
+            add(partner.site.clone(), &mut state.partner_turns());
+        }
+    });
+    turns.sort_by_key(|turn| std::cmp::Reverse(turn.turn));
+    turns.truncate(limit);
+    Ok(Json(view::Turns { turns }))
 }

@@ -51,7 +51,7 @@ impl Control {
         let (was, deployment) = loop {
             let config = self.current().await?;
             let deployment = wanted(&config)?;
-            let was = config.deployments.get(&deployment.id).cloned();
+            let was = config.any_deployment(&deployment.id).cloned();
             let command = match was.clone() {
                 Some(was) => Command::Redeploy {
                     was,
@@ -84,7 +84,7 @@ impl Control {
 fn scaled(id: &DeploymentId, order: &Scale, config: &Config) -> Result<Deployment, Error> {
     // The name may be an alias.
     let id = config.aliases.get(id).unwrap_or(id);
-    let was = config.deployments.get(id);
+    let was = config.any_deployment(id);
     let was = was.ok_or_else(|| {
         Error::NotFound(format!("there is no deployment {id}; see izar models list"))
     })?;

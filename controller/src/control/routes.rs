@@ -12,7 +12,7 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, backup, deploy, drain, explain, gpus, keys, listings, models,
-    peers, redeploy, revocations, storage, tenants, usage,
+    peers, redeploy, revocations, sites, storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -29,7 +29,9 @@ pub fn all(control: &Arc<Control>) -> Router {
         .merge(needs(Some(Role::Security), security()))
         .merge(needs(
             Some(Role::Audit),
-            Router::new().route("/v1/acts", get(acts::list)),
+            Router::new()
+                .route("/v1/acts", get(acts::list))
+                .route("/v1/sites/audit", get(sites::audit)),
         ))
         .fallback(unknown)
         .method_not_allowed_fallback(unknown)
@@ -49,6 +51,8 @@ fn reading() -> Routes {
         .route("/v1/requests", get(listings::requests))
         .route("/v1/turns", get(listings::turns))
         .route("/v1/peers", get(peers::peers))
+        .route("/v1/sites", get(sites::overview))
+        .route("/v1/sites/comparison", get(sites::compare))
         .route("/v1/gpus", get(gpus::list))
         .route("/v1/projects/{name}/contexts", get(usage::contexts))
         .route("/v1/erasures", get(storage::progress))
@@ -79,6 +83,8 @@ fn system() -> Routes {
         .route("/v1/agents/{name}", delete(agents::forget_agent))
         .route("/v1/agents/{name}/standing", put(agents::set_standing))
         .route("/v1/gpus/release", post(gpus::release))
+        .route("/v1/sites/{name}/lost", post(sites::declare_lost))
+        .route("/v1/sites/drill", post(sites::drill))
         .route("/v1/drain", post(drain::drain))
         .route("/v1/undrain", post(drain::undrain))
 }

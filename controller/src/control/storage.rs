@@ -16,6 +16,7 @@ use super::error::Error;
 use super::{Control, Shared};
 use crate::backup::take::{Given, give};
 use crate::backup::{erasures, tenant};
+use crate::sites::{protocol::Question, report};
 use crate::state::command::{Command, Rejection};
 
 /// The longest pause in an upload.
@@ -39,20 +40,40 @@ pub struct Progress {
     pub log_purged: bool,
     /// It is listed next to the latest backup, if there is one.
     pub listed_with_backups: bool,
+    /// The other site has received it, and all of the above holds there too. True without another site.
+    pub confirmed_by_partner: bool,
 }
 
 /// `GET /v1/erasures`.
 pub(super) async fn progress(Extract(control): Shared) -> Result<Json<Progress>, Error> {
     control.parts.raft.durable().await?;
-    Ok(Json(control.parts.raft.state().read(|state| {
-        Progress {
-            storage_usable: !control.parts.raft.texts().is_impaired(),
+    let mut progress = control.erasure_progress();
+    if control.partner().is_ok() {
+        let answers = control
+            .parts
+            .sites
+            .inquire::<Progress>(Question::Erasures)
+            .await;
+        let is_complete = |(_, there): &(_, Progress)| {
+            there.storage_usable && there.log_purged && there.listed_with_backups
+        };
+        progress.confirmed_by_partner &= !answers.is_empty() && answers.iter().all(is_complete);
+    }
+    Ok(Json(progress))
+}
+
+impl Control {
+    /// How far erasures have got, without asking the other site.
+    pub(super) fn erasure_progress(&self) -> Progress {
+        self.parts.raft.state().read(|state| Progress {
+            storage_usable: !self.parts.raft.texts().is_impaired(),
             log_purged: state.purged() >= state.last_erasure(),
             listed_with_backups: state
                 .last_backup()
                 .is_none_or(|backup| backup.applied >= state.last_erasure()),
-        }
-    })))
+            confirmed_by_partner: report::pending_erasures(state) == 0,
+        })
+    }
 }
 
 /// `GET /v1/backup/erasures`: the sealed list.

@@ -13,6 +13,7 @@ use super::orders::{in_range, read};
 use super::policy::{self, Changes};
 use crate::calendar;
 use crate::state::command::Command;
+use crate::state::sites::Replication;
 use crate::state::tenants::{DEADLINE_LIMIT_MS, DEFAULT, WEIGHT_LIMIT};
 use crate::state::{Config, Project, Tenant};
 
@@ -30,6 +31,7 @@ struct PutTenant {
     context_mib: Option<u32>,
     /// An absolute path, or `default` for the data directory.
     storage: Option<String>,
+    replicated: Option<Replication>,
 }
 
 /// Missing fields stay unchanged, or get their default in a new project.
@@ -40,6 +42,7 @@ struct PutProject {
     class: Option<Class>,
     deadline_ms: Option<u32>,
     available: Option<bool>,
+    replicated: Option<Replication>,
     #[serde(default)]
     policy: Changes,
 }
@@ -51,6 +54,7 @@ pub async fn put_tenant(
 ) -> Result<Json<Tenant>, Error> {
     let id = TenantId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let order: PutTenant = read(body).await?;
+    control.check_replicated(order.replicated)?;
     let config = control.current().await?;
     let mut tenant = config
         .tenants
@@ -73,6 +77,7 @@ pub async fn put_tenant(
     if let Some(storage) = order.storage {
         tenant.storage = tokio::task::block_in_place(|| check_storage(storage))?;
     }
+    tenant.replicated = order.replicated.unwrap_or(tenant.replicated);
     control.order(Command::PutTenant(tenant.clone())).await?;
     log::info!(tenant:% = tenant.id, weight = tenant.weight; "tenant changed");
     Ok(Json(tenant))
@@ -85,6 +90,7 @@ pub async fn put_project(
 ) -> Result<Json<Project>, Error> {
     let id = ProjectId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let order: PutProject = read(body).await?;
+    control.check_replicated(order.replicated)?;
     let config = control.current().await?;
     let project = changed_project(id, &order, &config)?;
     control.order(Command::PutProject(project.clone())).await?;
@@ -125,6 +131,7 @@ fn changed_project(id: ProjectId, order: &PutProject, config: &Config) -> Result
     if let Some(available) = order.available {
         project.available = available;
     }
+    project.replicated = order.replicated.unwrap_or(project.replicated);
     project.policy = policy::changed(&project.policy, &order.policy)?;
     Ok(project)
 }

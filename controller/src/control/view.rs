@@ -9,6 +9,7 @@ mod requests;
 
 use std::collections::BTreeMap;
 
+use izar_common::id::SiteId;
 use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId};
 use izar_common::seal::{Pepper, Under};
 use izar_common::wire::peer::Presence;
@@ -144,6 +145,9 @@ pub struct KeyView {
     /// How many secrets are valid: two during a rotation.
     pub secrets: usize,
     pub policy: Policy,
+    /// In the answer to a revocation: the site that has not confirmed it yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_at: Option<SiteId>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -204,6 +208,7 @@ impl KeyView {
             access_key,
             secrets,
             policy: key.policy.clone(),
+            pending_at: None,
         }
     }
 }

@@ -32,6 +32,7 @@ use super::permits::Permit;
 use super::queues::{Pass, Wait};
 use super::variables;
 use crate::queue::BATCH_WAIT;
+use crate::state::sites::Replication;
 use crate::state::turns::{Once, Outcome, Turn};
 
 pub mod inputs;
@@ -155,6 +156,15 @@ impl Admitted {
             Task::Answer => 0,
             Task::Embed(inputs) => inputs.lengths.len(),
         }
+    }
+
+    /// Whether the turn waits for the other site.
+    pub fn replication(&self) -> Replication {
+        let stored = self.pending.as_ref().map(|_| self.caller.stored_turns);
+        self.caller
+            .project
+            .replicated
+            .max(stored.unwrap_or_default())
     }
 
     /// Whether this request begins its turn.

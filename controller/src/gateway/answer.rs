@@ -34,6 +34,7 @@ use super::queues::{Pass, Wait};
 use super::running::{self, Details, Listed, Stage};
 use super::trace::{self, EventKind};
 use crate::agents::{JobStream, NoPlace};
+use crate::state::sites::Replication;
 use crate::state::turns::Outcome;
 use client::Client;
 use pump::pump;
@@ -180,25 +181,32 @@ async fn run(gateway: Gateway, mut request: Box<Admitted>, mut client: Client) {
         });
     }
 
-    let (ended, usage, recorder) = match begun {
-        Ok((jobs, recorder)) => {
-            let (ended, usage) = pump(&gateway, &request, &listed, jobs, &mut client).await;
-            (ended, usage, recorder)
-        }
-        Err(Stopped { ended, recorded }) => {
-            if let Ended::Failed(error) = &ended {
-                listed.note(EventKind::Refused {
-                    code: error.row().code.to_owned(),
-                    reason: trace::reason(&error.to_string()),
-                });
+    let (ended, usage, recorder) =
+        match begun {
+            Ok((jobs, recorder)) => {
+                let (ended, usage) =
+                    match record::replicate(&gateway, request.arrival.turn, request.replication())
+                        .await
+                    {
+                        Ok(()) => pump(&gateway, &request, &listed, jobs, &mut client).await,
+                        Err(error) => (Ended::Failed(error), Usage::default()),
+                    };
+                (ended, usage, recorder)
             }
-            let recorder = match recorded {
-                true => Recorder::Here,
-                false => Recorder::Elsewhere,
-            };
-            (ended, Usage::default(), recorder)
-        }
-    };
+            Err(Stopped { ended, recorded }) => {
+                if let Ended::Failed(error) = &ended {
+                    listed.note(EventKind::Refused {
+                        code: error.row().code.to_owned(),
+                        reason: trace::reason(&error.to_string()),
+                    });
+                }
+                let recorder = match recorded {
+                    true => Recorder::Here,
+                    false => Recorder::Elsewhere,
+                };
+                (ended, Usage::default(), recorder)
+            }
+        };
     if let Some(pass) = request.pass.take() {
         match &ended {
             Ended::Finished { .. } => pass.finish(Some(usage)),
@@ -251,6 +259,7 @@ async fn end(
         Recorder::Here if !listed.is_current() => Recorder::Resumed,
         recorder => recorder,
     };
+    let replication = request.replication();
     // A client that sees the end of its answer can rely on the turn being in its context.
     let mut recorded = false;
     let (outcome, is_stored) = (ended.outcome(usage), request.pending.is_some());
@@ -264,10 +273,19 @@ async fn end(
         }
     }
     let (outcome, name) = (ended.outcome(usage), ended.name());
-    if !recorded && recorder == Recorder::Here && is_awaited(&request, &ended, is_stored) {
+    if !recorded && recorder == Recorder::Here && is_awaited(gateway, &request, &ended, is_stored) {
         recorded = try_record_end(gateway, &request, &outcome).await;
     }
 
+    if replication != Replication::Async && matches!(ended, Ended::Finished { .. }) {
+        if recorder == Recorder::Elsewhere {
+            Box::pin(repeat::settle(gateway, &request, outcome.clone())).await;
+        }
+        if let Err(error) = record::replicate_end(gateway, request.arrival.turn, replication).await
+        {
+            ended = Ended::Failed(error);
+        }
+    }
     // The key's place is free before the client knows that its answer has ended.
     request.permit = None;
     let unsent = match ended {
@@ -313,13 +331,15 @@ async fn end(
 
 /// Whether the client's next request depends on this end being recorded. A repeated request must
 /// know what computed the answer; others need the turn's place in a quota, or its context.
-fn is_awaited(request: &Admitted, ended: &Ended, is_stored: bool) -> bool {
+fn is_awaited(gateway: &Gateway, request: &Admitted, ended: &Ended, is_stored: bool) -> bool {
+    let is_replicated = request.replication() != Replication::Async
+        && !gateway.provisional.holds(request.arrival.turn);
     let policies = request.caller.policies();
     let holds_place = policies
         .iter()
         .any(|policy| policy.concurrent_requests.is_some());
     match ended {
-        Ended::Finished { .. } => holds_place || request.claim.repeatable(),
+        Ended::Finished { .. } => holds_place || request.claim.repeatable() || is_replicated,
         Ended::Gone | Ended::Failed(Error::Unavailable { .. }) => false,
         Ended::Failed(_) => holds_place || is_stored,
     }
@@ -396,10 +416,32 @@ where
 
 /// Makes this controller responsible for a turn and continues its answer.
 async fn take_over(gateway: &Gateway, request: &Admitted) -> Result<Begun, Stopped> {
+    if record::is_foreign(gateway, request.arrival.turn) {
+        return Box::pin(adopt(gateway, request)).await;
+    }
     record_begin(gateway, request).await?;
     let resumed = (0..request.choices).map(|choice| resume(gateway, request, choice));
     let placed: Result<_, NoPlace> = future::join_all(resumed).await.into_iter().collect();
     let placed = placed.map_err(|no_place| Stopped::failed(no_place.into(), true))?;
+    Ok((placed, Recorder::Here))
+}
+
+/// Continues a turn of the other site. Its tokens are not here, so the answer is computed from the start,
+/// and with other numerics it might not match what the client has.
+async fn adopt(gateway: &Gateway, request: &Admitted) -> Result<Begun, Stopped> {
+    let resumed = (0..request.choices).map(|choice| resume(gateway, request, choice));
+    let placed: Result<Vec<_>, NoPlace> = future::join_all(resumed).await.into_iter().collect();
+    let placed = placed.map_err(|no_place| Stopped::failed(no_place.into(), false))?;
+    let has_begun = request.cursor.events.iter().any(|events| *events > 0);
+    if has_begun
+        && placed
+            .iter()
+            .any(|job| job.numerics != request.cursor.numerics)
+    {
+        return Err(Stopped::failed(Error::UnknownStream, false));
+    }
+
+    record_begin(gateway, request).await?;
     Ok((placed, Recorder::Here))
 }
 

@@ -12,6 +12,7 @@ use super::error::Error;
 use crate::state::command::Command;
 use crate::state::nonces::Nonce;
 use crate::state::policy::{Operation, Policy};
+use crate::state::sites::{Refusal, Replication};
 use crate::state::{Config, Credential, Key, KeyStatus, Project};
 
 /// The longest key that is hashed. Ours have about 50 bytes.
@@ -27,6 +28,8 @@ pub struct Caller {
     pub key: Key,
     /// The tenant's time zone.
     pub time_zone: String,
+    /// Whether the tenant's stored turns wait for the other site.
+    pub stored_turns: Replication,
     /// The nonce of a signed request, until it is used up.
     pub nonce: Option<Nonce>,
 }
@@ -34,12 +37,13 @@ pub struct Caller {
 impl Caller {
     /// The caller with this key, if the key is active.
     pub fn of(id: &KeyId, config: &Config) -> Result<Self, Error> {
+        check_caught_up(config)?;
         let key = config
             .keys
             .get(id)
             .filter(|key| key.status == KeyStatus::Active)
             .ok_or(Error::WrongKey)?;
-        let project = config.projects.get(&key.project).ok_or(Error::WrongKey)?;
+        let project = config.project_of(key).ok_or(Error::WrongKey)?;
         let tenant = config.tenants.get(&project.tenant).ok_or(Error::WrongKey)?;
         Ok(Self {
             tenant: tenant.id.clone(),
@@ -47,6 +51,7 @@ impl Caller {
             project: project.clone(),
             key: key.clone(),
             time_zone: tenant.time_zone.clone(),
+            stored_turns: tenant.replicated,
             nonce: None,
         })
     }
@@ -96,9 +101,18 @@ impl Caller {
 
 /// Finds the caller that an API key belongs to.
 pub fn authenticate(secret: &str, pepper: &Pepper, config: &Config) -> Result<Caller, Error> {
+    check_caught_up(config)?;
     let find = |pepper: &Pepper| config.keys_by_hash.get(&pepper.keyed_hash(secret));
     let key = pepper.accepted().find_map(find).ok_or(Error::WrongKey)?;
     Caller::of(key, config)
+}
+
+/// A site that is catching up cannot know which keys are valid.
+fn check_caught_up(config: &Config) -> Result<(), Refusal> {
+    match config.is_catching_up {
+        true => Err(Refusal::CatchingUp),
+        false => Ok(()),
+    }
 }
 
 /// The command that stores a key's hash under the current pepper, if it is still under the previous
@@ -146,6 +160,7 @@ mod tests {
             ProjectId::new("desk").unwrap(),
         );
         let key = Key {
+            tenant: "default".parse().unwrap(),
             id: KeyId::new("k1").unwrap(),
             project: project.clone(),
             credential: Credential::Bearer {

@@ -14,6 +14,7 @@ use super::permits::Busy;
 use crate::raft::Unavailable;
 use crate::scheduler::NoPlace;
 use crate::state::command::Rejection;
+use crate::state::sites::Refusal;
 
 /// A message lists at most this many models.
 const LISTED: usize = 50;
@@ -146,7 +147,8 @@ pub enum Error {
     Unavailable { reason: String },
     #[error(
         "no stream can be resumed from this event id: it is unknown or too old, belongs to another \
-         API key, or the request has changed; to start over, send the request without the id"
+         API key, or the request, the model or its numerics have changed; to start over, \
+         send the request without the id"
     )]
     UnknownStream,
     #[error(
@@ -512,6 +514,14 @@ impl From<Unavailable> for Error {
     }
 }
 
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        Error::Unavailable {
+            reason: refusal.to_string(),
+        }
+    }
+}
+
 impl From<QueryRejection> for Error {
     fn from(rejection: QueryRejection) -> Self {
         Error::Invalid {
@@ -534,6 +544,7 @@ impl From<Rejection> for Error {
                 reason: exceeded.to_string(),
                 retry_after_s: 1,
             },
+            Rejection::Sites(refusal) => refusal.into(),
             Rejection::UsedNonce => Error::Replayed,
             Rejection::OldNonce { now_ms } => Error::Skewed { now_ms },
             Rejection::UnknownContext(_) => Error::UnknownContext,

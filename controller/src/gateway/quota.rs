@@ -6,10 +6,11 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use super::Gateway;
 use super::auth::Caller;
 use super::error::Error;
+use crate::calendar::Today;
 use crate::reports::{self, Period, UsageLine};
 use crate::state::command::Rejection;
 use crate::state::quota::Exceeded;
-use crate::state::usage::{Account, Day};
+use crate::state::usage::Account;
 
 /// The limit, what remains of it, and when it resets: for calls, then for tokens.
 pub const HEADERS: [[HeaderName; 3]; 2] = [
@@ -26,16 +27,16 @@ pub const HEADERS: [[HeaderName; 3]; 2] = [
 ];
 
 /// The caller's current day, and the seconds until it ends.
-pub fn today(gateway: &Gateway, caller: &Caller) -> (Day, u32) {
+pub fn today(gateway: &Gateway, caller: &Caller) -> (Today, u32) {
     let now_ms = gateway.raft.clock().now().ms();
     let today = gateway.calendar.today(&caller.time_zone, now_ms);
     let left_s = today.span_ms.end.saturating_sub(now_ms).div_ceil(1000);
-    (today.day, left_s as u32)
+    (today, left_s as u32)
 }
 
 /// Adds the daily quotas to a response: the key's or the project's, whichever has less left.
 pub fn write_headers(gateway: &Gateway, caller: &Caller, headers: &mut HeaderMap) {
-    let (day, left_s) = today(gateway, caller);
+    let (Today { day, .. }, left_s) = today(gateway, caller);
     let accounts = Account::both(&caller.key.id, &caller.project.id);
     let spent = gateway
         .raft

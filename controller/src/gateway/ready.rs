@@ -13,6 +13,7 @@ use crate::prefixes::Prefixes;
 use crate::raft::Leadership;
 use crate::scheduler;
 use crate::state::Config;
+use crate::state::sites::Refusal;
 
 /// The response of `/readyz`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -85,6 +86,10 @@ pub fn readiness(
             }
             Err(no_place) => reasons.push(no_place.to_string()),
         }
+    }
+    if config.is_catching_up {
+        deployments.clear();
+        reasons.push(Refusal::CatchingUp.to_string());
     }
     let ready = leadership.leader.is_some() && !deployments.is_empty();
     Readiness {

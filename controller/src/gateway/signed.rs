@@ -121,10 +121,13 @@ async fn export_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> 
     let mut memory = gateway
         .memory
         .open(&taken.caller.tenant, &taken.caller.key.id);
-    for past in contexts::read(&gateway, &chain, &mut memory).await? {
+    let pasts = contexts::read(&gateway, &chain, &mut memory).await?;
+    for (past, exchange) in pasts.into_iter().zip(&chain) {
         for said in past.messages {
-            messages
-                .push(json!({"role": said.role, "content": said.content, "request_id": past.turn}));
+            messages.push(json!({
+                "role": said.role, "content": said.content,
+                "request_id": past.turn, "parent_id": exchange.link.parent,
+            }));
         }
     }
     Ok(json!({"context_id": id.to_string(), "messages": messages}))

@@ -18,6 +18,7 @@ use super::fatal;
 use super::inbox::Inbox;
 use super::keeper::Lot;
 use super::proposer::Unsettled;
+use super::tail::Tail;
 use crate::state::audit::Frames;
 use crate::state::command::{Batch, Origin};
 use crate::state::level::Program;
@@ -37,6 +38,7 @@ const LOCKED: usize = 16;
 pub struct Applier {
     pub state: Shared,
     pub texts: Texts,
+    pub tail: Arc<Tail>,
     pub config: watch::Sender<Arc<Config>>,
     pub applied: watch::Sender<u64>,
     pub unsettled: Arc<Unsettled>,
@@ -75,6 +77,7 @@ impl Applier {
             .map(batch_of)
             .collect::<anyhow::Result<Vec<_>>>()?;
         let mut results = Vec::with_capacity(batches.len());
+        let mut acknowledged = None;
         let (compacted, purged, latest, config, level) = self.state.write(|state| {
             let config_before = state.config_index();
             for (entry, batch) in entries.iter().zip(&batches) {
@@ -87,6 +90,7 @@ impl Applier {
             for (_, result) in &results {
                 self.texts.stage(&result.texts);
             }
+            acknowledged = state.partner().map(|partner| partner.trail_acknowledged);
             let config = (state.config_index() != config_before).then(|| state.config_snapshot());
             (
                 state.compacted(),
@@ -110,6 +114,7 @@ impl Applier {
             changes: Vec::new(),
             audit: Frames::default(),
         };
+        let wakes_link = results.iter().any(|(_, result)| result.wakes_link);
         let mut texts = Vec::new();
         for (batch, result) in results {
             self.clock.see(batch.at);
@@ -121,6 +126,12 @@ impl Applier {
             for record in &result.audit {
                 write.audit.push(record);
             }
+        }
+        if let Some(acknowledged) = acknowledged {
+            self.tail.extend(&write.audit, acknowledged);
+        }
+        if wakes_link {
+            self.tail.wakes.send_replace(());
         }
         Ok(Lot {
             write,
@@ -182,6 +193,7 @@ mod tests {
             state: Shared::new(State::new("east".parse().unwrap())),
             config: watch::Sender::new(Arc::default()),
             applied: watch::Sender::new(0),
+            tail: Arc::default(),
             unsettled: Arc::default(),
             origin: origin.clone(),
             clock: Arc::default(),

@@ -204,6 +204,7 @@ mod tests {
 
     fn options(dir: &Path) -> Options {
         Options {
+            partner: None,
             data_dir: dir.join("data"),
             cluster: "bank".parse().unwrap(),
             site: "east".parse().unwrap(),

@@ -430,6 +430,7 @@ mod tests {
             address: format!("127.0.0.1:{id}").parse().unwrap(),
         };
         Options {
+            partner: None,
             data_dir: dir.join("data"),
             cluster: "bank".parse().unwrap(),
             site: "east".parse().unwrap(),

@@ -21,6 +21,7 @@ use super::net::Net;
 use super::node::{Node, Times};
 use super::proposer::{self, Proposer, Unsettled, Waiting};
 use super::reads::{self, Answer, Reads};
+use super::tail::Tail;
 use super::writer::{self, LoggedCommit};
 use super::{
     AUDIT_DIR, Driver, Durable, LOG_FILE, Leadership, Options, Raft, STATE_FILE, fatal, keeper,
@@ -120,6 +121,7 @@ struct Published {
     config: watch::Receiver<Arc<Config>>,
     leadership: watch::Receiver<Leadership>,
     applied: watch::Receiver<u64>,
+    tail: Arc<Tail>,
     answers: watch::Receiver<Answer>,
     compactable: watch::Receiver<u64>,
     replicated: watch::Receiver<u64>,
@@ -233,7 +235,9 @@ fn start_threads(
         replicated: replicated_tx,
         behind: behind_tx,
     };
+    let tail = Arc::new(Tail::default());
     let applier = Applier {
+        tail: tail.clone(),
         state: common.state.clone(),
         texts: common.texts.clone(),
         config: config_tx,
@@ -271,6 +275,7 @@ fn start_threads(
             config,
             leadership,
             applied,
+            tail,
             answers,
             compactable,
             replicated,
@@ -301,6 +306,7 @@ fn start_tasks(
         config,
         leadership,
         applied,
+        tail,
         answers,
         compactable,
         replicated,
@@ -352,6 +358,7 @@ fn start_tasks(
         state,
         applied,
         texts,
+        tail,
         durable,
         behind,
         origin,

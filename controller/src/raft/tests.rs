@@ -106,6 +106,7 @@ impl Group {
 
     fn options(&self, index: usize) -> Options {
         Options {
+            partner: None,
             data_dir: self.dir.path().join(format!("data{index}")),
             cluster: name("bank"),
             site: self.site.clone(),
@@ -241,6 +242,7 @@ fn key(id: &str) -> Command {
     let secret_hash = izar_common::blob::hash(id.as_bytes());
     let (project, note, pepper) = (name("default"), String::new(), Hash([0; 32]));
     Command::CreateKey(Key {
+        tenant: "default".parse().unwrap(),
         id: name(id),
         project,
         credential: Credential::Bearer {

@@ -115,6 +115,7 @@ impl State {
                         .find(|old| (old.role, &old.node) == (new.role, &new.node))
                 )
             }
+            Command::Sites(_) => json!({"partner_lost": self.is_partner_lost()}),
             Command::NoteBackup(_) => json!(self.last_backup),
             Command::Erase {
                 project,

@@ -1,7 +1,8 @@
 //! The audit trail: who did what and when. It never contains a prompt, an answer or a key.
 //!
 //! A record is one frame, `length u32 | crc32 u32 | JSON` (big-endian), in an append-only segment
-//! that `store` keeps.
+//! that `store` keeps. In an envelope, the JSON is followed by a newline and frames from the other
+//! site.
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::RepairOutcome;
@@ -14,12 +15,16 @@ use super::acts::Act;
 use super::last_backup::LastBackup;
 use super::policy::Policy;
 use super::repairs::OpenRepair;
+use super::sites::decisions::{Conflict, Subject};
+use super::sites::{Drill, Life, losses::Loss};
 use super::turns::{Opening, Outcome};
 use super::{Project, Standing, Tenant};
 
 /// Largest record that is accepted when a segment is read. Openings have about 700 bytes; an act
 /// holds two versions of what an admin request can carry.
-pub const RECORD_LIMIT: usize = 1 << 20;
+pub const RECORD_LIMIT: usize = 2 * ENVELOPE_BYTES;
+/// The most bytes of frames in an envelope.
+pub const ENVELOPE_BYTES: usize = 2 << 20;
 /// Length and checksum before a record's JSON.
 const HEADER_BYTES: usize = 8;
 
@@ -148,6 +153,39 @@ pub enum Event {
     CertificatesRevoked {
         revocation: Revocation,
     },
+    /// Records of the other site, byte for byte. It is not one of this site's records: it is never sent
+    /// back, and it carries the number of the next one without using it up.
+    Envelope {
+        life: Life,
+        #[serde(skip)]
+        frames: Vec<u8>,
+    },
+    /// The other site is new, or was restored.
+    PartnerMet {
+        site: SiteId,
+        life: Life,
+    },
+    /// The other site had not acknowledged this turn's last record when its client was answered.
+    TurnUnacknowledged {
+        turn: TurnId,
+    },
+    /// Turns wait for the other site again.
+    PartnerCaughtUp,
+    /// A site was declared lost, or has come back.
+    SiteLoss {
+        loss: Loss,
+    },
+    Conflict {
+        subject: Subject,
+        conflict: Box<Conflict>,
+    },
+    /// The digests of the sites differed twice in a row, so rows were sent again.
+    SitesDiffered {
+        buckets: u64,
+    },
+    DrillPlanned {
+        drill: Drill,
+    },
 }
 
 /// An event and its number: `seq` counts the records of a site without a gap.
@@ -219,6 +257,10 @@ pub fn encode(record: &Record, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0; HEADER_BYTES]);
     serde_json::to_writer(&mut *out, record)
         .expect("a record has only string keys and writing to memory succeeds");
+    if let Event::Envelope { frames, .. } = &record.what {
+        out.push(b'\n');
+        out.extend_from_slice(frames);
+    }
     let json = &out[start + HEADER_BYTES..];
     let (length, crc) = (
         (json.len() as u32).to_be_bytes(),
@@ -228,67 +270,115 @@ pub fn encode(record: &Record, out: &mut Vec<u8>) {
     out[start + 4..start + HEADER_BYTES].copy_from_slice(&crc);
 }
 
+/// A frame whose checksum is right.
+#[derive(Debug, Clone, Copy)]
+pub struct Frame<'a> {
+    /// The whole frame.
+    pub bytes: &'a [u8],
+    /// Where it begins in its segment.
+    pub at: usize,
+}
+
+impl<'a> Frame<'a> {
+    pub fn payload(&self) -> &'a [u8] {
+        &self.bytes[HEADER_BYTES..]
+    }
+
+    /// Compact JSON has no newline, so this needs no parsing.
+    pub fn is_envelope(&self) -> bool {
+        self.payload().contains(&b'\n')
+    }
+
+    pub fn record(&self) -> Result<Record, Error> {
+        let mut parser = serde_json::Deserializer::from_slice(self.payload()).into_iter::<Record>();
+        let mut record = parser
+            .next()
+            .and_then(Result::ok)
+            .ok_or(Error::Damaged(self.at))?;
+        if let Event::Envelope { frames, .. } = &mut record.what {
+            *frames = self
+                .payload()
+                .get(parser.byte_offset() + 1..)
+                .unwrap_or_default()
+                .to_vec();
+        }
+        Ok(record)
+    }
+
+    fn place(&self) -> Result<Place, Error> {
+        let Record { seq, at, .. } = self.record()?;
+        Ok(Place {
+            seq,
+            ms: at.ms(),
+            end: self.at + self.bytes.len(),
+        })
+    }
+}
+
+/// Returns the frames of a segment, up to the first error.
+pub fn frames(segment: &[u8]) -> impl Iterator<Item = Result<Frame<'_>, Error>> {
+    let mut next = Some(0);
+    std::iter::from_fn(move || {
+        let at = next.filter(|at| *at < segment.len())?;
+        let end = end_of(segment, at);
+        next = end.clone().ok();
+        Some(end.map(|end| Frame {
+            bytes: &segment[at..end],
+            at,
+        }))
+    })
+}
+
 /// Reads all records of a segment.
 pub fn decode(segment: &[u8]) -> Result<Vec<Record>, Error> {
-    let mut records = Vec::new();
-    let mut at = 0;
-    while at < segment.len() {
-        let (json, end) = frame(segment, at)?;
-        records.push(serde_json::from_slice(json).map_err(|_| Error::Damaged(at))?);
-        at = end;
-    }
-    Ok(records)
+    frames(segment).map(|frame| frame?.record()).collect()
 }
 
 /// Reads the administrative acts of a segment, without decoding the many records of turns.
 pub fn acts(segment: &[u8]) -> Result<Vec<Record>, Error> {
-    let (mut records, mut at) = (Vec::new(), 0);
-    while at < segment.len() {
-        let (json, end) = frame(segment, at)?;
-        if std::str::from_utf8(json).is_ok_and(|json| json.contains(r#""event":"administered""#)) {
-            records.push(serde_json::from_slice(json).map_err(|_| Error::Damaged(at))?);
-        }
-        at = end;
-    }
-    Ok(records)
+    let is_act = |frame: &Frame<'_>| {
+        std::str::from_utf8(frame.payload())
+            .is_ok_and(|json| json.contains(r#""event":"administered""#))
+    };
+    frames(segment)
+        .filter(|frame| frame.as_ref().map_or(true, is_act))
+        .map(|frame| frame?.record())
+        .collect()
 }
 
 /// Returns the places of a segment's first and last record, if it has any. Decodes only these two.
 pub fn ends(segment: &[u8]) -> Result<Option<(Place, Place)>, Error> {
-    let (mut last, mut at) = (0, 0);
-    while at < segment.len() {
-        last = at;
-        at = frame(segment, at)?.1;
-    }
-    Ok(if at == 0 {
-        None
-    } else {
-        Some((place(segment, 0)?, place(segment, last)?))
-    })
+    let Some(frame) = frames(segment).last().transpose()? else {
+        return Ok(None);
+    };
+    let mut last = frame.place()?;
+    last.seq -= u64::from(frame.is_envelope());
+    Ok(first(segment)?.map(|first| (first, last)))
 }
 
 /// Returns the place of the first record; `begin` is the beginning of a segment.
 pub fn first(begin: &[u8]) -> Result<Option<Place>, Error> {
-    if begin.is_empty() {
-        Ok(None)
-    } else {
-        place(begin, 0).map(Some)
+    frames(begin).next().map(|frame| frame?.place()).transpose()
+}
+
+/// Compresses frames for the other site.
+pub fn pack(frames: &[u8]) -> Vec<u8> {
+    lz4_flex::compress_prepend_size(frames)
+}
+
+/// Undoes [`pack`], for at most [`ENVELOPE_BYTES`]. No bytes mean no frames.
+pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, Error> {
+    match lz4_flex::block::uncompressed_size(packed) {
+        _ if packed.is_empty() => Ok(Vec::new()),
+        Ok((size, block)) if size <= ENVELOPE_BYTES => {
+            lz4_flex::decompress(block, size).map_err(|_| Error::Damaged(0))
+        }
+        _ => Err(Error::Damaged(0)),
     }
 }
 
-fn place(segment: &[u8], at: usize) -> Result<Place, Error> {
-    let (json, end) = frame(segment, at)?;
-    let Record { seq, at: time, .. } =
-        serde_json::from_slice(json).map_err(|_| Error::Damaged(at))?;
-    Ok(Place {
-        seq,
-        ms: time.ms(),
-        end,
-    })
-}
-
-/// Returns the JSON of the record that begins at `at`, and where the next frame begins.
-fn frame(segment: &[u8], at: usize) -> Result<(&[u8], usize), Error> {
+/// Checks the frame that begins at `at`, and returns where it ends.
+fn end_of(segment: &[u8], at: usize) -> Result<usize, Error> {
     let header = segment[at..]
         .first_chunk::<HEADER_BYTES>()
         .ok_or(Error::Truncated(at))?;
@@ -304,7 +394,7 @@ fn frame(segment: &[u8], at: usize) -> Result<(&[u8], usize), Error> {
     if checksum(json) != u32::from_be_bytes([e, f, g, h]) {
         return Err(Error::Damaged(at));
     }
-    Ok((json, end))
+    Ok(end)
 }
 
 #[cfg(test)]

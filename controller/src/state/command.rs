@@ -16,6 +16,7 @@ use super::acts::{Call, Effect};
 use super::background::{Background, Stop};
 use super::contexts::Exchange;
 use super::erasures::Erasure;
+use super::sites::{self, Order, merge::SharedRow};
 use super::{Deployment, Key, Plan, Project, Standing, Tenant};
 use crate::state::last_backup::LastBackup;
 use crate::state::level::{FIRST, Program};
@@ -210,6 +211,9 @@ pub enum Command {
         call: Call,
         effect: Effect,
     },
+    /// Like `ResumeTurn`, for a turn that began at the other site.
+    AdoptTurn(Opening),
+    Sites(Order),
 }
 
 impl Command {
@@ -227,10 +231,16 @@ impl Command {
     }
     /// Whether the command puts a sealed text into the log, even if it is refused.
     pub(super) fn has_text(&self) -> bool {
-        matches!(
-            self,
-            Command::AppendTurn { .. } | Command::Submit { .. } | Command::ImportExchanges(_)
-        )
+        match self {
+            Command::AppendTurn { .. } | Command::Submit { .. } | Command::ImportExchanges(_) => {
+                true
+            }
+            Command::Sites(Order::Merge(shipment)) => shipment
+                .rows
+                .iter()
+                .any(|row| matches!(row, SharedRow::Exchange(..))),
+            _ => false,
+        }
     }
 
     /// Whether the command may wait for the next batch, because no request waits for its reply.
@@ -265,6 +275,7 @@ impl Command {
                 Command::SetPolicy { .. } | Command::PutProject(_) => POLICY,
                 Command::AppendTurn { sealed, .. } | Command::Submit { sealed, .. } => sealed.len(),
                 Command::PutTenant(tenant) => tenant.storage.as_ref().map_or(0, String::len),
+                Command::Sites(order) => order.weight(),
                 Command::RepeatErasures(all) => all.len() * FIXED,
                 Command::ImportExchanges(all) => {
                     all.iter().map(|(_, sealed)| FIXED + sealed.len()).sum()
@@ -416,4 +427,6 @@ pub enum Rejection {
         "the project is at its limit of {limit} background requests without an answer (failed and cancelled ones count until they are deleted)"
     )]
     ManyBackgrounds { limit: u64 },
+    #[error(transparent)]
+    Sites(#[from] sites::Refusal),
 }

@@ -29,6 +29,11 @@ pub struct Config {
 
     // Everything below is computed for the readers by `State::config_snapshot`.
     pub keys_by_hash: HashMap<Hash, KeyId>,
+    /// Deployments that this site does not serve: they are limited to the other site, or their model has not
+    /// arrived. Readers find neither them nor their aliases in the maps above.
+    pub elsewhere: BTreeMap<DeploymentId, Deployment>,
+    /// This site takes no requests until it has its partner's rows.
+    pub is_catching_up: bool,
     /// Deployments whose workers are being replaced by those of another revision.
     pub rolling: BTreeSet<DeploymentId>,
     /// Index of the entry that last changed the configuration; with `incarnation` it orders
@@ -36,6 +41,21 @@ pub struct Config {
     pub applied: u64,
     /// How often the cluster was rebuilt after losing its quorum for good. 1 until then.
     pub incarnation: u64,
+}
+
+impl Config {
+    /// A deployment of either site.
+    pub fn any_deployment(&self, id: &DeploymentId) -> Option<&Deployment> {
+        self.deployments.get(id).or_else(|| self.elsewhere.get(id))
+    }
+
+    /// A key's project, unless it is missing or belongs to another tenant. That happens if both sites create
+    /// a project with the same name.
+    pub fn project_of(&self, key: &Key) -> Option<&Project> {
+        self.projects
+            .get(&key.project)
+            .filter(|project| project.tenant == key.tenant)
+    }
 }
 
 impl State {
@@ -49,13 +69,73 @@ impl State {
                 Credential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
                 Credential::Pair { .. } => None,
             });
+        let is_served = |(_, deployment): &(DeploymentId, Deployment)| {
+            let sites = &deployment.constraints.sites;
+            (sites.is_empty() || sites.contains(self.site()))
+                && self.config.models.contains_key(&deployment.revision)
+        };
+        let (deployments, elsewhere): (BTreeMap<_, _>, _) = self
+            .config
+            .deployments
+            .clone()
+            .into_iter()
+            .partition(is_served);
+        let mut aliases = self.config.aliases.clone();
+        aliases.retain(|alias, to| {
+            deployments.contains_key(to) && !self.config.deployments.contains_key(alias)
+        });
+
         Config {
+            deployments,
+            elsewhere,
+            aliases,
+            is_catching_up: self.is_catching_up(),
             keys_by_hash: bearers.collect(),
             rolling: self.rolling(),
             applied: self.head.config_index,
             incarnation: self.head.incarnation,
             ..self.config.clone()
         }
+    }
+
+    /// Describes the rows that have no effect, because of changes at the other site or rows still under way.
+    pub fn dangling(&self) -> impl Iterator<Item = String> {
+        let config = &self.config;
+        let projects = config
+            .projects
+            .values()
+            .filter(|project| !config.tenants.contains_key(&project.tenant));
+        let keys = config
+            .keys
+            .values()
+            .filter(|key| config.project_of(key).is_none());
+        let deployments = config
+            .deployments
+            .values()
+            .filter(|deployment| !config.models.contains_key(&deployment.revision));
+        let aliases = config
+            .aliases
+            .iter()
+            .filter(|(_, to)| !config.deployments.contains_key(*to));
+        let hidden = config
+            .aliases
+            .keys()
+            .filter(|alias| config.deployments.contains_key(*alias));
+
+        projects
+            .map(|Project { id, tenant, .. }| format!("project {id}: tenant {tenant} is missing"))
+            .chain(keys.map(|key| {
+                format!(
+                    "key {}: tenant {} has no project {}",
+                    key.id, key.tenant, key.project
+                )
+            }))
+            .chain(
+                deployments
+                    .map(|Deployment { id, .. }| format!("deployment {id}: its model is missing")),
+            )
+            .chain(aliases.map(|(alias, to)| format!("alias {alias}: deployment {to} is missing")))
+            .chain(hidden.map(|alias| format!("alias {alias}: a deployment has the same name")))
     }
 
     /// Deployments for which the plan has workers with another revision than the wanted one.

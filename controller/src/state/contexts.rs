@@ -43,12 +43,15 @@ pub struct Exchange {
     pub project: ProjectId,
     pub link: Link,
     pub turn: TurnId,
-    /// Orders the exchanges of a context.
+    /// Orders the exchanges of a context at this site. The last one is its head.
     pub place: u32,
     /// When the context expires if no exchange follows, in Unix milliseconds.
     pub expires_ms: u64,
     /// The size of its sealed text.
     pub bytes: u32,
+    /// The time of the project's latest erasure that was known when the context began. That erasure does
+    /// not cover it, whatever the clocks said.
+    pub after_erasure_ms: u64,
 }
 
 /// All contexts. Everything but `chains` is derived.
@@ -90,7 +93,10 @@ impl Contexts {
             return Err(Rejection::UnknownContext(link.context));
         }
         let is_locked = self.running(link.context).any(|other| other != turn);
-        if !link.branches && (is_locked || chain.last().map(|head| head.turn) != link.parent) {
+        // While a turn runs, only the other site can move the head. The turn then forks the context.
+        let follows_head = chain.last().map(|head| head.turn) == link.parent
+            || self.open.contains(&(link.context, turn));
+        if !link.branches && (is_locked || !follows_head) {
             return Err(Rejection::ContextBusy);
         }
         Ok(chain)
@@ -100,6 +106,10 @@ impl Contexts {
     pub fn holding(&self, project: &ProjectId, turn: TurnId) -> Option<&[Exchange]> {
         let id = self.branches.get(&turn).copied().unwrap_or(ContextId(turn));
         self.chains.get(&(project.clone(), id)).map(Vec::as_slice)
+    }
+
+    pub fn chains(&self) -> impl Iterator<Item = &[Exchange]> {
+        self.chains.values().map(Vec::as_slice)
     }
 
     pub fn texts(&self) -> impl Iterator<Item = (&TenantId, TextId)> {
@@ -147,10 +157,10 @@ impl Contexts {
             .chains
             .remove(&(project.clone(), id))
             .unwrap_or_default();
-        if let Some(head) = chain.last() {
+        let head = chain.last().cloned();
+        if let Some(head) = &head {
             self.by_expiry.remove(&head.expiry());
         }
-
         // A parent always precedes its children.
         let mut removed = BTreeSet::new();
         for exchange in chain {
@@ -162,6 +172,7 @@ impl Contexts {
                     .is_some_and(|parent| removed.contains(&parent))
             {
                 step.delete(&exchange);
+                step.unsend(&exchange);
                 step.erase_text(TextId::exchange(exchange.turn));
                 self.branches.remove(&exchange.turn);
                 removed.insert(exchange.turn);
@@ -169,11 +180,66 @@ impl Contexts {
                 self.push(exchange);
             }
         }
+        // What remains must expire at the same time at both sites.
+        if let Some(head) = head {
+            self.prolong(step, &head);
+        }
         removed
+    }
+
+    /// Adds an exchange from the other site, whose parent is here. It becomes the head only if it continues
+    /// the head.
+    pub fn graft(&mut self, step: &mut Step, exchange: Exchange) {
+        let in_order = match self.pop(&exchange) {
+            Some(head) if exchange.link.parent == Some(head.turn) => vec![head, exchange],
+            Some(head) => vec![
+                Exchange {
+                    place: head.place,
+                    ..exchange
+                },
+                head,
+            ],
+            None => vec![exchange],
+        };
+        let expires_ms = in_order
+            .iter()
+            .fold(0, |latest, one| one.expires_ms.max(latest));
+        for (place, exchange) in (in_order[0].place..).zip(in_order) {
+            let exchange = Exchange {
+                place,
+                expires_ms,
+                ..exchange
+            };
+            step.save(&exchange);
+            self.push(exchange);
+        }
+    }
+
+    /// Keeps the context of an exchange at least as long as the exchange says.
+    pub fn prolong(&mut self, step: &mut Step, exchange: &Exchange) {
+        if let Some(mut head) = self.pop(exchange) {
+            if head.expires_ms < exchange.expires_ms {
+                head.expires_ms = exchange.expires_ms;
+                step.save(&head);
+            }
+            self.push(head);
+        }
+    }
+
+    /// Takes the head off the context of an exchange. The caller must `push` it back.
+    fn pop(&mut self, of: &Exchange) -> Option<Exchange> {
+        let head = self
+            .chains
+            .get_mut(&(of.project.clone(), of.link.context))?
+            .pop()?;
+        self.by_expiry.remove(&head.expiry());
+        self.charge(&head.tenant, -head.cost());
+        Some(head)
     }
 
     fn add(&mut self, step: &mut Step, exchange: Exchange, sealed: &[u8]) {
         step.put_text(&exchange.tenant, TextId::exchange(exchange.turn), sealed);
+        step.send(&exchange);
         step.save(&exchange);
         self.push(exchange);
     }
@@ -201,13 +267,21 @@ impl State {
     /// The exchanges of a context, oldest first, unless it has expired.
     pub fn context(&self, project: &ProjectId, id: ContextId, now_ms: u64) -> Option<&[Exchange]> {
         let chain = self.contexts.chains.get(&(project.clone(), id))?;
-        (chain.last()?.expires_ms > now_ms).then_some(chain)
+        (chain.last()?.expires_ms > now_ms && self.is_readable(chain)).then_some(chain)
     }
 
     /// The tree that contains a turn, unless it has expired.
     pub fn tree(&self, project: &ProjectId, turn: TurnId, now_ms: u64) -> Option<&[Exchange]> {
         let chain = self.contexts.holding(project, turn)?;
-        (chain[0].link.branches && chain.last()?.expires_ms > now_ms).then_some(chain)
+        (chain[0].link.branches && chain.last()?.expires_ms > now_ms && self.is_readable(chain))
+            .then_some(chain)
+    }
+
+    /// Whether a context belongs to its project's tenant. If both sites create a project with the same name,
+    /// the tenant that keeps the name must not read the other tenant's conversations.
+    pub fn is_readable(&self, chain: &[Exchange]) -> bool {
+        let project = self.config.projects.get(&chain[0].project);
+        project.is_some_and(|project| project.tenant == chain[0].tenant)
     }
 
     /// Why [`State::context`] found nothing. A stream shows the id before the first exchange is stored.
@@ -326,14 +400,27 @@ impl State {
         };
         let opening = &turn.opening;
         let link = opening.terms.link.ok_or(Rejection::UnknownTurn(id))?;
-        let head = self.check_link(&opening.project, id, link)?.last();
+        let head = match self.check_link(&opening.project, id, link) {
+            // The other site has finished the same turn.
+            Err(Rejection::TurnExists(_)) if end == End::First => {
+                return self.close_turn(step, id, outcome.clone(), end);
+            }
+            chain => chain?.last(),
+        };
+        let erased_ms = self
+            .erasures
+            .get(&opening.project, None)
+            .map_or(0, |all| all.at_ms);
         let exchange = Exchange {
             tenant: opening.tenant.clone(),
             project: opening.project.clone(),
             link,
             turn: id,
             place: head.map_or(0, |head| head.place + 1),
-            expires_ms: self.expiry_ms(step, &opening.tenant),
+            expires_ms: self
+                .expiry_ms(step, &opening.tenant)
+                .max(head.map_or(0, |head| head.expires_ms)),
+            after_erasure_ms: head.map_or(erased_ms, |head| head.after_erasure_ms),
             bytes: sealed.len() as u32,
         };
         if end == End::Correction {
@@ -381,11 +468,7 @@ impl State {
             return Ok(());
         }
 
-        let is_erased = self
-            .erasures
-            .get(project, None)
-            .is_some_and(|all| link.context.0.ms() < all.at_ms);
-        if is_erased
+        if self.erasures.cover(exchange)
             || exchange.expires_ms <= step.at.ms()
             || self.check_link(project, *turn, *link).is_err()
         {

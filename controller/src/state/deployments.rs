@@ -2,7 +2,9 @@
 //! deployments.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use izar_common::id::SiteId;
 use izar_common::id::{DeploymentId, Hash};
 use izar_common::wire::Wire;
 use izar_common::wire::agent::EngineOptions;
@@ -44,13 +46,15 @@ pub struct Constraints {
     pub labels: BTreeMap<String, String>,
     /// Whether each worker needs an agent of its own.
     pub apart: bool,
+    /// The sites that serve the deployment; empty for all.
+    pub sites: BTreeSet<SiteId>,
 }
 
 /// Another name of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Alias {
-    alias: DeploymentId,
-    deployment: DeploymentId,
+    pub alias: DeploymentId,
+    pub deployment: DeploymentId,
 }
 
 impl Wire for Deployment {
@@ -109,7 +113,9 @@ impl State {
                 limit: u64::from(REPLICA_LIMIT),
             });
         }
-        if self.config.aliases.contains_key(&deployment.id) {
+        // After a merge, a deployment can hide an alias.
+        let is_new = !self.config.deployments.contains_key(&deployment.id);
+        if is_new && self.config.aliases.contains_key(&deployment.id) {
             return Err(Rejection::IsAlias(deployment.id.clone()));
         }
         let deployments = &mut self.config.deployments;

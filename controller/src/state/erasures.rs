@@ -10,12 +10,15 @@ use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use super::command::Rejection;
+use super::contexts::Exchange;
 use super::rows::{self, Replicated};
-use super::turns::Outcome;
 use super::{State, Step, audit};
 
 /// What an erasure counts against its tenant's limit, which thereby limits their number.
 const BYTES: i64 = 200;
+/// How much longer a site with a partner remembers an erasure. During a partition, the partner can keep
+/// the conversation alive, and so can its backups.
+const PARTNER_MS: u64 = 400 * 86_400_000;
 
 /// The record of an erasure. It says nothing about what the texts were.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,13 +40,35 @@ pub(super) struct Erasures {
     by_expiry: BTreeSet<(u64, Name)>,
 }
 
+impl Erasure {
+    /// Whether the context of an exchange began before this erasure.
+    fn follows(&self, exchange: &Exchange) -> bool {
+        exchange.link.context.0.ms().max(exchange.after_erasure_ms) < self.at_ms
+    }
+}
+
 impl Erasures {
     pub fn get(&self, project: &ProjectId, turn: Option<TurnId>) -> Option<&Erasure> {
         self.all.get(&(project.clone(), turn))
     }
 
+    /// Whether an exchange, its parent or its whole context was erased.
+    pub fn cover(&self, exchange: &Exchange) -> bool {
+        let Exchange {
+            project,
+            link,
+            turn,
+            ..
+        } = exchange;
+        let mut turns = [*turn, link.context.0].into_iter().chain(link.parent);
+        turns.any(|turn| self.get(project, Some(turn)).is_some())
+            || self
+                .get(project, None)
+                .is_some_and(|all| all.follows(exchange))
+    }
+
     /// Those that can be forgotten, oldest first.
-    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
+    fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
         let expired = self
             .by_expiry
             .iter()
@@ -84,7 +109,11 @@ impl State {
             tenant,
             project: project.clone(),
             turn: None,
-            at_ms: step.at.ms(),
+            at_ms: step.at.ms().max(
+                self.erasures
+                    .get(project, None)
+                    .map_or(0, |last| last.at_ms + 1),
+            ),
             expires_ms: u64::MAX,
         };
 
@@ -102,12 +131,9 @@ impl State {
             None => {
                 count += self.carry_out(step, &all);
                 // What is left came from a clock that is ahead, or can still be answered.
-                let running = self.turns().filter(|turn| {
-                    !matches!(turn.closed, Some((_, Outcome::Finished { .. })))
-                        && turn.opening.project == *project
-                });
-                let running = running.filter_map(|turn| Some(turn.opening.terms.link?.context.0));
-                self.first_turns(project).chain(running).collect()
+                self.first_turns(project)
+                    .chain(self.unfinished(project))
+                    .collect()
             }
         };
         for turn in turns {
@@ -142,28 +168,82 @@ impl State {
     /// Repeats erasures that were made after the backup from which this state was restored.
     pub(super) fn repeat_erasures(&mut self, step: &mut Step, erasures: &[Erasure]) {
         for erasure in erasures {
-            let Erasure { project, turn, .. } = erasure.clone();
-            if self
-                .erasures
-                .get(&project, turn)
-                .is_none_or(|known| known.at_ms < erasure.at_ms)
+            self.merge_erasure(step, erasure);
+            step.send(erasure);
+        }
+    }
+
+    /// Carries out an erasure from the other site or from next to a backup. The later times win.
+    pub(super) fn merge_erasure(&mut self, step: &mut Step, theirs: &Erasure) {
+        let merged = self.merged_erasure(theirs);
+        let Erasure { project, turn, .. } = merged.clone();
+        if self.erasures.get(&project, turn) == Some(&merged) {
+            return;
+        }
+        let mut count = self.carry_out(step, &merged);
+        if merged == *theirs {
+            step.unsend(theirs);
+        }
+
+        if turn.is_none() {
+            // First turns that are still running here would be stored later.
+            let is_unstored = |first: &TurnId| {
+                first.ms() < merged.at_ms && self.contexts.holding(&project, *first).is_none()
+            };
+            let expires_ms = self.expiry_ms(step, &merged.tenant);
+            for first in self
+                .unfinished(&project)
+                .filter(is_unstored)
+                .collect::<Vec<_>>()
             {
-                let count = self.carry_out(step, erasure);
-                self.audit(
+                count += self.carry_out(
                     step,
-                    audit::Event::Erased {
-                        project,
-                        turn,
-                        count,
+                    &Erasure {
+                        turn: Some(first),
+                        expires_ms,
+                        ..merged.clone()
                     },
                 );
             }
         }
+        self.audit(
+            step,
+            audit::Event::Erased {
+                project,
+                turn,
+                count,
+            },
+        );
+    }
+
+    fn merged_erasure(&self, new: &Erasure) -> Erasure {
+        let old = self.erasures.get(&new.project, new.turn).unwrap_or(new);
+        Erasure {
+            tenant: (&old.tenant).max(&new.tenant).clone(),
+            at_ms: old.at_ms.max(new.at_ms),
+            expires_ms: old.expires_ms.max(new.expires_ms),
+            ..new.clone()
+        }
+    }
+
+    /// The first turns of a project's contexts in which a turn can still be answered.
+    fn unfinished(&self, project: &ProjectId) -> impl Iterator<Item = TurnId> {
+        let running = self
+            .turns()
+            .filter(move |turn| !turn.is_finished() && turn.opening.project == *project);
+        running.filter_map(|turn| Some(turn.opening.terms.link?.context.0))
+    }
+
+    /// The erasures that can be forgotten, oldest first.
+    pub(super) fn expired_erasures(&self, now_ms: u64) -> impl Iterator<Item = Name> {
+        let longer_ms = self.partner().map_or(0, |_| PARTNER_MS);
+        self.erasures.expired(now_ms.saturating_sub(longer_ms))
     }
 
     pub(super) fn forget_erasure(&mut self, step: &mut Step, name: Name) {
         if let Some(erasure) = self.erasures.all.remove(&name) {
             step.delete(&erasure);
+            step.unsend(&erasure);
             self.erasures.by_expiry.remove(&(erasure.expires_ms, name));
             self.contexts.charge(&erasure.tenant, -BYTES);
         }
@@ -171,12 +251,16 @@ impl State {
 
     /// Removes what an erasure covers, and remembers it. Returns the number of removed turns.
     fn carry_out(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
+        let erasure = &self.merged_erasure(erasure);
         let project = &erasure.project;
         let firsts = match erasure.turn {
             Some(turn) => vec![turn],
             None => self
                 .first_turns(project)
-                .filter(|turn| turn.ms() < erasure.at_ms)
+                .filter(|turn| match self.contexts.holding(project, *turn) {
+                    Some(chain) => erasure.follows(&chain[0]),
+                    None => turn.ms() < erasure.at_ms,
+                })
                 .collect(),
         };
         let mut removed = BTreeSet::new();
@@ -189,6 +273,7 @@ impl State {
 
         self.forget_erasure(step, (project.clone(), erasure.turn));
         step.save(erasure);
+        step.send(erasure);
         self.remember_erasure(erasure.clone());
         self.head.last_erasure = step.index;
         count

@@ -1,6 +1,7 @@
 //! API keys: created, revoked for ever, and deleted once they are revoked.
 
 use izar_common::clock::Hlc;
+use izar_common::id::TenantId;
 use izar_common::id::{Hash, KeyId, ProjectId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::command::Rejection;
 use super::policy::Policy;
 use super::rows::{self, Replicated};
+use super::sites::Refusal;
 use super::{State, Step, audit, check_room};
 
 /// Keys of a site, revoked ones included until they are deleted: every member holds them all in
@@ -18,6 +20,7 @@ pub const KEY_LIMIT: usize = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Key {
     pub id: KeyId,
+    pub tenant: TenantId,
     pub project: ProjectId,
     pub credential: Credential,
     pub policy: Policy,
@@ -85,7 +88,7 @@ impl Replicated for Key {
 
 impl State {
     pub(super) fn create_key(&mut self, step: &mut Step, key: &Key) -> Result<(), Rejection> {
-        if !self.config.projects.contains_key(&key.project) {
+        if self.config.project_of(key).is_none() {
             return Err(Rejection::UnknownProject(key.project.to_string()));
         }
         if self.config.keys.contains_key(&key.id) {
@@ -195,6 +198,9 @@ impl State {
     }
 
     pub(super) fn check_active(&self, id: &KeyId) -> Result<(), Rejection> {
+        if self.is_catching_up() {
+            return Err(Refusal::CatchingUp.into());
+        }
         match self.config.keys.get(id).map(|key| key.status) {
             Some(KeyStatus::Active) => Ok(()),
             Some(KeyStatus::Revoked) => Err(Rejection::KeyRevoked(id.clone())),

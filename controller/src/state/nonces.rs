@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::Rejection;
 use super::rows::{self, Replicated};
+use super::sites::feed::Name;
 use super::{State, Step, check_room};
 
 /// How far a request's timestamp may be from the controller's clock.
@@ -34,7 +35,8 @@ pub struct Nonce {
 #[derive(Debug, Default)]
 pub(super) struct Nonces {
     by_time: BTreeSet<Nonce>,
-    digests: BTreeSet<u64>,
+    /// With their timestamps, because each site may have accepted the same nonce with another one.
+    digests: BTreeSet<(u64, u64)>,
 }
 
 impl Nonces {
@@ -44,34 +46,48 @@ impl Nonces {
         if nonce.signed_ms + WINDOW_MS < at.ms() {
             return Err(Rejection::OldNonce { now_ms: at.ms() });
         }
-        if self.digests.contains(&nonce.digest) {
+        if self
+            .digests
+            .range((nonce.digest, 0)..=(nonce.digest, u64::MAX))
+            .next()
+            .is_some()
+        {
             return Err(Rejection::UsedNonce);
         }
         check_room(self.digests.len(), LIMIT, "recent nonces")
     }
 
     pub fn remember(&mut self, step: &mut Step, nonce: Nonce) {
+        step.send(Name::Nonce(nonce));
+        self.merge(step, nonce);
+    }
+
+    /// Remembers a nonce without sending it to the other site.
+    pub fn merge(&mut self, step: &mut Step, nonce: Nonce) {
         step.save(&nonce);
         self.insert(nonce);
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = Nonce> {
+        self.by_time.iter().copied()
+    }
+
     /// The nonces that can be forgotten, oldest first.
     pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Nonce> {
-        self.by_time
-            .iter()
-            .copied()
+        self.iter()
             .take_while(move |nonce| nonce.signed_ms + KEPT_MS < now_ms)
     }
 
     pub fn forget(&mut self, step: &mut Step, nonce: Nonce) {
         step.delete(&nonce);
+        step.unsend(Name::Nonce(nonce));
         self.by_time.remove(&nonce);
-        self.digests.remove(&nonce.digest);
+        self.digests.remove(&(nonce.digest, nonce.signed_ms));
     }
 
     fn insert(&mut self, nonce: Nonce) {
         self.by_time.insert(nonce);
-        self.digests.insert(nonce.digest);
+        self.digests.insert((nonce.digest, nonce.signed_ms));
     }
 }
 

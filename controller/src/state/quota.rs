@@ -16,6 +16,7 @@ use super::command::Rejection;
 use super::nonces::Nonce;
 use super::policy::Policy;
 use super::rows::{self, Replicated};
+use super::sites::rights::{Need, Unit};
 use super::turns::Opening;
 use super::usage::Account;
 use super::{Config, State, Step};
@@ -42,6 +43,8 @@ pub enum Exceeded {
     Rate { account: Account, limit: u64 },
     #[error("{account} is at its limit of {limit} concurrent requests")]
     Concurrent { account: Account, limit: u64 },
+    #[error("{} has used this site's share of today's quota, and the other site has handed over no more; try the other site", .0.received.grant.account)]
+    Share(Box<Need>),
 }
 
 /// A request that opens no turn but counts against rate limits: it repeats an answer, which may have
@@ -173,6 +176,8 @@ impl State {
             {
                 return Err(Exceeded::Concurrent { account, limit });
             }
+            self.check_share(&account, &opening.terms, Unit::Calls, calls)?;
+            self.check_share(&account, &opening.terms, Unit::Tokens, tokens)?;
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! The result depends on the state alone, so all members that are restored from one file begin with
 //! the same rows. Agents follow the higher incarnation, and whatever controllers of the old life
 //! still propose is refused. Open turns are closed, because nothing computes them any more, and so
-//! are orders for GPUs. Nothing else changes. Pure.
+//! are orders for GPUs. A site with a partner must catch up with it first (`sites`). Pure.
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu;
@@ -66,6 +66,7 @@ impl State {
         }
         // Controllers may run other versions now; each reports its own when it starts.
         self.programs.clear();
+        self.end_life();
         self.audit(
             &mut step,
             Event::ClusterRebuilt {

@@ -27,6 +27,7 @@ use super::plan::{AgentStanding, Plan};
 use super::quota::Bucket;
 use super::repairs::OpenRepair;
 use super::revoked::Revocations;
+use super::sites;
 use super::tenants::{Project, Tenant};
 use super::turns::Remembered;
 use super::usage::Tally;
@@ -55,7 +56,7 @@ pub(super) trait Replicated: Wire {
 }
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 22] = [
+static KINDS: [Kind; 28] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -78,6 +79,12 @@ static KINDS: [Kind; 22] = [
     Kind::of::<Exchange>(),
     Kind::of::<Erasure>(),
     Kind::of::<Background>(),
+    Kind::of::<sites::Partner>(),
+    Kind::of::<sites::decisions::Decision>(),
+    Kind::of::<sites::feed::Queued>(),
+    Kind::of::<sites::rights::Rights>(),
+    Kind::of::<sites::losses::Loss>(),
+    Kind::of::<sites::turns::PartnerTurn>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.
@@ -132,6 +139,20 @@ pub(super) fn key<T: Replicated>(item: &T) -> Vec<u8> {
     [&[kind], id.as_ref()].concat()
 }
 
+/// Returns the id of a row whose name has several parts.
+pub(super) fn json_id(name: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(name).expect("names and numbers are JSON")
+}
+
+/// Sorts items by their ids, for [`Replicated::each`].
+pub(super) fn sorted<'a, T: Replicated + 'a>(
+    items: impl Iterator<Item = &'a T>,
+) -> impl Iterator<Item = &'a T> {
+    let mut items: Vec<_> = items.collect();
+    items.sort_by_cached_key(|item| key(*item));
+    items.into_iter()
+}
+
 /// Counters and marks of the whole state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
@@ -144,6 +165,8 @@ pub(super) struct Head {
     pub audit_seq: u64,
     /// Time of the last entry in the feed of changes.
     pub latest: Hlc,
+    /// The latest version that was applied or merged (`state/sites/decisions`).
+    pub version: Hlc,
     /// Index of the entry that last changed the configuration.
     pub config_index: u64,
     /// Index through which the log may be dropped.
@@ -166,6 +189,7 @@ impl Head {
             closed_turns: 0,
             audit_seq: 0,
             latest: Hlc::default(),
+            version: Hlc::default(),
             config_index: 0,
             compacted: 0,
             purged: 0,

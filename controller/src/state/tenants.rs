@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::command::Rejection;
 use super::policy::Policy;
 use super::rows::{self, Replicated};
+use super::sites::Replication;
 use super::{State, Step, audit, check_room};
 
 /// The tenant and project that every cluster begins with.
@@ -36,6 +37,8 @@ pub struct Tenant {
     pub context_mib: u32,
     /// The folder for its texts on every controller; `None`: the data directory.
     pub storage: Option<String>,
+    /// Whether its stored turns wait for the other site.
+    pub replicated: Replication,
 }
 
 impl Tenant {
@@ -47,6 +50,7 @@ impl Tenant {
             context_hours: 24,
             context_mib: 1024,
             storage: None,
+            replicated: Replication::default(),
         }
     }
 }
@@ -62,6 +66,8 @@ pub struct Project {
     pub deadline_ms: u32,
     /// Whether requests are answered while the cluster cannot record them. They are recorded later.
     pub available: bool,
+    /// Whether its turns wait for the other site.
+    pub replicated: Replication,
     /// Applies to all its keys together.
     pub policy: Policy,
 }
@@ -74,6 +80,7 @@ impl Project {
             class: Class::default(),
             deadline_ms: 0,
             available: false,
+            replicated: Replication::default(),
             policy: Policy::default(),
         }
     }

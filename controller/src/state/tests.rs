@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 mod access;
 
-fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+pub(crate) fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
 
@@ -21,6 +21,7 @@ fn key(id: &str) -> Command {
     let (project, note) = (name("default"), String::new());
     let (status, created) = (KeyStatus::Active, Hlc::from_ms(1));
     Command::CreateKey(Key {
+        tenant: "default".parse().unwrap(),
         id: name(id),
         project,
         credential: Credential::Bearer {
@@ -53,7 +54,7 @@ fn open(turn: u128, key: &str, incarnation: u64) -> Command {
     })
 }
 
-fn close(turn: u128) -> Command {
+pub(crate) fn close(turn: u128) -> Command {
     let usage = Usage {
         prompt_tokens: 3,
         cached_tokens: 0,
@@ -71,7 +72,7 @@ fn close(turn: u128) -> Command {
     }
 }
 
-fn manifest() -> Manifest {
+pub(crate) fn manifest() -> Manifest {
     let text = File {
         name: "text.json".into(),
         hash: Hash([1; 32]),
@@ -93,7 +94,7 @@ fn manifest() -> Manifest {
     }
 }
 
-fn deployment(replicas: u32) -> Deployment {
+pub(crate) fn deployment(replicas: u32) -> Deployment {
     let (engine, constraints) = Default::default();
     Deployment {
         id: name("m"),

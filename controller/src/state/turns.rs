@@ -18,6 +18,7 @@ use super::contexts::Link;
 use super::kept::{self, KEPT_MS, Kept};
 use super::nonces::Nonce;
 use super::rows::{self, Replicated};
+use super::sites::Replication;
 use super::usage::{Bill, Day};
 use super::{State, Step, audit};
 
@@ -58,6 +59,8 @@ pub struct Opening {
 pub struct Terms {
     /// The day that it is charged to.
     pub day: Day,
+    /// When that day began, in Unix milliseconds.
+    pub day_began_ms: u64,
     /// Its time for rate limits (`Clock::moving_ms`).
     pub rate_ms: u64,
     /// The most tokens that it can use: its prompt and all its choices.
@@ -66,6 +69,8 @@ pub struct Terms {
     pub nonce: Option<Nonce>,
     /// Set if the turn belongs to a stored conversation.
     pub link: Option<Link>,
+    /// Whether it waits for the other site.
+    pub replicated: Replication,
 }
 
 /// A request that gets one answer, however often the client repeats it. Both fields are keyed
@@ -130,6 +135,12 @@ pub(super) struct Remembered {
     /// forgotten first.
     pub order: u64,
     pub bill: Bill,
+}
+
+impl Turn {
+    pub fn is_finished(&self) -> bool {
+        matches!(self.closed, Some((_, Outcome::Finished { .. })))
+    }
 }
 
 impl Wire for Remembered {
@@ -203,6 +214,61 @@ impl Turns {
             .get(self.once.get(name)?)
             .map(|remembered| &remembered.turn)
     }
+    /// Checks that no other turn has an opening's idempotency key.
+    fn check_name(&self, opening: &Opening) -> Result<(), Rejection> {
+        let first = opening.once.and_then(|once| self.named(&once.name));
+        match first
+            .map(|first| &first.opening)
+            .filter(|first| first.turn != opening.turn)
+        {
+            None => Ok(()),
+            Some(first) if first.once == opening.once => Err(Rejection::Repeats(first.turn)),
+            Some(first) => Err(Rejection::OtherRequest(first.turn)),
+        }
+    }
+
+    /// Like `open`, for a turn that the other site has already accepted.
+    pub fn open_copy(&mut self, opening: Opening, at: Hlc, share: usize) -> Vec<Remembered> {
+        if self.by_id.contains_key(&opening.turn) {
+            return Vec::new();
+        }
+        let mut oldest = Vec::new();
+        if let Some(once) = opening.once {
+            if let Some(&earlier) = self.once.get(&once.name) {
+                // The other site has forgotten it.
+                self.reopen(earlier);
+                oldest.push(earlier);
+            }
+            oldest.extend(
+                self.kept
+                    .make_room(&opening.tenant, at, share, kept::FREE)
+                    .unwrap_or_default(),
+            );
+        }
+        let forgotten = self.forget(oldest);
+        self.insert(opening, at);
+        forgotten
+    }
+
+    fn insert(&mut self, opening: Opening, opened: Hlc) {
+        if let Some(once) = opening.once {
+            self.once.insert(once.name, opening.turn);
+        }
+        let turn = Turn {
+            opening,
+            opened,
+            closed: None,
+        };
+        self.by_id.insert(
+            turn.opening.turn,
+            Remembered {
+                turn,
+                order: 0,
+                bill: Bill::default(),
+            },
+        );
+    }
+
     /// Opens a turn; returns the turns that were forgotten to make room for its idempotency key.
     /// `share` is the number of such keys that a tenant may have.
     pub fn open(
@@ -215,20 +281,7 @@ impl Turns {
         if self.by_id.contains_key(&id) {
             return Err(Rejection::TurnExists(id));
         }
-        if let Some(once) = opening.once
-            && let Some(first) = self.named(&once.name)
-        {
-            let same = first
-                .opening
-                .once
-                .is_some_and(|first| first.request == once.request);
-            let turn = first.opening.turn;
-            return Err(if same {
-                Rejection::Repeats(turn)
-            } else {
-                Rejection::OtherRequest(turn)
-            });
-        }
+        self.check_name(&opening)?;
         if self.open_count() >= OPEN_LIMIT {
             return Err(Rejection::Full {
                 what: "open turns".into(),
@@ -236,25 +289,13 @@ impl Turns {
             });
         }
         let mut forgotten = Vec::new();
-        if let Some(once) = opening.once {
+        if opening.once.is_some() {
             let oldest = self
                 .kept
                 .make_room(&opening.tenant, at, share, kept::FREE)?;
             forgotten = self.forget(oldest);
-            self.once.insert(once.name, id);
         }
-        self.by_id.insert(
-            id,
-            Remembered {
-                turn: Turn {
-                    opening,
-                    opened: at,
-                    closed: None,
-                },
-                order: 0,
-                bill: Bill::default(),
-            },
-        );
+        self.insert(opening, at);
         Ok(forgotten)
     }
     /// Hands an unfinished turn to another controller, and reopens it if it was closed. Returns
@@ -265,14 +306,14 @@ impl Turns {
             .get_mut(&id)
             .filter(|r| r.turn.opening.key == *key);
         let remembered = remembered.ok_or(Rejection::UnknownTurn(id))?;
-        if matches!(remembered.turn.closed, Some((_, Outcome::Finished { .. }))) {
+        if remembered.turn.is_finished() {
             return Ok(false);
         }
         remembered.turn.opening.origin = origin.clone();
         self.reopen(id);
         Ok(true)
     }
-    fn reopen(&mut self, id: TurnId) {
+    pub fn reopen(&mut self, id: TurnId) {
         let Some(remembered) = self.by_id.get_mut(&id) else {
             return;
         };
@@ -408,12 +449,15 @@ impl State {
             self.nonces.check(nonce, at)?;
         }
         // A repeated request is referred to the first one, which may have used the last call.
-        if opening
-            .once
-            .is_some_and(|once| self.turns.named(&once.name).is_some())
+        if self
+            .turns
+            .check_name(opening)
+            .and(self.sites.turns.check_name(opening))
+            .is_err()
         {
             return Ok(());
         }
+        self.check_waiting(opening.terms.replicated)?;
         self.check_context(opening)?;
         self.check_quota(opening, 1, opening.terms.tokens)?;
         Ok(self.check_rate(&opening.key, opening.terms.rate_ms)?)
@@ -429,6 +473,7 @@ impl State {
         if !opening.provisional {
             self.check_opening(opening, step.at)?;
         }
+        self.sites.turns.check_name(opening)?;
         let share = kept::share(self.config.tenants.len());
         let forgotten = self.turns.open(opening.clone(), step.at, share)?;
         self.use_rate(step, &opening.key, opening.terms.rate_ms);
@@ -436,10 +481,16 @@ impl State {
             self.nonces.remember(step, nonce);
         }
         self.occupy(opening);
+        self.charge_here(opening.turn);
         self.reserve(step, opening.turn);
         self.save_turn(step, opening.turn, &forgotten);
-        let opening = opening.clone();
-        self.audit(step, audit::Event::TurnOpened { opening });
+        self.audit(
+            step,
+            audit::Event::TurnOpened {
+                opening: opening.clone(),
+            },
+        );
+        self.await_record(step, opening.turn);
         Ok(())
     }
 
@@ -476,6 +527,7 @@ impl State {
             End::Correction => audit::Event::TurnCorrected { turn, outcome },
         };
         self.audit(step, event);
+        self.await_record(step, turn);
         Ok(())
     }
 
@@ -491,11 +543,13 @@ impl State {
         if self.turns.resume(turn, key, origin)? {
             if let Some(opening) = reopened {
                 self.occupy(&opening);
+                self.charge_here(turn);
             }
             self.reserve(step, turn);
             self.save_turn(step, turn, &[]);
             let node = origin.node.clone();
             self.audit(step, audit::Event::TurnResumed { turn, node });
+            self.await_record(step, turn);
         }
         Ok(())
     }
@@ -526,10 +580,11 @@ impl State {
         }
         self.check_active(key)?;
         self.check_context(opening)?;
+        let paid = bill.under(self.spender()).spent;
         self.check_quota(
             opening,
-            0,
-            opening.terms.tokens.saturating_sub(bill.spent.tokens()),
+            1 - paid.calls,
+            opening.terms.tokens.saturating_sub(paid.tokens()),
         )?;
         Ok(Some(opening.clone()))
     }
@@ -539,6 +594,14 @@ impl State {
         self.meters.count(opening, 1);
         if let Some(link) = opening.terms.link {
             self.contexts.open.insert((link.context, opening.turn));
+        }
+    }
+
+    /// Charges a turn to this site's current life from now on.
+    fn charge_here(&mut self, id: TurnId) {
+        let life = self.spender();
+        if let Some(Remembered { bill, .. }) = self.turns.by_id.get_mut(&id) {
+            *bill = bill.under(life);
         }
     }
 

@@ -13,6 +13,7 @@ use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use super::rows::{self, Replicated};
+use super::sites::Life;
 use super::turns::{Opening, Outcome};
 use super::{State, Step};
 
@@ -35,7 +36,7 @@ pub enum Account {
 }
 
 /// What one or more turns have used.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Spent {
     pub calls: u64,
     pub prompt_tokens: u64,
@@ -44,13 +45,20 @@ pub struct Spent {
     pub reserved_tokens: u64,
 }
 
-/// What a key used of a model on a day.
+/// Identifies a tally among those of its day.
+pub type Line = (KeyId, DeploymentId, Life);
+
+/// What a key used of a model on a day, at one site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     pub day: Day,
     pub project: ProjectId,
     pub key: KeyId,
     pub model: DeploymentId,
+    /// The life of the site that writes it.
+    pub life: Life,
+    /// Counts its changes. The higher one wins a merge.
+    pub version: u64,
     pub spent: Spent,
 }
 
@@ -58,6 +66,7 @@ pub struct Tally {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Bill {
     pub spent: Spent,
+    pub life: Life,
     /// An earlier attempt never reported how far it got.
     unreported: bool,
 }
@@ -68,8 +77,8 @@ pub(super) struct Ledger(BTreeMap<Day, Page>);
 
 #[derive(Debug, Default)]
 struct Page {
-    tallies: BTreeMap<(KeyId, DeploymentId), Tally>,
-    totals: HashMap<Account, Spent>,
+    tallies: BTreeMap<Line, Tally>,
+    totals: BTreeMap<Life, HashMap<Account, Spent>>,
 }
 
 impl fmt::Display for Day {
@@ -95,6 +104,12 @@ impl fmt::Display for Account {
     }
 }
 
+impl Tally {
+    pub fn line(&self) -> Line {
+        (self.key.clone(), self.model.clone(), self.life)
+    }
+}
+
 impl Spent {
     /// The tokens that are known to be used.
     pub fn used_tokens(&self) -> u64 {
@@ -104,6 +119,12 @@ impl Spent {
     /// The tokens that count against a quota.
     pub fn tokens(&self) -> u64 {
         self.used_tokens() + self.reserved_tokens
+    }
+
+    /// The sum of two parts.
+    pub fn plus(mut self, other: Self) -> Self {
+        self.replace(Self::default(), other);
+        self
     }
 
     /// Replaces one part of a sum. The old part is missing if its day was dropped meanwhile.
@@ -129,6 +150,18 @@ impl Spent {
 }
 
 impl Bill {
+    /// The bill to continue with in `life`. What another life has paid does not count.
+    pub fn under(self, life: Life) -> Self {
+        if self.life == life {
+            self
+        } else {
+            Self {
+                life,
+                ..Self::default()
+            }
+        }
+    }
+
     /// The bill of a turn that opens or resumes, and can use `most` tokens in all.
     pub fn running(mut self, most: u64) -> Self {
         self.unreported = self.spent.reserved_tokens > 0;
@@ -160,8 +193,39 @@ impl Bill {
 }
 
 impl Ledger {
+    pub fn get(&self, day: Day, line: &Line) -> Option<&Tally> {
+        self.0.get(&day)?.tallies.get(line)
+    }
+
+    /// What an account has used on a day in one life of a site.
+    pub fn spent_by(&self, life: Life, account: &Account, day: Day) -> Spent {
+        let totals = self.0.get(&day).and_then(|page| page.totals.get(&life));
+        totals
+            .and_then(|totals| totals.get(account).copied())
+            .unwrap_or_default()
+    }
+
+    /// Takes a tally from the other site, if it is newer.
+    pub fn merge(&mut self, step: &mut Step, theirs: &Tally) {
+        if !self.0.contains_key(&theirs.day) {
+            self.make_room(step);
+        }
+        let ours = self
+            .get(theirs.day, &theirs.line())
+            .map(|ours| (ours.version, ours.spent));
+        if ours < Some((theirs.version, theirs.spent)) {
+            let tally = self.replace(ours.unwrap_or_default().1, theirs.clone());
+            tally.version = theirs.version;
+            step.save(tally);
+        }
+    }
+
     /// Replaces a turn's bill.
     pub fn charge(&mut self, step: &mut Step, opening: &Opening, bill: &mut Bill, new: Bill) {
+        let old = std::mem::replace(bill, new);
+        if old.spent == new.spent {
+            return;
+        }
         let day = opening.terms.day;
         if !self.0.contains_key(&day) {
             self.make_room(step);
@@ -171,20 +235,25 @@ impl Ledger {
             project: opening.project.clone(),
             key: opening.key.clone(),
             model: opening.deployment.clone(),
+            life: new.life,
+            version: 0,
             spent: new.spent,
         };
-        step.save(self.replace(bill.spent, part));
-        *bill = new;
+        let tally = self.replace(old.spent, part);
+        tally.version += 1;
+        step.save(tally);
+        step.send(&*tally);
     }
 
     /// Adds `part` to its tally and to the totals, in place of `old`.
-    fn replace(&mut self, old: Spent, part: Tally) -> &Tally {
+    fn replace(&mut self, old: Spent, part: Tally) -> &mut Tally {
         let (page, new) = (self.0.entry(part.day).or_default(), part.spent);
+        let totals = page.totals.entry(part.life).or_default();
         for account in Account::both(&part.key, &part.project) {
-            page.totals.entry(account).or_default().replace(old, new);
+            totals.entry(account).or_default().replace(old, new);
         }
         page.tallies
-            .entry((part.key.clone(), part.model.clone()))
+            .entry(part.line())
             .and_modify(|tally| tally.spent.replace(old, new))
             .or_insert(part)
     }
@@ -196,17 +265,22 @@ impl Ledger {
             && let Some((_, oldest)) = self.0.pop_first()
         {
             count -= oldest.tallies.len();
-            oldest.tallies.values().for_each(|tally| step.delete(tally));
+            for tally in oldest.tallies.values() {
+                step.delete(tally);
+                step.unsend(tally);
+            }
         }
     }
 }
 
 impl State {
-    /// What a key or a project has used on a day.
+    /// What a key or a project has used on a day, at both sites.
     pub fn spent(&self, account: &Account, day: Day) -> Spent {
         let page = self.ledger.0.get(&day);
-        page.and_then(|page| page.totals.get(account).copied())
-            .unwrap_or_default()
+        let lives = page.into_iter().flat_map(|page| page.totals.values());
+        lives
+            .filter_map(|totals| totals.get(account).copied())
+            .fold(Spent::default(), Spent::plus)
     }
 
     /// The tallies of some days, by day, key and model.
@@ -230,7 +304,15 @@ impl Replicated for Tally {
 
     fn id(&self) -> impl AsRef<[u8]> {
         let (key, model) = (self.key.as_str().as_bytes(), self.model.as_str().as_bytes());
-        [&self.day.0.to_be_bytes(), key, &[0], model].concat()
+        [
+            &self.day.0.to_be_bytes(),
+            key,
+            &[0],
+            model,
+            &[0],
+            &self.life.0.to_be_bytes(),
+        ]
+        .concat()
     }
 
     fn each(state: &State, visit: &mut dyn FnMut(&Self)) {

@@ -19,6 +19,7 @@ use izar_controller::state::nonces::Nonce;
 use izar_controller::state::policy::{Operation, Policy};
 use izar_controller::state::quota;
 use izar_controller::state::repairs::Target;
+use izar_controller::state::sites::Replication;
 use izar_controller::state::turns::{Once, Opening, Outcome, Terms};
 use izar_controller::state::usage::Day;
 use izar_controller::state::{
@@ -70,6 +71,8 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::StopBackground { .. } => "stop-background",
         Command::Administer { .. } => "administer",
         Command::Expire => "expire",
+        Command::AdoptTurn(_) => "adopt-turn",
+        Command::Sites(_) => "sites",
     };
     let origin = Origin {
         node: name::<NodeId>("c1"),
@@ -145,6 +148,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
     };
     let context = ContextId(job().turn);
     let key = Key {
+        tenant: "default".parse().unwrap(),
         id: name::<KeyId>("key-1"),
         project: name::<ProjectId>("default"),
         credential: Credential::Bearer {
@@ -189,6 +193,8 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         }),
         provisional: true,
         terms: Terms {
+            day_began_ms: 1 << 39,
+            replicated: Replication::Available,
             day: Day(20_261_124),
             tokens: 316,
             rate_ms: 1 << 40,
@@ -202,6 +208,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
     };
     let labels = [("rack".to_owned(), "r7".to_owned())].into();
     let constraints = Constraints {
+        sites: [name("east")].into(),
         memory_bytes: 1 << 33,
         gpus: 1,
         labels,
@@ -221,6 +228,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         sampling,
     };
     let tenant = Tenant {
+        replicated: Replication::Available,
         id: name("bank"),
         weight: 3,
         time_zone: "Asia/Shanghai".into(),
@@ -229,6 +237,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         context_mib: 300,
     };
     let project = Project {
+        replicated: Replication::Available,
         id: name("desk"),
         tenant: name("bank"),
         class: Class::Urgent,
@@ -249,7 +258,8 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         Command::Deploy(deployment.clone()),
         Command::Undeploy(name("echo")),
         Command::SetPlan { based_on: 3, plan },
-        Command::OpenTurn(opening),
+        Command::OpenTurn(opening.clone()),
+        Command::AdoptTurn(opening),
         Command::ResumeTurn {
             turn: job().turn,
             key: name("key-1"),
@@ -359,6 +369,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         }]),
         Command::ImportExchanges(vec![(
             Exchange {
+                after_erasure_ms: 0,
                 tenant: name("default"),
                 project: name("default"),
                 link: Link {

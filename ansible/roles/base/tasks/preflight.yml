@@ -39,6 +39,14 @@
       survives no more failures than the odd number below it
     quiet: true
 
+- name: Check the number of sites
+  ansible.builtin.assert:
+    that: cluster_partner_sites | length <= 1
+    fail_msg: >-
+      The inventory has the sites {{ ([cluster_site] + cluster_partner_sites) | join(', ') }}, but a cluster has one or two.
+      Check cluster_site, or use a separate inventory for each cluster
+    quiet: true
+
 - name: Check that controller_member is unique
   ansible.builtin.assert:
     that:
@@ -92,6 +100,7 @@
       done
       ss -Hlnt "sport = :{{ controller_api_port | default(8443) }}" | sed 's/^/api /'
       ss -Hlnu "sport = :{{ cluster_quic_port }}" | sed 's/^/quic /'
+      ss -Hlnu "sport = :{{ cluster_partner_port if cluster_partner_sites else 0 }}" | sed 's/^/quic /'
       ss -Hlnt "sport = :{{ cluster_quic_port }}" | sed 's/^/tripwire /'
       echo "version $(readlink /opt/izar/current || true)"
     executable: /bin/bash
@@ -145,7 +154,7 @@
     that: base_taken | length == 0
     fail_msg: >-
       {{ inventory_hostname }}: something else listens on {{ base_taken | join(', ') }}; stop it (`ss -lntup` shows it)
-      or choose other ports (controller_api_port, cluster_quic_port)
+      or choose other ports (controller_api_port, cluster_quic_port, cluster_partner_port)
     quiet: true
   vars:
     base_taken: "{{ base_host.stdout_lines | select('match', '^(api|quic|tripwire) ') | map('split') | map(attribute=4) | list }}"

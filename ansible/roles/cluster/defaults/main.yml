@@ -6,6 +6,8 @@ cluster_address: "{{ ansible_host | default(inventory_hostname) }}"
 
 # The controllers' port for other nodes: UDP for QUIC, and TCP to notice at once when an agent dies.
 cluster_quic_port: 7400
+# The controllers' UDP port for the other site, if there is one.
+cluster_partner_port: 7401
 
 # The unpacked release on the control node, from which this playbook runs. It provides the PKI tools and unit files.
 cluster_files: "{{ playbook_dir | dirname | dirname }}"
@@ -40,3 +42,7 @@ cluster_controllers: >-
   {{ groups['controllers'] | default([]) | map('extract', hostvars)
      | selectattr('cluster_site', 'defined') | selectattr('cluster_site', 'equalto', cluster_site)
      | map(attribute='inventory_hostname') | list }}
+
+# The controllers of the other site, and its name as a list (empty with one site).
+cluster_partner_controllers: "{{ groups['controllers'] | default([]) | reject('in', cluster_controllers) | list }}"
+cluster_partner_sites: "{{ cluster_partner_controllers | map('extract', hostvars, 'cluster_site') | unique | list }}"

@@ -21,6 +21,9 @@ argument_specs:
       cluster_quic_port:
         type: int
         description: The controllers' port for other nodes.
+      cluster_partner_port:
+        type: int
+        description: The controllers' UDP port for the other site.
       cluster_files:
         type: path
         description: The release, unpacked on the control node.

@@ -33,6 +33,9 @@ argument_specs:
       controller_settings:
         type: dict
         description: More tables for controller.toml.
+      controller_partner:
+        type: dict
+        description: More settings for the link to the other site.
       controller_networks:
         type: list
         elements: str

@@ -123,3 +123,45 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the clocks of the controllers at site {{ $labels.site }} differ; deadlines and certificates depend on them"
+      - alert: IzarPartnerUnreachable
+        expr: max by (cluster, site) (izar_partner_connected + izar_partner_lost) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "site {{ $labels.site }} cannot reach the other site and is serving alone"
+      - alert: IzarPartnerLags
+        expr: min by (cluster, site) (izar_partner_lag_seconds and izar_partner_connected == 1) > 10
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the other site is more than 10 s behind site {{ $labels.site }}"
+      - alert: IzarPartnerMissesWithdrawals
+        expr: >-
+          min by (cluster, site)
+          (izar_partner_pending_withdrawals and izar_partner_lag_seconds > 10 and izar_partner_lost == 0) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "revocations or erasures from site {{ $labels.site }} have not reached the other site"
+      - alert: IzarPartnerAwaited
+        expr: min by (cluster, site) (izar_partner_catching_up) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "site {{ $labels.site }} refuses requests until it has the data of the other site"
+      - alert: IzarPartnerClockDiffers
+        expr: max by (cluster, site) (abs(izar_partner_clock_ahead_seconds)) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the clocks of site {{ $labels.site }} and the other site differ"
+      - alert: IzarPartnerConflict
+        expr: max by (cluster, site) (increase(izar_partner_conflicts_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "site {{ $labels.site }} and the other site changed the same setting; one change was discarded"
+      - alert: IzarPartnerDiffered
+        expr: max by (cluster, site) (increase(izar_partner_repairs_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the data of site {{ $labels.site }} and the other site differed and was sent again"

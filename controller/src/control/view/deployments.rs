@@ -41,7 +41,7 @@ pub struct DeploymentView {
     pub revision: Hash,
     /// The name of the model.
     pub model: String,
-    /// Configured number of replicas.
+    /// Configured number of replicas at this site.
     pub wanted: u32,
     /// Replicas that are ready, with this revision and these settings.
     pub ready: u32,
@@ -160,6 +160,7 @@ pub fn model(model: &Model, config: &Config, here: impl Fn(&Hash) -> bool) -> Mo
     let serving = config
         .deployments
         .values()
+        .chain(config.elsewhere.values())
         .filter(|d| d.revision == model.revision);
     ModelView {
         revision: model.revision,
@@ -201,11 +202,13 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
         .models
         .get(&wanted.revision)
         .map_or_else(String::new, |m| m.manifest.name.clone());
+    let is_elsewhere = config.elsewhere.contains_key(&wanted.id);
+    let replicas = if is_elsewhere { 0 } else { wanted.replicas };
     DeploymentView {
         name: wanted.id.clone(),
         revision: wanted.revision,
         model,
-        wanted: wanted.replicas,
+        wanted: replicas,
         ready,
         max_batch: wanted.engine.max_batch,
         max_context: wanted.engine.max_context,
@@ -218,8 +221,10 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
         constraints: wanted.constraints.clone(),
         sampling: wanted.sampling.over(&Defaults::default()),
         aliases,
-        unplaced: wanted.replicas.saturating_sub(placed),
-        unmet: planner::unmet(config, fleet, wanted).unwrap_or_default(),
+        unplaced: replicas.saturating_sub(placed),
+        unmet: planner::unmet(config, fleet, wanted)
+            .filter(|_| !is_elsewhere)
+            .unwrap_or_default(),
         workers,
     }
 }

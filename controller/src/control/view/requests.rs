@@ -2,6 +2,7 @@
 
 use izar_common::chat::{Finish, Usage};
 use izar_common::clock::Hlc;
+use izar_common::id::SiteId;
 use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, TurnId};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,8 @@ pub struct Explained {
     pub stories: Vec<Story>,
     /// Controllers that did not answer.
     pub unreachable: Vec<NodeId>,
+    /// The other site, if none of its controllers answered.
+    pub unreachable_site: Option<SiteId>,
 }
 
 /// What happened to a request on one controller.
@@ -44,6 +47,8 @@ pub struct TurnView {
     pub deployment: DeploymentId,
     pub revision: Hash,
     pub stream: bool,
+    /// The site that wrote the record. A stream that moved has one at each site.
+    pub site: SiteId,
     /// The controller that received the request.
     pub node: NodeId,
     /// When the request arrived.
@@ -75,8 +80,8 @@ pub struct Turns {
     pub turns: Vec<TurnView>,
 }
 
-impl From<&Turn> for TurnView {
-    fn from(turn: &Turn) -> Self {
+impl TurnView {
+    pub fn at(site: &SiteId, turn: &Turn) -> Self {
         let opening = &turn.opening;
         let (outcome, finish, reason, usage) =
             match turn.closed.as_ref().map(|(_, outcome)| outcome) {
@@ -104,6 +109,7 @@ impl From<&Turn> for TurnView {
             deployment: opening.deployment.clone(),
             revision: opening.revision,
             stream: opening.stream,
+            site: site.clone(),
             node: opening.origin.node.clone(),
             arrived_ms,
             opened_ms: turn.opened.ms(),
@@ -154,7 +160,7 @@ mod tests {
             closed: None,
         };
         let seen = |turn: &Turn| {
-            let view = TurnView::from(turn);
+            let view = TurnView::at(&"east".parse().unwrap(), turn);
             (view.arrived_ms, view.waited_ms, view.duration_ms)
         };
         assert_eq!(seen(&turn), (10_000, Some(1_535), None));

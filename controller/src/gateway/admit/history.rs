@@ -109,7 +109,14 @@ async fn find(
         // Storing needs a quorum, which such a project does not want to depend on.
         has_room && bytes <= TURN_BYTES && !caller.project.available
     };
-    let link = match is_new {
+    // The other site may have been lost before it could send the record.
+    let is_unrecorded = || {
+        gateway
+            .raft
+            .state()
+            .read(|state| state.partner().is_some() && state.turn(&turn).is_none())
+    };
+    let link = match is_new || is_unrecorded() {
         true => keep.unwrap_or_else(can_keep).then_some(Link {
             context,
             parent,

@@ -16,6 +16,7 @@ use crate::gateway::error::Error;
 use crate::gateway::{Gateway, quota};
 use crate::state::command::{Command, Rejection, Reply};
 use crate::state::quota::Exceeded;
+use crate::state::sites::Replication;
 use crate::state::text::TextId;
 use crate::state::turns::{Opening, Outcome, Terms};
 
@@ -23,6 +24,9 @@ use crate::state::turns::{Opening, Outcome, Terms};
 /// one, up to `MAX_RECORD_PAUSE`.
 const FIRST_RECORD_PAUSE: Duration = Duration::from_millis(100);
 const MAX_RECORD_PAUSE: Duration = Duration::from_secs(2);
+/// How often a request asks the other site for more of a quota. A key and its project have two daily quotas
+/// each, and other requests may use up what arrives.
+const ASKS: usize = 8;
 
 /// Refuses a new turn that the replicated state would reject, before it waits for a worker.
 pub fn check_begin(gateway: &Gateway, request: &Admitted) -> Result<(), Error> {
@@ -35,10 +39,12 @@ pub fn check_begin(gateway: &Gateway, request: &Admitted) -> Result<(), Error> {
         .state()
         .read(|state| state.check_opening(&opening, now))
     {
-        // The end of the client's last request may still be on its way to this controller.
-        Ok(()) | Err(Rejection::Quota(Exceeded::Concurrent { .. } | Exceeded::Reserved { .. })) => {
-            Ok(())
-        }
+        // The end of the client's last request may still be on its way to this controller. The other site
+        // may hand over more of a quota.
+        Ok(())
+        | Err(Rejection::Quota(
+            Exceeded::Concurrent { .. } | Exceeded::Reserved { .. } | Exceeded::Share(_),
+        )) => Ok(()),
         Err(rejection) => Err(quota::refusal(gateway, &request.caller, rejection)),
     }
 }
@@ -52,6 +58,7 @@ pub(super) async fn record_begin(gateway: &Gateway, request: &Admitted) -> Resul
     }
     let command = match &request.claim {
         Claim::Begin { .. } => Command::OpenTurn(opening.clone()),
+        _ if is_foreign(gateway, opening.turn) => Command::AdoptTurn(opening.clone()),
         _ => Command::ResumeTurn {
             turn: opening.turn,
             key: opening.key.clone(),
@@ -59,7 +66,16 @@ pub(super) async fn record_begin(gateway: &Gateway, request: &Admitted) -> Resul
         },
     };
     let begun = Instant::now();
-    match gateway.raft.propose(command).await {
+    let mut asks = 0..ASKS;
+    let reply = loop {
+        match gateway.raft.propose(command.clone()).await {
+            Ok(Reply::Rejected(Rejection::Quota(Exceeded::Share(need))))
+                if asks.next().is_some() && Box::pin(gateway.sites.ask_for_rights(&need)).await => {
+            }
+            reply => break reply,
+        }
+    };
+    match reply {
         Ok(Reply::Done) => {
             gateway.metrics.commit_seconds.observe(begun.elapsed());
             Ok(())
@@ -76,7 +92,46 @@ pub(super) async fn record_begin(gateway: &Gateway, request: &Admitted) -> Resul
     }
 }
 
+/// Whether a turn that a client resumes or repeats belongs to the other site.
+pub(super) fn is_foreign(gateway: &Gateway, turn: TurnId) -> bool {
+    gateway
+        .raft
+        .state()
+        .read(|state| state.partner().is_some() && !state.is_own_turn(&turn))
+}
+
+/// Waits until the other site has what is recorded of a turn, if its project or tenant asks for that.
+pub(super) async fn replicate(
+    gateway: &Gateway,
+    turn: TurnId,
+    replication: Replication,
+) -> Result<(), Error> {
+    if replication == Replication::Async || gateway.provisional.holds(turn) {
+        return Ok(());
+    }
+    Ok(Box::pin(gateway.sites.confirm_turn(turn, replication)).await?)
+}
+
+/// Like [`replicate`], for the end of a finished turn. A strict turn fails unless its end is recorded.
+pub(super) async fn replicate_end(
+    gateway: &Gateway,
+    turn: TurnId,
+    replication: Replication,
+) -> Result<(), Error> {
+    let is_recorded = gateway
+        .raft
+        .state()
+        .read(|state| state.turn(&turn).is_none_or(|turn| turn.is_finished()));
+    if replication == Replication::Strict && !is_recorded {
+        return Err(Error::Unavailable {
+            reason: "the end of its answer was not committed".to_owned(),
+        });
+    }
+    replicate(gateway, turn, replication).await
+}
+
 fn opening(gateway: &Gateway, request: &Admitted) -> Opening {
+    let (today, _) = quota::today(gateway, &request.caller);
     let answers = u64::from(request.sampling.max_tokens) * u64::from(request.choices);
     Opening {
         turn: request.arrival.turn,
@@ -96,7 +151,9 @@ fn opening(gateway: &Gateway, request: &Admitted) -> Opening {
         },
         provisional: false,
         terms: Terms {
-            day: quota::today(gateway, &request.caller).0,
+            day: today.day,
+            day_began_ms: today.span_ms.start,
+            replicated: request.replication(),
             rate_ms: gateway.raft.clock().moving_ms(),
             tokens: request.prompt.len() as u64 + answers,
             nonce: request.caller.nonce,
@@ -107,7 +164,10 @@ fn opening(gateway: &Gateway, request: &Admitted) -> Opening {
 
 /// Whether only the replicated state can allow the turn.
 fn needs_quorum(request: &Admitted) -> bool {
-    request.caller.has_quota() || request.caller.nonce.is_some() || request.pending.is_some()
+    request.caller.has_quota()
+        || request.caller.nonce.is_some()
+        || request.pending.is_some()
+        || request.replication() == Replication::Strict
 }
 
 /// Notes a turn that cannot be recorded now on the local disk, if its project allows that.
@@ -125,7 +185,7 @@ async fn note_begin(
     }
     if needs_quorum(request) {
         return refused(format!(
-            "{reason}; quotas, signed requests and stored turns need a quorum"
+            "{reason}; quotas, signed requests, strict replication and stored turns need a quorum"
         ));
     }
     if !matches!(request.claim, Claim::Begin { once: None }) {

@@ -91,7 +91,11 @@ async fn read_along(gateway: &Gateway, request: &Admitted, first: &Turn) -> Resu
         {
             return Err(refused(Error::Repeats { turn }));
         }
-        if !lives(gateway, &first.opening.origin) {
+        let is_running = match super::record::is_foreign(gateway, turn) {
+            true => gateway.sites.is_connected(),
+            false => lives(gateway, &first.opening.origin),
+        };
+        if !is_running {
             return take_over(gateway, request).await;
         }
         if Instant::now() >= patience {

@@ -93,6 +93,7 @@ fn bind(tls: &NodeTls) -> Arc<Endpoint> {
 fn options(dir: &Path, address: SocketAddr) -> raft::Options {
     let node: NodeId = "c1".parse().unwrap();
     raft::Options {
+        partner: None,
         data_dir: dir.join("c1"),
         cluster: "dev".parse().unwrap(),
         site: "local".parse().unwrap(),
@@ -144,6 +145,7 @@ impl World {
             store.clone(),
             endpoint.clone(),
             Vec::new(),
+            None,
             &tasks,
             end.clone(),
         );
@@ -156,9 +158,12 @@ impl World {
             )
             .unwrap();
             Gateway::new(
-                raft.clone(),
-                agents.clone(),
-                catalog,
+                crate::gateway::Cluster {
+                    raft: raft.clone(),
+                    sites: crate::sites::Sites::alone(raft.clone()),
+                    agents: agents.clone(),
+                    catalog,
+                },
                 Secrets {
                     pepper: pepper.clone(),
                     master_key: Arc::new(MasterKey::generate()),
@@ -220,6 +225,7 @@ impl World {
     async fn furnish(&self, pepper: &Pepper, store: &blob::Store) {
         until("a leader", || self.raft.leadership().borrow().here).await;
         let key = |id: &str, secret: &str| Key {
+            tenant: "default".parse().unwrap(),
             id: KeyId::new(id).unwrap(),
             project: ProjectId::new("default").unwrap(),
             credential: Credential::Bearer {

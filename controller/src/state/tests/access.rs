@@ -28,6 +28,8 @@ fn open_on(turn: u128, day: u32, link: Option<Link>) -> Command {
         unreachable!()
     };
     opening.terms = Terms {
+        day_began_ms: 0,
+        replicated: Default::default(),
         day: Day(day),
         tokens: 7,
         rate_ms: 0,

@@ -14,6 +14,7 @@
 mod injector;
 mod kinds;
 mod reader;
+mod sites;
 mod tally;
 
 use std::process::ExitCode;
@@ -71,6 +72,15 @@ struct Arguments {
     /// Number of controllers; with three or more, they are killed as well
     #[arg(long, default_value_t = 1)]
     controllers: usize,
+    /// With 2, the only faults are --losses and --partitions; --controllers and --agents count for each site
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2), conflicts_with_all = ["moves", "kills", "minutes", "faults"])]
+    sites: u8,
+    /// How often a whole site is killed
+    #[arg(long, default_value_t = 6, requires = "sites")]
+    losses: usize,
+    /// How often the link is cut while both sites make changes
+    #[arg(long, default_value_t = 3, requires = "sites")]
+    partitions: usize,
     /// Number of simultaneous streams
     #[arg(long, default_value_t = 12)]
     streams: usize,
@@ -168,8 +178,13 @@ impl Run<'_> {
         let mut random = StdRng::seed_from_u64(self.arguments.seed * 1000 + number as u64);
         while !self.stop.load(Relaxed) {
             let kind = &self.kinds[random.random_range(0..self.kinds.len())];
+            let sent = Instant::now();
             let recording = reader::read_stream(&clients, &kind.body);
             let mut tally = self.tally();
+            tally.answered.insert(number, Instant::now());
+            recording
+                .iter()
+                .for_each(|recording| tally.time_retries(recording, sent));
             tally.streams += 1;
             match recording {
                 Ok(recording) => tally.judge(kind, recording),
@@ -208,6 +223,9 @@ impl Run<'_> {
             let random = StdRng::seed_from_u64(self.arguments.seed);
             // Also after a panic; otherwise the other threads would run forever.
             let _stop = StopAll(&self.stop);
+            if self.arguments.sites == 2 {
+                return sites::Disasters::run_all(self, cluster, random);
+            }
             Injector {
                 run: self,
                 cluster,
@@ -238,7 +256,12 @@ fn start(arguments: &Arguments) -> Result<(Cluster, Option<Far>, String)> {
         "echo" => Options::echo(arguments.controllers, near),
         model => Options::model(model, arguments.controllers, near),
     };
-    let cluster = options.start();
+    let cluster = if arguments.sites == 2 {
+        options.two_sites()
+    } else {
+        options
+    }
+    .start();
     let far = severs.then(|| Far::start(&cluster, "far"));
     let replicas = arguments.agents;
     let served = if arguments.model == "echo" {
@@ -255,7 +278,11 @@ fn start(arguments: &Arguments) -> Result<(Cluster, Option<Far>, String)> {
         ])?;
         &arguments.model
     };
-    cluster.wait_serving(arguments.controllers, served, replicas as u64);
+    cluster.wait_serving(
+        arguments.controllers * usize::from(arguments.sites),
+        served,
+        replicas as u64,
+    );
     Ok((cluster, far, served.to_owned()))
 }
 

@@ -27,6 +27,10 @@ pub struct Tally {
     kept: Vec<Duration>,
     computed_again: Vec<Duration>,
     repeated: u64,
+    /// For each request that was retried: its longest wait for an event, all retries included.
+    with_retries: Vec<Duration>,
+    /// When each client's latest request ended.
+    pub answered: HashMap<usize, Instant>,
     by_kind: BTreeMap<&'static str, u64>,
     by_state: BTreeMap<String, u64>,
     pub by_fault: BTreeMap<&'static str, u64>,
@@ -60,6 +64,13 @@ impl Tally {
                     state,
                     lost,
                 });
+        }
+    }
+
+    /// Notes how long a client waited, if it had to retry.
+    pub fn time_retries(&mut self, recording: &Recording, sent: Instant) {
+        if recording.repeated > 0 || !recording.resumed.is_empty() {
+            self.with_retries.push(pause(&recording.at, sent));
         }
     }
 
@@ -108,6 +119,7 @@ impl Tally {
             "moved_while": self.by_state, "faults": self.by_fault,
             "different": self.different.len(), "failed": self.failed.len(),
             "pause_s": percentiles(&mut self.moved),
+            "wait_with_retries_s": percentiles(&mut self.with_retries),
             "read_on": self.kept.len() + self.computed_again.len(), "asked_again": self.repeated,
             "after_retry_s": {
                 "kept": percentiles(&mut self.kept), "computed_again": percentiles(&mut self.computed_again),

@@ -1,0 +1,128 @@
+//! Faults for trying out two sites. `izar dev` follows `DIR/faults.json`, and relays all traffic between
+//! the sites, so that it can be delayed, lost or cut.
+
+use std::collections::{HashMap, hash_map::Entry};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::net::UdpSocket;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// How often the file is read.
+const LOOK: Duration = Duration::from_millis(20);
+/// Larger than any datagram of the controllers.
+const DATAGRAM_BYTES: usize = 2048;
+/// Datagrams under way in one direction. More are lost, as in a router.
+const QUEUE: usize = 8192;
+/// The most senders that a relay serves. A site has up to five controllers.
+const SENDERS: usize = 16;
+
+/// The content of `faults.json`. No file means no faults.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Faults {
+    /// The link drops everything.
+    cut: bool,
+    /// This site cannot open connections to the other one.
+    firewalled: Option<String>,
+    round_trip_ms: u16,
+    /// The share of datagrams that is lost, from 0 to 1.
+    loss: f64,
+    /// The processes of this site are killed, and not restarted.
+    pub off: Option<String>,
+}
+
+/// Forwards the connections that the controllers of one site open to a controller of the other.
+#[derive(Clone)]
+pub struct Relay {
+    pub from: &'static str,
+    pub faults: watch::Receiver<Faults>,
+}
+
+/// Datagrams, and when they arrive.
+type Line = mpsc::Sender<(Instant, Vec<u8>)>;
+
+/// Publishes the file's content whenever it changes. A file from an earlier run is removed.
+pub async fn follow(file: PathBuf, faults: watch::Sender<Faults>) {
+    let _ = std::fs::remove_file(&file);
+    let mut known = String::new();
+    loop {
+        let text = std::fs::read_to_string(&file).unwrap_or_else(|_| "{}".to_owned());
+        // It is empty while a shell writes it.
+        if text != known && !text.is_empty() {
+            match serde_json::from_str(&text) {
+                Ok(new) => drop(faults.send_replace(new)),
+                Err(error) => eprintln!("izar dev: ignoring {}: {error}", file.display()),
+            }
+            known = text;
+        }
+        sleep(LOOK).await;
+    }
+}
+
+impl Relay {
+    /// Forwards from one port on loopback to another.
+    pub async fn start(self, port: u16, target: u16) -> io::Result<()> {
+        tokio::spawn(self.forward(bind(port).await?, (Ipv4Addr::LOCALHOST, target).into()));
+        Ok(())
+    }
+
+    async fn forward(self, near: Arc<UdpSocket>, target: SocketAddr) -> io::Result<()> {
+        let (mut lines, mut buffer) = (HashMap::new(), [0; DATAGRAM_BYTES]);
+        loop {
+            let (length, sender) = near.recv_from(&mut buffer).await?;
+            if lines.len() < SENDERS
+                && let Entry::Vacant(new) = lines.entry(sender)
+            {
+                let far = bind(0).await?;
+                new.insert(line(far.clone(), target));
+                tokio::spawn(self.clone().answer(far, line(near.clone(), sender)));
+            }
+            if let Some(line) = lines.get(&sender) {
+                self.pass(&buffer[..length], line);
+            }
+        }
+    }
+
+    async fn answer(self, far: Arc<UdpSocket>, back: Line) {
+        let mut buffer = [0; DATAGRAM_BYTES];
+        while let Ok(length) = far.recv(&mut buffer).await {
+            self.pass(&buffer[..length], &back);
+        }
+    }
+
+    fn pass(&self, datagram: &[u8], line: &Line) {
+        let faults = self.faults.borrow();
+        let is_lost = faults.cut
+            || faults.firewalled.as_deref() == Some(self.from)
+            || rand::random::<f64>() < faults.loss;
+        if !is_lost {
+            let arrives = Instant::now() + Duration::from_millis(faults.round_trip_ms.into()) / 2;
+            let _ = line.try_send((arrives, datagram.to_vec()));
+        }
+    }
+}
+
+async fn bind(port: u16) -> io::Result<Arc<UdpSocket>> {
+    UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
+        .await
+        .map(Arc::new)
+}
+
+fn line(socket: Arc<UdpSocket>, to: SocketAddr) -> Line {
+    let (line, mut under_way): (Line, _) = mpsc::channel(QUEUE);
+    tokio::spawn(async move {
+        while let Some((arrives, datagram)) = under_way.recv().await {
+            if arrives > Instant::now() {
+                sleep_until(arrives).await;
+            }
+            let _ = socket.send_to(&datagram, to).await;
+        }
+    });
+    line
+}

@@ -1,0 +1,164 @@
+//! `izar sites`: the link between two sites, and what operators and auditors do with it.
+
+mod audit;
+mod drill;
+
+use anyhow::ensure;
+use clap::{Args, Subcommand};
+use izar_common::id::SiteId;
+use izar_controller::control::sites::Overview;
+use izar_controller::control::view::Status;
+use izar_controller::sites::report::{Backlog, Comparison, Report};
+use serde_json::{Value, json};
+
+use crate::{Common, show};
+
+#[derive(Debug, Args)]
+pub struct Command {
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Compare the data of both sites now; fails if it differs
+    Compare,
+    /// Verify the audit trails of both sites as stored here, and list conflicts; needs the audit role
+    Audit(audit::Options),
+    /// Declare that the other site is switched off, so that nothing waits for it any more
+    DeclareLost { site: SiteId },
+    /// Disconnect or stop the other site of a dev or staging cluster, and report recovery and loss
+    Drill(Box<drill::Options>),
+}
+
+pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
+    let admin = common.admin();
+    match command.action {
+        None => show::print(common.json, &admin.get("/v1/sites").await?, describe),
+        Some(Action::Compare) => {
+            let comparison: Comparison = admin.get("/v1/sites/comparison").await?;
+            show::print(
+                common.json,
+                &comparison,
+                |Comparison {
+                     differing,
+                     unsettled,
+                 }| {
+                    format!(
+                        "buckets that differ: {differing}; not compared because changes are under way: {unsettled}\n"
+                    )
+                },
+            )?;
+            ensure!(
+                comparison.differing == 0,
+                "the sites differ; a lasting difference is repaired within minutes"
+            );
+            Ok(())
+        }
+        Some(Action::Audit(options)) => audit::run(options, common).await,
+        Some(Action::DeclareLost { site }) => {
+            let lost: Value = admin
+                .post(&format!("/v1/sites/{site}/lost"), &json!({}))
+                .await?;
+            show::print(common.json, &lost, |_| {
+                format!(
+                    "site {site} is declared lost: nothing waits for it, and from tomorrow this site has its share of quotas\n"
+                )
+            })
+        }
+        Some(Action::Drill(options)) => drill::run(*options, common).await,
+    }
+}
+
+fn describe(
+    Overview {
+        site,
+        partner,
+        partner_status,
+    }: &Overview,
+) -> String {
+    let Some(report) = partner else {
+        return format!("site {site} has no partner; docs/sites.md explains how to add one\n");
+    };
+    let other = &report.site;
+    let link = match (report.connected, report.declared_lost) {
+        (true, _) => "connected",
+        (false, true) => "declared lost",
+        (false, false) => "disconnected",
+    };
+    let direction = |from, to, backlog: Option<Backlog>| {
+        vec![
+            format!("{from} -> {to}"),
+            link.to_owned(),
+            show::or_dash(backlog.map(|backlog| backlog.rows)),
+            show::or_dash(backlog.map(|backlog| backlog.records)),
+            show::or_dash(backlog.map(|backlog| show::duration(backlog.lag_ms))),
+        ]
+    };
+    let directions = [
+        direction(site, other, Some(report.outgoing)),
+        direction(other, site, report.incoming),
+    ];
+
+    let mut lines = vec![show::table(
+        &["DIRECTION", "LINK", "ROWS", "RECORDS", "LAG AT MOST"],
+        &directions,
+    )];
+    lines.extend(details(report));
+    lines.extend(
+        partner_status
+            .iter()
+            .map(|status| format!("at {other}: {}", fleet(status))),
+    );
+    lines.extend(
+        report
+            .problems
+            .iter()
+            .map(|problem| format!("problem: {problem}")),
+    );
+    lines.join("\n") + "\n"
+}
+
+fn details(report: &Report) -> Vec<String> {
+    let Report {
+        site,
+        pending_erasures,
+        conflicts,
+        repairs,
+        ..
+    } = report;
+    let keys: Vec<_> = report
+        .pending_revocations
+        .iter()
+        .map(|key| key.as_str())
+        .collect();
+    let keys = if keys.is_empty() {
+        "0".to_owned()
+    } else {
+        keys.join(", ")
+    };
+    let mut lines = vec![
+        format!("revocations pending at {site}: {keys}"),
+        format!("erasures pending at {site}: {pending_erasures}"),
+        format!("conflicts: {conflicts}; repairs: {repairs}"),
+    ];
+    if report.catching_up {
+        lines.push(format!("this site refuses requests until it has the data of {site}; if that is gone for good: izar sites declare-lost {site}"));
+    }
+    if !report.synchronous && !report.declared_lost {
+        lines.push(format!(
+            "turns do not wait for {site} until it has caught up; strict projects get 503"
+        ));
+    }
+    lines
+}
+
+fn fleet(status: &Status) -> String {
+    let connected = status.agents.iter().filter(|agent| agent.connected).count();
+    let agents = format!("{connected} of {} agents connected", status.agents.len());
+    let deployments = status
+        .deployments
+        .iter()
+        .map(|d| format!("; {}: {} of {} replicas ready", d.name, d.ready, d.wanted));
+    agents + &deployments.collect::<String>()
+}

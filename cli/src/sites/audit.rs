@@ -1,0 +1,172 @@
+//! `izar sites audit`: verifies this site's audit trail and its copies of the other site's.
+//!
+//! The controller verifies checksums, and this command the numbering. If both sites show the same SHA-256
+//! for the same records, the copy is exact.
+
+use std::collections::{BTreeMap, btree_map::Entry};
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use izar_common::blob::Hasher;
+use izar_common::id::Hash;
+use izar_controller::control::sites::{Page, Run};
+use izar_controller::state::audit::{Event, Record};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::{Common, show};
+
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Leave out records with a lower number
+    #[arg(long, default_value_t = 1, value_name = "NUMBER")]
+    first: u64,
+    /// Leave out records with a higher number
+    #[arg(long, value_name = "NUMBER")]
+    last: Option<u64>,
+    /// Also write each trail to this folder, as JSON lines
+    #[arg(long, value_name = "DIR")]
+    export: Option<PathBuf>,
+}
+
+#[derive(Debug, Serialize)]
+struct Summary {
+    /// The site, and for a copy also the life that wrote it.
+    trail: String,
+    first: u64,
+    last: u64,
+    gaps: u64,
+    sha256: Option<Hash>,
+}
+
+/// A trail that is being read.
+struct Trail {
+    summary: Summary,
+    hasher: Hasher,
+    file: Option<std::io::BufWriter<File>>,
+}
+
+pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
+    let wanted = options.first..=options.last.unwrap_or(u64::MAX);
+    let (mut trails, mut conflicts, mut next) = (BTreeMap::new(), Vec::new(), Some(0));
+    while let Some(from) = next {
+        let page: Page = common
+            .admin()
+            .get(&common.listing(&format!("/v1/sites/audit?from={from}")))
+            .await?;
+        next = page.next;
+        for Run { life, lines } in page.runs {
+            for line in lines.split_inclusive('\n') {
+                let record: Record = serde_json::from_str(line).context("read an audit record")?;
+                if !wanted.contains(&record.seq) {
+                    continue;
+                }
+                let trail = match trails.entry(life.clone()) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => new.insert(Trail::begin(
+                        &record,
+                        life.as_deref(),
+                        options.export.as_deref(),
+                    )?),
+                };
+                trail.add(record.seq, line)?;
+                if matches!(record.what, Event::Conflict { .. }) {
+                    conflicts.push(record);
+                }
+            }
+        }
+    }
+
+    let trails: Vec<_> = trails
+        .into_values()
+        .map(Trail::finish)
+        .collect::<Result<_, _>>()?;
+    show::print(
+        common.json,
+        &json!({"trails": trails, "conflicts": conflicts}),
+        |_| describe(&trails, &conflicts),
+    )?;
+    ensure!(
+        trails.iter().all(|trail| trail.gaps == 0),
+        "records are missing; they expired or were lost before they could be copied"
+    );
+    Ok(())
+}
+
+impl Trail {
+    fn begin(first: &Record, life: Option<&str>, export: Option<&Path>) -> anyhow::Result<Self> {
+        let trail = life.map_or(first.site.to_string(), |life| {
+            format!("{}.{life}", first.site)
+        });
+        let create = |dir: &Path| {
+            let path = dir.join(format!("{trail}.jsonl"));
+            std::fs::create_dir_all(dir)
+                .and_then(|()| File::create_new(&path))
+                .with_context(|| format!("create {}", path.display()))
+        };
+        Ok(Self {
+            file: export.map(create).transpose()?.map(std::io::BufWriter::new),
+            summary: Summary {
+                trail,
+                first: first.seq,
+                last: first.seq.saturating_sub(1),
+                gaps: 0,
+                sha256: None,
+            },
+            hasher: Hasher::default(),
+        })
+    }
+
+    fn add(&mut self, seq: u64, line: &str) -> anyhow::Result<()> {
+        self.summary.gaps += u64::from(seq != self.summary.last + 1);
+        self.summary.last = seq;
+        self.hasher.update(line.as_bytes());
+        self.file
+            .iter_mut()
+            .try_for_each(|file| file.write_all(line.as_bytes()))
+            .context("write the export")
+    }
+
+    fn finish(mut self) -> anyhow::Result<Summary> {
+        self.file
+            .iter_mut()
+            .try_for_each(Write::flush)
+            .context("write the export")?;
+        Ok(Summary {
+            sha256: Some(self.hasher.finish()),
+            ..self.summary
+        })
+    }
+}
+
+fn describe(trails: &[Summary], conflicts: &[Record]) -> String {
+    let row = |t: &Summary| {
+        vec![
+            t.trail.clone(),
+            t.first.to_string(),
+            t.last.to_string(),
+            t.gaps.to_string(),
+            show::or_dash(t.sha256),
+        ]
+    };
+    let mut text = show::table(
+        &["TRAIL", "FIRST", "LAST", "GAPS", "SHA-256"],
+        &trails.iter().map(row).collect::<Vec<_>>(),
+    );
+    for Record { site, at, what, .. } in conflicts {
+        if let Event::Conflict { subject, conflict } = what {
+            text += &format!(
+                "{} UTC, conflict at {site}: {} {}: kept {}, lost {}\n",
+                show::time(at.ms()),
+                json!(subject),
+                conflict.field,
+                conflict.kept,
+                conflict.lost
+            );
+        }
+    }
+    text
+}

@@ -1,0 +1,236 @@
+//! Connections to the partner's controllers, and what each last said about itself.
+//!
+//! Both sites dial, and a connection serves both directions, so it is enough if one site can reach the
+//! other. No data crosses a connection until pepper and master key have been compared.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use izar_common::clock::wall_ms;
+use izar_common::id::{NodeId, Role};
+use izar_common::quic::{ConnectError, Connection, Profile};
+use izar_common::seal::Under;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::Link;
+use super::protocol::{self, Answer, Failure, PROOF, Request, Standing};
+
+/// Time between two questions for a controller's standing. A new leader must be found well within the time
+/// that clients wait for acknowledgements.
+const HEARTBEAT: Duration = Duration::from_millis(500);
+/// Pause before an address is dialled again.
+const REDIAL: Duration = Duration::from_millis(250);
+/// Accepted connections: five controllers, and room for those that are about to time out.
+const CONNECTIONS: usize = 32;
+/// A problem that has not recurred for this long is over. Every attempt is repeated sooner.
+const PROBLEM_LASTS: Duration = Duration::from_secs(4);
+
+/// A connection to a controller that shares this site's secrets.
+#[derive(Clone)]
+pub(super) struct Contact {
+    pub connection: Connection,
+    pub standing: Arc<Standing>,
+    /// When `standing` was requested.
+    pub asked: Instant,
+    /// How far its clock is certainly ahead of this one; negative if it is behind.
+    pub ahead_ms: i64,
+}
+
+/// What this controller has heard from the partner.
+#[derive(Default)]
+pub(super) struct Contacts {
+    /// By the id of their connection.
+    pub known: watch::Sender<BTreeMap<usize, Contact>>,
+    history: Mutex<History>,
+}
+
+/// What remains after connections have closed.
+#[derive(Default)]
+pub(super) struct History {
+    /// The latest contact with the partner's leader.
+    pub leader: Option<Contact>,
+    /// When any of its controllers last answered, even with the wrong secrets.
+    pub alive: Option<Instant>,
+    /// The latest problem of each activity, and its time.
+    problems: BTreeMap<String, (String, Instant)>,
+}
+
+impl Contacts {
+    /// One contact for each controller.
+    pub fn all(&self) -> BTreeMap<NodeId, Contact> {
+        let known = self.known.borrow();
+        known
+            .values()
+            .map(|contact| (contact.connection.peer().node.clone(), contact.clone()))
+            .collect()
+    }
+
+    /// The partner's leader, or else a controller that can pass proposals on to it.
+    pub fn best(&self) -> Option<Contact> {
+        let known = self.known.borrow();
+        let with_quorum = known
+            .values()
+            .filter(|contact| contact.standing.term.is_some());
+        with_quorum
+            .max_by_key(|contact| (contact.standing.term, contact.standing.leads))
+            .cloned()
+    }
+
+    /// Sends a request to the best contact. Gives up if the partner elects another leader meanwhile.
+    pub async fn ask(&self, request: &Request) -> Result<Answer, Failure> {
+        let mut known = self.known.subscribe();
+        let Contact {
+            connection,
+            standing,
+            ..
+        } = self.best().ok_or(Failure::Unreachable)?;
+        let elected = known.wait_for(|known| {
+            known
+                .values()
+                .any(|other| other.standing.term > standing.term)
+        });
+        tokio::select! {
+            answer = protocol::ask(&connection, request) => answer,
+            _ = elected => Err(Failure::Unreachable),
+        }
+    }
+
+    /// Notes a problem for `izar sites`, and logs it if it is new.
+    pub fn complain(&self, activity: &str, problem: impl ToString) {
+        let problem = problem.to_string();
+        let before = self
+            .history()
+            .problems
+            .insert(activity.to_owned(), (problem.clone(), Instant::now()));
+        if before.is_none_or(|(old, at)| old != problem || at.elapsed() > 10 * PROBLEM_LASTS) {
+            log::warn!(activity, problem; "problem with the other site");
+        }
+    }
+
+    pub fn problems(&self) -> Vec<String> {
+        let history = self.history();
+        let current = history
+            .problems
+            .iter()
+            .filter(|(_, (_, at))| at.elapsed() < PROBLEM_LASTS);
+        current
+            .map(|(activity, (problem, _))| format!("{activity}: {problem}"))
+            .collect()
+    }
+
+    pub fn history(&self) -> MutexGuard<'_, History> {
+        self.history
+            .lock()
+            .expect("no panic while the history is held")
+    }
+}
+
+impl Link {
+    /// Dials and accepts connections, and serves them. Cancellation-safe.
+    pub(super) async fn keep_contact(self: &Arc<Self>) {
+        let _dialling: JoinSet<_> = self
+            .settings
+            .controllers
+            .iter()
+            .map(|address| self.clone().dial(*address))
+            .collect();
+        let mut accepted = JoinSet::new();
+        while let Some(connection) = self.endpoint.accept().await {
+            while accepted.try_join_next().is_some() {}
+            if connection.peer().role == Role::Controller && accepted.len() < CONNECTIONS {
+                accepted.spawn(self.clone().attend(connection));
+            }
+        }
+    }
+
+    async fn dial(self: Arc<Self>, address: SocketAddr) {
+        let activity = format!("connecting to {address}");
+        loop {
+            match self.endpoint.connect(address, Role::Controller, None, Profile::Raft).await {
+Ok(connection) => {
+self.contacts.history().problems.remove(&activity);
+self.clone().attend(connection).await;
+}
+Err(ConnectError::Unreachable { .. }) => self.contacts.complain(&activity, "no answer; check that the controller is running and that UDP passes in both directions"),
+Err(ConnectError::WrongPeer { reason, .. } | ConnectError::Refused { reason, .. }) => {
+self.contacts.complain(&activity, format!("{reason}; both sites need the same CA and cluster name, and must name each other in [partner]"));
+}
+}
+            sleep(REDIAL).await;
+        }
+    }
+
+    /// Uses a connection until it closes.
+    async fn attend(self: Arc<Self>, connection: Connection) {
+        self.contacts.history().alive = Some(Instant::now());
+        tokio::select! {
+            biased;
+            () = self.drill_begins() => {}
+            () = self.serve(&connection) => {}
+            () = self.follow(&connection) => {}
+        }
+        connection.close("done");
+        self.contacts
+            .known
+            .send_modify(|known| drop(known.remove(&connection.stable_id())));
+    }
+
+    async fn follow(&self, connection: &Connection) {
+        loop {
+            let mut pause = HEARTBEAT;
+            match self.greet(connection).await {
+                Ok(contact) => {
+                    if contact.standing.leads {
+                        self.contacts.history().leader = Some(contact.clone());
+                    }
+                    if contact.standing.term.is_none() {
+                        // An election is under way.
+                        pause /= 5;
+                    }
+                    self.contacts
+                        .known
+                        .send_modify(|known| drop(known.insert(connection.stable_id(), contact)));
+                }
+                Err(Failure::Unreachable) => return,
+                Err(failure) => self
+                    .contacts
+                    .complain(&format!("controller {}", connection.peer().node), failure),
+            }
+            self.contacts.history().alive = Some(Instant::now());
+            sleep(pause).await;
+        }
+    }
+
+    async fn greet(&self, connection: &Connection) -> Result<Contact, Failure> {
+        let (asked, asked_ms) = (Instant::now(), wall_ms());
+        let Answer::Standing(standing) = protocol::ask(connection, &Request::Standing).await?
+        else {
+            return Err(Failure::Version);
+        };
+        if self.master_key.open(PROOF, &standing.proof).is_err() {
+            return Err(Failure::other(
+                "it has another master key, so nothing is replicated; give both sites the same one",
+            ));
+        }
+        if self.pepper.under(standing.pepper) == Under::Unknown {
+            return Err(Failure::other(
+                "it has another pepper, so nothing is replicated; give both sites the same one",
+            ));
+        }
+
+        self.endpoint.revoke(standing.revoked.iter().cloned());
+        // It read its clock at some time between the question and the answer.
+        let nearest_ms = standing.now_ms.max(asked_ms).min(wall_ms());
+        let ahead_ms = standing.now_ms.wrapping_sub(nearest_ms).cast_signed();
+        Ok(Contact {
+            connection: connection.clone(),
+            standing: standing.into(),
+            asked,
+            ahead_ms,
+        })
+    }
+}

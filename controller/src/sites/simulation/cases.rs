@@ -1,0 +1,127 @@
+//! Rules whose exact outcome matters, one at a time.
+
+use super::users::{QUOTA, key};
+use super::*;
+use crate::state::Project;
+use crate::state::tests::{deployment, manifest, name};
+
+#[test]
+fn the_survivor_has_the_whole_quota_from_the_next_day_until_the_day_after_the_return() {
+    let world = &mut World::new(0).unwrap();
+    world.lose(1);
+    assert_eq!(world.spend(0), 5);
+    world.now_ms += DAY_MS;
+    world.settle().unwrap();
+    assert_eq!([world.spend(1), world.spend(0)], [0, QUOTA]);
+    world.now_ms += DAY_MS;
+    assert_eq!([world.spend(1), world.spend(0)], [4, 5]);
+}
+
+#[test]
+fn a_site_that_serves_although_declared_lost_adds_its_share_and_both_report_it() {
+    let world = &mut World::new(0).unwrap();
+    world.lose(1);
+    world.now_ms += DAY_MS;
+    assert_eq!([world.spend(0), world.spend(1)], [QUOTA, 4]);
+    world.settle().unwrap();
+    assert!(
+        world
+            .sites
+            .iter()
+            .all(|site| site.state.overdrawn(Day(0)).len() == 1)
+    );
+}
+
+#[test]
+fn a_reinstalled_site_has_no_share_on_its_first_day() {
+    let world = &mut World::new(0).unwrap();
+    assert_eq!(world.spend(1), 4);
+    world.sites[1] = Site::new("b");
+    world.settle().unwrap();
+    assert_eq!([world.spend(1), world.spend(0)], [0, 5]);
+}
+
+#[test]
+fn a_tenant_that_wins_a_project_name_gets_neither_keys_nor_conversations_of_the_other() {
+    let world = &mut World::new(0).unwrap();
+    let [lost, won] = ["kept", "erased"].map(|tenant| Project::new(name("p"), name(tenant)));
+    world.apply(0, Command::PutProject(lost.clone()));
+    world.apply(0, Command::CreateKey(key("p", &lost)));
+    let mut opening = world.opening(0, "p");
+    opening.tenant = lost.tenant.clone();
+    let context = opening.terms.link.unwrap().context;
+    world.begin(0, opening, Command::OpenTurn);
+    world.end_turn(0);
+    assert!(world.sites[0].state.context(&lost.id, context, 0).is_some());
+
+    world.now_ms += 1;
+    world.apply(1, Command::PutProject(won));
+    world.settle().unwrap();
+    for Site { state, config, .. } in &world.sites {
+        assert_eq!(config.project_of(&config.keys["p"]), None);
+        assert_eq!(state.context(&lost.id, context, 0), None);
+        assert_eq!(
+            state.dangling().collect::<Vec<_>>(),
+            ["key p: tenant kept has no project p"]
+        );
+    }
+}
+
+#[test]
+fn a_removed_model_stays_while_the_other_site_has_deployed_it() {
+    let world = &mut World::new(0).unwrap();
+    world.apply(0, Command::RegisterModel(manifest()));
+    world.settle().unwrap();
+    world.apply(0, Command::RemoveModel(manifest().revision()));
+    world.apply(1, Command::Deploy(deployment(1)));
+    world.settle().unwrap();
+    assert!(
+        world
+            .sites
+            .iter()
+            .all(|site| site.config.deployments.contains_key("m"))
+    );
+
+    world.apply(0, Command::Undeploy(name("m")));
+    world.settle().unwrap();
+    assert!(world.sites.iter().all(|site| site.config.models.is_empty()));
+}
+
+#[test]
+fn a_shipment_that_would_leave_a_gap_is_refused() {
+    let world = &mut World::new(0).unwrap();
+    world.apply(0, Command::RevokeKey(name("kept")));
+    let (mut shipment, _) = world.sites[0]
+        .state
+        .next_shipment(Feed::Decisions, 0)
+        .unwrap();
+    shipment.after += 1;
+    assert_eq!(
+        world.order(1, Order::Merge(shipment.into())),
+        Reply::Rejected(Refusal::Outdated.into())
+    );
+}
+
+#[test]
+fn the_backlog_does_not_grow_with_the_number_of_changes() {
+    let world = &mut World::new(0).unwrap();
+    for weight in 2..100 {
+        world.apply(
+            0,
+            Command::PutTenant(crate::state::Tenant {
+                weight,
+                ..world.sites[0].config.tenants["kept"].clone()
+            }),
+        );
+        let opening = world.opening(0, "brief");
+        world.begin(0, opening, Command::OpenTurn);
+        world.end_turn(0);
+    }
+    world.now_ms += 6 * HOUR_MS;
+    world.apply(0, Command::Expire);
+    // The tenant, and one tally.
+    assert_eq!(
+        Feed::BOTH.map(|feed| world.sites[0].state.unacknowledged(feed).len()),
+        [1, 1]
+    );
+}

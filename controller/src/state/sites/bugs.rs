@@ -1,0 +1,51 @@
+//! Bugs that tests plant, one at a time, to show that the simulation finds them. Outside of unit tests,
+//! `is_planted` is the constant `false`.
+
+macro_rules! bugs {
+    ($($bug:ident,)*) => {
+        /// A plausible mistake in replication.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Bug { $($bug,)* }
+
+        #[cfg(test)]
+        pub const ALL: &[Bug] = &[$(Bug::$bug,)*];
+    };
+}
+
+bugs! {
+    LifeSurvivesRestore,
+    PositionSharedByLives,
+    OldLifeAccepted,
+    TombstoneDropped,
+    KeyMergedWhole,
+    RetiredSecretReturns,
+    UnchangedFieldsStamped,
+    VersionFromClock,
+    MergedVersionIgnored,
+    ErasedTurnAccepted,
+    OrphanDropped,
+    RestoredSiteServes,
+    RestoredSiteKeepsShare,
+    GivenRightsKept,
+    LostShareTakenAtOnce,
+    RecordsCopiedTwice,
+    TrailOvertakesRows,
+    LagResetEarly,
+}
+
+#[cfg(test)]
+thread_local! {
+    pub static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+}
+
+impl Bug {
+    #[cfg(test)]
+    pub fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
+
+    #[cfg(not(test))]
+    pub const fn is_planted(self) -> bool {
+        false
+    }
+}

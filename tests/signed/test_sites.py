@@ -1,0 +1,121 @@
+"""Two sites serve as one, and carry on while the link between them is cut."""
+
+import json
+import re
+import subprocess
+
+from cluster import HELLO, IZAR, ROOT, until
+from sites import A, B, Sites
+
+
+class Together(Sites):
+    def test_the_ready_file_names_the_sites(self):
+        self.assertEqual([(site["id"], site["endpoint"]) for site in self.ready["sites"]], list(zip("ab", self.endpoints)))
+        self.assertEqual(len({(process["site"], process["role"]) for process in self.ready["processes"]}), 6)
+
+    def test_a_revoked_key_is_refused_at_the_other_site_when_the_command_returns(self):
+        key = self.change("keys create")
+        self.assertEqual(self.chat(B, key).status_code, 200)
+        with self.fault(round_trip_ms=200):
+            self.assertNotIn("pending_at", self.izar(f"keys revoke {key['id']}"))
+            self.assertEqual(self.chat(B, key).status_code, 401)
+
+    def test_nonces_and_idempotency_keys_count_at_both_sites(self):
+        signed, once = self.signed(self.pair()), {"Idempotency-Key": "order-17"}
+        self.assertEqual(self.send(signed, A).status_code, 200)
+        first = self.chat(A, headers=once)
+        self.settle()
+        self.assertIn("Nonce", self.send(signed, B).text.title())
+        again = self.chat(B, headers=once)
+        self.assertEqual((again.headers["idempotent-replayed"], again.json()["id"]), ("true", first.json()["id"]))
+        self.assertEqual(self.chat(B, headers=once, max_tokens=5).status_code, 422)
+
+    def test_one_site_can_use_exactly_the_whole_quota(self):
+        key = self.change("keys create --calls-per-day 21")
+        statuses = [self.chat(at, key).status_code for at in [A] + [B] * 21 + [A]]
+        self.assertEqual(statuses, [200] * 21 + [429] * 2)
+        self.settle()
+        self.assertEqual([line["calls"] for line in self.izar("usage")["usage"] if line["key"] == key["id"]], [21])
+
+    def test_turns_and_the_audit_trail_can_be_read_at_the_other_site(self):
+        turn = self.chat(A).headers["x-request-id"]
+        until(lambda: (turn, "a", "finished") in [(t["turn"], t["site"], t["outcome"]) for t in self.izar("turns list", B)["turns"]])
+        self.assertEqual([story["node"] for story in self.izar(f"explain {turn}", B)["stories"]], ["a-c1"])
+
+        original = self.izar("sites audit")["trails"][0]
+        self.settle()
+        copy = self.izar(f"sites audit --last {original['last']} --export {self.folder}/export", B)["trails"][1]
+        self.assertEqual({**copy, "trail": "a"}, original)
+        self.assertIn(turn, (self.folder / f"export/{copy['trail']}.jsonl").read_text())
+
+    def test_weights_cross_the_link_when_the_other_site_needs_them(self):
+        def has_weights():
+            return next(model["here"] for model in self.izar("models list", B)["models"] if model["name"] == "tiny")
+
+        self.izar(f"models import {ROOT}/tests/golden/llama --name tiny")
+        self.assertIn("use a or b", self.fails("models deploy tiny --sites c"))
+        self.change("models deploy tiny --sites a")
+        until(lambda: self.chat(A, model="tiny").is_success)
+        self.assertEqual((self.chat(B, model="tiny").status_code, has_weights()), (404, False))
+        self.change("models deploy tiny --all-sites", B)
+        until(lambda: self.chat(B, model="tiny").is_success)
+
+        # A stream is not continued with other numerics.
+        stream = {"model": "tiny", "stream": True, "temperature": 0, "ignore_eos": True}
+        resume = {"Last-Event-ID": re.search("id: (.*)", self.chat(A, headers={"X-Izar-Event-Ids": "true"}, **stream).text)[1]}
+        until(lambda: not self.izar("turns list --open")["turns"])
+        self.settle()
+        self.assertEqual(self.chat(B, headers=resume, **stream).status_code, 200)
+        self.change("models deploy tiny --cache-type f32")
+        until(lambda: self.chat(B, headers=resume, **stream).status_code == 409)
+        self.change("models undeploy tiny")
+
+    def test_both_sites_work_during_a_partition_and_agree_afterwards(self):
+        keys = {}
+        for replicated in ("strict", "available"):
+            self.izar(f"projects set {replicated} --replicated {replicated}")
+            keys[replicated] = self.izar(f"keys create --project {replicated}")
+            self.assertEqual(self.chat(A, keys[replicated]).status_code, 200)
+        self.izar("tenants set ward --replicated strict")
+        self.izar("projects set ward --tenant ward")
+        ward, pair = self.client(self.pair("--project ward")), self.pair()
+        clients = [self.client(pair, at) for at in (A, B)]
+        forked, erased = [clients[A].chat.complete(**HELLO)["data"]["context_id"] for _ in range(2)]
+        limited, doomed = self.izar("keys create --calls-per-day 4"), self.change("keys create")
+
+        with self.fault(cut=True):
+            unconfirmed = self.chat(A, keys["available"])
+            self.assertEqual((unconfirmed.status_code, self.chat(A, keys["strict"]).status_code), (200, 503))
+            self.refused(50301, ward.chat.complete, **HELLO)
+            self.assertEqual(self.izar(f"keys revoke {doomed['id']}")["pending_at"], "b")
+            self.izar(f"keys set {doomed['id']} --calls-per-day 9", B)
+            self.izar("tenants set ward --weight 3 --context-hours 48", A)
+            self.izar("tenants set ward --weight 5", B)
+            clients[A].contexts.delete(erased)
+            clients[B].chat.complete(**HELLO, context_id=erased)
+            for client, site in zip(clients, "ab"):
+                client.chat.complete(**{**HELLO, "prompt": site}, context_id=forked)
+            for at in (A, B):
+                self.assertEqual([self.chat(at, limited).status_code for _ in range(3)], [200, 200, 429])
+
+            partner = self.partner(A)
+            self.assertEqual((partner["pending_revocations"], partner["pending_erasures"]), ([doomed["id"]], 1))
+            self.assertGreater(min(partner["outgoing"]["lag_ms"], partner["incoming"]["lag_ms"]), 4000)
+            self.assertFalse(self.izar("contexts erasures")["confirmed_by_partner"])
+            socket = self.config(A).with_name("admin.sock")
+            for command, words in (("doctor", "b is disconnected"), ("metrics", 'izar_partner_connected{partner="b"} 0')):
+                self.assertIn(words, subprocess.run([IZAR, "--socket", socket, command], capture_output=True, text=True).stdout)
+
+        for at in (A, B):
+            tenant = self.izar("tenants list", at)["tenants"][-1]
+            self.assertEqual((tenant["weight"], tenant["context_hours"]), (5, 48))
+            self.assertEqual([self.chat(at, key).status_code for key in (doomed, keys["strict"])], [401, 200])
+            self.refused(40401, clients[at].contexts.get, erased)
+            messages = clients[at].contexts.get(forked)["data"]["messages"]
+            self.assertEqual((len(messages), messages[-2]["content"]), (6, "ab"[at]))
+        conflict = self.izar(f"sites audit --export {self.folder}/cut")["conflicts"][0]["what"]["conflict"]
+        self.assertEqual(conflict, {"field": "weight", "kept": 5, "lost": 3})
+        events = [json.loads(line)["what"] for line in (self.folder / "cut/a.jsonl").read_text().splitlines()]
+        self.assertIn({"event": "turn_unacknowledged", "turn": unconfirmed.headers["x-request-id"]}, events)
+        until(lambda: all(self.izar("contexts erasures").values()))
+        until(lambda: self.izar("sites compare") == {"differing": 0, "unsettled": 0})

@@ -1,0 +1,120 @@
+//! Two sites serve as one, and either carries on alone. Most of it is in `tests/signed/test_sites*.py`.
+
+use izar_common::clock::wall_ms;
+use izar_common::id::Role;
+use izar_common::quic::{Connection, Endpoint, Profile};
+use izar_common::seal::MasterKey;
+use izar_common::tls::NodeTls;
+use izar_common::wire::{Wire, handshake::Open};
+use izar_controller::config::Config;
+use izar_controller::sites::protocol::{self, Answer, Failure, PROOF, Request, Standing};
+use izar_controller::state::sites::Refusal;
+use izar_tests::cluster::Options;
+use izar_tests::waiting::{SOON, until_true};
+use serde_json::json;
+
+use crate::golden_bytes::sites::{shipment, standing};
+use crate::signed_api::run;
+
+/// A request that only a later version knows.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Later(u32);
+
+impl Wire for Later {
+    const TYPE: u16 = Request::TYPE;
+    const LIMIT: usize = 16;
+}
+
+#[test]
+fn clients_and_operators_see_one_cluster() {
+    let _machine = izar_tests::shared();
+    run("test_sites");
+}
+
+#[test]
+fn a_site_is_lost_restored_and_replaced() {
+    let _machine = izar_tests::shared();
+    run("test_sites_faults.Disasters");
+}
+
+#[test]
+fn a_misconfigured_partner_is_reported_and_gets_no_data() {
+    let _machine = izar_tests::shared();
+    run("test_sites_faults.Mistakes");
+}
+
+#[test]
+fn a_partner_with_a_newer_version_and_a_fast_clock_is_reported_and_stops_nothing() {
+    let _machine = izar_tests::shared();
+    let cluster = Options::echo(1, 1).two_sites().start();
+    let [a, b] = ["a", "b"].map(|site| {
+        Config::load(&cluster.dir().join(format!("{site}-c1/controller.toml"))).unwrap()
+    });
+
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _endpoint = runtime.block_on(async {
+        let tls = NodeTls::load(&b.tls).unwrap().towards(&a.site);
+        let endpoint = Endpoint::bind("127.0.0.1:0".parse().unwrap(), &tls).unwrap();
+        let dial = |address| endpoint.connect(address, Role::Controller, None, Profile::Requests);
+        assert!(
+            dial(a.quic.listen).await.is_err(),
+            "the other site cannot reach Raft"
+        );
+        let connection = dial(a.partner.unwrap().listen).await.unwrap();
+        tokio::spawn(pose(connection.clone(), b));
+
+        let (mut tx, mut rx) = connection.open_bi(Open::Partner).await.unwrap();
+        tx.send(&Later(200)).await.unwrap();
+        assert_eq!(
+            rx.expect::<Answer>().await.unwrap(),
+            Answer::Failed(Failure::Version)
+        );
+        let unreadable = Request::Merge(shipment(Vec::new(), vec![1, 2]));
+        assert_eq!(
+            protocol::ask(&connection, &unreadable).await,
+            Err(Refusal::Unreadable.into())
+        );
+        endpoint
+    });
+
+    let is_reported = |words: &str| {
+        until_true(words, SOON, || {
+            cluster
+                .admin()
+                .json(&["sites"])
+                .is_ok_and(|report| report.to_string().contains(words))
+        })
+    };
+    is_reported("two clusters are running as site b");
+    cluster.set_faults(&json!({"off": "b"}));
+    is_reported("it runs version 9.0.0");
+    is_reported("its clock differs by +3");
+    let chat = json!({"model": "echo", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 4});
+    assert_eq!(
+        cluster
+            .client()
+            .post("/v1/chat/completions", &chat)
+            .unwrap()
+            .status,
+        200
+    );
+    cluster.finish(&["problem with the other site", "refused a peer"]);
+}
+
+/// Answers like a controller of site b whose clock is an hour ahead.
+async fn pose(connection: Connection, config: Config) -> anyhow::Result<()> {
+    let pepper = config.secrets.load_pepper()?.name();
+    let proof = MasterKey::load(&config.secrets.master_key)?.seal(PROOF, &[]);
+    loop {
+        let (_, mut tx, mut rx) = connection.accept_bi().await?;
+        if let Ok(Request::Standing) = rx.expect().await {
+            let standing = Standing {
+                pepper,
+                proof: proof.clone(),
+                now_ms: wall_ms() + 3_600_000,
+                ..standing()
+            };
+            tx.send(&Answer::Standing(standing.into())).await?;
+        }
+    }
+}
