@@ -386,7 +386,7 @@ mod tests {
     fn arguments_are_checked_before_anything_starts() {
         check(&[], Ok(()));
         check(&["--controllers", "3", "--agents", "2"], Ok(()));
-        check(&["--sites", "2"], Err("only one site"));
+        check(&["--sites", "3"], Err("--sites 3: use 1 or 2"));
         check(&["--controllers", "2"], Err("use 1, 3 or 5"));
         check(&["--agents", "0"], Err("--agents 0"));
         check(&["--replicas", "0"], Err("--replicas 0"));

@@ -420,7 +420,7 @@ fn a_typo_in_a_configuration_is_reported_with_file_line_and_key() {
 
 #[test]
 fn a_second_site_is_refused() {
-    let output = cli::run("izar", &["dev", "--sites", "2", "--model", "echo"]);
+    let output = cli::run("izar", &["dev", "--sites", "3", "--model", "echo"]);
     assert!(
         !output.success && output.stderr.contains("--sites"),
         "{}",

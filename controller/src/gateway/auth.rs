@@ -160,7 +160,7 @@ mod tests {
             ProjectId::new("desk").unwrap(),
         );
         let key = Key {
-            tenant: "default".parse().unwrap(),
+            tenant: tenant.clone(),
             id: KeyId::new("k1").unwrap(),
             project: project.clone(),
             credential: Credential::Bearer {

@@ -147,7 +147,7 @@ pub enum Error {
     Unavailable { reason: String },
     #[error(
         "no stream can be resumed from this event id: it is unknown or too old, belongs to another \
-         API key, or the request, the model or its numerics have changed; to start over, \
+         API key, or the request has changed (or the model or its numerics); to start over, \
          send the request without the id"
     )]
     UnknownStream,

@@ -125,3 +125,31 @@ fn the_backlog_does_not_grow_with_the_number_of_changes() {
         [1, 1]
     );
 }
+
+#[test]
+fn a_late_acknowledgement_does_not_leave_strict_projects_refused() {
+    let world = &mut World::new(0).unwrap();
+    world.order(0, Order::StopWaiting(izar_common::id::TurnId(1)));
+    world.ship(0, Feed::Traffic, usize::MAX, 100);
+    world.now_ms += 5000;
+    while let Some((to, message)) = world.wire.pop() {
+        world.receive(to, message).unwrap();
+    }
+    world.settle().unwrap();
+    assert!(!world.sites[0].state.partner().unwrap().is_behind);
+}
+
+#[test]
+fn a_stream_from_before_a_project_was_erased_is_not_stored_again() {
+    let world = &mut World::new(0).unwrap();
+    let opening = world.opening(0, "erased");
+    world.now_ms += 10;
+    world.apply(
+        1,
+        Command::Erase {
+            project: name("erased"),
+            turn: None,
+        },
+    );
+    assert!(!world.begin(1, opening, Command::AdoptTurn));
+}

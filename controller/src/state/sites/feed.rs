@@ -291,7 +291,8 @@ impl State {
             }
         }
 
-        let has_records = self.head.audit_seq > partner.trail_acknowledged;
+        // Only a prompt acknowledgement ends `is_behind`, so even an empty shipment is due.
+        let has_records = self.head.audit_seq > partner.trail_acknowledged || partner.is_behind;
         for (feed, progress) in Feed::BOTH.into_iter().zip(&mut partner.feeds) {
             let is_pending =
                 progress.head > progress.acknowledged || (feed == Feed::Traffic && has_records);

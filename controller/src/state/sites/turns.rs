@@ -101,6 +101,15 @@ impl State {
             return self.resume_turn(step, *id, key, origin);
         }
 
+        // Erasing a whole project leaves no row for each of its conversations.
+        if let (Some(link), Some(all)) = (
+            opening.terms.link,
+            self.erasures.get(&opening.project, None),
+        ) && link.parent.is_none()
+            && id.ms() < all.at_ms
+        {
+            return Err(Rejection::UnknownContext(link.context));
+        }
         self.open_turn(
             step,
             &Opening {
