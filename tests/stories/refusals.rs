@@ -419,18 +419,14 @@ fn a_typo_in_a_configuration_is_reported_with_file_line_and_key() {
 }
 
 #[test]
-fn a_second_site_is_refused() {
+fn a_third_site_is_refused() {
     let output = cli::run("izar", &["dev", "--sites", "3", "--model", "echo"]);
     assert!(
         !output.success && output.stderr.contains("--sites"),
         "{}",
         output.stderr
     );
-    assert!(
-        output.stderr.contains("only one site is supported"),
-        "{}",
-        output.stderr
-    );
+    assert!(output.stderr.contains("use 1 or 2"), "{}", output.stderr);
 }
 
 /// All files below a folder, with their content.
