@@ -62,6 +62,7 @@ class Disasters(Sites):
             self.assertEqual((self.chat(at, doomed).status_code, self.chat(at, model="old").status_code), (401, 404))
             self.refused(40401, self.client(pair, at).contexts.get, erased)
             self.client(pair, at).chat.complete(**HELLO, context_id=later)
+            self.settle()
         self.assertEqual(len(self.izar("sites audit")["trails"]), trails + 1)
 
     def test_an_empty_site_joins_a_running_one(self):
