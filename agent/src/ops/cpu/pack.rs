@@ -16,6 +16,7 @@
 use half::f16;
 
 use super::isa::{BLOCK, INT4_BYTES, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
+use super::linear::{padded, round};
 use super::memory::Memory;
 use super::{pool, words};
 
@@ -404,13 +405,16 @@ fn round_int4(weights: &[f32], scale: f32, minimum: f32) -> Int4 {
     let (scale, minimum) = (f16::from_f32_const(scale), f16::from_f32_const(minimum));
     let (d, m) = (scale.to_f32_const(), minimum.to_f32_const());
     let inverse = inverse(d);
-    let mut values = [0; BLOCK];
-    let mut error = 0.0;
-    for (value, weight) in values.iter_mut().zip(weights) {
-        *value = ((weight - m) * inverse).round_ties_even().clamp(0.0, 15.0) as u8;
-        let off = f32::from(*value) * d + m - weight;
-        error += off * off;
+    // Loading a model spends most of its time here. The errors are added up afterwards, so that this loop
+    // can use vectors.
+    let (mut values, mut squares, padded) = ([0; BLOCK], [0.0; BLOCK], padded::<BLOCK>(weights));
+    for i in 0..BLOCK {
+        let value = round(((padded[i] - m) * inverse).clamp(0.0, 15.0));
+        let off = value as f32 * d + m - padded[i];
+        (values[i], squares[i]) = (value as u8, off * off);
     }
+    values[weights.len()..].fill(0);
+    let error = squares[..weights.len()].iter().sum();
     Int4 {
         scale,
         minimum,

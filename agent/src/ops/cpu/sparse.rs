@@ -14,6 +14,10 @@ use super::rows::{exp, total};
 /// Vectors of sums that are computed together: 12 of the 16 registers of AVX2.
 const SUMS: usize = 6;
 
+/// Keys that are multiplied together with AVX-512. It needs more than eight sums to keep both of its units
+/// busy, and each key takes a register for its address.
+const WIDE_KEYS: usize = 10;
+
 /// See [`crate::ops::Ops::attend_chosen`].
 pub fn attend(
     isa: Isa,
@@ -60,17 +64,36 @@ fn products(isa: Isa, queries: &[f32], keys: &[&[f32]]) -> Vec<Lanes> {
             .for_each(|(lanes, x)| lanes[head] = *x);
     }
     let mut out = vec![[0.0; LANES]; keys.len()];
-    dispatch!(isa, simd => for (keys, out) in keys.chunks(SUMS).zip(out.chunks_mut(SUMS)) {
-        multiply(simd, &channels, keys, out);
-    });
+    dispatch!(isa, simd => multiply_all(simd, &channels, keys, &mut out));
     out
 }
 
 #[inline(always)]
-fn multiply<S: Simd>(simd: S, channels: &[Lanes], keys: &[&[f32]], out: &mut [Lanes]) {
+fn multiply_all<S: Simd>(simd: S, channels: &[Lanes], keys: &[&[f32]], out: &mut [Lanes]) {
+    let count = if S::SUMS >= WIDE_KEYS {
+        WIDE_KEYS
+    } else {
+        SUMS
+    };
+    for (keys, out) in keys.chunks(count).zip(out.chunks_mut(count)) {
+        if const { S::SUMS >= WIDE_KEYS } {
+            multiply::<S, WIDE_KEYS>(simd, channels, keys, out);
+        } else {
+            multiply::<S, SUMS>(simd, channels, keys, out);
+        }
+    }
+}
+
+#[inline(always)]
+fn multiply<S: Simd, const KEYS: usize>(
+    simd: S,
+    channels: &[Lanes],
+    keys: &[&[f32]],
+    out: &mut [Lanes],
+) {
     // The last key stands in for missing ones.
-    let keys: [&[f32]; SUMS] = from_fn(|key| &keys[key.min(keys.len() - 1)][..channels.len()]);
-    let mut sums = [simd.splat(0.0); SUMS];
+    let keys: [&[f32]; KEYS] = from_fn(|key| &keys[key.min(keys.len() - 1)][..channels.len()]);
+    let mut sums = [simd.splat(0.0); KEYS];
     for (channel, queries) in channels.iter().enumerate() {
         let queries = simd.load(queries);
         for (sum, key) in sums.iter_mut().zip(keys) {
@@ -107,14 +130,24 @@ fn softmax(logits: &mut [Lanes], scale: f32, sinks: Lanes) {
 fn mix<S: Simd>(simd: S, weights: &[Lanes], keys: &[&[f32]], rank: usize, out: &mut [f32]) {
     let mut values = vec![[0.0; LANES]; keys.len()];
     for channel in (0..rank).step_by(LANES) {
-        for (values, key) in values.iter_mut().zip(keys) {
-            *values = padded(&key[channel..]);
-        }
         let mut sums = [[0.0; LANES]; LANES];
-        mix_heads::<S, 0, SUMS>(simd, weights, &values, &mut sums);
-        if out.len() > SUMS * rank {
-            mix_heads::<S, SUMS, 5>(simd, weights, &values, &mut sums);
-            mix_heads::<S, 11, 5>(simd, weights, &values, &mut sums);
+        if const { S::SUMS >= LANES } && keys[0].len() >= channel + LANES {
+            // All heads fit into the registers, so each value is read only once, and needs no copy.
+            let values = keys.iter().map(|key| {
+                key[channel..]
+                    .first_chunk()
+                    .expect("all keys have the same width")
+            });
+            mix_heads::<S, 0, LANES>(simd, weights, values, &mut sums);
+        } else {
+            for (values, key) in values.iter_mut().zip(keys) {
+                *values = padded(&key[channel..]);
+            }
+            mix_heads::<S, 0, SUMS>(simd, weights, values.iter(), &mut sums);
+            if out.len() > SUMS * rank {
+                mix_heads::<S, SUMS, 5>(simd, weights, values.iter(), &mut sums);
+                mix_heads::<S, 11, 5>(simd, weights, values.iter(), &mut sums);
+            }
         }
         for (out, sum) in out.chunks_exact_mut(rank).zip(sums) {
             match out[channel..].first_chunk_mut() {
@@ -126,10 +159,10 @@ fn mix<S: Simd>(simd: S, weights: &[Lanes], keys: &[&[f32]], rank: usize, out: &
 }
 
 #[inline(always)]
-fn mix_heads<S: Simd, const FIRST: usize, const COUNT: usize>(
+fn mix_heads<'a, S: Simd, const FIRST: usize, const COUNT: usize>(
     simd: S,
     weights: &[Lanes],
-    values: &[Lanes],
+    values: impl Iterator<Item = &'a Lanes>,
     out: &mut [Lanes; LANES],
 ) {
     let mut sums = [simd.splat(0.0); COUNT];
