@@ -19,13 +19,14 @@ pub mod layers;
 pub mod sparse;
 pub mod v4;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use izar_common::chat::Token;
 use izar_common::manifest::{Kind, Manifest};
 pub use izar_common::model::{config, gguf, weights};
 use izar_common::prefix::Name;
+use izar_common::seal::DataKey;
 use izar_common::wire::agent::{
     Activations, CACHE_BYTES, CacheType, Device, EngineOptions, Kernels, Quant,
 };
@@ -324,19 +325,15 @@ pub enum Error {
 
 /// Loads a model. `files` are the paths of the manifest's files, in the same order. Not for the
 /// echo model, which has none.
-pub fn load(manifest: &Manifest, files: &[PathBuf], options: &Options) -> Result<Loaded, Error> {
-    let named: Vec<(&str, &Path)> = manifest
-        .files
-        .iter()
-        .map(|f| f.name.as_str())
-        .zip(files.iter().map(PathBuf::as_path))
-        .collect();
+pub fn load(
+    manifest: &Manifest,
+    files: &[PathBuf],
+    key: Option<&DataKey>,
+    options: &Options,
+) -> Result<Loaded, Error> {
     // Fail before reading gigabytes if the device cannot be used.
     options.ops()?;
-    let source = match manifest.kind {
-        Kind::Gguf => Source::gguf(named.first().map_or("*.gguf", |(name, _)| name), files)?,
-        Kind::Safetensors | Kind::Echo { .. } => Source::safetensors(&named)?,
-    };
+    let source = Source::of(manifest, files, key)?;
     let config = source.check()?;
     let refused = |what, manifest: &dyn ToString, files: &dyn ToString| {
         Err(Error::Manifest {

@@ -97,6 +97,7 @@ mod tests {
                     context: 1,
                     vocabulary: 1,
                     architecture: "echo".into(),
+                    encryption: None,
                 },
                 engine: EngineOptions::default(),
             }

@@ -19,6 +19,7 @@ use izar_common::health::Load;
 use izar_common::id::NumericsId;
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::model::Error;
+use izar_common::seal::DataKey;
 use izar_common::text::Embedding;
 use izar_common::wire::agent::{Device, EngineOptions, Kernels};
 use izar_common::wire::worker::{FromWorker, REASON, ToWorker};
@@ -84,6 +85,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         text,
         engine,
         cpus,
+        key,
     }) = frames.next()
     else {
         bail!("the first frame is not a load")
@@ -93,7 +95,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         // If the planner has ended, there is nobody to wake.
         let _ = planner.send(Input::Wake);
     };
-    let engine = start(manifest, files, text, &engine, cpus, wake)?;
+    let engine = start(manifest, files, key, text, &engine, cpus, wake)?;
     let mut worker = Worker {
         engine,
         numerics,
@@ -131,6 +133,7 @@ fn slowdown(value: Option<&str>) -> u64 {
 pub fn start(
     manifest: Manifest,
     files: Vec<PathBuf>,
+    key: Option<DataKey>,
     text: Option<PathBuf>,
     options: &EngineOptions,
     cpus: Vec<u32>,
@@ -155,21 +158,14 @@ pub fn start(
     let model = split::Load {
         manifest,
         files,
+        key,
         engine: options.clone(),
         cpus,
     };
     let threads = model.threads(0);
     if model.manifest.is_encoder() {
         let (how, max_context) = (model::Options::of(options), options.max_context);
-        let load = move || {
-            load_encoder(
-                &model.manifest,
-                &model.files,
-                text.as_deref(),
-                max_context,
-                &how?,
-            )
-        };
+        let load = move || load_encoder(&model, text.as_deref(), max_context, &how?);
         let embedder = Embedder::start(threads, options.max_batch as usize, load, wake)
             .context("start the executor")?;
         return Ok(Box::new(embedder));
@@ -192,8 +188,7 @@ pub fn start(
 
 /// Loads an embedding model.
 fn load_encoder(
-    manifest: &Manifest,
-    files: &[PathBuf],
+    model: &split::Load,
     text: Option<&Path>,
     max_context: u32,
     options: &model::Options,
@@ -202,15 +197,10 @@ fn load_encoder(
     struct Made {
         embedding: Embedding,
     }
+    let manifest = &model.manifest;
     let text = text.ok_or_else(|| Error::NoFile(manifest.text.name.clone()))?;
     let Made { embedding } = part_of(text)?;
-    let named: Vec<(&str, &Path)> = manifest
-        .files
-        .iter()
-        .map(|file| file.name.as_str())
-        .zip(files.iter().map(PathBuf::as_path))
-        .collect();
-    let source = Source::safetensors(&named)?;
+    let source = Source::of(manifest, &model.files, model.key.as_ref())?;
     let shape = source
         .check_encoder()?
         .ok_or_else(|| Error::NoFile("config.json of an encoder".into()))?;

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use izar_common::manifest::Manifest;
+use izar_common::seal::DataKey;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::{self, Wire};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -33,6 +34,7 @@ const LAST_WORDS: Duration = Duration::from_millis(100);
 pub struct Load {
     pub manifest: Manifest,
     pub files: Vec<PathBuf>,
+    pub key: Option<DataKey>,
     pub engine: EngineOptions,
     /// See [`Threads`]. They are divided among the processes.
     pub cpus: Vec<u32>,
@@ -143,6 +145,7 @@ impl Load {
         model::load(
             &self.manifest,
             &self.files,
+            self.key.as_ref(),
             &Options {
                 group,
                 ..Options::of(&self.engine)?

@@ -3,6 +3,7 @@
 use clap::Args;
 use izar_controller::control::acts::{Acts, Line};
 use izar_controller::control::roles::Administrator;
+use izar_controller::state::audit::Position;
 use serde_json::{Value, json};
 
 use crate::{Common, show};
@@ -28,7 +29,7 @@ pub async fn whoami(common: &Common) -> anyhow::Result<()> {
 }
 
 pub async fn list(Options { limit }: Options, common: &Common) -> anyhow::Result<()> {
-    let (mut acts, mut next) = (Vec::new(), Some(u64::MAX));
+    let (mut acts, mut next) = (Vec::new(), Some(Position::END));
     while let Some(before) = next.filter(|_| acts.len() < limit) {
         let page: Acts = common
             .admin()

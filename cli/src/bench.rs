@@ -6,9 +6,11 @@
 //! `--ceiling` measures the generator alone, against canned answers.
 
 mod agent;
+mod audit;
 mod ceiling;
 pub mod client;
 mod cpu;
+mod filter;
 mod load;
 mod pair;
 mod parser;
@@ -61,6 +63,10 @@ pub enum Command {
     /// memory
     #[command(disable_help_flag = true)]
     Engine(agent::Options),
+    /// Measure a word list on a text, whole and as a stream
+    Filter(filter::Options),
+    /// Measure how fast a large audit trail is searched, exported and verified
+    Audit(audit::Options),
 }
 
 #[derive(Debug, Args)]
@@ -147,6 +153,8 @@ pub fn run(command: Command, as_json: bool) -> anyhow::Result<()> {
     let options = match command {
         Command::Api(options) => options,
         Command::Engine(options) => return agent::run(options, as_json),
+        Command::Audit(options) => return audit::run(&options, as_json),
+        Command::Filter(options) => return filter::run(&options, as_json),
     };
     options.check()?;
     let report = if options.ceiling {

@@ -12,6 +12,7 @@ use izar_controller::state::Standing;
 use serde_json::{Value, json};
 
 use crate::admin::{Admin, escape};
+use crate::filters::describe;
 use crate::{Common, show};
 
 #[derive(Debug, Subcommand)]
@@ -281,6 +282,13 @@ pub fn human_story(explained: &view::Explained) -> String {
                 "  record: {} by key {} of project {}, {} tokens in, {} out, {}{reason}{exact}{lasted}",
                 turn.deployment, turn.key, turn.project, turn.prompt_tokens, turn.completion_tokens, turn.outcome
             ));
+            if let Some(version) = &turn.details.filter {
+                let (prompt, answer) = (describe(&turn.details.hits), describe(&turn.answer_hits));
+                lines.push(format!("  word list {}: found {prompt} in the prompt, and {answer} in the answer", show::short(version)));
+            }
+            if turn.details.cached {
+                lines.push("  answered from the cache".to_owned());
+            }
         }
     }
     for story in &explained.stories {

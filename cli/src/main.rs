@@ -8,6 +8,7 @@
 mod acts;
 mod admin;
 mod alerts;
+mod audit;
 mod backup;
 mod bench;
 mod bundle;
@@ -15,6 +16,7 @@ mod chat;
 mod dev;
 mod doctor;
 mod drain;
+mod filters;
 mod gpus;
 mod http;
 mod keys;
@@ -114,6 +116,9 @@ enum Command {
     /// Manage projects: their tenant, scopes, quotas and urgency
     #[command(subcommand)]
     Projects(tenants::Projects),
+    /// Manage the word lists that filter the prompts and answers of projects
+    #[command(subcommand)]
+    Filters(filters::Command),
     /// Show calls and tokens by day, project, key and model
     Usage(usage::Options),
     /// List and delete stored conversations
@@ -123,6 +128,9 @@ enum Command {
     Whoami,
     /// List what administrators changed, newest first; needs the audit role
     Acts(acts::Options),
+    /// Search, export and verify the audit trail; needs the audit role
+    #[command(subcommand)]
+    Audit(audit::Command),
     /// Import and deploy models
     #[command(subcommand)]
     Models(models::Command),
@@ -208,10 +216,12 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Keys(command) => keys::run(command, &common).await,
             Command::Tenants(command) => tenants::tenants(command, &common).await,
             Command::Projects(command) => tenants::projects(command, &common).await,
+            Command::Filters(command) => filters::run(command, &common).await,
             Command::Usage(options) => usage::usage(options, &common).await,
             Command::Contexts(command) => usage::contexts(command, &common).await,
             Command::Whoami => acts::whoami(&common).await,
             Command::Acts(options) => acts::list(options, &common).await,
+            Command::Audit(command) => audit::run(command, &common).await,
             Command::Models(command) => models::run(command, &common).await,
             Command::Agents(command) => listings::agents(command, &common).await,
             Command::Gpus(command) => gpus::run(command, &common).await,

@@ -96,6 +96,9 @@ pub struct Import {
     /// smollm, llama-bpe, qwen2, deepseek-llm, deepseek-coder or deepseek-v3
     #[arg(long, value_name = "NAME", conflicts_with = "echo")]
     pre_tokenizer: Option<String>,
+    /// Store the files encrypted, under a key that the KMS wraps, or the master key if there is no KMS
+    #[arg(long, conflicts_with = "echo")]
+    encrypt: bool,
 }
 
 #[derive(Debug, Args)]
@@ -293,7 +296,7 @@ fn import_body(import: &Import) -> anyhow::Result<Value> {
         .canonicalize()
         .with_context(|| format!("find {}", path.display()))?;
     Ok(
-        json!({ "name": name, "path": path, "sha256": import.sha256, "pre_tokenizer": import.pre_tokenizer }),
+        json!({ "name": name, "path": path, "sha256": import.sha256, "pre_tokenizer": import.pre_tokenizer, "encrypt": import.encrypt }),
     )
 }
 

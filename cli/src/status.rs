@@ -1,6 +1,6 @@
 //! `izar status`: the state of the cluster, as one controller sees it.
 
-use izar_controller::control::view::{Member, Status};
+use izar_controller::control::view::{CacheUse, Member, Status};
 
 use crate::{Common, show};
 
@@ -47,6 +47,7 @@ fn human(status: &Status) -> String {
     if !refused.is_empty() {
         out += &format!("; refused since the start: {}", refused.join(", "));
     }
+    out += &cache(status.cache);
     out += "\n\n";
     let rows: Vec<Vec<String>> = status
         .deployments
@@ -81,6 +82,25 @@ fn human(status: &Status) -> String {
         .collect();
     out += &show::table(&["AGENT", "STATE", "WORKERS", "READY"], &rows);
     out
+}
+
+/// A line about the answer cache, if it is in use.
+fn cache(
+    CacheUse {
+        hits,
+        misses,
+        redis_up,
+    }: CacheUse,
+) -> String {
+    let lookups = hits + misses;
+    let redis = match redis_up {
+        None if lookups == 0 => return String::new(),
+        None => "",
+        Some(true) => "; Redis is up",
+        Some(false) => "; Redis is DOWN",
+    };
+    let percent = 100 * hits / lookups.max(1);
+    format!("\ncache: {percent} % hits ({hits} of {lookups} since the start){redis}")
 }
 
 /// The cluster's feature level. During an upgrade, also the nodes that must be upgraded before a

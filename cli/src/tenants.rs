@@ -21,6 +21,8 @@ use crate::{Common, policy, show};
 
 /// The values of `--replicated`, in the order of `Replication`.
 const REPLICATED: [&str; 3] = ["async", "available", "strict"];
+/// The values of `--cache`, in the order of `Caching`.
+const CACHE: [&str; 3] = ["off", "repeatable", "all"];
 
 #[derive(Debug, Subcommand)]
 pub enum Tenants {
@@ -47,6 +49,10 @@ pub enum Tenants {
         /// Like `projects set --replicated`, for all turns of its stored conversations [default: async]
         #[arg(long, value_parser = REPLICATED)]
         replicated: Option<String>,
+        /// Key in the KMS that protects its conversations and audited texts from now on; `none` is the
+        /// master key [default: none]
+        #[arg(long, value_name = "LABEL")]
+        kms_key: Option<String>,
     },
     /// List tenants
     List,
@@ -91,6 +97,13 @@ pub enum Projects {
         /// and `strict` answers 503 [default: async]
         #[arg(long, value_parser = REPLICATED)]
         replicated: Option<String>,
+        /// Which requests use the answer cache; `repeatable` means those with temperature 0 or a seed
+        /// [default: off]
+        #[arg(long, value_parser = CACHE)]
+        cache: Option<String>,
+        /// Keep its requests and answers in the audit trail, encrypted [default: false]
+        #[arg(long)]
+        audit_texts: Option<bool>,
         #[command(flatten)]
         policy: Box<policy::Options>,
     },
@@ -99,13 +112,14 @@ pub enum Projects {
 }
 
 pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 6] = [
+    const HEADERS: [&str; 7] = [
         "TENANT",
         "WEIGHT",
         "TIME ZONE",
         "CONVERSATIONS",
         "REPLICATED",
         "STORAGE",
+        "KMS KEY",
     ];
     let row = |t: &Tenant| {
         vec![
@@ -115,6 +129,7 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
             format!("{} h, up to {} MiB", t.context_hours, t.context_mib),
             REPLICATED[t.replicated as usize].to_owned(),
             show::or_dash(t.storage.as_ref()),
+            show::or_dash(t.kms_key.as_ref()),
         ]
     };
     match command {
@@ -126,11 +141,12 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
             context_mib,
             storage,
             replicated,
+            kms_key,
         } => {
             let body = json!({
                 "weight": weight, "time_zone": time_zone,
                 "context_hours": context_hours, "context_mib": context_mib, "storage": storage,
-                "replicated": replicated,
+                "replicated": replicated, "kms_key": kms_key,
             });
             let path = format!("/v1/tenants/{}", escape(&name));
             let tenant: Tenant = common.admin().put(&path, &body).await?;
@@ -209,18 +225,27 @@ fn row(project: &Project) -> Vec<String> {
         }
         .to_owned(),
         REPLICATED[project.replicated as usize].to_owned(),
+        CACHE[project.cache as usize].to_owned(),
+        if project.audit_texts {
+            "texts"
+        } else {
+            "digests"
+        }
+        .to_owned(),
         policy::summary(&project.policy),
     ]
 }
 
 pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> {
-    const HEADERS: [&str; 7] = [
+    const HEADERS: [&str; 9] = [
         "PROJECT",
         "TENANT",
         "CLASS",
         "DEADLINE",
         "WITHOUT A QUORUM",
         "REPLICATED",
+        "CACHE",
+        "AUDIT",
         "LIMITS",
     ];
     match command {
@@ -231,6 +256,8 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
             deadline_ms,
             available,
             replicated,
+            cache,
+            audit_texts,
             policy,
         } => {
             let known = |class: &String| {
@@ -243,7 +270,7 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
             }
             let body = json!({
                 "tenant": tenant, "class": class, "deadline_ms": deadline_ms, "available": available,
-                "policy": policy.changes(), "replicated": replicated,
+                "policy": policy.changes(), "replicated": replicated, "cache": cache, "audit_texts": audit_texts,
             });
             let path = format!("/v1/projects/{}", escape(&name));
             let project: Project = common.admin().put(&path, &body).await?;

@@ -49,6 +49,7 @@ fn finish(digest: digest::Digest) -> Hash {
 }
 
 /// SHA-256 of data that arrives in pieces.
+#[derive(Clone)]
 pub struct Hasher(digest::Context);
 
 impl Default for Hasher {
@@ -201,7 +202,7 @@ mod tests {
         let original = dir.path().join("model.gguf");
         std::fs::write(&original, &content).unwrap();
         let staged = store
-            .stage(std::slice::from_ref(&original), &|_| ())
+            .stage(std::slice::from_ref(&original), None, &|_| ())
             .unwrap()
             .remove(0);
         store.commit(&staged).unwrap();
@@ -240,7 +241,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let error = Store::open(dir.path())
             .unwrap()
-            .stage(&["/no/such/file".into()], &|_| ())
+            .stage(&["/no/such/file".into()], None, &|_| ())
             .unwrap_err();
         assert!(
             error.to_string().starts_with("read /no/such/file"),

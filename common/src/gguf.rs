@@ -12,9 +12,10 @@ mod types;
 mod write;
 
 use std::collections::HashMap;
-use std::io::{BufReader, Cursor};
+use std::io::Cursor;
 use std::path::{Path, PathBuf};
 
+use crate::seal::DataKey;
 use crate::source::{Extent, Source};
 pub use parts::find as parts;
 pub use types::{GgmlType, Value};
@@ -90,14 +91,14 @@ impl File {
     /// Opens a model and reads everything except the tensors' data. If the model has several files,
     /// `path` may be any of them; the others must be in the same folder.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        Self::open_all(&parts::find(path)?)
+        Self::open_all(&parts::find(path)?, None)
     }
-    /// Opens all files of a model in order, whatever their names are.
-    pub fn open_all(paths: &[PathBuf]) -> Result<Self, Error> {
+    /// Opens all files of a model in order, whatever their names are. `key` decrypts encrypted files.
+    pub fn open_all(paths: &[PathBuf], key: Option<&DataKey>) -> Result<Self, Error> {
         let count = paths.len();
         let mut files = Vec::with_capacity(count);
         for (index, path) in paths.iter().enumerate() {
-            let opened = open(path).map_err(|source| match count {
+            let opened = open(path, key).map_err(|source| match count {
                 1 => source,
                 _ => Error::Part {
                     number: index + 1,
@@ -107,10 +108,7 @@ impl File {
             });
             files.push(opened?);
         }
-        let (sources, headers) = files
-            .into_iter()
-            .map(|(file, header)| (Source::Disk(file.into()), header))
-            .unzip();
+        let (sources, headers) = files.into_iter().unzip();
         Ok(Self::new(sources, parts::join(headers)?))
     }
     /// Reads a file that is already in memory (for tests).
@@ -240,11 +238,10 @@ impl File {
     }
 }
 
-fn open(path: &Path) -> Result<(std::fs::File, parse::Header), Error> {
-    let file = std::fs::File::open(path).map_err(Error::Read)?;
-    let length = file.metadata().map_err(Error::Read)?.len();
-    let header = parse::header(BufReader::new(&file), length)?;
-    Ok((file, header))
+fn open(path: &Path, key: Option<&DataKey>) -> Result<(Source, parse::Header), Error> {
+    let (source, length) = Source::open(path, key).map_err(Error::Read)?;
+    let header = parse::header(source.reader(length), length)?;
+    Ok((source, header))
 }
 
 #[cfg(test)]

@@ -131,6 +131,8 @@ names! {
     ProjectId;
     /// Names a key without revealing it.
     KeyId;
+    /// A legal hold on the audit trail.
+    HoldId;
     /// A GPU, by the identity that its driver reports, in lower case: `gpu-8a5b…`. It stays the
     /// same if the card moves to another slot.
     GpuId;

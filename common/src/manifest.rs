@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Hash;
 use crate::model::encoder::{BERT, CROSS_ENCODER};
+use crate::seal::WrappedKey;
 
 /// A file of a model, identified by its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +46,8 @@ pub struct Manifest {
     pub vocabulary: u32,
     /// What runs it: `llama`, `bert`, `echo`, …
     pub architecture: String,
+    /// Set if `files` are encrypted. Their hashes and lengths are then those of the encrypted files.
+    pub encryption: Option<WrappedKey>,
 }
 
 impl Manifest {
@@ -60,7 +63,12 @@ impl Manifest {
     }
     /// The id of this revision: SHA-256 of its JSON.
     pub fn revision(&self) -> Hash {
-        crate::blob::hash(&serde_json::to_vec(self).expect("a manifest has only string keys"))
+        let mut json = serde_json::json!(self);
+        if let Some(fields) = json.as_object_mut() {
+            // So that a new optional field does not rename every model.
+            fields.retain(|_, value| !value.is_null());
+        }
+        crate::blob::hash(json.to_string().as_bytes())
     }
     /// All files, including the text bundle.
     pub fn all_files(&self) -> impl Iterator<Item = &File> {

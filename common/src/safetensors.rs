@@ -12,6 +12,7 @@ mod header;
 use std::collections::HashMap;
 use std::path::Path;
 
+use crate::seal::DataKey;
 use crate::source::Source;
 pub use checkpoint::{Checkpoint, Fault, INDEX};
 pub use header::Dtype;
@@ -60,12 +61,11 @@ pub struct File {
 }
 
 impl File {
-    /// Opens a file and reads everything except the tensors' data.
-    pub fn open(path: &Path) -> Result<Self, Error> {
-        let file = std::fs::File::open(path).map_err(Error::Read)?;
-        let length = file.metadata().map_err(Error::Read)?.len();
-        let tensors = header::read(&file, length)?;
-        Ok(Self::new(Source::Disk(file.into()), tensors))
+    /// Opens a file and reads everything except the tensors' data. `key` decrypts an encrypted file.
+    pub fn open(path: &Path, key: Option<&DataKey>) -> Result<Self, Error> {
+        let (source, length) = Source::open(path, key).map_err(Error::Read)?;
+        let tensors = header::read(source.reader(length), length)?;
+        Ok(Self::new(source, tensors))
     }
     /// Reads a file that is already in memory (for tests).
     pub fn from_bytes(bytes: Vec<u8>) -> Result<Self, Error> {

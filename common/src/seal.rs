@@ -4,7 +4,8 @@
 //! Both come from key files of 64 hexadecimal digits that only their owner may read. They are the
 //! same on every controller and never go through Raft. A sealed value is `version u8 | nonce 12 |
 //! ciphertext | tag 16`, AES-256-GCM. Its version and the caller's context are authenticated, so it
-//! cannot be opened in another place. Longer data is sealed as a `stream` of chunks.
+//! cannot be opened in another place. Longer data is sealed as a `stream` of chunks, or as
+//! a `file` that can be read in any order.
 
 use std::io::Write as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -17,6 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Hash, TenantId};
 use crate::{config, service};
 
+pub mod audit;
+pub mod file;
 pub mod stream;
 
 const KEY_BYTES: usize = 32;
@@ -361,6 +364,34 @@ impl MasterKey {
 impl std::fmt::Debug for MasterKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("MasterKey(..)")
+    }
+}
+
+/// A random key for one model or one purpose. It is stored only as a [`WrappedKey`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataKey(pub [u8; KEY_BYTES]);
+
+/// A data key, encrypted by the master key or by a key in the KMS.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct WrappedKey {
+    /// The label of that key in the KMS.
+    pub kms_key: Option<String>,
+    pub bytes: Vec<u8>,
+}
+
+impl DataKey {
+    pub fn generate() -> Self {
+        Self(random())
+    }
+
+    pub fn cipher(&self) -> MasterKey {
+        MasterKey::from_bytes(self.0)
+    }
+}
+
+impl std::fmt::Debug for DataKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("DataKey(..)")
     }
 }
 

@@ -3,6 +3,7 @@
 // There is no build step and no library. The controller serves these files as they are.
 
 import { Refusal, addControllers, get, session } from "./api.js";
+import { audit } from "./audit.js";
 import { chat } from "./chat.js";
 import { button, field, form, h, patch } from "./dom.js";
 import { explain } from "./explain.js";
@@ -23,6 +24,7 @@ const PAGES = {
   alerts: t("Alerts"),
   usage: t("Usage"),
   requests: t("Requests"),
+  audit: t("Audit"),
   chat: t("Chat"),
 };
 
@@ -85,7 +87,7 @@ async function open(settings) {
 
   function navigate() {
     const [page, argument] = route();
-    fixed.replaceChildren({ chat: () => box.element, requests: () => explain(argument) }[page]?.() ?? "");
+    fixed.replaceChildren({ audit, chat: () => box.element, requests: () => explain(argument) }[page]?.() ?? "");
     header.querySelector("input")?.form.reset();
     if (state.find) filter("");
     live.replaceChildren();
@@ -172,8 +174,8 @@ function head(state, caller, page, filter) {
       preferences(),
       button(t("Sign out"), signOut, { title: caller.name })),
     h("div", { class: "row" },
-      h("nav", null, Object.entries(PAGES).map(link)),
-      form({ hidden: ["overview", "chat"].includes(page) }, () => {},
+      h("nav", null, Object.entries(PAGES).filter(([name]) => name !== "audit" || caller.roles.includes("audit")).map(link)),
+      form({ hidden: ["overview", "audit", "chat"].includes(page) }, () => {},
         h("input", { ...search, oninput: (event) => filter(event.target.value) }))),
   ];
 }

@@ -24,7 +24,7 @@ export function badge(state) {
 const meter = (value, max, label) => h("span", { class: "gauge" }, h("progress", { value: value ?? 0, max }), label);
 
 /** A table. A column is a heading, a function that returns the cell, and optionally a class. */
-function table(title, { rows, total = rows.length }, columns, empty = t("Nothing to show.")) {
+export function table(title, { rows, total = rows.length }, columns, empty = t("Nothing to show.")) {
   const shown = columns.filter(Boolean);
   const cells = (row) => shown.map(([name, cell, kind]) => h("td", { class: kind, "data-name": name }, cell(row)));
   const note = total > rows.length && t("{0} of {1}. Use the filter to find the others.", rows.length, number(total));

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::fleet::Fleet;
+use crate::kms::Keyring;
 use crate::queue::Room;
 use crate::raft::Raft;
 use crate::state::repairs::OpenRepair;
@@ -27,6 +28,7 @@ mod assignment;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod job;
+mod keys;
 mod lead;
 mod roster;
 mod session;
@@ -48,6 +50,7 @@ pub struct Agents {
 struct Inner {
     raft: Raft,
     store: Store,
+    keyring: Keyring,
     roster: Arc<Roster>,
     tripwires: Arc<Tripwires>,
     /// Agents whose sessions were ended because they seemed to have failed.
@@ -71,12 +74,13 @@ impl Inner {
 impl Agents {
     /// Starts planning, which only has an effect while this controller leads. `store` has the model
     /// files that agents fetch.
-    pub fn start(raft: Raft, store: Store) -> Self {
+    pub fn start(raft: Raft, store: Store, keyring: Keyring) -> Self {
         let roster = Arc::new(Roster::new(raft.config()));
         let tripwires = Arc::new(Tripwires::default());
         let inner = Inner {
             raft,
             store,
+            keyring,
             roster,
             tripwires,
             given_up: AtomicU64::new(0),

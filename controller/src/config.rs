@@ -19,7 +19,7 @@ use crate::gateway::{Access, Limits};
 use crate::raft;
 use crate::sites;
 use crate::state::level::Program;
-use crate::{alerts, traces};
+use crate::{alerts, audit, cache, kms, traces};
 
 /// All settings of a controller.
 #[derive(Debug, Clone, Deserialize)]
@@ -50,7 +50,12 @@ pub struct Config {
     #[serde(default)]
     pub raft: RaftTimes,
     #[serde(default)]
-    pub audit: Audit,
+    pub audit: audit::Settings,
+    /// The KMS that wraps the keys of models and tenants. Default: none.
+    #[serde(default)]
+    pub kms: Option<kms::Settings>,
+    #[serde(default)]
+    pub cache: cache::Settings,
     #[serde(default)]
     pub log: Log,
     #[serde(default)]
@@ -196,23 +201,6 @@ impl Default for RaftTimes {
     }
 }
 
-/// The audit trail.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Audit {
-    /// How many days to keep records. They are deleted within the following week. Default 200, at
-    /// least 90. Must be the same on all controllers.
-    pub retention_days: u64,
-}
-
-impl Default for Audit {
-    fn default() -> Self {
-        Self {
-            retention_days: 200,
-        }
-    }
-}
-
 /// Log settings.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -249,6 +237,15 @@ impl Config {
         .flatten()
         .chain(config.admin.oidc.as_mut().map(|oidc| &mut oidc.ca))
         .chain(config.traces.as_mut().map(|traces| &mut traces.ca))
+        .chain(config.cache.redis_password_file.as_mut())
+        .chain(config.kms.as_mut().map(|kms| &mut kms.pin_file))
+        .chain(
+            config
+                .audit
+                .syslog
+                .as_mut()
+                .and_then(|syslog| syslog.ca.as_mut()),
+        )
         .chain(config.alerts.files())
         {
             *file = config::locate(base, file, credentials.as_deref());
@@ -260,6 +257,7 @@ impl Config {
     }
 
     fn check(&self) -> anyhow::Result<()> {
+        self.cache.check()?;
         let count = self.members.len();
         ensure!(
             count == 1 || count % 2 == 1,
@@ -381,4 +379,12 @@ impl Config {
             partner: self.partner.as_ref().map(|partner| partner.site.clone()),
         }
     }
+}
+
+/// Reads a password, a token or a URL from its file.
+pub fn secret(file: &Path) -> anyhow::Result<String> {
+    let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
+    let text = text.trim_end_matches(['\r', '\n']);
+    ensure!(!text.is_empty(), "{} is empty", file.display());
+    Ok(text.to_owned())
 }

@@ -4,18 +4,20 @@
 //! `peer` and `identity` identify the caller, and `routes` says which role each call needs.
 //! `view` defines the JSON answers, `listings` reads the
 //! state, and the other modules change it. Every change is a replicated command, and its answer
-//! comes once this node has applied the command. The socket never shows prompts, answers or stored
-//! keys, and has no route that decrypts them.
+//! comes once this node has applied the command. It never shows stored keys or conversations; only
+//! the audit role can read the texts that a project keeps in the audit trail.
 
 pub mod acts;
 mod agents;
 mod alerts;
+pub mod audit;
 pub mod backup;
 pub mod console;
 mod deploy;
 mod drain;
 mod error;
 pub mod explain;
+pub mod filters;
 pub mod gpus;
 mod identity;
 mod keys;
@@ -57,8 +59,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::agents::Agents;
 use crate::alerts::Alerts;
+use crate::audit::Audit;
 use crate::calendar::Calendar;
 use crate::gateway::Gateway;
+use crate::kms::Keyring;
 use crate::leave::Leaving;
 use crate::monitor::Monitor;
 use crate::raft::Raft;
@@ -84,6 +88,8 @@ pub struct Parts {
     pub sites: Sites,
     pub agents: Agents,
     pub gateway: Gateway,
+    pub audit: Audit,
+    pub keyring: Keyring,
     pub monitor: Monitor,
     pub alerts: Arc<Alerts>,
     /// Storage for imported files.

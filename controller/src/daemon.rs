@@ -26,13 +26,16 @@ use tokio_util::task::TaskTracker;
 
 use crate::agents::Agents;
 use crate::alerts::{self, Alerts};
+use crate::audit::{self, Audit};
 use crate::backup::erasures;
+use crate::cache::Cache;
 use crate::catalog::{self, Catalog};
 use crate::config::Config;
 use crate::control::oidc::Oidc;
 use crate::control::{self, Control};
 use crate::gateway::provisional::Provisional;
 use crate::gateway::{self, Gateway};
+use crate::kms::Keyring;
 use crate::leave::Leaving;
 use crate::monitor::{self, Monitor, Problems};
 use crate::raft::{self, Raft};
@@ -41,13 +44,14 @@ use crate::sites::{self, Sites};
 use crate::state;
 use crate::state::command::Command;
 use crate::traces::Traces;
-use crate::trail;
 
 mod leadership;
 mod measured;
 
 /// How long running requests may take to finish during shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
+/// How long the last calls may take to be recorded after that.
+const LAST_CALLS: Duration = Duration::from_millis(500);
 
 /// Length of the queue of unaccepted connections, the same as tokio's default.
 const BACKLOG: u32 = 1024;
@@ -81,6 +85,7 @@ pub struct Daemon {
     driver: Arc<raft::Driver>,
     certificates: Arc<tls::Certificates>,
     traces: Traces,
+    audit: Audit,
     options: raft::Options,
 }
 
@@ -153,7 +158,12 @@ impl Daemon {
             None => Sites::alone(raft.clone()),
         };
         background(Box::pin(sites.clone().run()));
-        let agents = Agents::start(raft.clone(), store.clone());
+        let keyring = Keyring::new(master_key.clone(), config.kms.clone(), problems.clone());
+        let audit = Audit::new(raft.clone(), &master_key, keyring.clone(), &config.data_dir);
+        background(Box::pin(
+            audit.clone().run(config.audit.clone(), problems.clone()),
+        ));
+        let agents = Agents::start(raft.clone(), store.clone(), keyring.clone());
         let others = config.others();
         let catalog = Catalog::start(
             raft.config(),
@@ -174,7 +184,13 @@ impl Daemon {
         }
 
         let provisional = Provisional::open(&config.data_dir)?;
-        links.spawn(provisional.clone().run(raft.clone(), links_end.clone()));
+        links.spawn(
+            provisional
+                .clone()
+                .run(raft.clone(), audit.fullness(), links_end.clone()),
+        );
+        let cache = Cache::new(&config.cache)?;
+        links.spawn(cache.clone().run(links_end.clone()));
         let (pepper_too, limits, access) =
             (pepper.clone(), config.limits.clone(), config.access()?);
         let gateway = Gateway::new(
@@ -183,11 +199,14 @@ impl Daemon {
                 sites: sites.clone(),
                 agents: agents.clone(),
                 catalog,
+                cache,
+                audit: audit.clone(),
                 traces: traces.clone(),
             },
             gateway::Secrets {
                 pepper: pepper_too,
                 master_key: master_key.clone(),
+                keyring: keyring.clone(),
             },
             provisional,
             limits,
@@ -260,6 +279,8 @@ impl Daemon {
             store,
             pepper,
             master_key,
+            keyring,
+            audit: audit.clone(),
             cluster: config.cluster.clone(),
             leaving: leaving.clone(),
             peers: endpoint.clone(),
@@ -300,7 +321,7 @@ impl Daemon {
         }
         background(Box::pin(close_orphans(raft.clone())));
         background(Box::pin(expire(raft.clone())));
-        let trail = trail::complete(raft.on_disk(), endpoint.clone(), config.others());
+        let trail = audit::fetch::complete(raft.on_disk(), endpoint.clone(), config.others());
         background(Box::pin(trail));
         background(Box::pin(monitor.run(endpoint.clone(), config.others())));
         background(Box::pin(alerts.run()));
@@ -333,6 +354,7 @@ impl Daemon {
             driver,
             certificates,
             traces,
+            audit,
             options,
         })
     }
@@ -376,6 +398,7 @@ impl Daemon {
         {
             log::warn!(limit_ms = DRAIN.as_millis() as u64; "stopped waiting for running requests");
         }
+        let _ = tokio::time::timeout(LAST_CALLS, self.audit.record_calls()).await;
         self.agents.stop().await;
         self.driver.shutdown().await;
         self.links_end.cancel();
@@ -411,6 +434,13 @@ pub fn unusable(config: &Config) -> Vec<String> {
             MasterKey::load(&config.secrets.master_key)
                 .map(drop)
                 .map_err(Into::into),
+        ),
+        (
+            "kms.pin_file",
+            config
+                .kms
+                .iter()
+                .try_for_each(|kms| crate::config::secret(&kms.pin_file).map(drop)),
         ),
         (
             "api",

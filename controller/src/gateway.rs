@@ -29,8 +29,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::agents::Agents;
+use crate::audit::Audit;
+use crate::cache::Cache;
 use crate::calendar::Calendar;
 use crate::catalog::Catalog;
+use crate::kms::Keyring;
 use crate::metrics::{Kind, Metrics};
 use crate::raft::{Leadership, Raft};
 use crate::sites::Sites;
@@ -60,6 +63,7 @@ mod contexts;
 mod cursor;
 mod dialect;
 pub mod error;
+mod evidence;
 mod front;
 mod gauges;
 mod generation;
@@ -78,8 +82,10 @@ mod queues;
 mod quota;
 mod ready;
 mod request;
+mod reuse;
 pub mod running;
 mod schema;
+mod screening;
 mod signature;
 mod signed;
 mod spans;
@@ -91,6 +97,7 @@ mod urgency;
 mod variables;
 
 pub use access::Access;
+pub use gauges::CacheUse;
 pub use limits::Limits;
 pub use listener::NotLoopback;
 pub use running::Running;
@@ -170,6 +177,8 @@ pub struct Cluster {
     pub sites: Sites,
     pub agents: Agents,
     pub catalog: Catalog,
+    pub cache: Cache,
+    pub audit: Audit,
     pub traces: Traces,
 }
 
@@ -177,6 +186,7 @@ pub struct Cluster {
 pub struct Secrets {
     pub pepper: Arc<Pepper>,
     pub master_key: Arc<MasterKey>,
+    pub keyring: Keyring,
 }
 
 /// Everything that requests share.
@@ -187,10 +197,15 @@ pub struct Inner {
     leadership: watch::Receiver<Leadership>,
     agents: Agents,
     catalog: Catalog,
+    cache: Cache,
+    audit: Audit,
+    lists: screening::Lists,
     traces: Traces,
     pepper: Arc<Pepper>,
-    /// Opens the secrets of key pairs, and derives the keys of tenants.
+    /// Opens the secrets of key pairs.
     master_key: Arc<MasterKey>,
+    /// Encrypts the texts of tenants.
+    keyring: Keyring,
     calendar: Calendar,
     /// Encrypts the requests that agents keep.
     capsules: MasterKey,
@@ -239,15 +254,22 @@ impl Gateway {
             sites,
             agents,
             catalog,
+            cache,
+            audit,
             traces,
         }: Cluster,
-        Secrets { pepper, master_key }: Secrets,
+        Secrets {
+            pepper,
+            master_key,
+            keyring,
+        }: Secrets,
         provisional: Provisional,
         limits: Limits,
         access: Access,
     ) -> Self {
         let metrics = Arc::new(Metrics::default());
         gauges::measure(&metrics, &raft, &agents);
+        gauges::measure_cache(&metrics, &cache);
         let memory = Memory::new(limits.memory_bytes);
         let measured = memory.clone();
         let help = "Bytes that requests hold: bodies, turns, answers that wait for their clients.";
@@ -265,6 +287,10 @@ impl Gateway {
             sites,
             agents,
             catalog,
+            cache,
+            audit,
+            keyring,
+            lists: screening::Lists::default(),
             traces,
             capsules: pepper.capsule_key(),
             master_key,
@@ -313,6 +339,10 @@ impl Gateway {
         self.list.explain(turn)
     }
 
+    pub fn cache_use(&self) -> CacheUse {
+        CacheUse::of(&self.metrics, &self.cache)
+    }
+
     /// The metrics of this controller. Other modules add theirs.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
@@ -334,6 +364,7 @@ impl Gateway {
         );
         match *self.draining.borrow() {
             true => readiness.draining(),
+            false if self.audit.is_full() => readiness.full(&config, self.provisional.admits()),
             false => readiness.without_record(&config, self.provisional.admits()),
         }
     }

@@ -18,6 +18,7 @@ use izar_common::model::config::Config;
 use izar_common::model::encoder::Encoder;
 use izar_common::model::weights::Source;
 use izar_common::safetensors::{self, Checkpoint, Fault, INDEX};
+use izar_common::seal::{DataKey, WrappedKey};
 use izar_common::text::{self, Bundle, Text};
 use izar_common::{blob, gguf, model};
 use tokio::sync::watch;
@@ -85,6 +86,8 @@ pub struct Given {
     pub sha256: Option<Hash>,
     /// The rule that splits text for a GGUF file's tokenizer, in place of what the file says.
     pub pre_tokenizer: Option<String>,
+    /// The key that encrypts the stored files, and the form in which the manifest keeps it.
+    pub key: Option<(DataKey, WrappedKey)>,
     /// Where the import reports its progress.
     pub progress: watch::Sender<blob::Progress>,
 }
@@ -102,7 +105,7 @@ pub fn import(
         path: path.to_owned(),
         source,
     })?;
-    if attributes.is_dir() {
+    let manifest = if attributes.is_dir() {
         if given.sha256.is_some() {
             return Err(Error::ChecksumOfMany(path.to_owned()));
         }
@@ -112,7 +115,12 @@ pub fn import(
         import_folder(path, name, given, store)
     } else {
         import_gguf(path, name, given, store)
-    }
+    };
+    let encryption = given.key.as_ref().map(|(_, wrapped)| wrapped.clone());
+    Ok(Manifest {
+        encryption,
+        ..manifest?
+    })
 }
 
 /// Creates the echo model: deterministic words at the given speed, without files.
@@ -134,6 +142,7 @@ pub fn echo(
         context: ECHO_CONTEXT,
         vocabulary: text::echo::VOCABULARY,
         architecture: "echo".to_owned(),
+        encryption: None,
     })
 }
 
@@ -168,7 +177,7 @@ fn import_gguf(
     if found.is_some() && parts.len() > 1 {
         return Err(Error::ChecksumOfMany(path.to_owned()));
     }
-    let file = gguf::File::open_all(&parts).map_err(wrong)?;
+    let file = gguf::File::open_all(&parts, None).map_err(wrong)?;
     let bundle = Bundle::from_gguf_split_as(&file, given.pre_tokenizer.as_deref());
     let bundle = bundle.map_err(|source| Error::Text {
         path: path.to_owned(),
@@ -327,6 +336,7 @@ fn manifest(
         context: shape.context,
         vocabulary: shape.vocabulary,
         architecture: shape.architecture.to_owned(),
+        encryption: None,
     })
 }
 
@@ -442,19 +452,19 @@ fn store_files(
         source,
     };
     let copies = store
-        .stage(paths, &|now| {
+        .stage(paths, given.key.as_ref().map(|(key, _)| key), &|now| {
             given.progress.send_modify(|progress| *progress = now)
         })
         .map_err(failed)?;
     for (path, copy) in paths.iter().zip(&copies) {
         if let Some(expected) = given.sha256.or_else(|| checksums::expected(path))
-            && expected != copy.hash
+            && expected != copy.original
         {
             copy.discard().map_err(|error| failed(error.into()))?;
             return Err(Error::Checksum {
                 path: path.clone(),
                 expected,
-                found: copy.hash,
+                found: copy.original,
             });
         }
     }

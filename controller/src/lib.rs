@@ -9,16 +9,20 @@
 
 pub mod agents;
 pub mod alerts;
+pub mod audit;
 pub mod backup;
+pub mod cache;
 pub mod calendar;
 pub mod catalog;
 pub mod config;
 pub mod control;
 pub mod daemon;
+pub mod filter;
 pub mod fleet;
 pub mod gateway;
 pub mod gpus;
 pub mod import;
+pub mod kms;
 pub mod leave;
 pub mod metrics;
 pub mod monitor;
@@ -37,4 +41,3 @@ pub mod sites;
 pub mod state;
 pub mod texts;
 pub mod traces;
-pub mod trail;

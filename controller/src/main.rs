@@ -9,6 +9,7 @@ use clap::Parser;
 use izar_common::{secrecy, service};
 use izar_controller::config::Config;
 use izar_controller::daemon::{self, Daemon};
+use izar_controller::kms::pkcs11;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A request allocates on one thread and frees on others, which is slow with the C library's
@@ -43,8 +44,11 @@ struct Arguments {
 fn main() -> std::process::ExitCode {
     secrecy::no_core_files();
     secrecy::no_onlookers();
-    let arguments = Arguments::parse();
-    match run(&arguments) {
+    let result = match std::env::args_os().next() {
+        Some(name) if name == pkcs11::PROGRAM => pkcs11::main(),
+        _ => run(&Arguments::parse()),
+    };
+    match result {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("izar-controller: {error:#}");

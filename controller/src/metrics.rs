@@ -37,6 +37,8 @@ pub struct Metrics {
     pub queue_wait_seconds: Family<Histogram>,
     pub queue_refused: Family<Counter>,
     pub deadlines: Family<Counter>,
+    pub filter_hits: Family<Counter>,
+    pub cache_lookups: Family<Counter>,
     pub failed_streams: Counter,
     pub placed_again: Counter,
     pub inexact_moves: Counter,
@@ -134,6 +136,22 @@ impl Default for Metrics {
                 "izar_deadlines",
                 "Turns with a deadline, by whether they met it",
                 &["deployment", "class", "outcome"],
+                Counter::default,
+            ),
+            // `side` is `input` or `output`.
+            filter_hits: Family::register(
+                page,
+                "izar_filter_hits",
+                "Terms that word lists found in prompts and answers",
+                &["side", "verdict"],
+                Counter::default,
+            ),
+            // `result` is `hit` or `miss`.
+            cache_lookups: Family::register(
+                page,
+                "izar_cache_lookups",
+                "Requests that looked for their answer in the cache",
+                &["result"],
                 Counter::default,
             ),
             failed_streams: register(

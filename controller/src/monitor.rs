@@ -182,7 +182,7 @@ impl Problems {
         match problem {
             Some(problem) => {
                 if all.insert(service.to_owned(), problem.clone()).is_none() {
-                    log::warn!(service, problem; "a call to an outside service failed");
+                    log::warn!(service, problem; "something that this controller needs has a problem");
                 }
             }
             None => drop(all.remove(service)),

@@ -18,12 +18,14 @@ pub mod acts;
 pub mod alerts;
 pub mod audit;
 pub mod background;
+pub mod caching;
 pub mod command;
 pub mod config;
 pub mod contexts;
 mod dedupe;
 pub mod deployments;
 pub mod erasures;
+pub mod filters;
 pub mod gpus;
 pub mod kept;
 pub mod keys;
@@ -87,7 +89,7 @@ pub struct Applied {
     pub replies: Vec<Reply>,
     pub changes: Vec<Change>,
     pub texts: Vec<text::TextChange>,
-    pub audit: Vec<audit::Record>,
+    pub audit: audit::Frames,
     /// Something happened that the link to the other site, or a client, is waiting for.
     pub wakes_link: bool,
 }
@@ -115,6 +117,7 @@ pub struct State {
     nonces: nonces::Nonces,
     contexts: contexts::Contexts,
     erasures: erasures::Erasures,
+    epochs: BTreeMap<TenantId, caching::Epoch>,
     backgrounds: background::Backgrounds,
     sites: sites::Sites,
     alerts: alerts::Alerts,
@@ -146,6 +149,7 @@ impl State {
             nonces: nonces::Nonces::default(),
             contexts: contexts::Contexts::default(),
             erasures: erasures::Erasures::default(),
+            epochs: BTreeMap::new(),
             backgrounds: background::Backgrounds::default(),
             sites: sites::Sites::default(),
             alerts: alerts::Alerts::default(),
@@ -203,7 +207,9 @@ impl State {
             self.head.last_text = step.index;
         }
         self.dispatch(step, proposer, command)?;
-        self.decide(step, command);
+        if let Some(subject) = sites::decisions::Subject::of(command) {
+            self.decide(step, subject);
+        }
         Ok(())
     }
 
@@ -255,6 +261,8 @@ impl State {
             }
             Command::PutTenant(tenant) => self.put_tenant(step, tenant),
             Command::PutProject(project) => self.put_project(step, project),
+            Command::PutFilter(filter) => self.put_filter(step, filter),
+            Command::RemoveFilter(project) => self.remove_filter(step, project),
             Command::RegisterModel(manifest) => self.register_model(step, manifest),
             Command::RemoveModel(revision) => self.remove_model(step, *revision),
             Command::Deploy(deployment) => self.deploy(step, deployment),
@@ -271,6 +279,7 @@ impl State {
             Command::AdoptTurn(opening) => self.adopt_turn(step, opening),
             Command::Sites(order) => self.run_order(step, order),
             Command::Alerts(order) => self.change_alerts(step, order),
+            Command::Audit(order) => self.run_audit_order(step, order),
             Command::CloseOrphans {
                 node,
                 before_incarnation,
@@ -353,17 +362,6 @@ impl State {
         self.expire_alerts(step);
     }
 
-    /// Writes an event into the audit trail.
-    fn audit(&mut self, step: &mut Step, event: audit::Event) {
-        self.head.audit_seq += 1;
-        step.applied.audit.push(audit::Record {
-            site: self.head.site.clone(),
-            seq: self.head.audit_seq,
-            at: step.at,
-            what: event,
-        });
-    }
-
     /// Index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied
@@ -383,10 +381,6 @@ impl State {
     /// How often the cluster was rebuilt, from 1.
     pub fn incarnation(&self) -> u64 {
         self.head.incarnation
-    }
-    /// Number of the last audit record.
-    pub fn audit_seq(&self) -> u64 {
-        self.head.audit_seq
     }
     /// The manifests of all registered models, by revision.
     pub fn manifests(&self) -> impl Iterator<Item = (&Hash, &Manifest)> {

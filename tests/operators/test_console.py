@@ -8,7 +8,7 @@ import unittest
 from browser import Browser, expect
 from cluster import ROOT, until
 
-PAGES = ("overview", "models", "agents", "gpus", "alerts", "usage", "requests", "chat")
+PAGES = ("overview", "models", "agents", "gpus", "alerts", "usage", "requests", "audit", "chat")
 
 
 def press(page, name):
@@ -43,6 +43,19 @@ class Tasks(Browser):
         self.visit(page, "agents")
         page.get_by_role("searchbox").fill("A2")
         expect(page.locator("tbody tr")).to_have_count(1)
+
+    def test_an_auditor_finds_a_refused_call(self):
+        key = self.change("keys create --project research")
+        self.http.get(f"{self.endpoints[0]}/v1/models/missing", headers={"Authorization": f"Bearer {key['key']}"})
+        until(lambda: self.izar(f"audit search --key {key['id']} --status 404")["records"])
+        page = self.open(self.change("keys create --roles audit")["key"])
+        self.visit(page, "audit")
+        page.get_by_label("Key id").fill(key["id"])
+        page.get_by_label("Status").fill("4xx")
+        page.get_by_label("From").fill("2020-01-01T00:00")
+        press(page, "Search")
+        expect(page.locator("tbody tr")).to_have_count(1)
+        expect(row(page, "research")).to_contain_text("model_not_found")
 
     def test_a_change_needs_the_role_and_a_confirmation_and_is_recorded(self):
         auditor = self.open(self.change("keys create --roles audit")["key"])

@@ -85,6 +85,26 @@ class Together(Sites):
         self.assertEqual(worker()["restarts"], 0)
         self.change("models undeploy late")
 
+    def test_word_lists_apply_at_both_sites_and_the_last_one_wins(self):
+        def set_list(term, at):
+            (self.folder / "list.txt").write_text(f"[secret] block\n{term}\n")
+            return self.izar(f"filters set listed {self.folder}/list.txt", at)["version"]
+
+        def statuses(prompt):
+            return [self.chat(at, key, messages=[{"role": "user", "content": prompt}]).status_code for at in (A, B)]
+
+        self.izar("projects set listed")
+        set_list("merger", A)
+        key = self.change("keys create --project listed")
+        self.assertEqual(statuses("merger"), [400, 400])
+        with self.fault(cut=True):
+            lost, kept = set_list("layoffs", A), set_list("lawsuit", B)
+        self.assertEqual([statuses(prompt) for prompt in ("merger", "layoffs", "lawsuit")], [[200, 200], [200, 200], [400, 400]])
+        conflicts = [record["what"]["conflict"] for record in self.izar("sites audit")["conflicts"]]
+        self.assertIn({"field": "list", "kept": kept, "lost": lost}, conflicts)
+        self.change("filters remove listed", B)
+        self.assertEqual(statuses("lawsuit"), [200, 200])
+
     def test_a_project_name_that_two_tenants_took_shares_no_quota(self):
         self.izar("tenants set clinic")
         self.change("tenants set lab")
@@ -145,6 +165,24 @@ class Together(Sites):
         self.assertIn({"event": "turn_unacknowledged", "turn": unconfirmed.headers["x-request-id"]}, events)
         until(lambda: all(self.izar("contexts erasures").values()))
         until(lambda: self.izar("sites compare") == {"differing": 0, "unsettled": 0})
+
+    def test_each_site_verifies_the_others_audit_and_shares_its_holds_and_texts(self):
+        self.izar("projects set watched --audit-texts true")
+        request = self.chat(A, self.change("keys create --project watched")).headers["x-request-id"]
+        until(lambda: self.izar(f"audit search --request {request} --status 200")["records"])
+        proof = self.change(f"audit prove {request}")
+        self.assertEqual(self.izar(f"audit prove {request}", B), proof)
+        self.assertIn("hello", self.izar(f"audit texts {request}", B)["request"])
+        self.izar(f"audit export --to {self.folder}/signed", B)
+        copy, own = self.izar(f"audit verify {self.folder}/signed --key {proof['public_key']}")["trails"]
+        self.assertEqual((copy["name"][:2], own["name"]), ("a.", "b"))
+        self.assertGreaterEqual(copy["checkpointed"][1], proof["proofs"][-1]["checkpoint"]["last"])
+
+        self.change("audit hold case-7 --reason subpoena")
+        self.assertIn("legal hold", self.fails("contexts delete watched --all", B))
+        self.change("audit release case-7", B)
+        self.change("contexts delete watched --all", B)
+        self.assertIn("have been erased", self.fails(f"audit texts {request}"))
 
     def test_a_text_that_cannot_be_read_follows_later(self):
         volume, away = self.folder / "volume", self.folder / "away"

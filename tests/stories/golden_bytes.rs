@@ -10,12 +10,14 @@ use std::fmt::Debug;
 use std::path::PathBuf;
 
 use izar_common::id::ClusterId;
+use izar_common::seal::WrappedKey;
 use izar_common::wire::handshake::{Hello, Open, Welcome};
 use izar_common::wire::peer::{
     About, BlobAnswer, BlobRequest, ExplainAnswer, ExplainRequest, Presence, Proposal, RaftBatch,
     RaftEntry, RaftMessage, ReadingAnswer, RejoinAnswer, RejoinRequest,
 };
 use izar_common::wire::{self, Wire};
+use izar_controller::kms::Envelope;
 use izar_tests::binaries::repository;
 
 use samples::{hash, job, name};
@@ -121,6 +123,8 @@ fn no_message_is_without_golden_bytes() {
         "Open",
         "Up",
         "Down",
+        "KeyRequest",
+        "KeyReply",
         "Submit",
         "JobEvent",
         "Resume",
@@ -152,6 +156,9 @@ fn no_message_is_without_golden_bytes() {
         "StoredIncarnation",
         // On disk: turns that will be recorded once there is a quorum again.
         "Note",
+        "Envelope",
+        // On disk, but made again if it cannot be read.
+        "Index",
     ];
     let mut unknown = Vec::new();
     let mut folders: Vec<PathBuf> = ["common/src", "controller/src", "agent/src"]
@@ -228,6 +235,7 @@ fn handshake(frames: &mut Frames) {
         Open::About => "about",
         Open::Partner => "partner",
         Open::Reading => "reading",
+        Open::ModelKey => "model-key",
     };
     let (jobs, peers) = (
         [Open::Job, Open::Resume, Open::Recall],
@@ -241,6 +249,7 @@ fn handshake(frames: &mut Frames) {
         Open::About,
         Open::Partner,
         Open::Reading,
+        Open::ModelKey,
     ]
     .into_iter()
     .chain(jobs)
@@ -253,6 +262,11 @@ fn handshake(frames: &mut Frames) {
 fn peer(frames: &mut Frames) {
     let reading = ReadingAnswer(r#"{"running":3}"#.into());
     frames.check("reading-answer", "plain", &reading);
+    let wrapped = WrappedKey {
+        kms_key: Some("ward".into()),
+        bytes: vec![1, 2, 3],
+    };
+    frames.check("envelope", "plain", &Envelope(wrapped));
     let entry = RaftEntry {
         entry_type: 0,
         term: 5,

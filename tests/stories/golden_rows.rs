@@ -9,18 +9,18 @@ use std::path::PathBuf;
 
 use izar_common::id::SiteId;
 use izar_controller::state::State;
-use izar_controller::state::alerts;
 use izar_controller::state::command::{Command, Origin, Reply};
 use izar_controller::state::rows::Row;
 use izar_controller::state::tenants::DEFAULT;
+use izar_controller::state::{alerts, audit};
 use izar_tests::binaries::repository;
 
-use crate::golden_bytes::commands::{all_commands, batch};
+use crate::golden_bytes::commands::{all_commands, audit_commands, batch};
 use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 30] = [
+const KINDS: [&str; 34] = [
     "head",
     "tenant",
     "project",
@@ -51,6 +51,10 @@ const KINDS: [&str; 30] = [
     "partner-turn",
     "alert",
     "silence",
+    "filter",
+    "epoch",
+    "hold",
+    "text-key",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -76,13 +80,15 @@ pub fn state() -> State {
     let mut revision = None;
     let mut commands = Vec::new();
     let mut between_sites = Vec::new();
-    for mut command in all_commands(&origin) {
+    for mut command in all_commands(&origin).into_iter().chain(audit_commands()) {
         match &mut command {
             // These would remove what the other commands add.
             Command::RevokeKey(_)
             | Command::DeleteKey(_)
             | Command::Erase { .. }
             | Command::Alerts(alerts::Order::Unsilence(_))
+            | Command::Audit(audit::Order::Release(_))
+            | Command::RemoveFilter(_)
             | Command::Undeploy(_)
             | Command::RemoveModel(_)
             | Command::CloseOrphans { .. }

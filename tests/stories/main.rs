@@ -13,6 +13,7 @@ mod asked_twice;
 mod backup;
 mod backup_in_a_store;
 mod client_fields;
+mod compliance;
 mod controllers_drained;
 mod controllers_killed;
 mod controllers_replaced;

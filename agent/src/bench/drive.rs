@@ -48,6 +48,7 @@ impl Drive {
                 model.manifest.clone(),
                 model.files.clone(),
                 None,
+                None,
                 options,
                 Vec::new(),
                 wake,

@@ -55,6 +55,7 @@ impl Local {
             bytes: 0,
         };
         let manifest = Manifest {
+            encryption: None,
             name: "bench".into(),
             kind,
             files: files.iter().map(file).collect(),

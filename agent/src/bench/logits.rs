@@ -33,7 +33,7 @@ impl Plain {
         let threads = threads.context("start threads")?;
         let how = model::Options::of(options).with_context(context)?;
         let loaded = threads
-            .install(|| model::load(&local.manifest, &local.files, &how))
+            .install(|| model::load(&local.manifest, &local.files, None, &how))
             .with_context(context)?;
         Ok(Self {
             model: loaded.model,

@@ -42,6 +42,7 @@ impl Agent {
             &[],
         );
         agent.send(&ToWorker::Load {
+            key: None,
             manifest,
             files: Vec::new(),
             text: None,
@@ -114,6 +115,7 @@ fn manifest(kind: Kind, architecture: &str, files: &[&str]) -> Manifest {
         context: 512,
         vocabulary: 512,
         architecture: architecture.into(),
+        encryption: None,
     }
 }
 
@@ -125,6 +127,7 @@ fn load_llama() -> ToWorker {
     ));
     let names = ["config.json", "generation_config.json", "model.safetensors"];
     ToWorker::Load {
+        key: None,
         manifest: manifest(Kind::Safetensors, "llama", &names),
         files: names.iter().map(|name| folder.join(name)).collect(),
         text: None,
@@ -240,6 +243,7 @@ fn a_model_that_cannot_be_loaded_is_reported_and_the_worker_ends() {
     let manifest = manifest(Kind::Gguf, "llama", &["gone.gguf"]);
     let engine = EngineOptions::default();
     agent.send(&ToWorker::Load {
+        key: None,
         manifest,
         files: vec!["/nonexistent".into()],
         text: None,
@@ -277,6 +281,7 @@ fn a_long_reason_is_cut_to_fit_its_frame() {
     let manifest = manifest(Kind::Gguf, "llama", &[&name]);
     let (files, text, engine) = (vec!["/nonexistent".into()], None, EngineOptions::default());
     agent.send(&ToWorker::Load {
+        key: None,
         manifest,
         files,
         text,

@@ -1,4 +1,5 @@
-//! A model's files on this server: fetched by hash from any controller that has them, then kept.
+//! A model's files on this server: fetched by hash from any controller that has them, then kept. The key of
+//! encrypted files is fetched, too, but never stored.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,9 +7,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use anyhow::Context;
 use izar_common::blob::{self, FetchError, Store};
+use izar_common::id::Hash;
 use izar_common::manifest::{File, Kind, Manifest};
 use izar_common::quic::Connection;
+use izar_common::seal::DataKey;
+use izar_common::wire::agent::{KeyReply, KeyRequest};
+use izar_common::wire::handshake::Open;
 use tokio::sync::Semaphore;
 
 /// How many files an agent fetches at once. Two workers of one model would otherwise write the same
@@ -16,6 +22,8 @@ use tokio::sync::Semaphore;
 const AT_ONCE: usize = 1;
 /// The pause before a file that no controller has is requested again.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
+/// How long a controller may take to send a model's key: longer than it waits for its KMS.
+const KEY_WITHIN: Duration = Duration::from_secs(10);
 
 /// The controllers with an open session, from which files can be fetched.
 #[derive(Clone)]
@@ -53,6 +61,8 @@ pub enum Error {
     Missing { file: String },
     #[error("fetching {file}: {source}")]
     Fetch { file: String, source: FetchError },
+    #[error("no controller can provide the model's key: {0}")]
+    Key(String),
 }
 
 impl Sources {
@@ -100,6 +110,28 @@ impl Sources {
             model,
             text: text.map(|file| store.path(&file.hash)),
         })
+    }
+
+    /// Asks one controller after the other for the key of an encrypted model.
+    pub async fn key(&self, revision: Hash) -> Result<DataKey, Error> {
+        let ask = async |connection: &Connection| -> anyhow::Result<DataKey> {
+            let (mut tx, mut rx) = connection.open_bi(Open::ModelKey).await?;
+            tx.send(&KeyRequest { revision }).await?;
+            let KeyReply(reply) = rx.next().await?.context("the controller did not reply")?;
+            reply.map_err(anyhow::Error::msg)
+        };
+        let connections: Vec<_> = self.connections().values().cloned().collect();
+        let mut failed = Error::NoController;
+        for connection in connections {
+            failed = Error::Key(
+                match tokio::time::timeout(KEY_WITHIN, ask(&connection)).await {
+                    Ok(Ok(key)) => return Ok(key),
+                    Ok(Err(error)) => error.to_string(),
+                    Err(_) => "the controller did not reply in time".to_owned(),
+                },
+            );
+        }
+        Err(failed)
     }
 
     async fn fetch_one(

@@ -5,7 +5,7 @@
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream as StdStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use izar_common::health::Load;
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::prefix::Sketch;
+use izar_common::seal::DataKey;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{FromWorker, ToWorker};
@@ -22,6 +23,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, Command};
 
+use super::files::Files;
 use super::jobs::Jobs;
 use super::pulse::Pulse;
 
@@ -92,16 +94,17 @@ impl Process {
     pub async fn load(
         &mut self,
         manifest: &Manifest,
-        files: Vec<PathBuf>,
-        text: Option<PathBuf>,
+        files: Files,
+        key: Option<DataKey>,
         engine: EngineOptions,
         cpus: Vec<u32>,
     ) -> Result<NumericsId, String> {
         self.steps = !matches!(manifest.kind, Kind::Echo { .. });
         let load = ToWorker::Load {
             manifest: manifest.clone(),
-            files,
-            text,
+            files: files.model,
+            text: files.text,
+            key,
             engine,
             cpus,
         };
@@ -278,11 +281,15 @@ mod tests {
             context: 1,
             vocabulary: 1,
             architecture: "llama".into(),
+            encryption: None,
         };
         let loaded = process
             .load(
                 &manifest,
-                Vec::new(),
+                Files {
+                    model: Vec::new(),
+                    text: None,
+                },
                 None,
                 EngineOptions::default(),
                 Vec::new(),

@@ -1,7 +1,7 @@
 //! One worker from start to stop: fetch the model, load it, serve jobs, and start over if the
 //! process dies.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use izar_common::blob::Store;
@@ -10,6 +10,7 @@ use izar_common::events;
 use izar_common::health::{Load, WorkerReport, WorkerState};
 use izar_common::id::NumericsId;
 use izar_common::prefix::Sketch;
+use izar_common::seal::DataKey;
 use izar_common::wire::agent::{EngineOptions, WorkerSpec};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -41,6 +42,8 @@ pub struct Replica {
     /// The number of engine threads, and the CPUs they are bound to, if any.
     threads: u32,
     pub cpus: Vec<u32>,
+    /// The key of an encrypted model. It is kept, so that a restart does not depend on the KMS.
+    key: OnceLock<DataKey>,
     seen: Mutex<Seen>,
     /// Notified whenever a new report would differ.
     changed: watch::Sender<()>,
@@ -97,6 +100,7 @@ impl Replica {
             spec,
             threads,
             cpus,
+            key: OnceLock::new(),
             seen: Mutex::new(Seen {
                 status,
                 jobs: None,
@@ -264,6 +268,16 @@ impl Replica {
             Some(Err(error)) => return failed(error.to_string()),
             Some(Ok(files)) => files,
         };
+        if self.spec.manifest.encryption.is_some() && self.key.get().is_none() {
+            match stop
+                .run_until_cancelled(sources.key(self.spec.revision))
+                .await
+            {
+                None => return End::Stopped,
+                Some(Err(error)) => return failed(error.to_string()),
+                Some(Ok(key)) => drop(self.key.set(key)),
+            }
+        }
         let spawned = Process::spawn(
             &options.exe,
             &self.spec.worker,
@@ -320,8 +334,8 @@ impl Replica {
         let numerics = match process
             .load(
                 &self.spec.manifest,
-                files.model,
-                files.text,
+                files,
+                self.key.get().cloned(),
                 engine,
                 self.cpus.clone(),
             )

@@ -135,6 +135,7 @@ fn echo() -> Assignment {
         context: 4096,
         vocabulary: 1024,
         architecture: "echo".into(),
+        encryption: None,
     };
     let worker = WorkerSpec {
         worker: "m.0".parse().unwrap(),

@@ -218,6 +218,7 @@ fn manifest(folder: &Path) -> (Manifest, Vec<PathBuf>) {
         context: 32,
         vocabulary: 128,
         architecture: "bert".into(),
+        encryption: None,
     };
     (manifest, names.map(|name| folder.join(name)).into())
 }
@@ -238,7 +239,8 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
         let _ = say.try_send(());
     };
     let bundle = Some(text.path().to_owned());
-    let mut engine = serve::start(manifest, files, bundle, &options, Vec::new(), wake).unwrap();
+    let mut engine =
+        serve::start(manifest, files, None, bundle, &options, Vec::new(), wake).unwrap();
     while *engine.state() == State::Loading {
         woken.recv_timeout(LIMIT).expect("the model loads in time");
         engine.poll(Instant::now());

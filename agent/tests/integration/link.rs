@@ -193,6 +193,7 @@ fn echo(next_token_us: u64) -> Manifest {
         context: 100_000,
         vocabulary: 1024,
         architecture: "echo".into(),
+        encryption: None,
     }
 }
 

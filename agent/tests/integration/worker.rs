@@ -36,6 +36,7 @@ fn manifest(kind: Kind, files: Vec<File>) -> Manifest {
     };
     let (name, architecture) = ("m".into(), "echo".into());
     Manifest {
+        encryption: None,
         name,
         kind,
         files,

@@ -1,10 +1,11 @@
 //! Copies of large local files on their way into a store. An interrupted import continues where it stopped.
 //!
 //! A copy is named after the path, size and change time of its original, so a changed file starts over.
-//! Copies stay until they are committed, or until other files are staged.
+//! Copies stay until they are committed, or until other files are staged. Encrypted copies always start
+//! over, because each import has a new key.
 
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -12,8 +13,9 @@ use anyhow::{Context, ensure};
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
-use super::{Store, finish, hash, hash_reader};
+use super::{Hasher, PIECE_BYTES, Store, finish, hash, hash_file, hash_reader};
 use crate::id::Hash;
+use crate::seal::{self, DataKey};
 
 const ENDING: &str = "staged";
 /// Each stretch is on disk before the next one begins, so a power cut can only damage the last.
@@ -33,18 +35,29 @@ pub struct Staged {
     /// The hash of the copy.
     pub hash: Hash,
     pub bytes: u64,
+    /// The hash of the original, which is the same unless the copy is encrypted.
+    pub original: Hash,
+}
+
+/// A file that is hashed while it is read.
+struct Original<'a> {
+    file: File,
+    hasher: Hasher,
+    done: u64,
+    report: &'a dyn Fn(u64),
 }
 
 impl Store {
-    /// Copies and hashes files. Blocks on disk I/O. Only one call may run at a time.
+    /// Copies and hashes files, and encrypts them if there is a key. Blocks on disk I/O. Only one call may run at a time.
     pub fn stage(
         &self,
         paths: &[PathBuf],
+        key: Option<&DataKey>,
         report: &dyn Fn(Progress),
     ) -> anyhow::Result<Vec<Staged>> {
         let copies: Vec<_> = paths
             .iter()
-            .map(|path| self.copy_of(path))
+            .map(|path| self.copy_of(path, key))
             .collect::<Result<_, _>>()?;
         for entry in std::fs::read_dir(&self.0.dir)? {
             let old = entry?.path();
@@ -57,28 +70,37 @@ impl Store {
         let (total, mut before) = (copies.iter().map(|(_, bytes)| bytes).sum(), 0);
         let mut staged = Vec::new();
         for (path, (copy, bytes)) in paths.iter().zip(copies) {
-            let hash = resume(path, &copy, &|done| {
+            let advance = |done| {
                 report(Progress {
                     done: before + done,
                     total,
                 })
-            });
+            };
+            let made = match key {
+                Some(key) => encrypt(path, &copy, key, &advance),
+                None => resume(path, &copy, &advance).map(|hash| Staged {
+                    copy: copy.clone(),
+                    hash,
+                    bytes,
+                    original: hash,
+                }),
+            };
             // A full disk must not stay full: the Raft log may be on it.
-            if hash
+            if made
                 .as_ref()
                 .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
             {
-                self.stage(&[], report)?;
+                self.stage(&[], None, report)?;
             }
-            let hash = hash
+            let made = made
                 .with_context(|| format!("copy {} to {}", path.display(), self.0.dir.display()))?;
             ensure!(
-                self.copy_of(path)?.0 == copy,
+                self.copy_of(path, key)?.0 == copy,
                 "{} changed while it was being copied",
                 path.display()
             );
             before += bytes;
-            staged.push(Staged { copy, hash, bytes });
+            staged.push(made);
         }
         Ok(staged)
     }
@@ -88,11 +110,12 @@ impl Store {
         self.name(&staged.copy, &staged.hash)
     }
 
-    fn copy_of(&self, path: &Path) -> anyhow::Result<(PathBuf, u64)> {
+    fn copy_of(&self, path: &Path, key: Option<&DataKey>) -> anyhow::Result<(PathBuf, u64)> {
         let file = std::fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
         let stamp = hash(
             format!(
-                "{path:?} {} {} {}",
+                "{path:?} {} {} {} {}",
+                key.is_some(),
                 file.len(),
                 file.ctime(),
                 file.ctime_nsec()
@@ -108,6 +131,36 @@ impl Staged {
     pub fn discard(&self) -> io::Result<()> {
         std::fs::remove_file(&self.copy)
     }
+}
+
+impl Read for Original<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = self.file.read(into)?;
+        self.hasher.update(&into[..count]);
+        self.done += count as u64;
+        (self.report)(self.done);
+        Ok(count)
+    }
+}
+
+fn encrypt(path: &Path, copy: &Path, key: &DataKey, report: &dyn Fn(u64)) -> io::Result<Staged> {
+    let mut from = Original {
+        file: File::open(path)?,
+        hasher: Hasher::default(),
+        done: 0,
+        report,
+    };
+    let length = from.file.metadata()?.len();
+    let mut to = BufWriter::with_capacity(PIECE_BYTES, File::create(copy)?);
+    seal::file::seal(key, &mut from, length, &mut to)?;
+    to.flush()?;
+    let (hash, bytes) = hash_file(copy)?;
+    Ok(Staged {
+        copy: copy.to_owned(),
+        hash,
+        bytes,
+        original: from.hasher.finish(),
+    })
 }
 
 /// Completes a copy, and returns its hash.
@@ -152,7 +205,7 @@ mod tests {
         let stage = || {
             Store::open(&blobs)
                 .unwrap()
-                .stage(&paths, &|_| ())
+                .stage(&paths, None, &|_| ())
                 .unwrap()
                 .remove(0)
         };

@@ -36,7 +36,7 @@ impl Header {
 
 /// Finds all files of a model, in order, given any one of them. Most models have only one.
 pub fn find(path: &Path) -> Result<Vec<PathBuf>, Error> {
-    let (_, header) = open(path)?;
+    let (_, header) = open(path, None)?;
     let count = header.count()?;
     if count == 1 {
         return Ok(vec![path.to_owned()]);
@@ -182,7 +182,7 @@ mod tests {
             &paths[0],
             "the model is in 3 files, and `m-00003-of-00003.gguf` is missing",
         );
-        let error = File::open_all(&paths[..2]).unwrap_err().to_string();
+        let error = File::open_all(&paths[..2], None).unwrap_err().to_string();
         assert!(error.contains("in 3 files, and 2 are here"), "{error}");
     }
 }

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 
 use crate::chat::Token;
 use crate::gguf::GgmlType;
+use crate::manifest::{Kind, Manifest};
+use crate::seal::DataKey;
 use crate::{gguf, text};
 
 use super::Error;
@@ -50,9 +52,26 @@ pub struct Entry {
 }
 
 impl Source {
+    /// Opens an imported model. `paths` are those of the manifest's files, in the same order, and `key`
+    /// decrypts them if they are encrypted.
+    pub fn of(
+        manifest: &Manifest,
+        paths: &[PathBuf],
+        key: Option<&DataKey>,
+    ) -> Result<Self, Error> {
+        let names = manifest.files.iter().map(|file| file.name.as_str());
+        let named: Vec<_> = names.zip(paths.iter().map(PathBuf::as_path)).collect();
+        match manifest.kind {
+            Kind::Gguf => Self::gguf(named.first().map_or("*.gguf", |(name, _)| name), paths, key),
+            Kind::Safetensors | Kind::Echo { .. } => {
+                Folder::open(&named, key).map(Self::Safetensors)
+            }
+        }
+    }
+
     /// Opens a model in one or several GGUF files, given in order. Errors call it `name`.
-    pub fn gguf(name: &str, paths: &[PathBuf]) -> Result<Self, Error> {
-        let file = gguf::File::open_all(paths).map_err(|source| Error::Gguf {
+    fn gguf(name: &str, paths: &[PathBuf], key: Option<&DataKey>) -> Result<Self, Error> {
+        let file = gguf::File::open_all(paths, key).map_err(|source| Error::Gguf {
             file: name.to_owned(),
             source,
         })?;
@@ -60,11 +79,6 @@ impl Source {
             name: name.to_owned(),
             file,
         })
-    }
-
-    /// Opens the files of a checkpoint, each with its name in the checkpoint's folder.
-    pub fn safetensors(files: &[(&str, &Path)]) -> Result<Self, Error> {
-        Folder::open(files).map(Self::Safetensors)
     }
 
     /// Opens a GGUF file or a folder.
@@ -79,7 +93,7 @@ impl Source {
                 file: name.clone(),
                 source,
             })?;
-            return Self::gguf(&name, &parts);
+            return Self::gguf(&name, &parts, None);
         }
         let read = |source| Error::Read {
             file: name.clone(),
@@ -94,7 +108,7 @@ impl Source {
             .iter()
             .filter_map(|p| Some((p.file_name()?.to_str()?, p.as_path())))
             .collect();
-        Self::safetensors(&named)
+        Folder::open(&named, None).map(Self::Safetensors)
     }
 
     /// Reads the model's shape.

@@ -289,7 +289,7 @@ fn first_frame<S: Arriving>(mut stream: S, late: &mut JoinSet<Arrived<S>>) -> Op
 fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
     use Role::{Agent, Controller};
     match (opener, other, open) {
-        (Agent, Controller, Open::Session | Open::Blob) => Some(Direction::Both),
+        (Agent, Controller, Open::Session | Open::Blob | Open::ModelKey) => Some(Direction::Both),
         (Controller, Agent, Open::Job | Open::Resume | Open::Recall)
         | (
             Controller,
@@ -322,13 +322,17 @@ mod tests {
             Open::Recall,
             Open::Rejoin,
             Open::About,
+            Open::ModelKey,
         ];
         let may = |opener, other| -> Vec<Open> {
             all.into_iter()
                 .filter(|open| allowed(opener, other, *open).is_some())
                 .collect()
         };
-        assert_eq!(may(Agent, Controller), [Open::Session, Open::Blob]);
+        assert_eq!(
+            may(Agent, Controller),
+            [Open::Session, Open::Blob, Open::ModelKey]
+        );
         assert_eq!(
             may(Controller, Agent),
             [Open::Job, Open::Resume, Open::Recall]

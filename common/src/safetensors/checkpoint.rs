@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use super::header::Unique;
 use super::{Error, File, Tensor};
+use crate::seal::DataKey;
 use crate::source::Extent;
 
 /// The file name of the index.
@@ -64,7 +65,11 @@ impl Checkpoint {
 
     /// Opens files, each with its name in the checkpoint's folder, and checks them against the
     /// index if there is one. Files that the index does not name are ignored.
-    pub fn open(files: &[(&str, &Path)], index: Option<&[u8]>) -> Result<Self, Fault> {
+    pub fn open(
+        files: &[(&str, &Path)],
+        index: Option<&[u8]>,
+        key: Option<&DataKey>,
+    ) -> Result<Self, Fault> {
         let named = index.map(Self::shards).transpose()?;
         let mut checkpoint = Self {
             files: Vec::new(),
@@ -74,7 +79,7 @@ impl Checkpoint {
             .iter()
             .filter(|(name, _)| named.as_ref().is_none_or(|named| named.contains(*name)))
         {
-            let file = File::open(path).map_err(|source| Fault {
+            let file = File::open(path, key).map_err(|source| Fault {
                 file: (*name).to_owned(),
                 source,
             })?;

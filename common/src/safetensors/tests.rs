@@ -76,7 +76,7 @@ fn files_written_by_the_formats_own_library_are_read() {
     let path = dir.path().join("m.safetensors");
     std::fs::write(&path, bytes).unwrap();
     assert_eq!(
-        File::open(&path).unwrap().data("b").unwrap(),
+        File::open(&path, None).unwrap().data("b").unwrap(),
         file.data("b").unwrap()
     );
 }
@@ -201,7 +201,7 @@ impl Shards {
             .collect();
         let index =
             map.map(|map| json!({"metadata": {"total_size": 4}, "weight_map": map}).to_string());
-        Checkpoint::open(&files, index.as_ref().map(String::as_bytes))
+        Checkpoint::open(&files, index.as_ref().map(String::as_bytes), None)
             .map_err(|fault| format!("{fault}: {}", fault.source))
     }
     fn refused(&self, names: &[&str], map: Option<Value>, words: &str) {
@@ -289,7 +289,7 @@ fn a_tensor_in_two_files_is_refused() {
     );
     let twice = br#"{"weight_map": {"a": "one.safetensors", "a": "two.safetensors"}}"#;
     assert!(
-        Checkpoint::open(&[], Some(twice))
+        Checkpoint::open(&[], Some(twice), None)
             .unwrap_err()
             .source
             .to_string()

@@ -70,7 +70,7 @@ impl MasterKey {
         }
     }
 
-    fn stream_key(&self, purpose: &str, header: &[u8]) -> aead::LessSafeKey {
+    pub(super) fn stream_key(&self, purpose: &str, header: &[u8]) -> aead::LessSafeKey {
         let key = self.derived(&[b"stream", purpose.as_bytes(), header]);
         let key = aead::UnboundKey::new(&aead::AES_256_GCM, key.as_ref())
             .expect("AES-256 takes 32 bytes");
@@ -78,7 +78,7 @@ impl MasterKey {
     }
 
     /// HMAC-SHA256 of the parts, including each part's length.
-    fn derived(&self, parts: &[&[u8]]) -> hmac::Tag {
+    pub(super) fn derived(&self, parts: &[&[u8]]) -> hmac::Tag {
         let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &self.bytes));
         for part in parts {
             context.update(&(part.len() as u64).to_be_bytes());
@@ -88,7 +88,7 @@ impl MasterKey {
     }
 }
 
-fn nonce(number: u64, last: bool) -> aead::Nonce {
+pub(super) fn nonce(number: u64, last: bool) -> aead::Nonce {
     let mut bytes = [0; 12];
     bytes[0] = u8::from(last);
     bytes[4..].copy_from_slice(&number.to_be_bytes());

@@ -13,6 +13,7 @@ use crate::health::{Generation, Machine, Report};
 use crate::id::{DeploymentId, Hash, NumericsId, TurnId, WorkerId};
 use crate::manifest::Manifest;
 use crate::prefix::Sketch;
+use crate::seal::DataKey;
 use crate::tls::Revocation;
 
 /// From an agent, on its session stream.
@@ -46,6 +47,24 @@ pub enum Down {
 impl Wire for Down {
     const TYPE: u16 = 17;
     const LIMIT: usize = 4 << 20;
+}
+
+/// From an agent that is about to load an encrypted model.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct KeyRequest {
+    pub revision: Hash,
+}
+impl Wire for KeyRequest {
+    const TYPE: u16 = 26;
+    const LIMIT: usize = 64;
+}
+
+/// The model's key, or why the agent cannot have it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct KeyReply(pub Result<DataKey, String>);
+impl Wire for KeyReply {
+    const TYPE: u16 = 27;
+    const LIMIT: usize = 4 << 10;
 }
 
 /// Everything that an agent should run. Always the complete list: the agent compares it with what

@@ -70,6 +70,8 @@ pub enum Open {
     Partner,
     /// Controller to controller, bidirectional: the other one's counters (`wire::peer`).
     Reading,
+    /// Agent to controller, bidirectional: the key of an encrypted model (`wire::agent`).
+    ModelKey,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;

@@ -11,6 +11,7 @@ use crate::health::Load;
 use crate::id::NumericsId;
 use crate::manifest::Manifest;
 use crate::prefix::Sketch;
+use crate::seal::DataKey;
 
 /// The most characters of a reason that are sent, far below the frames' limits.
 pub const REASON: usize = 1000;
@@ -20,13 +21,14 @@ pub const REASON: usize = 1000;
 pub enum ToWorker {
     /// `files`: the paths of the manifest's `files`, in the same order. `text`: the path of its
     /// text bundle, if it has one. `cpus`: the CPU that each thread is pinned to, or none to let
-    /// them run anywhere.
+    /// them run anywhere. `key`: set if the files are encrypted.
     Load {
         manifest: Manifest,
         files: Vec<PathBuf>,
         text: Option<PathBuf>,
         engine: EngineOptions,
         cpus: Vec<u32>,
+        key: Option<DataKey>,
     },
     /// `id` is the agent's own number for the job.
     Submit {

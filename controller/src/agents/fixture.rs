@@ -36,6 +36,7 @@ pub fn config(wanted: &str, plan: &str) -> Config {
         context: 4096,
         vocabulary: 1024,
         architecture: "echo".into(),
+        encryption: None,
     };
     config.models.insert(
         revision,

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::assignment::assignment;
 use super::tripwire::Tripwire;
-use super::{Agents, Inner};
+use super::{Agents, Inner, keys};
 
 /// Files that one agent may fetch from this controller at once; further requests wait. An agent
 /// fetches one file at a time, and the second place is for a request that it has just given up.
@@ -62,6 +62,14 @@ pub(super) async fn serve(agents: &Agents, connection: Connection) {
                         .expect("the semaphore is never closed");
                     if let Err(error) = blob::serve(&store, tx, rx).await {
                         log::debug!(agent:%, error:%; "sending a file to an agent failed");
+                    }
+                });
+            }
+            Ok((Open::ModelKey, tx, rx)) => {
+                let (inner, agent) = (agents.inner.clone(), agent.clone());
+                agents.inner.tasks.spawn(async move {
+                    if let Err(error) = keys::serve(&inner, &agent, tx, rx).await {
+                        log::debug!(agent:%, error:%; "sending a model's key to an agent failed");
                     }
                 });
             }

@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use super::TIMEOUT;
 use super::notification::Notification;
-use super::settings::secret;
+use crate::config::secret;
 use crate::outbound;
 
 /// `[alerts.mail.NAME]` in the configuration.

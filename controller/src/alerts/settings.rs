@@ -144,14 +144,6 @@ impl Change {
     }
 }
 
-/// Reads a password, a token or a URL from its file.
-pub fn secret(file: &std::path::Path) -> anyhow::Result<String> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
-    let text = text.trim_end_matches(['\r', '\n']);
-    ensure!(!text.is_empty(), "{} is empty", file.display());
-    Ok(text.to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

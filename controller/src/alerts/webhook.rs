@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::TIMEOUT;
 use super::notification::Notification;
-use super::settings::secret;
+use crate::config::secret;
 use crate::outbound::{self, Answer, Client};
 
 /// `[alerts.webhooks.NAME]` in the configuration.

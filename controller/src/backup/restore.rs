@@ -22,11 +22,11 @@ use super::load::{Loaded, NeededModel, load};
 use super::segment;
 use crate::raft::{self, rebuild};
 use crate::state::Config;
+use crate::state::State;
 use crate::state::erasures::Erasure;
 use crate::state::rebirth::LAST_LIFE;
 use crate::state::store::{Sealed, Segments};
 use crate::state::text::TextChange;
-use crate::state::{State, audit};
 use crate::texts;
 
 /// Describes a restored member.
@@ -95,12 +95,10 @@ pub fn restore<R: Read, S: Read>(
         open: loaded.segments.open + 1,
         ..loaded.segments
     };
-    let mut frames = Vec::new();
-    rebirth
-        .audit
-        .iter()
-        .for_each(|record| audit::encode(record, &mut frames));
-    write_synced(&rebuild::audit_segment(options, segments.open), &frames)?;
+    write_synced(
+        &rebuild::audit_segment(options, segments.open),
+        rebirth.audit.bytes(),
+    )?;
     rebuild::finish(options, &loaded.state, &rebirth, &segments)?;
     give_to_owner(&options.data_dir)?;
     let state = &loaded.state;

@@ -144,7 +144,7 @@ pub fn give(
         let mut out = Giving(pieces);
         let written = write(&mut out).and_then(|()| Ok(out.send(Bytes::new())?));
         if let Err(error) = written {
-            log::warn!(error = format!("{error:#}"); "a backup was interrupted");
+            log::warn!(error = format!("{error:#}"); "a backup or an export was interrupted");
             // The receiver may have stopped listening.
             let _ = out
                 .0

@@ -37,6 +37,7 @@ const FILES: &[(&str, &str)] = files![
     "api.js",
     "chat.js",
     "dom.js",
+    "audit.js",
     "explain.js",
     "oidc.js",
     "plot.js",

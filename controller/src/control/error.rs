@@ -6,6 +6,7 @@ use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
+use crate::kms;
 use crate::raft::Unavailable;
 use crate::sites::protocol::Failure;
 use crate::state::command::Rejection;
@@ -71,6 +72,12 @@ impl From<Unavailable> for Error {
     }
 }
 
+impl From<kms::Error> for Error {
+    fn from(error: kms::Error) -> Self {
+        Self::Conflict(error.to_string())
+    }
+}
+
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
         Self::Conflict(failure.to_string())
@@ -89,9 +96,12 @@ impl From<Rejection> for Error {
             | Rejection::UnknownAlias(_)
             | Rejection::UnknownRepair(_)
             | Rejection::UnknownContext(_)
+            | Rejection::UnknownFilter(_)
+            | Rejection::UnknownHold(_)
             | Rejection::UnknownSilence
             | Rejection::UnknownTurn(_) => Self::NotFound(text),
             Rejection::KeyExists(_)
+            | Rejection::Held { .. }
             | Rejection::KeyRevoked(_)
             | Rejection::TurnExists(_)
             | Rejection::Repeats(_)

@@ -25,7 +25,7 @@ use crate::sites::protocol::Question;
 const PEER_LIMIT: Duration = Duration::from_secs(2);
 
 /// Parses a request id in any form that clients and listings show.
-fn parse(id: &str) -> Result<TurnId, Error> {
+pub(super) fn parse(id: &str) -> Result<TurnId, Error> {
     let bare = id.rsplit(['-', '_']).next().unwrap_or(id);
     let plain = u128::from_str_radix(bare, 16)
         .ok()

@@ -33,7 +33,7 @@ const DEFAULT_TURNS: usize = 100;
 #[serde(deny_unknown_fields)]
 pub struct Reading {
     #[serde(default)]
-    stale: bool,
+    pub stale: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -138,6 +138,7 @@ impl Control {
                 .state()
                 .read(|state| state.last_backup().cloned()),
             refused,
+            cache: parts.gateway.cache_use(),
         }
     }
 }

@@ -35,6 +35,8 @@ struct Import {
     path: Option<PathBuf>,
     sha256: Option<Hash>,
     pre_tokenizer: Option<String>,
+    #[serde(default)]
+    encrypt: bool,
     echo: Option<Echo>,
 }
 
@@ -63,6 +65,10 @@ async fn register(control: Arc<Control>, order: Import) -> Result<Json<ModelView
         ));
     };
     let source = check_source(&order)?;
+    let key = match order.encrypt {
+        true => Some(control.parts.keyring.model_key().await?),
+        false => None,
+    };
     let progress = control.imported.clone();
     progress.send_replace(Progress::default());
     let (name, store) = (order.name, control.parts.store.clone());
@@ -72,9 +78,16 @@ async fn register(control: Arc<Control>, order: Import) -> Result<Json<ModelView
     let work = tokio::task::spawn_blocking(move || {
         let _place = place;
         match source {
-            Source::Files { path, given } => {
-                import::import(&path, &name, &import::Given { progress, ..given }, &store)
-            }
+            Source::Files { path, given } => import::import(
+                &path,
+                &name,
+                &import::Given {
+                    progress,
+                    key,
+                    ..given
+                },
+                &store,
+            ),
             Source::Echo(echo) => {
                 import::echo(&name, echo.first_token_us, echo.next_token_us, &store)
             }
@@ -142,9 +155,10 @@ fn check_source(order: &Import) -> Result<Source, Error> {
                     )));
                 }
             }
-            if order.sha256.is_some() || order.pre_tokenizer.is_some() {
+            if order.sha256.is_some() || order.pre_tokenizer.is_some() || order.encrypt {
                 return Err(Error::Invalid(
-                    "sha256, pre_tokenizer: not allowed with echo, which has no files".into(),
+                    "sha256, pre_tokenizer, encrypt: not allowed with echo, which has no files"
+                        .into(),
                 ));
             }
             Ok(Source::Echo(Echo { ..*echo }))
@@ -254,6 +268,7 @@ pub(super) mod tests {
                 context: 2048,
                 vocabulary: 1,
                 architecture: "echo".into(),
+                encryption: None,
             };
             let model = Model {
                 revision: manifest.revision(),

@@ -25,7 +25,12 @@ tokio::task_local! {
 
 /// Reads and parses a request body.
 pub(super) async fn read<T: DeserializeOwned>(body: Body) -> Result<T, Error> {
-    let bytes = axum::body::to_bytes(body, BODY_LIMIT).await;
+    read_up_to(body, BODY_LIMIT).await
+}
+
+/// Like [`read`], for a body with a file in it.
+pub(super) async fn read_up_to<T: DeserializeOwned>(body: Body, limit: usize) -> Result<T, Error> {
+    let bytes = axum::body::to_bytes(body, limit).await;
     let bytes = bytes.map_err(|e| Error::Invalid(format!("cannot read the body: {e}")))?;
     parse(&bytes)
 }

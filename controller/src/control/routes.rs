@@ -11,8 +11,8 @@ use axum::routing::{delete, get, post, put};
 use super::error::Error;
 use super::roles::{self, Role};
 use super::{
-    Control, Shared, acts, agents, alerts, backup, deploy, drain, explain, gpus, keys, listings,
-    models, overview, peers, redeploy, revocations, sites, storage, tenants, usage,
+    Control, Shared, acts, agents, alerts, audit, backup, deploy, drain, explain, filters, gpus,
+    keys, listings, models, overview, peers, redeploy, revocations, sites, storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -27,12 +27,7 @@ pub fn all(control: &Arc<Control>) -> Router {
         .merge(needs(None, reading()))
         .merge(needs(Some(Role::System), system()))
         .merge(needs(Some(Role::Security), security()))
-        .merge(needs(
-            Some(Role::Audit),
-            Router::new()
-                .route("/v1/acts", get(acts::list))
-                .route("/v1/sites/audit", get(sites::audit)),
-        ))
+        .merge(needs(Some(Role::Audit), auditing()))
         .fallback(unknown)
         .method_not_allowed_fallback(unknown)
         .with_state(control.clone())
@@ -44,6 +39,8 @@ fn reading() -> Routes {
         .route("/v1/overview", get(overview::overview))
         .route("/v1/alerts", get(alerts::list))
         .route("/v1/alerts/rules", get(alerts::rules))
+        .route("/v1/audit/key", get(audit::key))
+        .route("/v1/audit/holds", get(audit::holds))
         .route("/v1/keys", get(listings::keys))
         .route("/v1/revocations", get(listings::revocations))
         .route("/v1/models", get(listings::models))
@@ -52,6 +49,7 @@ fn reading() -> Routes {
         .route("/v1/agents", get(listings::agents))
         .route("/v1/tenants", get(listings::tenants))
         .route("/v1/projects", get(listings::projects))
+        .route("/v1/filters", get(filters::list))
         .route("/v1/requests", get(listings::requests))
         .route("/v1/turns", get(listings::turns))
         .route("/v1/peers", get(peers::peers))
@@ -104,6 +102,10 @@ fn security() -> Routes {
         .route("/v1/keys/{id}/rotate", post(keys::rotate))
         .route("/v1/keys/{id}/retire", post(keys::retire))
         .route("/v1/keys/{id}/revoke", post(keys::revoke_key))
+        .route(
+            "/v1/filters/{project}",
+            get(filters::show).put(filters::put).delete(filters::remove),
+        )
         .route("/v1/revocations", post(revocations::revoke))
         .route("/v1/tenants/{name}", put(tenants::put_tenant))
         .route("/v1/tenants/{name}/contexts", delete(usage::erase_tenant))
@@ -111,6 +113,21 @@ fn security() -> Routes {
         .route(
             "/v1/projects/{name}/contexts",
             delete(usage::delete_contexts),
+        )
+}
+
+fn auditing() -> Routes {
+    Router::new()
+        .route("/v1/acts", get(acts::list))
+        .route("/v1/sites/audit", get(sites::audit))
+        .route("/v1/audit/records", get(audit::search))
+        .route("/v1/audit/export", get(audit::export))
+        .route("/v1/audit/proofs/{id}", get(audit::prove))
+        .route("/v1/audit/texts/{id}", get(audit::texts))
+        .route("/v1/audit/digest", get(audit::digest))
+        .route(
+            "/v1/audit/holds/{name}",
+            put(audit::hold).delete(audit::release),
         )
 }
 

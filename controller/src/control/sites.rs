@@ -116,17 +116,11 @@ pub(super) async fn audit(
     Extract(control): Shared,
     asked: Asked<PageQuery>,
 ) -> Result<Json<Page>, Error> {
-    let (PageQuery { from, stale }, raft) = (query(asked)?, &control.parts.raft);
-    let disk = if stale {
-        raft.on_disk()
-    } else {
-        raft.durable().await?
-    };
-    let page = tokio::task::spawn_blocking(move || page(&disk, from))
+    let PageQuery { from, stale } = query(asked)?;
+    let disk = control.trail(stale).await?;
+    super::audit::blocking(move || page(&disk, from))
         .await
-        .expect("reading does not panic");
-    page.map(Json)
-        .map_err(|error| Error::Internal(format!("{error:#}")))
+        .map(Json)
 }
 
 /// Answers a question from the other site.

@@ -11,11 +11,12 @@ use super::Shared;
 use super::error::Error;
 use super::orders::{in_range, read};
 use super::policy::{self, Changes};
-use crate::calendar;
+use crate::state::caching::Caching;
 use crate::state::command::Command;
 use crate::state::sites::Replication;
 use crate::state::tenants::{DEADLINE_LIMIT_MS, DEFAULT, WEIGHT_LIMIT};
 use crate::state::{Config, Project, Tenant};
+use crate::{calendar, kms};
 
 /// The longest time that conversations can be kept: ten years.
 const CONTEXT_HOURS: u32 = 87_600;
@@ -32,6 +33,8 @@ struct PutTenant {
     /// An absolute path, or `default` for the data directory.
     storage: Option<String>,
     replicated: Option<Replication>,
+    /// The label of a key in the KMS, or `none`.
+    kms_key: Option<String>,
 }
 
 /// Missing fields stay unchanged, or get their default in a new project.
@@ -43,6 +46,8 @@ struct PutProject {
     deadline_ms: Option<u32>,
     available: Option<bool>,
     replicated: Option<Replication>,
+    cache: Option<Caching>,
+    audit_texts: Option<bool>,
     #[serde(default)]
     policy: Changes,
 }
@@ -76,6 +81,18 @@ pub async fn put_tenant(
     }
     if let Some(storage) = order.storage {
         tenant.storage = tokio::task::block_in_place(|| check_storage(storage))?;
+    }
+    if let Some(label) = order.kms_key {
+        in_range(
+            "the length of kms_key",
+            label.len() as u32,
+            1,
+            kms::LABEL_BYTES as u32,
+        )?;
+        tenant.kms_key = (label != "none").then_some(label);
+        if let Some(label) = &tenant.kms_key {
+            control.parts.keyring.check(label).await?;
+        }
     }
     tenant.replicated = order.replicated.unwrap_or(tenant.replicated);
     control.order(Command::PutTenant(tenant.clone())).await?;
@@ -132,6 +149,8 @@ fn changed_project(id: ProjectId, order: &PutProject, config: &Config) -> Result
         project.available = available;
     }
     project.replicated = order.replicated.unwrap_or(project.replicated);
+    project.cache = order.cache.unwrap_or(project.cache);
+    project.audit_texts = order.audit_texts.unwrap_or(project.audit_texts);
     project.policy = policy::changed(&project.policy, &order.policy)?;
     Ok(project)
 }

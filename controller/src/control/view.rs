@@ -22,6 +22,7 @@ pub use deployments::{
 };
 pub use requests::{Explained, Requests, Story, TurnView, Turns};
 
+pub use crate::gateway::CacheUse;
 use crate::raft::Leadership;
 use crate::reports::UsageLine;
 use crate::state::acts::Role;
@@ -69,6 +70,8 @@ pub struct Status {
     /// Refused connections since the start: `peers` with a wrong certificate, role or protocol
     /// version, and callers of this socket (`admin`).
     pub refused: BTreeMap<String, u64>,
+    #[serde(default)]
+    pub cache: CacheUse,
 }
 
 /// `GET /v1/peers`: the current answers of the other controllers.

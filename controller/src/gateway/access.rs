@@ -68,7 +68,13 @@ impl Access {
             some if some.iter().any(|origin| origin == "*") => AllowOrigin::from(Any),
             some => AllowOrigin::list(some.iter().cloned()),
         };
-        let exposed = ["x-should-retry", "idempotent-replayed"].map(HeaderName::from_static);
+        let exposed = [
+            "x-should-retry",
+            "idempotent-replayed",
+            "x-izar-cache",
+            "x-izar-audit",
+        ]
+        .map(HeaderName::from_static);
         let exposed = exposed
             .into_iter()
             .chain(quota::HEADERS.into_iter().flatten());

@@ -6,12 +6,13 @@
 //! `answer::wait`.
 
 pub mod history;
+mod screen;
 mod words;
 
 use std::sync::Arc;
 
 use izar_common::chat::{Conversation, Grammar, Message, Sampling, Task, Token, Tool, ToolChoice};
-use izar_common::id::{DeploymentId, KeyId, NumericsId, TurnId};
+use izar_common::id::{DeploymentId, Hash, KeyId, NumericsId, TurnId};
 use izar_common::seal::Pepper;
 use izar_common::text::reply::Reader;
 use izar_common::{grammar, text};
@@ -24,13 +25,17 @@ use super::contexts::Pending;
 use super::cursor::{self, Cursor, Seal};
 use super::dialect::{Options, Prompt, Reasoning, Request, Truncation};
 use super::error::Error;
+use super::evidence::Asked;
 use super::front::Arrival;
 use super::generation::Echo;
 use super::memory::{self, Charge};
 use super::models::{self, Served, Wanted};
 use super::permits::Permit;
 use super::queues::{Pass, Wait};
+use super::reuse::{self, Identity, Reuse};
+use super::screening::Screening;
 use super::variables;
+use crate::filter::{Category, Verdict};
 use crate::queue::BATCH_WAIT;
 use crate::state::sites::Replication;
 use crate::state::turns::{Once, Outcome, Turn};
@@ -59,6 +64,7 @@ pub struct Query {
     pub prompt_field: &'static str,
     pub options: Options,
     pub claim: Claim,
+    pub asked: Asked,
 }
 
 /// Which turn a request belongs to.
@@ -143,6 +149,14 @@ pub struct Admitted {
     pub memory: Charge,
     /// Set if the turn is added to a stored conversation.
     pub pending: Option<Pending>,
+    /// Set if its project has a word list.
+    pub screening: Option<Screening>,
+    /// Set if it uses the answer cache.
+    pub reuse: Option<Reuse>,
+    /// Its seed, if the cache has chosen one.
+    pub cache_seed: Option<u64>,
+    /// Its body, for the audit trail.
+    pub asked: Asked,
 }
 
 impl Admitted {
@@ -165,6 +179,18 @@ impl Admitted {
             .project
             .replicated
             .max(stored.unwrap_or_default())
+    }
+
+    /// The error of a request whose prompt is blocked.
+    pub fn blocked(&self) -> Option<Error> {
+        let stop = self.stop().filter(|stop| stop.verdict == Verdict::Block)?;
+        let category = stop.name.clone();
+        Some(Error::Blocked { category })
+    }
+
+    /// The category of the word list that has blocked or refused the prompt, if any.
+    pub fn stop(&self) -> Option<&Category> {
+        self.screening.as_ref()?.stop()
     }
 
     /// Whether this request begins its turn.
@@ -202,6 +228,7 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
     let mut memory = gateway
         .memory
         .open(&query.caller.tenant, &query.caller.key.id);
+    let screening = screen::screen(gateway, &served, &mut query).await?;
     let pending = history::recall(gateway, &served, &mut query, &mut memory).await?;
 
     let Query {
@@ -211,6 +238,7 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
         prompt_field,
         mut options,
         claim,
+        asked,
         ..
     } = query;
     let key = &caller.key.id;
@@ -273,10 +301,47 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
         None => None,
     };
 
-    let sampling = Sampling {
-        bad_words,
-        ..sampling(&served, &options, grammar, max_tokens, arrival.turn)
+    let reader = match !is_chat || options.reasoning == Reasoning::Inline {
+        true => None,
+        false => served.text.reader(&prompt, tools).map(|reader| {
+            if is_required(&options) {
+                reader.only_calls()
+            } else {
+                reader
+            }
+        }),
     };
+    let mut sampling = Sampling {
+        bad_words,
+        ..sampling(&served, &options, grammar, max_tokens)
+    };
+    let filter = screening.as_ref().map(|screening| screening.version);
+    let is_stopped = screening.as_ref().and_then(Screening::stop).is_some();
+    let uses_cache = arrival.may_reuse
+        && !is_stopped
+        && reuse::applies(caller.project.cache, &options, &sampling);
+    let reuse = uses_cache.then(|| {
+        let identity = Identity {
+            tenant: &caller.tenant,
+            revision: served.revision,
+            engine: &served.engine,
+            filter,
+            prompt: &prompt,
+            sampling: &sampling,
+            seed: options.seed.filter(|_| sampling.temperature > 0.0),
+            stops: &options.stops,
+            echo: options.echo,
+            continues,
+            is_parsed: reader.is_some(),
+            hides_reasoning: options.reasoning == Reasoning::Hidden,
+            single_call: !options.parallel_calls,
+        };
+        Reuse::new(&gateway.pepper, &identity)
+    });
+    let cache_seed = cache_seed(gateway, &claim, reuse.as_ref()).filter(|_| options.seed.is_none());
+    // The last is derived from the turn, so that a repeated request draws the same tokens.
+    sampling.seed = options.seed.or(cache_seed).unwrap_or(arrival.turn.seed());
+
     let sealed = cursor::Request {
         turn: arrival.turn,
         key,
@@ -289,24 +354,15 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
         inline_reasoning: options.reasoning == Reasoning::Inline,
         hides_reasoning: options.reasoning == Reasoning::Hidden,
         single_call: !options.parallel_calls,
+        filter,
     };
     let cursor = position(&gateway.pepper, &sealed, options.stream, &claim)?;
-    check_repeated(&claim, &served, prompt.len(), max_tokens)?;
+    check_repeated(&claim, &served, filter, prompt.len(), max_tokens)?;
 
     let echo = options.echo.then(|| Echo {
         tokens: prompt.clone(),
         text: written,
     });
-    let reader = match !is_chat || options.reasoning == Reasoning::Inline {
-        true => None,
-        false => served.text.reader(&prompt, tools).map(|reader| {
-            if is_required(&options) {
-                reader.only_calls()
-            } else {
-                reader
-            }
-        }),
-    };
     Ok(Box::new(Admitted {
         arrival,
         caller,
@@ -322,6 +378,10 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
         choices: options.choices,
         stops: options.stops,
         stream: options.stream,
+        screening,
+        reuse: reuse.filter(|_| claim.turn().is_none()),
+        cache_seed,
+        asked,
         permit: None,
         cursor,
         pass: None,
@@ -406,7 +466,6 @@ fn sampling(
     options: &Options,
     grammar: Option<Grammar>,
     max_tokens: u32,
-    turn: TurnId,
 ) -> Sampling {
     let (ours, defaults) = (Sampling::default(), served.defaults);
     Sampling {
@@ -428,8 +487,8 @@ fn sampling(
         // Without log-probabilities, the controller can repeat the prompt by itself.
         echo: options.echo && options.logprobs.is_some(),
         grammar,
-        // Derived from the turn, so that a repeated request draws the same tokens.
-        seed: options.seed.unwrap_or(turn.seed()),
+        // It may depend on all the rest: see `cache_seed`.
+        seed: 0,
         max_tokens,
         ignore_eos: options.ignore_eos,
         min_tokens: options.min_tokens,
@@ -439,6 +498,16 @@ fn sampling(
         bad_words: Vec::new(),
         allowed_tokens: options.allowed_tokens.clone(),
     }
+}
+
+/// The seed that the cache chooses. A turn that is resumed or repeated keeps what its record says,
+/// whatever the headers and the project's settings say now.
+fn cache_seed(gateway: &Gateway, claim: &Claim, reuse: Option<&Reuse>) -> Option<u64> {
+    let recorded = claim.turn().and_then(|id| {
+        let state = gateway.raft.state();
+        state.read(|state| Some(state.turn(&id)?.opening.details.cache_seed))
+    });
+    recorded.unwrap_or(reuse.map(Reuse::seed))
 }
 
 /// Finds where the client is in its stream. Refuses to resume one that another request began.
@@ -476,6 +545,7 @@ fn position(
 fn check_repeated(
     claim: &Claim,
     served: &Served,
+    filter: Option<Hash>,
     prompt_tokens: usize,
     max_tokens: u32,
 ) -> Result<(), Error> {
@@ -490,6 +560,10 @@ fn check_repeated(
     };
     if (&opening.deployment, opening.revision) != (&served.deployment, served.revision) {
         return lost("the deployment has changed to another revision of the model");
+    }
+    // A turn that broke off has no answer to repeat, so it runs again under the current list.
+    if opening.details.filter != filter && (first.closed.is_none() || first.is_finished()) {
+        return lost("the project's word list has changed");
     }
     if opening.max_tokens != max_tokens || opening.prompt_tokens as usize != prompt_tokens {
         return lost("the deployment's context length has changed");

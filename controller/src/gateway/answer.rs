@@ -29,13 +29,16 @@ use super::admit::{Admitted, Claim};
 use super::contexts::Pieces;
 use super::dialect::{Answer, Ending, Events, OTHER_EVENTS};
 use super::error::Error;
+use super::evidence;
 use super::outlet::{OutletBody, outlet};
 use super::queues::{Pass, Wait};
 use super::running::{self, Details, Listed, Stage};
 use super::trace::{self, EventKind};
 use crate::agents::{JobStream, NoPlace};
+use crate::cache::{Player, Recording};
+use crate::filter::Hit;
 use crate::state::sites::Replication;
-use crate::state::turns::Outcome;
+use crate::state::turns::{Course, Outcome};
 use client::Client;
 use pump::pump;
 use record::{record_begin, record_end, try_record_end};
@@ -98,8 +101,27 @@ enum Ended {
     Failed(Error),
 }
 
+/// What the choices of a turn have used together, and how they came about.
+#[derive(Debug, Clone, Default)]
+struct Totals {
+    usage: Usage,
+    course: Box<Course>,
+    /// The choices as JSON, if the project keeps full texts.
+    text: Option<String>,
+}
+
+/// Where the tokens of a turn come from.
+enum Supply {
+    /// Workers compute them, and the cache may record them.
+    Workers(Option<Recording>),
+    /// The cache has them, or gets them from an equal request. A prompt that the word filter has stopped
+    /// has an empty tape.
+    Tape(Player),
+}
+
 impl Ended {
-    fn outcome(&self, usage: Usage) -> Outcome {
+    fn outcome(&self, totals: &Totals) -> Outcome {
+        let (usage, course) = (totals.usage, totals.course.clone());
         match self {
             Ended::Finished {
                 recorded,
@@ -111,11 +133,14 @@ impl Ended {
                 usage,
                 inexact: *inexact,
                 numerics: *numerics,
+                course,
             },
-            Ended::Gone => Outcome::Cancelled { usage },
+            Ended::Gone => Outcome::Cancelled { usage, course },
             Ended::Failed(error) => Outcome::Failed {
                 reason: error.to_string(),
+                status: error.row().status.as_u16(),
                 usage,
+                course,
             },
         }
     }
@@ -167,7 +192,13 @@ async fn run(gateway: Gateway, mut request: Box<Admitted>, mut client: Client) {
     let listed = list(&gateway, &request);
 
     let begun = match wait::wait(&gateway, &mut request, &listed, &mut client).await {
-        Ok(()) => begin(&gateway, &request, &mut client).await,
+        Ok(supply) => {
+            let begun = match supply {
+                Supply::Workers(_) => begin(&gateway, &request, &mut client).await,
+                Supply::Tape(_) => Box::pin(begin_without_jobs(&gateway, &request)).await,
+            };
+            begun.map(|begun| (begun, supply))
+        }
         Err(ended) => Err(Stopped {
             ended,
             recorded: false,
@@ -181,40 +212,47 @@ async fn run(gateway: Gateway, mut request: Box<Admitted>, mut client: Client) {
         });
     }
 
-    let (ended, usage, recorder) =
-        match begun {
-            Ok((jobs, recorder)) => {
-                let (ended, usage) =
-                    match record::replicate(&gateway, request.arrival.turn, request.replication())
-                        .await
-                    {
-                        Ok(()) => pump(&gateway, &request, &listed, jobs, &mut client).await,
-                        Err(error) => (Ended::Failed(error), Usage::default()),
-                    };
-                (ended, usage, recorder)
+    let ((ended, totals), recorder) = match begun {
+        Ok(((jobs, recorder), supply)) => match check_answerable(&gateway, &request).await {
+            Ok(()) => (
+                pump(&gateway, &request, &listed, jobs, supply, &mut client).await,
+                recorder,
+            ),
+            Err(error) => ((Ended::Failed(error), Totals::default()), recorder),
+        },
+        Err(Stopped { ended, recorded }) => {
+            if let Ended::Failed(error) = &ended {
+                listed.note(EventKind::Refused {
+                    code: error.row().code.to_owned(),
+                    reason: trace::reason(&error.to_string()),
+                });
             }
-            Err(Stopped { ended, recorded }) => {
-                if let Ended::Failed(error) = &ended {
-                    listed.note(EventKind::Refused {
-                        code: error.row().code.to_owned(),
-                        reason: trace::reason(&error.to_string()),
-                    });
-                }
-                let recorder = match recorded {
-                    true => Recorder::Here,
-                    false => Recorder::Elsewhere,
-                };
-                (ended, Usage::default(), recorder)
-            }
-        };
+            let recorder = match recorded {
+                true => Recorder::Here,
+                false => Recorder::Elsewhere,
+            };
+            ((ended, Totals::default()), recorder)
+        }
+    };
     if let Some(pass) = request.pass.take() {
         match &ended {
-            Ended::Finished { .. } => pass.finish(Some(usage)),
+            Ended::Finished { .. } => pass.finish(Some(totals.usage)),
             Ended::Failed(_) => pass.finish(None),
             Ended::Gone => {}
         }
     }
-    end(&gateway, request, client, listed, ended, usage, recorder).await;
+    end(&gateway, request, client, listed, ended, totals, recorder).await;
+}
+
+/// Records a turn's body and waits for the other site, if these are wanted. Only then is a blocked prompt
+/// rejected, so that it is on record like any other.
+async fn check_answerable(gateway: &Gateway, request: &Admitted) -> Result<(), Error> {
+    let turn = request.arrival.turn;
+    if let Some(body) = request.asked.text.as_ref().filter(|_| request.is_new()) {
+        evidence::record_text(gateway, &request.caller, turn, false, body).await?;
+    }
+    record::replicate(gateway, turn, request.replication()).await?;
+    request.blocked().map_or(Ok(()), Err)
 }
 
 /// Puts the turn on the list of running requests.
@@ -250,19 +288,28 @@ async fn end(
     client: Client,
     listed: Listed,
     mut ended: Ended,
-    usage: Usage,
+    mut totals: Totals,
     recorder: Recorder,
 ) {
+    let usage = totals.usage;
     listed.enter(Stage::Closing);
     let closing = Instant::now();
     let recorder = match recorder {
         Recorder::Here if !listed.is_current() => Recorder::Resumed,
         recorder => recorder,
     };
+    totals.course.total_ms = request.arrival.at.elapsed().as_millis() as u32;
+    if let Some(text) = totals.text.take().filter(|_| recorder == Recorder::Here) {
+        let (caller, turn) = (&request.caller, request.arrival.turn);
+        let recorded = evidence::record_text(gateway, caller, turn, true, text.as_bytes()).await;
+        if let (Err(error), Ended::Finished { .. }) = (recorded, &ended) {
+            ended = Ended::Failed(error);
+        }
+    }
     let replication = request.replication();
     // A client that sees the end of its answer can rely on the turn being in its context.
     let mut recorded = false;
-    let (outcome, is_stored) = (ended.outcome(usage), request.pending.is_some());
+    let (outcome, is_stored) = (ended.outcome(&totals), request.pending.is_some());
     if let (Some(pending), Ended::Finished { pieces, ending, .. }) =
         (request.pending.take(), &mut ended)
     {
@@ -272,7 +319,7 @@ async fn end(
             Err(error) => ended = Ended::Failed(error),
         }
     }
-    let (outcome, name) = (ended.outcome(usage), ended.name());
+    let (outcome, name) = (ended.outcome(&totals), ended.name());
     if !recorded && recorder == Recorder::Here && is_awaited(gateway, &request, &ended, is_stored) {
         recorded = try_record_end(gateway, &request, &outcome).await;
     }
@@ -319,6 +366,7 @@ async fn end(
     match recorder {
         Recorder::Here => {
             gateway.metrics.turns.with(&[name]).add(1);
+            count_hits(gateway, &request, &totals.course.hits);
             if !recorded {
                 record_end(gateway, &request, outcome).await;
             }
@@ -329,6 +377,21 @@ async fn end(
     drop((listed, request));
     if let Some(unsent) = unsent {
         unsent.drain(gateway.limits.write_stall()).await;
+    }
+}
+
+fn count_hits(gateway: &Gateway, request: &Admitted, output: &[Hit]) {
+    let Some(screening) = &request.screening else {
+        return;
+    };
+    for (side, hits) in [("input", &screening.hits()[..]), ("output", output)] {
+        for hit in hits {
+            let counter = gateway
+                .metrics
+                .filter_hits
+                .with(&[side, hit.verdict.as_str()]);
+            counter.add(hit.count.into());
+        }
     }
 }
 
@@ -400,6 +463,15 @@ async fn begin(
         .collect();
     let placed = placed.map_err(|no_place| Stopped::failed(no_place.into(), true))?;
     Ok((placed, Recorder::Here))
+}
+
+/// Records a turn whose answer needs no worker.
+async fn begin_without_jobs(gateway: &Gateway, request: &Admitted) -> Result<Begun, Stopped> {
+    if repeat::reads_along(request) {
+        return Ok((Vec::new(), Recorder::Elsewhere));
+    }
+    record_begin(gateway, request).await?;
+    Ok((Vec::new(), Recorder::Here))
 }
 
 /// Polls each job once and returns the first refusal. Whether a worker has room is known without

@@ -198,6 +198,7 @@ fn signature(head: &Head) -> String {
 
 fn stop_reason(ending: &Ending) -> &'static str {
     match (ending.finish, &ending.stop) {
+        _ if ending.filtered => "refusal",
         (Finish::Length, _) => "max_tokens",
         (Finish::Stop, Some(_)) => "stop_sequence",
         (Finish::Stop, None) if ending.calls => "tool_use",

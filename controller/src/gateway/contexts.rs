@@ -199,9 +199,16 @@ pub async fn erase(gateway: &Gateway, caller: &Caller, turn: TurnId) -> Result<(
 }
 
 /// Encrypts a text.
-pub fn seal(gateway: &Gateway, tenant: &TenantId, id: TextId, text: &impl Serialize) -> Vec<u8> {
+pub async fn seal(
+    gateway: &Gateway,
+    tenant: &TenantId,
+    id: TextId,
+    text: &impl Serialize,
+) -> Result<Vec<u8>, Error> {
     let plain = serde_json::to_vec(text).expect("strings and numbers are JSON");
-    gateway.master_key.of_tenant(tenant).seal(&id.0, &plain)
+    let config = gateway.config();
+    let tenant = config.tenants.get(tenant).ok_or(Error::WrongKey)?;
+    Ok(Box::pin(gateway.keyring.seal(tenant, &id.0, &plain)).await?)
 }
 
 /// Reads and decrypts texts, on a thread that may block.
@@ -210,19 +217,16 @@ pub async fn open<T: DeserializeOwned + Send + 'static>(
     tenant: &TenantId,
     ids: Vec<TextId>,
 ) -> Result<Vec<T>, Error> {
-    let (texts, key) = (
-        gateway.raft.texts().clone(),
-        gateway.master_key.of_tenant(tenant),
-    );
+    let (texts, keyring) = (gateway.raft.texts().clone(), gateway.keyring.clone());
+    let (tenant, runtime) = (tenant.clone(), tokio::runtime::Handle::current());
     let open = move |id: TextId| {
         let sealed = texts.read(id).unwrap_or_else(|error| {
             log::error!(error = format!("{error:#}"); "cannot read a stored text");
             None
         });
-        let plain = key.open(&id.0, &sealed.ok_or(Error::MissingText)?).ok();
-        plain
-            .and_then(|plain| serde_json::from_slice(&plain).ok())
-            .ok_or_else(Error::wrong_master_key)
+        let sealed = sealed.ok_or(Error::MissingText)?;
+        let plain = runtime.block_on(keyring.open(&tenant, &id.0, &sealed))?;
+        serde_json::from_slice(&plain).map_err(|_| Error::wrong_master_key())
     };
     let opened = tokio::task::spawn_blocking(move || ids.into_iter().map(open).collect());
     opened.await.unwrap_or(Err(Error::Stopping))

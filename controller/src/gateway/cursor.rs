@@ -46,6 +46,9 @@ pub struct Request<'a> {
     pub hides_reasoning: bool,
     #[serde(skip_serializing_if = "Not::not")]
     pub single_call: bool,
+    /// The version of the word list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter: Option<Hash>,
 }
 
 impl Seal {
@@ -161,6 +164,7 @@ mod tests {
                 inline_reasoning: false,
                 hides_reasoning: false,
                 single_call: false,
+                filter: None,
             },
         )
     }

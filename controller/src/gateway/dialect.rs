@@ -512,6 +512,8 @@ pub struct Ending {
     pub calls: bool,
     /// The stop string that ended it, if one did.
     pub stop: Option<String>,
+    /// The project's word list has ended it.
+    pub filtered: bool,
 }
 
 impl From<Finish> for Ending {
@@ -520,6 +522,7 @@ impl From<Finish> for Ending {
             finish,
             calls: false,
             stop: None,
+            filtered: false,
         }
     }
 }

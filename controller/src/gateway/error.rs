@@ -11,6 +11,7 @@ use izar_common::id::TurnId;
 
 use super::memory::Full;
 use super::permits::Busy;
+use crate::kms;
 use crate::raft::Unavailable;
 use crate::scheduler::NoPlace;
 use crate::state::command::Rejection;
@@ -89,6 +90,10 @@ pub enum Error {
         prompt: u32,
         max_tokens: u64,
     },
+    #[error(
+        "the prompt contains a term that this project's word list blocks (category `{category}`); rephrase it"
+    )]
+    Blocked { category: String },
     #[error("the model `{name}` does not exist; {}", list(models))]
     UnknownModel { name: String, models: Vec<String> },
     #[error("unknown route: {method} {path}")]
@@ -145,6 +150,8 @@ pub enum Error {
     NoReplica { reason: String },
     #[error("the request cannot be recorded: {reason}")]
     Unavailable { reason: String },
+    #[error("the key for stored conversations is not available; retry later")]
+    NoDataKey,
     #[error(
         "no stream can be resumed from this event id: it is unknown or too old, belongs to another \
          API key, or the request has changed (or the model or its numerics); to start over, \
@@ -328,6 +335,7 @@ impl Error {
                 None,
             ),
             Error::Invalid { .. } => row(StatusCode::BAD_REQUEST, REQUEST, "invalid_value", None),
+            Error::Blocked { .. } => row(StatusCode::BAD_REQUEST, REQUEST, "content_filter", None),
             Error::Unsupported { .. } => row(
                 StatusCode::BAD_REQUEST,
                 REQUEST,
@@ -422,7 +430,7 @@ impl Error {
                 Some(2),
             ),
             // An election is over within a second.
-            Error::Unavailable { .. } => row(
+            Error::Unavailable { .. } | Error::NoDataKey => row(
                 StatusCode::SERVICE_UNAVAILABLE,
                 SERVER,
                 "unavailable",
@@ -511,6 +519,16 @@ impl From<NoPlace> for Error {
 impl From<Unavailable> for Error {
     fn from(Unavailable { reason }: Unavailable) -> Self {
         Error::Unavailable { reason }
+    }
+}
+
+/// Operators see the reason among the controller's problems.
+impl From<kms::Error> for Error {
+    fn from(error: kms::Error) -> Self {
+        match error {
+            kms::Error::Kms { .. } => Error::NoDataKey,
+            kms::Error::Damaged => Error::wrong_master_key(),
+        }
     }
 }
 

@@ -21,6 +21,7 @@ use tower::Service;
 use super::dialect::EventIds;
 use super::leftover::{self, lend};
 use super::limits::Limits;
+use super::reuse;
 use super::urgency::Urgency;
 use crate::metrics::Metrics;
 
@@ -40,6 +41,8 @@ pub struct Arrival {
     pub urgency: Urgency,
     /// Where the client expects the ids of events; the default until the headers are read.
     pub event_ids: EventIds,
+    /// Whether `Cache-Control` allows a cached answer.
+    pub may_reuse: bool,
 }
 
 /// Handlers put this into the extensions of a response whose duration they measure themselves.
@@ -82,6 +85,7 @@ impl Front {
             label,
             urgency: Urgency::default(),
             event_ids: EventIds::default(),
+            may_reuse: reuse::is_allowed(request.headers()),
         };
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(arrival);

@@ -7,6 +7,7 @@
 //!
 //! This file knows no clock, no client and no dialect; `answer::pump` does the I/O.
 
+mod guard;
 mod prelude;
 mod shown;
 mod vectors;
@@ -17,6 +18,7 @@ use izar_common::chat::{Finish, JobEvent, Logprobs, Token, Usage};
 use izar_common::text::reply::{Kind, Part, Reader};
 use izar_common::text::{Detokenizer, StopMatcher, Text};
 
+pub use guard::Guard;
 pub use prelude::Echo;
 use prelude::Prelude;
 pub use shown::{Piece, Scored, Shown};

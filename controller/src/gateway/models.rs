@@ -6,6 +6,7 @@ use std::sync::Arc;
 use izar_common::id::{DeploymentId, Hash};
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::text::{Defaults, Text};
+use izar_common::wire::agent::EngineOptions;
 
 use super::Gateway;
 use super::auth::Caller;
@@ -20,6 +21,7 @@ const SUGGESTED: usize = 5;
 pub struct Served {
     pub deployment: DeploymentId,
     pub revision: Hash,
+    pub engine: EngineOptions,
     /// The context length: how many tokens prompt and answer may have together.
     pub context: u32,
     pub vocabulary: u32,
@@ -59,6 +61,7 @@ pub fn find(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Er
     Ok(Served {
         deployment: deployment.id.clone(),
         revision,
+        engine: deployment.engine.clone(),
         context: context(model, deployment),
         vocabulary: model.manifest.vocabulary,
         defaults: deployment.sampling.over(text.defaults()),
@@ -185,6 +188,7 @@ mod tests {
             context: 4096,
             vocabulary: 512,
             architecture: "echo".into(),
+            encryption: None,
         };
         let revision = manifest.revision();
         let engine = EngineOptions {

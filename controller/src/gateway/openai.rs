@@ -175,6 +175,7 @@ fn fingerprint(numerics: NumericsId) -> String {
 
 fn finish_reason(ending: &Ending) -> &'static str {
     match ending.finish {
+        _ if ending.filtered => "content_filter",
         Finish::Stop if ending.calls => "tool_calls",
         Finish::Stop => "stop",
         Finish::Length => "length",

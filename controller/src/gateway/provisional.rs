@@ -1,4 +1,4 @@
-//! Notes about turns that cannot be recorded while there is no quorum. They are kept on the local
+//! Notes about turns that cannot be recorded while there is no quorum, or no room for the audit trail. They are kept on the local
 //! disk, and recorded in the replicated state as soon as there is a quorum again.
 //!
 //! There are two kinds of turns here:
@@ -24,7 +24,7 @@ use anyhow::Context;
 use izar_common::id::TurnId;
 use izar_common::wire::{self, Wire};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -290,16 +290,18 @@ impl Provisional {
             .context("wait for the writing thread")?
     }
 
-    /// Records noted turns whenever there is a quorum, until `end` is cancelled.
-    pub async fn run(self, raft: Raft, end: CancellationToken) {
+    /// Records noted turns whenever there is a quorum and the disk is not full, until `end` is cancelled.
+    pub async fn run(self, raft: Raft, mut is_full: watch::Receiver<bool>, end: CancellationToken) {
         let mut leadership = raft.leadership();
         let recording = async {
             loop {
                 let has_leader = leadership.borrow_and_update().leader.is_some();
                 self.note_quorum(has_leader);
-                let failed = has_leader && self.record(&raft).await.is_err();
+                let may_record = !*is_full.borrow_and_update() && has_leader;
+                let failed = may_record && self.record(&raft).await.is_err();
                 tokio::select! {
                     changed = leadership.changed() => if changed.is_err() { return },
+                    Ok(()) = is_full.changed() => {}
                     () = self.0.noted.notified() => {}
                     () = tokio::time::sleep(RECORD_AGAIN), if failed => {}
                 }
@@ -408,12 +410,14 @@ mod tests {
             once: None,
             provisional: true,
             terms: Default::default(),
+            details: Default::default(),
         }
     }
 
     fn cancelled() -> Outcome {
         Outcome::Cancelled {
             usage: Usage::default(),
+            course: Box::default(),
         }
     }
 

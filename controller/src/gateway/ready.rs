@@ -43,6 +43,16 @@ impl Readiness {
         self
     }
 
+    /// The response of a controller whose disk has no room for records.
+    pub fn full(mut self, config: &Config, admits: bool) -> Self {
+        let any = config.projects.values().any(|project| project.available);
+        (self.ready, self.available) = (false, admits && any);
+        let reason =
+            "the audit trail's disk is full; only projects that prefer availability are answered";
+        self.reasons.insert(0, reason.to_owned());
+        self
+    }
+
     /// The response of a controller that clients should leave.
     pub fn draining(mut self) -> Self {
         (self.ready, self.available) = (false, false);

@@ -22,6 +22,7 @@ use super::capsule::{self, Content};
 use super::cursor::Cursor;
 use super::dialect::{Dialect, EventIds, Head, Request};
 use super::error::Error;
+use super::evidence::{Asked, Visit};
 use super::front::{Arrival, REQUEST_ID, Streamed};
 use super::permits::Permit;
 use super::{Gateway, answer, body, idempotency, memory};
@@ -75,10 +76,14 @@ pub async fn resume(
 ) -> Response<Body> {
     let (parts, _) = request.into_parts();
     let arrival = arrival(&parts.extensions);
-    match resume_kept(&gateway, arrival, &id, &parts.headers).await {
-        Ok(response) => response,
-        Err(error) => gateway.refuse(&error),
-    }
+    let mut visit = Visit::new(&parts.method, &parts.uri, arrival);
+    let resumed = resume_kept(&gateway, arrival, &id, &parts.headers, &mut visit).await;
+    let mut response = resumed.unwrap_or_else(|error| {
+        visit.fail(&error);
+        gateway.refuse(&error)
+    });
+    visit.end(&gateway, &mut response);
+    response
 }
 
 pub fn arrival(extensions: &http::Extensions) -> Arrival {
@@ -221,9 +226,11 @@ async fn resume_kept(
     arrival: Arrival,
     id: &str,
     headers: &HeaderMap,
+    visit: &mut Visit,
 ) -> Result<Response<Body>, Error> {
     let mut caller =
         auth::authenticate(auth::bearer(headers)?, &gateway.pepper, &gateway.config())?;
+    visit.identify(&caller);
     let in_path: Cursor = id.parse().map_err(|_| Error::UnknownStream)?;
     let cursor = match last_event(headers)? {
         None => in_path,
@@ -290,6 +297,7 @@ async fn respond(
     let (admitted, head) = prepare(gateway, received, request, claim).await?;
     drop(permit);
 
+    let reuse = admitted.reuse.clone();
     let mut response = if admitted.stream {
         let events = dialect.events(&head);
         let body = answer::stream(gateway, admitted, events).await?;
@@ -302,6 +310,9 @@ async fn respond(
     };
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID, request_id(head.turn));
+    if let Some(reuse) = reuse {
+        reuse.write_header(headers);
+    }
     if is_repeated {
         headers.insert(REPLAYED, HeaderValue::from_static("true"));
     }
@@ -336,6 +347,7 @@ async fn prepare(
     let (key, model) = (caller.key.id.clone(), request.model.clone());
 
     let query = Query {
+        asked: Asked::new(gateway, &caller, &body),
         arrival,
         caller,
         model: request.model,

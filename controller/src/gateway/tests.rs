@@ -14,16 +14,11 @@ mod world;
 
 use izar_common::chat::{Finish, Usage};
 
-use crate::state::turns::Outcome;
+use crate::state::turns::{Outcome, Turn};
 
-/// The outcome of a turn that ended normally.
-fn finished(usage: Usage) -> Outcome {
-    Outcome::Finished {
-        finish: Finish::Stop,
-        usage,
-        inexact: false,
-        numerics: None,
-    }
+/// Whether a turn has ended normally, with this usage.
+fn has_finished(turn: &Turn, expected: Usage) -> bool {
+    matches!(turn.closed, Some((_, Outcome::Finished { finish: Finish::Stop, usage, inexact: false, numerics: None, .. })) if usage == expected)
 }
 
 /// Tokens of the prompt `user: say\n` in the echo model.

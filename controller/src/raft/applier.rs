@@ -123,9 +123,7 @@ impl Applier {
             }
             write.changes.extend(result.changes);
             texts.extend(result.texts);
-            for record in &result.audit {
-                write.audit.push(record);
-            }
+            write.audit.append(result.audit);
         }
         if let Some(acknowledged) = acknowledged {
             self.tail.extend(&write.audit, acknowledged);

@@ -144,7 +144,12 @@ impl Keeper {
     fn expire(&mut self, latest_ms: u64) {
         // Both clocks must agree, so that one that runs ahead cannot remove anything.
         let now_ms = latest_ms.min(wall_ms());
-        match self.store.expire(now_ms.saturating_sub(self.audit_ms)) {
+        let config = self.config.borrow().clone();
+        let held = config.holds.values().map(|hold| hold.since_ms);
+        match self
+            .store
+            .expire(held.fold(now_ms.saturating_sub(self.audit_ms), u64::min))
+        {
             Ok(0) => {}
             Ok(segments) => log::info!(segments; "removed expired audit segments"),
             Err(error) => fatal("remove old audit segments", &error),

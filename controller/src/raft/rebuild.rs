@@ -18,9 +18,9 @@ use super::applier::batch_of;
 use super::log::{self, Position, Promise};
 use super::marker::{self, Memory};
 use super::{AUDIT_DIR, LOG_FILE, Options, STATE_FILE};
+use crate::state::State;
 use crate::state::rebirth::Rebirth;
 use crate::state::store::{self, Segment, Segments, Store};
-use crate::state::{State, audit};
 use crate::texts::{self, Texts};
 
 /// The data of a stopped member, with its whole log applied.
@@ -87,9 +87,7 @@ pub fn remains(options: &Options) -> anyhow::Result<Remains> {
             Some(batch) => {
                 let applied = state.apply(entry.index, &batch);
                 texts.stage(&applied.texts);
-                for record in applied.audit {
-                    audit::encode(&record, &mut tail);
-                }
+                tail.extend_from_slice(applied.audit.bytes());
             }
             None => state.pass(entry.index),
         }

@@ -273,6 +273,7 @@ fn turn(id: u128, origin: &Origin) -> Command {
         once: None,
         provisional: false,
         terms: Default::default(),
+        details: Default::default(),
     })
 }
 

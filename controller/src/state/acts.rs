@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::alerts::{Order, Silence};
 use super::command::{Command, Origin, Rejection};
+use super::filters::Filter;
 use super::{Credential, State, Step, audit};
 
 /// A kind of administrative work.
@@ -16,9 +17,9 @@ use super::{Credential, State, Step, audit};
 pub enum Role {
     /// Models, agents, GPUs, drains and backups.
     System,
-    /// Tenants, projects, keys, certificates and erasure.
+    /// Tenants, projects, keys, word lists, certificates and erasure.
     Security,
-    /// The record of what administrators did.
+    /// The audit trail and its legal holds.
     Audit,
 }
 
@@ -123,6 +124,9 @@ impl State {
             | Command::AddSecret { key, .. } => self.describe_key(key),
             Command::PutTenant(tenant) => json!(config.tenants.get(&tenant.id)),
             Command::PutProject(project) => json!(config.projects.get(&project.id)),
+            Command::PutFilter(Filter { project, .. }) | Command::RemoveFilter(project) => {
+                json!({"word_list": config.filters.get(project).map(|filter| filter.version)})
+            }
             Command::RegisterModel(manifest) => model(manifest.revision()),
             Command::RemoveModel(revision) => model(*revision),
             Command::Deploy(deployment) | Command::Redeploy { deployment, .. } => {
@@ -143,6 +147,11 @@ impl State {
             Command::Sites(_) => json!({"partner_lost": self.is_partner_lost()}),
             Command::Alerts(Order::Silence(Silence { name, .. }) | Order::Unsilence(name)) => {
                 json!(self.alerts.silences.get(name))
+            }
+            Command::Audit(
+                audit::Order::Hold(audit::LegalHold { name, .. }) | audit::Order::Release(name),
+            ) => {
+                json!(config.holds.get(name))
             }
             Command::NoteBackup(_) => json!(self.last_backup),
             Command::Erase {

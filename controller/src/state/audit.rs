@@ -1,8 +1,14 @@
-//! The audit trail: who did what and when. It never contains a prompt, an answer or a key.
+//! The audit trail: who did what and when. It never contains a key, and prompts and answers only encrypted,
+//! for projects that ask for that.
 //!
 //! A record is one frame, `length u32 | crc32 u32 | JSON` (big-endian), in an append-only segment
 //! that `store` keeps. In an envelope, the JSON is followed by a newline and frames from the other
 //! site.
+
+mod orders;
+pub mod tree;
+
+use std::fmt;
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::RepairOutcome;
@@ -12,6 +18,7 @@ use izar_common::wire::checksum;
 use serde::{Deserialize, Serialize};
 
 use super::acts::Act;
+use super::filters::Filter;
 use super::last_backup::LastBackup;
 use super::policy::Policy;
 use super::repairs::OpenRepair;
@@ -19,6 +26,8 @@ use super::sites::decisions::{Conflict, Subject};
 use super::sites::{Drill, Life, losses::Loss};
 use super::turns::{Opening, Outcome};
 use super::{Project, Standing, Tenant};
+pub use orders::{Call, LegalHold, Order, Progress, Text, TextKey};
+pub use tree::Checkpoint;
 
 /// Largest record that is accepted when a segment is read. Openings have about 700 bytes; an act
 /// holds two versions of what an admin request can carry.
@@ -35,16 +44,10 @@ pub enum Event {
     TurnOpened {
         opening: Opening,
     },
-    TurnClosed {
-        turn: TurnId,
-        outcome: Outcome,
-    },
+    TurnClosed(Closing),
     /// The turn had been closed as abandoned because its controller could not be reached. This is
     /// how it really ended.
-    TurnCorrected {
-        turn: TurnId,
-        outcome: Outcome,
-    },
+    TurnCorrected(Closing),
     /// The client resumed its stream on another controller.
     TurnResumed {
         turn: TurnId,
@@ -102,6 +105,13 @@ pub enum Event {
     },
     ProjectSet {
         project: Project,
+    },
+    /// With the whole list, so that an auditor can look up the version in a turn's record.
+    FilterSet {
+        filter: Filter,
+    },
+    FilterRemoved {
+        project: ProjectId,
     },
     AliasSet {
         alias: DeploymentId,
@@ -199,6 +209,34 @@ pub enum Event {
     AlertResolved {
         alert: super::alerts::Name,
     },
+    Called(Call),
+    /// There were more calls without a turn than can be recorded.
+    CallsOmitted {
+        count: u64,
+    },
+    Text(Text),
+    /// The texts that this key sealed can no longer be read.
+    TextKeyDestroyed {
+        id: Hash,
+        project: ProjectId,
+    },
+    /// An agent received the key of an encrypted model.
+    ModelKeySent {
+        agent: NodeId,
+        revision: Hash,
+    },
+    Checkpoint(Checkpoint),
+}
+
+/// The end of a turn. It repeats whose turn it was, so that a search needs only this record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Closing {
+    pub turn: TurnId,
+    pub project: ProjectId,
+    pub key: KeyId,
+    /// See [`Outcome::status`].
+    pub status: u16,
+    pub outcome: Outcome,
 }
 
 /// An event and its number: `seq` counts the records of a site without a gap.
@@ -208,6 +246,23 @@ pub struct Record {
     pub seq: u64,
     pub at: Hlc,
     pub what: Event,
+}
+
+/// How the JSON of every record begins, read without parsing the rest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Heading<'a> {
+    pub site: &'a str,
+    pub seq: u64,
+    pub ms: u64,
+    pub event: &'a str,
+}
+
+/// Where a record ends in the segments. It is the same on all controllers of a site.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Position {
+    pub segment: u64,
+    pub offset: u64,
 }
 
 /// The position of a record in the trail, and what decides where its segment ends.
@@ -227,14 +282,75 @@ pub struct Frames {
     places: Vec<Place>,
 }
 
+impl<'a> Heading<'a> {
+    pub fn of(json: &'a [u8]) -> Option<Self> {
+        let mut rest = json;
+        let mut field = |before: &str, end: u8| {
+            rest = rest.strip_prefix(before.as_bytes())?;
+            let value;
+            (value, rest) = rest.split_at(rest.iter().position(|byte| *byte == end)?);
+            std::str::from_utf8(value).ok()
+        };
+        Some(Self {
+            site: field("{\"site\":\"", b'"')?,
+            seq: field("\",\"seq\":", b',')?.parse().ok()?,
+            ms: Hlc(field(",\"at\":", b',')?.parse().ok()?).ms(),
+            event: field(",\"what\":{\"event\":\"", b'"')?,
+        })
+    }
+}
+
+impl Position {
+    /// After every record.
+    pub const END: Self = Self::new(u64::MAX, 0);
+
+    pub const fn new(segment: u64, offset: usize) -> Self {
+        let offset = offset as u64;
+        Self { segment, offset }
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.segment, self.offset)
+    }
+}
+
+impl From<Position> for String {
+    fn from(position: Position) -> Self {
+        position.to_string()
+    }
+}
+
+impl TryFrom<String> for Position {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let parts = text.split_once('.');
+        parts
+            .and_then(|(segment, offset)| {
+                Some(Self::new(segment.parse().ok()?, offset.parse().ok()?))
+            })
+            .ok_or("it is not the position of a record")
+    }
+}
+
 impl Frames {
-    pub fn push(&mut self, record: &Record) {
+    /// Appends a record, and returns its frame.
+    pub fn push(&mut self, record: &Record) -> Frame<'_> {
+        let at = self.bytes.len();
         encode(record, &mut self.bytes);
         self.places.push(Place {
             seq: record.seq,
             ms: record.at.ms(),
             end: self.bytes.len(),
         });
+        let bytes = &self.bytes[at..];
+        Frame { bytes, at }
+    }
+    #[cfg(test)]
+    pub fn decoded(&self) -> Vec<Record> {
+        decode(&self.bytes).unwrap()
     }
     pub fn append(&mut self, other: Self) {
         let before = self.bytes.len();
@@ -297,6 +413,11 @@ impl<'a> Frame<'a> {
         &self.bytes[HEADER_BYTES..]
     }
 
+    /// Where it ends in its segment.
+    pub fn end(&self) -> usize {
+        self.at + self.bytes.len()
+    }
+
     /// Compact JSON has no newline, so this needs no parsing.
     pub fn is_envelope(&self) -> bool {
         self.payload().contains(&b'\n')
@@ -323,7 +444,7 @@ impl<'a> Frame<'a> {
         Ok(Place {
             seq,
             ms: at.ms(),
-            end: self.at + self.bytes.len(),
+            end: self.end(),
         })
     }
 }
@@ -333,30 +454,33 @@ pub fn frames(segment: &[u8]) -> impl Iterator<Item = Result<Frame<'_>, Error>> 
     let mut next = Some(0);
     std::iter::from_fn(move || {
         let at = next.filter(|at| *at < segment.len())?;
-        let end = end_of(segment, at);
-        next = end.clone().ok();
-        Some(end.map(|end| Frame {
-            bytes: &segment[at..end],
-            at,
-        }))
+        let frame = frame_at(segment, at);
+        next = frame.as_ref().ok().map(Frame::end);
+        Some(frame)
+    })
+}
+
+/// Like [`frames`], with the frames inside each envelope in its place. An envelope ends with its last
+/// frame, so `bytes` may begin and end at any record.
+pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<Frame<'_>, Error>> {
+    let mut next = Some(0);
+    std::iter::from_fn(move || {
+        let mut at = next.filter(|at| *at < bytes.len())?;
+        let json = bytes.get(at + HEADER_BYTES..).unwrap_or_default();
+        if Heading::of(json).is_some_and(|heading| heading.event == "envelope")
+            && let Some(newline) = json.iter().position(|byte| *byte == b'\n')
+        {
+            at += HEADER_BYTES + newline + 1;
+        }
+        let frame = frame_at(bytes, at);
+        next = frame.as_ref().ok().map(Frame::end);
+        Some(frame)
     })
 }
 
 /// Reads all records of a segment.
 pub fn decode(segment: &[u8]) -> Result<Vec<Record>, Error> {
     frames(segment).map(|frame| frame?.record()).collect()
-}
-
-/// Reads the administrative acts of a segment, without decoding the many records of turns.
-pub fn acts(segment: &[u8]) -> Result<Vec<Record>, Error> {
-    let is_act = |frame: &Frame<'_>| {
-        std::str::from_utf8(frame.payload())
-            .is_ok_and(|json| json.contains(r#""event":"administered""#))
-    };
-    frames(segment)
-        .filter(|frame| frame.as_ref().map_or(true, is_act))
-        .map(|frame| frame?.record())
-        .collect()
 }
 
 /// Returns the places of a segment's first and last record, if it has any. Decodes only these two.
@@ -390,8 +514,8 @@ pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, Error> {
     }
 }
 
-/// Checks the frame that begins at `at`, and returns where it ends.
-fn end_of(segment: &[u8], at: usize) -> Result<usize, Error> {
+/// Checks the frame that begins at `at`.
+fn frame_at(segment: &[u8], at: usize) -> Result<Frame<'_>, Error> {
     let header = segment[at..]
         .first_chunk::<HEADER_BYTES>()
         .ok_or(Error::Truncated(at))?;
@@ -407,7 +531,8 @@ fn end_of(segment: &[u8], at: usize) -> Result<usize, Error> {
     if checksum(json) != u32::from_be_bytes([e, f, g, h]) {
         return Err(Error::Damaged(at));
     }
-    Ok(end)
+    let bytes = &segment[at..end];
+    Ok(Frame { bytes, at })
 }
 
 #[cfg(test)]
@@ -419,10 +544,7 @@ mod tests {
             site: "east".parse().unwrap(),
             seq,
             at: Hlc::from_ms(1),
-            what: Event::TurnClosed {
-                turn: TurnId(7),
-                outcome: Outcome::Abandoned,
-            },
+            what: Event::TurnUnacknowledged { turn: TurnId(7) },
         }
     }
 

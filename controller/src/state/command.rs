@@ -6,7 +6,7 @@
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, Hold, RepairOutcome};
 use izar_common::id::{
-    ContextId, DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId,
+    ContextId, DeploymentId, GpuId, Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId,
 };
 use izar_common::tls::Revocation;
 use izar_common::wire::Wire;
@@ -14,9 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use super::acts::{Call, Effect};
 use super::alerts;
+use super::audit;
 use super::background::{Background, Stop};
 use super::contexts::Exchange;
 use super::erasures::Erasure;
+use super::filters::Filter;
 use super::sites::{self, Order, merge::SharedRow};
 use super::{Deployment, Key, Plan, Project, Standing, Tenant};
 use crate::state::last_backup::LastBackup;
@@ -24,7 +26,7 @@ use crate::state::level::{FIRST, Program};
 use crate::state::policy::Policy;
 use crate::state::quota::{self, Exceeded};
 use crate::state::repairs::Target;
-use crate::state::turns::{Opening, Outcome};
+use crate::state::turns::{Course, Opening, Outcome};
 use izar_common::manifest::Manifest;
 
 /// Commands of one controller that are decided together, as one Raft entry.
@@ -216,6 +218,10 @@ pub enum Command {
     AdoptTurn(Opening),
     Sites(Order),
     Alerts(alerts::Order),
+    /// Gives a project a word list, or replaces its list.
+    PutFilter(Filter),
+    RemoveFilter(ProjectId),
+    Audit(audit::Order),
 }
 
 impl Command {
@@ -231,16 +237,17 @@ impl Command {
             _ => FIRST,
         }
     }
-    /// Whether the command puts a sealed text into the log, even if it is refused.
+    /// Whether the command puts a sealed text, or the key of some, into the log, even if it is refused.
     pub(super) fn has_text(&self) -> bool {
         match self {
-            Command::AppendTurn { .. } | Command::Submit { .. } | Command::ImportExchanges(_) => {
-                true
-            }
-            Command::Sites(Order::Merge(shipment)) => shipment
-                .rows
-                .iter()
-                .any(|row| matches!(row, SharedRow::Exchange(..))),
+            Command::AppendTurn { .. }
+            | Command::Submit { .. }
+            | Command::ImportExchanges(_)
+            | Command::Audit(audit::Order::AddTextKey(_)) => true,
+            Command::Sites(Order::Merge(shipment)) => shipment.rows.iter().any(|row| match row {
+                SharedRow::Decision(decision) => decision.is_text_key(),
+                other => matches!(other, SharedRow::Exchange(..)),
+            }),
             _ => false,
         }
     }
@@ -253,7 +260,7 @@ impl Command {
     /// too low.
     pub fn weight(&self) -> usize {
         /// Covers the ids (at most 101 bytes each), numbers and hashes of any command.
-        const FIXED: usize = 720;
+        const FIXED: usize = 840;
         /// A worker of a plan: an agent's name of at most 63 bytes, a deployment's and a worker's
         /// of 101, a hash, options.
         const WORKER: usize = 400;
@@ -271,14 +278,32 @@ impl Command {
                 .map(|(key, value)| key.len() + value.len() + 20)
                 .sum()
         };
+        let ending = |outcome: &Outcome| {
+            let items =
+                |course: &Course| course.hits.len() + course.answers.len() + course.agents.len();
+            let reason = match outcome {
+                Outcome::Failed { reason, .. } => reason.len(),
+                _ => 0,
+            };
+            reason + outcome.course().map_or(0, items) * NAME
+        };
         FIXED
             + match self {
                 Command::CreateKey(key) => POLICY + key.note.len(),
                 Command::SetPolicy { .. } | Command::PutProject(_) => POLICY,
-                Command::AppendTurn { sealed, .. } | Command::Submit { sealed, .. } => sealed.len(),
+                Command::PutFilter(filter) => filter.text.len(),
+                Command::OpenTurn(opening) | Command::AdoptTurn(opening) => {
+                    opening.details.hits.len() * NAME + opening.details.parameters.len()
+                }
+                Command::CloseTurn { outcome, .. } => ending(outcome),
+                Command::AppendTurn {
+                    outcome, sealed, ..
+                } => ending(outcome) + sealed.len(),
+                Command::Submit { sealed, .. } => sealed.len(),
                 Command::PutTenant(tenant) => tenant.storage.as_ref().map_or(0, String::len),
                 Command::Sites(order) => order.weight(),
                 Command::Alerts(order) => order.weight(),
+                Command::Audit(order) => order.weight(),
                 Command::RepeatErasures(all) => all.len() * FIXED,
                 Command::ImportExchanges(all) => {
                     all.iter().map(|(_, sealed)| FIXED + sealed.len()).sum()
@@ -304,10 +329,6 @@ impl Command {
                 Command::Deploy(deployment) => labels(deployment),
                 Command::Redeploy { was, deployment } => FIXED + labels(was) + labels(deployment),
                 Command::SetPlan { plan, .. } => plan.workers.len() * WORKER,
-                Command::CloseTurn {
-                    outcome: Outcome::Failed { reason, .. },
-                    ..
-                } => reason.len(),
                 Command::HoldGpu { hold, .. } => hold.reason.len() + hold.boot.len(),
                 Command::NoteBackup(backup) => backup.kept_as.len(),
                 Command::ReleaseGpu { reason, .. } | Command::EndRepair { reason, .. } => {
@@ -434,4 +455,12 @@ pub enum Rejection {
     Sites(#[from] sites::Refusal),
     #[error("there is no such silence; see izar alerts list")]
     UnknownSilence,
+    #[error("project {0} has no word list")]
+    UnknownFilter(ProjectId),
+    #[error("there is no legal hold {0}")]
+    UnknownHold(HoldId),
+    #[error(
+        "project {project} has texts in the audit trail, which legal hold {hold} keeps; release it first"
+    )]
+    Held { project: ProjectId, hold: HoldId },
 }

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId};
+use izar_common::id::{DeploymentId, GpuId, Hash, HoldId, KeyId, NodeId, ProjectId, TenantId};
 use izar_common::tls::Revoked;
 
+use super::audit::{LegalHold, TextKey};
+use super::filters::Filter;
 use super::keys::Credential;
 use super::repairs::OpenRepair;
 use super::{Deployment, GpuRecord, Key, Model, Placement, Plan, Project, Standing, State, Tenant};
@@ -15,6 +17,9 @@ use super::{Deployment, GpuRecord, Key, Model, Placement, Plan, Project, Standin
 pub struct Config {
     pub tenants: BTreeMap<TenantId, Tenant>,
     pub projects: BTreeMap<ProjectId, Project>,
+    pub filters: BTreeMap<ProjectId, Filter>,
+    pub holds: BTreeMap<HoldId, LegalHold>,
+    pub text_keys: BTreeMap<Hash, TextKey>,
     pub keys: BTreeMap<KeyId, Key>,
     pub models: BTreeMap<Hash, Model>,
     pub deployments: BTreeMap<DeploymentId, Deployment>,

@@ -161,6 +161,7 @@ impl State {
             }
             Some(turn) => return Err(self.missing_context(project, ContextId(turn))),
             None => {
+                self.check_unheld(project)?;
                 count += self.carry_out(step, &all);
                 // What is left came from a clock that is ahead, or can still be answered.
                 self.first_turns(&tenant, project)
@@ -310,6 +311,10 @@ impl State {
         step.send(erasure);
         self.remember_erasure(erasure.clone());
         self.head.last_erasure = step.index;
+        self.begin_cache_epoch(step, &erasure.tenant);
+        if erasure.turn.is_none() {
+            self.destroy_text_keys(step, erasure);
+        }
         count
     }
 

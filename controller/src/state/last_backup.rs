@@ -93,7 +93,9 @@ mod tests {
                 applied,
                 kept_as: "/srv/x".into(),
             };
-            let at_ms = apply(&mut state, vec![Command::NoteBackup(backup)]).audit[0]
+            let at_ms = apply(&mut state, vec![Command::NoteBackup(backup)])
+                .audit
+                .decoded()[0]
                 .at
                 .ms();
             (state.last_backup().unwrap().taken_ms, at_ms)

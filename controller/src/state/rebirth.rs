@@ -8,7 +8,7 @@
 use izar_common::clock::Hlc;
 use izar_common::health::gpu;
 
-use super::audit::{Event, Record};
+use super::audit::{Event, Frames};
 use super::turns::{End, Outcome};
 use super::{State, Step};
 
@@ -33,7 +33,7 @@ pub struct Rebirth {
     /// Turns that were closed as abandoned.
     pub abandoned: usize,
     /// Records for the audit trail, in order.
-    pub audit: Vec<Record>,
+    pub audit: Frames,
 }
 
 impl State {
@@ -121,13 +121,18 @@ mod tests {
         assert_eq!(one.begin_life(incarnation + 2).applied, 2 * ENTRIES);
         let mut one = lived();
         one.begin_life(incarnation + 1);
-        let seqs: Vec<u64> = rebirth.audit.iter().map(|record| record.seq).collect();
+        let seqs: Vec<u64> = rebirth
+            .audit
+            .decoded()
+            .iter()
+            .map(|record| record.seq)
+            .collect();
         assert_eq!(
             seqs,
             (audit + 1..=one.audit_seq()).collect::<Vec<_>>(),
             "the trail has no gap"
         );
-        let last = &rebirth.audit.last().unwrap().what;
+        let last = &rebirth.audit.decoded().pop().unwrap().what;
         assert_eq!(
             *last,
             Event::ClusterRebuilt {

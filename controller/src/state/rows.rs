@@ -13,11 +13,14 @@ use izar_common::wire::{self, Wire};
 use serde::{Deserialize, Serialize};
 
 use super::alerts::{Alert, Silence};
+use super::audit::{self, LegalHold, TextKey};
 use super::background::Background;
+use super::caching::Epoch;
 use super::contexts::Exchange;
 use super::dedupe::Proposer;
 use super::deployments::{Alias, Deployment};
 use super::erasures::Erasure;
+use super::filters::Filter;
 use super::gpus::GpuRecord;
 use super::keys::Key;
 use super::last_backup::LastBackup;
@@ -57,7 +60,7 @@ pub(super) trait Replicated: Wire {
 }
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 30] = [
+static KINDS: [Kind; 34] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -88,6 +91,10 @@ static KINDS: [Kind; 30] = [
     Kind::of::<sites::turns::PartnerTurn>(),
     Kind::of::<Alert>(),
     Kind::of::<Silence>(),
+    Kind::of::<Filter>(),
+    Kind::of::<Epoch>(),
+    Kind::of::<LegalHold>(),
+    Kind::of::<TextKey>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.
@@ -164,8 +171,7 @@ pub(super) struct Head {
     pub incarnation: u64,
     /// Turns that were closed so far; a closed turn's number is its age.
     pub closed_turns: u64,
-    /// Number of the last audit record.
-    pub audit_seq: u64,
+    pub audit: audit::Progress,
     /// Time of the last entry in the feed of changes.
     pub latest: Hlc,
     /// The latest version that was applied or merged (`state/sites/decisions`).
@@ -190,7 +196,7 @@ impl Head {
             site,
             incarnation: 1,
             closed_turns: 0,
-            audit_seq: 0,
+            audit: audit::Progress::default(),
             latest: Hlc::default(),
             version: Hlc::default(),
             config_index: 0,

@@ -5,6 +5,7 @@ use izar_common::id::{ProjectId, TenantId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
+use super::caching::Caching;
 use super::command::Rejection;
 use super::policy::Policy;
 use super::rows::{self, Replicated};
@@ -39,6 +40,8 @@ pub struct Tenant {
     pub storage: Option<String>,
     /// Whether its stored turns wait for the other site.
     pub replicated: Replication,
+    /// The label of the key in the KMS that protects its new texts; `None`: the master key does.
+    pub kms_key: Option<String>,
 }
 
 impl Tenant {
@@ -50,6 +53,7 @@ impl Tenant {
             context_hours: 24,
             context_mib: 1024,
             storage: None,
+            kms_key: None,
             replicated: Replication::default(),
         }
     }
@@ -68,6 +72,10 @@ pub struct Project {
     pub available: bool,
     /// Whether its turns wait for the other site.
     pub replicated: Replication,
+    /// Which of its requests use the answer cache.
+    pub cache: Caching,
+    /// Whether the audit trail keeps its requests and answers.
+    pub audit_texts: bool,
     /// Applies to all its keys together.
     pub policy: Policy,
 }
@@ -81,6 +89,8 @@ impl Project {
             deadline_ms: 0,
             available: false,
             replicated: Replication::default(),
+            cache: Caching::default(),
+            audit_texts: false,
             policy: Policy::default(),
         }
     }

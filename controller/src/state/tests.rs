@@ -52,6 +52,7 @@ fn open(turn: u128, key: &str, incarnation: u64) -> Command {
         once: None,
         provisional: false,
         terms: Default::default(),
+        details: Default::default(),
     })
 }
 
@@ -69,6 +70,7 @@ pub(crate) fn close(turn: u128) -> Command {
             usage,
             inexact: false,
             numerics: None,
+            course: Box::default(),
         },
     }
 }
@@ -85,6 +87,7 @@ pub(crate) fn manifest() -> Manifest {
     };
     let (files, architecture) = (Vec::new(), "echo".to_owned());
     Manifest {
+        encryption: None,
         name: "echo".into(),
         kind,
         files,
@@ -154,7 +157,7 @@ fn backup(taken_ms: u64, kept_as: &str) -> LastBackup {
 /// Returns what the applier would store after a batch.
 fn write(state: &State, applied: Applied) -> Write {
     let mut audit = audit::Frames::default();
-    applied.audit.iter().for_each(|record| audit.push(record));
+    audit.append(applied.audit.clone());
     Write {
         applied: state.applied(),
         changes: applied.changes,
@@ -353,7 +356,7 @@ fn a_batch_that_is_proposed_twice_takes_effect_once() {
     assert_eq!(state.apply(2, &batch).replies, [Reply::Done]);
     let before = state.digest();
     let again = state.apply(3, &batch);
-    assert!(again.ignored && again.replies.is_empty() && again.audit.is_empty());
+    assert!(again.ignored && again.replies.is_empty() && again.audit.bytes().is_empty());
     assert_eq!((state.digest().hash, state.applied()), (before.hash, 3));
 }
 
@@ -382,9 +385,12 @@ fn orphans_of_earlier_incarnations_are_closed_as_abandoned() {
     );
     let closed: Vec<_> = applied
         .audit
+        .decoded()
         .iter()
         .filter_map(|record| match &record.what {
-            audit::Event::TurnClosed { turn, outcome } => Some((turn.0, outcome.clone())),
+            audit::Event::TurnClosed(audit::Closing { turn, outcome, .. }) => {
+                Some((turn.0, outcome.clone()))
+            }
             _ => None,
         })
         .collect();
@@ -412,16 +418,17 @@ fn a_late_report_corrects_an_abandoned_turn_once() {
         outcome: Outcome::Abandoned,
     };
     check(state, abandoned, Err(Rejection::UnknownTurn(TurnId(1))));
-    let audited = apply(state, vec![close(1)]).audit.pop().unwrap().what;
+    let audited = apply(state, vec![close(1)])
+        .audit
+        .decoded()
+        .pop()
+        .unwrap()
+        .what;
     let Command::CloseTurn { turn, outcome } = close(1) else {
         unreachable!("it closes a turn")
     };
-    assert_eq!(
-        audited,
-        audit::Event::TurnCorrected {
-            turn,
-            outcome: outcome.clone()
-        }
+    assert!(
+        matches!(audited, audit::Event::TurnCorrected(end) if (end.turn, &end.outcome) == (turn, &outcome))
     );
     assert_eq!(
         state.turn(&turn).unwrap().closed.as_ref().unwrap().1,
@@ -658,8 +665,9 @@ fn each_turn_is_audited_and_records_are_numbered_without_a_gap() {
         state,
         vec![open(1, "k", 1), open(1, "k", 1), open(2, "k", 1), close(2)],
     )
-    .audit;
-    records.extend(apply(state, vec![close(1)]).audit);
+    .audit
+    .decoded();
+    records.extend(apply(state, vec![close(1)]).audit.decoded());
     let numbers: Vec<u64> = records.iter().map(|record| record.seq).collect();
     assert_eq!(numbers, [2, 3, 4, 5]);
 }
@@ -706,7 +714,9 @@ fn long_reasons_are_cut_at_a_character() {
     let reason = format!("a{}", "é".repeat(turns::REASON_BYTES));
     let Outcome::Failed { reason, .. } = (Outcome::Failed {
         reason,
+        status: 500,
         usage: Usage::default(),
+        course: Box::default(),
     })
     .bounded() else {
         panic!("the kind of outcome stays the same")
@@ -793,7 +803,9 @@ fn no_command_takes_more_bytes_than_its_weight() {
     };
     let failed = Outcome::Failed {
         reason: "r".repeat(9000),
+        status: 500,
         usage: Usage::default(),
+        course: Box::default(),
     };
     let commands = [
         key(&long),

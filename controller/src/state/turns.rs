@@ -6,6 +6,7 @@
 //! apart (`kept`).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use izar_common::chat::{Finish, Usage};
 use izar_common::clock::Hlc;
@@ -22,6 +23,7 @@ use super::rows::{self, Replicated};
 use super::sites::Replication;
 use super::usage::{Bill, Day};
 use super::{State, Step, audit};
+use crate::filter::Hit;
 
 /// Turns that may be open at once in a site: far more than its agents can run, so only a bug that
 /// never closes turns reaches it.
@@ -53,6 +55,26 @@ pub struct Opening {
     /// Whether it was answered while there was no quorum, and is recorded afterwards.
     pub provisional: bool,
     pub terms: Terms,
+    pub details: Box<Details>,
+}
+
+/// Where a request came from, and what the word filter and the cache did with it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// Where the connection came from. Behind a proxy, that is the proxy.
+    pub address: Option<IpAddr>,
+    pub route: String,
+    /// Sampling parameters as `name=value`, separated by spaces.
+    pub parameters: String,
+    /// The keyed digest of its body.
+    pub request_digest: Option<Hash>,
+    /// The version of the project's word list, and what it found in the prompt.
+    pub filter: Option<Hash>,
+    pub hits: Vec<Hit>,
+    /// Whether the answer came from the cache.
+    pub cached: bool,
+    /// Its seed, if the cache has chosen one.
+    pub cache_seed: Option<u64>,
 }
 
 /// What decides whether a turn may open.
@@ -84,6 +106,21 @@ pub struct Once {
     pub request: Hash,
 }
 
+/// How an answer came about.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Course {
+    /// The keyed digest of each choice's text, as far as it was computed.
+    pub answers: Vec<Hash>,
+    /// What the word filter found in it.
+    pub hits: Vec<Hit>,
+    /// Times since the request arrived.
+    pub first_token_ms: Option<u32>,
+    pub total_ms: u32,
+    /// The agents that worked on it, and how often it moved to another worker.
+    pub agents: Vec<NodeId>,
+    pub moves: u32,
+}
+
 /// How a turn ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -96,14 +133,16 @@ pub enum Outcome {
         inexact: bool,
         /// The numerics that computed it, if known; `NumericsId::SEVERAL` if they changed.
         numerics: Option<NumericsId>,
+        course: Box<Course>,
     },
     /// The client disconnected; `usage` is what was computed until then.
-    Cancelled {
-        usage: Usage,
-    },
+    Cancelled { usage: Usage, course: Box<Course> },
     Failed {
         reason: String,
+        /// The HTTP status of its error, even if a stream had already begun with 200.
+        status: u16,
         usage: Usage,
+        course: Box<Course>,
     },
     /// Its controller failed, or could not be reached for so long that it seemed to have failed. If
     /// that controller still reports how the turn ended, its report replaces this.
@@ -428,6 +467,25 @@ impl Turns {
 }
 
 impl Outcome {
+    pub fn course(&self) -> Option<&Course> {
+        match self {
+            Self::Finished { course, .. }
+            | Self::Cancelled { course, .. }
+            | Self::Failed { course, .. } => Some(course),
+            Self::Abandoned => None,
+        }
+    }
+
+    /// Its HTTP status. As in nginx's logs, 499 means that the client left.
+    pub fn status(&self) -> u16 {
+        match self {
+            Self::Finished { .. } => 200,
+            Self::Cancelled { .. } => 499,
+            Self::Failed { status, .. } => *status,
+            Self::Abandoned => 500,
+        }
+    }
+
     /// Cuts off a reason that is too long to store.
     pub(super) fn bounded(mut self) -> Self {
         if let Outcome::Failed { reason, .. } = &mut self {
@@ -523,13 +581,21 @@ impl State {
     ) -> Result<(), Rejection> {
         let outcome = outcome.bounded();
         let order = self.head.closed_turns + 1;
+        let known = self.turns.get(&turn).ok_or(Rejection::UnknownTurn(turn))?;
+        let closing = audit::Closing {
+            turn,
+            project: known.turn.opening.project.clone(),
+            key: known.turn.opening.key.clone(),
+            status: outcome.status(),
+            outcome: outcome.clone(),
+        };
         self.settle(step, turn, &outcome);
-        let forgotten = self.turns.close(turn, outcome.clone(), step.at, order)?;
+        let forgotten = self.turns.close(turn, outcome, step.at, order)?;
         self.head.closed_turns = order;
         self.save_turn(step, turn, &forgotten);
         let event = match end {
-            End::First => audit::Event::TurnClosed { turn, outcome },
-            End::Correction => audit::Event::TurnCorrected { turn, outcome },
+            End::First => audit::Event::TurnClosed(closing),
+            End::Correction => audit::Event::TurnCorrected(closing),
         };
         self.audit(step, event);
         self.await_record(step, turn);

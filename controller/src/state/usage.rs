@@ -180,7 +180,7 @@ impl Bill {
     pub fn ended(mut self, outcome: &Outcome) -> Self {
         let (usage, is_known) = match outcome {
             Outcome::Finished { usage, .. } => (usage, true),
-            Outcome::Cancelled { usage } | Outcome::Failed { usage, .. } => {
+            Outcome::Cancelled { usage, .. } | Outcome::Failed { usage, .. } => {
                 (usage, !self.unreported)
             }
             Outcome::Abandoned => return self,

@@ -9,9 +9,10 @@ use izar_common::health::gpu::{
 use izar_common::health::{Generation, Load, Machine, Report, WorkerReport, WorkerState};
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::manifest::Kind;
+use izar_common::seal::DataKey;
 use izar_common::wire::agent::{
-    Activations, Assignment, CacheType, Device, Down, EngineOptions, Kernels, Quant, Recall,
-    Recalled, Resume, Resumed, Submit, Up, WorkerSpec,
+    Activations, Assignment, CacheType, Device, Down, EngineOptions, Kernels, KeyReply, KeyRequest,
+    Quant, Recall, Recalled, Resume, Resumed, Submit, Up, WorkerSpec,
 };
 use izar_common::wire::worker::{FromWorker, ToWorker};
 
@@ -125,6 +126,9 @@ pub fn agent(frames: &mut Frames) {
     for message in [assignment, tripwire, Down::Revoked(vec![revocation()])] {
         frames.check("down", down(&message), &message);
     }
+    frames.check("key-request", "plain", &KeyRequest { revision: hash(9) });
+    frames.check("key-reply", "key", &KeyReply(Ok(DataKey([7; 32]))));
+    frames.check("key-reply", "refused", &KeyReply(Err("no KMS".into())));
     frames.check(
         "resume",
         "plain",
@@ -324,6 +328,7 @@ pub fn worker(frames: &mut Frames) {
     let files = vec![PathBuf::from("/var/lib/izar/a"), PathBuf::from("b")];
     for message in [
         ToWorker::Load {
+            key: Some(DataKey([7; 32])),
             manifest: manifest(Kind::Gguf),
             files,
             text: Some("/t.json".into()),

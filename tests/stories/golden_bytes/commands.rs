@@ -6,14 +6,19 @@ use izar_common::health::gpu::{Action, RepairOutcome};
 use izar_common::id::TurnId;
 use izar_common::id::{ContextId, DeploymentId, KeyId, NodeId, NumericsId, ProjectId, TenantId};
 use izar_common::manifest::Kind;
+use izar_common::seal::{MasterKey, audit::AuditKey};
+use izar_controller::filter::{Hit, Verdict};
 use izar_controller::sampling::Sampling as Sampled;
 use izar_controller::state::acts::{Call, Effect, Role};
 use izar_controller::state::alerts;
+use izar_controller::state::audit::{self, tree::Tree};
 use izar_controller::state::background::{Background, Stop};
+use izar_controller::state::caching::Caching;
 use izar_controller::state::command::{Batch, Command, Origin};
 use izar_controller::state::contexts::Exchange;
 use izar_controller::state::contexts::Link;
 use izar_controller::state::erasures::Erasure;
+use izar_controller::state::filters::Filter;
 use izar_controller::state::last_backup::LastBackup;
 use izar_controller::state::level::Program;
 use izar_controller::state::nonces::Nonce;
@@ -21,7 +26,7 @@ use izar_controller::state::policy::{Operation, Policy};
 use izar_controller::state::quota;
 use izar_controller::state::repairs::Target;
 use izar_controller::state::sites::Replication;
-use izar_controller::state::turns::{Once, Opening, Outcome, Terms};
+use izar_controller::state::turns::{Course, Details, Once, Opening, Outcome, Terms};
 use izar_controller::state::usage::Day;
 use izar_controller::state::{
     Constraints, Credential, Deployment, Key, KeyStatus, Placement, Plan, Project, Standing, Tenant,
@@ -74,6 +79,16 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Expire => "expire",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Sites(_) => "sites",
+        Command::PutFilter(_) => "put-filter",
+        Command::RemoveFilter(_) => "remove-filter",
+        Command::Audit(audit::Order::Checkpoint { .. }) => "checkpoint",
+        Command::Audit(audit::Order::Calls { .. }) => "calls",
+        Command::Audit(audit::Order::Text(_)) => "audit-text",
+        Command::Audit(audit::Order::AddTextKey(_)) => "add-text-key",
+        Command::Audit(audit::Order::Hold(_)) => "hold",
+        Command::Audit(audit::Order::Release(_)) => "release",
+        Command::Audit(audit::Order::Forwarded(_)) => "forwarded",
+        Command::Audit(audit::Order::NoteModelKey { .. }) => "note-model-key",
         Command::Alerts(alerts::Order::Update { .. }) => "update-alerts",
         Command::Alerts(alerts::Order::Notified { .. }) => "notified",
         Command::Alerts(alerts::Order::Silence(_)) => "silence",
@@ -84,7 +99,7 @@ pub(super) fn commands(frames: &mut Frames) {
         incarnation: 3,
     };
     let turn = job().turn;
-    for command in all_commands(&origin) {
+    for command in all_commands(&origin).into_iter().chain(audit_commands()) {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);
     }
@@ -100,11 +115,24 @@ pub(super) fn commands(frames: &mut Frames) {
             usage: usage(),
             inexact: true,
             numerics: Some(NumericsId(7)),
+            course: Box::new(Course {
+                answers: vec![hash(16)],
+                hits: hits(),
+                first_token_ms: Some(20),
+                total_ms: 900,
+                agents: vec![name("a1"), name("a2")],
+                moves: 1,
+            }),
         },
-        Outcome::Cancelled { usage: usage() },
+        Outcome::Cancelled {
+            usage: usage(),
+            course: Box::default(),
+        },
         Outcome::Failed {
             reason: "worker ended".into(),
+            status: 500,
             usage: usage(),
+            course: Box::default(),
         },
         Outcome::Abandoned,
     ] {
@@ -121,6 +149,56 @@ pub(super) fn commands(frames: &mut Frames) {
             ),
         );
     }
+}
+
+pub fn audit_commands() -> [Command; 8] {
+    let (mut tree, turn) = (Tree::default(), job().turn);
+    tree.push(hash(1));
+    let key = AuditKey::new(&MasterKey::from_bytes([1; 32]));
+    let checkpoint = audit::Checkpoint::new(&name("east"), Tree::default(), &tree, &key);
+    let call = audit::Call {
+        turn,
+        address: [192, 0, 2, 7].into(),
+        project: Some(name("desk")),
+        key: Some(name("key-1")),
+        request: "GET /v1/models".into(),
+        status: 403,
+        code: Some("forbidden".into()),
+    };
+    [
+        audit::Order::Checkpoint { checkpoint, tree },
+        audit::Order::Calls {
+            calls: vec![call],
+            omitted: 2,
+        },
+        audit::Order::Text(audit::Text {
+            turn,
+            project: name("desk"),
+            is_answer: true,
+            part: 1,
+            sealed_with: hash(2),
+            sealed: "AAAA".into(),
+        }),
+        audit::Order::AddTextKey(audit::TextKey {
+            id: hash(2),
+            tenant: name("bank"),
+            project: name("desk"),
+            created_ms: 1 << 40,
+            sealed: vec![1, 2, 3],
+        }),
+        audit::Order::Forwarded(audit::Position::new(3, 500)),
+        audit::Order::NoteModelKey {
+            agent: name("a1"),
+            revision: hash(9),
+        },
+        audit::Order::Hold(audit::LegalHold {
+            name: name("case-7"),
+            reason: "court order".into(),
+            since_ms: 1 << 39,
+        }),
+        audit::Order::Release(name("case-7")),
+    ]
+    .map(Command::Audit)
 }
 
 pub fn batch(origin: &Origin, commands: Vec<Command>) -> Batch {
@@ -215,6 +293,16 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
                 parent: None,
             }),
         },
+        details: Box::new(Details {
+            address: Some([192, 0, 2, 7].into()),
+            route: "/v1/responses".into(),
+            parameters: "temperature=0.5".into(),
+            request_digest: Some(hash(17)),
+            filter: Some(hash(14)),
+            hits: hits(),
+            cached: true,
+            cache_seed: Some(15),
+        }),
     };
     let labels = [("rack".to_owned(), "r7".to_owned())].into();
     let constraints = Constraints {
@@ -245,6 +333,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         context_hours: 48,
         storage: Some("/srv/ward".into()),
         context_mib: 300,
+        kms_key: Some("ward".into()),
     };
     let project = Project {
         replicated: Replication::Available,
@@ -253,6 +342,8 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         class: Class::Urgent,
         deadline_ms: 200,
         available: true,
+        cache: Caching::Repeatable,
+        audit_texts: true,
         policy: Policy::default(),
     };
     let draining = Standing::Draining { within_ms: 30_000 };
@@ -361,6 +452,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
                 usage: usage(),
                 inexact: false,
                 numerics: None,
+                course: Box::default(),
             },
             sealed: vec![4, 5, 6],
         },
@@ -368,6 +460,8 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             project: name("desk"),
             turn: Some(context.0),
         },
+        Command::PutFilter(Filter::new(name("desk"), "[names] mask\n夜莺\n")),
+        Command::RemoveFilter(name("desk")),
         Command::Expire,
         Command::PurgeLog { through: 1 },
         Command::RepeatErasures(vec![Erasure {
@@ -438,4 +532,12 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
         })),
         Command::Alerts(alerts::Order::Unsilence(alert(""))),
     ]
+}
+
+fn hits() -> Vec<Hit> {
+    vec![Hit {
+        category: "names".into(),
+        verdict: Verdict::Mask,
+        count: 2,
+    }]
 }

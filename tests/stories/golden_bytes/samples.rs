@@ -30,6 +30,7 @@ pub fn manifest(kind: Kind) -> Manifest {
         context: 8192,
         vocabulary: 49_152,
         architecture: "llama".into(),
+        encryption: None,
     }
 }
 

@@ -11,8 +11,8 @@ controller_log_level: info
 controller_allowed_origins: []
 # More tables for controller.toml, as in {limits: {connections: 1000}, raft: {tick_ms: 20}}.
 controller_settings: {}
-# Passwords and URLs of alert receivers, from a vault, as in {smtp: …}. Each becomes /etc/izar/NAME.secret.
-controller_alert_secrets: {}
+# Secrets of alert receivers, Redis and the KMS, from a vault, as in {smtp: …}. Each becomes /etc/izar/NAME.secret.
+controller_secrets: {}
 # More settings for the link to the other site, as in {model_mbit: 100, drills: true}.
 controller_partner: {}
 # Networks of clients, controllers and agents. Default: those in the unit, which are all private networks.

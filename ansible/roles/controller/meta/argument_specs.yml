@@ -33,9 +33,9 @@ argument_specs:
       controller_settings:
         type: dict
         description: More tables for controller.toml.
-      controller_alert_secrets:
+      controller_secrets:
         type: dict
-        description: Passwords and URLs of alert receivers, by the name of their file.
+        description: Secrets of alert receivers, Redis and the KMS, by the name of their file.
       controller_partner:
         type: dict
         description: More settings for the link to the other site.

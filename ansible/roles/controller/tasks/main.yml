@@ -61,7 +61,7 @@
     owner: root
     group: izar-controller
     mode: "0640"
-  loop: "{{ controller_alert_secrets | dict2items }}"
+  loop: "{{ controller_secrets | dict2items }}"
   no_log: true
 
 - name: Write the configuration

@@ -14,6 +14,8 @@ use crate::model::Error;
 use crate::model::config::{self, Config};
 use crate::model::encoder::Encoder;
 use crate::safetensors::{Checkpoint, Dtype, Fault, INDEX};
+use crate::seal::DataKey;
+use crate::source::Source;
 use crate::text;
 
 /// The largest JSON file that is read from a model folder. Configurations have a few kilobytes, and
@@ -34,16 +36,18 @@ pub struct Folder {
     /// The tile of FP8 weights, if the checkpoint is quantized.
     tile: Option<[usize; 2]>,
     tokenizer: Option<PathBuf>,
+    key: Option<DataKey>,
 }
 
 impl Folder {
-    pub fn open(files: &[(&str, &Path)]) -> Result<Self, Error> {
+    /// Opens files, each with its name in the checkpoint's folder.
+    pub fn open(files: &[(&str, &Path)], key: Option<&DataKey>) -> Result<Self, Error> {
         let mut json = HashMap::new();
         for (name, path) in files
             .iter()
             .filter(|(name, _)| [CONFIG, GENERATION, INDEX].contains(name))
         {
-            json.insert((*name).to_owned(), read_json(name, path)?);
+            json.insert((*name).to_owned(), read_json(name, path, key)?);
         }
         let tensors: Vec<_> = files
             .iter()
@@ -59,7 +63,8 @@ impl Folder {
             tile: json.get(CONFIG).and_then(|config| tile(config)),
             tokenizer: tokenizer.map(|(_, path)| path.to_path_buf()),
             json,
-            tensors: Checkpoint::open(&tensors, index.as_deref()).map_err(safetensors)?,
+            key: key.cloned(),
+            tensors: Checkpoint::open(&tensors, index.as_deref(), key).map_err(safetensors)?,
         })
     }
 
@@ -184,9 +189,11 @@ impl Folder {
             .tokenizer
             .as_ref()
             .ok_or_else(|| Error::NoFile(TOKENIZER.into()))?;
-        text::token_classes(&read_json(TOKENIZER, path)?).map_err(|error| Error::Format {
-            file: TOKENIZER.into(),
-            reason: error.to_string(),
+        text::token_classes(&read_json(TOKENIZER, path, self.key.as_ref())?).map_err(|error| {
+            Error::Format {
+                file: TOKENIZER.into(),
+                reason: error.to_string(),
+            }
         })
     }
 
@@ -221,12 +228,12 @@ fn safetensors(fault: Fault) -> Error {
     }
 }
 
-fn read_json(name: &str, path: &Path) -> Result<Vec<u8>, Error> {
+fn read_json(name: &str, path: &Path, key: Option<&DataKey>) -> Result<Vec<u8>, Error> {
     let read = |source| Error::Read {
         file: name.to_owned(),
         source,
     };
-    let bytes = std::fs::metadata(path).map_err(read)?.len();
+    let (source, bytes) = Source::open(path, key).map_err(read)?;
     if bytes > JSON_LIMIT {
         let reason = format!("{bytes} bytes, over the limit of {JSON_LIMIT}");
         return Err(Error::Format {
@@ -234,5 +241,5 @@ fn read_json(name: &str, path: &Path) -> Result<Vec<u8>, Error> {
             reason,
         });
     }
-    std::fs::read(path).map_err(read)
+    source.read(0, bytes).map_err(read)
 }

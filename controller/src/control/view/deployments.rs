@@ -23,6 +23,9 @@ pub struct ModelView {
     /// Total size of its files.
     pub bytes: u64,
     pub registered_ms: u64,
+    /// What protects its files if they are encrypted: `master key`, or `KMS key LABEL`.
+    #[serde(default)]
+    pub encrypted_with: Option<String>,
     /// Whether this controller has all its files.
     pub here: bool,
     /// How much of them it has.
@@ -192,6 +195,14 @@ pub fn model(model: &Model, config: &Config, received: impl Fn(&Hash) -> u64) ->
         vocabulary: manifest.vocabulary,
         bytes,
         registered_ms: model.registered.ms(),
+        encrypted_with: model
+            .manifest
+            .encryption
+            .as_ref()
+            .map(|wrapped| match &wrapped.kms_key {
+                Some(label) => format!("KMS key {label}"),
+                None => "master key".to_owned(),
+            }),
         here: bytes_here == bytes,
         bytes_here,
         deployments: serving.map(|d| d.id.clone()).collect(),

@@ -6,9 +6,10 @@ use izar_common::id::SiteId;
 use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, TurnId};
 use serde::{Deserialize, Serialize};
 
+use crate::filter::Hit;
 use crate::gateway::Running;
 use crate::gateway::trace::Trace;
-use crate::state::turns::{Outcome, Turn};
+use crate::state::turns::{Details, Outcome, Turn};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Requests {
@@ -72,6 +73,10 @@ pub struct TurnView {
     pub completion_tokens: u32,
     /// The answer continued on a worker with another numerics id.
     pub inexact: bool,
+    #[serde(flatten)]
+    pub details: Box<Details>,
+    /// What the word filter found in the answer.
+    pub answer_hits: Vec<Hit>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -89,8 +94,8 @@ impl TurnView {
                 Some(Outcome::Finished { finish, usage, .. }) => {
                     ("finished", Some(*finish), None, *usage)
                 }
-                Some(Outcome::Cancelled { usage }) => ("cancelled", None, None, *usage),
-                Some(Outcome::Failed { reason, usage }) => {
+                Some(Outcome::Cancelled { usage, .. }) => ("cancelled", None, None, *usage),
+                Some(Outcome::Failed { reason, usage, .. }) => {
                     ("failed", None, Some(reason.clone()), *usage)
                 }
                 Some(Outcome::Abandoned) => ("abandoned", None, None, Usage::default()),
@@ -123,6 +128,12 @@ impl TurnView {
             max_tokens: opening.max_tokens,
             completion_tokens: usage.completion_tokens,
             inexact,
+            details: opening.details.clone(),
+            answer_hits: turn
+                .closed
+                .as_ref()
+                .and_then(|(_, outcome)| outcome.course())
+                .map_or_else(Vec::new, |course| course.hits.clone()),
         }
     }
 }
@@ -155,6 +166,7 @@ mod tests {
                 once: None,
                 provisional: false,
                 terms: Default::default(),
+                details: Default::default(),
             },
             opened: Hlc::from_ms(11_535),
             closed: None,

@@ -12,6 +12,7 @@ use crate::gateway::auth::Caller;
 use crate::gateway::cursor::{Cursor, Seal};
 use crate::gateway::dialect::Prompt;
 use crate::gateway::error::Error;
+use crate::gateway::evidence::Asked;
 use crate::gateway::front::Arrival;
 use crate::gateway::memory;
 use crate::gateway::models::{self, Served, Wanted};
@@ -65,6 +66,7 @@ pub async fn admit(
     arrival: Arrival,
     caller: Caller,
     inputs: Inputs,
+    asked: Asked,
 ) -> Result<Box<Admitted>, Error> {
     let key = &caller.key.id;
     let config = gateway.config();
@@ -121,6 +123,10 @@ pub async fn admit(
         capsule: Vec::new(),
         place: None,
         pending: None,
+        screening: None,
+        reuse: None,
+        cache_seed: None,
+        asked,
         memory,
     }))
 }

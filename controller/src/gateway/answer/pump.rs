@@ -10,21 +10,27 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::stream::{BoxStream, StreamExt};
 use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
 use izar_common::id::{NumericsId, WorkerId};
 use tokio::time::Instant;
 
-use super::{Client, Ended, job, record};
+use super::{Client, Ended, Supply, Totals, job, record};
 use crate::agents::{AgentLost, JobStream, NoPlace};
+use crate::cache::Recording;
+use crate::filter::Findings;
 use crate::gateway::Gateway;
 use crate::gateway::admit::Admitted;
 use crate::gateway::contexts::Pieces;
 use crate::gateway::dialect::Ending;
 use crate::gateway::error::Error;
-use crate::gateway::generation::{End, Generation, Settings};
+use crate::gateway::evidence::Answered;
+use crate::gateway::generation::{End, Generation, Guard, Settings};
+use crate::gateway::reuse::Reuse;
 use crate::gateway::running::{Listed, Stage};
 use crate::gateway::trace::EventKind;
 use crate::metrics::{Counter, Histogram};
+use crate::state::turns::Course;
 
 /// Pause before a failed job is sent to another worker. The second value applies from the second
 /// failure in a row: it may take a moment to notice that an agent is dead.
@@ -33,6 +39,9 @@ const RETRY_PAUSE: [Duration; 2] = [Duration::from_millis(20), Duration::from_mi
 /// How often a job that has no replica to run on looks for one.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
+/// How many agents the record of a turn names.
+const RECORDED_AGENTS: usize = 16;
+
 /// Passes on tokens until every choice has ended, and retries failed jobs. Returns how the turn
 /// ended.
 pub async fn pump(
@@ -40,9 +49,10 @@ pub async fn pump(
     request: &Admitted,
     listed: &Listed,
     streams: Vec<JobStream>,
+    supply: Supply,
     client: &mut Client,
-) -> (Ended, Usage) {
-    let mut pump = Pump::new(gateway, request, listed, streams);
+) -> (Ended, Totals) {
+    let mut pump = Pump::new(gateway, request, listed, streams, supply);
     client.computed_by(pump.numerics());
     let silence = gateway.limits.worker_silence();
     let mut killed = pin!(gateway.kill.cancelled());
@@ -54,8 +64,14 @@ pub async fn pump(
         let (at, happened) = tokio::select! {
             biased;
             next = poll_fn(|cx| pump.poll(rotation, cx)) => next,
-            () = client.gone() => return (Ended::Gone, pump.usage()),
-            () = &mut killed => return (Ended::Failed(Error::Stopping), pump.usage()),
+            () = client.gone(), if !pump.is_client_gone => {
+                pump.is_client_gone = true;
+                if !pump.has_readers() {
+                    return (Ended::Gone, pump.totals());
+                }
+                continue;
+            }
+            () = &mut killed => return (Ended::Failed(Error::Stopping), pump.totals()),
             () = &mut tick => {
                 let now = Instant::now();
                 let silent = |(at, branch): (usize, &Branch<'_>)| Some((at, branch.silent(silence, now)?));
@@ -70,14 +86,17 @@ pub async fn pump(
         };
         if request.caller.has_quota() && record::is_given_up(gateway, request.arrival.turn) {
             let reason = "another connection to the same answer has ended it".to_owned();
-            return (Ended::Failed(Error::Interrupted { reason }), pump.usage());
+            return (Ended::Failed(Error::Interrupted { reason }), pump.totals());
         }
         let ended = match happened {
             Happened::Event(event) => pump.event(at, event, client),
             Happened::Placed(placed) => pump.placed(at, placed, client),
         };
+        if pump.is_client_gone && (ended.is_some() || !pump.has_readers()) {
+            return (Ended::Gone, pump.totals());
+        }
         if let Some(ended) = ended {
-            return (ended, pump.usage());
+            return (ended, pump.totals());
         }
         if tick.is_elapsed() || std::mem::take(&mut pump.moving) {
             tick.as_mut().reset(pump.next_tick(client, silence));
@@ -156,6 +175,9 @@ struct Branch<'a> {
     choice: u32,
     source: Source<'a>,
     generation: Generation,
+    /// Set if a word list applies to the answer.
+    guard: Option<Guard>,
+    answered: Answered,
     /// When its last event arrived, or its job was placed.
     last: Instant,
     /// How many tokens or vectors of the answer have arrived.
@@ -172,6 +194,7 @@ struct Branch<'a> {
 /// Where a choice's events come from.
 enum Source<'a> {
     Worker(Box<JobStream>),
+    Tape(BoxStream<'static, JobEvent>),
     /// Its job failed and is being sent to another worker.
     Placing(Pin<Box<dyn Future<Output = Result<Box<JobStream>, NoPlace>> + Send + 'a>>),
     Ended,
@@ -202,6 +225,11 @@ impl Branch<'_> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Happened> {
         match &mut self.source {
             Source::Worker(stream) => pin!(stream.next()).poll(cx).map(Happened::Event),
+            Source::Tape(events) => events.poll_next_unpin(cx).map(|event| {
+                let lost =
+                    || AgentLost("the equal request that computed the answer has ended".to_owned());
+                Happened::Event(event.ok_or_else(lost))
+            }),
             Source::Placing(placing) => placing.as_mut().poll(cx).map(Happened::Placed),
             Source::Ended => Poll::Pending,
         }
@@ -245,6 +273,12 @@ struct Pump<'a> {
     moving: bool,
     /// The answer so far, if it is to be stored.
     pieces: Pieces,
+    /// Set if the answer is to be cached. It then has one choice.
+    recording: Option<Recording>,
+    /// The answer then goes on only while equal requests read it.
+    is_client_gone: bool,
+    /// Times, agents and moves so far.
+    course: Course,
 }
 
 impl<'a> Pump<'a> {
@@ -253,6 +287,7 @@ impl<'a> Pump<'a> {
         request: &'a Admitted,
         listed: &'a Listed,
         streams: Vec<JobStream>,
+        supply: Supply,
     ) -> Self {
         let settings = Settings {
             stops: request.stops.clone(),
@@ -268,32 +303,50 @@ impl<'a> Pump<'a> {
             hides_reasoning: request.hides_reasoning,
             single_call: request.single_call,
         };
-        let mut inexact = false;
-        let branch = |(choice, stream): (u32, JobStream)| {
+        let sent = streams.iter().map(|stream| stream.sent).min();
+        let mut course = Course::default();
+        streams
+            .iter()
+            .for_each(|stream| note_agent(&mut course, stream));
+        let from_worker = |(choice, stream): (u32, JobStream)| {
             listed.placed(choice, &stream.agent, &stream.worker, stream.why.as_ref());
-            let (generation, last) = (
-                Generation::new(request.served.text.clone(), settings.clone()),
-                Instant::now(),
-            );
+            (stream.numerics, Source::Worker(Box::new(stream)))
+        };
+        let (sources, recording): (Vec<_>, _) = match supply {
+            Supply::Workers(recording) => {
+                ((0..).zip(streams).map(from_worker).collect(), recording)
+            }
+            Supply::Tape(player) => {
+                let source = |_| {
+                    (
+                        player.numerics(),
+                        Source::Tape(player.clone().events(settings.prompt_tokens)),
+                    )
+                };
+                ((0..request.choices).map(source).collect(), None)
+            }
+        };
+
+        let mut inexact = false;
+        let branch = |(choice, (by, source))| {
             let begun_by = request.cursor.numerics;
-            let resumed = begun_by.is_some() && request.cursor.events[choice as usize] > 0;
-            let (by, source) = (stream.numerics, Source::Worker(Box::new(stream)));
             let mut branch = Branch {
                 choice,
                 source,
-                generation,
-                last,
+                generation: Generation::new(request.served.text.clone(), settings.clone()),
+                guard: request.screening.as_ref().and_then(Guard::new),
+                answered: Answered::new(&request.caller),
+                last: Instant::now(),
                 tokens: 0,
                 vectors: 0,
                 numerics: begun_by,
-                resumed,
+                resumed: begun_by.is_some() && request.cursor.events[choice as usize] > 0,
                 failed: Vec::new(),
             };
             inexact |= branch.computed_by(by);
             branch
         };
-        let sent = streams.iter().map(|stream| stream.sent).min();
-        let branches = (0..).zip(streams).map(branch).collect();
+        let branches = (0..).zip(sources).map(branch).collect();
         Self {
             gateway,
             request,
@@ -304,6 +357,9 @@ impl<'a> Pump<'a> {
             inexact,
             moving: false,
             pieces: Pieces::default(),
+            recording,
+            is_client_gone: false,
+            course,
         }
     }
 
@@ -348,11 +404,43 @@ impl<'a> Pump<'a> {
             .iter()
             .map(|branch| branch.generation.usage().reasoning_tokens)
             .sum();
+        let prompt_tokens = self.request.prompt.len() as u32;
+        let is_hit = self.request.reuse.as_ref().is_some_and(Reuse::is_hit);
         Usage {
-            prompt_tokens: self.request.prompt.len() as u32,
-            cached_tokens,
+            prompt_tokens,
+            cached_tokens: if is_hit { prompt_tokens } else { cached_tokens },
             completion_tokens,
             reasoning_tokens,
+        }
+    }
+
+    fn has_readers(&self) -> bool {
+        self.recording.as_ref().is_some_and(Recording::has_readers)
+    }
+
+    fn totals(&self) -> Totals {
+        let mut findings = Findings::default();
+        for guard in self.branches.iter().flat_map(|branch| &branch.guard) {
+            findings.add(guard.findings());
+        }
+        let screening = self.request.screening.as_ref();
+        // Vectors are no text.
+        let answered = self
+            .branches
+            .iter()
+            .map(|branch| &branch.answered)
+            .filter(|_| self.request.inputs() == 0);
+        let texts: Vec<_> = answered.clone().filter_map(Answered::text).collect();
+        Totals {
+            usage: self.usage(),
+            course: Box::new(Course {
+                answers: answered
+                    .map(|one| one.digest(self.gateway, &self.request.caller))
+                    .collect(),
+                hits: screening.map_or_else(Vec::new, |screening| findings.hits(&screening.list)),
+                ..self.course.clone()
+            }),
+            text: (!texts.is_empty()).then(|| serde_json::Value::from(texts).to_string()),
         }
     }
 
@@ -376,16 +464,24 @@ impl<'a> Pump<'a> {
     ) -> Option<Ended> {
         let now = Instant::now();
         let branch = &mut self.branches[at];
-        let step = match event {
-            Ok(event) => branch.generation.on(event),
-            Err(AgentLost(reason)) => branch.generation.agent_lost(reason),
+        let step = match (event, &mut branch.guard) {
+            (Ok(event), Some(guard)) => guard.on(&mut branch.generation, event),
+            (Ok(event), None) => branch.generation.on(event),
+            (Err(AgentLost(reason)), _) => branch.generation.agent_lost(reason),
         };
+        if let Some(recording) = &self.recording {
+            recording.publish(branch.generation.delivered(), branch.numerics);
+        }
         let tokens = branch.generation.usage().completion_tokens;
         self.gauges
             .event(self.gateway, self.request, branch, tokens, now);
+        step.shown
+            .pieces()
+            .for_each(|piece| branch.answered.push(piece));
         let choice = branch.choice;
         self.listed.tokens(self.usage().completion_tokens);
         if std::mem::take(&mut self.gauges.just_begun) {
+            self.course.first_token_ms = Some((now - self.request.arrival.at).as_millis() as u32);
             self.listed.note(EventKind::FirstToken);
         }
         if !step.shown.is_empty() {
@@ -395,9 +491,8 @@ impl<'a> Pump<'a> {
                     .pieces()
                     .for_each(|piece| pending.collect(&mut self.pieces, piece));
             }
-            if client.text(choice, &step.shown, now).is_err() {
-                return Some(Ended::Gone);
-            }
+            self.is_client_gone =
+                self.is_client_gone || client.text(choice, &step.shown, now).is_err();
         }
         match step.end? {
             End::Finished(finish) => self.finished(at, finish, client),
@@ -425,11 +520,20 @@ impl<'a> Pump<'a> {
         branch.source = Source::Ended;
         let choice = branch.choice;
         client.vectors(choice, branch.generation.vectors.take());
-        let ending = Ending {
-            finish,
-            calls: finish == Finish::Stop && branch.generation.has_calls(),
-            stop: branch.generation.stop_string().map(str::to_owned),
+        let ending = match branch.guard.as_ref().is_some_and(Guard::has_ended) {
+            true => Ending {
+                filtered: true,
+                ..finish.into()
+            },
+            false => Ending {
+                calls: finish == Finish::Stop && branch.generation.has_calls(),
+                stop: branch.generation.stop_string().map(str::to_owned),
+                ..finish.into()
+            },
         };
+        if let Some(recording) = self.recording.take() {
+            recording.finish(finish, branch.generation.usage().completion_tokens);
+        }
         if finish == Finish::Length {
             self.finish = finish;
         }
@@ -504,11 +608,14 @@ impl<'a> Pump<'a> {
             &stream.worker,
             stream.why.as_ref(),
         );
+        self.course.moves += 1;
+        note_agent(&mut self.course, &stream);
         if self.request.is_exact() && stream.numerics != self.request.cursor.numerics {
             return Some(Ended::Failed(super::repeat::no_exact_replica()));
         }
         if self.branches[at].computed_by(stream.numerics) {
-            self.inexact = true;
+            // No worker could continue or repeat such an answer exactly.
+            (self.inexact, self.recording) = (true, None);
             self.gateway.metrics.inexact_moves.add(1);
         }
         client.computed_by(self.numerics());
@@ -517,6 +624,12 @@ impl<'a> Pump<'a> {
         branch.last = Instant::now();
         branch.source = Source::Worker(stream);
         None
+    }
+}
+
+fn note_agent(course: &mut Course, stream: &JobStream) {
+    if course.agents.len() < RECORDED_AGENTS && !course.agents.contains(&stream.agent) {
+        course.agents.push(stream.agent.clone());
     }
 }
 

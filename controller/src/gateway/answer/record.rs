@@ -13,12 +13,14 @@ use super::Stopped;
 use crate::gateway::admit::{Admitted, Claim};
 use crate::gateway::contexts::{self, Stored};
 use crate::gateway::error::Error;
-use crate::gateway::{Gateway, quota};
+use crate::gateway::reuse::Reuse;
+use crate::gateway::screening::Screening;
+use crate::gateway::{Gateway, evidence, quota};
 use crate::state::command::{Command, Rejection, Reply};
 use crate::state::quota::Exceeded;
 use crate::state::sites::Replication;
 use crate::state::text::TextId;
-use crate::state::turns::{Opening, Outcome, Terms};
+use crate::state::turns::{Details, Opening, Outcome, Terms};
 
 /// Pause after the first failed attempt to record the end of a turn. It doubles after each further
 /// one, up to `MAX_RECORD_PAUSE`.
@@ -60,6 +62,16 @@ pub(super) async fn record_begin(gateway: &Gateway, request: &Admitted) -> Resul
     let opening = opening(gateway, request);
     if !gateway.leaderless.ends(&gateway.leadership).await {
         return note_begin(gateway, request, opening, "no leader is known", false).await;
+    }
+    if gateway.audit.is_full() {
+        return note_begin(
+            gateway,
+            request,
+            opening,
+            "the audit trail's disk is full",
+            false,
+        )
+        .await;
     }
     let command = match &request.claim {
         Claim::Begin { .. } => Command::OpenTurn(opening.clone()),
@@ -138,6 +150,7 @@ pub(super) async fn replicate_end(
 fn opening(gateway: &Gateway, request: &Admitted) -> Opening {
     let (today, _) = quota::today(gateway, &request.caller);
     let answers = u64::from(request.sampling.max_tokens) * u64::from(request.choices);
+    let screening = request.screening.as_ref();
     Opening {
         turn: request.arrival.turn,
         tenant: request.caller.tenant.clone(),
@@ -164,6 +177,24 @@ fn opening(gateway: &Gateway, request: &Admitted) -> Opening {
             nonce: request.caller.nonce,
             link: request.pending.as_ref().map(|pending| pending.link),
         },
+        details: Box::new(Details {
+            address: Some(request.arrival.address.to_canonical()),
+            route: request.arrival.label.route.to_owned(),
+            parameters: match request.inputs() {
+                0 => evidence::parameters(
+                    &request.sampling,
+                    request.arrival.turn,
+                    request.choices,
+                    request.stops.len(),
+                ),
+                inputs => format!("inputs={inputs}"),
+            },
+            request_digest: Some(request.asked.digest),
+            filter: screening.map(|screening| screening.version),
+            hits: screening.map(Screening::hits).unwrap_or_default(),
+            cached: request.reuse.as_ref().is_some_and(Reuse::is_hit),
+            cache_seed: request.cache_seed,
+        }),
     }
 }
 
@@ -172,6 +203,7 @@ fn needs_quorum(request: &Admitted) -> bool {
     request.caller.has_quota()
         || request.caller.nonce.is_some()
         || request.pending.is_some()
+        || request.caller.project.audit_texts
         || request.replication() == Replication::Strict
 }
 
@@ -190,7 +222,7 @@ async fn note_begin(
     }
     if needs_quorum(request) {
         return refused(format!(
-            "{reason}; quotas, signed requests, strict replication and stored turns need a quorum"
+            "{reason}; quotas, signed requests, strict replication, audited texts and stored turns need a quorum"
         ));
     }
     if !matches!(request.claim, Claim::Begin { once: None }) {
@@ -236,7 +268,8 @@ pub(super) async fn append(
         &request.caller.tenant,
         TextId::exchange(turn),
         stored,
-    );
+    )
+    .await?;
     let command = Command::AppendTurn {
         turn,
         outcome,

@@ -1,20 +1,23 @@
 //! Waits until a request may be computed, as long as its client stays connected. First, if its key
 //! is at its limit, another request of the key has to end. Then the request waits in the queue of
-//! its deployment.
+//! its deployment, unless its answer needs no worker.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use izar_common::chat::Class;
 use izar_common::id::TenantId;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{Client, Ended, record};
+use super::{Client, Ended, Supply, record};
+use crate::cache::{self, Found, Player};
 use crate::gateway::Gateway;
 use crate::gateway::admit::Admitted;
 use crate::gateway::error::Error;
 use crate::gateway::queues::{Entered, Pass, Refused};
+use crate::gateway::reuse::Reuse;
 use crate::gateway::running::{Listed, Stage};
+use crate::gateway::urgency::Urgency;
 use crate::queue::estimate::Size;
 use crate::queue::{self, BATCH_WAIT, INTERACTIVE_WAIT, URGENT_WITHIN};
 
@@ -28,18 +31,69 @@ pub(super) async fn wait(
     request: &mut Admitted,
     listed: &Listed,
     client: &mut Client,
-) -> Result<(), Ended> {
+) -> Result<Supply, Ended> {
     record::check_begin(gateway, request)
         .await
         .map_err(Ended::Failed)?;
     let waited = wait_for_key(gateway, request, listed, client).await?;
     let place = gateway.places.clone().try_acquire_owned();
     request.place = Some(place.map_err(|_| Ended::Failed(Error::Overloaded))?);
+    if request.stop().is_some() {
+        return Ok(Supply::Tape(Player::empty()));
+    }
+    let mut supply = Supply::Workers(None);
+    if let Some(reuse) = &request.reuse {
+        supply = Box::pin(while_client_stays(
+            gateway,
+            client,
+            look_up(gateway, request, reuse),
+        ))
+        .await?;
+        reuse.set_hit(matches!(supply, Supply::Tape(_)));
+        gateway.metrics.cache_lookups.with(&[reuse.result()]).add(1);
+        if reuse.is_hit() {
+            return Ok(supply);
+        }
+    }
+
     let done = wait_for_workers(gateway, request, listed, client).await;
     if let Some(wait) = &mut request.wait {
         wait.waited_ms += waited.as_millis() as u64;
     }
-    done
+    done.map(|()| supply)
+}
+
+/// Looks in the cache. If an equal request is waiting for a worker, this one waits for its first token.
+async fn look_up(gateway: &Gateway, request: &Admitted, reuse: &Reuse) -> Supply {
+    let epoch = gateway
+        .raft
+        .state()
+        .read(|state| state.cache_epoch(&request.caller.tenant));
+    let key = cache::Key::new(&gateway.pepper, reuse.request, epoch.as_bytes());
+    // Only the queue can tell whether a deadline will be met.
+    let Urgency { class, deadline } = request.arrival.urgency;
+    let patience = Instant::now() + longest_wait(class);
+    loop {
+        match gateway.cache.look_up(key.clone(), class).await {
+            Found::Nothing(recording) => return Supply::Workers(Some(recording)),
+            Found::Answer(player) if player.has_begun() => return Supply::Tape(player),
+            Found::Answer(_) if deadline.is_some() => return Supply::Workers(None),
+            Found::Answer(mut player) => match timeout_at(patience, player.begins()).await {
+                Ok(true) => return Supply::Tape(player),
+                // That request has ended without a token, so one of its readers takes its place.
+                Ok(false) => {}
+                Err(_) => return Supply::Workers(None),
+            },
+        }
+    }
+}
+
+fn longest_wait(class: Class) -> Duration {
+    match class {
+        Class::Urgent => URGENT_WITHIN,
+        Class::Interactive => INTERACTIVE_WAIT,
+        Class::Batch => BATCH_WAIT,
+    }
 }
 
 /// Waits for one of the key's permits. Returns how long that took.
@@ -56,11 +110,7 @@ async fn wait_for_key(
     }
     listed.enter(Stage::Queued);
     let (began, urgency) = (Instant::now(), request.arrival.urgency);
-    let longest = match urgency.class {
-        Class::Urgent => URGENT_WITHIN,
-        Class::Interactive => INTERACTIVE_WAIT,
-        Class::Batch => BATCH_WAIT,
-    };
+    let longest = longest_wait(urgency.class);
     let patience = urgency
         .deadline
         .map_or(longest, |deadline| longest.min(deadline - began));

@@ -304,8 +304,9 @@ const COMPLETIONS_ANSWER: &[Note] = &[
     .within(&[Limit::Keys]),
 ];
 
-const FINISH: Note = note("choices[].finish_reason", "Why the answer ended.")
-    .within(&[Limit::Texts(&["stop", "length", "tool_calls"])]);
+const FINISH: Note = note("choices[].finish_reason", "Why the answer ended.").within(&[
+    Limit::Texts(&["stop", "length", "tool_calls", "content_filter"]),
+]);
 
 /// Describes every route of this API.
 pub fn routes() -> Vec<Route> {

@@ -42,6 +42,9 @@ fn run() -> Vec<Error> {
             field: "suffix".into(),
             detail: String::new(),
         },
+        Error::Blocked {
+            category: "secrets".into(),
+        },
         Error::ContextTooShort {
             context: 2048,
             prompt: 2000,

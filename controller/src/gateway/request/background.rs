@@ -77,6 +77,13 @@ pub(super) async fn submit(
         return outcome(rejection);
     }
     let (admitted, head) = prepare(gateway, received, request, Claim::Begin { once }).await?;
+    if let Some(blocked) = admitted.blocked() {
+        // Running it records the attempt, and stores nothing.
+        return Err(answer::whole(gateway, admitted)
+            .await
+            .err()
+            .unwrap_or(blocked));
+    }
     match answer::check_begin(gateway, &admitted).await {
         // It has just been counted against the rate. From here on, such limits only delay it.
         Ok(()) | Err(Error::RateLimited { .. }) => {}
@@ -95,7 +102,8 @@ pub(super) async fn submit(
         &caller.tenant,
         TextId::request(arrival.turn),
         &submitted,
-    );
+    )
+    .await?;
     let request = Background {
         tenant: caller.tenant,
         project: caller.project.id,
@@ -225,6 +233,8 @@ pub(super) async fn admit(
             deadline: None,
         },
         event_ids: EventIds::default(),
+        // Its headers are not stored.
+        may_reuse: false,
     };
     prepare(
         gateway,

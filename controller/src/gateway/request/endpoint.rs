@@ -1,5 +1,6 @@
 //! The way into every route that needs a key: authenticate, check scopes, read the body. On the way
-//! out, errors are written in the route's dialect, and responses get the caller's quotas.
+//! out, errors are written in the route's dialect, responses get the caller's quotas, and calls
+//! without a turn are noted for the audit trail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use super::{arrival, event_ids, receive, wait_for_intake};
 use crate::gateway::auth::{self, Caller};
 use crate::gateway::dialect::{Dialect, Proof};
 use crate::gateway::error::Error;
+use crate::gateway::evidence::Visit;
 use crate::gateway::front::Arrival;
 use crate::gateway::permits::Permit;
 use crate::gateway::urgency::{self, Urgency};
@@ -71,17 +73,26 @@ impl Endpoint {
 
     async fn serve(self, gateway: Gateway, request: Request<Body>) -> Response<Body> {
         let mut arrival = arrival(request.extensions());
-        let taken = match self.take_in(&gateway, &mut arrival, request).await {
-            Ok(taken) => taken,
-            Err(error) => return self.refuse(&gateway, &error, arrival.urgency),
+        let mut visit = Visit::new(request.method(), request.uri(), arrival);
+        let mut limited = None;
+        let answered = match self
+            .take_in(&gateway, &mut arrival, &mut visit, request)
+            .await
+        {
+            Ok(taken) => {
+                limited = taken.caller.has_quota().then(|| taken.caller.clone());
+                (self.answer)(gateway.clone(), taken).await
+            }
+            Err(error) => Err(error),
         };
-        let limited = taken.caller.has_quota().then(|| taken.caller.clone());
-        let answered = (self.answer)(gateway.clone(), taken).await;
-        let mut response =
-            answered.unwrap_or_else(|error| self.refuse(&gateway, &error, arrival.urgency));
+        let mut response = answered.unwrap_or_else(|error| {
+            visit.fail(&error);
+            self.refuse(&gateway, &error, arrival.urgency)
+        });
         if let Some(caller) = limited {
             quota::write_headers(&gateway, &caller, response.headers_mut());
         }
+        visit.end(&gateway, &mut response);
         response
     }
 
@@ -90,6 +101,7 @@ impl Endpoint {
         &self,
         gateway: &Gateway,
         arrival: &mut Arrival,
+        visit: &mut Visit,
         request: Request<Body>,
     ) -> Result<Taken, Error> {
         let (head, mut body) = request.into_parts();
@@ -102,6 +114,7 @@ impl Endpoint {
                 caller
             }
         };
+        visit.identify(&caller);
         // Before the body, so that other networks cannot use up the key's permits.
         caller.check_address(arrival.address)?;
         let (class, deadline_ms) = (caller.project.class, caller.project.deadline_ms);

@@ -23,6 +23,7 @@ use super::{Received, event_stream, json};
 use crate::gateway::admit::{Claim, Query, admit};
 use crate::gateway::dialect::{Answer, Choice, Dialect, Events, Head, Options, Prompt, Request};
 use crate::gateway::error::Error;
+use crate::gateway::evidence::Asked;
 use crate::gateway::front::Arrival;
 use crate::gateway::memory::Charge;
 use crate::gateway::urgency::Urgency;
@@ -52,6 +53,7 @@ struct Batch {
     gateway: Gateway,
     /// Also keeps the body, whose memory stays reserved until the last prompt is answered.
     received: Received,
+    asked: Asked,
     model: String,
     prompt_field: &'static str,
     options: Options,
@@ -92,6 +94,7 @@ pub async fn answer(
 
     let batch = Batch {
         gateway: gateway.clone(),
+        asked: Asked::new(gateway, &received.caller, &received.body),
         received,
         model: request.model,
         prompt_field: request.prompt_field,
@@ -141,6 +144,7 @@ impl Batch {
             prompt_field: self.prompt_field,
             options: self.options,
             claim: Claim::Begin { once: None },
+            asked: self.asked,
         };
         let admitted = admit(&self.gateway, query).await?;
         turn::whole(&self.gateway, admitted).await

@@ -11,7 +11,7 @@ use super::{LARGE_BYTES, Taken, body, json};
 use crate::gateway::admit::inputs::{self, Inputs};
 use crate::gateway::dialect::{Head, Reasoning};
 use crate::gateway::error::Error;
-use crate::gateway::{Gateway, answer as turn};
+use crate::gateway::{Gateway, answer as turn, evidence};
 
 /// Memory for each number of a vector: 4 bytes as it arrives, and at most 16 as text.
 const NUMBER_BYTES: usize = 20;
@@ -41,7 +41,8 @@ pub async fn answer(gateway: Gateway, taken: Taken, parse: Parse) -> Result<Resp
     let Asked { inputs, write } = at_length(received.len(), || parse(&received))?;
     let (key, model) = (caller.key.id.clone(), inputs.model.clone());
     let dimensions = inputs.dimensions;
-    let admitted = inputs::admit(&gateway, arrival, caller, inputs).await;
+    let asked = evidence::Asked::new(&gateway, &caller, &received);
+    let admitted = inputs::admit(&gateway, arrival, caller, inputs, asked).await;
     let admitted = admitted.inspect_err(|error| {
         let at_ms = arrival.at.elapsed().as_millis() as u64;
         let (code, reason) = (error.row().code, error.to_string());

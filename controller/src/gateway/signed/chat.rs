@@ -58,7 +58,7 @@ struct Data<'a> {
     reasoning: &'a str,
     context_id: Option<String>,
     model_id: &'a str,
-    finish_reason: Option<Finish>,
+    finish_reason: Option<&'static str>,
     usage: Option<UsageOut>,
     request_id: TurnId,
 }
@@ -72,7 +72,7 @@ struct UsageOut {
 
 struct Writer {
     head: Head,
-    finish: Finish,
+    finish: &'static str,
 }
 
 impl Dialect for Chat {
@@ -127,14 +127,14 @@ impl Dialect for Chat {
         ok(Data {
             text: &choice.text,
             reasoning: &choice.reasoning,
-            ..Data::last(head, choice.ending.finish, answer.usage)
+            ..Data::last(head, finish_reason(&choice.ending), answer.usage)
         })
     }
 
     fn events(&self, head: &Head) -> Box<dyn Events> {
         Box::new(Writer {
             head: head.clone(),
-            finish: Finish::Stop,
+            finish: "stop",
         })
     }
 
@@ -204,7 +204,7 @@ impl<'a> Data<'a> {
         }
     }
 
-    fn last(head: &'a Head, finish: Finish, usage: Usage) -> Self {
+    fn last(head: &'a Head, finish: &'static str, usage: Usage) -> Self {
         Self {
             finish_reason: Some(finish),
             usage: Some(UsageOut {
@@ -214,6 +214,14 @@ impl<'a> Data<'a> {
             }),
             ..Self::empty(head)
         }
+    }
+}
+
+fn finish_reason(ending: &Ending) -> &'static str {
+    match ending.finish {
+        _ if ending.filtered => "content_filter",
+        Finish::Stop => "stop",
+        Finish::Length => "length",
     }
 }
 
@@ -235,7 +243,7 @@ impl Events for Writer {
     }
 
     fn end(&mut self, _choice: u32, _id: Option<&Cursor>, ending: &Ending, _out: &mut BytesMut) {
-        self.finish = ending.finish;
+        self.finish = finish_reason(ending);
     }
 
     fn finish(&mut self, usage: Usage, out: &mut BytesMut) {

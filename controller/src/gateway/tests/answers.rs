@@ -4,7 +4,7 @@ use izar_common::chat::Usage;
 use serde_json::json;
 
 use super::world::{CACHED_TOKENS, KEY, METRICS_TOKEN, Response, World, chat_body, until};
-use super::{SAY_TOKENS, finished};
+use super::{SAY_TOKENS, has_finished};
 use crate::gateway::Limits;
 use crate::state::command::{Command, Reply};
 use crate::state::turns::Turn;
@@ -59,7 +59,7 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
             .iter()
             .find(named)
             .expect("the response has the id of its turn");
-        assert_eq!(turn.closed.as_ref().unwrap().1, finished(usage));
+        assert!(has_finished(turn, usage), "{turn:?}");
         assert_eq!(turn.opening.stream, stream);
     }
     until("all turns to end", || world.gateway.running().is_empty()).await;
@@ -238,7 +238,9 @@ async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
         reasoning_tokens: 0,
     };
     for turn in world.closed(2).await {
-        assert_eq!(turn.closed.as_ref().unwrap().1, finished(usage));
+        assert!(has_finished(&turn, usage), "{turn:?}");
+        let course = turn.closed.as_ref().unwrap().1.course().unwrap();
+        assert!(course.answers.len() == 3 && course.moves > 0, "{course:?}");
     }
     world.stop().await;
 }

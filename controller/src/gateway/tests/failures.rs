@@ -145,9 +145,8 @@ async fn a_client_that_disconnects_cancels_the_computation_but_not_the_record() 
             completion_tokens: 3,
             reasoning_tokens: 0,
         };
-        assert_eq!(
-            turns[0].closed.as_ref().unwrap().1,
-            Outcome::Cancelled { usage }
+        assert!(
+            matches!(turns[0].closed, Some((_, Outcome::Cancelled { usage: used, .. })) if used == usage)
         );
     }
     world.stop().await;

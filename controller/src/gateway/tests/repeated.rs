@@ -3,7 +3,7 @@
 use izar_common::chat::Usage;
 use serde_json::json;
 
-use super::finished;
+use super::has_finished;
 use super::world::{CACHED_TOKENS, KEY, METRICS_TOKEN, Response, World, chat_body, until};
 use crate::gateway::Limits;
 use crate::state::command::Command;
@@ -53,13 +53,15 @@ async fn a_request_with_an_idempotency_key_has_one_turn_and_one_answer() {
         "both get the same answer"
     );
     let turns = world.closed(3).await;
-    assert!(turns.iter().all(|turn| turn.closed.as_ref().unwrap().1
-        == finished(Usage {
+    assert!(turns.iter().all(|turn| has_finished(
+        turn,
+        Usage {
             prompt_tokens: 10,
             cached_tokens: CACHED_TOKENS,
             completion_tokens: 7,
             reasoning_tokens: 0
-        })));
+        }
+    )));
     world.stop().await;
 }
 
@@ -128,7 +130,7 @@ async fn the_record_of_a_turn_is_corrected_if_its_controller_was_only_believed_d
         reasoning_tokens: 0,
     };
     until("the record to be corrected", || {
-        world.turns()[0].closed.as_ref().unwrap().1 == finished(usage)
+        has_finished(&world.turns()[0], usage)
     })
     .await;
     let page = world

@@ -134,7 +134,11 @@ impl World {
         let (raft, driver) =
             Raft::start(options, endpoint.clone(), Arc::new(Clock::default())).unwrap();
         let store = blob::Store::open(dir.path().join("blobs")).unwrap();
-        let agents = Agents::start(raft.clone(), store.clone());
+        let master_key = Arc::new(MasterKey::generate());
+        let keyring = crate::kms::Keyring::new(master_key.clone(), None, Default::default());
+        let audit =
+            crate::audit::Audit::new(raft.clone(), &master_key, keyring.clone(), dir.path());
+        let agents = Agents::start(raft.clone(), store.clone(), keyring.clone());
         let (tasks, end, shutdown) = (
             TaskTracker::new(),
             CancellationToken::new(),
@@ -163,11 +167,14 @@ impl World {
                     sites: crate::sites::Sites::alone(raft.clone()),
                     agents: agents.clone(),
                     catalog,
+                    cache: crate::cache::Cache::new(&Default::default()).unwrap(),
+                    audit: audit.clone(),
                     traces: Default::default(),
                 },
                 Secrets {
                     pepper: pepper.clone(),
-                    master_key: Arc::new(MasterKey::generate()),
+                    master_key,
+                    keyring,
                 },
                 provisional,
                 limits,

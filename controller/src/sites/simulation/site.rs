@@ -8,7 +8,7 @@ use izar_common::id::SiteId;
 use rand::prelude::*;
 
 use super::invariants::Fact;
-use crate::state::audit::{self, Event, Record};
+use crate::state::audit::{self, Event};
 use crate::state::command::{Batch, Command, Origin, Reply};
 use crate::state::sites::Life;
 use crate::state::text::{TextChange, TextId};
@@ -85,7 +85,7 @@ impl Site {
                 TextChange::Erase(id) => self.disk.texts.remove(&id),
             };
         }
-        self.record(applied.audit);
+        self.record(&applied.audit);
         applied.replies.remove(0)
     }
 
@@ -116,7 +116,7 @@ impl Site {
         self.state.expect_partner(partner);
         let rebirth = self.state.begin_life(incarnation);
         self.disk.rows = rows(&self.state);
-        self.record(rebirth.audit);
+        self.record(&rebirth.audit);
         self.unconfirmed.clear();
         self.running.clear();
     }
@@ -130,14 +130,16 @@ impl Site {
         .unwrap();
     }
 
-    fn record(&mut self, records: Vec<Record>) {
-        for record in records {
-            if let Event::Envelope { life, frames } = record.what {
+    fn record(&mut self, records: &audit::Frames) {
+        for (at, place) in records.places() {
+            let bytes = &records.bytes()[at..place.end];
+            let frame = audit::Frame { bytes, at };
+            if frame.is_envelope()
+                && let Event::Envelope { life, frames } = frame.record().unwrap().what
+            {
                 self.disk.copies.entry(life).or_default().extend(frames);
             } else {
-                let mut frame = Vec::new();
-                audit::encode(&record, &mut frame);
-                self.disk.trail.push((record.at.ms(), frame));
+                self.disk.trail.push((place.ms, bytes.to_vec()));
             }
         }
         if self.config.applied != self.state.config_index() {

@@ -255,6 +255,7 @@ impl World {
             once: None,
             provisional: false,
             terms,
+            details: Default::default(),
         }
     }
 

@@ -10,15 +10,16 @@ use std::collections::BTreeMap;
 
 use izar_common::blob;
 use izar_common::clock::Hlc;
-use izar_common::id::{DeploymentId, Hash, KeyId, ProjectId, SiteId, TenantId};
+use izar_common::id::{DeploymentId, Hash, HoldId, KeyId, ProjectId, SiteId, TenantId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use super::bugs::Bug;
 use super::feed::Name;
-use crate::state::audit::Event;
+use crate::state::audit::{Event, LegalHold, Order, TextKey};
 use crate::state::command::Command;
 use crate::state::deployments::Alias;
+use crate::state::filters::Filter;
 use crate::state::rows::{self, Replicated};
 use crate::state::{Credential, Deployment, Key, Model, Project, State, Step, Tenant};
 pub use fields::Conflict;
@@ -34,6 +35,9 @@ pub enum Subject {
     Model(Hash),
     Deployment(DeploymentId),
     Alias(DeploymentId),
+    Filter(ProjectId),
+    Hold(HoldId),
+    TextKey(Hash),
 }
 
 /// A setting and the versions of its fields.
@@ -58,6 +62,10 @@ enum Setting {
     },
     Deployment(DeploymentId, Option<Box<Deployment>>),
     Alias(DeploymentId, Option<DeploymentId>),
+    Filter(ProjectId, Option<Box<Filter>>),
+    Hold(HoldId, Option<Box<LegalHold>>),
+    /// It never changes, and its tombstone is final.
+    TextKey(Hash, Option<Box<TextKey>>),
 }
 
 /// The greater one wins.
@@ -69,7 +77,7 @@ enum Secret {
 
 impl Subject {
     /// What a command decides, if both sites share it.
-    fn of(command: &Command) -> Option<Self> {
+    pub(in crate::state) fn of(command: &Command) -> Option<Self> {
         Some(match command {
             Command::PutTenant(tenant) => Self::Tenant(tenant.id.clone()),
             Command::PutProject(project) => Self::Project(project.id.clone()),
@@ -87,6 +95,13 @@ impl Subject {
             }
             Command::Undeploy(id) => Self::Deployment(id.clone()),
             Command::SetAlias { alias, .. } => Self::Alias(alias.clone()),
+            Command::PutFilter(Filter { project, .. }) | Command::RemoveFilter(project) => {
+                Self::Filter(project.clone())
+            }
+            Command::Audit(Order::Hold(LegalHold { name, .. }) | Order::Release(name)) => {
+                Self::Hold(name.clone())
+            }
+            Command::Audit(Order::AddTextKey(key)) => Self::TextKey(key.id),
             _ => return None,
         })
     }
@@ -101,13 +116,15 @@ impl Decision {
                 Setting::Project(Project::new(project.id.clone(), project.tenant.clone()).into())
             }
             // Its id is random, so only one site creates it.
-            Setting::Key(..) => new.clone(),
+            Setting::Key(..) | Setting::TextKey(..) => new.clone(),
             Setting::Model { model, .. } => Setting::Model {
                 model: model.clone(),
                 is_removed: true,
             },
             Setting::Deployment(id, _) => Setting::Deployment(id.clone(), None),
             Setting::Alias(id, _) => Setting::Alias(id.clone(), None),
+            Setting::Filter(id, _) => Setting::Filter(id.clone(), None),
+            Setting::Hold(id, _) => Setting::Hold(id.clone(), None),
         };
         Self {
             setting,
@@ -124,14 +141,26 @@ impl Decision {
             Setting::Model { model, .. } => Subject::Model(model.revision),
             Setting::Deployment(id, _) => Subject::Deployment(id.clone()),
             Setting::Alias(id, _) => Subject::Alias(id.clone()),
+            Setting::Filter(id, _) => Subject::Filter(id.clone()),
+            Setting::Hold(id, _) => Subject::Hold(id.clone()),
+            Setting::TextKey(id, _) => Subject::TextKey(*id),
         }
     }
 
     pub(super) fn is_tombstone(&self) -> bool {
         matches!(
             self.setting,
-            Setting::Key(_, None) | Setting::Deployment(_, None) | Setting::Alias(_, None)
+            Setting::Key(_, None)
+                | Setting::Deployment(_, None)
+                | Setting::Alias(_, None)
+                | Setting::Filter(_, None)
+                | Setting::Hold(_, None)
+                | Setting::TextKey(_, None)
         )
+    }
+
+    pub(in crate::state) fn is_text_key(&self) -> bool {
+        matches!(self.setting, Setting::TextKey(_, Some(_)))
     }
 
     /// Whether it takes a credential away.
@@ -217,6 +246,7 @@ impl Decision {
                 }
             }
             (Setting::Key(id, _), _) => *self = Self::before(&Setting::Key(id.clone(), None)),
+            (Setting::TextKey(_, key), Setting::TextKey(_, None)) => *key = None,
             _ => {}
         }
     }
@@ -254,10 +284,7 @@ impl State {
     }
 
     /// Gives a version to what a successful command has changed, and sends it to the partner.
-    pub(in crate::state) fn decide(&mut self, step: &mut Step, command: &Command) {
-        let Some(subject) = Subject::of(command) else {
-            return;
-        };
+    pub(in crate::state) fn decide(&mut self, step: &mut Step, subject: Subject) {
         let Some(new) = self.setting(&subject) else {
             return;
         };
@@ -327,6 +354,15 @@ impl State {
                 config.deployments.get(id).cloned().map(Box::new),
             ),
             Subject::Alias(id) => Setting::Alias(id.clone(), config.aliases.get(id).cloned()),
+            Subject::Filter(id) => {
+                Setting::Filter(id.clone(), config.filters.get(id).cloned().map(Box::new))
+            }
+            Subject::Hold(id) => {
+                Setting::Hold(id.clone(), config.holds.get(id).cloned().map(Box::new))
+            }
+            Subject::TextKey(id) => {
+                Setting::TextKey(*id, config.text_keys.get(id).cloned().map(Box::new))
+            }
         })
     }
 
@@ -361,6 +397,9 @@ impl State {
                 }
                 set(step, &mut config.keys, id, key);
             }
+            Setting::Filter(id, filter) => set(step, &mut config.filters, id, filter),
+            Setting::Hold(id, hold) => set(step, &mut config.holds, id, hold),
+            Setting::TextKey(id, key) => set(step, &mut config.text_keys, id, key),
             Setting::Model { model, .. } => self.enact_model(step, model.revision),
             Setting::Deployment(id, deployment) => {
                 set(step, &mut config.deployments, id, deployment.clone());

@@ -289,7 +289,7 @@ impl State {
         // Records never overtake rows, so the acknowledgement of a turn's record covers its conversation.
         let has_trail = feed == Feed::Traffic
             && (shipment.reaches_head || Bug::TrailOvertakesRows.is_planted());
-        let last = if has_trail { self.head.audit_seq } else { 0 };
+        let last = if has_trail { self.audit_seq() } else { 0 };
         Some((shipment, partner.trail_acknowledged + 1..=last))
     }
 
@@ -336,7 +336,8 @@ impl State {
         }
 
         // Only a prompt acknowledgement ends `is_behind`, so even an empty shipment is due.
-        let has_records = self.head.audit_seq > partner.trail_acknowledged || partner.is_behind;
+        let has_records =
+            self.head.audit.written.size > partner.trail_acknowledged || partner.is_behind;
         for (feed, progress) in Feed::ALL.into_iter().zip(&mut partner.feeds) {
             let is_pending =
                 progress.head > progress.acknowledged || (feed == Feed::Traffic && has_records);
@@ -380,7 +381,7 @@ impl State {
         step: &mut Step,
         receipt: &Receipt,
     ) -> Result<(), Refusal> {
-        let audit_seq = self.head.audit_seq;
+        let audit_seq = self.audit_seq();
         let partner = self.partner_in(receipt.lives)?;
         if receipt.trail > audit_seq {
             return Err(Refusal::Outdated);

@@ -40,7 +40,7 @@ impl State {
 
     /// A record whose acknowledgement covers all turns that wait for the partner.
     pub fn awaited_record(&self) -> u64 {
-        self.sites.awaited.unwrap_or(self.head.audit_seq)
+        self.sites.awaited.unwrap_or(self.audit_seq())
     }
 
     /// Whether the partner may lack a turn's text, even if it has the turn's record.
@@ -81,7 +81,7 @@ impl State {
         if replication == Replication::Async {
             return;
         }
-        self.sites.awaited = Some(self.head.audit_seq);
+        self.sites.awaited = Some(self.audit_seq());
         match self.check_waiting(replication) {
             Ok(true) => step.applied.wakes_link = true,
             _ => self.audit(step, Event::TurnUnacknowledged { turn }),
@@ -181,13 +181,17 @@ impl State {
                     );
                 }
                 frames.extend_from_slice(bytes);
+                let signed = self.head.audit.copies.entry(life).or_default();
+                if let Event::Checkpoint(checkpoint) = &record.what {
+                    *signed = checkpoint.last;
+                }
                 self.follow(step, record);
             }
         }
         if !frames.is_empty() {
-            step.applied.audit.push(Record {
+            step.applied.audit.push(&Record {
                 site: self.head.site.clone(),
-                seq: self.head.audit_seq + 1,
+                seq: self.audit_seq() + 1,
                 at: step.at,
                 what: Event::Envelope { life, frames },
             });
@@ -210,8 +214,8 @@ impl State {
                 let forgotten = self.sites.turns.open_copy(opening, record.at, share);
                 self.save_partner_turn(step, turn, forgotten);
             }
-            Event::TurnClosed { turn, outcome } | Event::TurnCorrected { turn, outcome } => {
-                self.close_partner_turn(step, turn, outcome, record.at)
+            Event::TurnClosed(end) | Event::TurnCorrected(end) => {
+                self.close_partner_turn(step, end.turn, end.outcome, record.at)
             }
             Event::TurnResumed { turn, .. }
                 if self

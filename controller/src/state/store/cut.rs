@@ -13,6 +13,8 @@ use redb::{Database, ReadableDatabase, ReadableTable};
 
 use super::trail::segment_path;
 use super::{HEAD, Head, Held, META, ROWS, Reading, SEALED, Sealed, Segment};
+use crate::state::audit::{Position, Progress};
+use crate::state::rows;
 
 /// A handle that reads what is durable. Cheap to clone; any thread may use one.
 #[derive(Debug, Clone)]
@@ -32,6 +34,22 @@ pub struct Cut {
     /// The segments of the audit trail, in order; the last one is open.
     pub segments: Vec<Segment>,
     pub held: Held,
+}
+
+impl Cut {
+    /// How far these segments are signed.
+    pub fn audit_progress(&self) -> anyhow::Result<Progress> {
+        let head = self.rows.first().context("the state has no rows")?;
+        Ok(wire::decode::<rows::Head>(head)?.0.audit)
+    }
+
+    /// Where the last record ends.
+    pub fn end(&self) -> Position {
+        match self.segments.last() {
+            Some(Segment::Open { number, bytes, .. }) => Position::new(*number, *bytes as usize),
+            _ => Position::default(),
+        }
+    }
 }
 
 impl Reader {
@@ -54,9 +72,9 @@ impl Reader {
         self.read(usize::MAX)
     }
 
-    /// Like `cut`, without the rows.
+    /// Like `cut`, with only the first row.
     pub fn trail(&self) -> anyhow::Result<Cut> {
-        self.read(0)
+        self.read(1)
     }
 
     fn read(&self, row_limit: usize) -> anyhow::Result<Cut> {

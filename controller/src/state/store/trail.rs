@@ -8,13 +8,15 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write as _};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_common::wire::Wire;
-use lz4_flex::frame::{FrameDecoder, FrameEncoder};
+use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use serde::{Deserialize, Serialize};
 
 use crate::state::audit::{self, Frames, Place};
@@ -27,6 +29,9 @@ const SEGMENT_MS: u64 = 7 * 86_400_000;
 /// Longest segment that is accepted: far above `SEGMENT_BYTES`, because a rebuilt member's last
 /// segment also holds what was only in its log.
 pub const SEGMENT_LIMIT: u64 = 1 << 30;
+/// Sealed files are LZ4 frames with independent blocks of this plain size, after a header of this size.
+const BLOCK_BYTES: usize = 64 << 10;
+const LZ4_HEADER_BYTES: u64 = 7;
 
 /// A segment that no longer grows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +89,46 @@ impl Segment {
         read.with_context(|| format!("read {}", path.display()))?;
         Ok(frames)
     }
+    /// Returns a part of what `read` returns, without decompressing the rest. Blocks on the disk.
+    pub fn read_range(&self, range: Range<usize>) -> anyhow::Result<Vec<u8>> {
+        let (Self::Sealed { path, .. } | Self::Open { path, .. }) = self;
+        let read = || {
+            let file = File::open(path)?;
+            if let Self::Sealed { .. } = self {
+                return unpack_range(&file, range);
+            }
+            let mut bytes = vec![0; range.len()];
+            file.read_exact_at(&mut bytes, range.start as u64)?;
+            Ok(bytes)
+        };
+        read().with_context(|| format!("read {}", path.display()))
+    }
+}
+
+/// Each block begins with its length, whose highest bit means that it is not compressed.
+/// Source: LZ4 Frame Format Description 1.6.4, "Data Blocks".
+fn unpack_range(file: &File, range: Range<usize>) -> anyhow::Result<Vec<u8>> {
+    let (mut at, mut plain, mut block) = (LZ4_HEADER_BYTES, Vec::new(), Vec::new());
+    for number in 0..range.end.div_ceil(BLOCK_BYTES) {
+        let mut header = [0; 4];
+        file.read_exact_at(&mut header, at)?;
+        let header = u32::from_le_bytes(header);
+        let (is_plain, length) = (header >> 31 == 1, (header << 1 >> 1) as usize);
+        ensure!(length <= BLOCK_BYTES, "block {number} is damaged");
+        if number >= range.start / BLOCK_BYTES {
+            block.resize(length, 0);
+            file.read_exact_at(&mut block, at + 4)?;
+            match is_plain {
+                true => plain.extend_from_slice(&block),
+                false => plain.extend(lz4_flex::decompress(&block, BLOCK_BYTES)?),
+            }
+        }
+        at += 4 + length as u64;
+    }
+    let part = plain
+        .get(range.start % BLOCK_BYTES..)
+        .and_then(|rest| rest.get(..range.len()));
+    Ok(part.context("it is too short")?.to_vec())
 }
 
 fn unpack(path: &Path, into: &mut Vec<u8>) -> anyhow::Result<()> {
@@ -101,7 +146,8 @@ fn unpack(path: &Path, into: &mut Vec<u8>) -> anyhow::Result<()> {
 pub fn seal(number: u64, frames: &[u8], into: &blob::Store) -> anyhow::Result<Sealed> {
     let (first, last) =
         audit::ends(frames)?.with_context(|| format!("audit segment {number} is empty"))?;
-    let mut packed = FrameEncoder::new(Vec::new());
+    let mut packed =
+        FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max64KB), Vec::new());
     packed.write_all(frames)?;
     let packed = packed.finish()?;
     let hash = into.add_bytes(&packed)?;

@@ -66,7 +66,10 @@ fn cancel(turn: u128, completion_tokens: u32) -> Command {
     };
     Command::CloseTurn {
         turn: TurnId(turn),
-        outcome: Outcome::Cancelled { usage },
+        outcome: Outcome::Cancelled {
+            usage,
+            course: Box::default(),
+        },
     }
 }
 

@@ -94,7 +94,7 @@ impl Output {
             self.begin(Kind::Text, "");
         }
         if let Some(last) = self.items.last_mut() {
-            last.is_cut = ending.finish == Finish::Length;
+            last.is_cut = ending.finish == Finish::Length || ending.filtered;
         }
     }
 
@@ -181,6 +181,9 @@ impl Output {
     fn fields(&self, ending: Option<(&Ending, Usage)>) -> Value {
         let (status, incomplete) = match ending {
             None => ("in_progress", Value::Null),
+            Some((ending, _)) if ending.filtered => {
+                ("incomplete", json!({"reason": "content_filter"}))
+            }
             Some((ending, _)) if ending.finish == Finish::Length => {
                 ("incomplete", json!({"reason": "max_output_tokens"}))
             }

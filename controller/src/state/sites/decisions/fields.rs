@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::Setting;
+use crate::state::filters::Filter;
 use crate::state::policy::Policy;
 use crate::state::sites::bugs::Bug;
 use crate::state::{Credential, Key, Project, Tenant};
@@ -58,6 +59,23 @@ impl<T: Clone + PartialEq + Serialize> Pair for (&mut T, &T) {
 
     fn values(&self) -> [Value; 2] {
         [json!(self.0), json!(self.1)]
+    }
+
+    fn take_theirs(&mut self) {
+        self.0.clone_from(self.1);
+    }
+}
+
+/// Two word lists. A conflict names their versions, because the audit trail has their texts already.
+struct Lists<'a>(&'a mut Option<Box<Filter>>, &'a Option<Box<Filter>>);
+
+impl Pair for Lists<'_> {
+    fn differs(&self) -> bool {
+        self.0 != self.1
+    }
+
+    fn values(&self) -> [Value; 2] {
+        [&*self.0, self.1].map(|list| json!(list.as_ref().map(|list| list.version)))
     }
 
     fn take_theirs(&mut self) {
@@ -148,12 +166,12 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
     match (ours, theirs) {
         (Setting::Tenant(ours), Setting::Tenant(theirs)) => {
             fields!(visit, ours, **theirs, Tenant {
-                weight, time_zone, context_hours, context_mib, storage, replicated; id
+                weight, time_zone, context_hours, context_mib, storage, replicated, kms_key; id
             });
         }
         (Setting::Project(ours), Setting::Project(theirs)) => {
             fields!(visit, ours, **theirs, Project {
-                tenant, class, deadline_ms, available, replicated; id, policy
+                tenant, class, deadline_ms, available, replicated, cache, audit_texts; id, policy
             });
             zip_policies(&mut ours.policy, &theirs.policy, visit);
         }
@@ -179,6 +197,10 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
         (Setting::Alias(_, ours), Setting::Alias(_, theirs)) => {
             visit("deployment", &mut (ours, theirs))
         }
+        (Setting::Filter(_, ours), Setting::Filter(_, theirs)) => {
+            visit("list", &mut Lists(ours, theirs))
+        }
+        (Setting::Hold(_, ours), Setting::Hold(_, theirs)) => visit("hold", &mut (ours, theirs)),
         _ => {}
     }
 }

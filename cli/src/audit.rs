@@ -1,0 +1,299 @@
+//! `izar audit`: the audit trail of a running cluster. `export` has what leaves it, and how that is verified.
+
+mod export;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use izar_common::blob;
+use izar_common::id::{Hash, HoldId, TenantId};
+use izar_controller::audit::cef;
+use izar_controller::audit::proof::Proofs;
+use izar_controller::audit::search::{Entry, Page};
+use izar_controller::audit::texts::Texts;
+use izar_controller::control::audit::{Holds, PAGE_LIMIT};
+use izar_controller::state::audit::{LegalHold, Position};
+use serde_json::{Value, json};
+
+use crate::admin::escape;
+use crate::{Common, show};
+
+/// How often `tail` asks for new records, and how many old ones it shows first.
+const POLL: Duration = Duration::from_millis(500);
+const TAIL: usize = 10;
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Find records of both sites, newest first
+    Search {
+        #[command(flatten)]
+        filter: Filter,
+        /// Maximum number of records to show
+        #[arg(long, default_value_t = 50)]
+        limit: usize,
+    },
+    /// Show the last records, and new ones as they are written, until Ctrl-C
+    Tail {
+        #[command(flatten)]
+        filter: Filter,
+        /// Print the Common Event Format
+        #[arg(long)]
+        cef: bool,
+    },
+    /// Write the trail to a folder, signed, so that it can be verified without the cluster
+    Export(export::Options),
+    /// Verify an export or a proof; needs no cluster
+    Verify {
+        /// The folder of an export, or a file with the output of `prove`
+        path: PathBuf,
+        /// The public key from `izar audit key` [default: the one that the export names]
+        #[arg(long)]
+        key: Option<Hash>,
+    },
+    /// Print a proof that a request's records are in the trail; it shows no other records
+    Prove {
+        /// Request id, from the X-Request-Id header or an answer
+        request: String,
+    },
+    /// Print the public key that verifies exports and proofs
+    Key,
+    /// Show the body and the answer of a request, if its project keeps them; this is recorded
+    Texts { request: String },
+    /// Print the digest that records have for a request body or an answer; this is recorded
+    Digest {
+        file: PathBuf,
+        #[arg(long, default_value = "default")]
+        tenant: TenantId,
+    },
+    /// Keep records from expiring, and audited texts from being erased
+    Hold {
+        name: HoldId,
+        /// Why, such as the number of a case
+        #[arg(long)]
+        reason: String,
+        /// Let older records expire: a date or a time [default: keep all]
+        #[arg(long, value_name = "TIME")]
+        since: Option<String>,
+    },
+    /// List legal holds
+    Holds,
+    /// End a legal hold
+    Release { name: HoldId },
+}
+
+/// Records must match all options that are given.
+#[derive(Debug, Args)]
+pub struct Filter {
+    #[command(flatten)]
+    period: Period,
+    /// Id of an API key
+    #[arg(long)]
+    key: Option<String>,
+    #[arg(long)]
+    project: Option<String>,
+    /// HTTP status, such as 429 or 5xx
+    #[arg(long)]
+    status: Option<String>,
+    /// Request id, from the X-Request-Id header or an answer
+    #[arg(long)]
+    request: Option<String>,
+    /// Kind of record, such as turn_opened, turn_closed, called or administered
+    #[arg(long)]
+    event: Option<String>,
+    #[arg(long)]
+    site: Option<String>,
+}
+
+#[derive(Debug, Args)]
+struct Period {
+    /// From this date (UTC) or time, such as 2026-12-24 or 2026-12-24T09:30:00+08:00
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Before this date or time
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+}
+
+pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
+    match command {
+        Command::Search { filter, limit } => search(&filter, limit, common).await,
+        Command::Tail { filter, cef } => tail(&filter, cef, common).await,
+        Command::Export(options) => export::run(options, common).await,
+        Command::Verify { path, key } => export::verify(&path, key, common.json),
+        Command::Prove { request } => {
+            let path = format!("/v1/audit/proofs/{}", escape(&request));
+            let proofs: Proofs = common.admin().get(&path).await?;
+            show::print(true, &proofs, |_| String::new())
+        }
+        Command::Key => field("/v1/audit/key", "public_key", common).await,
+        Command::Texts { request } => {
+            let path = format!("/v1/audit/texts/{}", escape(&request));
+            let texts: Texts = common.admin().get(&path).await?;
+            show::print(common.json, &texts, |Texts { request, answers }| {
+                let answers = answers.iter().map(|answer| format!("answer:  {answer}\n"));
+                // Both are JSON, in which control characters only stand between values.
+                format!("request: {}\n", request.replace(char::is_control, " "))
+                    + &answers.collect::<String>()
+            })
+        }
+        Command::Digest { file, tenant } => {
+            let (sha256, _) =
+                blob::hash_file(&file).with_context(|| format!("read {}", file.display()))?;
+            field(
+                &format!("/v1/audit/digest?tenant={tenant}&sha256={sha256}"),
+                "digest",
+                common,
+            )
+            .await
+        }
+        Command::Hold {
+            name,
+            reason,
+            since,
+        } => {
+            let (path, body) = (
+                format!("/v1/audit/holds/{name}"),
+                json!({"reason": reason, "since": since}),
+            );
+            let hold: LegalHold = common.admin().put(&path, &body).await?;
+            show::print(common.json, &hold, |hold| holds(std::slice::from_ref(hold)))
+        }
+        Command::Holds => {
+            let all: Holds = common
+                .admin()
+                .get(&common.listing("/v1/audit/holds"))
+                .await?;
+            show::print(common.json, &all, |all| holds(&all.holds))
+        }
+        Command::Release { name } => {
+            let released: Value = common
+                .admin()
+                .delete(&format!("/v1/audit/holds/{name}"))
+                .await?;
+            show::print(common.json, &released, |_| format!("released {name}\n"))
+        }
+    }
+}
+
+async fn search(filter: &Filter, limit: usize, common: &Common) -> anyhow::Result<()> {
+    let (mut records, mut next) = (Vec::new(), Some(Position::END));
+    while let Some(before) = next.filter(|_| records.len() < limit) {
+        let count = (limit - records.len()).min(PAGE_LIMIT as usize);
+        let page = filter
+            .page(&format!("before={before}&limit={count}"), common)
+            .await?;
+        next = page.next();
+        records.extend(page.records);
+    }
+    const HEADERS: [&str; 7] = [
+        "TIME (UTC)",
+        "EVENT",
+        "REQUEST",
+        "PROJECT",
+        "KEY",
+        "STATUS",
+        "SUMMARY",
+    ];
+    show::print(common.json, &json!({"records": records}), |_| {
+        show::table(&HEADERS, &records.iter().map(row).collect::<Vec<_>>())
+    })
+}
+
+async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<()> {
+    use std::io::Write;
+    let mut page = filter.page(&format!("limit={TAIL}"), common).await?;
+    page.records.reverse();
+    let mut after = page.end;
+    loop {
+        for entry in &page.records {
+            let line = match () {
+                () if is_cef => cef::line(entry),
+                () if common.json => entry.record.get().to_owned(),
+                () => row(entry).join("  "),
+            };
+            // The reader has closed the pipe.
+            if writeln!(std::io::stdout(), "{line}").is_err() {
+                return Ok(());
+            }
+        }
+        if !page.is_full {
+            tokio::time::sleep(POLL).await;
+        }
+        page = filter
+            .page(&format!("after={after}&limit={PAGE_LIMIT}"), common)
+            .await?;
+        after = page.next().unwrap_or(page.end);
+    }
+}
+
+impl Filter {
+    async fn page(&self, place: &str, common: &Common) -> anyhow::Result<Page> {
+        let fields = parameters(&[
+            ("key", &self.key),
+            ("project", &self.project),
+            ("status", &self.status),
+            ("request", &self.request),
+            ("event", &self.event),
+            ("site", &self.site),
+        ]);
+        let path = format!(
+            "/v1/audit/records?{}{fields}{place}",
+            self.period.parameters()
+        );
+        common.admin().get(&common.listing(&path)).await
+    }
+}
+
+impl Period {
+    fn parameters(&self) -> String {
+        parameters(&[("since", &self.since), ("until", &self.until)])
+    }
+}
+
+/// Writes those that are set as part of a query, each followed by `&`.
+fn parameters(fields: &[(&str, &Option<String>)]) -> String {
+    let write = |(name, value): &(&str, &Option<String>)| {
+        Some(format!("{name}={}&", escape(value.as_ref()?)))
+    };
+    fields.iter().filter_map(write).collect()
+}
+
+/// Prints the only field of an answer.
+async fn field(path: &str, name: &str, common: &Common) -> anyhow::Result<()> {
+    let answer: Value = common.admin().get(path).await?;
+    show::print(common.json, &answer, |answer| {
+        format!("{}\n", answer[name].as_str().unwrap_or_default())
+    })
+}
+
+fn row(entry: &Entry) -> Vec<String> {
+    vec![
+        show::time(entry.at_ms),
+        entry.event.clone(),
+        show::or_dash(entry.request),
+        show::or_dash(entry.project.as_ref()),
+        show::or_dash(entry.key.as_ref()),
+        show::or_dash(entry.status),
+        match entry.address {
+            Some(address) => format!("{}, from {address}", entry.summary),
+            None => entry.summary.clone(),
+        },
+    ]
+}
+
+fn holds(holds: &[LegalHold]) -> String {
+    let row = |hold: &LegalHold| {
+        let since = (hold.since_ms > 0).then(|| show::time(hold.since_ms));
+        vec![
+            hold.name.to_string(),
+            show::or_dash(since),
+            hold.reason.clone(),
+        ]
+    };
+    show::table(
+        &["HOLD", "SINCE (UTC)", "REASON"],
+        &holds.iter().map(row).collect::<Vec<_>>(),
+    )
+}

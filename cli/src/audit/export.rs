@@ -1,0 +1,143 @@
+//! `izar audit export` and `izar audit verify`.
+
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use futures_util::TryStreamExt;
+use http_body_util::BodyExt;
+use izar_common::id::Hash;
+use izar_controller::audit::export::{self, Trail};
+use izar_controller::audit::proof::Proofs;
+use izar_controller::audit::verify::{self, Report, TrailReport};
+use serde_json::json;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use super::Period;
+use crate::{Common, show};
+
+const BUFFER_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Args)]
+pub struct Options {
+    /// A new or empty folder
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+    // The export has whole segments, so it can begin earlier and end later.
+    #[command(flatten)]
+    period: Period,
+    /// Also write the records in the Common Event Format
+    #[arg(long)]
+    cef: bool,
+}
+
+pub async fn run(Options { to, period, cef }: Options, common: &Common) -> anyhow::Result<()> {
+    let name = to.display().to_string();
+    let listing = std::fs::create_dir_all(&to).and_then(|()| std::fs::read_dir(&to));
+    let is_empty = listing
+        .with_context(|| format!("create {name}"))?
+        .next()
+        .is_none();
+    ensure!(is_empty, "{name} is not empty");
+
+    let path = common.listing(&format!("/v1/audit/export?{}", period.parameters()));
+    let body = common.admin().open(&path).await?.into_data_stream();
+    let stream = SyncIoBridge::new(StreamReader::new(body.map_err(std::io::Error::other)));
+    let receive = move || export::receive(BufReader::with_capacity(BUFFER_BYTES, stream), &to, cef);
+    let manifest = tokio::task::spawn_blocking(receive).await?;
+    let manifest = manifest.with_context(|| format!("the export in {name} is incomplete"))?;
+    show::print(common.json, &manifest, |manifest| {
+        let describe = |(trail, Trail { runs, .. }): (&String, &Trail)| {
+            let records: u64 = runs.iter().map(|(first, last)| last + 1 - first).sum();
+            format!("wrote {records} records to {name}/{trail}.jsonl\n")
+        };
+        manifest.trails.iter().map(describe).collect()
+    })
+}
+
+pub fn verify(path: &Path, trusted: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
+    if !path.is_dir() {
+        return verify_proofs(path, trusted, as_json);
+    }
+    let report = verify::export(path, trusted)?;
+    let is_intact = report.trails.iter().all(|trail| trail.faults.is_empty());
+    show::print(as_json, &report, |report| {
+        let mut text = describe(report);
+        if is_intact {
+            text += &format!(
+                "the export of {} UTC is intact\n",
+                show::time(report.created_ms)
+            );
+            text += &signer(report.public_key, trusted);
+        }
+        text
+    })?;
+    ensure!(is_intact, "the export is not intact");
+    Ok(())
+}
+
+fn verify_proofs(path: &Path, trusted: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
+    let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
+    let Proofs { public_key, proofs } =
+        read().with_context(|| format!("read the proof {}", path.display()))?;
+    ensure!(!proofs.is_empty(), "{} proves nothing", path.display());
+    let public_key = trusted.unwrap_or(public_key);
+    let records = proofs.iter().map(|proof| proof.verify(public_key));
+    let records = records.collect::<Result<Vec<_>, _>>()?;
+    show::print(
+        as_json,
+        &json!({"public_key": public_key, "records": records}),
+        |_| {
+            let lines = records.iter().map(|record| {
+                let time = show::time(record.at.ms());
+                format!(
+                    "record {} of site {}, from {time} UTC, is genuine\n",
+                    record.seq, record.site
+                )
+            });
+            lines.collect::<String>() + &signer(public_key, trusted)
+        },
+    )
+}
+
+fn describe(report: &Report) -> String {
+    let row = |trail: &TrailReport| {
+        vec![
+            trail.name.clone(),
+            format!("{} to {}", trail.first, trail.last),
+            show::or_dash(
+                trail
+                    .checkpointed
+                    .map(|(first, last)| format!("{first} to {last}")),
+            ),
+            show::time(trail.first_ms),
+            show::time(trail.last_ms),
+        ]
+    };
+    let rows: Vec<_> = report.trails.iter().map(row).collect();
+    let mut text = show::table(
+        &[
+            "TRAIL",
+            "RECORDS",
+            "SIGNED WHEN WRITTEN",
+            "FROM (UTC)",
+            "TO",
+        ],
+        &rows,
+    );
+    for TrailReport { name, faults, .. } in &report.trails {
+        text.extend(faults.iter().map(|fault| format!("{name}: {fault}\n")));
+    }
+    text
+}
+
+/// Whoever can change an export can also sign it with a key of their own.
+fn signer(public_key: Hash, trusted: Option<Hash>) -> String {
+    match trusted {
+        Some(_) => String::new(),
+        None => format!(
+            "this holds only if {public_key} is the cluster's key; compare it, or pass --key\n"
+        ),
+    }
+}

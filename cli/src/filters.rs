@@ -1,0 +1,116 @@
+//! `izar filters`: the word lists of projects.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, anyhow};
+use clap::Subcommand;
+use izar_controller::control::filters::{Filters, Summary};
+use izar_controller::filter::{Findings, Hit, List, Screen, Side, Syntax};
+use izar_controller::state::filters::Filter;
+use serde_json::{Value, json};
+
+use crate::admin::escape;
+use crate::{Common, show};
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Give a project a word list, or replace its list; running answers keep the old one
+    Set { project: String, file: PathBuf },
+    /// List the projects that have a word list
+    List,
+    /// Print a project's word list
+    Show { project: String },
+    /// Remove a project's word list
+    Remove { project: String },
+    /// Check a word list and show what it does to a text; needs no cluster
+    Test { file: PathBuf, text: Option<String> },
+}
+
+pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
+    let path = |project: &str| format!("/v1/filters/{}", escape(project));
+    match command {
+        Command::Set { project, file } => {
+            let body = json!({ "text": read(&file)?.0 });
+            let summary: Summary = common.admin().put(&path(&project), &body).await?;
+            show::print(common.json, &summary, |one| {
+                table(std::slice::from_ref(one))
+            })
+        }
+        Command::List => {
+            let all: Filters = common.admin().get(&common.listing("/v1/filters")).await?;
+            show::print(common.json, &all, |all| table(&all.filters))
+        }
+        Command::Show { project } => {
+            let filter: Filter = common.admin().get(&common.listing(&path(&project))).await?;
+            show::print(common.json, &filter, |filter| filter.text.to_string())
+        }
+        Command::Remove { project } => {
+            let removed: Value = common.admin().delete(&path(&project)).await?;
+            show::print(common.json, &removed, |_| {
+                format!("removed the word list of {project}\n")
+            })
+        }
+        Command::Test { file, text } => test(read(&file)?.1, text, common),
+    }
+}
+
+/// Reads and checks a list.
+pub fn read(file: &Path) -> anyhow::Result<(String, Arc<List>)> {
+    let name = file.display();
+    let bytes = std::fs::read(file).with_context(|| format!("read {name}"))?;
+    let text = String::from_utf8(bytes).map_err(|_| {
+        anyhow!("{name} is not UTF-8; convert it, for example with `iconv -f GB18030 -t UTF-8`")
+    })?;
+    let list = List::parse(&text)
+        .map_err(|mistakes| anyhow!("{name} is not a valid word list:\n{mistakes}"))?;
+    Ok((text, list.into()))
+}
+
+fn test(list: Arc<List>, text: Option<String>, common: &Common) -> anyhow::Result<()> {
+    let mut report = json!({ "terms": list.count() });
+    let mut rows = Vec::new();
+    for (name, side) in [("input", Side::Input), ("output", Side::Output)] {
+        let Some(text) = &text else { break };
+        let mut findings = Findings::default();
+        let passed = Screen::new(list.clone(), side, Syntax::Plain).check(text, &mut findings);
+        let stop = findings.stop(&list).map(|category| category.verdict);
+        // No part of a prompt that is stopped reaches the model.
+        let passed = if stop.is_some() && side == Side::Input {
+            ""
+        } else {
+            &passed
+        };
+        let hits = findings.hits(&list);
+        report[name] = json!({ "passed": passed, "hits": hits, "stop": stop });
+        rows.push(vec![name.to_owned(), describe(&hits), passed.to_owned()]);
+    }
+    show::print(common.json, &report, |_| match text {
+        Some(_) => show::table(&["AS", "FOUND", "WHAT PASSES"], &rows),
+        None => format!("the list is valid; terms: {}\n", list.count()),
+    })
+}
+
+/// Lists categories with their verdicts and counts.
+pub fn describe(hits: &[Hit]) -> String {
+    match hits {
+        [] => "nothing".to_owned(),
+        _ => hits
+            .iter()
+            .map(Hit::to_string)
+            .collect::<Vec<_>>()
+            .join(", "),
+    }
+}
+
+fn table(filters: &[Summary]) -> String {
+    let row = |filter: &Summary| {
+        vec![
+            filter.project.to_string(),
+            show::short(&filter.version),
+            show::bytes(filter.bytes),
+        ]
+    };
+    let rows: Vec<_> = filters.iter().map(row).collect();
+    show::table(&["PROJECT", "VERSION", "SIZE"], &rows)
+}

@@ -1,0 +1,62 @@
+//! The keys of the audit trail: one signs it (Ed25519), and one makes the digests of prompts and answers.
+//!
+//! Both derive from the master key, so they are the same at both sites and after a restore.
+
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use serde::{Deserialize, Serialize};
+
+use super::{MasterKey, Pepper};
+use crate::id::{Hash, TenantId};
+
+/// The secret keys.
+#[derive(Debug)]
+pub struct AuditKey {
+    signing: Ed25519KeyPair,
+    digests: Pepper,
+}
+
+/// An Ed25519 signature as its two halves, R and S.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signature([Hash; 2]);
+
+impl AuditKey {
+    pub fn new(master: &MasterKey) -> Self {
+        let derived = |purpose: &[u8]| bytes(master.derived(&[purpose]).as_ref()).0;
+        Self {
+            signing: Ed25519KeyPair::from_seed_unchecked(&derived(b"audit signatures"))
+                .expect("any 32 bytes are a seed"),
+            digests: Pepper::from_bytes(derived(b"audit digests")),
+        }
+    }
+
+    pub fn public(&self) -> Hash {
+        bytes(self.signing.public_key().as_ref())
+    }
+
+    pub fn sign(&self, message: &str) -> Signature {
+        let signature = self.signing.sign(message.as_bytes());
+        let (r, s) = signature.as_ref().split_at(32);
+        Signature([r, s].map(bytes))
+    }
+
+    /// Turns the SHA-256 of a text into a digest that is useless for guessing the text, and differs
+    /// between tenants.
+    pub fn digest(&self, tenant: &TenantId, sha256: Hash) -> Hash {
+        self.digests
+            .keyed_hash_of(&[tenant.as_str().as_bytes(), &sha256.0])
+    }
+}
+
+impl Signature {
+    /// Whether the owner of the `public` key has signed `message`.
+    pub fn signs(&self, message: &str, public: Hash) -> bool {
+        let signature = self.0.map(|half| half.0);
+        UnparsedPublicKey::new(&ED25519, public.0)
+            .verify(message.as_bytes(), signature.as_flattened())
+            .is_ok()
+    }
+}
+
+fn bytes(slice: &[u8]) -> Hash {
+    Hash(slice.try_into().expect("it has 32 bytes"))
+}

@@ -1,0 +1,169 @@
+//! Seals a large file so that any range of it can be read without the rest, as tensors are.
+//!
+//! ```text
+//! file: magic 8 | salt 16 | chunk …        chunk: ciphertext 32 KiB (the last one less) | tag 16
+//! ```
+//! Keys and nonces are those of `stream`, so changed, moved and missing chunks are detected. Unlike
+//! there, all chunks have one size, and their positions can be computed.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::FileExt;
+
+use ring::aead;
+
+use super::stream::{Broken, nonce};
+use super::{DataKey, TAG_BYTES, random};
+
+const MAGIC: &[u8; 8] = b"izarsf01";
+const HEADER_BYTES: usize = MAGIC.len() + 16;
+/// Small enough to decrypt one for a single row of a table, large enough that system calls do not count.
+const CHUNK_BYTES: u64 = 32 << 10;
+const STORED_BYTES: u64 = CHUNK_BYTES + TAG_BYTES as u64;
+const PURPOSE: &str = "file";
+
+/// A sealed file that is open for reading.
+#[derive(Debug)]
+pub struct SealedFile {
+    file: File,
+    key: aead::LessSafeKey,
+    /// The length of its plain content.
+    pub bytes: u64,
+}
+
+/// Seals exactly `bytes` bytes of `plain`.
+pub fn seal(
+    key: &DataKey,
+    plain: &mut impl Read,
+    bytes: u64,
+    out: &mut impl Write,
+) -> io::Result<()> {
+    let header = [&MAGIC[..], &random::<16>()].concat();
+    out.write_all(&header)?;
+    let (key, last) = (key.cipher().stream_key(PURPOSE, &header), last_chunk(bytes));
+    let mut chunk = Vec::new();
+    for number in 0..=last {
+        chunk.resize(CHUNK_BYTES.min(bytes - number * CHUNK_BYTES) as usize, 0);
+        plain.read_exact(&mut chunk)?;
+        key.seal_in_place_append_tag(
+            nonce(number, number == last),
+            aead::Aad::empty(),
+            &mut chunk,
+        )
+        .expect("a chunk is shorter than AES-GCM's 64 GiB");
+        out.write_all(&chunk)?;
+    }
+    Ok(())
+}
+
+impl SealedFile {
+    /// Fails if the key is wrong or the file is truncated.
+    pub fn open(file: File, key: &DataKey) -> io::Result<Self> {
+        let mut header = [0; HEADER_BYTES];
+        file.read_exact_at(&mut header, 0)?;
+        let stored = file.metadata()?.len().saturating_sub(HEADER_BYTES as u64);
+        let sealed = Self {
+            key: key.cipher().stream_key(PURPOSE, &header),
+            bytes: stored.saturating_sub(stored.div_ceil(STORED_BYTES) * TAG_BYTES as u64),
+            file,
+        };
+        sealed.chunk(last_chunk(sealed.bytes), &mut [0; STORED_BYTES as usize])?;
+        Ok(sealed)
+    }
+
+    /// Decrypts a range. Every byte that it returns has been authenticated.
+    pub fn read(&self, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
+        if offset.checked_add(bytes).is_none_or(|end| end > self.bytes) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        // Chunks are decrypted where they belong; each overwrites the tag of the one before.
+        let (mut plain, mut filled) = (vec![0; (bytes + STORED_BYTES) as usize], 0);
+        while filled < bytes {
+            let (at, rest) = (offset + filled, &mut plain[filled as usize..]);
+            let (length, skipped) = (self.chunk(at / CHUNK_BYTES, rest)?, at % CHUNK_BYTES);
+            if skipped > 0 {
+                rest.copy_within(skipped as usize..length as usize, 0);
+            }
+            filled += length - skipped;
+        }
+        plain.truncate(bytes as usize);
+        Ok(plain)
+    }
+
+    /// The file, and where in it a plain offset is stored.
+    pub(crate) fn locate(&self, offset: u64) -> (&File, u64, u64) {
+        let at = HEADER_BYTES as u64 + offset / CHUNK_BYTES * STORED_BYTES;
+        (&self.file, at, STORED_BYTES)
+    }
+
+    /// Decrypts a chunk to the beginning of `into`; returns its length.
+    fn chunk(&self, number: u64, into: &mut [u8]) -> io::Result<u64> {
+        let length = CHUNK_BYTES.min(self.bytes - number * CHUNK_BYTES);
+        let stored = &mut into[..length as usize + TAG_BYTES];
+        self.file
+            .read_exact_at(stored, self.locate(number * CHUNK_BYTES).1)?;
+        let nonce = nonce(number, number == last_chunk(self.bytes));
+        match self.key.open_in_place(nonce, aead::Aad::empty(), stored) {
+            Ok(_) => Ok(length),
+            Err(_) => Err(Broken::Damaged(number).into()),
+        }
+    }
+}
+
+fn last_chunk(bytes: u64) -> u64 {
+    bytes.saturating_sub(1) / CHUNK_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sealed(key: &DataKey, plain: &[u8]) -> Vec<u8> {
+        let mut sealed = Vec::new();
+        seal(key, &mut &plain[..], plain.len() as u64, &mut sealed).unwrap();
+        sealed
+    }
+
+    fn open(key: &DataKey, sealed: &[u8]) -> io::Result<SealedFile> {
+        let mut file = tempfile::tempfile()?;
+        file.write_all(sealed)?;
+        SealedFile::open(file, key)
+    }
+
+    #[test]
+    fn every_range_reads_as_it_was_written() {
+        let (key, chunk) = (DataKey::generate(), CHUNK_BYTES);
+        let edges = [0, 1, chunk - 1, chunk, chunk + 1, 2 * chunk, 3 * chunk + 7];
+        for length in edges {
+            let plain: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
+            let file = open(&key, &sealed(&key, &plain)).unwrap();
+            assert_eq!(file.bytes, length);
+            for (from, to) in edges.iter().flat_map(|from| edges.map(|to| (*from, to))) {
+                if from <= to {
+                    let read = file.read(from, to - from).ok();
+                    assert_eq!(read.as_deref(), plain.get(from as usize..to as usize));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_wrong_key_and_changed_moved_or_missing_chunks_are_refused() {
+        let (key, size) = (DataKey::generate(), STORED_BYTES as usize);
+        let good = sealed(&key, &vec![7; 3 * CHUNK_BYTES as usize]);
+        let is_refused = |key, sealed: &[u8]| {
+            let read = open(key, sealed).and_then(|file| file.read(0, file.bytes));
+            read.is_err()
+        };
+        assert!(!is_refused(&key, &good));
+        let other = DataKey::generate();
+        assert!(is_refused(&other, &good));
+        for length in [0, HEADER_BYTES, HEADER_BYTES + 5, good.len() - size] {
+            assert!(is_refused(&key, &good[..length]), "{length}");
+        }
+        let (mut changed, mut moved) = (good.clone(), good);
+        changed[size] ^= 1;
+        moved[HEADER_BYTES..][..2 * size].rotate_left(size);
+        assert!(is_refused(&key, &changed) && is_refused(&key, &moved));
+    }
+}

@@ -1,0 +1,123 @@
+//! The word filter: finds the terms of a project's list in prompts and answers.
+//!
+//! `list` reads a list, `fold` decides which characters count as the same, `terms` searches, and
+//! `screen` applies the verdicts to a text that arrives in pieces. Pure. The filter compares words
+//! and knows nothing about their meaning.
+
+mod fold;
+mod list;
+mod screen;
+mod terms;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+pub use list::{LIST_BYTES, List, Mistakes};
+pub use screen::Screen;
+
+/// What happens to a text that contains a term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// The term is only counted.
+    Flag,
+    /// Its letters are replaced by `*`.
+    Mask,
+    /// A prompt is rejected with an error, and an answer ends before the term.
+    Block,
+    /// Like `Block`, but the client gets the category's reply as the answer or as the end of it.
+    Refuse,
+}
+
+/// Whether a text goes to the model or comes from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Side {
+    Input,
+    Output,
+}
+
+/// How a text is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Syntax {
+    Plain,
+    /// An escape such as `\u00e9` counts as the character that it stands for.
+    Json,
+}
+
+/// Terms with the same verdict.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Category {
+    pub name: String,
+    pub verdict: Verdict,
+    /// `None`: both sides.
+    pub side: Option<Side>,
+    /// What the client reads if the verdict is `Refuse`.
+    pub reply: String,
+}
+
+/// How often the terms of a category were found. Records never say which terms.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hit {
+    pub category: String,
+    pub verdict: Verdict,
+    pub count: u32,
+}
+
+/// What was found in the texts of a prompt or an answer. Categories are known by their place in the
+/// list.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Findings {
+    counts: BTreeMap<usize, u32>,
+    stop: Option<usize>,
+}
+
+impl Findings {
+    /// The category that has blocked or refused the text, if any.
+    pub fn stop<'a>(&self, list: &'a List) -> Option<&'a Category> {
+        self.stop.map(|category| &list.categories()[category])
+    }
+
+    /// Adds the counts of another choice of the same answer.
+    pub fn add(&mut self, other: &Self) {
+        for (category, count) in &other.counts {
+            *self.counts.entry(*category).or_default() += count;
+        }
+    }
+
+    pub fn hits(&self, list: &List) -> Vec<Hit> {
+        let hit = |(category, count): (&usize, &u32)| {
+            let Category { name, verdict, .. } = &list.categories()[*category];
+            Hit {
+                category: name.clone(),
+                verdict: *verdict,
+                count: *count,
+            }
+        };
+        self.counts.iter().map(hit).collect()
+    }
+}
+
+impl Verdict {
+    const ALL: [Self; 4] = [Self::Flag, Self::Mask, Self::Block, Self::Refuse];
+
+    /// Its name in lists and metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Flag => "flag",
+            Self::Mask => "mask",
+            Self::Block => "block",
+            Self::Refuse => "refuse",
+        }
+    }
+}
+
+impl std::fmt::Display for Hit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let verdict = self.verdict.as_str();
+        write!(f, "{} ({verdict}, {})", self.category, self.count)
+    }
+}
+
+#[cfg(test)]
+mod tests;

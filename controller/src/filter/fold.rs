@@ -1,0 +1,128 @@
+//! Folds the many ways to write a character into one, so that a term is found in all of them.
+//!
+//! The steps are: compatibility decomposition (NFKD: widths, ligatures, circles, styles), case,
+//! and traditional to simplified Chinese (OpenCC's table). Each character is folded by itself, so
+//! the result does not depend on where a stream is cut. Results are kept in tables of 256
+//! characters, which are built when they are first needed.
+
+use std::collections::HashMap;
+use std::sync::{LazyLock, OnceLock};
+
+use hanconv::RawDictionary;
+use icu_normalizer::DecomposingNormalizerBorrowed;
+use icu_properties::props::{DefaultIgnorableCodePoint, GeneralCategory, Script};
+use icu_properties::{CodePointMapData, CodePointSetData};
+
+const PAGE: usize = 256;
+const PAGES: usize = (char::MAX as usize + 1) / PAGE;
+
+/// A part of a folded character. Invisible characters and accents have none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    /// A digit, or a letter of a script that puts spaces between words. A term never begins or ends
+    /// between two of them.
+    Spaced(char),
+    /// A letter of any other script, such as Chinese.
+    Unspaced(char),
+    /// Space, punctuation or a symbol. It ends a word, but is ignored inside a term.
+    Separator,
+}
+
+type Page = [Box<[Part]>; PAGE];
+
+/// The parts of a character: one for most, several for `ﬁ`.
+#[inline]
+pub fn fold(c: char) -> &'static [Part] {
+    static TABLES: [OnceLock<Box<Page>>; PAGES] = [const { OnceLock::new() }; PAGES];
+    let (page, place) = (c as usize / PAGE, c as usize % PAGE);
+    &TABLES[page].get_or_init(|| build(page))[place]
+}
+
+/// The letters of a term.
+pub fn letters(term: &str) -> Vec<char> {
+    let letter = |part: &Part| match part {
+        Part::Spaced(c) | Part::Unspaced(c) => Some(*c),
+        Part::Separator => None,
+    };
+    term.chars().flat_map(fold).filter_map(letter).collect()
+}
+
+fn build(page: usize) -> Box<Page> {
+    Box::new(std::array::from_fn(|place| {
+        char::from_u32((page * PAGE + place) as u32).map_or_else(Box::default, parts)
+    }))
+}
+
+fn parts(c: char) -> Box<[Part]> {
+    // Decomposed, a Korean syllable would match the beginning of other syllables.
+    if ('가'..='힣').contains(&c) {
+        return [Part::Unspaced(c)].into();
+    }
+    if is_invisible(c) {
+        return Box::default();
+    }
+    let decomposed = DecomposingNormalizerBorrowed::new_nfkd().normalize_iter([c].into_iter());
+    // Going through upper case turns `ß` into `ss`, and a final `ς` into `σ`.
+    decomposed
+        .flat_map(char::to_lowercase)
+        .flat_map(char::to_uppercase)
+        .flat_map(char::to_lowercase)
+        .filter_map(part)
+        .collect()
+}
+
+fn part(c: char) -> Option<Part> {
+    let script = CodePointMapData::<Script>::new().get(c);
+    let is_mark = matches!(
+        CodePointMapData::<GeneralCategory>::new().get(c),
+        GeneralCategory::NonspacingMark | GeneralCategory::EnclosingMark
+    );
+    match c {
+        // These make `が` from `か`, which is another sound and not an accent.
+        '\u{3099}' | '\u{309a}' => Some(Part::Unspaced(c)),
+        _ if is_mark && !c.is_alphabetic() => None,
+        _ if !c.is_alphanumeric() => Some(Part::Separator),
+        '0'..='9' => Some(Part::Spaced(c)),
+        _ if [Script::Latin, Script::Greek, Script::Cyrillic].contains(&script) => {
+            Some(Part::Spaced(c))
+        }
+        _ => Some(Part::Unspaced(simplified(c))),
+    }
+}
+
+fn is_invisible(c: char) -> bool {
+    CodePointSetData::new::<DefaultIgnorableCodePoint>().contains(c)
+}
+
+fn simplified(c: char) -> char {
+    static TABLE: LazyLock<HashMap<char, char>> = LazyLock::new(|| {
+        let pair = |(from, to): (&str, &str)| from.parse().ok().zip(to.parse().ok());
+        RawDictionary::TSCharacters
+            .iter()
+            .filter_map(pair)
+            .collect()
+    });
+    // The table is not closed: it turns `薴` into `苧`, and `苧` into `苎`.
+    let step = |c: char| TABLE.get(&c).copied().unwrap_or(c);
+    step(step(c))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folding_a_folded_letter_changes_nothing() {
+        for c in ('\0'..='\u{ffff}').chain('\u{1d400}'..='\u{1d7ff}') {
+            let once = letters(&c.to_string());
+            assert_eq!(letters(&String::from_iter(&once)), once, "{c:?}");
+        }
+    }
+
+    #[test]
+    fn different_letters_stay_different() {
+        for (a, b) in [("が", "か"), ("각", "가"), ("กิน", "กน"), ("1", "l")] {
+            assert_ne!(letters(a), letters(b));
+        }
+    }
+}
