@@ -89,6 +89,14 @@ class Mistakes(Sites):
         self.kill(B)
         until(lambda: self.controllers()[B]["pid"] != old and self.partner(B))
 
+    def test_a_row_that_was_never_sent_is_found_by_the_digests_and_repaired(self):
+        original = self.config(B).read_text()
+        self.addCleanup(self.restart_b, original)
+        self.restart_b(original.replace("drills = true", "drills = true\ncompare_s = 2"))
+        self.settle()
+        self.assertEqual(self.izar("sites drill --fault row")["differing"], 1)
+        self.assertGreater(self.partner(B)["repairs"], 0)
+
     def test_two_sites_need_two_names(self):
         wrong = self.folder / "wrong.toml"
         wrong.write_text(self.config(B).read_text().replace('site = "b"', 'site = "a"'))

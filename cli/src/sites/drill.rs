@@ -1,5 +1,6 @@
 //! `izar sites drill`: streams answers from both sites while the other site is stopped or disconnected,
 //! and reports what clients noticed, what would have been lost, and how long the sites took to agree again.
+//! With `--fault row`, it reports how long the sites take to find and repair a difference.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -31,11 +32,13 @@ const WARM_UP: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 /// Longest wait for an answer, and for the sites to agree.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// Several rounds of comparisons at the default `compare_s`.
+const REPAIR_WITHIN: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// What fails: the other site's controllers, or the link
-    #[arg(long, default_value = "site", value_parser = ["site", "link"])]
+    /// What fails: the other site's controllers, the link, or the delivery of one row
+    #[arg(long, default_value = "site", value_parser = ["site", "link", "row"])]
     fault: String,
     /// Duration of the fault
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(3..=LONGEST_DRILL_S))]
@@ -86,6 +89,9 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
         .filter(|partner| partner.connected)
         .context("a drill needs two connected sites; see: izar sites")?
         .site;
+    if options.fault == "row" {
+        return lose_row(&admin, common).await;
+    }
     let (count, targets) = targets(&options.target).await?;
     let (probes, is_over) = (RefCell::default(), Cell::new(false));
 
@@ -175,6 +181,37 @@ async fn targets(target: &Target) -> anyhow::Result<(usize, Arc<Targets>)> {
 }
 
 /// Injects the fault. Returns when it began, and the finished turns that this site knew shortly before it ended.
+async fn lose_row(admin: &Admin, common: &Common) -> anyhow::Result<()> {
+    let (order, began) = (json!({"fault": "row", "seconds": 1}), Instant::now());
+    admin.post::<Value>("/v1/sites/drill", &order).await?;
+    let Comparison { differing, .. } = admin.get("/v1/sites/comparison").await?;
+    let repaired = timeout(REPAIR_WITHIN, async {
+        // A comparison reads all shared rows.
+        while admin
+            .get::<Comparison>("/v1/sites/comparison")
+            .await?
+            .differing
+            > 0
+        {
+            sleep(Duration::from_secs(1)).await;
+        }
+        anyhow::Ok(began.elapsed().as_millis() as u64)
+    });
+    let ms = repaired
+        .await
+        .context("the sites still differ; see: izar sites")??;
+    show::print(
+        common.json,
+        &json!({"differing": differing, "repaired_ms": ms}),
+        |_| {
+            format!(
+                "buckets that differed: {differing}; repaired after {}\n",
+                show::duration(ms)
+            )
+        },
+    )
+}
+
 async fn fault(
     admin: &Admin,
     options: &Options,

@@ -1,4 +1,4 @@
-//! Drills: at the partner's request, this site disconnects or stops for some seconds. They need
+//! Drills: at the partner's request, this site disconnects or stops for some seconds, or withholds a row. They need
 //! `partner.drills = true`, and end by themselves.
 
 use std::time::Duration;

@@ -109,6 +109,8 @@ pub enum Fault {
     Link,
     /// The controllers exit abruptly, and serve again when the drill is over.
     Site,
+    /// The site writes a row that has no effect, and never sends it. Only the digests can find that.
+    Row,
 }
 
 /// Why an [`Order`] or a request was refused.
@@ -379,7 +381,10 @@ impl State {
     }
 
     fn plan_drill(&mut self, step: &mut Step, drill: Drill) -> Result<(), Refusal> {
-        self.partner_mut()?.drill = Some(drill);
+        match drill.fault {
+            Fault::Row => self.withhold_row(step),
+            _ => self.partner_mut()?.drill = Some(drill),
+        }
         self.audit(step, Event::DrillPlanned { drill });
         Ok(())
     }

@@ -303,6 +303,13 @@ impl State {
         }
     }
 
+    /// For a drill: writes the tombstone of an alias that never existed, without sending it.
+    pub(super) fn withhold_row(&mut self, step: &mut Step) {
+        let alias =
+            DeploymentId::new(&format!("izar-drill-{}", step.time.0)).expect("a valid name");
+        self.enact(step, Decision::before(&Setting::Alias(alias, None)));
+    }
+
     pub(super) fn merge_decision(&mut self, step: &mut Step, theirs: &Decision) {
         if !Bug::MergedVersionIgnored.is_planted() {
             self.head.version = self.head.version.max(theirs.latest());
