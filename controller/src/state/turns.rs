@@ -504,6 +504,11 @@ impl State {
     /// neither a write nor a worker's time.
     pub fn check_opening(&self, opening: &Opening, at: Hlc) -> Result<(), Rejection> {
         self.check_active(&opening.key)?;
+        // A new leader may begin a background request whose opening it has not applied yet. That must not
+        // count against the quota that the same turn has used.
+        if self.turns.get(&opening.turn).is_some() {
+            return Err(Rejection::TurnExists(opening.turn));
+        }
         if let Some(nonce) = opening.terms.nonce {
             self.nonces.check(nonce, at)?;
         }

@@ -240,6 +240,17 @@ fn a_new_day_has_a_new_quota_and_a_late_clock_does_not_renew_the_old_one() {
 }
 
 #[test]
+fn a_turn_that_is_opened_again_is_not_refused_for_its_own_call() {
+    let mut state = limited(Policy {
+        calls_per_day: Some(1),
+        ..Policy::default()
+    });
+    check(&mut state, open_on(1, 1, None), Ok(()));
+    let exists = Rejection::TurnExists(TurnId(1));
+    check(&mut state, open_on(1, 1, None), Err(exists));
+}
+
+#[test]
 fn resuming_a_turn_never_lowers_its_bill() {
     let mut state = state();
     let tokens = |state: &State| state.spent(&Account::Key(name("k")), Day(1)).tokens();
