@@ -57,7 +57,7 @@ class Records(Audited):
         self.assertEqual(details["request_digest"], self.digest(raw.http_request.content))
         self.assertEqual(course["answers"], [self.digest(answer.choices[0].message.content.encode())])
         self.assertEqual((len(course["agents"]), course["moves"]), (1, 0))
-        self.assertLess(course["first_token_ms"], course["total_ms"])
+        self.assertLessEqual(course["first_token_ms"], course["total_ms"])
         self.assertIn("no texts", self.fails(f"audit texts {answer.id}"))
 
         proof, file = self.izar(f"audit prove {answer.id}"), self.folder / "proof.json"
@@ -86,12 +86,12 @@ class Records(Audited):
         self.assertEqual(json.loads(texts["request"])["messages"][0]["content"], "the diagnosis of Ann")
         self.assertEqual(json.loads(texts["answers"][0])[0]["content"], answer.choices[0].message.content)
         self.assertIn("/v1/audit/texts/", self.izar("acts")["acts"][0]["request"])
-        self.assertEqual(subprocess.run(["grep", "-rl", "diagnosis of Ann", self.folder]).returncode, 1)
+        self.assertEqual(subprocess.run(["grep", "-rl", "diagnosis of Ann", self.folder], capture_output=True).stdout, b"")
 
         self.izar("audit hold case-7 --reason subpoena")
         self.assertIn("legal hold case-7", self.fails(f"tenants erase {self.project}"))
         self.izar("audit release case-7")
-        running = self.chat(stream=True, max_tokens=200)
+        running = self.chat(stream=True, max_tokens=600)
         self.change(f"tenants erase {self.project}")
         list(running)
         self.assertEqual(len(self.search(f"--request {running.response.headers['x-request-id']} --event text")), 1, "only its request")

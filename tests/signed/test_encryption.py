@@ -19,6 +19,13 @@ MODEL = ROOT / "tests/golden/llama"
 SOFTHSM = "/usr/lib/softhsm/libsofthsm2.so"
 
 
+def content(file):
+    """Files and threads of a running cluster can vanish at any time."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        return file.read_bytes()
+    return b""
+
+
 class Models(Projects):
     def answer(self, model):
         def ask():
@@ -37,7 +44,7 @@ class MasterKey(Models):
     def test_an_encrypted_model_answers_like_the_plain_one_and_no_disk_has_its_weights(self):
         def copies():
             sample = (MODEL / "model.safetensors").read_bytes()[-64:]
-            return sum(sample in file.read_bytes() for file in self.folder.rglob("*") if file.is_file())
+            return sum(sample in content(file) for file in self.folder.rglob("*") if file.is_file())
 
         self.assertEqual(self.deploy("sealed")["encrypted_with"], "master key")
         self.deploy("halves", deploying="--split 2")
@@ -96,7 +103,7 @@ class Kms(Models):
     def test_a_call_that_hangs_or_is_killed_costs_only_that_call(self):
         def helpers():
             tasks = pathlib.Path(f"/proc/{self.controllers()[0]['pid']}/task")
-            return [int(pid) for children in tasks.glob("*/children") for pid in children.read_text().split()]
+            return [int(pid) for task in os.listdir(tasks) for pid in content(tasks / task / "children").split()]
 
         command = f"models import {MODEL} --name late --encrypt"
         with contextlib.ExitStack() as stack, ThreadPoolExecutor() as pool:
