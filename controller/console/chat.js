@@ -9,7 +9,7 @@ const SILENCE_MS = 40_000;
 
 /** Returns the box, and a function that tells it the names of deployments. */
 export function chat() {
-  let [messages, running] = [[], null];
+  let [messages, running, frame] = [[], null, null];
   const log = h("div", { class: "log", role: "log" });
   const names = h("datalist", { id: "deployments" });
   const model = h("input", { name: "model", list: "deployments", required: true, autocomplete: "off" });
@@ -35,7 +35,7 @@ export function chat() {
         thought.append(delta.reasoning_content ?? "");
         text.append(delta.content ?? "");
         figures.replaceChildren(...speed);
-        log.scrollTop = log.scrollHeight;
+        scrollDown();
       });
       history.push(question, { role: "assistant", content: text.textContent });
     } catch (error) {
@@ -44,6 +44,12 @@ export function chat() {
       prompt.value ||= values.prompt;
     }
     [running, start.hidden, stop.hidden] = [null, false, true];
+  }
+
+  /** Scrolling lays out the whole answer. Doing that for each of many tokens that arrive at once would freeze the page. */
+  function scrollDown() {
+    cancelAnimationFrame(frame);
+    frame = requestAnimationFrame(() => (log.scrollTop = log.scrollHeight));
   }
 
   function clear() {
