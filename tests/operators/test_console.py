@@ -56,6 +56,9 @@ class Tasks(Browser):
         press(page, "Search")
         expect(page.locator("tbody tr")).to_have_count(1)
         expect(row(page, "research")).to_contain_text("model_not_found")
+        page.get_by_label("Status").fill("")
+        press(page, "Search")
+        expect(row(page, "key_created").locator("summary")).to_have_text(re.compile(r"^key \w+, project (?!.*null)"))
 
     def test_a_change_needs_the_role_and_a_confirmation_and_is_recorded(self):
         auditor = self.open(self.change("keys create --roles audit")["key"])
@@ -120,6 +123,8 @@ class Tasks(Browser):
                 expect(page.locator("nav")).to_contain_text(title)
                 for one in PAGES:
                     self.visit(page, one)
+                    if one == "audit":
+                        expect(page.locator("tbody tr").first).to_be_visible()
                     self.assertEqual(page.evaluate("() => document.documentElement.scrollWidth"), page.viewport_size["width"])
                     self.assertNotRegex(page.inner_text("body"), r"undefined|null|NaN|\[object")
                     self.photograph(page, f"{name}-{one}")

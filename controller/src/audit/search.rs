@@ -7,6 +7,7 @@ use std::str::FromStr;
 use anyhow::Context;
 use izar_common::id::TurnId;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::brief::Brief;
@@ -268,10 +269,29 @@ fn summary(event: &Event) -> String {
         other => {
             let json = serde_json::json!(other);
             let fields = json.as_object().into_iter().flatten().skip(1);
-            let fields: Vec<_> = fields
-                .map(|(name, value)| format!("{name} {value}"))
-                .collect();
-            fields.join(", ")
+            in_words(fields)
         }
     }
+}
+
+/// Lists the fields that are set, also those within others.
+fn in_words<'a>(fields: impl Iterator<Item = (&'a String, &'a Value)>) -> String {
+    fn words(value: &Value) -> String {
+        let within = match value {
+            Value::Null => return String::new(),
+            Value::String(text) => return text.clone(),
+            Value::Bool(_) | Value::Number(_) => return value.to_string(),
+            Value::Object(fields) => in_words(fields.iter()),
+            Value::Array(items) => items.iter().map(words).collect::<Vec<_>>().join(", "),
+        };
+        match within.is_empty() {
+            true => within,
+            false => format!("({within})"),
+        }
+    }
+    let set = fields
+        .map(|(name, value)| (name, words(value)))
+        .filter(|(_, words)| !words.is_empty());
+    let set: Vec<_> = set.map(|(name, words)| format!("{name} {words}")).collect();
+    set.join(", ")
 }
