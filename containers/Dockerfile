@@ -41,18 +41,22 @@ WORKDIR /src
 COPY . .
 RUN containers/compile --features izar-agent/cuda
 
-# The agent compiles its kernels when a worker starts, so it needs NVRTC and the headers (docs/models.md).
+# The agent compiles its kernels when a worker starts, so it needs NVRTC and the headers (docs/gpus.md).
 FROM ${BASE} AS cuda-libraries
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates python3-pip \
-    && pip install --no-cache-dir --target /wheels nvidia-cuda-nvrtc-cu12==12.8.93 nvidia-cuda-runtime-cu12==12.8.90
+    && pip install --no-cache-dir --target /wheels nvidia-cuda-nvrtc-cu12==12.8.93 nvidia-cuda-runtime-cu12==12.8.90 \
+        nvidia-cuda-nvcc-cu12==12.8.93 nvidia-cuda-cccl-cu12==12.8.90 nvidia-nccl-cu12==2.27.3 \
+    && cp -r /wheels/nvidia/cuda_nvcc/include /wheels/nvidia/cuda_cccl/include /wheels/nvidia/cuda_runtime/ \
+    && ln -s libnccl.so.2 /wheels/nvidia/nccl/lib/libnccl.so \
+    && rm -r /wheels/nvidia/cuda_nvcc /wheels/nvidia/cuda_cccl
 
 # NVIDIA's container toolkit adds the driver and NVML when the container starts.
 FROM runtime AS cuda
 COPY --from=cuda-libraries /wheels/nvidia/ /opt/nvidia/
 COPY --from=cuda-programs /src/bin/ /usr/local/bin/
 ENV CUDA_PATH=/opt/nvidia/cuda_runtime \
-    LD_LIBRARY_PATH=/opt/nvidia/cuda_nvrtc/lib \
+    LD_LIBRARY_PATH=/opt/nvidia/cuda_nvrtc/lib:/opt/nvidia/nccl/lib \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility
 
 # The default target.

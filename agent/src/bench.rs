@@ -8,6 +8,7 @@ pub mod arguments;
 pub mod drive;
 pub mod embeddings;
 pub mod engine;
+mod ledger;
 pub mod local;
 pub mod logits;
 mod machine;

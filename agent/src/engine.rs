@@ -67,6 +67,10 @@ pub trait Engine {
     /// Returns a number that grows with each step, and within long ones. It distinguishes a long prompt from an engine that
     /// hangs.
     fn steps(&self) -> u64;
+    /// Returns the memory of a language model's weights in this process, once it is ready.
+    fn weight_bytes(&self) -> usize {
+        0
+    }
 }
 
 /// An engine for a language model.
@@ -77,6 +81,7 @@ pub struct Lm {
     batcher: Option<Batcher>,
     grammars: Grammars,
     max_batch: usize,
+    weight_bytes: usize,
     /// Whether the executor is computing a step.
     stepping: bool,
     steps: u64,
@@ -95,6 +100,7 @@ impl Lm {
             batcher: None,
             grammars,
             max_batch,
+            weight_bytes: 0,
             stepping: false,
             steps: 0,
             watch: (Instant::now(), 0),
@@ -110,7 +116,9 @@ impl Lm {
                 eos,
                 blocks,
                 checkpoints,
+                weight_bytes,
             }) => {
+                self.weight_bytes = weight_bytes;
                 let limits = Limits {
                     context,
                     vocabulary,
@@ -213,6 +221,9 @@ impl Engine for Lm {
     }
     fn steps(&self) -> u64 {
         self.steps
+    }
+    fn weight_bytes(&self) -> usize {
+        self.weight_bytes
     }
 }
 

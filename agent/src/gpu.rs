@@ -429,6 +429,7 @@ fn read_once(inner: &Inner, library: &mut nvml::Library, visible: Option<&str>) 
                             cuda,
                             name: who.name,
                             bus: who.bus,
+                            nvlink: who.nvlink,
                         },
                         reading,
                     )

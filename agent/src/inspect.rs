@@ -14,8 +14,9 @@ use serde::Serialize;
 
 use crate::model::attention::block_bytes;
 use crate::model::config::Config;
+use crate::model::memory::{FORMATS, weight_bytes};
 use crate::model::weights::Source;
-use crate::ops::{CacheFormat, Format, TOKENS};
+use crate::ops::{CacheFormat, TOKENS};
 
 /// The properties of a model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -188,32 +189,10 @@ fn shape(source: &Source, path: &Path) -> Result<Summary, model::Error> {
 }
 
 fn memory(config: &Config) -> Vec<Memory> {
-    let tensors = config.tensors();
-    let bytes = |format: Format, name: &str, shape: &[usize]| match *shape {
-        // Routers, norms and the like stay in f32.
-        [outputs, inputs] if name.ends_with(".weight") && !name.ends_with(".gate.weight") => {
-            match format {
-                Format::Int4 if !name.contains("layers.") => Format::Int8.bytes(outputs, inputs),
-                _ => format.bytes(outputs, inputs),
-            }
-        }
-        _ => 4 * shape.iter().product::<usize>(),
-    };
-    let formats = [
-        (Quant::Int4, Format::Int4),
-        (Quant::Int8, Format::Int8),
-        (Quant::F16, Format::F16),
-        (Quant::F32, Format::F32),
-    ];
-    Vec::from(formats.map(|(quant, format)| {
-        Memory {
-            quant,
-            bytes: tensors
-                .iter()
-                .map(|tensor| bytes(format, &tensor.name, &tensor.shape) as u64)
-                .sum(),
-            fitting_agents: None,
-        }
+    Vec::from(FORMATS.map(|(quant, format)| Memory {
+        quant,
+        bytes: weight_bytes(config, format),
+        fitting_agents: None,
     }))
 }
 

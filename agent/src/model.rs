@@ -16,6 +16,8 @@ pub mod encoder;
 pub mod experts;
 pub mod group;
 pub mod layers;
+mod logits;
+pub mod memory;
 pub mod sparse;
 pub mod v4;
 
@@ -27,9 +29,7 @@ use izar_common::manifest::{Kind, Manifest};
 pub use izar_common::model::{config, gguf, weights};
 use izar_common::prefix::Name;
 use izar_common::seal::DataKey;
-use izar_common::wire::agent::{
-    Activations, CACHE_BYTES, CacheType, Device, EngineOptions, Kernels, Quant,
-};
+use izar_common::wire::agent::{Activations, CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
 use serde::{Deserialize, Serialize};
 
 use crate::ops::cpu::isa::Isa;
@@ -38,10 +38,8 @@ use config::Config;
 use decoder::Decoder;
 use group::Group;
 use layers::Loading;
+pub use logits::Logits;
 use weights::Source;
-
-/// The maximum number of window checkpoints. They take at most a quarter of the cache.
-const CHECKPOINT_LIMIT: u64 = 1024;
 
 /// Counts the layers that this process has begun. A step of a large model takes minutes, and this shows that
 /// it is not hung.
@@ -149,32 +147,6 @@ impl Batch {
     }
 }
 
-/// Logits `[rows, vocabulary]`, with one row for each requested token, in the batch's order.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Logits {
-    values: Vec<f32>,
-    vocabulary: usize,
-}
-
-impl Logits {
-    pub fn new(values: Vec<f32>, vocabulary: usize) -> Self {
-        assert!(
-            vocabulary > 0 && values.len().is_multiple_of(vocabulary),
-            "logits are whole rows"
-        );
-        Self { values, vocabulary }
-    }
-    pub fn rows(&self) -> impl ExactSizeIterator<Item = &[f32]> {
-        self.values.chunks_exact(self.vocabulary)
-    }
-}
-
-impl Drop for Logits {
-    fn drop(&mut self) {
-        ops::cpu::memory::spare(std::mem::take(&mut self.values));
-    }
-}
-
 /// A causal language model with its cache, owned by one thread.
 pub trait CausalLm: Send {
     /// Computes a step: clears and copies blocks of the cache, adds each chunk's tokens to it, and
@@ -199,16 +171,22 @@ pub struct Options {
     pub device: Device,
     /// The format of the weights.
     pub format: Format,
+    /// On a card: whether tensors keep the checkpoint's format if it has kernels, instead of f16.
+    pub is_native: bool,
+    /// On a card: whether large steps use tensor cores, whose results depend on the batch.
+    pub tensor_cores: bool,
     /// The precision of activations for integer weights, if kernels are used.
     pub activations: Activations,
     pub path: ops::Path,
     /// The format of keys and values.
     pub cache: CacheFormat,
-    /// Memory for keys and values, in bytes.
+    /// Memory for keys and values, in bytes. 0 means what is left of an NVIDIA card.
     pub cache_bytes: u64,
     /// Maximum number of tokens in prompt and answer together. 0 means the model's own limit, or
     /// what the cache can hold if that is less.
     pub max_context: usize,
+    /// The most sequences in a step.
+    pub max_batch: usize,
     /// Decides which part of the model this process computes.
     pub group: Group,
 }
@@ -218,11 +196,14 @@ impl Default for Options {
         Self {
             device: Device::Cpu,
             format: Format::Int4,
+            is_native: false,
+            tensor_cores: false,
             activations: Activations::Auto,
             path: ops::Path::Kernels(Isa::best()),
             cache: CacheFormat::F16,
             cache_bytes: CACHE_BYTES,
             max_context: 0,
+            max_batch: 32,
             group: Group::default(),
         }
     }
@@ -231,6 +212,7 @@ impl Default for Options {
 impl Options {
     /// Converts the options of a deployment.
     pub fn of(options: &EngineOptions) -> Result<Self, Error> {
+        options.check().map_err(Error::Options)?;
         let forced = |isa: Isa| match isa.available() {
             true => Ok(ops::Path::Kernels(isa)),
             false => Err(Error::Kernels(isa.name())),
@@ -238,42 +220,43 @@ impl Options {
         Ok(Self {
             device: options.device,
             activations: options.activations,
+            is_native: options.quant == Quant::Native,
+            tensor_cores: options.device != Device::Cpu && options.kernels == Kernels::Auto,
             format: match options.quant {
                 Quant::F32 => Format::F32,
-                Quant::F16 => Format::F16,
+                Quant::F16 | Quant::Native => Format::F16,
                 Quant::Int16 => Format::Int16,
                 Quant::Int8 => Format::Int8,
                 Quant::Int4 => Format::Int4,
             },
             path: match options.kernels {
-                _ if options.device != Device::Cpu => ops::Path::Reference,
                 Kernels::Auto => ops::Path::Kernels(Isa::best()),
                 Kernels::Reference => ops::Path::Reference,
                 Kernels::Portable => forced(Isa::Portable)?,
                 Kernels::Avx2 => forced(Isa::Avx2)?,
                 Kernels::Avx512 => forced(Isa::Avx512)?,
             },
-            cache: match options.cache {
-                CacheType::F16 => CacheFormat::F16,
-                CacheType::F32 => CacheFormat::F32,
-            },
+            cache: options.cache.into(),
             cache_bytes: options.cache_budget(),
             max_context: options.max_context as usize,
+            max_batch: options.max_batch as usize,
             group: Group::default(),
         })
     }
     pub(crate) fn ops(&self) -> Result<Ops, Error> {
-        match self.device {
-            Device::Cpu => Ok(Ops::cpu(self.path)),
-            Device::Cuda(index) => Ops::cuda(index).map_err(Error::Device),
-        }
+        Ops::open(self.device, self.path, self.tensor_cores).map_err(Error::Device)
     }
     /// The sizes of the steps to compute before the first request. Kernels for a card are compiled
     /// when they are first used.
     pub fn warm_up(&self) -> &'static [usize] {
         match self.device {
             Device::Cpu => &[2],
-            Device::Cuda(_) => &[512, 32, 8, 2, 1],
+            // Every graph, smallest first: each keeps pages as large as the largest tensor so far.
+            Device::Cuda(_) => &[
+                1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 24, 32, 48, 64, 96, 128,
+                256, 512,
+            ],
+            Device::Wgpu => &[2, 1],
         }
     }
 }
@@ -309,6 +292,10 @@ pub enum Error {
         context: usize,
         needs: u64,
     },
+    #[error("{0}")]
+    Options(String),
+    #[error("device {device}: {reason}")]
+    Memory { device: Device, reason: String },
     #[error("split: {0}")]
     Split(String),
     #[error("kernels {0}: this processor does not support them; use auto")]
@@ -364,62 +351,31 @@ pub fn load(
 /// Builds the decoder for a configuration. Leaves `eos` empty.
 pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Loaded, Error> {
     let ops = options.ops()?;
-    let window_bytes = config.window_bytes() as u64;
-    let checkpoints = (options.cache_bytes / 4 / window_bytes.max(1)).min(CHECKPOINT_LIMIT);
-    let (context, blocks) = room(config, options, checkpoints * window_bytes)?;
+    let memory::Room {
+        context,
+        blocks,
+        checkpoints,
+    } = memory::room(config, source, options, &ops)?;
     let loading = Loading {
         config,
         source,
         options,
         ops,
         blocks,
+        context,
     };
     Ok(Loaded {
         model: match &config.v4 {
             Some(shape) => Box::new(v4::Decoder::load(&loading, shape)?),
             None => Box::new(Decoder::load(&loading)?),
         },
-        checkpoints: config.v4.is_some().then_some(checkpoints as usize),
+        checkpoints: config.v4.is_some().then_some(checkpoints),
         context,
         vocabulary: config.vocabulary,
         eos: Vec::new(),
         blocks,
         warm_up: options.warm_up(),
     })
-}
-
-/// Returns the most tokens in a sequence, and the number of blocks that fit into the budget.
-fn room(
-    config: &Config,
-    options: &Options,
-    checkpoint_bytes: u64,
-) -> Result<(usize, usize), Error> {
-    let block_bytes = attention::block_bytes(config, options.cache) as u64;
-    let blocks = usize::try_from((options.cache_bytes - checkpoint_bytes) / block_bytes)
-        .unwrap_or(usize::MAX)
-        .min(u32::MAX as usize);
-    let holds = blocks.saturating_mul(TOKENS);
-    let context = match options.max_context {
-        // Without an explicit context length, the cache may limit it.
-        0 => config.context.min(holds),
-        asked => config.context.min(asked),
-    };
-    if context > holds || context < TOKENS.min(config.context) {
-        let context = context.max(TOKENS);
-        let needs = context.div_ceil(TOKENS) as u64 * block_bytes;
-        let needs = if config.v4.is_some() {
-            needs.div_ceil(3) * 4
-        } else {
-            needs
-        };
-        return Err(Error::Cache {
-            budget: options.cache_bytes,
-            holds,
-            context,
-            needs,
-        });
-    }
-    Ok((context, blocks))
 }
 
 #[cfg(test)]

@@ -1,13 +1,15 @@
 //! The operations that models are built from.
 //!
-//! [`Ops`] offers two paths. The kernels in `cpu` are our own, as extensions of Burn's Flex
-//! backend. `reference` uses plain Burn operations and runs on any device; tests compare the
+//! [`Ops`] offers three paths. The kernels in `cpu` and `cuda` are our own, as extensions of Burn's
+//! backends. `reference` uses plain Burn operations and runs on any device; tests compare the
 //! kernels with it. A model consists of [`Linear`] layers and one [`Cache`] per layer, and passes
 //! Burn tensors from one operation to the next. It never needs to know which path it uses.
 
 pub mod cpu;
 pub mod cuda;
 pub mod host;
+pub mod ledger;
+mod linear;
 pub mod probe;
 pub mod reference;
 
@@ -15,12 +17,25 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use burn::tensor::{Device, Tensor, s};
+use izar_common::wire::agent;
 
 pub use cpu::attention::{Grouped, Latent, Span, TOKENS};
 use cpu::isa::Isa;
 use cpu::pack::Packed;
 pub use cpu::pack::{Format, Row};
+pub use linear::{Heads, Input, Linear};
 pub use reference::{tensor, values};
+
+/// Returns from the function with `result` if `ops` has a card.
+macro_rules! on_card {
+    ($ops:expr, $card:ident => $result:expr) => {
+        #[cfg(feature = "gpu")]
+        if let Some($card) = $ops.card() {
+            return $result;
+        }
+    };
+}
+pub(crate) use on_card;
 
 /// The version of the kernels, part of the numerics id. Increase it with every change that affects
 /// results, even in the last bit.
@@ -31,7 +46,7 @@ pub const KERNELS: u32 = 4;
 pub enum Path {
     /// Burn's own operations, f32.
     Reference,
-    /// Our own kernels, on the CPU.
+    /// Our own kernels. Those for cards ignore the instruction set.
     Kernels(Isa),
 }
 
@@ -40,12 +55,24 @@ pub enum Path {
 pub enum CacheFormat {
     F16,
     F32,
+    /// Only on NVIDIA cards.
+    Bf16,
+}
+
+impl From<agent::CacheType> for CacheFormat {
+    fn from(word: agent::CacheType) -> Self {
+        match word {
+            agent::CacheType::F16 => Self::F16,
+            agent::CacheType::F32 => Self::F32,
+            agent::CacheType::Bf16 => Self::Bf16,
+        }
+    }
 }
 
 impl CacheFormat {
     pub fn bytes(self) -> usize {
         match self {
-            Self::F16 => 2,
+            Self::F16 | Self::Bf16 => 2,
             Self::F32 => 4,
         }
     }
@@ -54,8 +81,11 @@ impl CacheFormat {
 /// The operations on one device.
 #[derive(Debug, Clone)]
 pub struct Ops {
+    /// With a `card`, this is the reference, which computes what has no kernel there.
     path: Path,
     device: Device,
+    #[cfg(feature = "gpu")]
+    card: Option<cuda::Card>,
 }
 
 impl Ops {
@@ -64,21 +94,59 @@ impl Ops {
         Self {
             path,
             device: Device::flex(),
+            #[cfg(feature = "gpu")]
+            card: None,
         }
     }
-    /// Computes on a card, with the reference operations.
-    pub fn cuda(index: u16) -> Result<Self, cuda::Error> {
+    /// Computes on any device. Only a card can have `tensor_cores`.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    pub fn open(
+        device: agent::Device,
+        path: Path,
+        tensor_cores: bool,
+    ) -> Result<Self, cuda::Error> {
+        if device == agent::Device::Cpu {
+            return Ok(Self::cpu(path));
+        }
         Ok(Self {
             path: Path::Reference,
-            device: cuda::open(index)?,
+            device: cuda::open(device)?,
+            #[cfg(feature = "gpu")]
+            card: (path != Path::Reference)
+                .then(|| cuda::Card::open(device, tensor_cores))
+                .transpose()?,
         })
+    }
+    /// The card, if its kernels are used.
+    #[cfg(feature = "gpu")]
+    pub fn card(&self) -> Option<&cuda::Card> {
+        self.card.as_ref()
+    }
+    /// Whether the kernels of a card are used.
+    pub fn has_card(&self) -> bool {
+        on_card!(self, _card => true);
+        false
     }
     pub fn device(&self) -> &Device {
         &self.device
     }
 
     pub fn tensor<const D: usize>(&self, values: Vec<f32>, shape: [usize; D]) -> Tensor<D> {
+        on_card!(self, card => card.tensor(values, shape));
         tensor(values, shape, &self.device)
+    }
+
+    /// Returns the rows of `x` with these indexes. A card adds rows until they fill a bucket.
+    pub fn select(&self, x: Tensor<2>, rows: &[usize]) -> Tensor<2> {
+        on_card!(self, card => card.select(x, rows));
+        x.select(0, reference::indices(rows.iter().copied(), &self.device))
+    }
+
+    /// Waits for a result that nobody will read. A card reports a failed kernel only through the
+    /// tensors that depend on it, so without this a cache could stay unwritten unnoticed.
+    pub fn finish(&self, result: Tensor<2>) {
+        on_card!(self, card => card.check(result));
+        drop(result);
     }
 
     /// Creates a linear layer. `row` returns the weights of each output.
@@ -91,6 +159,7 @@ impl Ops {
         bias: Option<Vec<f32>>,
         terms: usize,
     ) -> Linear {
+        on_card!(self, card => Linear::Card(cuda::Matrix::new(card, format, [outputs, inputs], row, bias).into()));
         let packed = Packed::new(format, outputs, inputs, row);
         match self.path {
             Path::Kernels(isa) => Linear::Kernels {
@@ -136,6 +205,12 @@ impl Ops {
         }
     }
 
+    /// Like [`Ops::rms_norm`], for the input of linear layers. A card leaves the work to them.
+    pub fn normed(&self, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Input {
+        on_card!(self, _card => Input { rows: x, norm: Some((weight.clone(), epsilon)) });
+        self.rms_norm(x, weight, epsilon).into()
+    }
+
     /// Computes the gated activation `silu(gate) * up`. `gate_up` is `[rows, 2 * width]`, gates
     /// first.
     pub fn swiglu(&self, gate_up: Tensor<2>) -> Tensor<2> {
@@ -148,6 +223,7 @@ impl Ops {
     /// Shifts and scales each row of `x`, `[rows, width]`, to a mean of 0 and a variance of 1, then
     /// applies the weight and the bias of `norm`.
     pub fn layer_norm(&self, x: Tensor<2>, norm: &LayerNorm) -> Tensor<2> {
+        on_card!(self, card => card.layer_norm(x, norm));
         let LayerNorm {
             weight,
             bias,
@@ -195,24 +271,27 @@ impl Ops {
             frequencies.len(),
         ];
         let rotation = match self.path {
-            Path::Reference => {
+            Path::Reference if !self.has_card() => {
                 let (cos, sin) = (
                     self.tensor(cos.clone(), shape),
                     self.tensor(sin.clone(), shape),
                 );
                 Some(reference::Rotation::new(cos, sin))
             }
-            Path::Kernels(_) => None,
+            _ => None,
         };
         Plan {
             step: Arc::new(cpu::Step { spans, cos, sin }),
             rotation,
+            #[cfg(feature = "gpu")]
+            card: None,
         }
     }
 
     /// Rotates pairs along the last axis of `x`, `[rows, heads, dim]`, by each row's position. With
     /// `neighbours`, the pairs are (0, 1), (2, 3), …; otherwise (i, i + dim / 2).
     pub fn rotate(&self, x: Tensor<3>, plan: &Plan, neighbours: bool) -> Tensor<3> {
+        on_card!(self, card => card.rotate(x, plan.on_card(), neighbours));
         match (&plan.rotation, self.path) {
             (Some(rotation), _) => rotation.apply(x, neighbours),
             (None, Path::Kernels(isa)) => cpu::rotate(isa, x, &plan.step, neighbours),
@@ -220,8 +299,38 @@ impl Ops {
         }
     }
 
+    /// Normalizes and rotates the parts of latent attention. Returns the queries, `[rows, heads,
+    /// width]`, and the new rows of the cache, `[rows, width]`.
+    pub fn join_latent(
+        &self,
+        shape: Latent,
+        parts: LatentParts<'_>,
+        plan: &Plan,
+    ) -> (Tensor<3>, Tensor<2>) {
+        on_card!(self, card => card.join_latent(shape, parts, plan.on_card()));
+        let ([rows, _, query_width], rank) = (parts.queries.dims(), shape.rank);
+        let rotated = shape.width - rank;
+        let latent = self.rms_norm(
+            parts.kv.clone().slice(s![.., 0..rank]),
+            parts.norm,
+            parts.epsilon,
+        );
+        let key = parts.kv.slice(s![.., rank..]).reshape([rows, 1, rotated]);
+        let key = self.rotate(key, plan, parts.neighbours);
+        let turned = parts.queries.slice(s![.., .., query_width - rotated..]);
+        let turned = self.rotate(turned, plan, parts.neighbours);
+        (
+            Tensor::cat(vec![parts.absorbed, turned], 2),
+            Tensor::cat(vec![latent, key.reshape([rows, rotated])], 1),
+        )
+    }
+
     /// Creates the empty cache of a layer with grouped-query attention.
     pub fn grouped_cache(&self, shape: Grouped, format: CacheFormat, blocks: usize) -> Cache {
+        on_card!(self, card => {
+            let width = 2 * shape.kv_heads * shape.dim;
+            Cache::Card(cuda::Cache::new(card, format, blocks, TOKENS, width))
+        });
         match self.path {
             Path::Kernels(_) => {
                 Cache::Kernels(cpu::Cache::grouped(shape, format, blocks, &self.device))
@@ -240,6 +349,7 @@ impl Ops {
     }
     /// Creates the empty cache of a layer with latent attention.
     pub fn latent_cache(&self, shape: Latent, format: CacheFormat, blocks: usize) -> Cache {
+        on_card!(self, card => Cache::Card(cuda::Cache::new(card, format, blocks, TOKENS, shape.width)));
         match self.path {
             Path::Kernels(_) => {
                 Cache::Kernels(cpu::Cache::latent(shape, format, blocks, &self.device))
@@ -272,6 +382,8 @@ impl Ops {
             (Cache::Kernels(cache), Path::Kernels(isa)) => {
                 cpu::grouped(isa, shape, norms, qkv, cache, &plan.step)
             }
+            #[cfg(feature = "gpu")]
+            (Cache::Card(cache), _) => cache.attend_grouped(shape, norms, qkv, plan.on_card()),
             (Cache::Reference(cache), _) => {
                 let rotation = plan
                     .rotation
@@ -332,6 +444,12 @@ impl Ops {
             (Cache::Kernels(cache), Path::Kernels(isa)) => {
                 cpu::latent(isa, shape, queries, new, cache, &plan.step)
             }
+            #[cfg(feature = "gpu")]
+            (Cache::Card(cache), _) => {
+                let keys = &plan.on_card().keys;
+                cache.put(new, keys);
+                cache.attend_latent(shape, queries, keys)
+            }
             (Cache::Reference(cache), _) => {
                 reference::latent(shape, queries, new, cache, &plan.step.spans)
             }
@@ -358,17 +476,39 @@ pub struct HeadNorms {
     pub epsilon: f32,
 }
 
+/// The projections that latent attention starts from.
+pub struct LatentParts<'a> {
+    /// `[rows, heads, dim]`. The last channels of each head are rotated.
+    pub queries: Tensor<3>,
+    /// Their other channels in the latent space, `[rows, heads, rank]`.
+    pub absorbed: Tensor<3>,
+    /// `[rows, width]`: the latent vector, then the part of the key that is rotated.
+    pub kv: Tensor<2>,
+    /// The norm of the latent vector.
+    pub norm: &'a Tensor<1>,
+    pub epsilon: f32,
+    /// See [`Ops::rotate`].
+    pub neighbours: bool,
+}
+
 /// The data that all layers of a step share.
 #[derive(Debug, Clone)]
 pub struct Plan {
     step: Arc<cpu::Step>,
     /// Only on the reference path.
     rotation: Option<reference::Rotation>,
+    #[cfg(feature = "gpu")]
+    card: Option<cuda::Plan>,
 }
 
 impl Plan {
     pub fn spans(&self) -> &[Span] {
         &self.step.spans
+    }
+    /// The step's copy on the card, which [`cuda::Steps`] has made.
+    #[cfg(feature = "gpu")]
+    pub fn on_card(&self) -> &cuda::Plan {
+        self.card.as_ref().expect("the step is on the card")
     }
 }
 
@@ -386,6 +526,8 @@ pub fn span(rows: Range<usize>, start: usize, blocks: Vec<u32>) -> Span {
 pub enum Cache {
     Kernels(cpu::Cache),
     Reference(reference::Cache),
+    #[cfg(feature = "gpu")]
+    Card(cuda::Cache),
 }
 
 impl Cache {
@@ -394,6 +536,8 @@ impl Cache {
         match self {
             Self::Kernels(cache) => cache.clear(blocks),
             Self::Reference(cache) => cache.clear(blocks),
+            #[cfg(feature = "gpu")]
+            Self::Card(cache) => cache.clear(blocks),
         }
     }
     /// Copies whole blocks, given as `(from, to)`.
@@ -401,89 +545,10 @@ impl Cache {
         match self {
             Self::Kernels(cache) => cache.copy(blocks),
             Self::Reference(cache) => cache.copy(blocks),
+            #[cfg(feature = "gpu")]
+            Self::Card(cache) => cache.copy(blocks),
         }
     }
-}
-
-/// A linear layer, `y = x W + b`.
-#[derive(Debug, Clone)]
-pub enum Linear {
-    Kernels {
-        isa: Isa,
-        layer: Arc<cpu::Layer>,
-    },
-    Reference {
-        linear: Box<reference::Linear>,
-        rows: Arc<Packed>,
-    },
-}
-
-impl Linear {
-    /// Applies the layer. `x` is `[rows, inputs]`. Returns `[rows, outputs]`.
-    pub fn forward(&self, x: Tensor<2>) -> Tensor<2> {
-        match self {
-            Self::Kernels { isa, layer } => cpu::linear(*isa, x, None, layer),
-            Self::Reference { linear, .. } => linear.forward(x),
-        }
-    }
-    /// Like [`Linear::forward`], for numbers in host memory.
-    pub fn apply(&self, ops: &Ops, x: &[f32]) -> Vec<f32> {
-        match self {
-            _ if x.is_empty() => Vec::new(),
-            Self::Kernels { isa, layer } => layer.product(*isa, x, None),
-            Self::Reference { linear, rows } => values(
-                linear.forward(ops.tensor(x.to_vec(), [x.len() / rows.inputs(), rows.inputs()])),
-            ),
-        }
-    }
-
-    /// Applies the layer and adds the result to `residual`, `[rows, outputs]`.
-    pub fn forward_onto(&self, x: Tensor<2>, residual: Tensor<2>) -> Tensor<2> {
-        match self {
-            Self::Kernels { isa, layer } => cpu::linear(*isa, x, Some(residual), layer),
-            Self::Reference { linear, .. } => linear.forward(x) + residual,
-        }
-    }
-    /// Looks up rows of the weights, as embeddings. Returns `[indices, inputs]`.
-    pub fn embed(&self, ops: &Ops, indices: impl ExactSizeIterator<Item = usize>) -> Tensor<2> {
-        let weights = match self {
-            Self::Kernels { layer, .. } => &layer.weights,
-            Self::Reference { rows, .. } => rows,
-        };
-        let (count, width) = (indices.len(), weights.inputs());
-        let mut out = vec![0.0; count * width];
-        indices
-            .zip(out.chunks_exact_mut(width))
-            .for_each(|(index, out)| weights.row(index, out));
-        ops.tensor(out, [count, width])
-    }
-    /// The memory of the weights, in bytes.
-    pub fn bytes(&self) -> usize {
-        match self {
-            Self::Kernels { layer, .. } => layer.weights.bytes(),
-            Self::Reference { linear, .. } => linear.bytes(),
-        }
-    }
-}
-
-/// Multiplies the first `inputs` numbers of each head by the head's own weights. `x` is `[rows,
-/// heads, width]`. Returns `[rows, heads, outputs]`.
-pub fn per_head(heads: &[Linear], x: Tensor<3>, inputs: usize) -> Tensor<3> {
-    let packed = heads.iter().map(|head| match head {
-        Linear::Kernels { isa, layer } => Some((*isa, &**layer)),
-        Linear::Reference { .. } => None,
-    });
-    if let Some(packed) = packed.collect::<Option<Vec<_>>>() {
-        return cpu::per_head(&packed, x);
-    }
-    let rows = x.dims()[0];
-    let one = |(head, linear): (usize, &Linear)| {
-        let x = x.clone().slice(s![.., head..head + 1, 0..inputs]);
-        let y = linear.forward(x.reshape([rows, inputs]));
-        let outputs = y.dims()[1];
-        y.reshape([rows, 1, outputs])
-    };
-    Tensor::cat(heads.iter().enumerate().map(one).collect(), 1)
 }
 
 #[cfg(test)]

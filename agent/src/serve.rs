@@ -21,7 +21,7 @@ use izar_common::manifest::{Kind, Manifest};
 use izar_common::model::Error;
 use izar_common::seal::DataKey;
 use izar_common::text::Embedding;
-use izar_common::wire::agent::{Device, EngineOptions, Kernels};
+use izar_common::wire::agent::{Device, EngineOptions, Kernels, Quant};
 use izar_common::wire::worker::{FromWorker, REASON, ToWorker};
 use izar_common::wire::{self, encode};
 
@@ -35,6 +35,7 @@ use crate::model::echo::Echo;
 use crate::model::encoder::Encoder;
 use crate::model::weights::Source;
 use crate::ops;
+use crate::ops::ledger::{self, Ledger};
 use crate::split;
 
 /// Most inputs that wait for the planner. If the channel is full, the reader stops reading, and
@@ -102,6 +103,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         reported: State::Loading,
         reported_cache: 0,
         sketch_due: Instant::now(),
+        logged: (Ledger::default(), Instant::now()),
     };
     let mut output = Output {
         stream,
@@ -246,10 +248,18 @@ fn part_of<T: serde::de::DeserializeOwned>(text: &Path) -> Result<T, Error> {
 fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
     let (quant, cache) = (options.quant.as_str(), options.cache.as_str());
     let operations = match (options.device, options.kernels) {
-        // If the card cannot be opened, loading fails anyway.
-        (Device::Cuda(index), _) => format!("cuda {}", ops::cuda::name(index).unwrap_or_default()),
         (Device::Cpu, Kernels::Reference) => format!("reference {}", instructions()),
         (Device::Cpu, _) => format!("kernels {} {}", ops::KERNELS, options.activations),
+        // Burn's products and NCCL's sums may round a row differently in another batch.
+        (_, Kernels::Reference) => return NumericsId::SEVERAL,
+        (_, Kernels::Auto) if options.quant != Quant::F32 => return NumericsId::SEVERAL,
+        _ if options.cards().len() > 1 => return NumericsId::SEVERAL,
+        // If the card cannot be opened, loading fails anyway.
+        (card, _) => format!(
+            "{} {}",
+            ops::cuda::name(card).unwrap_or_default(),
+            ops::KERNELS
+        ),
     };
     let operations = match options.split {
         0 | 1 => operations,
@@ -283,9 +293,35 @@ struct Worker {
     /// The version of the cache in the last sketch, and when the next sketch may be sent.
     reported_cache: u64,
     sketch_due: Instant,
+    /// The ledger at its last entry in the log, and when the next is allowed.
+    logged: (Ledger, Instant),
 }
 
+/// The least time between two entries of the ledger in the log.
+const LEDGER_EVERY: Duration = Duration::from_secs(60);
+
 impl Worker {
+    /// Logs the work of a card since the last entry, when it has no more to do.
+    fn log_ledger(&mut self) {
+        if Instant::now() < self.logged.1 || self.engine.load().jobs() > 0 {
+            return;
+        }
+        let total = ledger::total();
+        let Ledger {
+            steps,
+            kernels,
+            launches,
+            read_bytes,
+            written_bytes,
+            syncs,
+            ..
+        } = total - self.logged.0;
+        if steps > 0 && kernels > 0 {
+            log::info!(steps, kernels, launches, read_bytes, written_bytes, syncs; "ledger of the card");
+            self.logged = (total, Instant::now() + LEDGER_EVERY);
+        }
+    }
+
     fn serve(&mut self, inputs: &Receiver<Input>, output: &mut Output) -> anyhow::Result<()> {
         loop {
             let events = self.engine.poll(Instant::now());
@@ -293,6 +329,7 @@ impl Worker {
             if !self.report_state(output)? {
                 return Ok(());
             }
+            self.log_ledger();
             let due = [self.engine.due(), self.report_cache(output)?]
                 .into_iter()
                 .flatten()

@@ -4,6 +4,9 @@
 //! The agent sees one worker. If any process dies, all of them exit, and the agent and the controllers treat
 //! that like the death of any worker.
 
+#[cfg(feature = "gpu")]
+mod cards;
+
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -66,7 +69,13 @@ impl Load {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
             threads => threads as usize,
         };
-        let count = (all / self.size()).max(1);
+        // The cards of a split model are all in one process.
+        let processes = if self.engine.cards().is_empty() {
+            self.size()
+        } else {
+            1
+        };
+        let count = (all / processes).max(1);
         Threads {
             count,
             cpus: self
@@ -84,6 +93,10 @@ impl Load {
     pub fn model(&self) -> Result<Loaded, Error> {
         if self.size() == 1 {
             return self.part(Group::default());
+        }
+        #[cfg(feature = "gpu")]
+        if self.engine.cards().len() > 1 {
+            return cards::load(self);
         }
         let failed = |error| Error::Split(format!("{error:#}"));
         let (group, sockets, children) = self.spawn().map_err(failed)?;

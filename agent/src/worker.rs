@@ -345,7 +345,7 @@ impl Inner {
             let (fitness, slots) = (gpus.fitness(), self.slots());
             for slot in slots.running.values() {
                 slot.replica
-                    .set_fitness(fitness.of(slot.replica.spec.engine.device));
+                    .set_fitness(fitness.of(slot.replica.spec.engine.cards()));
             }
         }
         self.changed.send_replace(());
@@ -407,7 +407,7 @@ impl Inner {
         let fit = self
             .gpus
             .get()
-            .map_or(Fit::WHOLE, |gpus| gpus.fitness().of(spec.engine.device));
+            .map_or(Fit::WHOLE, |gpus| gpus.fitness().of(spec.engine.cards()));
         let replica = Arc::new(Replica::new(spec, threads, cpus, fit, self.changed.clone()));
         let (stop, before) = (self.stop.child_token(), slots.ending.remove(&id));
         let (inner, own, token) = (self.clone(), replica.clone(), stop.clone());

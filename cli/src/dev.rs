@@ -19,6 +19,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use izar_common::wire::agent::Device;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -65,6 +66,10 @@ pub struct Options {
     /// for echo]
     #[arg(long)]
     max_batch: Option<u32>,
+    /// Device that runs the model: cpu, cuda:0, or wgpu; the last two need an izar-agent that is built
+    /// with the feature cuda or wgpu
+    #[arg(long, default_value = "cpu")]
+    device: Device,
     /// Folder for the cluster's data, which is kept and used again next time [default: a temporary
     /// folder]
     #[arg(long)]
@@ -220,6 +225,7 @@ async fn serve(
         model,
         replicas: options.replicas.unwrap_or(options.agents as u32),
         max_batch: options.max_batch.or(model.default_batch()),
+        device: options.device,
     };
     let keys = bring_up::run(layout, &wanted, children, options.dir.is_some()).await?;
     let file = options.ready_file(layout);

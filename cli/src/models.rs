@@ -119,27 +119,28 @@ pub struct Deploy {
     /// 0]
     #[arg(long)]
     max_context: Option<u32>,
-    /// Device that runs the model: cpu, or cuda:0 for the first GPU [default: cpu]
+    /// Device that runs the model: cpu, cuda:0 for the first GPU, or wgpu [default: cpu]
     #[arg(long)]
     device: Option<Device>,
-    /// Weight format in memory: f32, f16, int16, int8 or int4 [default: int4; int16 for embedding
-    /// models]
+    /// Weight format in memory: f32, f16, int16, int8, int4, or on a GPU native (as in the
+    /// checkpoint) [default: int4; int16 for embedding models]
     #[arg(long)]
     quant: Option<Quant>,
     /// Precision of activations with int4 weights: int8 or int16 [default: int8]
     #[arg(long)]
     activations: Option<Activations>,
-    /// Kernels: auto (the fastest for the processor), reference, portable, avx2 or avx512 [default:
-    /// auto]
+    /// Kernels: auto (the fastest for the processor), reference, portable (on a GPU: exact, without
+    /// tensor cores), avx2 or avx512 [default: auto]
     #[arg(long)]
     kernels: Option<Kernels>,
-    /// Format of the key-value cache: f16 or f32 [default: f16]
+    /// Format of the key-value cache: f16, f32, or on a GPU bf16 [default: f16]
     #[arg(long)]
     cache_type: Option<CacheType>,
-    /// Size of each replica's key-value cache, in MiB [default: 512]
+    /// Size of each replica's key-value cache, in MiB [default: 512, or what is left of a GPU]
     #[arg(long)]
     cache_mib: Option<u64>,
-    /// Split each replica over this many processes of one agent; each has its own cache [default: 1]
+    /// Split each replica over this many processes, or GPUs from --device on, of one agent; each
+    /// has its own cache [default: 1]
     #[arg(long)]
     split: Option<u32>,
     /// Memory to reserve for each worker, in MiB; 0 means the size of its files and its cache
@@ -432,9 +433,12 @@ fn human_deployments(deployments: &Deployments) -> String {
             d.wanted,
             limited_to(&d.constraints.sites)
         );
-        let cache = format!("{} cache of {} MiB", d.cache_type, d.cache_bytes >> 20);
+        let cache = match d.cache_bytes {
+            0 => format!("{} cache in the rest of the card", d.cache_type),
+            bytes => format!("{} cache of {} MiB", d.cache_type, bytes >> 20),
+        };
         let split = if d.split > 1 {
-            format!(" in {} processes", d.split)
+            format!(" in {} parts", d.split)
         } else {
             String::new()
         };

@@ -297,9 +297,14 @@ impl FromStr for ContextId {
 pub struct NumericsId(pub u64);
 
 impl NumericsId {
-    /// Stands for an answer that workers with different numerics computed together. No worker has
-    /// this id, so the answer cannot be recomputed exactly.
+    /// Stands for an answer that cannot be recomputed exactly: workers with different numerics
+    /// computed it together, or one whose results depend on its batches, as with tensor cores.
     pub const SEVERAL: Self = Self(u64::MAX);
+
+    /// Whether a worker with the numerics `next` continues an answer exactly.
+    pub fn continues(begun: Option<Self>, next: Option<Self>) -> bool {
+        begun == next && next != Some(Self::SEVERAL)
+    }
 
     /// Derives the id from the parts; their order matters.
     pub fn of(parts: &[&str]) -> Self {

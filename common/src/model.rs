@@ -8,7 +8,7 @@
 pub mod config;
 pub mod encoder;
 pub mod gguf;
-mod minifloat;
+pub mod minifloat;
 mod tensors;
 pub mod weights;
 

@@ -142,14 +142,15 @@ fn note(
     }
 }
 
-/// Returns why an agent must not get a worker that computes on a GPU, if there is a reason.
-pub fn stops(report: &Report, cuda: Option<u16>) -> Option<String> {
+/// Returns why an agent must not get a worker that computes on these cards, if there is a reason.
+pub fn stops(report: &Report, cards: std::ops::Range<u16>) -> Option<String> {
     if let Some(fault) = report.health.blocked() {
         return Some(fault.to_owned());
     }
-    let gpu = report.health.cuda(cuda?)?;
-    let stopped = report.health.mode != Mode::Observe && gpu.state.share() == 0;
-    stopped.then(|| format!("GPU {} is {}: {}", gpu.index, gpu.state, gpu.reason))
+    let mut gpus = cards.filter_map(|card| report.health.cuda(card));
+    let gpu = gpus.find(|gpu| gpu.state.share() == 0)?;
+    (report.health.mode != Mode::Observe)
+        .then(|| format!("GPU {} is {}: {}", gpu.index, gpu.state, gpu.reason))
 }
 
 /// Number of an agent's GPUs that workers can use.

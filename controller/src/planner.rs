@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use izar_common::health::WorkerState;
-use izar_common::id::{DeploymentId, NodeId, WorkerId};
+use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
 use izar_common::manifest::Kind;
-use izar_common::wire::agent::Device;
+use izar_common::wire::agent::{Device, EngineOptions};
 
 use crate::fleet::{AgentView, Fleet};
 use crate::gpus;
@@ -209,6 +209,11 @@ enum Misfit {
         free: u64,
         needed: u64,
     },
+    /// Another worker is on one of its cards, and the cache of either would take all that is left.
+    Card {
+        card: u16,
+        by: DeploymentId,
+    },
     Occupied,
     Full,
     /// Its GPUs, or the one that the worker would use, are unhealthy.
@@ -233,6 +238,10 @@ impl fmt::Display for Misfit {
                 )
             }
             Misfit::Unsound(why) => write!(f, "is unhealthy ({why})"),
+            Misfit::Card { card, by } => write!(
+                f,
+                "has given cuda:{card} to {by} (deployments share a card if both set --cache-mib)"
+            ),
             Misfit::Occupied => f.write_str("has one already"),
             Misfit::Full => write!(f, "has {WORKERS_PER_AGENT} workers already"),
         }
@@ -571,7 +580,15 @@ impl<'a> Draft<'a> {
         let on = |agent: &NodeId| placed.get(agent).map_or(&[][..], Vec::as_slice);
         let rank = |agent: &NodeId| {
             let twins = on(agent).iter().filter(|place| is_twin(place, deployment));
-            (twins.count(), on(agent).len())
+            let report = self
+                .fleet
+                .agents
+                .get(agent)
+                .and_then(|view| view.report.as_ref());
+            // A split model sums over its cards twice in every layer.
+            let is_linked =
+                report.is_some_and(|report| report.health.are_linked(deployment.engine.cards()));
+            (twins.count(), !is_linked, on(agent).len())
         };
         // The first of equals wins, and agents are sorted by name.
         let fitting = self
@@ -633,13 +650,21 @@ impl<'a> Draft<'a> {
             .agents
             .get(agent)
             .and_then(|view| view.report.as_ref());
-        let cuda = if let Device::Cuda(number) = deployment.engine.device {
-            Some(number)
-        } else {
-            None
-        };
-        if let Some(why) = report.and_then(|report| gpus::stops(report, cuda)) {
+        let cards = deployment.engine.cards();
+        if let Some(why) = report.and_then(|report| gpus::stops(report, cards.clone())) {
             return Err(Misfit::Unsound(why));
+        }
+        let is_greedy = self.fills_cards(deployment.revision, &deployment.engine);
+        for place in placed {
+            let shared = cards
+                .clone()
+                .find(|card| place.engine.cards().contains(card));
+            if let Some(card) =
+                shared.filter(|_| is_greedy || self.fills_cards(place.revision, &place.engine))
+            {
+                let by = place.deployment.clone();
+                return Err(Misfit::Card { card, by });
+            }
         }
         if placed.len() >= WORKERS_PER_AGENT {
             return Err(Misfit::Full);
@@ -674,6 +699,15 @@ impl<'a> Draft<'a> {
             });
         }
         Ok(())
+    }
+
+    /// Whether a worker's cache takes all that is left of its cards.
+    fn fills_cards(&self, revision: Hash, engine: &EngineOptions) -> bool {
+        let model = self.config.models.get(&revision);
+        engine.cache_budget() == 0
+            && model.is_some_and(|model| {
+                !model.manifest.is_encoder() && !model.manifest.files.is_empty()
+            })
     }
 
     /// Returns the memory in bytes and the number of GPUs that a worker needs on its agent.

@@ -371,8 +371,8 @@ pub fn ready_workers<'a>(
                     .workers
                     .get(&worker.worker)
                     .is_some_and(|placement| {
-                        let begun_here =
-                            required.numerics.is_some() && required.numerics == worker.numerics;
+                        let begun_here = required.numerics.is_some()
+                            && NumericsId::continues(required.numerics, worker.numerics);
                         let waited = wanted.is_some_and(|wanted| wanted != required.revision);
                         placement.agent == *agent
                             && (placement.retiring_ms.is_none() || begun_here || waited)
@@ -435,7 +435,8 @@ fn candidate(
         jobs,
         max_batch,
         cost: u64::from(required.tokens - cached_tokens) + load,
-        inexact: required.numerics.is_some() && required.numerics != worker.numerics,
+        inexact: required.numerics.is_some()
+            && !NumericsId::continues(required.numerics, worker.numerics),
         doubtful: late || leaving || required.avoid.contains(&worker.worker),
     })
 }

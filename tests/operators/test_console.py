@@ -58,7 +58,7 @@ class Tasks(Browser):
         expect(row(page, "research")).to_contain_text("model_not_found")
         page.get_by_label("Status").fill("")
         press(page, "Search")
-        expect(row(page, "key_created").locator("summary")).to_have_text(re.compile(r"^key \w+, project (?!.*null)"))
+        expect(row(page, "key_created").locator("summary")).to_have_text(re.compile(r"^key key-\w+, project research$"))
 
     def test_a_change_needs_the_role_and_a_confirmation_and_is_recorded(self):
         auditor = self.open(self.change("keys create --roles audit")["key"])

@@ -104,7 +104,7 @@ class DeepSeek(Cluster):
                 self.assertTrue(answer["choices"][0]["message"]["reasoning_content"])
 
     def test_a_stream_survives_the_death_of_one_process_of_a_split_model(self):
-        self.assertIn("device cpu", self.fails("models deploy v4.1 --name split --split 2 --device cuda:0"))
+        self.assertIn("a single card", self.fails("models deploy v4.1 --name split --split 2 --device cuda:0 --kernels reference"))
         self.deploy("v4.1", "--split 4 --replicas 2", "split")
         self.addCleanup(self.izar, "models undeploy split")
         prompt = json.loads((GOLDEN / MODELS["v4.1"] / "golden.json").read_text())["cases"][-1]["prompt"]

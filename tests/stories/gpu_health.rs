@@ -328,6 +328,18 @@ fn a_server_whose_library_does_not_load_says_so() {
 }
 
 #[test]
+fn controllers_know_which_gpus_share_nvlink() {
+    let _machine = izar_tests::shared();
+    let mut site = Site::new(1, false);
+    site.start_controllers();
+    let _server = Server::start(&mut site, "a1", "gpus 3\ngpu0 nvlink 1\ngpu2 nvlink 1", "");
+    wait_state(&site, "a1", 2, "healthy");
+    let peers = [0, 1, 2].map(|index| gpu(&site.admin(1), "a1", index).unwrap()["nvlink"].clone());
+    assert_eq!(peers, [json!([2]), json!([]), json!([0])]);
+    site.finish(&[]);
+}
+
+#[test]
 fn errors_of_the_gpu_fence_its_workers_but_those_of_programs_do_not() {
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);

@@ -14,7 +14,7 @@ pub struct EngineArguments {
     /// Number of threads [default: all cores]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub threads: u32,
-    /// The device: cpu, or cuda:0 for the first card
+    /// The device: cpu, cuda:0 for the first card, or wgpu
     #[arg(long, default_value = "cpu")]
     pub device: Device,
     /// Precision of activations for int4 weights: auto, int8 or int16
@@ -23,16 +23,19 @@ pub struct EngineArguments {
     /// The kernels: auto, reference, portable, avx2 or avx512
     #[arg(long, default_value = "auto")]
     pub kernels: Kernels,
-    /// Format of keys and values: f16 or f32
+    /// Format of keys and values: f16, f32, or on a card bf16
     #[arg(long, default_value = "f16")]
     pub cache_type: CacheType,
-    /// Memory for keys and values in MiB [default: 512]
+    /// Memory for keys and values in MiB [default: 512, or what is left of a card]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u64).range(..=CACHE_MB_LIMIT))]
     pub cache_mb: u64,
     /// Maximum number of tokens in prompt and answer together [default: the model's own limit, or
     /// what fits into the cache]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub max_context: u32,
+    /// Split the model over this many processes, or cards from --device on
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub split: u32,
 }
 
 impl EngineArguments {
@@ -48,7 +51,7 @@ impl EngineArguments {
             kernels: self.kernels,
             cache: self.cache_type,
             cache_bytes: self.cache_mb << 20,
-            split: 1,
+            split: self.split,
         }
     }
     /// The number of threads.
@@ -61,8 +64,7 @@ impl EngineArguments {
     /// The name of the kernels in use.
     pub fn kernels(&self) -> &'static str {
         match self.kernels {
-            _ if self.device != Device::Cpu => Kernels::Reference.as_str(),
-            Kernels::Auto => Isa::best().name(),
+            Kernels::Auto if self.device == Device::Cpu => Isa::best().name(),
             forced => forced.as_str(),
         }
     }

@@ -77,6 +77,11 @@ impl Drive {
         Ok(drive)
     }
 
+    /// The memory of the weights, in bytes.
+    pub fn weight_bytes(&self) -> u64 {
+        self.engine.weight_bytes() as u64
+    }
+
     /// Submits a job and returns its number.
     pub fn submit(
         &mut self,

@@ -12,16 +12,18 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use crate::engine::pace;
+use crate::ops::cuda;
+use crate::ops::ledger::{self, Ledger};
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_common::chat::{JobEvent, Token};
-use izar_common::wire::agent::{CacheType, Quant};
+use izar_common::wire::agent::{CacheType, Device, Quant};
 use serde::Serialize;
 
 use super::arguments::EngineArguments;
 use super::drive::{Drive, Ends};
+use super::ledger::Account;
 use super::local::Local;
-use super::logits::Plain;
 use super::{machine, median};
 
 /// The default numbers of prompt tokens, and of tokens that each stream generates.
@@ -58,11 +60,14 @@ pub struct Options {
     /// Give all streams the same prompt, so that they share its cache
     #[arg(long)]
     pub shared_prefix: bool,
-    /// Format of the weights: f32, f16, int8 or int4
+    /// Format of the weights: f32, f16, int8, int4, or on a card native
     #[arg(long, default_value = "int4")]
     pub quant: Quant,
     #[command(flatten)]
     pub engine: EngineArguments,
+    /// Also print the ledger of a decode step on a card: kernels, bytes and waits
+    #[arg(long)]
+    pub ledger: bool,
     /// Print JSON instead of a table
     #[arg(long)]
     pub json: bool,
@@ -104,6 +109,9 @@ pub struct Report {
     pub bandwidth_bytes_per_s: f64,
     /// The rate at which a single stream reads weights, as a share of the bandwidth.
     pub bandwidth_share: Option<f64>,
+    /// With `--ledger`: a decode step for each number of streams.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ledger: Vec<Account>,
     /// The figures of each round.
     pub all_rounds: Vec<Round>,
 }
@@ -121,6 +129,9 @@ pub struct Round {
     pub ttft_s: f64,
     pub ttft_again_s: f64,
     pub decode: Vec<Decode>,
+    /// The last step of each `decode`.
+    #[serde(skip)]
+    steps: Vec<Ledger>,
 }
 
 /// Runs the benchmark.
@@ -148,9 +159,13 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
         .map(|_| bench.round())
         .collect::<anyhow::Result<Vec<_>>>()?;
     let (_, resident_peak_bytes) = machine::resident()?;
+    let weights_bytes = drive.weight_bytes() * u64::from(options.engine.split);
     drop(drive);
     let threads = options.engine.threads();
-    let bandwidth = machine::read_bandwidth(threads);
+    let bandwidth = match cuda::memory(options.engine.device) {
+        Some(card) => card.bytes_per_s * f64::from(options.engine.split),
+        None => machine::read_bandwidth(threads),
+    };
     let middle = |of: &dyn Fn(&Round) -> f64| {
         let values: Vec<f64> = rounds.iter().map(of).collect();
         median(&values).context("--rounds 0: nothing would be measured")
@@ -163,13 +178,22 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
             tokens_per_s: middle(&|r| r.decode[i].tokens_per_s)?,
         });
     }
-    // The engine does not report this, so load the same weights without it.
-    let weights_bytes =
-        Plain::load(&model, &options.engine.options(options.quant, 1))?.weights_bytes();
     let read_bytes =
         (weights_bytes as f64 * model.read_parameters as f64 / model.parameters as f64) as u64;
     let single = decode.iter().find(|d| d.streams == 1);
+    let account = |(streams, step): (&usize, &Ledger)| {
+        Account::new(
+            &model.config,
+            options,
+            *streams,
+            *step,
+            read_bytes,
+            bandwidth,
+        )
+    };
+    let steps = options.batch.iter().zip(&rounds[rounds.len() - 1].steps);
     Ok(Report {
+        ledger: steps.filter(|_| options.ledger).map(account).collect(),
         model: model.name(),
         architecture: model.manifest.architecture.clone(),
         instruction_sets: machine::instruction_sets(),
@@ -218,6 +242,7 @@ pub fn decode_alone(
         shared_prefix: false,
         quant,
         engine: engine.clone(),
+        ledger: false,
         json: false,
     };
     check(&options, model)?;
@@ -247,6 +272,10 @@ fn check(options: &Options, model: &Local) -> anyhow::Result<()> {
     ensure!(
         options.prompt >= 1,
         "--prompt 0: a prompt has at least one token"
+    );
+    ensure!(
+        !options.ledger || options.engine.device != Device::Cpu,
+        "--ledger counts the work of a card; add --device cuda:0 or --device wgpu"
     );
     ensure!(options.tokens >= 1, "--tokens 0: nothing would be measured");
     for streams in &options.batch {
@@ -300,17 +329,20 @@ impl Bench<'_> {
     fn round(&mut self) -> anyhow::Result<Round> {
         let prompt = self.prompt();
         let (ttft_s, ttft_again_s) = (self.first(&prompt)?, self.first(&prompt)?);
-        let mut decode = Vec::new();
+        let (mut decode, mut steps) = (Vec::new(), Vec::new());
         for streams in &self.options.batch {
+            let (tokens_per_s, step) = self.decode(*streams)?;
             decode.push(Decode {
                 streams: *streams,
-                tokens_per_s: self.decode(*streams)?,
+                tokens_per_s,
             });
+            steps.push(step);
         }
         Ok(Round {
             ttft_s,
             ttft_again_s,
             decode,
+            steps,
         })
     }
     /// Returns a new prompt.
@@ -328,8 +360,8 @@ impl Bench<'_> {
         self.drive.settle()?;
         Ok(seconds)
     }
-    /// Measures the total speed of several streams, in tokens per second.
-    fn decode(&mut self, streams: usize) -> anyhow::Result<f64> {
+    /// Measures the total speed of several streams, in tokens per second. Also returns their last step.
+    fn decode(&mut self, streams: usize) -> anyhow::Result<(f64, Ledger)> {
         let shared = self.prompt();
         let length = answer(self.options, streams);
         let mut jobs = Vec::new();
@@ -359,9 +391,10 @@ impl Bench<'_> {
             }
         }
         let rate = counted as f64 / begun.elapsed().as_secs_f64();
+        let step = ledger::last_step();
         jobs.into_iter().for_each(|job| self.drive.cancel(job));
         self.drive.settle()?;
-        Ok(rate)
+        Ok((rate, step))
     }
 }
 
@@ -441,6 +474,9 @@ impl Report {
                 share.unwrap_or_default()
             ),
         );
+        for (name, value) in self.ledger.iter().flat_map(Account::lines) {
+            line(&name, value);
+        }
         out
     }
 }
@@ -498,6 +534,7 @@ mod tests {
         let error = |more: &[&str]| measure(&options(more)).unwrap_err().to_string();
         assert!(error(&["--batch", "0"]).contains("--batch 0"));
         assert!(error(&["--max-context", "21", "--batch", "1"]).contains("the context of 21"));
+        assert!(error(&["--ledger"]).contains("--device"));
         assert!(error(&["--batch", "600"]).contains("do not fit"));
     }
 }

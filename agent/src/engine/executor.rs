@@ -20,8 +20,8 @@ use super::batch::{Drawn, Score, Scored, Step};
 use super::sampler::{self, Drawer, Failure};
 use super::sequence::SequenceId;
 use crate::model::{Batch, CausalLm, Error, Loaded, Wants};
-use crate::ops::TOKENS;
 use crate::ops::cpu::pool::{self, Threads};
+use crate::ops::{TOKENS, ledger};
 
 /// Most steps that wait for the executor. The planner never submits a second one.
 const STEPS: usize = 1;
@@ -53,6 +53,7 @@ pub struct Facts {
     pub eos: Vec<Token>,
     pub blocks: usize,
     pub checkpoints: Option<usize>,
+    pub weight_bytes: usize,
 }
 
 /// The log-probabilities and the drawn tokens of a step, in the step's order.
@@ -78,7 +79,17 @@ impl Executor {
             let (mut model, facts) = load_warm(load)?;
             let mut drawers = HashMap::new();
             let one = move |step: Step, stop: &AtomicBool| {
-                compute(model.as_mut(), &mut drawers, step, stop)
+                let ends = step
+                    .batch
+                    .chunks
+                    .iter()
+                    .map(|chunk| chunk.start + chunk.tokens);
+                match ends.sum() {
+                    0 => compute(model.as_mut(), &mut drawers, step, stop),
+                    positions => ledger::step(positions, || {
+                        compute(model.as_mut(), &mut drawers, step, stop)
+                    }),
+                }
             };
             Ok((one, facts))
         };
@@ -203,12 +214,22 @@ fn load_warm(
             cleared: table.clone(),
             ..Batch::default()
         };
-        batch.push(0, &vec![0; rows], Wants::Last, &table);
-        model.forward(&batch);
+        // Small steps are like those of decoding, in which every row has logits.
+        let wants = if rows <= 128 { Wants::All } else { Wants::Last };
+        batch.push(0, &vec![0; rows], wants, &table);
+        let logits = model.forward(&batch);
+        #[cfg(feature = "gpu")]
+        if let Some((card, logits)) = logits.on_card() {
+            card.draw(logits.clone(), &[Default::default()]);
+        }
+        drop(logits);
     }
+    ledger::count(|total| *total = ledger::Ledger::default());
+    let weight_bytes = model.weight_bytes();
     Ok((
         model,
         Facts {
+            weight_bytes,
             context,
             vocabulary,
             eos,
@@ -236,6 +257,17 @@ fn compute(
         return Some(Results::default());
     }
     let logits = model.forward_unless(&step.batch, stop)?;
+    #[cfg(feature = "gpu")]
+    if let Some((card, on_card)) = logits.on_card() {
+        let draw = |orders: &[_]| card.draw(on_card.clone(), orders);
+        return Some(draw_on_card(
+            &logits,
+            on_card.dims()[1],
+            drawers,
+            (&step.scores, &step.draws),
+            draw,
+        ));
+    }
     let mut rows: Vec<&[f32]> = logits.rows().collect();
     let scored = score(&step.scores, &mut rows);
     assert_eq!(
@@ -261,6 +293,46 @@ fn compute(
     Some((scored, step.draws.into_iter().zip(drawn).collect()))
 }
 
+/// Like the end of [`compute`]. The logits reach the host only if somebody wants log-probabilities.
+#[cfg(feature = "gpu")]
+fn draw_on_card(
+    logits: &crate::model::Logits,
+    vocabulary: usize,
+    drawers: &mut Drawers,
+    (scores, draws): (&[Score], &[SequenceId]),
+    draw: impl FnOnce(&[crate::ops::cuda::Draw]) -> Vec<Option<Token>>,
+) -> Results {
+    const OPENED: &str = "an answer was opened before it draws";
+    let is_scored = |row: &usize| {
+        let has = |score: &Score| (score.row..score.row + score.tokens.len()).contains(row);
+        scores.iter().any(has)
+    };
+    let rows = (0..).filter(|row| !is_scored(row));
+    let order = |(id, row)| drawers.get_mut(id).expect(OPENED).order(row, vocabulary);
+    let orders: Vec<_> = draws.iter().zip(rows).map(order).collect();
+    let valid: Vec<_> = orders.iter().flatten().cloned().collect();
+    let mut tokens = if valid.is_empty() {
+        Vec::new()
+    } else {
+        draw(&valid)
+    }
+    .into_iter();
+
+    let accept = |(id, order): (&SequenceId, Option<crate::ops::cuda::Draw>)| {
+        let drawer = drawers.get_mut(id).expect(OPENED);
+        let drawn = order.and_then(|order| {
+            let row = || logits.rows().nth(order.row).expect("the step has this row");
+            drawer.accept(tokens.next().flatten(), row)
+        });
+        (*id, drawn.ok_or_else(|| failure(drawer)))
+    };
+    let drawn = draws.iter().zip(orders).map(accept).collect();
+    match scores {
+        [] => (Vec::new(), drawn),
+        _ => (score(scores, &mut logits.rows().collect()), drawn),
+    }
+}
+
 /// Computes the log-probabilities of known tokens, and removes their rows, so that only rows to
 /// draw from remain.
 fn score(scores: &[Score], rows: &mut Vec<&[f32]>) -> Vec<Scored> {
@@ -284,12 +356,12 @@ fn score(scores: &[Score], rows: &mut Vec<&[f32]>) -> Vec<Scored> {
 }
 
 fn draw(drawer: &mut Drawer, row: &[f32]) -> Result<super::sampler::Drawn, Failure> {
-    drawer.draw(row).ok_or_else(|| {
-        drawer
-            .failure()
-            .expect("a failed draw has a reason")
-            .clone()
-    })
+    drawer.draw(row).ok_or_else(|| failure(drawer))
+}
+
+fn failure(drawer: &Drawer) -> Failure {
+    let failure = drawer.failure();
+    failure.expect("a failed draw has a reason").clone()
 }
 
 /// Runs a closure and turns a panic into its message.

@@ -7,6 +7,8 @@
 //! (repetition, frequency, presence), temperature, top-k, min-p, top-p, draw. Log-probabilities come
 //! from the model's unchanged logits.
 
+#[cfg(feature = "gpu")]
+mod card;
 mod excluded;
 pub mod grammar;
 mod penalties;
@@ -155,13 +157,7 @@ impl Drawer {
     ///
     /// May wait a few milliseconds for a grammar's mask.
     pub fn draw(&mut self, logits: &[f32]) -> Option<Drawn> {
-        let mask = match self.grammar.as_mut().map(Constraint::mask).transpose() {
-            Ok(mask) => mask,
-            Err(failure) => {
-                self.failure = Some(failure);
-                return None;
-            }
-        };
+        let mask = self.mask()?;
         let drawn = SCRATCH.with_borrow_mut(|(changed, scratch)| {
             let row = match self.changes(&mask) {
                 true => self.change(logits, &mask, changed),
@@ -183,6 +179,12 @@ impl Drawer {
     /// Why the last draw failed.
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref()
+    }
+
+    /// The grammar's mask, if there is a grammar. `None` is a failure.
+    fn mask(&mut self) -> Option<Option<Mask>> {
+        let mask = self.grammar.as_mut().map(Constraint::mask).transpose();
+        mask.map_err(|failure| self.failure = Some(failure)).ok()
     }
 
     /// Why there is no token to draw.

@@ -1,9 +1,9 @@
 //! Derives from the GPUs' health how much work each worker may get, and why not more. Pure.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use izar_common::health::gpu::{Health, Mode};
-use izar_common::wire::agent::Device;
 
 use super::Guards;
 
@@ -36,8 +36,8 @@ impl Fitness {
         Self { health, guards }
     }
 
-    /// Returns how much work a worker on this device may get.
-    pub fn of(&self, device: Device) -> Fit {
+    /// Returns how much work a worker on these cards may get; see `EngineOptions::cards`.
+    pub fn of(&self, cards: Range<u16>) -> Fit {
         let health = &self.health;
         if health.mode == Mode::Observe {
             return Fit::WHOLE;
@@ -50,7 +50,7 @@ impl Fitness {
         }
         let guards = |cuda: Option<u16>| match self.guards {
             Guards::All => true,
-            Guards::Own => matches!(device, Device::Cuda(number) if cuda == Some(number)),
+            Guards::Own => cuda.is_some_and(|number| cards.contains(&number)),
         };
         let worst = health
             .gpus
@@ -107,7 +107,7 @@ mod tests {
         guards: Guards,
         fault: &str,
         states: [State; 2],
-        device: Device,
+        cards: Range<u16>,
     ) -> (u8, String) {
         let gpus = vec![view(0, states[0]), view(1, states[1])];
         let health = Health {
@@ -116,38 +116,36 @@ mod tests {
             gpus,
             ..Health::default()
         };
-        let Fit { share, reason } = Fitness::new(health.into(), guards).of(device);
+        let Fit { share, reason } = Fitness::new(health.into(), guards).of(cards);
         (share, reason)
     }
 
     #[test]
     fn a_gpus_health_affects_the_workers_on_it() {
         let states = [State::Cordoned, State::Degraded];
-        let of = |device| fit(Mode::Advise, Guards::Own, "", states, device);
-        assert_eq!(of(Device::Cuda(0)), (0, "GPU 0 is cordoned: Xid 95".into()));
-        assert_eq!(of(Device::Cuda(1)).0, 50);
-        assert_eq!(of(Device::Cpu), (100, String::new()));
-        assert_eq!(of(Device::Cuda(7)), (100, String::new()));
+        let of = |cards| fit(Mode::Advise, Guards::Own, "", states, cards);
+        assert_eq!(of(0..1), (0, "GPU 0 is cordoned: Xid 95".into()));
+        assert_eq!(of(1..2).0, 50);
+        assert_eq!(of(1..3).0, 50, "the worst of a split model's cards counts");
+        assert_eq!(of(0..0), (100, String::new()));
+        assert_eq!(of(7..8), (100, String::new()));
     }
 
     #[test]
     fn or_all_workers_if_configured() {
         let states = [State::Probation, State::Degraded];
-        assert_eq!(
-            fit(Mode::Advise, Guards::All, "", states, Device::Cpu).0,
-            25
-        );
+        assert_eq!(fit(Mode::Advise, Guards::All, "", states, 0..0).0, 25);
     }
 
     #[test]
     fn a_fault_of_the_server_stops_every_worker_unless_health_is_only_observed() {
         let states = [State::Healthy, State::Cordoned];
         assert_eq!(
-            fit(Mode::Advise, Guards::Own, "hangs", states, Device::Cpu),
+            fit(Mode::Advise, Guards::Own, "hangs", states, 0..0),
             (0, "hangs".into())
         );
         assert_eq!(
-            fit(Mode::Observe, Guards::All, "hangs", states, Device::Cuda(1)).0,
+            fit(Mode::Observe, Guards::All, "hangs", states, 1..2).0,
             100
         );
     }

@@ -27,6 +27,7 @@ pub struct Identity {
     pub cuda: Option<u16>,
     pub name: String,
     pub bus: String,
+    pub nvlink: Vec<u32>,
 }
 
 /// Faults of the server while its GPUs are not read, as reported in [`Judge::health`].
@@ -700,6 +701,7 @@ impl Gpu {
             cuda: identity.cuda,
             name: identity.name,
             bus: identity.bus,
+            nvlink: identity.nvlink,
             state: self.state,
             reason: self.reason.clone(),
             repair: self.repair,

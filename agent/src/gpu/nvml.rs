@@ -12,6 +12,7 @@ use izar_common::id::GpuId;
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
 use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor};
+use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus};
 use nvml_wrapper::enum_wrappers::nv_link::ErrorCounter;
 use nvml_wrapper::enums::device::SampleValue;
 use nvml_wrapper::enums::event::XidError;
@@ -48,6 +49,8 @@ pub struct Who {
     pub index: u32,
     pub name: String,
     pub bus: String,
+    /// The indexes of the GPUs that it reaches through NVLink.
+    pub nvlink: Vec<u32>,
 }
 
 /// Why NVML cannot be used.
@@ -158,7 +161,7 @@ impl Library {
                 Ok(device) => {
                     if let Ok(who) = self
                         .has("ask a GPU who it is", device.uuid())?
-                        .map(|uuid| who(&device, index, &uuid))
+                        .map(|uuid| who(&device, index, count, &uuid))
                     {
                         self.known[index as usize] = who.or(self.known[index as usize].take());
                     }
@@ -187,7 +190,15 @@ impl Library {
     }
 }
 
-fn who(device: &Device<'_>, index: u32, uuid: &str) -> Option<Who> {
+fn who(device: &Device<'_>, index: u32, count: u32, uuid: &str) -> Option<Who> {
+    let is_linked = |other: &u32| {
+        let status = |other| device.p2p_status(&other, P2pCapabilitiesIndex::NvLink);
+        *other != index
+            && matches!(
+                device.nvml().device_by_index(*other).and_then(status),
+                Ok(P2pStatus::Ok)
+            )
+    };
     let id = GpuId::new(&uuid.to_ascii_lowercase()).ok()?;
     let name = device.name().unwrap_or_default();
     let bus = device
@@ -199,6 +210,7 @@ fn who(device: &Device<'_>, index: u32, uuid: &str) -> Option<Who> {
         index,
         name,
         bus,
+        nvlink: (0..count).filter(is_linked).collect(),
     })
 }
 

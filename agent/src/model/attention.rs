@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use burn::tensor::{Tensor, s};
+use burn::tensor::Tensor;
 
 use super::config::{self, Config};
 use super::layers::{Cut, Loading};
 use super::sparse::SparseLatent;
 use super::{Batch, Error};
 use crate::ops::{
-    Cache, CacheFormat, Grouped, HeadNorms, Latent, Linear, Ops, Plan, TOKENS, per_head,
+    Cache, CacheFormat, Grouped, HeadNorms, Heads, Input, Latent, LatentParts, Linear, Ops, Plan,
+    TOKENS,
 };
 
 /// The epsilon of the norms inside latent attention. No configuration file contains it; the value
@@ -53,9 +54,8 @@ impl Attention {
     pub fn forward_onto(
         &mut self,
         ops: &Ops,
-        x: Tensor<2>,
+        x: Input,
         residual: Tensor<2>,
-
         plan: &Plan,
     ) -> Tensor<2> {
         match self {
@@ -160,14 +160,7 @@ impl GroupedAttention {
                 .grouped_cache(shape, loading.options.cache, loading.blocks),
         })
     }
-    fn forward_onto(
-        &mut self,
-        ops: &Ops,
-        x: Tensor<2>,
-        residual: Tensor<2>,
-
-        plan: &Plan,
-    ) -> Tensor<2> {
+    fn forward_onto(&mut self, ops: &Ops, x: Input, residual: Tensor<2>, plan: &Plan) -> Tensor<2> {
         let mixed = ops.attend(
             self.shape,
             self.norms.as_ref(),
@@ -195,9 +188,9 @@ pub struct LatentAttention {
     kv_a: Linear,
     kv_norm: Tensor<1>,
     /// For each head, the projection from the unrotated query to the latent space.
-    absorb: Vec<Linear>,
+    absorb: Heads,
     /// For each head, the projection from the latent space to the value.
-    expand: Vec<Linear>,
+    expand: Heads,
     output: Linear,
     keys: Keys,
 }
@@ -272,8 +265,8 @@ impl LatentAttention {
             query,
             kv_a: linear("kv_a_proj_with_mqa", rank + sizes.rope_dim, hidden)?,
             kv_norm: loading.vector(&named("kv_a_layernorm.weight"), rank)?,
-            absorb,
-            expand,
+            absorb: Heads::new(absorb),
+            expand: Heads::new(expand),
             output: loading.projection(
                 &named("o_proj"),
                 Cut::whole(hidden),
@@ -281,52 +274,29 @@ impl LatentAttention {
             )?,
         })
     }
-    fn forward_onto(
-        &mut self,
-        ops: &Ops,
-        x: Tensor<2>,
-        residual: Tensor<2>,
-
-        plan: &Plan,
-    ) -> Tensor<2> {
-        let (rows, heads, rank) = (x.dims()[0], self.shape.heads, self.shape.rank);
-        let config::Latent {
-            nope_dim,
-            rope_dim,
-            interleaved,
-            ..
-        } = self.sizes;
+    fn forward_onto(&mut self, ops: &Ops, x: Input, residual: Tensor<2>, plan: &Plan) -> Tensor<2> {
+        let (rows, heads) = (residual.dims()[0], self.shape.heads);
         let kv = self.kv_a.forward(x.clone());
-        let latent = ops.rms_norm(
-            kv.clone().slice(s![.., 0..rank]),
-            &self.kv_norm,
-            LATENT_EPSILON,
-        );
-        let key = ops.rotate(
-            kv.slice(s![.., rank..]).reshape([rows, 1, rope_dim]),
-            plan,
-            interleaved,
-        );
-        let new = Tensor::cat(vec![latent, key.reshape([rows, rope_dim])], 1);
         let from = match &self.compress {
-            Some((linear, norm)) => ops.rms_norm(linear.forward(x.clone()), norm, LATENT_EPSILON),
+            Some((linear, norm)) => ops.normed(linear.forward(x.clone()), norm, LATENT_EPSILON),
             None => x.clone(),
         };
-        let q = self
-            .query
-            .forward(from.clone())
-            .reshape([rows, heads, nope_dim + rope_dim]);
-        let absorbed = per_head(&self.absorb, q.clone(), nope_dim);
-        let turned = ops.rotate(q.slice(s![.., .., nope_dim..]), plan, interleaved);
-        let queries = Tensor::cat(vec![absorbed, turned], 2);
+        let queries = self.query.forward(from.clone());
+        let queries = queries.reshape([rows, heads, self.sizes.query_dim()]);
+        let parts = LatentParts {
+            absorbed: self.absorb.forward(queries.clone(), self.sizes.nope_dim),
+            queries,
+            kv,
+            norm: &self.kv_norm,
+            epsilon: LATENT_EPSILON,
+            neighbours: self.sizes.interleaved,
+        };
+        let (queries, new) = ops.join_latent(self.shape, parts, plan);
         let mixed = match &mut self.keys {
             Keys::All(cache) => ops.attend_latent(self.shape, queries, new, cache, plan),
-            Keys::Chosen(sparse) => {
-                let chosen = sparse.choose(ops, x, from, plan);
-                sparse.attend(ops, queries, new, &chosen, plan)
-            }
+            Keys::Chosen(sparse) => sparse.attend(ops, [x, from], queries, new, plan),
         };
-        let mixed = per_head(&self.expand, mixed, rank);
+        let mixed = self.expand.forward(mixed, self.shape.rank);
         self.output.forward_onto(
             mixed.reshape([rows, heads * self.sizes.value_dim]),
             residual,
@@ -341,11 +311,9 @@ impl LatentAttention {
         let linears = [&self.query, &self.kv_a, &self.output]
             .into_iter()
             .chain(compress);
-        linears
-            .chain(&self.absorb)
-            .chain(&self.expand)
-            .map(Linear::bytes)
-            .sum::<usize>()
+        linears.map(Linear::bytes).sum::<usize>()
+            + self.absorb.bytes()
+            + self.expand.bytes()
             + indexer
     }
 }

@@ -16,8 +16,9 @@ use super::experts::Experts;
 use super::group::Group;
 use super::layers::{Loading, Mlp, Vocabulary};
 use super::{Batch, CausalLm, Error, LAYERS, Logits};
-use crate::ops::Ops;
-use crate::ops::reference::indices;
+#[cfg(feature = "gpu")]
+use crate::ops::cuda::Steps;
+use crate::ops::{Ops, Plan};
 
 #[derive(Debug)]
 enum FeedForward {
@@ -34,11 +35,17 @@ struct Layer {
 }
 
 /// A loaded decoder and the cache of its sequences.
-#[derive(Debug)]
 pub struct Decoder {
     config: Config,
-    ops: Ops,
     frequencies: Vec<f32>,
+    network: Network,
+    #[cfg(feature = "gpu")]
+    steps: Option<Steps>,
+}
+
+struct Network {
+    ops: Ops,
+    epsilon: f32,
     vocabulary: Vocabulary,
     layers: Vec<Layer>,
     norm: Tensor<1>,
@@ -64,12 +71,20 @@ impl Decoder {
         }
         Ok(Self {
             frequencies,
-            vocabulary,
-            layers,
-            norm: loading.vector("model.norm.weight", config.hidden)?,
-            group: loading.options.group.clone(),
+            network: Network {
+                ops: loading.ops.clone(),
+                epsilon: config.norm_epsilon,
+                vocabulary,
+                layers,
+                norm: loading.vector("model.norm.weight", config.hidden)?,
+                group: loading.options.group.clone(),
+            },
             config: config.clone(),
-            ops: loading.ops.clone(),
+            #[cfg(feature = "gpu")]
+            steps: loading
+                .ops
+                .card()
+                .map(|card| Steps::new(card, loading.context)),
         })
     }
 }
@@ -98,53 +113,98 @@ impl Layer {
     }
 }
 
+impl Network {
+    /// Returns the logits of the `wanted` rows of a step with `rows` tokens, whose embeddings are `x`.
+    /// Returns `None` if no row is wanted, or soon after `stop` is set.
+    fn compute(
+        &mut self,
+        mut x: Tensor<2>,
+        plan: &Plan,
+        (wanted, rows): (&[usize], usize),
+        stop: &AtomicBool,
+    ) -> Option<Tensor<2>> {
+        let (ops, epsilon, last) = (&self.ops, self.epsilon, self.layers.len());
+        for (number, layer) in (1..).zip(&mut self.layers) {
+            if stop.load(Relaxed) {
+                return None;
+            }
+            LAYERS.fetch_add(1, Relaxed);
+            let normed = ops.normed(x.clone(), &layer.attention_norm, epsilon);
+            x = self.group.sum_onto(ops, x, |x| {
+                layer.attention.forward_onto(ops, normed, x, plan)
+            });
+            // After the last attention, nothing depends on rows whose logits nobody wants.
+            if number == last && wanted.len() < rows {
+                if wanted.is_empty() {
+                    ops.finish(x);
+                    return None;
+                }
+                x = ops.select(x, wanted);
+            }
+            let normed = ops.normed(x.clone(), &layer.mlp_norm, epsilon);
+            x = self.group.sum_onto(ops, x, |x| match &layer.feed_forward {
+                FeedForward::Dense(mlp) => mlp.forward_onto(ops, normed, x),
+                FeedForward::Experts(experts) => experts.forward_onto(ops, normed, x),
+            });
+        }
+        Some(
+            self.vocabulary
+                .logits(ops, ops.normed(x, &self.norm, epsilon)),
+        )
+    }
+}
+
+impl Decoder {
+    /// See [`Network::compute`].
+    fn step(&mut self, batch: &Batch, wanted: &[usize], stop: &AtomicBool) -> Option<Tensor<2>> {
+        let (network, rows) = (&mut self.network, batch.tokens.len());
+        let plan = network.ops.plan(
+            batch.spans(),
+            &self.frequencies,
+            self.config.rope_magnitude(),
+        );
+        #[cfg(feature = "gpu")]
+        if let Some(steps) = &mut self.steps {
+            // Launching takes so little time that there is nothing to stop.
+            let never = AtomicBool::new(false);
+            let is_regular = wanted.len() == rows && network.group.is_alone();
+            return steps.run(&plan, &batch.tokens, is_regular, |plan| {
+                let x = network
+                    .vocabulary
+                    .embed_on_card(&network.ops, &plan.on_card().tokens);
+                network.compute(x, plan, (wanted, rows), &never)
+            });
+        }
+        let x = network.vocabulary.embed(&network.ops, &batch.tokens);
+        network.compute(x, &plan, (wanted, rows), stop)
+    }
+}
+
 impl CausalLm for Decoder {
     fn forward(&mut self, batch: &Batch) -> Logits {
         self.forward_unless(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
     fn forward_unless(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
-        let ops = &self.ops;
-        for layer in &mut self.layers {
+        for layer in &mut self.network.layers {
             layer.attention.prepare(batch);
         }
-        if batch.chunks.is_empty() {
-            return Some(Logits::new(Vec::new(), self.config.vocabulary));
-        }
-        let rows = batch.tokens.len();
-        let plan = ops.plan(
-            batch.spans(),
-            &self.frequencies,
-            self.config.rope_magnitude(),
+        let (wanted, none) = (
+            batch.wanted(),
+            Logits::new(Vec::new(), self.config.vocabulary),
         );
-        let epsilon = self.config.norm_epsilon;
-        let mut x = self.vocabulary.embed(ops, &batch.tokens);
-        let wanted = batch.wanted();
-        for (number, layer) in (1..).zip(&mut self.layers) {
-            if stop.load(Relaxed) {
-                return None;
-            }
-            LAYERS.fetch_add(1, Relaxed);
-            let normed = ops.rms_norm(x.clone(), &layer.attention_norm, epsilon);
-            x = self.group.sum_onto(ops, x, |x| {
-                layer.attention.forward_onto(ops, normed, x, &plan)
-            });
-            // After the last attention, nothing depends on rows whose logits nobody wants.
-            if number == self.config.layers && wanted.len() < rows {
-                if wanted.is_empty() {
-                    return Some(Logits::new(Vec::new(), self.config.vocabulary));
-                }
-                x = x.select(0, indices(wanted.iter().copied(), ops.device()));
-            }
-            let normed = ops.rms_norm(x.clone(), &layer.mlp_norm, epsilon);
-            x = self.group.sum_onto(ops, x, |x| match &layer.feed_forward {
-                FeedForward::Dense(mlp) => mlp.forward_onto(ops, normed, x),
-                FeedForward::Experts(experts) => experts.forward_onto(ops, normed, x),
-            });
+        if batch.chunks.is_empty() {
+            return Some(none);
         }
-        Some(self.vocabulary.logits(ops.rms_norm(x, &self.norm, epsilon)))
+        match self.step(batch, &wanted, stop) {
+            Some(logits) => Some(Logits::of(&self.network.ops, logits, wanted.len())),
+            None => (!stop.load(Relaxed)).then_some(none),
+        }
     }
     fn weight_bytes(&self) -> usize {
-        self.vocabulary.bytes() + self.layers.iter().map(Layer::bytes).sum::<usize>()
+        let Network {
+            vocabulary, layers, ..
+        } = &self.network;
+        vocabulary.bytes() + layers.iter().map(Layer::bytes).sum::<usize>()
     }
 }

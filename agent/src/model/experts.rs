@@ -11,15 +11,32 @@ use super::Error;
 use super::config::{self, Scoring};
 use super::layers::{Cut, Loading, Mlp};
 use crate::ops::cpu::memory::{room, spare};
+#[cfg(feature = "gpu")]
+use crate::ops::cuda;
 use crate::ops::host::{largest, sigmoid, softmax};
-use crate::ops::{Format, Linear, Ops, values};
+use crate::ops::{Format, Input, Linear, Ops, values};
 
 /// The experts of a layer.
 #[derive(Debug)]
 pub struct Experts {
-    rule: config::Experts,
     /// Computes a score for each expert, in f32.
     router: Linear,
+    routed: Routed,
+    /// An additional block that every token uses.
+    shared: Option<Mlp>,
+}
+
+#[derive(Debug)]
+enum Routed {
+    Host(Blocks),
+    #[cfg(feature = "gpu")]
+    Card(Box<cuda::Experts>),
+}
+
+/// Experts that the host chooses and calls one by one.
+#[derive(Debug)]
+struct Blocks {
+    rule: config::Experts,
     /// Affects which experts are chosen, but not their weights. `[experts]`.
     bias: Option<Vec<f32>>,
     /// The experts of each token, `[vocabulary, per_token]`, in a layer that does not choose them.
@@ -27,8 +44,6 @@ pub struct Experts {
     /// The experts of this process, from `first` on.
     experts: Vec<Mlp>,
     first: usize,
-    /// An additional block that every token uses.
-    shared: Option<Mlp>,
 }
 
 impl Experts {
@@ -60,7 +75,14 @@ impl Experts {
                 Cut::whole(rule.intermediate),
             )
         };
-        let experts = own.clone().map(expert).collect::<Result<_, _>>()?;
+        let blocks = Blocks {
+            rule: rule.clone(),
+            bias,
+            table,
+            experts: Vec::new(),
+            first: own.start,
+        };
+        let routed = Routed::load(loading, name, blocks, own.map(expert))?;
         let shared = match rule.shared {
             0 => None,
             shared => Some(loading.dense(
@@ -69,38 +91,111 @@ impl Experts {
             )?),
         };
         Ok(Self {
-            rule: rule.clone(),
             router,
-            bias,
-            table,
-            experts,
-            first: own.start,
+            routed,
             shared,
         })
     }
 
     /// Computes the block and adds it to `residual`. Both `x` and `residual` are `[rows, hidden]`.
-    pub fn forward_onto(&self, ops: &Ops, x: Tensor<2>, residual: Tensor<2>) -> Tensor<2> {
-        let (shape, mut sum) = (
-            x.dims(),
-            self.routed(ops, &values(x.clone()), x.dims()[1], &[]),
-        );
-        sum.iter_mut()
-            .zip(values(residual))
-            .for_each(|(sum, x)| *sum += x);
-        self.shared_onto(ops, x, ops.tensor(sum, shape))
+    pub fn forward_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
+        let sum = match &self.routed {
+            Routed::Host(blocks) => {
+                let (shape, rows) = (residual.dims(), values(x.clone().into_tensor()));
+                let mut sum = blocks.sum(ops, &rows, &self.router.apply(ops, &rows), &[]);
+                sum.iter_mut()
+                    .zip(values(residual))
+                    .for_each(|(sum, x)| *sum += x);
+                ops.tensor(sum, shape)
+            }
+            #[cfg(feature = "gpu")]
+            Routed::Card(experts) => {
+                experts.forward_onto(x.clone(), self.router.forward(x.clone()), &[], residual)
+            }
+        };
+        self.shared_onto(ops, x, sum)
     }
 
     /// Computes the block for `x`, `[tokens, hidden]`, in host memory.
     pub fn forward(&self, ops: &Ops, x: Vec<f32>, tokens: &[Token]) -> Vec<f32> {
         let shape = [tokens.len(), x.len() / tokens.len()];
-        let sum = self.routed(ops, &x, shape[1], tokens);
-        values(self.shared_onto(ops, ops.tensor(x, shape), ops.tensor(sum, shape)))
+        let (x, sum) = match &self.routed {
+            Routed::Host(blocks) => {
+                let sum = blocks.sum(ops, &x, &self.router.apply(ops, &x), tokens);
+                (ops.tensor(x, shape), ops.tensor(sum, shape))
+            }
+            #[cfg(feature = "gpu")]
+            Routed::Card(experts) => {
+                let (zeros, x) = (ops.tensor(vec![0.0; x.len()], shape), ops.tensor(x, shape));
+                let logits = self.router.forward(x.clone());
+                (
+                    x.clone(),
+                    experts.forward_onto(x.into(), logits, tokens, zeros),
+                )
+            }
+        };
+        values(self.shared_onto(ops, x.into(), sum))
     }
 
+    fn shared_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
+        match &self.shared {
+            Some(shared) => shared.forward_onto(ops, x, residual),
+            None => residual,
+        }
+    }
+
+    pub fn bytes(&self) -> usize {
+        let routed: usize = match &self.routed {
+            Routed::Host(blocks) => blocks.experts.iter().map(Mlp::bytes).sum(),
+            #[cfg(feature = "gpu")]
+            Routed::Card(experts) => experts.bytes(),
+        };
+        self.router.bytes() + routed + self.shared.as_ref().map_or(0, Mlp::bytes)
+    }
+}
+
+impl Routed {
+    /// Completes `blocks` with its `experts`. A card stacks them as they are read.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    fn load(
+        loading: &Loading<'_>,
+        name: &str,
+        blocks: Blocks,
+        experts: impl ExactSizeIterator<Item = Result<Mlp, Error>>,
+    ) -> Result<Self, Error> {
+        #[cfg(feature = "gpu")]
+        if let Some(card) = loading.ops.card() {
+            let mut stacks = [(); 2].map(|()| cuda::Stack::new(experts.len()));
+            for expert in experts {
+                let Mlp { gate_up, down, .. } = expert?;
+                for (stack, linear) in stacks.iter_mut().zip([gate_up, down]) {
+                    let pushed = stack.push(linear.on_card());
+                    pushed.map_err(|why| Error::Options(format!("the experts of {name} {why}")))?;
+                }
+            }
+            let [gate_up, down] = stacks.map(cuda::Stack::finish);
+            let experts = cuda::Experts::new(
+                card,
+                &blocks.rule,
+                (blocks.bias.as_deref(), blocks.table.as_deref()),
+                gate_up.zip(down).map(Into::into),
+                blocks.first,
+                loading.config.v4.as_ref().and_then(|v4| v4.swiglu_limit),
+            );
+            return Ok(Self::Card(experts.into()));
+        }
+        Ok(Self::Host(Blocks {
+            experts: experts.collect::<Result<_, _>>()?,
+            ..blocks
+        }))
+    }
+}
+
+impl Blocks {
     /// The weighted sum of each row's experts. Only a layer with a table needs the `tokens`.
-    fn routed(&self, ops: &Ops, x: &[f32], hidden: usize, tokens: &[Token]) -> Vec<f32> {
-        let (rule, logits) = (&self.rule, self.router.apply(ops, x));
+    fn sum(&self, ops: &Ops, x: &[f32], logits: &[f32], tokens: &[Token]) -> Vec<f32> {
+        let rule = &self.rule;
+        let hidden = x.len() * rule.count / logits.len();
         // For each expert, the rows that use it and their weights.
         let mut users = vec![(Vec::new(), Vec::new()); rule.count];
         for (row, logits) in logits.chunks_exact(rule.count).enumerate() {
@@ -141,18 +236,6 @@ impl Experts {
             spare(y);
         }
         sum
-    }
-
-    fn shared_onto(&self, ops: &Ops, x: Tensor<2>, residual: Tensor<2>) -> Tensor<2> {
-        match &self.shared {
-            Some(shared) => shared.forward_onto(ops, x, residual),
-            None => residual,
-        }
-    }
-
-    pub fn bytes(&self) -> usize {
-        let shared = self.shared.as_ref().map_or(0, Mlp::bytes);
-        self.router.bytes() + shared + self.experts.iter().map(Mlp::bytes).sum::<usize>()
     }
 }
 

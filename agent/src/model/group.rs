@@ -2,7 +2,8 @@
 //! all-reduce that joins the parts. `crate::split` starts the processes.
 //!
 //! Each member has some heads, some experts and a part of the vocabulary. After every block, all members add
-//! up their results in the order of their ranks. So they all continue with the same bits, on every run.
+//! up their results in the order of their ranks. So they all continue with the same bits, on every run. On
+//! NVIDIA cards the members are threads of one process, and NCCL adds in an order of its own.
 //!
 //! Source: Shoeybi et al. 2019, "Megatron-LM", section 3.
 
@@ -18,6 +19,8 @@ use burn::tensor::Tensor;
 
 use super::Error;
 use crate::ops::cpu::isa::BLOCK;
+#[cfg(feature = "gpu")]
+use crate::ops::cuda::Ring;
 use crate::ops::{Ops, values};
 
 /// Numbers that a member contributes at once: 4 MiB. It has two such slots in shared memory.
@@ -29,6 +32,9 @@ pub struct Group {
     rank: usize,
     size: usize,
     link: Option<Arc<Link>>,
+    /// Instead of a link, if the members are threads with a card each.
+    #[cfg(feature = "gpu")]
+    ring: Option<Ring>,
 }
 
 /// The numbers pass through shared memory. The sockets only signal that they are ready, or that a member died.
@@ -52,6 +58,8 @@ impl Default for Group {
             rank: 0,
             size: 1,
             link: None,
+            #[cfg(feature = "gpu")]
+            ring: None,
         }
     }
 }
@@ -67,7 +75,28 @@ impl Group {
                 sockets,
                 rounds: AtomicU64::new(0),
             })),
+            #[cfg(feature = "gpu")]
+            ring: None,
         }
+    }
+
+    /// A member that reaches the others through NCCL.
+    #[cfg(feature = "gpu")]
+    pub fn of_cards(rank: usize, size: usize, ring: Ring) -> Self {
+        Self {
+            rank,
+            size,
+            link: None,
+            ring: Some(ring),
+        }
+    }
+
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
+    pub fn is_alone(&self) -> bool {
+        self.size == 1
     }
 
     /// This member's part of `count` things. It may be empty.
@@ -109,6 +138,11 @@ impl Group {
 
     /// Replaces each number by its sum over all members. Panics if one is gone, which ends this worker too.
     pub fn all_reduce(&self, numbers: &mut [f32]) {
+        #[cfg(feature = "gpu")]
+        if let Some(ring) = &self.ring {
+            let part = ring.card().tensor(numbers.to_vec(), [numbers.len()]);
+            return numbers.copy_from_slice(&values(ring.sum(part)));
+        }
         let Some(link) = &self.link else { return };
         for piece in numbers.chunks_mut(SLOT) {
             self.reduce(link, piece).unwrap_or_else(|error| {
@@ -124,15 +158,23 @@ impl Group {
         residual: Tensor<2>,
         block: impl FnOnce(Tensor<2>) -> Tensor<2>,
     ) -> Tensor<2> {
-        if self.link.is_none() {
-            return block(residual);
+        let start = match self.rank {
+            0 => residual,
+            _ => residual.zeros_like(),
+        };
+        self.sum(ops, block(start))
+    }
+
+    /// Sums a tensor over all members.
+    pub fn sum(&self, ops: &Ops, part: Tensor<2>) -> Tensor<2> {
+        #[cfg(feature = "gpu")]
+        if let Some(ring) = &self.ring {
+            return ring.sum(part);
         }
-        let shape = residual.dims();
-        let mut sum = values(block(if self.rank == 0 {
-            residual
-        } else {
-            residual.zeros_like()
-        }));
+        if self.is_alone() {
+            return part;
+        }
+        let (shape, mut sum) = (part.dims(), values(part));
         self.all_reduce(&mut sum);
         ops.tensor(sum, shape)
     }

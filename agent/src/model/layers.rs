@@ -2,53 +2,42 @@
 
 use std::ops::Range;
 
-use burn::tensor::Tensor;
+use burn::tensor::{Tensor, s};
 use izar_common::chat::Token;
 use izar_common::gguf::GgmlType;
 use izar_common::wire::agent::Activations;
 
 use super::config::Config;
 use super::group::{Group, scaled};
-use super::weights::Source;
-use super::{Error, Logits, Options};
+use super::weights::{Number, Raw, Source};
+use super::{Error, Options};
 use crate::ops::cpu::isa::BLOCK;
-use crate::ops::{Format, Linear, Ops, Row, values};
+use crate::ops::{Format, Input, Linear, Ops, Row, on_card, values};
 
 /// A gated feed-forward block, `down(silu(gate x) * up x)`.
 #[derive(Debug)]
 pub struct Mlp {
     /// The outputs of gate, followed by those of up.
-    gate_up: Linear,
-    down: Linear,
+    pub gate_up: Linear,
+    pub down: Linear,
     /// The upper limit for the gate, and for the magnitude of the up projection.
     limit: Option<f32>,
 }
 
 impl Mlp {
     pub fn forward(&self, ops: &Ops, x: Tensor<2>) -> Tensor<2> {
-        self.down.forward(self.gated(ops, x))
+        self.down.forward(self.gated(ops, x.into()))
     }
     /// Computes the block and adds it to `residual`.
-    pub fn forward_onto(&self, ops: &Ops, x: Tensor<2>, residual: Tensor<2>) -> Tensor<2> {
+    pub fn forward_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
         self.down.forward_onto(self.gated(ops, x), residual)
     }
     pub fn bytes(&self) -> usize {
         self.gate_up.bytes() + self.down.bytes()
     }
 
-    fn gated(&self, ops: &Ops, x: Tensor<2>) -> Tensor<2> {
-        let gate_up = self.gate_up.forward(x);
-        let Some(limit) = self.limit else {
-            return ops.swiglu(gate_up);
-        };
-        let (shape, mut both) = (gate_up.dims(), values(gate_up));
-        for (half, least) in both
-            .chunks_exact_mut(shape[1] / 2)
-            .zip([f32::NEG_INFINITY, -limit].into_iter().cycle())
-        {
-            half.iter_mut().for_each(|x| *x = x.clamp(least, limit));
-        }
-        ops.swiglu(ops.tensor(both, shape))
+    fn gated(&self, ops: &Ops, x: Input) -> Tensor<2> {
+        self.gate_up.gated(ops, x, self.limit)
     }
 }
 
@@ -81,6 +70,7 @@ impl Vocabulary {
 
     /// Returns `[tokens, hidden]`.
     pub fn embed(&self, ops: &Ops, tokens: &[Token]) -> Tensor<2> {
+        on_card!(ops, card => self.embed_on_card(ops, &card.words(tokens.to_vec())));
         let kept = &self.tokens.kept;
         let own = |token: &Token| {
             kept.contains(&(*token as usize))
@@ -104,19 +94,26 @@ impl Vocabulary {
         ops.tensor(x, shape)
     }
 
-    /// `x` is `[rows, hidden]`, after the last norm.
-    pub fn logits(&self, x: Tensor<2>) -> Logits {
+    /// Like [`Vocabulary::embed`], for tokens that are on the card.
+    #[cfg(feature = "gpu")]
+    pub fn embed_on_card(&self, ops: &Ops, tokens: &crate::ops::cuda::Buffer) -> Tensor<2> {
+        let own = self
+            .embedding
+            .on_card()
+            .embed(tokens, self.tokens.kept.start);
+        self.group.sum(ops, own)
+    }
+
+    /// `x` is `[rows, hidden]`, after the last norm. Returns `[rows, vocabulary]`.
+    pub fn logits(&self, ops: &Ops, x: Input) -> Tensor<2> {
         let Cut { kept, of } = &self.tokens;
-        let own = values(self.head.as_ref().unwrap_or(&self.embedding).forward(x));
+        let own = self.head.as_ref().unwrap_or(&self.embedding).forward(x);
         if self.tokens.is_whole() {
-            return Logits::new(own, *of);
+            return own;
         }
-        let mut all = vec![0.0; own.len() / kept.len() * of];
-        for (all, own) in all.chunks_exact_mut(*of).zip(own.chunks_exact(kept.len())) {
-            all[kept.clone()].copy_from_slice(own);
-        }
-        self.group.all_reduce(&mut all);
-        Logits::new(all, *of)
+        let all = Tensor::zeros([own.dims()[0], *of], ops.device());
+        self.group
+            .sum(ops, all.slice_assign(s![.., kept.clone()], own))
     }
 
     pub fn bytes(&self) -> usize {
@@ -157,6 +154,8 @@ pub struct Loading<'a> {
     pub ops: Ops,
     /// The number of blocks in the cache.
     pub blocks: usize,
+    /// The most tokens of a sequence.
+    pub context: usize,
 }
 
 /// Some outputs of a linear layer, as stored in the checkpoint.
@@ -164,6 +163,8 @@ enum Part {
     Rows(Vec<f32>),
     /// Quantized blocks of ggml that are used without conversion.
     Blocks(GgmlType, Vec<u8>),
+    /// Floats that a card uses without conversion.
+    Raw(Raw),
 }
 
 impl Part {
@@ -179,6 +180,28 @@ impl Part {
                     _ => Row::Q8_0(row),
                 }
             }
+            Self::Raw(raw) => {
+                let (kept, [height, width]) = (&inputs.kept, raw.tile);
+                let at = |input| (index * inputs.of + input) * raw.number.bits() / 8;
+                let first = index / height * inputs.of.div_ceil(width);
+                let scales = first + kept.start / width..first + kept.end.div_ceil(width);
+                Row::Raw {
+                    number: raw.number,
+                    bytes: &raw.bytes[at(kept.start)..at(kept.end)],
+                    scales: raw.scales.get(scales).unwrap_or_default(),
+                    group: width,
+                }
+            }
+        }
+    }
+
+    /// What the parts of one layer must have in common.
+    fn kind(&self) -> (Option<(Number, usize)>, Option<Format>) {
+        match self {
+            Self::Rows(_) => (None, None),
+            Self::Blocks(GgmlType::Q8_0, _) => (None, Some(Format::Int8)),
+            Self::Blocks(..) => (None, Some(Format::Int4)),
+            Self::Raw(raw) => (Some((raw.number, raw.tile[1])), None),
         }
     }
 }
@@ -260,6 +283,21 @@ impl Loading<'_> {
                 );
             }
         }
+        // A card keeps the checkpoint's own format only if the projections have the same.
+        let kind = parts[0].1.kind();
+        let format = match format {
+            Format::F16 if parts.iter().all(|(_, part)| part.kind() == kind) => {
+                kind.1.unwrap_or(format)
+            }
+            Format::F16 => {
+                for ((name, outputs), (_, part)) in projections.iter().zip(&mut parts) {
+                    *part =
+                        Part::Rows(self.rows(&format!("{name}.weight"), &[outputs.of, inputs.of])?);
+                }
+                format
+            }
+            _ => format,
+        };
         let row = |mut output: usize| {
             for (outputs, part) in &parts {
                 match output.checked_sub(outputs.len()) {
@@ -315,14 +353,25 @@ impl Loading<'_> {
         inputs: &Cut,
     ) -> Result<Part, Error> {
         let shape = [outputs, inputs.of];
+        let is_native = self.options.is_native && format == Format::F16;
+        if is_native && let Some(raw) = self.source.raw(name, shape)? {
+            // Kernels read eight weights at once, with one scale.
+            let width = raw.tile[1];
+            let is_aligned = raw.scales.is_empty()
+                || width.is_multiple_of(8) && inputs.kept.start.is_multiple_of(width);
+            if is_aligned {
+                return Ok(Part::Raw(raw));
+            }
+        }
         if inputs.kept.start.is_multiple_of(BLOCK)
             && inputs.kept.end.is_multiple_of(BLOCK)
-            && matches!(format, Format::Int8 | Format::Int4)
+            && (is_native || matches!(format, Format::Int8 | Format::Int4))
             && let Some(blocks) = self.source.blocks(self.config, name, &shape)?
         {
             match (format, blocks.kind) {
                 (Format::Int4, GgmlType::Q4_0 | GgmlType::Q4_1)
-                | (Format::Int8, GgmlType::Q8_0) => {
+                | (Format::Int8, GgmlType::Q8_0)
+                | (Format::F16, _) => {
                     return Ok(Part::Blocks(blocks.kind, blocks.bytes));
                 }
                 _ => {}

@@ -11,15 +11,19 @@ use super::layers::{Cut, Loading};
 use super::{Batch, Error, config};
 use crate::ops::cpu::memory::{room, spare, zeros};
 use crate::ops::cpu::pool;
+#[cfg(feature = "gpu")]
+use crate::ops::cuda;
 use crate::ops::host::largest;
-use crate::ops::{CacheFormat, Format, Latent, LayerNorm, Linear, Ops, Plan, TOKENS, values};
+use crate::ops::{
+    CacheFormat, Format, Input, Latent, LayerNorm, Linear, Ops, Plan, TOKENS, on_card, values,
+};
 
 /// Keys that are scored at once, so that they stay in the processor's cache.
 const PAGE: usize = 384;
 /// No configuration states it; the value is the one in transformers.
 const KEY_EPSILON: f32 = 1e-6;
 
-/// A paged cache in host memory, with one entry for every `ratio` tokens. An entry lies in the block of its
+/// A paged cache with one entry for every `ratio` tokens. An entry lies in the block of its
 /// last token, because the earlier blocks may be shared.
 #[derive(Debug)]
 pub struct Entries {
@@ -32,6 +36,8 @@ pub struct Entries {
 enum Numbers {
     F16(Vec<f16>),
     F32(Vec<f32>),
+    #[cfg(feature = "gpu")]
+    Card(Box<cuda::Cache>),
 }
 
 /// The projections to an indexer's queries and to the weights of its heads.
@@ -53,15 +59,22 @@ pub struct SparseLatent {
     latents: Entries,
 }
 
+impl Numbers {
+    fn new(loading: &Loading<'_>, block: usize, width: usize) -> Self {
+        let (format, blocks) = (loading.options.cache, loading.blocks);
+        on_card!(loading.ops, card => Self::Card(cuda::Cache::new(card, format, blocks, block, width).into()));
+        match format {
+            CacheFormat::F16 => Self::F16(zeros(blocks * block * width)),
+            CacheFormat::F32 => Self::F32(zeros(blocks * block * width)),
+            CacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
+        }
+    }
+}
+
 impl Entries {
     pub fn new(loading: &Loading<'_>, ratio: usize, width: usize) -> Self {
-        let count = loading.blocks * TOKENS.div_ceil(ratio) * width;
-        let numbers = match loading.options.cache {
-            CacheFormat::F16 => Numbers::F16(zeros(count)),
-            CacheFormat::F32 => Numbers::F32(zeros(count)),
-        };
         Self {
-            numbers,
+            numbers: Numbers::new(loading, TOKENS.div_ceil(ratio), width),
             width,
             ratio,
         }
@@ -73,25 +86,73 @@ impl Entries {
         match &mut self.numbers {
             Numbers::F16(numbers) => prepare(numbers, size, batch),
             Numbers::F32(numbers) => prepare(numbers, size, batch),
+            #[cfg(feature = "gpu")]
+            Numbers::Card(cache) => {
+                cache.clear(&batch.cleared);
+                cache.copy(&batch.copied);
+            }
         }
     }
 
-    pub fn put(&mut self, blocks: &[u32], entry: usize, row: &[f32]) {
-        let at = self.offset(blocks, entry);
+    /// Stores `rows`, `[places, width]`. A place is a sequence's blocks and the number of an entry.
+    pub fn put(&mut self, places: &[(&[u32], usize)], rows: &[f32]) {
+        let width = self.width;
+        let slots: Vec<_> = places
+            .iter()
+            .map(|(blocks, entry)| self.slot(blocks, *entry))
+            .collect();
+        let each = slots.iter().zip(rows.chunks_exact(width));
         match &mut self.numbers {
-            Numbers::F16(numbers) => numbers[at..][..self.width].convert_from_f32_slice(row),
-            Numbers::F32(numbers) => numbers[at..][..self.width].copy_from_slice(row),
+            Numbers::F16(numbers) => {
+                each.for_each(|(slot, row)| {
+                    numbers[slot * width..][..width].convert_from_f32_slice(row)
+                });
+            }
+            Numbers::F32(numbers) => {
+                each.for_each(|(slot, row)| numbers[slot * width..][..width].copy_from_slice(row));
+            }
+            #[cfg(feature = "gpu")]
+            Numbers::Card(_) if slots.is_empty() => {}
+            #[cfg(feature = "gpu")]
+            Numbers::Card(cache) => {
+                let lists: Vec<_> = slots.iter().map(|slot| vec![*slot as u32]).collect();
+                let rows = cache.card().tensor(rows.to_vec(), [slots.len(), width]);
+                cache.put(rows, &cuda::Keys::listed(cache.card(), &lists));
+            }
         }
     }
 
-    /// Returns `[entries, width]`.
+    /// The numbers of entries that are on a card.
+    #[cfg(feature = "gpu")]
+    pub fn on_card(&self) -> &cuda::Cache {
+        match &self.numbers {
+            Numbers::Card(cache) => cache,
+            _ => unreachable!("a model has caches of its own path"),
+        }
+    }
+
+    /// Tells the card which entries each row has among the blocks of its sequence.
+    #[cfg(feature = "gpu")]
+    pub fn keys<'a>(&self, rows: impl Iterator<Item = (&'a [u32], Vec<usize>)>) -> cuda::Keys {
+        let slots = |(blocks, entries): (_, Vec<_>)| {
+            entries
+                .into_iter()
+                .map(|entry| self.slot(blocks, entry) as u32)
+                .collect()
+        };
+        cuda::Keys::listed(self.on_card().card(), &rows.map(slots).collect::<Vec<_>>())
+    }
+
+    /// Returns `[entries, width]`. Not on a card.
     pub fn gather(&self, blocks: &[u32], entries: &[usize]) -> Vec<f32> {
         let mut rows = room(entries.len() * self.width);
         for (row, entry) in rows.chunks_exact_mut(self.width).zip(entries) {
-            let at = self.offset(blocks, *entry);
+            let at = self.slot(blocks, *entry) * self.width;
             match &self.numbers {
                 Numbers::F16(numbers) => numbers[at..][..self.width].convert_to_f32_slice(row),
                 Numbers::F32(numbers) => row.copy_from_slice(&numbers[at..][..self.width]),
+                #[cfg(feature = "gpu")]
+                Numbers::Card(_) => unreachable!("a card reads its entries itself"),
             }
         }
         rows
@@ -115,10 +176,9 @@ impl Entries {
         scores
     }
 
-    fn offset(&self, blocks: &[u32], entry: usize) -> usize {
+    fn slot(&self, blocks: &[u32], entry: usize) -> usize {
         let last = (entry + 1) * self.ratio - 1;
-        (blocks[last / TOKENS] as usize * TOKENS.div_ceil(self.ratio) + last % TOKENS / self.ratio)
-            * self.width
+        blocks[last / TOKENS] as usize * TOKENS.div_ceil(self.ratio) + last % TOKENS / self.ratio
     }
 }
 
@@ -185,15 +245,48 @@ impl SparseLatent {
         self.latents.prepare(batch);
     }
 
-    /// Stores the index keys of `x`, `[rows, hidden]`, and returns the positions that each row attends to.
-    /// `low_rank` is `[rows, q_rank]`.
-    pub fn choose(
+    /// Like [`Ops::attend_latent`], for the positions that the indexer chooses. Its `inputs` are the
+    /// layer's own, `[rows, hidden]`, and that of the query projection, `[rows, q_rank]`.
+    pub fn attend(
         &mut self,
         ops: &Ops,
-        x: Tensor<2>,
-        low_rank: Tensor<2>,
+        inputs: [Input; 2],
+        queries: Tensor<3>,
+        new: Tensor<2>,
         plan: &Plan,
-    ) -> Vec<Vec<usize>> {
+    ) -> Tensor<3> {
+        on_card!(ops, _card => self.attend_on_card(ops, inputs, queries, new, plan));
+        let chosen = self.choose(ops, inputs, plan);
+        self.attend_chosen(ops, queries, new, &chosen, plan)
+    }
+
+    #[cfg(feature = "gpu")]
+    fn attend_on_card(
+        &mut self,
+        ops: &Ops,
+        [x, low_rank]: [Input; 2],
+        queries: Tensor<3>,
+        new: Tensor<2>,
+        plan: &Plan,
+    ) -> Tensor<3> {
+        let config::Indexer { heads, dim, top_k } = self.indexer.shape;
+        let (rows, all) = (new.dims()[0], &plan.on_card().keys);
+        // The card's rotation leaves the channels beyond the plan's pairs alone.
+        let rotated = |x: Tensor<2>, heads| ops.rotate(x.reshape([rows, heads, dim]), plan, false);
+        let keys = self.keys.on_card();
+        let key = ops.layer_norm(self.key.forward(x.clone()), &self.key_norm);
+        keys.put(rotated(key, 1).reshape([rows, dim]), all);
+        let asking = rotated(self.indexer.query.forward(low_rank), heads);
+        let scores = keys.index_scores(asking, self.indexer.weights.forward(x), all);
+        let chosen = keys.card().choose(scores, all, top_k);
+
+        let latents = self.latents.on_card();
+        latents.put(new, all);
+        latents.attend_latent(self.shape, queries, &chosen)
+    }
+
+    /// Stores the index keys, and returns the positions that each row attends to.
+    fn choose(&mut self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Vec<Vec<usize>> {
         let config::Indexer { heads, dim, top_k } = self.indexer.shape;
         let (places, rotary) = (places(plan), self.shape.width - self.shape.rank);
         // Unlike the attention itself, the indexer rotates its first channels, and pairs their two halves.
@@ -206,9 +299,7 @@ impl SparseLatent {
             ops.layer_norm(self.key.forward(x.clone()), &self.key_norm),
             1,
         );
-        for ((blocks, position), key) in places.iter().zip(keys.chunks_exact(dim)) {
-            self.keys.put(blocks, *position, key);
-        }
+        self.keys.put(&places, &keys);
 
         let queries = rotated(self.indexer.query.forward(low_rank), heads);
         let weights = values(self.indexer.weights.forward(x));
@@ -234,8 +325,7 @@ impl SparseLatent {
         chosen
     }
 
-    /// Like [`Ops::attend_latent`], for the chosen positions.
-    pub fn attend(
+    fn attend_chosen(
         &mut self,
         ops: &Ops,
         queries: Tensor<3>,
@@ -247,9 +337,7 @@ impl SparseLatent {
             heads, width, rank, ..
         } = self.shape;
         let (places, queries) = (places(plan), values(queries));
-        for ((blocks, position), new) in places.iter().zip(values(new).chunks_exact(width)) {
-            self.latents.put(blocks, *position, new);
-        }
+        self.latents.put(&places, &values(new));
         let (mut out, latents) = (room(places.len() * heads * rank), &self.latents);
         pool::chunks(&mut out, heads * rank, |row, out| {
             let gathered = latents.gather(places[row].0, &chosen[row]);

@@ -253,10 +253,11 @@ impl CausalLm for Decoder {
         self.windows.commit(step.windows);
         Some(match step.rows.len() {
             0 => Logits::new(Vec::new(), config.vocabulary),
-            rows => self.vocabulary.logits(ops.tensor(
-                streams.fold(self.mixer.as_ref(), &self.norm),
-                [rows, config.hidden],
-            )),
+            rows => {
+                let x = streams.fold(self.mixer.as_ref(), &self.norm);
+                let x = ops.tensor(x, [rows, config.hidden]);
+                Logits::of(ops, self.vocabulary.logits(ops, x.into()), rows)
+            }
         })
     }
 

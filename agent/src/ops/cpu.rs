@@ -162,7 +162,7 @@ pub fn linear(
     })
 }
 
-/// [`super::per_head`] on plain slices. A head's product is so small that making a tensor for it
+/// [`super::Heads::forward`] on plain slices. A head's product is so small that making a tensor for it
 /// would take longer than computing it.
 pub fn per_head(heads: &[(Isa, &Layer)], x: Tensor<3>) -> Tensor<3> {
     let ([rows, count, width], device) = (x.dims(), x.device());
@@ -359,6 +359,7 @@ fn zeros(format: CacheFormat, count: usize, device: &Device) -> Tensor<1> {
     let (bytes, dtype) = match format {
         CacheFormat::F16 => (Bytes::from_elems(memory::zeros::<f16>(count)), DType::F16),
         CacheFormat::F32 => (Bytes::from_elems(memory::zeros::<f32>(count)), DType::F32),
+        CacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
     };
     Tensor::from_data(
         TensorData::from_bytes(bytes, [count], dtype),

@@ -1,19 +1,76 @@
-//! NVIDIA cards, through burn-cuda. Only in builds with the feature `cuda`.
+//! The kernels for cards, written in CubeCL for the tensors of Burn's CUDA backend.
 //!
-//! Opening a card checks everything that it needs, because Burn panics if a library is missing.
-//! CubeCL generates each kernel as CUDA C++ when it is first used, and NVRTC compiles it. That
-//! takes seconds for all kernels, so the executor computes a few steps of each size before it is
-//! ready. CubeCL's autotuning stays off: it might choose a different algorithm at every start, and
-//! each rounds differently. Its cache on disk is off as well, because it would add a database.
+//! Only builds with the feature `cuda` or `wgpu` have them. `wgpu` runs the same kernels through
+//! Vulkan, which lets Mesa's lavapipe test them without a card.
+//!
+//! A *plane* is CubeCL's word for a warp, and a *cube* for a thread block. Activations and sums are
+//! f32. Each of our kernels adds in an order that depends only on the row itself, so a row has the
+//! same bits in any batch. Burn's tensor-core products and NCCL's sums do not promise that.
+//!
+//! CubeCL's autotuning stays off, because it might choose a different algorithm at every start.
+#![cfg_attr(
+    feature = "gpu",
+    allow(
+        unsafe_code,
+        clippy::too_many_arguments,
+        clippy::needless_range_loop,
+        reason = "kernels take their buffers one by one and index them, and the fastest skip bounds checks"
+    )
+)]
+
+#[cfg(feature = "gpu")]
+mod attention;
+#[cfg(feature = "gpu")]
+mod cache;
+#[cfg(feature = "gpu")]
+mod card;
+#[cfg(feature = "cuda")]
+mod driver;
+#[cfg(feature = "gpu")]
+mod experts;
+#[cfg(feature = "gpu")]
+mod linear;
+#[cfg(feature = "gpu")]
+mod matrix;
+#[cfg(feature = "gpu")]
+mod nvidia;
+#[cfg(feature = "gpu")]
+mod rows;
+#[cfg(feature = "gpu")]
+mod sampler;
+#[cfg(feature = "gpu")]
+mod sparse;
+#[cfg(feature = "gpu")]
+mod step;
+#[cfg(feature = "gpu")]
+mod tensor_cores;
+#[cfg(all(test, feature = "wgpu-tests"))]
+pub mod tests;
+
+use izar_common::wire::agent::Device;
+
+#[cfg(feature = "gpu")]
+pub use {
+    cache::{Cache, Keys},
+    card::{Buffer, Card, Ring},
+    experts::Experts,
+    linear::Epilogue,
+    matrix::{Matrix, Stack},
+    sampler::{Draw, Edit},
+    step::{Plan, Steps},
+};
 
 /// Why a card cannot be used. Each message says what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error(
-        "device cuda:{0}: this izar-agent is built without CUDA: build it with `--features cuda`, or deploy with the \
-         device cpu"
+        "device {device}: this izar-agent is built without {feature}: build it with `--features izar-agent/{feature}`, \
+         or deploy with the device cpu"
     )]
-    NotBuilt(u16),
+    NotBuilt {
+        device: Device,
+        feature: &'static str,
+    },
     #[error(
         "device cuda:{0}: no card answers: install NVIDIA's driver until `nvidia-smi` lists the card (and look at \
          CUDA_VISIBLE_DEVICES), or deploy with the device cpu"
@@ -27,83 +84,99 @@ pub enum Error {
     )]
     NoCompiler(u16),
     #[error(
-        "device cuda:{index}: {looked} has no cuda_fp16.h, which kernels include: install CUDA's headers (PyPI has them \
-         in nvidia-cuda-runtime-cu12), and name the folder above their `include` in CUDA_PATH"
+        "device cuda:{index}: {missing} is missing, which kernels include: install CUDA's headers (docs/gpus.md says \
+         how), and name the folder above their `include` in CUDA_PATH"
     )]
-    NoHeaders { index: u16, looked: String },
+    NoHeaders { index: u16, missing: String },
+    #[error(
+        "device cuda:{index}: the driver supports CUDA {driver}, but libnvrtc compiles the kernels for CUDA {compiler}: \
+         upgrade the driver, or install NVRTC {driver}"
+    )]
+    OldDriver {
+        index: u16,
+        driver: String,
+        compiler: String,
+    },
+    #[error(
+        "split: libnccl.so cannot be loaded, which connects the cards: install NCCL (PyPI has it as \
+         nvidia-nccl-cu12), link libnccl.so to its libnccl.so.2, and name the folder in LD_LIBRARY_PATH"
+    )]
+    NoNccl,
+    #[error("split: {0}, but {1}: choose cards of one type with --device and --split")]
+    MixedCards(String, String),
+    #[error(
+        "device wgpu: no Vulkan device answers: install a driver, such as Debian's mesa-vulkan-drivers, or deploy \
+         with the device cpu"
+    )]
+    NoVulkan,
+    #[error("device {device}: {name} {lacks}")]
+    Unsuited {
+        device: Device,
+        name: String,
+        lacks: String,
+    },
 }
 
-#[cfg(feature = "cuda")]
-pub use built::{name, open};
-
-/// Opens a card.
-#[cfg(not(feature = "cuda"))]
-pub fn open(index: u16) -> Result<burn::tensor::Device, Error> {
-    Err(Error::NotBuilt(index))
+/// Opens a card for Burn. This checks everything that it needs, because Burn panics if a library
+/// is missing.
+pub fn open(device: Device) -> Result<burn::tensor::Device, Error> {
+    match device {
+        Device::Cpu => Ok(burn::tensor::Device::flex()),
+        #[cfg(feature = "cuda")]
+        Device::Cuda(index) => driver::open(index),
+        #[cfg(feature = "wgpu")]
+        Device::Wgpu => card::open_vulkan(),
+        #[cfg(not(feature = "cuda"))]
+        Device::Cuda(_) => Err(Error::NotBuilt {
+            device,
+            feature: "cuda",
+        }),
+        #[cfg(not(feature = "wgpu"))]
+        Device::Wgpu => Err(Error::NotBuilt {
+            device,
+            feature: "wgpu",
+        }),
+    }
 }
+
 /// Returns a card's name and the architecture that its kernels are compiled for.
-#[cfg(not(feature = "cuda"))]
-pub fn name(index: u16) -> Result<String, Error> {
-    Err(Error::NotBuilt(index))
+pub fn name(device: Device) -> Result<String, Error> {
+    let _opened = open(device)?;
+    #[cfg(feature = "gpu")]
+    if let Some(card) = _opened.identity() {
+        return Ok(format!("{} {}", card.name, card.fingerprint));
+    }
+    Ok(device.to_string())
 }
 
-#[cfg(feature = "cuda")]
-mod built {
-    use burn::tensor::{Device, DeviceType};
+/// What the driver says about a card's memory.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Memory {
+    pub free_bytes: u64,
+    /// The peak, from the clock and the width of the bus.
+    pub bytes_per_s: f64,
+}
 
-    use super::Error;
-
-    #[allow(unsafe_code)]
-    pub fn open(index: u16) -> Result<Device, Error> {
-        // The list is empty without a driver.
-        let count = Device::enumerate(DeviceType::Cuda).len();
-        if count == 0 {
-            return Err(Error::NoDriver(index));
-        }
-        if usize::from(index) >= count {
-            return Err(Error::NoCard { index, count });
-        }
-        // SAFETY: this loads a library that the first kernel would load anyway, and whose
-        // initialization has no preconditions.
-        if !unsafe { cudarc::nvrtc::sys::is_culib_present() } {
-            return Err(Error::NoCompiler(index));
-        }
-        headers(index)?;
-        Ok(Device::cuda(usize::from(index)))
-    }
-
-    pub fn name(index: u16) -> Result<String, Error> {
-        let identity = open(index)?.identity();
-        Ok(identity.map_or_else(
-            || "a card".to_owned(),
-            |card| format!("{} {}", card.name, card.fingerprint),
-        ))
-    }
-
-    fn headers(index: u16) -> Result<(), Error> {
-        let missing = |looked: String| Error::NoHeaders { index, looked };
-        let root = cubecl_cuda::install::cuda_path()
-            .ok_or_else(|| missing("/usr/local/cuda/include".to_owned()))?;
-        let include = root.join("include");
-        if include.join("cuda_fp16.h").is_file() {
-            Ok(())
-        } else {
-            Err(missing(include.display().to_string()))
-        }
+/// Asks the driver of an open card. Only CUDA answers.
+pub fn memory(device: Device) -> Option<Memory> {
+    match device {
+        #[cfg(feature = "cuda")]
+        Device::Cuda(index) => driver::memory(index),
+        _ => None,
     }
 }
 
 #[cfg(test)]
-mod tests {
+mod refusals {
     use super::*;
 
     #[test]
     fn a_card_that_cannot_be_used_is_refused_with_what_to_do() {
         // No machine has that many cards. The error depends on the driver and on the feature
         // `cuda`.
-        let error = open(999).unwrap_err();
+        let error = open(Device::Cuda(999)).unwrap_err();
         let expected = match &error {
-            Error::NotBuilt(_) => "--features cuda",
+            Error::NotBuilt { .. } => "--features izar-agent/cuda",
             Error::NoDriver(_) => "nvidia-smi",
             _ => "there are",
         };
@@ -112,7 +185,10 @@ mod tests {
                 && error.to_string().contains(expected),
             "{error}"
         );
-        assert_eq!(cfg!(feature = "cuda"), !matches!(error, Error::NotBuilt(_)));
-        assert_eq!(name(999).unwrap_err(), error);
+        assert_eq!(
+            cfg!(feature = "cuda"),
+            !matches!(error, Error::NotBuilt { .. })
+        );
+        assert_eq!(name(Device::Cuda(999)).unwrap_err(), error);
     }
 }

@@ -24,21 +24,15 @@ const SPREAD: u32 = 0x9e37_79b9;
 
 /// Tests a device.
 pub fn ask(device: Device) -> Answer {
-    let ops = match device {
-        Device::Cpu => Ok(Ops::cpu(Path::Reference)),
-        Device::Cuda(index) => Ops::cuda(index),
-    };
-    match ops {
+    match Ops::open(device, Path::Reference, false) {
         Ok(ops) => match product(ops.device()).and_then(|()| memory(ops.device(), NUMBERS)) {
             Ok(()) => Answer::Right,
             Err(why) => Answer::Wrong(why),
         },
-        Err(error @ (Error::NotBuilt(_) | Error::NoCompiler(_) | Error::NoHeaders { .. })) => {
-            Answer::Skipped(error.to_string())
-        }
         Err(error @ (Error::NoDriver(_) | Error::NoCard { .. })) => {
             Answer::Silent(error.to_string())
         }
+        Err(error) => Answer::Skipped(error.to_string()),
     }
 }
 

@@ -21,6 +21,10 @@ pub fn tensor<const D: usize>(values: Vec<f32>, shape: [usize; D], device: &Devi
 
 /// Reads the values of a tensor.
 pub fn values<const D: usize>(tensor: Tensor<D>) -> Vec<f32> {
+    #[cfg(feature = "gpu")]
+    if tensor.device() != Device::flex() {
+        super::ledger::waited(4 * tensor.shape().num_elements());
+    }
     tensor
         .into_data()
         .try_into_vec()
@@ -365,6 +369,7 @@ fn of(block: u32) -> Range<usize> {
 fn stored(pool: Tensor<3>, span: &Span, new: Tensor<3>, format: CacheFormat) -> Tensor<3> {
     let new = match format {
         CacheFormat::F16 => new.cast(DType::F16).cast(DType::F32),
+        CacheFormat::Bf16 => new.cast(DType::BF16).cast(DType::F32),
         CacheFormat::F32 => new,
     };
     let (mut pool, mut done) = (pool, 0);

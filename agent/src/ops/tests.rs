@@ -10,7 +10,7 @@ fn paths() -> Vec<Ops> {
         .collect()
 }
 
-fn near(a: &[f32], b: &[f32], tolerance: f32) {
+pub fn near(a: &[f32], b: &[f32], tolerance: f32) {
     assert_eq!(a.len(), b.len());
     let largest = b.iter().fold(1.0_f32, |m, x| m.max(x.abs()));
     for (i, (a, b)) in a.iter().zip(b).enumerate() {
@@ -30,7 +30,7 @@ fn check(tolerance: f32, run: impl Fn(&Ops) -> Vec<f32>) {
 }
 
 /// Three sequences in one step: a beginning, a middle over a border of blocks, and one token.
-fn spans() -> Vec<Span> {
+pub fn spans() -> Vec<Span> {
     vec![
         span(0..20, 0, vec![4, 1]),
         span(20..29, 12, vec![0, 3]),

@@ -16,7 +16,7 @@ use izar_common::manifest::{Kind, Manifest};
 use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
 use izar_common::vitals::Vital;
-use izar_common::wire::agent::EngineOptions;
+use izar_common::wire::agent::{Device, EngineOptions};
 use izar_common::wire::worker::{FromWorker, ToWorker};
 use izar_common::wire::{Reader, Writer};
 use tokio::net::UnixStream;
@@ -46,6 +46,7 @@ pub struct Process {
     /// Whether the model computes in steps. The echo model only waits, for as long as configured,
     /// so its silence means nothing.
     steps: bool,
+    device: Device,
     rx: Reader<OwnedReadHalf>,
     tx: Writer<OwnedWriteHalf>,
 }
@@ -81,6 +82,7 @@ impl Process {
         Ok(Self {
             child,
             steps: false,
+            device: Device::Cpu,
             rx: Reader::new(rx),
             tx: Writer::new(tx),
         })
@@ -100,6 +102,7 @@ impl Process {
         cpus: Vec<u32>,
     ) -> Result<NumericsId, String> {
         self.steps = !matches!(manifest.kind, Kind::Echo { .. });
+        self.device = engine.device;
         let load = ToWorker::Load {
             manifest: manifest.clone(),
             files: files.model,
@@ -143,7 +146,7 @@ impl Process {
         on_load: impl Fn(Load),
         on_sketch: impl Fn(Sketch),
     ) -> String {
-        let (pid, steps) = (self.child.id(), self.steps);
+        let (pid, steps, device) = (self.child.id(), self.steps, self.device);
         let (rx, tx) = (&mut self.rx, &mut self.tx);
         let frames = AtomicU64::new(0);
         let reading = async {
@@ -179,7 +182,7 @@ impl Process {
             reason = reading => reason,
             reason = writing => reason,
             reason = until_stopped(pid, || gap(jobs)) => reason,
-            reason = until_hung(jobs, &frames), if steps => reason,
+            reason = until_hung(jobs, &frames, device), if steps => reason,
         }
     }
 
@@ -208,8 +211,8 @@ fn gap(jobs: &Jobs) -> Duration {
 }
 
 /// Returns when the worker has jobs but has finished no step for too long.
-async fn until_hung(jobs: &Jobs, frames: &AtomicU64) -> String {
-    let (mut pulse, mut seen) = (Pulse::new(Instant::now()), 0);
+async fn until_hung(jobs: &Jobs, frames: &AtomicU64, device: Device) -> String {
+    let (mut pulse, mut seen) = (Pulse::new(Instant::now(), device), 0);
     loop {
         tokio::time::sleep(gap(jobs)).await;
         let now = frames.load(Relaxed);

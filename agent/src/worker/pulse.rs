@@ -8,6 +8,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use izar_common::wire::agent::Device;
+
 /// How many recent steps count: a second's worth or more.
 const REMEMBERED: usize = 64;
 
@@ -18,6 +20,9 @@ const FACTOR: u32 = 20;
 /// machine for seconds.
 const LEAST: Duration = Duration::from_secs(5);
 
+/// The shortest limit on a card, which compiles a kernel when a step first needs it.
+const LEAST_ON_CARD: Duration = Duration::from_secs(30);
+
 /// The longest limit. It also applies before the first step, which may be the slowest.
 const MOST: Duration = Duration::from_secs(300);
 
@@ -27,13 +32,20 @@ pub struct Pulse {
     /// Times between two signs of progress while the worker had jobs.
     gaps: VecDeque<Duration>,
     last: Instant,
+    least: Duration,
 }
 
 impl Pulse {
-    pub fn new(now: Instant) -> Self {
+    pub fn new(now: Instant, device: Device) -> Self {
         Self {
             gaps: VecDeque::with_capacity(REMEMBERED),
             last: now,
+            least: match device {
+                Device::Cpu => LEAST,
+                Device::Cuda(_) => LEAST_ON_CARD,
+                // Lavapipe can take minutes for a prompt, without a sign of progress.
+                Device::Wgpu => MOST,
+            },
         }
     }
 
@@ -58,7 +70,7 @@ impl Pulse {
         self.gaps
             .iter()
             .max()
-            .map_or(MOST, |longest| (*longest * FACTOR).clamp(LEAST, MOST))
+            .map_or(MOST, |longest| (*longest * FACTOR).clamp(self.least, MOST))
     }
 }
 
@@ -71,7 +83,7 @@ mod tests {
     /// milliseconds.
     fn hangs_after(every_ms: u64, checks: &str) -> Option<(u32, u128)> {
         let begin = Instant::now();
-        let mut pulse = Pulse::new(begin);
+        let mut pulse = Pulse::new(begin, Device::Cpu);
         checks.chars().zip(1u32..).find_map(|(check, i)| {
             let now = begin + Duration::from_millis(every_ms) * i;
             pulse

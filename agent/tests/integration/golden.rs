@@ -4,8 +4,10 @@
 //!
 //! Each case is computed alone, in chunks, and in a ragged batch with all others, with our kernels
 //! and with Burn's own operations; continuations also run through the engine. `IZAR_GOLDEN` can
-//! name another folder with such checkpoints, and `IZAR_DEVICE` another device for the reference
-//! operations, such as `cuda:0`.
+//! name another folder with such checkpoints. `card` does the same with the kernels for cards.
+
+#[cfg(feature = "wgpu-tests")]
+mod card;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -22,7 +24,6 @@ use izar_agent::ops::cpu::pool::Threads;
 use izar_agent::ops::{self, CacheFormat, Format};
 use izar_common::chat::{Class, Job, JobEvent, Logprobs, Sampling, Task, Token};
 use izar_common::id::{DeploymentId, Hash, TurnId};
-use izar_common::wire::agent::Device;
 use serde::Deserialize;
 
 /// The largest accepted error of a logit, relative to the largest logit in its row.
@@ -65,17 +66,9 @@ fn checkpoints() -> Vec<(PathBuf, Golden)> {
     found
 }
 
-/// The device to use: `IZAR_DEVICE`, such as `cuda:0`, or the CPU.
-fn device() -> Device {
-    std::env::var("IZAR_DEVICE").map_or(Device::Cpu, |word| {
-        word.parse().expect("IZAR_DEVICE names a device")
-    })
-}
-
 /// Options with everything in f32, for one path.
 fn exact(path: ops::Path) -> Options {
     Options {
-        device: device(),
         format: Format::F32,
         cache: CacheFormat::F32,
         path,
@@ -85,9 +78,6 @@ fn exact(path: ops::Path) -> Options {
 }
 
 fn paths() -> Vec<ops::Path> {
-    if device() != Device::Cpu {
-        return vec![ops::Path::Reference];
-    }
     let kernels = Isa::ALL
         .into_iter()
         .filter(|isa| isa.available())
@@ -198,10 +188,6 @@ fn logits_and_best_tokens_agree_in_a_ragged_batch_and_in_chunks() {
 /// experts, where rounding may change the choice of experts and with it the result.
 #[test]
 fn quantized_formats_stay_within_their_bounds() {
-    if device() != Device::Cpu {
-        eprintln!("skipped: a card computes the reference operations, in f32");
-        return;
-    }
     for (folder, golden) in checkpoints() {
         let config = Source::open(&folder).unwrap().config().unwrap();
         if config.indexer.is_some() {
@@ -312,12 +298,21 @@ fn answers(folder: PathBuf, max_batch: usize, jobs: Vec<Job>) -> Vec<Vec<Token>>
 /// Like [`answers`], with log-probabilities for the jobs that request them.
 fn scored_answers(
     folder: PathBuf,
+    limits: (usize, usize),
+    jobs: Vec<Job>,
+) -> Vec<(Vec<Token>, Vec<Logprobs>)> {
+    answers_with(exact(ops::Path::Kernels(Isa::best())), folder, limits, jobs)
+}
+
+fn answers_with(
+    options: Options,
+    folder: PathBuf,
     (max_batch, blocks): (usize, usize),
     jobs: Vec<Job>,
 ) -> Vec<(Vec<Token>, Vec<Logprobs>)> {
     let (say, woken) = std::sync::mpsc::sync_channel(16);
     let load = move || {
-        let loaded = load(&folder, &exact(ops::Path::Kernels(Isa::best())));
+        let loaded = load(&folder, &options);
         Ok(Loaded {
             blocks: loaded.blocks.min(blocks),
             ..loaded

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use hyper::{Method, StatusCode};
+use izar_common::wire::agent::{CACHE_BYTES, Device};
 use izar_controller::control::view::{
     CreatedKey, DeploymentView, Deployments, Keys, ModelView, ReplicaState, Status,
 };
@@ -47,6 +48,7 @@ pub struct Wanted<'a> {
     pub model: &'a Model,
     pub replicas: u32,
     pub max_batch: Option<u32>,
+    pub device: Device,
 }
 
 /// The keys of the cluster. Neither has a quota, and the bearer key has every administrator role.
@@ -122,6 +124,9 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
         "model": model.revision,
         "replicas": wanted.replicas,
         "max_batch": wanted.max_batch,
+        "device": wanted.device,
+        // The agents share one card, so none may take all of it.
+        "cache_bytes": (wanted.device != Device::Cpu).then_some(CACHE_BYTES),
         // The default model is so small that 8-bit activations cost it correct answers, here as in
         // llama.cpp.
         "quant": "int4",

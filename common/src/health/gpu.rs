@@ -236,6 +236,8 @@ pub struct View {
     pub name: String,
     /// Its address on the PCI bus, such as `0000:3b:00.0`.
     pub bus: String,
+    /// The indexes of the GPUs that it reaches through NVLink.
+    pub nvlink: Vec<u32>,
     pub state: State,
     /// Why it is in that state; empty while it is healthy.
     pub reason: String,
@@ -274,6 +276,7 @@ impl View {
             cuda: None,
             name: String::new(),
             bus: String::new(),
+            nvlink: Vec::new(),
             state,
             reason: String::new(),
             repair: Repair::None,
@@ -319,6 +322,15 @@ impl Health {
     /// The GPU with this number in deployments.
     pub fn cuda(&self, number: u16) -> Option<&View> {
         self.gpus.iter().find(|gpu| gpu.cuda == Some(number))
+    }
+
+    /// Whether NVLink connects each of these GPUs with all the others.
+    pub fn are_linked(&self, cards: std::ops::Range<u16>) -> bool {
+        let reaches = |a, b| {
+            let pair = self.cuda(a).zip(self.cuda(b));
+            a == b || pair.is_some_and(|(a, b)| a.nvlink.contains(&b.index))
+        };
+        cards.clone().all(|a| cards.clone().all(|b| reaches(a, b)))
     }
 }
 

@@ -141,7 +141,7 @@ impl Latent {
 }
 
 /// How the score of each expert is computed for a token, and how groups of experts are compared.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Scoring {
     /// Softmax over all experts. A group's score is that of its best expert (Qwen3, DeepSeek-V2).
     Softmax,

@@ -23,7 +23,7 @@ use super::config::{Config, Engram};
 use super::encoder::Encoder;
 use container::Container;
 pub use folder::Folder;
-pub use stored::Stored;
+pub use stored::{Number, Raw, Stored};
 
 /// The files with a model's weights and configuration.
 pub enum Source {
@@ -222,6 +222,19 @@ impl Source {
             return Ok(None);
         };
         Container { name: of, file }.blocks(config, name, shape)
+    }
+
+    /// Reads a matrix without converting it. Returns `None` if it is not in a safetensors file, or has
+    /// a number that [`Source::rows`] would refuse; use that then.
+    pub fn raw(&self, name: &str, shape: [usize; 2]) -> Result<Option<Raw>, Error> {
+        let Self::Safetensors(folder) = self else {
+            return Ok(None);
+        };
+        let raw = folder.check(name, &shape)?.raw(shape[0]);
+        raw.map_err(|source| Error::Read {
+            file: folder.file_of(name).to_owned(),
+            source,
+        })
     }
 
     /// Opens the n-gram tables without reading them.

@@ -111,9 +111,9 @@ pub struct EngineOptions {
     pub kernels: Kernels,
     /// Format of cached keys and values. Default f16.
     pub cache: CacheType,
-    /// Memory for keys and values; 0 means [`CACHE_BYTES`].
+    /// Memory for keys and values; 0 means [`CACHE_BYTES`], or on an NVIDIA card all that is left.
     pub cache_bytes: u64,
-    /// The number of processes that each compute a part of the model. Default 1.
+    /// The number of processes or cards that each compute a part of the model. Default 1.
     pub split: u32,
 }
 
@@ -138,12 +138,38 @@ impl Default for EngineOptions {
 }
 
 impl EngineOptions {
-    /// Memory for keys and values, with the default applied.
+    /// Memory for keys and values, with the default applied. 0 means what is left of the card.
     pub fn cache_budget(&self) -> u64 {
-        if self.cache_bytes == 0 {
-            CACHE_BYTES
+        match (self.cache_bytes, self.device) {
+            (0, Device::Cpu | Device::Wgpu) => CACHE_BYTES,
+            (bytes, _) => bytes,
+        }
+    }
+
+    /// CUDA's numbers of the cards that a worker uses: its device and, if it is split, the next ones.
+    pub fn cards(&self) -> std::ops::Range<u16> {
+        match self.device {
+            Device::Cuda(first) => first..first.saturating_add(self.split.max(1) as u16),
+            Device::Cpu | Device::Wgpu => 0..0,
+        }
+    }
+
+    /// Checks that the device supports the other options.
+    pub fn check(&self) -> Result<(), String> {
+        let (device, kernels) = (self.device, self.kernels);
+        let has_card_kernels = device != Device::Cpu && kernels != Kernels::Reference;
+        if device != Device::Cpu && matches!(kernels, Kernels::Avx2 | Kernels::Avx512) {
+            Err(format!(
+                "kernels: {kernels} run on a CPU, not on {device}; use auto"
+            ))
+        } else if self.quant == Quant::Native && !has_card_kernels {
+            Err("quant: native needs the kernels of a card; use f16, int8 or int4".into())
+        } else if self.cache == CacheType::Bf16 && (!has_card_kernels || device == Device::Wgpu) {
+            Err("cache_type: bf16 needs the kernels of an NVIDIA card; use f16".into())
+        } else if self.split > 1 && device != Device::Cpu && !has_card_kernels {
+            Err("split: the reference kernels use a single card; use kernels auto".into())
         } else {
-            self.cache_bytes
+            Ok(())
         }
     }
 }
@@ -184,6 +210,8 @@ macro_rules! words {
 pub enum Device {
     Cpu,
     Cuda(u16),
+    /// The kernels for cards, through Vulkan. For trying and testing them without a card.
+    Wgpu,
 }
 
 impl fmt::Display for Device {
@@ -191,6 +219,7 @@ impl fmt::Display for Device {
         match self {
             Self::Cpu => f.write_str("cpu"),
             Self::Cuda(index) => write!(f, "cuda:{index}"),
+            Self::Wgpu => f.write_str("wgpu"),
         }
     }
 }
@@ -201,11 +230,12 @@ impl FromStr for Device {
         let cuda = || word.strip_prefix("cuda:")?.parse().ok().map(Self::Cuda);
         match word {
             "cpu" => Some(Self::Cpu),
+            "wgpu" => Some(Self::Wgpu),
             _ => cuda(),
         }
         .ok_or_else(|| UnknownWord {
             word: word.to_owned(),
-            known: "cpu, cuda:0, cuda:1, …".to_owned(),
+            known: "cpu, wgpu, cuda:0, cuda:1, …".to_owned(),
         })
     }
 }
@@ -240,6 +270,8 @@ words! {
         Int4 = "int4",
         /// For embeddings: nearly as exact as f32 and faster.
         Int16 = "int16",
+        /// On a card: each tensor as the checkpoint has it, such as bf16, FP8 or FP4.
+        Native = "native",
     }
 }
 words! {
@@ -259,7 +291,7 @@ words! {
         Auto = "auto",
         /// Burn's own operations, the reference for all others.
         Reference = "reference",
-        /// Plain Rust for any processor.
+        /// Plain Rust for any processor. On a card: no tensor cores, so that answers are exact.
         Portable = "portable",
         Avx2 = "avx2",
         /// AVX-512 with VNNI.
@@ -271,6 +303,8 @@ words! {
     CacheType {
         F16 = "f16",
         F32 = "f32",
+        /// On an NVIDIA card, for models whose keys exceed the range of f16.
+        Bf16 = "bf16",
     }
 }
 
@@ -355,7 +389,7 @@ mod tests {
         }
         assert_eq!(
             "int5".parse::<Quant>().unwrap_err().to_string(),
-            "`int5` is not one of f32, f16, int8, int4, int16"
+            "`int5` is not one of f32, f16, int8, int4, int16, native"
         );
         assert_eq!(
             "sse"
@@ -371,6 +405,7 @@ mod tests {
             ("cpu", Device::Cpu),
             ("cuda:0", Device::Cuda(0)),
             ("cuda:11", Device::Cuda(11)),
+            ("wgpu", Device::Wgpu),
         ] {
             assert_eq!(
                 (word.parse(), device.to_string()),
@@ -382,7 +417,10 @@ mod tests {
             );
         }
         let unknown = |word: &str| word.parse::<Device>().unwrap_err().to_string();
-        assert_eq!(unknown("gpu"), "`gpu` is not one of cpu, cuda:0, cuda:1, …");
+        assert_eq!(
+            unknown("gpu"),
+            "`gpu` is not one of cpu, wgpu, cuda:0, cuda:1, …"
+        );
         assert!(unknown("cuda:-1").contains("cuda:-1") && unknown("cuda").contains("`cuda`"));
     }
 

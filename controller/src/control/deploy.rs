@@ -236,24 +236,12 @@ fn check_engine(
             }
         },
     };
-    if engine.split > 1
-        && (engine.device != Device::Cpu
-            || model.manifest.is_encoder()
-            || model.manifest.files.is_empty())
-    {
+    if engine.split > 1 && (model.manifest.is_encoder() || model.manifest.files.is_empty()) {
         return Err(Error::Invalid(
-            "split: only language models on the device cpu can be split; use 1".into(),
+            "split: only language models can be split; use 1".into(),
         ));
     }
-    if let (Device::Cuda(_), Kernels::Portable | Kernels::Avx2 | Kernels::Avx512) =
-        (engine.device, engine.kernels)
-    {
-        let reason = format!(
-            "kernels: {} run on a CPU, not on {}; use auto",
-            engine.kernels, engine.device
-        );
-        return Err(Error::Invalid(reason));
-    }
+    engine.check().map_err(Error::Invalid)?;
     Ok(engine)
 }
 
@@ -381,11 +369,19 @@ mod tests {
             ),
             (
                 r#"{"model":"echo","device":"gpu"}"#,
-                "device: `gpu` is not one of cpu, cuda:0",
+                "device: `gpu` is not one of cpu, wgpu, cuda:0",
             ),
             (
                 r#"{"model":"echo","device":"cuda:0","kernels":"avx2"}"#,
                 "kernels: avx2 run on a CPU, not on cuda:0",
+            ),
+            (
+                r#"{"model":"echo","quant":"native"}"#,
+                "quant: native needs the kernels of a card",
+            ),
+            (
+                r#"{"model":"echo","device":"wgpu","cache_type":"bf16"}"#,
+                "cache_type: bf16 needs",
             ),
             (
                 r#"{"model":"echo","activations":"f16"}"#,

@@ -1,8 +1,6 @@
 //! Tests the planner's decisions with clusters that are written as words, and checks that no
 //! rollout removes a ready worker before its replacement is ready.
 
-use izar_common::id::Hash;
-
 use super::*;
 use crate::agents::fixture::{config, empty_report, fleet, gpu};
 
@@ -481,6 +479,41 @@ fn a_worker_is_replaced_if_its_gpu_made_it_fail_and_not_for_other_failures() {
     // Its replacement stays.
     let later = "a1 m.0 backoff! 0 0 0\na2 m.1 ready 0 0 0\na3 m.2 loading 0 0 0";
     check_said("m 2", "m.0@a1! m.1@a2 m.2@a3", later, "m.1@a2 m.2@a3");
+}
+
+#[test]
+fn a_split_model_goes_where_its_cards_are_healthy_and_share_nvlink() {
+    use izar_common::health::gpu::{Mode, State};
+    let mut fleet = agents("a1 a2 a3");
+    let mut config = config("m 1", "");
+    let engine = &mut config.deployments.get_mut("m").unwrap().engine;
+    (engine.device, engine.split) = (Device::Cuda(0), 2);
+    for (agent, is_linked, second) in [
+        ("a1", false, State::Healthy),
+        ("a2", true, State::Cordoned),
+        ("a3", true, State::Healthy),
+    ] {
+        let mut report = empty_report();
+        report.health.mode = Mode::Advise;
+        report.health.gpus = vec![gpu("gpu-1", State::Healthy), gpu("gpu-2", second)];
+        for (index, gpu) in (0..).zip(&mut report.health.gpus) {
+            (gpu.index, gpu.cuda) = (index, Some(index as u16));
+            gpu.nvlink.extend(is_linked.then_some(1 - index));
+        }
+        fleet.report(&agent.parse().unwrap(), report, NOW);
+    }
+    assert_eq!(next(&config, &fleet, TIMES), "m.0@a3");
+}
+
+#[test]
+fn a_card_is_shared_only_by_workers_whose_caches_have_a_stated_size() {
+    let mut config = config("m 2", "");
+    let manifest = &mut config.models.values_mut().next().unwrap().manifest;
+    manifest.files.push(manifest.text.clone());
+    config.deployments.get_mut("m").unwrap().engine.device = Device::Cuda(0);
+    assert_eq!(next(&config, &agents("a1"), TIMES), "m.0@a1");
+    config.deployments.get_mut("m").unwrap().engine.cache_bytes = 1 << 30;
+    assert_eq!(next(&config, &agents("a1"), TIMES), "m.0@a1 m.1@a1");
 }
 
 #[test]

@@ -250,6 +250,23 @@ pub unsafe extern "C" fn nvmlDeviceGetPciInfo_v3(
 /// # Safety
 /// As NVML documents: `out` may be written.
 #[unsafe(no_mangle)]
+pub unsafe extern "C" fn nvmlDeviceGetP2PStatus(
+    device: nvmlDevice_t,
+    other: nvmlDevice_t,
+    _capability: c_uint,
+    out: *mut c_uint,
+) -> Code {
+    const NO_PATH: c_uint = 5;
+    let now = now();
+    let [own, theirs] = [device, other].map(|device| now.get(number(device), "nvlink", None));
+    let is_linked = own.is_some() && own == theirs;
+    // SAFETY: the caller's promise.
+    unsafe { give(out, if is_linked { SUCCESS } else { NO_PATH }) }
+}
+
+/// # Safety
+/// As NVML documents: `out` may be written.
+#[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetTemperature(
     device: nvmlDevice_t,
     _sensor: c_uint,

@@ -10,6 +10,7 @@
 //! uuids                       the UUIDs look like real ones, as the repair helper requires
 //! gpu0 temperature 91         any value of the library: temperature, power, utilization, used, total,
 //!                             corrected, uncorrected, replays, slowdown, ecc, persistence, process, field 230
+//! gpu0 nvlink 1               NVLink connects the GPUs that have the same number here
 //! gpu0 temperature none       the driver does not know the value
 //! gpu1 lost                   it fell off the bus; `gpu1 found` ends that
 //! at 3s gpu1 xid 79           an event

@@ -228,6 +228,7 @@ fn health() -> Health {
         cuda: (index > 0).then_some(index as u16),
         name: "H100".into(),
         bus: "00000000:3b:00.0".into(),
+        nvlink: vec![index ^ 1],
         state,
         reason: "why, ä".into(),
         repair: repairs[index as usize % repairs.len()],

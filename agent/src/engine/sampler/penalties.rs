@@ -65,6 +65,18 @@ impl Penalties {
         }
     }
 
+    /// Each token with a penalty: its repetition penalty, and what is subtracted after that.
+    #[cfg(feature = "gpu")]
+    pub fn each(&self) -> impl Iterator<Item = (Token, f32, f32)> {
+        self.seen.iter().map(|seen| {
+            let subtracted = match seen.answer {
+                0 => 0.0,
+                count => count as f32 * self.frequency + self.presence,
+            };
+            (seen.token, self.repetition, subtracted)
+        })
+    }
+
     /// Applies the penalties to a row of logits. Tokens outside of the row are ignored.
     pub fn apply(&self, row: &mut [f32]) {
         for seen in &self.seen {

@@ -17,7 +17,7 @@ const BLOCK: usize = 16;
 /// Logits in a span, whose weights are summed.
 const SPAN: usize = 256;
 /// A lower temperature counts as 0, because dividing by it would overflow.
-const GREEDY: f32 = 1e-5;
+pub const GREEDY: f32 = 1e-5;
 /// The search for the candidates of `top_p` starts with weights of at least `FIRST_LOOK`. If that
 /// is not enough, it repeats with the limit multiplied by `DEEPER`.
 const FIRST_LOOK: f32 = 1.0 / 32.0;

@@ -27,6 +27,7 @@ fn identity(index: u32) -> Identity {
         cuda: Some(index as u16),
         name: "H100".into(),
         bus: format!("00000000:0{index}:00.0"),
+        nvlink: Vec::new(),
     }
 }
 

@@ -4,6 +4,7 @@
 //! stay visible inside the window, which makes recent tokens count twice.
 
 use super::compressor::Compressed;
+use super::windows::History;
 use super::{Row, Step};
 use crate::model::Error;
 use crate::model::config::{Candidates, Family, V4};
@@ -11,8 +12,10 @@ use crate::model::layers::{Cut, Loading};
 use crate::model::sparse::{Entries, Indexer};
 use crate::ops::cpu::memory::{room, spare};
 use crate::ops::cpu::pool;
-use crate::ops::host::{inverse_rms, largest, rms_norm};
-use crate::ops::{Latent, Linear, Ops};
+use crate::ops::host::{Angles, inverse_rms, largest, rms_norm};
+use crate::ops::{Latent, Linear, Ops, on_card};
+#[cfg(feature = "gpu")]
+use crate::ops::{cuda, values};
 
 /// The attention of one layer, for this process's heads.
 pub struct Attention {
@@ -118,33 +121,12 @@ impl Attention {
         }
 
         let mut heads = self.query_up.apply(ops, &low_rank);
-        pool::chunks(&mut heads, self.shape.heads * dim, |row, heads| {
-            let (row, mut queries) = (&step.rows[row], Vec::with_capacity(heads.len()));
-            for head in heads.chunks_exact(dim) {
-                let scale = if self.has_head_norm {
-                    inverse_rms(head, epsilon)
-                } else {
-                    1.0
-                };
-                queries.extend(head.iter().map(|x| x * scale));
-            }
-            row.angles[rotation].rotate(&mut queries, dim);
-            let entries = source.map(|source| {
-                source
-                    .entries
-                    .gather(row.blocks, &self.or_all(&row.chosen, row))
-            });
-            let window = histories[row.chunk]
-                .last(self.window, row.position + 1)
-                .iter()
-                .map(|key| &key[..]);
-            let keys: Vec<_> = window
-                .chain(entries.iter().flat_map(|entries| entries.chunks_exact(dim)))
-                .collect();
-            ops.attend_chosen(self.shape, &queries, &keys, Some(&self.sinks), heads);
-            row.angles[rotation].inverse().rotate(heads, dim);
-            entries.into_iter().for_each(spare);
-        });
+        self.attend(
+            step,
+            &mut heads,
+            &histories,
+            source.map(|source| &source.entries),
+        );
         let out = self.output(ops, &heads, step.rows.len());
         [x, keys, low_rank, heads].into_iter().for_each(spare);
         out
@@ -155,6 +137,102 @@ impl Attention {
             .into_iter()
             .chain(&self.output_down);
         linears.map(Linear::bytes).sum::<usize>() + self.indexer.as_ref().map_or(0, Indexer::bytes)
+    }
+
+    /// Replaces the queries in `heads`, `[rows, heads, dim]`, by the results of attention.
+    fn attend(
+        &self,
+        step: &Step<'_>,
+        heads: &mut [f32],
+        histories: &[History],
+        source: Option<&Entries>,
+    ) {
+        on_card!(step.ops, card => self.attend_on_card(card, step, heads, histories, source));
+        let (dim, rotation) = (self.shape.width, usize::from(source.is_some()));
+        pool::chunks(heads, self.shape.heads * dim, |row, heads| {
+            let row = &step.rows[row];
+            let queries = self.queries(heads, &row.angles[rotation], step.epsilon);
+            let entries =
+                source.map(|source| source.gather(row.blocks, &self.or_all(&row.chosen, row)));
+            let window = histories[row.chunk]
+                .last(self.window, row.position + 1)
+                .iter()
+                .map(|key| &key[..]);
+            let keys: Vec<_> = window
+                .chain(entries.iter().flat_map(|entries| entries.chunks_exact(dim)))
+                .collect();
+            step.ops
+                .attend_chosen(self.shape, &queries, &keys, Some(&self.sinks), heads);
+            row.angles[rotation].inverse().rotate(heads, dim);
+            entries.into_iter().for_each(spare);
+        });
+    }
+
+    /// The entries are on the card already; the windows are copied there.
+    #[cfg(feature = "gpu")]
+    fn attend_on_card(
+        &self,
+        card: &cuda::Card,
+        step: &Step<'_>,
+        heads: &mut [f32],
+        histories: &[History],
+        source: Option<&Entries>,
+    ) {
+        let (dim, rotation) = (self.shape.width, usize::from(source.is_some()));
+        let (mut queries, mut windows, mut lists) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut chunk, mut first) = (None, 0);
+        for (row, heads) in step
+            .rows
+            .iter()
+            .zip(heads.chunks_exact(self.shape.heads * dim))
+        {
+            queries.extend(self.queries(heads, &row.angles[rotation], step.epsilon));
+            let (history, own) = histories[row.chunk].all(self.window, row.position + 1);
+            if chunk.replace(row.chunk) != Some(row.chunk) {
+                first = windows.len() / dim;
+                history
+                    .iter()
+                    .for_each(|key| windows.extend_from_slice(key));
+            }
+            lists.push(own.map(|index| (first + index) as u32).collect());
+        }
+        let shape = [windows.len() / dim, dim];
+        let windows = cuda::Cache::of(card, card.tensor(windows, shape));
+        let mut sources = vec![(&windows, cuda::Keys::listed(card, &lists))];
+        sources.extend(source.map(|source| {
+            let chosen = step
+                .rows
+                .iter()
+                .map(|row| (row.blocks, self.or_all(&row.chosen, row)));
+            (source.on_card(), source.keys(chosen))
+        }));
+        let queries = card.tensor(queries, [step.rows.len(), self.shape.heads, dim]);
+        let sinks = card.tensor(self.sinks.clone(), [self.shape.heads]);
+        heads.copy_from_slice(&values(cuda::Cache::attend_all(
+            self.shape, queries, sinks, &sources,
+        )));
+        for (row, heads) in step
+            .rows
+            .iter()
+            .zip(heads.chunks_exact_mut(self.shape.heads * dim))
+        {
+            row.angles[rotation].inverse().rotate(heads, dim);
+        }
+    }
+
+    /// Normalizes and rotates the heads of one row.
+    fn queries(&self, heads: &[f32], angles: &Angles, epsilon: f32) -> Vec<f32> {
+        let mut queries = Vec::with_capacity(heads.len());
+        for head in heads.chunks_exact(self.shape.width) {
+            let scale = if self.has_head_norm {
+                inverse_rms(head, epsilon)
+            } else {
+                1.0
+            };
+            queries.extend(head.iter().map(|x| x * scale));
+        }
+        angles.rotate(&mut queries, self.shape.width);
+        queries
     }
 
     /// Chooses the entries of each row, and the candidates of later layers.
@@ -180,22 +258,27 @@ impl Attention {
                 .iter_mut()
                 .for_each(|row| row.chosen = row.candidates.clone());
         }
-        let (queries, weights) = (
+        let (mut queries, weights) = (
             indexer.query.apply(ops, low_rank),
             indexer.weights.apply(ops, x),
         );
+        let width = shape.heads * shape.dim;
+        pool::chunks(&mut queries, width, |row, queries| {
+            step.rows[row].angles[1].rotate(queries, shape.dim);
+        });
+        let all = self.all_scores(step, keys, &queries, &weights);
         pool::each(&mut step.rows, |index, row| {
-            let mut queries =
-                queries[index * shape.heads * shape.dim..][..shape.heads * shape.dim].to_vec();
-            row.angles[1].rotate(&mut queries, shape.dim);
             let among = self.or_all(&row.candidates, row);
-            let scores = keys.scores(
-                ops,
-                row.blocks,
-                &among,
-                &queries,
-                &weights[index * shape.heads..][..shape.heads],
-            );
+            let scores = match &all {
+                Some((all, most)) => all[index * most..][..among.len()].to_vec(),
+                None => keys.scores(
+                    ops,
+                    row.blocks,
+                    &among,
+                    &queries[index * width..][..width],
+                    &weights[index * shape.heads..][..shape.heads],
+                ),
+            };
             row.chosen = Some(
                 largest(&scores, shape.top_k)
                     .iter()
@@ -207,6 +290,27 @@ impl Attention {
             }
         });
         [queries, weights].into_iter().for_each(spare);
+    }
+
+    /// A card scores the candidates of all rows at once. Returns `[rows, most]`, and `most`.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    fn all_scores(
+        &self,
+        step: &Step<'_>,
+        keys: &Entries,
+        queries: &[f32],
+        weights: &[f32],
+    ) -> Option<(Vec<f32>, usize)> {
+        on_card!(step.ops, card => {
+            let (rows, heads) = (step.rows.len(), weights.len() / step.rows.len());
+            let among = step.rows.iter().map(|row| (row.blocks, self.or_all(&row.candidates, row)));
+            let queries = card.tensor(queries.to_vec(), [rows, heads, keys.width]);
+            let weights = card.tensor(weights.to_vec(), [rows, heads]);
+            let scores = keys.on_card().index_scores(queries, weights, &keys.keys(among));
+            let most = scores.dims()[1];
+            Some((values(scores), most))
+        });
+        None
     }
 
     /// The given entries or, by default, all that a row can see.

@@ -94,11 +94,13 @@ impl Compressed {
                 .rows
                 .iter()
                 .filter(|row| (row.position + 1).is_multiple_of(ratio));
+            let mut places = Vec::new();
             for (row, new) in ends.zip(new.chunks_exact_mut(to.width)) {
                 // An entry has the position of its group's first token.
                 Angles::new(frequencies, row.position + 1 - ratio).rotate(new, to.width);
-                to.put(row.blocks, row.position / ratio, new);
+                places.push((row.blocks, row.position / ratio));
             }
+            to.put(&places, &new);
         };
         let entries = self.compressor.compress(step, x);
         if let Some(Index { maker, keys }) = &mut self.index {

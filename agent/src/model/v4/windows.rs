@@ -123,6 +123,13 @@ impl ChunkUpdate<'_> {
 }
 
 impl History {
+    /// All rows, and the indexes of those that [`History::last`] returns.
+    #[cfg(feature = "gpu")]
+    pub fn all(&self, count: usize, end: usize) -> (&[Arc<[f32]>], std::ops::Range<usize>) {
+        let end = end - self.first;
+        (&self.rows, end.saturating_sub(count)..end)
+    }
+
     /// Up to `count` rows before the position `end`, oldest first.
     pub fn last(&self, count: usize, end: usize) -> &[Arc<[f32]>] {
         let end = end - self.first;

@@ -14,6 +14,7 @@
 //! The last group and the last block are padded with zeros.
 
 use half::f16;
+use izar_common::model::weights::Number;
 
 use super::isa::{BLOCK, INT4_BYTES, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
 use super::linear::{padded, round};
@@ -64,6 +65,13 @@ pub enum Row<'a> {
     /// Blocks with a scale d (f16) and bytes q, for the weights d q. Used for int8 without
     /// conversion.
     Q8_0(&'a [u8]),
+    /// Floats, with a scale for each `group` of FP8 or FP4. Only cards use them.
+    Raw {
+        number: Number,
+        bytes: &'a [u8],
+        scales: &'a [f32],
+        group: usize,
+    },
 }
 
 /// The weights of a linear layer.
@@ -184,42 +192,35 @@ impl Packed {
                     .for_each(|(out, w)| *out = w[lane].to_f32_const());
             }
             Format::Int16 => words::row(self.group(group), lane, out),
-            Format::Int8 => {
-                for (block, out) in self
-                    .group(group)
-                    .chunks_exact(INT8_BYTES)
-                    .zip(out.chunks_mut(BLOCK))
-                {
-                    let scale = half_at(block, LANES * BLOCK + 2 * lane);
-                    let value = |k: usize| f32::from(block[position(k, lane)].cast_signed());
-                    out.iter_mut()
-                        .enumerate()
-                        .for_each(|(k, out)| *out = value(k) * scale);
-                }
-            }
-            Format::Int4 => {
-                let size = if self.symmetric {
-                    SYMMETRIC_BYTES
-                } else {
-                    INT4_BYTES
-                };
-                for (block, out) in self
-                    .group(group)
-                    .chunks_exact(size)
-                    .zip(out.chunks_mut(BLOCK))
-                {
-                    let scale = half_at(block, LANES * BLOCK / 2 + 2 * lane);
-                    let minimum = match self.symmetric {
-                        true => -8.0 * scale,
-                        false => half_at(block, LANES * BLOCK / 2 + 2 * LANES + 2 * lane),
-                    };
-                    let value = |k: usize| block[position(k % 16, lane)] >> (k / 16 * 4) & 15;
-                    out.iter_mut()
-                        .enumerate()
-                        .for_each(|(k, out)| *out = f32::from(value(k)).mul_add(scale, minimum));
+            Format::Int8 | Format::Int4 => {
+                for (block, out) in out.chunks_mut(BLOCK).enumerate() {
+                    let (values, scale, minimum) = self.integers(output, block);
+                    for (out, value) in out.iter_mut().zip(values) {
+                        *out = match self.format {
+                            Format::Int8 => f32::from(value.cast_signed()) * scale,
+                            _ => f32::from(value).mul_add(scale, minimum),
+                        };
+                    }
                 }
             }
         }
+    }
+    /// One block of an output in int8 or int4: its values, its scale and, for int4, its minimum.
+    pub fn integers(&self, output: usize, block: usize) -> ([u8; BLOCK], f32, f32) {
+        let (group, lane) = (self.group(output / LANES), output % LANES);
+        let size = self.format.group_bytes(BLOCK, self.symmetric);
+        let block = &group[block * size..][..size];
+        if self.format == Format::Int8 {
+            let values = std::array::from_fn(|k| block[position(k, lane)]);
+            return (values, half_at(block, LANES * BLOCK + 2 * lane), 0.0);
+        }
+        let scale = half_at(block, LANES * BLOCK / 2 + 2 * lane);
+        let minimum = match self.symmetric {
+            true => -8.0 * scale,
+            false => half_at(block, LANES * BLOCK / 2 + 2 * LANES + 2 * lane),
+        };
+        let values = std::array::from_fn(|k| block[position(k % 16, lane)] >> (k / 16 * 4) & 15);
+        (values, scale, minimum)
     }
     /// Unpacks all weights, `[outputs, inputs]`.
     pub fn unpacked(&self) -> Vec<f32> {
@@ -326,7 +327,7 @@ fn put(
                 block[LANES * BLOCK + 2 * lane..][..2].copy_from_slice(&from[..2]);
             }
         }
-        (_, Row::Q4_0(_) | Row::Q4_1(_) | Row::Q8_0(_)) => {
+        (_, Row::Q4_0(_) | Row::Q4_1(_) | Row::Q8_0(_) | Row::Raw { .. }) => {
             panic!("quantized rows must match the format")
         }
     }

@@ -21,6 +21,59 @@ pub struct Stored {
     pub(super) scales: Option<(Box<Stored>, [usize; 2])>,
 }
 
+/// A matrix as its file has it, row by row. All of its numbers are finite.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Raw {
+    pub number: Number,
+    pub bytes: Vec<u8>,
+    /// For FP8 and FP4, the factor of each tile, row by row. Those of FP4 are powers of two.
+    pub scales: Vec<f32>,
+    /// The rows and columns of a tile; 1 and 1 without scales.
+    pub tile: [usize; 2],
+}
+
+/// The format of the numbers in a [`Raw`] matrix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Number {
+    F32,
+    F16,
+    Bf16,
+    E4m3,
+    /// Two codes in a byte, the even column in the low half.
+    E2m1,
+}
+
+impl Number {
+    pub fn bits(self) -> usize {
+        match self {
+            Self::F32 => 32,
+            Self::F16 | Self::Bf16 => 16,
+            Self::E4m3 => 8,
+            Self::E2m1 => 4,
+        }
+    }
+
+    fn are_finite(self, bytes: &[u8]) -> bool {
+        /// In infinities and NaNs, all of the `bits` are set. Without an early exit, this vectorizes.
+        fn none_has<const N: usize>(bytes: &[u8], bits: [u8; N]) -> bool {
+            let has =
+                |code: &[u8; N]| (0..N).fold(true, |all, i| all & (code[i] & bits[i] == bits[i]));
+            !bytes
+                .as_chunks()
+                .0
+                .iter()
+                .fold(false, |any, code| any | has(code))
+        }
+        match self {
+            Self::F32 => none_has(bytes, 0x7f80_0000_u32.to_le_bytes()),
+            Self::F16 => none_has(bytes, 0x7c00_u16.to_le_bytes()),
+            Self::Bf16 => none_has(bytes, 0x7f80_u16.to_le_bytes()),
+            Self::E4m3 => none_has(bytes, [0x7f]),
+            Self::E2m1 => true,
+        }
+    }
+}
+
 /// A number format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
@@ -81,6 +134,36 @@ impl Stored {
         if let Some((scales, [height, _])) = &self.scales {
             scales.prefetch(row / *height as u64);
         }
+    }
+
+    /// See [`super::Source::raw`].
+    pub(super) fn raw(&self, rows: usize) -> io::Result<Option<Raw>> {
+        let number = match self.form {
+            Form::Ggml(GgmlType::F32) => Number::F32,
+            Form::Ggml(GgmlType::F16) => Number::F16,
+            Form::Ggml(GgmlType::BF16) => Number::Bf16,
+            Form::E4m3 => Number::E4m3,
+            Form::E2m1 => Number::E2m1,
+            _ => return Ok(None),
+        };
+        let (scales, tile) = match &self.scales {
+            Some((scales, tile)) => (scales.all(rows.div_ceil(tile[0]))?, *tile),
+            None => (Vec::new(), [1, 1]),
+        };
+        let bytes = self.extent.row(0, rows as u64 * self.row_bytes)?;
+        let is_usable = |scale: &f32| match number {
+            Number::E2m1 => {
+                (6.0 * scale).is_finite() && e8m0((scale.to_bits() >> 23) as u8) == *scale
+            }
+            _ => (448.0 * scale).is_finite(),
+        };
+        let is_valid = number.are_finite(&bytes) && scales.iter().all(is_usable);
+        Ok(is_valid.then_some(Raw {
+            number,
+            bytes,
+            scales,
+            tile,
+        }))
     }
 
     /// Reads the whole matrix, which has `rows` rows.

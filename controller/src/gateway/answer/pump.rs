@@ -211,7 +211,7 @@ impl Branch<'_> {
     /// already begun, so that it may differ from one that was never interrupted.
     fn computed_by(&mut self, numerics: Option<NumericsId>) -> bool {
         let begun = self.resumed || self.tokens > 0 || self.vectors > 0;
-        let inexact = begun && self.numerics != numerics;
+        let inexact = begun && !NumericsId::continues(self.numerics, numerics);
         self.numerics = if inexact {
             Some(NumericsId::SEVERAL)
         } else {

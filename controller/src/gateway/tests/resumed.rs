@@ -125,6 +125,30 @@ async fn without_id_lines_a_client_can_resume_by_the_event_ids_in_the_json() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_answer_that_moves_between_workers_with_tensor_cores_is_inexact() {
+    let world = World::start(Limits::default()).await;
+    world.numerics.store(NumericsId::SEVERAL.0, Relaxed);
+    until("the worker's report", || {
+        let fleet = world.gateway.agents.fleet();
+        let mut workers = fleet.agents.values().flat_map(|agent| agent.workers());
+        workers.any(|worker| worker.numerics == Some(NumericsId::SEVERAL))
+    })
+    .await;
+    let body = chat_body("move", json!({"stream": true}));
+    let stream = world
+        .send("POST", "/v1/chat/completions", Some(KEY), &body)
+        .await;
+    world.first_token().await;
+    world.go.notify_one();
+    assert_eq!(Response::read(stream).await.streamed_text(), "one two");
+    let recorded = world.closed(1).await.remove(0).closed.unwrap().1;
+    assert!(
+        matches!(recorded, Outcome::Finished { inexact: true, .. }),
+        "{recorded:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
     let world = World::start(Limits::default()).await;
     let computed_by = async |id: u64| {

@@ -1,0 +1,80 @@
+//! `bench engine --ledger`: what a decode step asks of a card, beside the least that it could.
+
+use serde::Serialize;
+
+use super::engine::Options;
+use crate::model::attention::block_bytes;
+use crate::model::config::Config;
+use crate::ops::ledger::Ledger;
+use crate::ops::{CacheFormat, TOKENS};
+
+/// One decode step.
+#[derive(Debug, Serialize)]
+pub struct Account {
+    pub streams: usize,
+    #[serde(flatten)]
+    pub counts: Ledger,
+    /// All kernels of the step, also those of the embedding, the output layer and the draw.
+    pub kernels_per_layer: f64,
+    /// The weights and the cache that no engine can avoid reading, in a model without experts.
+    pub needed_bytes: u64,
+    /// The time that the device's memory takes for the bytes read and written.
+    pub least_ms: f64,
+}
+
+impl Account {
+    pub fn new(
+        config: &Config,
+        options: &Options,
+        streams: usize,
+        counts: Ledger,
+        weight_bytes: u64,
+        bytes_per_s: f64,
+    ) -> Self {
+        let token_bytes =
+            block_bytes(config, CacheFormat::from(options.engine.cache_type)) / TOKENS;
+        Self {
+            streams,
+            counts,
+            kernels_per_layer: counts.kernels as f64 / config.layers as f64,
+            needed_bytes: weight_bytes + counts.positions * token_bytes as u64,
+            least_ms: 1e3 * (counts.read_bytes + counts.written_bytes) as f64 / bytes_per_s,
+        }
+    }
+
+    /// The names and values of its lines in the table.
+    pub fn lines(&self) -> Vec<(String, String)> {
+        let counts = &self.counts;
+        let mut lines = vec![
+            (
+                format!("step of {}", self.streams),
+                format!(
+                    "{} kernels, {:.2} for each layer; launches: {}",
+                    counts.kernels, self.kernels_per_layer, counts.launches
+                ),
+            ),
+            (
+                "  waits".to_owned(),
+                format!("{}, for {} bytes", counts.syncs, counts.returned_bytes),
+            ),
+        ];
+        // Burn's own operations do not state their bytes.
+        if counts.read_bytes > 0 {
+            let ratio =
+                (counts.read_bytes + counts.written_bytes) as f64 / self.needed_bytes as f64;
+            let [read, written] =
+                [counts.read_bytes, counts.written_bytes].map(|bytes| bytes as f64 / 1e6);
+            lines.push((
+                "  bytes".to_owned(),
+                format!(
+                    "{read:.1} MB read, {written:.1} MB written; {ratio:.3} x weights and cache"
+                ),
+            ));
+            lines.push((
+                "  at least".to_owned(),
+                format!("{:.3} ms at this device's bandwidth", self.least_ms),
+            ));
+        }
+        lines
+    }
+}

@@ -1,0 +1,71 @@
+//! What kernels must tell NVIDIA's compiler, and no other. On other devices these calls vanish.
+//!
+//! `#[cube]` turns a call of `f` into one of `f::expand`, which is why each function has a module.
+
+use cubecl::prelude::*;
+
+/// Lets a kernel use all the registers that it needs. Call it once, at the start.
+///
+/// CubeCL declares only the size of a kernel's cubes. ptxas 12.9 then spills a few registers whenever
+/// that fits one more cube into a processor, even in kernels with 48 registers. If the kernel also
+/// declares that one cube is enough, it does not. CubeCL has no setting for this, so we add an
+/// operation to its compiler. `tests/gpu/run registers` checks the effect.
+pub fn claim_registers() {}
+
+pub mod claim_registers {
+    pub fn expand(scope: &super::Scope) {
+        if super::is_nvidia(scope) {
+            #[cfg(feature = "cuda")]
+            super::one_cube::declare(scope);
+        }
+    }
+}
+
+/// Waits for all threads of the plane. Call it before a plane operation that follows a branch.
+///
+/// CubeCL's plane operations include only the threads that arrive together, and since Volta the
+/// others may still be in the branch.
+pub fn converge() {}
+
+pub mod converge {
+    pub fn expand(scope: &super::Scope) {
+        if super::is_nvidia(scope) {
+            super::sync_plane::expand(scope);
+        }
+    }
+}
+
+fn is_nvidia(scope: &Scope) -> bool {
+    let device = scope.state().device_properties.as_ref();
+    device.is_some_and(|device| device.identity.fingerprint.starts_with("ptx"))
+}
+
+#[cfg(feature = "cuda")]
+mod one_cube {
+    use cubecl::prelude::Scope;
+    use cubecl_cpp::shared::OpToCPP;
+    use cubecl_cpp::target::Cuda;
+    use pliron::builtin::op_interfaces::SingleBlockRegionInterface;
+    use pliron::context::Context;
+    use pliron::derive::{op_interface_impl, pliron_op};
+    use pliron::op::Op;
+    use pliron::operation::Operation;
+
+    #[pliron_op(name = "cpp.one_cube", format, verifier = "succ")]
+    struct OneCube;
+
+    #[op_interface_impl]
+    impl OpToCPP<Cuda> for OneCube {
+        fn to_cpp(&self, _context: &Context) -> String {
+            "#undef __launch_bounds__\n\
+             #define __launch_bounds__(threads) __attribute__((launch_bounds(threads, 1)))\n"
+                .to_owned()
+        }
+    }
+
+    pub fn declare(scope: &Scope) {
+        let (context, kind) = (scope.ctx_mut(), OneCube::get_concrete_op_info());
+        let operation = Operation::new(context, kind, Vec::new(), Vec::new(), Vec::new(), 0);
+        operation.insert_at_front(scope.state().module.get_body(context, 0), context);
+    }
+}

@@ -1,0 +1,112 @@
+//! Counts what this process asks of its cards: kernels, bytes and waits.
+//!
+//! A decode step is as fast as the card reads memory, unless the host makes the card wait. These
+//! counts show both without a card. CubeCL reports every kernel, also Burn's own. Bytes are stated
+//! by our kernels as they are launched: each buffer counts once, as if the card's caches were
+//! perfect. Experts and sparse attention count the most that they can read.
+
+use std::ops::{AddAssign, Sub};
+use std::sync::{Mutex, PoisonError};
+
+use serde::Serialize;
+
+static TOTAL: Mutex<Option<Ledger>> = Mutex::new(None);
+static LAST_STEP: Mutex<Option<Ledger>> = Mutex::new(None);
+
+/// Counts since the start of the process, or between two moments.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct Ledger {
+    pub steps: u64,
+    /// The tokens in the cache of each step's sequences, including the new ones.
+    pub positions: u64,
+    /// Kernels that ran, in graphs or alone.
+    pub kernels: u64,
+    /// Calls that started kernels. A graph needs one for all of its kernels.
+    pub launches: u64,
+    pub read_bytes: u64,
+    pub written_bytes: u64,
+    /// How often the host waited for the card.
+    pub syncs: u64,
+    /// Bytes that were copied to the host.
+    pub returned_bytes: u64,
+    /// Bytes that attention reads for each position of a step's sequences. A graph serves any
+    /// length, so its steps turn this into `read_bytes`.
+    #[serde(skip)]
+    pub position_bytes: u64,
+}
+
+/// Returns the counts so far.
+pub fn total() -> Ledger {
+    let total = TOTAL.lock().unwrap_or_else(PoisonError::into_inner);
+    total.unwrap_or_default()
+}
+
+/// Returns the counts of the last step that has ended.
+pub fn last_step() -> Ledger {
+    let last = LAST_STEP.lock().unwrap_or_else(PoisonError::into_inner);
+    last.unwrap_or_default()
+}
+
+/// Counts what `compute` does as one step.
+pub fn step<T>(positions: usize, compute: impl FnOnce() -> T) -> T {
+    let before = total();
+    let result = compute();
+    count(|total| {
+        total.steps += 1;
+        total.positions += positions as u64;
+    });
+    *LAST_STEP.lock().unwrap_or_else(PoisonError::into_inner) = Some(total() - before);
+    result
+}
+
+/// Changes the counts.
+pub fn count(change: impl FnOnce(&mut Ledger)) {
+    let mut total = TOTAL.lock().unwrap_or_else(PoisonError::into_inner);
+    change(total.get_or_insert_default());
+}
+
+/// Counts the memory traffic of a kernel.
+pub fn moved(read_bytes: usize, written_bytes: usize) {
+    count(|total| {
+        total.read_bytes += read_bytes as u64;
+        total.written_bytes += written_bytes as u64;
+    });
+}
+
+/// Counts a wait for the card that returns these bytes.
+pub fn waited(returned_bytes: usize) {
+    count(|total| {
+        total.syncs += 1;
+        total.returned_bytes += returned_bytes as u64;
+    });
+}
+
+impl Ledger {
+    fn combine(self, other: Self, with: impl Fn(u64, u64) -> u64) -> Self {
+        Self {
+            steps: with(self.steps, other.steps),
+            positions: with(self.positions, other.positions),
+            kernels: with(self.kernels, other.kernels),
+            launches: with(self.launches, other.launches),
+            read_bytes: with(self.read_bytes, other.read_bytes),
+            written_bytes: with(self.written_bytes, other.written_bytes),
+            syncs: with(self.syncs, other.syncs),
+            returned_bytes: with(self.returned_bytes, other.returned_bytes),
+            position_bytes: with(self.position_bytes, other.position_bytes),
+        }
+    }
+}
+
+impl AddAssign for Ledger {
+    fn add_assign(&mut self, other: Self) {
+        *self = self.combine(other, u64::saturating_add);
+    }
+}
+
+impl Sub for Ledger {
+    type Output = Self;
+
+    fn sub(self, earlier: Self) -> Self {
+        self.combine(earlier, u64::saturating_sub)
+    }
+}

@@ -1,0 +1,208 @@
+//! Linear layers on every path. A card computes the norm before a layer and the gate or the residual
+//! after it in the layer's own kernel, so these are part of the interface.
+
+use std::sync::Arc;
+
+use burn::tensor::{Tensor, s};
+
+use super::cpu::isa::Isa;
+use super::cpu::pack::Packed;
+#[cfg(feature = "gpu")]
+use super::cuda::{self, Epilogue};
+use super::{Ops, cpu, reference, values};
+
+/// A linear layer, `y = x W + b`.
+#[derive(Debug, Clone)]
+pub enum Linear {
+    Kernels {
+        isa: Isa,
+        layer: Arc<cpu::Layer>,
+    },
+    Reference {
+        linear: Box<reference::Linear>,
+        rows: Arc<Packed>,
+    },
+    #[cfg(feature = "gpu")]
+    Card(Box<cuda::Matrix>),
+}
+
+/// The input of a linear layer: a tensor, or the result of [`Ops::normed`].
+#[derive(Debug, Clone)]
+pub struct Input {
+    /// `[rows, inputs]`.
+    pub(super) rows: Tensor<2>,
+    /// On a card, the weight and the epsilon of a norm that is still to be applied.
+    pub(super) norm: Option<(Tensor<1>, f32)>,
+}
+
+/// A linear layer for each head.
+#[derive(Debug)]
+pub enum Heads {
+    Each(Vec<Linear>),
+    #[cfg(feature = "gpu")]
+    Stacked(Box<cuda::Matrix>),
+}
+
+impl Linear {
+    /// Applies the layer. Returns `[rows, outputs]`.
+    pub fn forward(&self, x: impl Into<Input>) -> Tensor<2> {
+        let x = x.into();
+        match self {
+            Self::Kernels { isa, layer } => cpu::linear(*isa, x.rows, None, layer),
+            Self::Reference { linear, .. } => linear.forward(x.rows),
+            #[cfg(feature = "gpu")]
+            Self::Card(matrix) => matrix.forward(x, Epilogue::None),
+        }
+    }
+
+    /// Like [`Linear::forward`], for numbers in host memory.
+    pub fn apply(&self, ops: &Ops, x: &[f32]) -> Vec<f32> {
+        let inputs = match self {
+            _ if x.is_empty() => return Vec::new(),
+            Self::Kernels { isa, layer } => return layer.product(*isa, x, None),
+            Self::Reference { rows, .. } => rows.inputs(),
+            #[cfg(feature = "gpu")]
+            Self::Card(matrix) => matrix.inputs(),
+        };
+        values(self.forward(ops.tensor(x.to_vec(), [x.len() / inputs, inputs])))
+    }
+
+    /// Applies the layer and adds the result to `residual`, `[rows, outputs]`.
+    pub fn forward_onto(&self, x: Tensor<2>, residual: Tensor<2>) -> Tensor<2> {
+        match self {
+            Self::Kernels { isa, layer } => cpu::linear(*isa, x, Some(residual), layer),
+            Self::Reference { linear, .. } => linear.forward(x) + residual,
+            #[cfg(feature = "gpu")]
+            Self::Card(matrix) => matrix.forward(x.into(), Epilogue::Residual(residual)),
+        }
+    }
+
+    /// Applies the layer, then [`Ops::swiglu`]. `limit` is the upper limit for the gate, and for the
+    /// magnitude of its partner.
+    pub fn gated(&self, ops: &Ops, x: Input, limit: Option<f32>) -> Tensor<2> {
+        #[cfg(feature = "gpu")]
+        if let Self::Card(matrix) = self {
+            return matrix.forward(x, Epilogue::Gate(limit));
+        }
+        let gate_up = self.forward(x);
+        let Some(limit) = limit else {
+            return ops.swiglu(gate_up);
+        };
+        let (shape, mut both) = (gate_up.dims(), values(gate_up));
+        for (half, least) in both
+            .chunks_exact_mut(shape[1] / 2)
+            .zip([f32::NEG_INFINITY, -limit].into_iter().cycle())
+        {
+            half.iter_mut().for_each(|x| *x = x.clamp(least, limit));
+        }
+        ops.swiglu(ops.tensor(both, shape))
+    }
+
+    /// Looks up rows of the weights, as embeddings. Returns `[indices, inputs]`.
+    pub fn embed(&self, ops: &Ops, indices: impl ExactSizeIterator<Item = usize>) -> Tensor<2> {
+        let weights = match self {
+            Self::Kernels { layer, .. } => &layer.weights,
+            Self::Reference { rows, .. } => rows,
+            #[cfg(feature = "gpu")]
+            Self::Card(matrix) => {
+                let indices = indices.map(|index| index as u32).collect();
+                return matrix.embed(&matrix.card().words(indices), 0);
+            }
+        };
+        let (count, width) = (indices.len(), weights.inputs());
+        let mut out = vec![0.0; count * width];
+        indices
+            .zip(out.chunks_exact_mut(width))
+            .for_each(|(index, out)| weights.row(index, out));
+        ops.tensor(out, [count, width])
+    }
+
+    /// The weights of a layer that is on a card.
+    #[cfg(feature = "gpu")]
+    pub fn on_card(&self) -> &cuda::Matrix {
+        match self {
+            Self::Card(matrix) => matrix,
+            _ => unreachable!("a model has layers of its own path"),
+        }
+    }
+
+    /// The memory of the weights, in bytes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Kernels { layer, .. } => layer.weights.bytes(),
+            Self::Reference { linear, .. } => linear.bytes(),
+            #[cfg(feature = "gpu")]
+            Self::Card(matrix) => matrix.bytes(),
+        }
+    }
+}
+
+impl Input {
+    /// Returns the rows, with their norm applied.
+    pub fn into_tensor(self) -> Tensor<2> {
+        match self.norm {
+            Some((weight, epsilon)) => reference::rms_norm(self.rows, &weight, epsilon),
+            None => self.rows,
+        }
+    }
+}
+
+impl From<Tensor<2>> for Input {
+    fn from(rows: Tensor<2>) -> Self {
+        Self { rows, norm: None }
+    }
+}
+
+impl Heads {
+    /// Takes layers of one shape and format, at least one.
+    pub fn new(heads: Vec<Linear>) -> Self {
+        #[cfg(feature = "gpu")]
+        if let Linear::Card(_) = heads[0] {
+            let mut stack = cuda::Stack::new(heads.len());
+            for head in &heads {
+                stack
+                    .push(head.on_card())
+                    .expect("heads are small and alike");
+            }
+            return Self::Stacked(stack.finish().expect("there is a head").into());
+        }
+        Self::Each(heads)
+    }
+
+    /// Multiplies the first `inputs` numbers of each head by the head's own weights. `x` is `[rows,
+    /// heads, width]`. Returns `[rows, heads, outputs]`.
+    pub fn forward(&self, x: Tensor<3>, inputs: usize) -> Tensor<3> {
+        match self {
+            Self::Each(heads) => per_head(heads, x, inputs),
+            #[cfg(feature = "gpu")]
+            Self::Stacked(matrix) => matrix.per_head(x),
+        }
+    }
+
+    /// The memory of the weights, in bytes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Each(heads) => heads.iter().map(Linear::bytes).sum(),
+            #[cfg(feature = "gpu")]
+            Self::Stacked(matrix) => matrix.bytes(),
+        }
+    }
+}
+
+fn per_head(heads: &[Linear], x: Tensor<3>, inputs: usize) -> Tensor<3> {
+    let packed = heads.iter().map(|head| match head {
+        Linear::Kernels { isa, layer } => Some((*isa, &**layer)),
+        _ => None,
+    });
+    if let Some(packed) = packed.collect::<Option<Vec<_>>>() {
+        return cpu::per_head(&packed, x);
+    }
+    let rows = x.dims()[0];
+    let one = |(head, linear): (usize, &Linear)| {
+        let x = x.clone().slice(s![.., head..head + 1, 0..inputs]);
+        let y = linear.forward(x.reshape([rows, inputs]));
+        let outputs = y.dims()[1];
+        y.reshape([rows, 1, outputs])
+    };
+    Tensor::cat(heads.iter().enumerate().map(one).collect(), 1)
+}

@@ -1,0 +1,116 @@
+//! The checkpoints on the kernels for cards: on lavapipe, or on the card in `IZAR_DEVICE`.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use izar_common::wire::agent::Device;
+
+use super::*;
+
+/// Options with everything in f32. Only one test may use the card at a time.
+fn card() -> (MutexGuard<'static, ()>, Options) {
+    static TURN: Mutex<()> = Mutex::new(());
+    let options = Options {
+        device: std::env::var("IZAR_DEVICE").map_or(Device::Wgpu, |word| word.parse().unwrap()),
+        cache_bytes: 8 << 20,
+        ..exact(ops::Path::Kernels(Isa::best()))
+    };
+    (TURN.lock().unwrap_or_else(PoisonError::into_inner), options)
+}
+
+#[test]
+fn logits_agree_and_have_the_same_bits_in_any_batch() {
+    let (_turn, options) = card();
+    for (folder, golden) in checkpoints() {
+        let mut loaded = load(&folder, &options);
+        let model = loaded.model.as_mut();
+        let all: Vec<_> = (0..)
+            .zip(&golden.cases)
+            .map(|(id, case)| (id, 0, &case.prompt[..]))
+            .collect();
+        let together = step(model, &all);
+        for (case, rows) in golden.cases.iter().zip(&together) {
+            check_rows(&folder.display().to_string(), case, rows);
+        }
+
+        // The longest prompt alone: a chunk, a small one, then single tokens, which replay a graph.
+        let prompt = &golden.cases.last().unwrap().prompt;
+        let (mut start, mut alone) = (0, Vec::new());
+        for size in [prompt.len() - 6, 3, 1, 1, 1] {
+            alone.extend(step(model, &[(7, start, &prompt[start..start + size])]).remove(0));
+            start += size;
+        }
+        assert!(Some(&alone) == together.last(), "{}", folder.display());
+    }
+}
+
+#[test]
+fn greedy_continuations_agree_through_the_engine() {
+    let (_turn, options) = card();
+    for (folder, golden) in checkpoints() {
+        // The second of each pair shares the blocks of the first, and asks for log-probabilities.
+        let twice = golden.cases.iter().chain(&golden.cases);
+        let mut jobs: Vec<_> = twice.clone().map(|case| job(case, 0)).collect();
+        for job in &mut jobs[golden.cases.len()..] {
+            job.sampling.logprobs = Some(1);
+        }
+        let answers = answers_with(options.clone(), folder.clone(), (3, usize::MAX), jobs);
+        for (case, (tokens, logprobs)) in twice.zip(answers) {
+            assert_eq!(tokens, case.greedy, "{}", folder.display());
+            assert!(
+                logprobs
+                    .iter()
+                    .zip(&tokens)
+                    .all(|(scored, token)| scored.top[0].0 == *token)
+            );
+        }
+    }
+}
+
+/// Any rounding can change a choice of experts or keys, so the median position counts.
+#[test]
+fn every_format_agrees_with_the_same_weights_on_the_cpu() {
+    let (_turn, options) = card();
+    for (folder, golden) in checkpoints() {
+        let prompt = &golden.cases.last().unwrap().prompt;
+        let run = |options: &Options| {
+            step(load(&folder, options).model.as_mut(), &[(0, 0, prompt)]).remove(0)
+        };
+        // The checkpoint's own formats are exact, FP8 and FP4 too. Latent attention derives matrices in f16.
+        let attention = Source::open(&folder).unwrap().config().unwrap().attention;
+        let is_latent = matches!(attention, model::config::Attention::Latent(_));
+        let mut formats = vec![(
+            Format::F16,
+            true,
+            false,
+            if is_latent { 5e-3 } else { 1e-4 },
+        )];
+        if ["llama", "qwen2", "deepseek-v3"]
+            .iter()
+            .any(|name| folder.ends_with(name))
+        {
+            formats.extend([Format::Int8, Format::Int4].map(|format| (format, false, false, 1e-4)));
+            formats.push((Format::F16, false, true, 1e-2));
+        }
+        for (format, is_native, tensor_cores, bound) in formats {
+            let got = run(&Options {
+                format,
+                is_native,
+                tensor_cores,
+                ..options.clone()
+            });
+            let format = if is_native { Format::F32 } else { format };
+            let expected = run(&Options {
+                format,
+                ..exact(ops::Path::Reference)
+            });
+            let mut errors: Vec<_> = got
+                .iter()
+                .zip(&expected)
+                .map(|(got, expected)| distance(got, expected))
+                .collect();
+            errors.sort_by(f32::total_cmp);
+            let (name, median) = (folder.display().to_string(), errors[errors.len() / 2]);
+            assert!(median < bound, "{name} {format:?}: {median}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+"""The CUDA path on a simulated card: what the driver is asked to do, memory, several cards, and bad setups."""
+
+import tempfile
+import unittest
+
+from cards import GOLDEN, Refused, Simulated, llama_7b
+
+# With so short a context, there are few kernels to compile.
+SMALL = "--prompt 2 --tokens 4 --batch 1 --max-context 8"
+FAULT = "ILLEGAL_ADDRESS|status 700"
+
+
+class Cuda(unittest.TestCase):
+    def server(self, *cards, **options):
+        return Simulated(self.enterContext(tempfile.TemporaryDirectory()), *cards, **options)
+
+    def refusal(self, server, options="", model=GOLDEN / "llama"):
+        with self.assertRaises(Refused) as refused:
+            server.bench(model, f"{SMALL} {options}", rounds=100)
+        return str(refused.exception)
+
+    def test_the_driver_sees_what_the_ledger_says_and_the_cache_takes_the_rest(self):
+        server = self.server("A100:80:8192")
+        report = server.bench(llama_7b(4, "F16"), "--quant native --ledger --prompt 512 --tokens 40 --batch 32,1")
+        step, calls = report["ledger"][1], [" ".join(words) for words in server.calls()]
+        self.assertEqual((step["launches"], step["syncs"], step["returned_bytes"]), (2, 1, 4))
+        self.assertAlmostEqual(report["bandwidth_bytes_per_s"], 2039e9, delta=1e9)
+
+        steps = [calls_of.split("\n")[1:-1] for calls_of in "\n".join(calls).split("graph")[-31:-1]]
+        kinds = [[call.split()[0] for call in own] for own in steps]
+        self.assertEqual({(own.count("launch"), own.count("read")) for own in kinds}, {(1, 1)})
+        # CubeCL itself waits now and then, before it reuses the memory of earlier copies.
+        self.assertLess(sum(own.count("wait") for own in kinds) / len(kinds), 1.3)
+        self.assertNotIn("refused", [words[0] for words in server.calls()])
+        self.assertGreater(server.peak_bytes(), 5 << 30)
+
+    def test_every_card_of_a_split_model_takes_part_in_every_sum(self):
+        for family in ("llama", "deepseek-v3", "deepseek-v4"):
+            server = self.server("A100:80:8192,A100:80:8192")
+            server.bench(GOLDEN / family, f"{SMALL} --split 2")
+            first, second = ([words for words in server.calls(card) if words[0] == "sum"] for card in (0, 1))
+            self.assertGreater(len(first), 40)
+            self.assertEqual(first, second)
+
+    def test_a_card_that_fails_ends_its_worker(self):
+        failing = self.server(FAKE_FAULT="400")
+        self.assertRegex(self.refusal(failing), FAULT)
+        second_failing = self.server("A100:80:8192,A100:80:8192", FAKE_FAULT="900")
+        self.assertRegex(self.refusal(second_failing, "--split 2"), FAULT)
+
+    def test_a_kernel_that_fails_in_the_middle_of_a_prompt_is_noticed(self):
+        options = "--quant f32 --prompt 700 --tokens 1 --batch 1"
+        model, server = llama_7b(1, "BF16"), self.server()
+        server.bench(model, options)
+        kinds = [words[0] for words in server.calls() if words[0] in ("launch", "record", "graph", "read")]
+        # Only a step without logits reads nothing, so the last prompt is the longest run of launches.
+        between = " ".join(kinds).split("read")
+        longest = max(reversed(range(len(between))), key=lambda at: between[at].count("launch") * ("record" not in between[at]))
+        before = sum(len(own.split()) for own in between[:longest])
+        with self.assertRaisesRegex(Refused, "never written"):
+            self.server(FAKE_MISS=str(before + 2)).bench(model, options)
+
+    def test_a_bad_setup_is_named_with_what_to_do(self):
+        self.assertRegex(self.refusal(self.server(version=12040)), "supports CUDA 12.4, .* CUDA 12.9: upgrade the driver")
+        self.assertRegex(self.refusal(self.server(CUDA_PATH="/nowhere")), "cuda_fp16.h is missing.*CUDA_PATH")
+        self.assertRegex(self.refusal(self.server(), "--cache-mb 90000"), r"90000 MiB does not fit, .* leave \d+ MiB")
+        self.assertRegex(self.refusal(self.server(), "--split 2"), "cuda:1: there are 1 cards")
+        mixed = self.server("A100:80:8192,H100:90:8192")
+        self.assertRegex(self.refusal(mixed, "--split 2"), "cuda:0 is A100.* cuda:1 is H100.*one type")
+        alone = self.server("A100:80:8192,A100:80:8192", nccl=False)
+        self.assertRegex(self.refusal(alone, "--split 2"), "libnccl.so cannot be loaded.*install NCCL")
+
+    def test_weights_that_do_not_fit_are_refused_before_loading_with_a_format_that_would(self):
+        small = self.server("small:80:4400")
+        said = self.refusal(small, "--quant f16", llama_7b(4, "F16"))
+        self.assertRegex(said, r"the weights need \d+ MiB .* would fit with --quant int8")
+        self.assertLess(small.peak_bytes(), 100 << 20)
+        small.bench(llama_7b(4, "F16"), f"{SMALL} --quant int8")
