@@ -45,8 +45,8 @@ RUN containers/compile --features izar-agent/cuda
 FROM ${BASE} AS cuda-libraries
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates python3-pip \
-    && pip install --no-cache-dir --target /wheels nvidia-cuda-nvrtc-cu12==12.8.93 nvidia-cuda-runtime-cu12==12.8.90 \
-        nvidia-cuda-nvcc-cu12==12.8.93 nvidia-cuda-cccl-cu12==12.8.90 nvidia-nccl-cu12==2.27.3 \
+    && pip install --no-cache-dir --target /wheels nvidia-cuda-nvrtc-cu12==12.9.86 nvidia-cuda-runtime-cu12==12.9.79 \
+        nvidia-cuda-nvcc-cu12==12.9.86 nvidia-cuda-cccl-cu12==12.9.27 nvidia-nccl-cu12==2.27.3 \
     && cp -r /wheels/nvidia/cuda_nvcc/include /wheels/nvidia/cuda_cccl/include /wheels/nvidia/cuda_runtime/ \
     && ln -s libnccl.so.2 /wheels/nvidia/nccl/lib/libnccl.so \
     && rm -r /wheels/nvidia/cuda_nvcc /wheels/nvidia/cuda_cccl

@@ -2,9 +2,11 @@
 //!
 //! The planner, which is the thread that calls the engine, decides what each step computes. The
 //! executor owns the model and computes the steps on its own thread. The planner never waits for
-//! it: it submits a step, is woken when there is a result, and polls for it. [`Lm`] is the engine
-//! for language models, and [`embedder::Embedder`] the one for embeddings. `model::echo` is one
-//! without a model, which returns made-up words and vectors at fixed times.
+//! it: it submits a step, is woken when there is a result, and polls for it. On a card, it submits
+//! the next step in the meantime.
+//!
+//! [`Lm`] is the engine for language models, and [`embedder::Embedder`] the one for embeddings.
+//! `model::echo` is one without a model, which returns made-up words and vectors at fixed times.
 
 pub mod batch;
 pub mod blocks;
@@ -82,8 +84,9 @@ pub struct Lm {
     grammars: Grammars,
     max_batch: usize,
     weight_bytes: usize,
-    /// Whether the executor is computing a step.
-    stepping: bool,
+    plans_ahead: bool,
+    /// The steps that the executor has not reported yet: at most one, and one that was planned ahead.
+    submitted: usize,
     steps: u64,
     /// When to next check the current step's progress, and [`LAYERS`] at the last check.
     watch: (Instant, u64),
@@ -101,10 +104,30 @@ impl Lm {
             grammars,
             max_batch,
             weight_bytes: 0,
-            stepping: false,
+            plans_ahead: false,
+            submitted: 0,
             steps: 0,
             watch: (Instant::now(), 0),
             answers: Vec::new(),
+        }
+    }
+
+    /// Submits the next step, unless it was planned ahead, and if possible the one after it.
+    fn plan(&mut self, now: Instant) {
+        let (Some(batcher), State::Ready) = (&mut self.batcher, &self.state) else {
+            return;
+        };
+        self.watch = (now + WATCH, LAYERS.load(Relaxed));
+        if self.submitted == 0 {
+            let Some(step) = batcher.plan() else { return };
+            self.executor.submit(step);
+            self.submitted = 1;
+        }
+        if self.plans_ahead
+            && let Some(step) = batcher.plan_ahead()
+        {
+            self.executor.submit(step);
+            self.submitted += 1;
         }
     }
 
@@ -117,8 +140,10 @@ impl Lm {
                 blocks,
                 checkpoints,
                 weight_bytes,
+                plans_ahead,
             }) => {
                 self.weight_bytes = weight_bytes;
+                self.plans_ahead = plans_ahead;
                 let limits = Limits {
                     context,
                     vocabulary,
@@ -135,13 +160,13 @@ impl Lm {
                 results: (scored, drawn),
                 seconds,
             } => {
-                self.stepping = false;
+                self.submitted -= 1;
                 self.steps += 1;
                 let batcher = self.batcher.as_mut().expect("a step follows the load");
                 events.extend(batcher.finish(scored, drawn, seconds));
             }
             Outcome::Aborted => {
-                self.stepping = false;
+                self.submitted -= 1;
                 self.steps += 1;
                 self.batcher
                     .as_mut()
@@ -149,7 +174,7 @@ impl Lm {
                     .abort();
             }
             Outcome::Broken(reason) => {
-                self.stepping = false;
+                self.submitted = 0;
                 if let Some(batcher) = &mut self.batcher {
                     events.extend(batcher.fail_all("the engine failed and is being restarted"));
                 }
@@ -165,7 +190,7 @@ impl Engine for Lm {
         let answer = match (&mut self.batcher, &self.state) {
             (Some(batcher), State::Ready) => {
                 let answer = batcher.submit(number, job);
-                if urgent && answer.is_none() && self.stepping && batcher.may_abort() {
+                if urgent && answer.is_none() && self.submitted > 0 && batcher.may_abort() {
                     self.executor.abort();
                 }
                 answer
@@ -183,27 +208,24 @@ impl Engine for Lm {
         }
     }
     fn poll(&mut self, now: Instant) -> Events {
-        if self.stepping && now >= self.watch.0 {
+        if self.submitted > 0 && now >= self.watch.0 {
             let layers = LAYERS.load(Relaxed);
             self.steps += u64::from(layers != self.watch.1);
             self.watch = (now + WATCH, layers);
         }
         let mut events = std::mem::take(&mut self.answers);
+        let mut is_between_steps = self.submitted == 0;
         while let Some(outcome) = self.executor.poll() {
             self.take(outcome, &mut events);
+            is_between_steps = true;
         }
-        if let (Some(batcher), State::Ready, false) =
-            (&mut self.batcher, &self.state, self.stepping)
-            && let Some(step) = batcher.plan()
-        {
-            self.watch = (now + WATCH, LAYERS.load(Relaxed));
-            self.executor.submit(step);
-            self.stepping = true;
+        if is_between_steps {
+            self.plan(now);
         }
         events
     }
     fn due(&self) -> Option<Instant> {
-        self.stepping.then_some(self.watch.0)
+        (self.submitted > 0).then_some(self.watch.0)
     }
     fn state(&self) -> &State {
         &self.state
@@ -269,7 +291,10 @@ mod tests {
         (engine, woken)
     }
     fn counter() -> (Lm, Receiver<()>) {
-        start(|| {
+        counter_that(false)
+    }
+    fn counter_that(plans_ahead: bool) -> (Lm, Receiver<()>) {
+        start(move || {
             Ok(Loaded {
                 checkpoints: None,
                 model: Box::new(Counter),
@@ -278,6 +303,7 @@ mod tests {
                 eos: vec![9],
                 blocks: 64,
                 warm_up: &[2],
+                plans_ahead,
             })
         })
     }
@@ -319,6 +345,27 @@ mod tests {
             (vec![6, 7, 8], vec![8])
         );
         assert_eq!(engine.load().jobs(), 0);
+    }
+
+    #[test]
+    fn a_step_that_was_planned_ahead_runs_without_the_planner() {
+        let (mut engine, woken) = counter_that(true);
+        engine.submit(Instant::now(), 1, job(&[4], &[], 50));
+        engine.poll(Instant::now());
+        woken.recv_timeout(LIMIT).expect("the first step ends");
+        let mut events = wait(&mut engine, &woken);
+        assert_eq!(events.len(), 2, "{events:?}");
+
+        while engine.due().is_some() {
+            events.extend(wait(&mut engine, &woken));
+        }
+        let token = |(_, event): &(u64, JobEvent)| match event {
+            JobEvent::Tokens { tokens, .. } => Some(tokens[0]),
+            _ => None,
+        };
+        let tokens: Vec<_> = events.iter().map(token).collect();
+        assert_eq!(tokens, [Some(5), Some(6), Some(7), Some(8), None]);
+        assert_eq!(engine.load().blocks_used, 0);
     }
 
     #[test]
@@ -419,6 +466,7 @@ mod tests {
                 blocks: 64,
                 checkpoints: None,
                 warm_up: &[],
+                plans_ahead: false,
             })
         });
         engine.submit(Instant::now(), 1, job(&[5], &[], 1));

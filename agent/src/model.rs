@@ -275,6 +275,9 @@ pub struct Loaded {
     pub checkpoints: Option<usize>,
     /// The sizes of the steps to compute before the first request.
     pub warm_up: &'static [usize],
+    /// Whether the next step is planned while one runs. That keeps a card busy, but a new job may wait
+    /// one step longer, which is too long on a CPU.
+    pub plans_ahead: bool,
 }
 
 /// Why a model cannot be loaded. Each message names the file, tensor or key.
@@ -375,6 +378,7 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
         eos: Vec::new(),
         blocks,
         warm_up: options.warm_up(),
+        plans_ahead: options.device != Device::Cpu,
     })
 }
 

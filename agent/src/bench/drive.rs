@@ -17,9 +17,6 @@ use crate::serve;
 /// and for loading.
 const STALL: Duration = Duration::from_secs(600);
 
-/// After this long without an outcome, no step is running.
-const QUIET: Duration = Duration::from_millis(200);
-
 /// A single pending wake-up is enough, because a poll takes everything that has happened.
 const WAKES: usize = 1;
 
@@ -181,12 +178,9 @@ impl Drive {
     /// Waits until nothing runs any more, and drops the remaining events.
     pub fn settle(&mut self) -> anyhow::Result<()> {
         self.poll()?;
-        while self.engine.load().jobs() > 0 {
+        // Steps with cancelled jobs may still be running.
+        while self.engine.load().jobs() > 0 || self.engine.due().is_some() {
             self.wait()?;
-            self.poll()?;
-        }
-        // A step with cancelled jobs may still be running.
-        while self.woken.recv_timeout(QUIET).is_ok() {
             self.poll()?;
         }
         Ok(())

@@ -277,6 +277,10 @@ fn check(options: &Options, model: &Local) -> anyhow::Result<()> {
         !options.ledger || options.engine.device != Device::Cpu,
         "--ledger counts the work of a card; add --device cuda:0 or --device wgpu"
     );
+    ensure!(
+        !options.ledger || options.engine.split <= 1,
+        "--ledger counts the work of one card; leave out --split"
+    );
     ensure!(options.tokens >= 1, "--tokens 0: nothing would be measured");
     for streams in &options.batch {
         ensure!(
@@ -386,6 +390,8 @@ impl Bench<'_> {
             for (_, event) in self.drive.events()? {
                 match event {
                     JobEvent::Tokens { tokens, .. } => counted += tokens.len(),
+                    // On a card, the step after the last one that counts may have ended, too.
+                    _ if counted >= wanted => {}
                     _ => anyhow::bail!("a stream ended while it was measured"),
                 }
             }

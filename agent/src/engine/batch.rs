@@ -13,8 +13,12 @@
 //! then by age. An urgent sequence does not wait for others: it has places of its own, may take
 //! blocks from others, and may abort the current step. While urgent sequences run, steps compute
 //! only them, and the others pause for a bounded number of steps.
+//!
+//! While only answers run, the next step can be planned before the current one ends
+//! ([`Batcher::plan_ahead`]). An answer that then ends by itself has computed one token too many,
+//! which is dropped like that of a cancelled one.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 
 use izar_common::chat::{Class, Job, JobEvent, Logprobs, Token};
 use izar_common::health::Load;
@@ -25,7 +29,7 @@ use super::checkpoints::Checkpoints;
 use super::pace::{self, Pace};
 use super::sampler::{self, Drawer, Failure, Grammars};
 use super::sequence::{self, Advance, Limits, Sequence, SequenceId, Share};
-use crate::model::Batch;
+use crate::model::{Batch, Wants};
 
 /// Most jobs that wait for a place in the batch. The controllers' scheduler spreads the load long
 /// before this. Jobs beyond the limit are refused as retryable: another replica, or a later
@@ -66,6 +70,23 @@ pub struct Step {
     pub draws: Vec<SequenceId>,
     /// What the other rows of logits are for, in the order of the rows.
     pub scores: Vec<Score>,
+    /// Whether it was planned before its tokens were known. See [`Step::follow`].
+    pub is_ahead: bool,
+}
+
+impl Step {
+    /// Completes a step that was planned ahead with the tokens that the step before it drew. A
+    /// sequence whose draw failed does not draw again.
+    pub fn follow(&mut self, tokens: &HashMap<SequenceId, Token>) {
+        let rows = self.batch.tokens.iter_mut().zip(&mut self.batch.chunks);
+        for (id, (token, chunk)) in self.draws.iter().zip(rows) {
+            match tokens.get(id) {
+                Some(drawn) => *token = *drawn,
+                None => chunk.wants = Wants::Nothing,
+            }
+        }
+        self.draws.retain(|id| tokens.contains_key(id));
+    }
 }
 
 /// Known tokens whose log-probabilities were requested.
@@ -107,6 +128,8 @@ pub struct Batcher {
     paused: (u32, f64),
     /// The sequences in the current step, with the number of tokens that were computed before it.
     stepping: Vec<(SequenceId, usize)>,
+    /// The same for the step that was planned ahead. Empty if there is none.
+    ahead: Vec<(SequenceId, usize)>,
     opened: Vec<(SequenceId, Drawer)>,
     closed: Vec<SequenceId>,
     next_id: u64,
@@ -128,6 +151,7 @@ impl Batcher {
             urgent_only: false,
             paused: (0, 0.0),
             stepping: Vec::new(),
+            ahead: Vec::new(),
             opened: Vec::new(),
             closed: Vec::new(),
             next_id: 0,
@@ -241,14 +265,61 @@ impl Batcher {
         self.under_way.1 -= budget;
         self.copying = copied.iter().map(|(from, _)| *from).collect();
         step.batch.copied = copied;
-        step.batch.cleared = self.blocks.take_cleared();
         // A step without chunks does not reach the model.
-        if let Some(checkpoints) = &mut self.blocks.checkpoints
-            && !step.batch.chunks.is_empty()
-        {
-            step.batch.windows = checkpoints.take_changes();
+        if !step.batch.chunks.is_empty() {
+            step.batch.cleared = self.blocks.take_cleared();
+            if let Some(checkpoints) = &mut self.blocks.checkpoints {
+                step.batch.windows = checkpoints.take_changes();
+            }
         }
         (!step.batch.chunks.is_empty() || !step.closed.is_empty()).then_some(step)
+    }
+    /// Plans the step after the current one, if it would only continue the same answers. It becomes
+    /// the current step with the next [`Batcher::finish`].
+    pub fn plan_ahead(&mut self) -> Option<Step> {
+        let (_, prompt_tokens) = self.under_way;
+        let is_steady = prompt_tokens == 0
+            && !self.has_urgent()
+            && self.running.iter().all(Sequence::is_drawing);
+        // A checkpoint is named after its tokens, so they must be known.
+        if !is_steady || !self.ahead.is_empty() || self.blocks.checkpoints.is_some() {
+            return None;
+        }
+        let running = self.running.iter_mut();
+        let mut continuing: Vec<_> = running.filter(|s| !s.has_one_left(&self.limits)).collect();
+        let could_join = !self.waiting.is_empty() && continuing.len() < self.max_batch;
+        if continuing.is_empty()
+            || could_join
+            || !continuing
+                .iter_mut()
+                .all(|s| s.grow_ahead(&mut self.blocks))
+        {
+            return None;
+        }
+
+        let mut step = Step {
+            closed: std::mem::take(&mut self.closed),
+            is_ahead: true,
+            ..Step::default()
+        };
+        for sequence in continuing {
+            let start = sequence.computed();
+            step.batch.push(start, &[0], Wants::Last, sequence.blocks());
+            step.draws.push(sequence.id);
+            self.ahead.push((sequence.id, start));
+        }
+        step.batch.cleared = self.blocks.take_cleared();
+        Some(step)
+    }
+    /// Makes the step that was planned ahead the current one, now that its tokens are known.
+    fn enter_ahead(&mut self) {
+        self.stepping = std::mem::take(&mut self.ahead);
+        self.under_way = (self.stepping.len(), 0);
+        for (id, _) in &self.stepping {
+            if let Some(sequence) = self.running.iter_mut().find(|s| s.id == *id) {
+                sequence.compute(1);
+            }
+        }
     }
     /// Returns whether there is an urgent sequence. Urgent ones are first among the waiting.
     fn has_urgent(&self) -> bool {
@@ -260,7 +331,7 @@ impl Batcher {
     }
     /// Returns whether a new urgent job may abort the current step.
     pub fn may_abort(&self) -> bool {
-        !self.urgent_only && !self.others_are_due()
+        !self.urgent_only && !self.others_are_due() && self.ahead.is_empty()
     }
     /// Returns whether the others have paused so long that the next step must compute everything.
     fn others_are_due(&self) -> bool {
@@ -389,6 +460,7 @@ impl Batcher {
             };
             self.apply(id, drawn, &mut events, advance);
         }
+        self.enter_ahead();
         events
     }
     /// Passes a result to its sequence, and the resulting events to its job.

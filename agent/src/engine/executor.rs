@@ -23,10 +23,10 @@ use crate::model::{Batch, CausalLm, Error, Loaded, Wants};
 use crate::ops::cpu::pool::{self, Threads};
 use crate::ops::{TOKENS, ledger};
 
-/// Most steps that wait for the executor. The planner never submits a second one.
-const STEPS: usize = 1;
+/// Most steps that wait for the executor. The second was planned ahead.
+const STEPS: usize = 2;
 
-/// Most outcomes that wait for the planner: of the load, of a step, and of a failure.
+/// Most outcomes that wait for the planner: of the load, of two steps, and of a failure.
 const OUTCOMES: usize = 4;
 
 /// What the executor reports. `F` are the facts about a loaded model, and `R` are the results of a
@@ -54,6 +54,7 @@ pub struct Facts {
     pub blocks: usize,
     pub checkpoints: Option<usize>,
     pub weight_bytes: usize,
+    pub plans_ahead: bool,
 }
 
 /// The log-probabilities and the drawn tokens of a step, in the step's order.
@@ -78,18 +79,26 @@ impl Executor {
         let load = move || {
             let (mut model, facts) = load_warm(load)?;
             let mut drawers = HashMap::new();
-            let one = move |step: Step, stop: &AtomicBool| {
+            let mut last_tokens = HashMap::new();
+            let one = move |mut step: Step, stop: &AtomicBool| {
+                if step.is_ahead {
+                    step.follow(&last_tokens);
+                }
                 let ends = step
                     .batch
                     .chunks
                     .iter()
                     .map(|chunk| chunk.start + chunk.tokens);
-                match ends.sum() {
+                let (scored, drawn) = match ends.sum() {
                     0 => compute(model.as_mut(), &mut drawers, step, stop),
                     positions => ledger::step(positions, || {
                         compute(model.as_mut(), &mut drawers, step, stop)
                     }),
-                }
+                }?;
+                let token = |(id, drawn): &Drawn| Some((*id, drawn.as_ref().ok()?.token));
+                last_tokens.clear();
+                last_tokens.extend(drawn.iter().filter_map(token));
+                Some((scored, drawn))
             };
             Ok((one, facts))
         };
@@ -135,7 +144,7 @@ where
             stop,
         })
     }
-    /// Submits a step. Only one may run at a time.
+    /// Submits a step, which runs after those before it.
     pub fn submit(&self, step: S) {
         self.stop.store(false, Relaxed);
         // A broken executor has already reported that in its last outcome.
@@ -206,6 +215,7 @@ fn load_warm(
         blocks,
         checkpoints,
         warm_up,
+        plans_ahead,
     } = load()?;
     for rows in warm_up {
         let rows = *rows.min(&context.min(blocks * TOKENS));
@@ -235,6 +245,7 @@ fn load_warm(
             eos,
             blocks,
             checkpoints,
+            plans_ahead,
         },
     ))
 }

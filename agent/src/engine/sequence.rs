@@ -229,6 +229,14 @@ impl Sequence {
         );
         self.computed = to;
     }
+    /// Returns whether the current step draws this sequence's next token, and scores none.
+    pub fn is_drawing(&self) -> bool {
+        self.computed == self.tokens.len() && self.sent == self.echoed
+    }
+    /// Returns whether the next token that is drawn must be the last one.
+    pub fn has_one_left(&self, limits: &Limits) -> bool {
+        self.answer().len() + 1 >= self.max_tokens || self.tokens.len() + 1 >= limits.context
+    }
     pub fn blocks(&self) -> &[Block] {
         &self.blocks
     }
@@ -365,7 +373,14 @@ impl Sequence {
 
     /// Makes sure that there is a block for the next token. Returns false if the cache is full.
     pub fn grow(&mut self, blocks: &mut Blocks) -> bool {
-        if self.tokens.len().div_ceil(TOKENS) > self.blocks.len() {
+        self.grow_to(self.tokens.len(), blocks)
+    }
+    /// Like [`Sequence::grow`], for the token that the current step draws.
+    pub fn grow_ahead(&mut self, blocks: &mut Blocks) -> bool {
+        self.grow_to(self.tokens.len() + 1, blocks)
+    }
+    fn grow_to(&mut self, tokens: usize, blocks: &mut Blocks) -> bool {
+        if tokens.div_ceil(TOKENS) > self.blocks.len() {
             let Some(block) = blocks.take(&self.namer) else {
                 return false;
             };

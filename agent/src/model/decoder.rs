@@ -198,7 +198,8 @@ impl CausalLm for Decoder {
         }
         match self.step(batch, &wanted, stop) {
             Some(logits) => Some(Logits::of(&self.network.ops, logits, wanted.len())),
-            None => (!stop.load(Relaxed)).then_some(none),
+            // A card completes every step.
+            None => (self.network.ops.has_card() || !stop.load(Relaxed)).then_some(none),
         }
     }
     fn weight_bytes(&self) -> usize {

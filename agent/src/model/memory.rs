@@ -228,7 +228,9 @@ fn block_bytes(config: &Config, options: &Options, ops: &Ops) -> u64 {
 fn block_limit(config: &Config, options: &Options, ops: &Ops) -> u64 {
     on_card!(ops, card => {
         let slot = match config.attention {
-            Attention::Grouped { kv_heads, head_dim } => 2 * kv_heads * head_dim,
+            Attention::Grouped { kv_heads, head_dim } => {
+                2 * kv_heads.div_ceil(options.group.size()) * head_dim
+            }
             Attention::Latent(latent) => latent.kv_rank + latent.rope_dim,
             Attention::Windowed { .. } => config.head_dim(),
         };

@@ -3,7 +3,8 @@
 //! A decode step is as fast as the card reads memory, unless the host makes the card wait. These
 //! counts show both without a card. CubeCL reports every kernel, also Burn's own. Bytes are stated
 //! by our kernels as they are launched: each buffer counts once, as if the card's caches were
-//! perfect. Experts and sparse attention count the most that they can read.
+//! perfect. Experts and sparse attention count the most that they can read. The cards of a split
+//! model share these counts, which overstates what they read of the cache.
 
 use std::ops::{AddAssign, Sub};
 use std::sync::{Mutex, PoisonError};

@@ -315,10 +315,13 @@ fn answers_with(
         let loaded = load(&folder, &options);
         Ok(Loaded {
             blocks: loaded.blocks.min(blocks),
+            // As on a card, but not for the answers alone that the others are compared with.
+            plans_ahead: max_batch > 1,
             ..loaded
         })
     };
-    let wake = move || say.send(()).expect("the test waits");
+    // The test may have ended before the last wake-up.
+    let wake = move || say.send(()).unwrap_or_default();
     let executor = Executor::start(Threads::any(1), load, wake).unwrap();
     let mut engine = Lm::new(executor, Grammars::new(None), max_batch);
     let until = Instant::now() + LIMIT;

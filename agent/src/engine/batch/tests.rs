@@ -507,6 +507,75 @@ fn an_aborted_step_is_planned_again() {
     run(&mut b);
 }
 
+/// A batcher with one answer in its first step of decoding, at position 15.
+fn decoding(max_batch: usize, blocks: usize) -> (Batcher, Step) {
+    let mut b = with_blocks(max_batch, blocks);
+    b.submit(0, job(&[1; 15], &[], 10));
+    let step = b.plan().unwrap();
+    assert!(b.plan_ahead().is_none(), "a prompt may still be aborted");
+    answer(&mut b, &step, 9);
+    let step = b.plan().unwrap();
+    (b, step)
+}
+
+#[test]
+fn a_step_that_is_planned_ahead_has_its_block_and_gets_its_token_later() {
+    let (mut b, step) = decoding(4, 2);
+    let mut next = b.plan_ahead().unwrap();
+    assert_eq!(chunks(&next), [(16, 1, Wants::Last)]);
+    assert!(b.plan_ahead().is_none() && !b.may_abort());
+    answer(&mut b, &step, 7);
+    next.follow(&[(SequenceId(0), 7)].into());
+    assert_eq!(next.batch.tokens, [7]);
+
+    let mut last = b.plan_ahead().unwrap();
+    answer(&mut b, &next, 2);
+    assert_eq!(answer(&mut b, &last, 9), [], "the answer had ended");
+    assert_eq!(run(&mut b), [[]]);
+    last.follow(&HashMap::new());
+    assert_eq!(
+        (chunks(&last), last.draws),
+        (vec![(17, 1, Wants::Nothing)], vec![]),
+        "after a draw that failed"
+    );
+}
+
+#[test]
+fn nothing_is_planned_ahead_without_a_block_or_while_a_job_could_join() {
+    assert!(decoding(4, 1).0.plan_ahead().is_none());
+    for (max_batch, class, is_planned) in [
+        (2, Class::Interactive, false),
+        (1, Class::Interactive, true),
+        (1, Class::Urgent, false),
+    ] {
+        let (mut b, _) = decoding(max_batch, 8);
+        b.submit(1, of_class(class, &[3], 5));
+        assert_eq!(b.plan_ahead().is_some(), is_planned);
+    }
+}
+
+#[test]
+fn a_block_that_changed_its_tenant_for_an_unplanned_step_is_still_cleared() {
+    let mut b = with_blocks(4, 5);
+    let mut other = job(&[1; 70], &[], 1);
+    other.cache_salt = [7; 16];
+    b.submit(0, other);
+    run(&mut b);
+
+    // Both answers need a third block after this step, and only one is left.
+    b.submit(1, job(&[3; 31], &[], 10));
+    b.submit(2, job(&[4; 31], &[], 10));
+    let step = b.plan().unwrap();
+    answer(&mut b, &step, 9);
+    let step = b.plan().unwrap();
+    assert!(b.plan_ahead().is_none());
+    answer(&mut b, &step, 2);
+    run(&mut b);
+
+    b.submit(3, job(&[5], &[], 1));
+    assert_eq!(b.plan().unwrap().batch.cleared.len(), 1);
+}
+
 proptest! {
     #[test]
     fn whatever_happens_every_job_ends_and_no_block_is_lost(acts in proptest::collection::vec((0_u8..6, 0_usize..8), 0..300)) {
@@ -535,7 +604,9 @@ proptest! {
             }
         }
         let mut steps = 0;
-        while let Some(step) = b.plan() {
+        let mut ahead = None;
+        while let Some(step) = ahead.or_else(|| b.plan()) {
+            ahead = b.plan_ahead();
             ended += answer(&mut b, &step, 9).iter().filter(|(_, e)| matches!(e, JobEvent::Done { .. })).count();
             steps += 1;
             prop_assert!(steps < 20_000, "no progress");
