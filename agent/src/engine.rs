@@ -85,7 +85,7 @@ pub struct Lm {
     max_batch: usize,
     weight_bytes: usize,
     plans_ahead: bool,
-    /// The steps that the executor has not reported yet: at most one, and one that was planned ahead.
+    /// Steps that the executor has not finished: the current one, and perhaps one planned ahead.
     submitted: usize,
     steps: u64,
     /// When to next check the current step's progress, and [`LAYERS`] at the last check.

@@ -14,9 +14,9 @@
 //! blocks from others, and may abort the current step. While urgent sequences run, steps compute
 //! only them, and the others pause for a bounded number of steps.
 //!
-//! While only answers run, the next step can be planned before the current one ends
-//! ([`Batcher::plan_ahead`]). An answer that then ends by itself has computed one token too many,
-//! which is dropped like that of a cancelled one.
+//! While all sequences are decoding, the next step can be planned before the current one ends
+//! ([`Batcher::plan_ahead`]). If an answer then reaches its end token, it has computed one token too
+//! many, which is dropped.
 
 use std::collections::{HashMap, VecDeque};
 

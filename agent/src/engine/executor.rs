@@ -23,7 +23,7 @@ use crate::model::{Batch, CausalLm, Error, Loaded, Wants};
 use crate::ops::cpu::pool::{self, Threads};
 use crate::ops::{TOKENS, ledger};
 
-/// Most steps that wait for the executor. The second was planned ahead.
+/// Most steps that wait for the executor: the current one, and one planned ahead.
 const STEPS: usize = 2;
 
 /// Most outcomes that wait for the planner: of the load, of two steps, and of a failure.

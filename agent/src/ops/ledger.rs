@@ -4,7 +4,7 @@
 //! counts show both without a card. CubeCL reports every kernel, also Burn's own. Bytes are stated
 //! by our kernels as they are launched: each buffer counts once, as if the card's caches were
 //! perfect. Experts and sparse attention count the most that they can read. The cards of a split
-//! model share these counts, which overstates what they read of the cache.
+//! model share these counts, which overstates their cache reads.
 
 use std::ops::{AddAssign, Sub};
 use std::sync::{Mutex, PoisonError};
