@@ -6,6 +6,7 @@
 //! the next step in the meantime.
 //!
 //! [`Lm`] is the engine for language models, and [`embedder::Embedder`] the one for embeddings.
+//! [`tuning::Tunable`] adds adapters to the first, and [`transcriber::Transcriber`] is for speech.
 //! `model::echo` is one without a model, which returns made-up words and vectors at fixed times.
 
 pub mod batch;
@@ -17,8 +18,11 @@ pub mod inputs;
 pub mod pace;
 pub mod sampler;
 pub mod sequence;
+pub mod transcriber;
+pub mod tuning;
 
 use crate::model::LAYERS;
+use crate::model::adapter::Lora;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -75,6 +79,38 @@ pub trait Engine {
     }
 }
 
+/// Counts the steps of an engine, and the seconds in which a long one makes progress.
+struct Watch {
+    steps: u64,
+    /// When to look next.
+    due: Instant,
+    /// [`LAYERS`] at the last look.
+    layers: u64,
+}
+
+impl Default for Watch {
+    fn default() -> Self {
+        Self {
+            steps: 0,
+            due: Instant::now(),
+            layers: 0,
+        }
+    }
+}
+
+impl Watch {
+    fn restart(&mut self, now: Instant) {
+        (self.due, self.layers) = (now + WATCH, LAYERS.load(Relaxed));
+    }
+
+    fn look(&mut self, now: Instant) {
+        if now >= self.due {
+            self.steps += u64::from(LAYERS.load(Relaxed) != self.layers);
+            self.restart(now);
+        }
+    }
+}
+
 /// An engine for a language model.
 pub struct Lm {
     executor: Executor,
@@ -87,9 +123,7 @@ pub struct Lm {
     plans_ahead: bool,
     /// Steps that the executor has not finished: the current one, and perhaps one planned ahead.
     submitted: usize,
-    steps: u64,
-    /// When to next check the current step's progress, and [`LAYERS`] at the last check.
-    watch: (Instant, u64),
+    watch: Watch,
     /// Events of jobs that ended at their submission, for the next poll.
     answers: Events,
 }
@@ -106,18 +140,35 @@ impl Lm {
             weight_bytes: 0,
             plans_ahead: false,
             submitted: 0,
-            steps: 0,
-            watch: (Instant::now(), 0),
+            watch: Watch::default(),
             answers: Vec::new(),
         }
     }
 
+    /// Like [`Engine::submit`], with the adapter that the job names.
+    fn submit_with(&mut self, number: u64, job: Job, adapter: Option<Lora>) {
+        let urgent = job.class == Class::Urgent;
+        let answer = match (&mut self.batcher, &self.state) {
+            (Some(batcher), State::Ready) => {
+                let answer = batcher.submit_with(number, job, adapter);
+                if urgent && answer.is_none() && self.submitted > 0 && batcher.may_abort() {
+                    self.executor.abort();
+                }
+                answer
+            }
+            _ => Some(JobEvent::Failed {
+                reason: "the model is not ready".into(),
+                retryable: true,
+            }),
+        };
+        self.answers.extend(answer.map(|event| (number, event)));
+    }
     /// Submits the next step, unless it was planned ahead, and if possible the one after it.
     fn plan(&mut self, now: Instant) {
         let (Some(batcher), State::Ready) = (&mut self.batcher, &self.state) else {
             return;
         };
-        self.watch = (now + WATCH, LAYERS.load(Relaxed));
+        self.watch.restart(now);
         if self.submitted == 0 {
             let Some(step) = batcher.plan() else { return };
             self.executor.submit(step);
@@ -161,13 +212,13 @@ impl Lm {
                 seconds,
             } => {
                 self.submitted -= 1;
-                self.steps += 1;
+                self.watch.steps += 1;
                 let batcher = self.batcher.as_mut().expect("a step follows the load");
                 events.extend(batcher.finish(scored, drawn, seconds));
             }
             Outcome::Aborted => {
                 self.submitted -= 1;
-                self.steps += 1;
+                self.watch.steps += 1;
                 self.batcher
                     .as_mut()
                     .expect("a step follows the load")
@@ -186,32 +237,17 @@ impl Lm {
 
 impl Engine for Lm {
     fn submit(&mut self, _now: Instant, number: u64, job: Job) {
-        let urgent = job.class == Class::Urgent;
-        let answer = match (&mut self.batcher, &self.state) {
-            (Some(batcher), State::Ready) => {
-                let answer = batcher.submit(number, job);
-                if urgent && answer.is_none() && self.submitted > 0 && batcher.may_abort() {
-                    self.executor.abort();
-                }
-                answer
-            }
-            _ => Some(JobEvent::Failed {
-                reason: "the model is not ready".into(),
-                retryable: true,
-            }),
-        };
-        self.answers.extend(answer.map(|event| (number, event)));
+        self.submit_with(number, job, None);
     }
+
     fn cancel(&mut self, number: u64) {
         if let Some(batcher) = &mut self.batcher {
             batcher.cancel(number);
         }
     }
     fn poll(&mut self, now: Instant) -> Events {
-        if self.submitted > 0 && now >= self.watch.0 {
-            let layers = LAYERS.load(Relaxed);
-            self.steps += u64::from(layers != self.watch.1);
-            self.watch = (now + WATCH, layers);
+        if self.submitted > 0 {
+            self.watch.look(now);
         }
         let mut events = std::mem::take(&mut self.answers);
         let mut is_between_steps = self.submitted == 0;
@@ -225,7 +261,7 @@ impl Engine for Lm {
         events
     }
     fn due(&self) -> Option<Instant> {
-        (self.submitted > 0).then_some(self.watch.0)
+        (self.submitted > 0).then_some(self.watch.due)
     }
     fn state(&self) -> &State {
         &self.state
@@ -242,7 +278,7 @@ impl Engine for Lm {
             .map_or(Sketch::default(), Batcher::sketch)
     }
     fn steps(&self) -> u64 {
-        self.steps
+        self.watch.steps
     }
     fn weight_bytes(&self) -> usize {
         self.weight_bytes

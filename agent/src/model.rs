@@ -4,11 +4,14 @@
 //! together. Each chunk has a table of the cache blocks that hold its sequence. The planner owns
 //! these tables; a model knows only blocks, not sequences. `izar_common::model` reads the model
 //! files. Encoders, which make embeddings, have neither a cache nor this interface: see [`encoder`].
+//! Nor has [`whisper`], which transcribes speech. [`adapter`] serves LoRA adapters, and [`training`]
+//! trains them.
 //!
 //! To add a model family, add a line to `config::Family` and its keys to `config/{json,gguf}`. If
 //! it computes something that no other family does, add a file beside `attention` and `experts`.
 //! DeepSeek-V4 differs in almost every part, so it has its own decoder, [`v4`].
 
+pub mod adapter;
 pub mod attention;
 pub mod decoder;
 pub mod echo;
@@ -19,7 +22,9 @@ pub mod layers;
 mod logits;
 pub mod memory;
 pub mod sparse;
+pub mod training;
 pub mod v4;
+pub mod whisper;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -68,6 +73,9 @@ pub struct Chunk {
     /// that this one writes.
     pub blocks: Vec<u32>,
     pub window: WindowUse,
+    /// Only on a CPU, in a model that is not split.
+    #[serde(skip)]
+    pub adapter: Option<adapter::Lora>,
 }
 
 /// What a chunk does with its sequence's window: the state that V4 keeps outside of the blocks. Other
@@ -118,6 +126,7 @@ impl Batch {
                 ..WindowUse::default()
             },
             blocks,
+            adapter: None,
         });
     }
     /// The rows, positions and blocks of each chunk.

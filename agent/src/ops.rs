@@ -7,6 +7,7 @@
 
 pub mod cpu;
 pub mod cuda;
+pub mod gradients;
 pub mod host;
 pub mod ledger;
 mod linear;

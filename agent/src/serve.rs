@@ -9,6 +9,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,8 @@ use izar_common::id::NumericsId;
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::model::Error;
 use izar_common::seal::DataKey;
-use izar_common::text::Embedding;
+use izar_common::text::{Embedding, Speech};
+use izar_common::tune::Reply;
 use izar_common::wire::agent::{Device, EngineOptions, Kernels, Quant};
 use izar_common::wire::worker::{FromWorker, REASON, ToWorker};
 use izar_common::wire::{self, encode};
@@ -29,11 +31,13 @@ use crate::engine::embedder::{Embedder, Facts};
 use crate::engine::executor::Executor;
 use crate::engine::inputs::Limits;
 use crate::engine::sampler::Grammars;
+use crate::engine::transcriber::Transcriber;
+use crate::engine::tuning::Tunable;
 use crate::engine::{Engine, Events, Lm, State};
 use crate::model;
 use crate::model::echo::Echo;
 use crate::model::encoder::Encoder;
-use crate::model::weights::Source;
+use crate::model::whisper::Whisper;
 use crate::ops;
 use crate::ops::ledger::{self, Ledger};
 use crate::split;
@@ -139,7 +143,7 @@ pub fn start(
     text: Option<PathBuf>,
     options: &EngineOptions,
     cpus: Vec<u32>,
-    wake: impl Fn() + Send + 'static,
+    wake: impl Fn() + Send + Sync + 'static,
 ) -> anyhow::Result<Box<dyn Engine>> {
     if let Kind::Echo {
         first_token_us,
@@ -172,7 +176,13 @@ pub fn start(
             .context("start the executor")?;
         return Ok(Box::new(embedder));
     }
-    let grammars = Grammars::new(text.clone());
+    if model.manifest.is_speech() {
+        let load = move || load_whisper(&model, text.as_deref());
+        return Ok(Box::new(
+            Transcriber::start(threads, load, wake).context("start the executor")?,
+        ));
+    }
+    let (grammars, base) = (Grammars::new(text.clone()), model.clone());
     let load = move || {
         let mut loaded = model.model()?;
         loaded
@@ -180,12 +190,37 @@ pub fn start(
             .extend(text.as_deref().map(ends).transpose()?.unwrap_or_default());
         Ok(loaded)
     };
-    let executor = Executor::start(threads, load, wake).context("start the executor")?;
-    Ok(Box::new(Lm::new(
-        executor,
-        grammars,
-        options.max_batch as usize,
-    )))
+    let wake = Arc::new(wake);
+    let woken = wake.clone();
+    let executor = Executor::start(threads, load, move || woken()).context("start the executor")?;
+    let lm = Lm::new(executor, grammars, options.max_batch as usize);
+    Ok(Box::new(Tunable::new(lm, base, wake)))
+}
+
+/// Loads a speech model.
+fn load_whisper(
+    model: &split::Load,
+    text: Option<&Path>,
+) -> Result<(Whisper, Limits), model::Error> {
+    #[derive(serde::Deserialize)]
+    struct Heard {
+        speech: Speech,
+    }
+    if model.engine.device != Device::Cpu {
+        return Err(model::Error::Options(
+            "device: speech models run only on a CPU".into(),
+        ));
+    }
+    let text = text.ok_or_else(|| Error::NoFile(model.manifest.text.name.clone()))?;
+    let (Heard { speech }, source) = (part_of(text)?, model.source()?);
+    let shape = source.check_whisper()?;
+    let shape = shape.ok_or_else(|| Error::NoFile("config.json of Whisper".into()))?;
+    let limits = Limits {
+        context: shape.context,
+        vocabulary: shape.vocabulary,
+    };
+    let options = model::Options::of(&model.engine)?;
+    Ok((Whisper::load(shape, speech, &source, &options)?, limits))
 }
 
 /// Loads an embedding model.
@@ -202,7 +237,7 @@ fn load_encoder(
     let manifest = &model.manifest;
     let text = text.ok_or_else(|| Error::NoFile(manifest.text.name.clone()))?;
     let Made { embedding } = part_of(text)?;
-    let source = Source::of(manifest, &model.files, model.key.as_ref())?;
+    let source = model.source()?;
     let shape = source
         .check_encoder()?
         .ok_or_else(|| Error::NoFile("config.json of an encoder".into()))?;
@@ -424,6 +459,9 @@ fn fitting(events: &Events) -> usize {
         bytes += EVENT_BYTES;
         if let JobEvent::Embeddings { vectors, .. } = event {
             bytes += vectors.iter().map(|v| 4 * v.len() + 4).sum::<usize>();
+        }
+        if let JobEvent::Tuned(Reply::Part { bytes: part, .. }) = event {
+            bytes += part.len();
         }
         bytes > FRAME_BYTES
     });

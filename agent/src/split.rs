@@ -89,6 +89,15 @@ impl Load {
         }
     }
 
+    /// Opens the model's files.
+    pub fn source(&self) -> Result<model::weights::Source, Error> {
+        Ok(model::weights::Source::of(
+            &self.manifest,
+            &self.files,
+            self.key.as_ref(),
+        )?)
+    }
+
     /// Loads the model, and starts the other processes if it is split.
     pub fn model(&self) -> Result<Loaded, Error> {
         if self.size() == 1 {

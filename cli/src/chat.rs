@@ -26,23 +26,30 @@ const ANSWER_LIMIT: usize = 1 << 20;
 const TRIES: usize = 20;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Where to send chats.
+/// How to reach the API.
 #[derive(Debug, Args)]
-pub struct Target {
+pub struct Access {
     /// URL of the API, or several separated by commas; if one fails, the next is used [default:
     /// $IZAR_ENDPOINT, else from the ready file]
-    #[arg(long)]
+    #[arg(long, global = true)]
     endpoint: Option<String>,
     /// CA certificate for https [default: $IZAR_CA, else from the ready file]
-    #[arg(long)]
+    #[arg(long, global = true)]
     ca: Option<PathBuf>,
     /// API key [default: $IZAR_KEY, else from the ready file]
-    #[arg(long)]
+    #[arg(long, global = true)]
     key: Option<String>,
     /// File written by `izar dev --ready-file` [default: $IZAR_READY_FILE, else the file of the
     /// running `izar dev`]
-    #[arg(long)]
+    #[arg(long, global = true)]
     ready_file: Option<PathBuf>,
+}
+
+/// Where to send chats.
+#[derive(Debug, Args)]
+pub struct Target {
+    #[command(flatten)]
+    access: Access,
     /// Model to talk to [default: the first in the list of models]
     #[arg(long)]
     model: Option<String>,
@@ -149,7 +156,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 impl Target {
     /// Returns the endpoints, the key and the model.
     pub async fn resolve(&self) -> anyhow::Result<(Vec<Endpoint>, String, String)> {
-        let (endpoints, key) = target(self)?;
+        let (endpoints, key) = self.access.resolve()?;
         let model = match &self.model {
             Some(model) => model.clone(),
             None => {
@@ -166,43 +173,46 @@ impl Target {
     }
 }
 
-/// Flags take precedence over environment variables, and these over the ready file.
-fn target(options: &Target) -> anyhow::Result<(Vec<Endpoint>, String)> {
-    let variable = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
-    let file = options
-        .ready_file
-        .clone()
-        .or_else(|| variable("IZAR_READY_FILE").map(PathBuf::from));
-    let named = options.endpoint.is_some() || variable("IZAR_ENDPOINT").is_some();
-    let ready = match file {
-        Some(file) => Some(Ready::read(&file)?),
-        None if named => None,
-        None => running::ready(),
-    };
-    let from_file = |part: fn(&Ready) -> String| ready.as_ref().map(part);
-    let endpoint = options
-        .endpoint
-        .clone()
-        .or_else(|| variable("IZAR_ENDPOINT"))
-        .or_else(|| from_file(|r| r.endpoints().join(",")))
-        .context(
-            "no endpoint: use --endpoint, IZAR_ENDPOINT or --ready-file, or start `izar dev`",
-        )?;
-    let key = options
-        .key
-        .clone()
-        .or_else(|| variable("IZAR_KEY"))
-        .or_else(|| from_file(|r| r.key.clone()))
-        .context("no key: use --key, IZAR_KEY or --ready-file")?;
-    let ca = options
-        .ca
-        .clone()
-        .or_else(|| variable("IZAR_CA").map(PathBuf::from))
-        .or_else(|| ready.as_ref().map(|r| r.ca.clone()));
-    let endpoints = endpoint
-        .split(',')
-        .map(|url| Endpoint::new(url.trim(), ca.as_deref()));
-    Ok((endpoints.collect::<anyhow::Result<_>>()?, key))
+impl Access {
+    /// Returns the endpoints and the key. Flags take precedence over environment variables, and
+    /// these over the ready file.
+    pub fn resolve(&self) -> anyhow::Result<(Vec<Endpoint>, String)> {
+        let variable = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
+        let file = self
+            .ready_file
+            .clone()
+            .or_else(|| variable("IZAR_READY_FILE").map(PathBuf::from));
+        let named = self.endpoint.is_some() || variable("IZAR_ENDPOINT").is_some();
+        let ready = match file {
+            Some(file) => Some(Ready::read(&file)?),
+            None if named => None,
+            None => running::ready(),
+        };
+        let from_file = |part: fn(&Ready) -> String| ready.as_ref().map(part);
+        let endpoint = self
+            .endpoint
+            .clone()
+            .or_else(|| variable("IZAR_ENDPOINT"))
+            .or_else(|| from_file(|r| r.endpoints().join(",")))
+            .context(
+                "no endpoint: use --endpoint, IZAR_ENDPOINT or --ready-file, or start `izar dev`",
+            )?;
+        let key = self
+            .key
+            .clone()
+            .or_else(|| variable("IZAR_KEY"))
+            .or_else(|| from_file(|r| r.key.clone()))
+            .context("no key: use --key, IZAR_KEY or --ready-file")?;
+        let ca = self
+            .ca
+            .clone()
+            .or_else(|| variable("IZAR_CA").map(PathBuf::from))
+            .or_else(|| ready.as_ref().map(|r| r.ca.clone()));
+        let endpoints = endpoint
+            .split(',')
+            .map(|url| Endpoint::new(url.trim(), ca.as_deref()));
+        Ok((endpoints.collect::<anyhow::Result<_>>()?, key))
+    }
 }
 
 async fn first_model(endpoint: &Endpoint, key: &str) -> anyhow::Result<String> {
@@ -414,7 +424,7 @@ impl End {
     }
 }
 
-fn error_text(status: u16, body: &[u8]) -> String {
+pub fn error_text(status: u16, body: &[u8]) -> String {
     let value: Value = serde_json::from_slice(body).unwrap_or_default();
     match value["error"]["message"].as_str() {
         Some(message) => format!("{message} ({status})"),

@@ -7,9 +7,9 @@
 
 mod bring_up;
 mod children;
+mod extras;
 mod faults;
 mod layout;
-mod minilm;
 pub mod model;
 pub mod package;
 mod ports;
@@ -59,6 +59,9 @@ pub struct Options {
     /// Also serve small embedding and reranking models once the main one is ready; not with echo
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     embeddings: bool,
+    /// Also serve Whisper base, which transcribes speech (a download of 290 MB)
+    #[arg(long)]
+    speech: bool,
     /// Number of replicas [default: one for each agent]
     #[arg(long)]
     replicas: Option<u32>,
@@ -259,7 +262,10 @@ async fn serve(
     };
     let embeddings = async {
         if options.embeddings && !matches!(model, Model::Echo { .. }) {
-            minilm::serve(layout).await;
+            extras::serve(layout, &extras::ENCODERS).await;
+        }
+        if options.speech {
+            extras::serve(layout, &extras::SPEECH).await;
         }
         std::future::pending().await
     };

@@ -107,6 +107,23 @@ impl Endpoint {
         key: Option<&str>,
         body: Vec<u8>,
     ) -> anyhow::Result<Response<Incoming>> {
+        let mut headers = vec![
+            ("content-type", "application/json"),
+            ("x-izar-event-ids", "true"),
+        ];
+        headers.extend(event.map(|event| ("last-event-id", event)));
+        self.send_as(&headers, method, path, key, body).await
+    }
+
+    /// Like `send`, with headers of the caller's choice.
+    pub async fn send_as(
+        &self,
+        headers: &[(&str, &str)],
+        method: Method,
+        path: &str,
+        key: Option<&str>,
+        body: Vec<u8>,
+    ) -> anyhow::Result<Response<Incoming>> {
         let stream = TokioIo::new(self.connect().await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
             .await
@@ -115,14 +132,12 @@ impl Endpoint {
         let mut request = Request::builder()
             .method(method)
             .uri(path)
-            .header("host", self.authority())
-            .header("content-type", "application/json")
-            .header("x-izar-event-ids", "true");
+            .header("host", self.authority());
         if let Some(key) = key {
             request = request.header("authorization", format!("Bearer {key}"));
         }
-        if let Some(event) = event {
-            request = request.header("last-event-id", event);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
         }
         let request = request
             .body(Full::new(Bytes::from(body)))

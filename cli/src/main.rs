@@ -8,6 +8,7 @@
 mod acts;
 mod admin;
 mod alerts;
+mod api;
 mod audit;
 mod backup;
 mod bench;
@@ -20,6 +21,7 @@ mod filters;
 mod gpus;
 mod http;
 mod keys;
+mod knowledge;
 mod listings;
 mod models;
 mod pki;
@@ -34,6 +36,7 @@ mod sse;
 mod status;
 mod tenants;
 mod top;
+mod tune;
 mod usage;
 
 use std::path::{Path, PathBuf};
@@ -168,6 +171,10 @@ enum Command {
     SupportBundle(bundle::Bundle),
     /// Chat with a model in the terminal
     Chat(chat::Options),
+    /// Keep documents that models answer from
+    Knowledge(knowledge::Options),
+    /// Train adapters on your own records
+    Tune(tune::Options),
     /// Manage the private CA and node certificates
     #[command(subcommand)]
     Pki(pki::Command),
@@ -235,6 +242,8 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Restore(command) => restore::restore(command, &common).await,
             Command::Recover(command) => restore::recover(command, &common).await,
             Command::Chat(options) => chat::run(options).await,
+            Command::Knowledge(options) => knowledge::run(options, common.json).await,
+            Command::Tune(options) => tune::run(options, common.json).await,
             Command::Dev(options) => dev::run(options).await,
             Command::Bench(_) => unreachable!("returned above"),
         };

@@ -13,8 +13,8 @@ use crate::show;
 #[group(id = "policy")]
 #[command(next_help_heading = "Scopes and quotas")]
 pub struct Options {
-    /// Allowed operations, separated by commas (chat, completions, embeddings, models, usage), or
-    /// `any`
+    /// Allowed operations, separated by commas (chat, completions, embeddings, models, usage,
+    /// files, search, audio, tuning), or `any`
     #[arg(long, value_name = "LIST", value_parser = names)]
     operations: Option<Value>,
     /// Allowed models or aliases, separated by commas, or `any`

@@ -7,7 +7,9 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::id::{DeploymentId, Hash, NumericsId, TurnId};
+use crate::id::{DeploymentId, Hash, ItemId, NumericsId, TurnId};
+use crate::tune;
+use crate::wire::peer::raw;
 
 /// A token's id in its model's vocabulary.
 pub type Token = u32;
@@ -273,7 +275,7 @@ impl FromStr for Class {
 }
 
 /// What a worker does with the prompt of a job.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub enum Task {
     /// It continues the prompt, and returns [`JobEvent::Tokens`].
     #[default]
@@ -281,6 +283,20 @@ pub enum Task {
     /// It turns each input into a vector, and returns [`JobEvent::Embeddings`]. `delivered` and
     /// `sampling` have no effect.
     Embed(Inputs),
+    /// Like `Answer`, with an adapter that the worker was given before.
+    Adapted(ItemId),
+    /// It continues the prompt with what is said in at most 30 s of sound, and returns all tokens at
+    /// once. The samples are mono, 16 kHz, 16 bits, little-endian.
+    Transcribe(#[serde(with = "raw")] Vec<u8>),
+    /// It ignores the prompt, and returns [`JobEvent::Tuned`].
+    Tune(tune::Order),
+}
+
+impl Task {
+    /// Whether a language model continues the prompt.
+    pub fn is_answer(&self) -> bool {
+        matches!(self, Self::Answer | Self::Adapted(_))
+    }
 }
 
 /// The inputs of an embedding job: all those of one request.
@@ -431,6 +447,7 @@ pub enum JobEvent {
     Refused {
         reason: String,
     },
+    Tuned(tune::Reply),
 }
 
 impl JobEvent {
@@ -438,7 +455,7 @@ impl JobEvent {
     pub fn is_last(&self) -> bool {
         matches!(
             self,
-            Self::Done { .. } | Self::Failed { .. } | Self::Refused { .. }
+            Self::Done { .. } | Self::Failed { .. } | Self::Refused { .. } | Self::Tuned(_)
         )
     }
 }

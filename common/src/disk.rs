@@ -67,7 +67,8 @@ pub fn room(folder: &Path) -> Option<(u64, u64)> {
     Some((mib(stat.blocks_available()), mib(stat.blocks())))
 }
 
-fn is_nearly_full(free_mib: u64, total_mib: u64) -> bool {
+/// Whether a disk with this much [`room`] needs attention.
+pub fn is_nearly_full(free_mib: u64, total_mib: u64) -> bool {
     // On a very small disk, `LEAST_MIB` may exceed the total size.
     free_mib < LEAST_MIB.min(total_mib / 10) || free_mib < (total_mib / PART).min(PLENTY_MIB)
 }

@@ -33,6 +33,8 @@ pub enum Error {
     Turn(String),
     #[error("`{0}` is not a context id: `ctx_` and 32 hexadecimal digits are needed")]
     Context(String),
+    #[error("`{0}` is not an item id: 32 hexadecimal digits are needed")]
+    Item(String),
     #[error("`{0}` is not a numerics id: 16 hexadecimal digits are needed")]
     Numerics(String),
 }
@@ -287,6 +289,53 @@ impl FromStr for ContextId {
         number
             .map(|number| Self(TurnId(number)))
             .ok_or_else(|| Error::Context(text.to_owned()))
+    }
+}
+
+/// Something that a project stores, such as a file or an adapter. It is made like a turn's id, so that
+/// an erasure can name either.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ItemId(pub TurnId);
+
+impl ItemId {
+    pub fn random(now_ms: u64) -> Self {
+        Self(TurnId::random(now_ms))
+    }
+}
+
+impl fmt::Display for ItemId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0.0)
+    }
+}
+
+impl FromStr for ItemId {
+    type Err = Error;
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let turn = format!("turn_{text}").parse();
+        turn.map(Self).map_err(|_| Error::Item(text.to_owned()))
+    }
+}
+
+impl Serialize for ItemId {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            serializer.collect_str(self)
+        } else {
+            self.0.serialize(serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for ItemId {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            String::deserialize(deserializer)?
+                .parse()
+                .map_err(serde::de::Error::custom)
+        } else {
+            TurnId::deserialize(deserializer).map(Self)
+        }
     }
 }
 

@@ -8,6 +8,7 @@
 //! - `blob`, `seal`: files identified by their hash, and encryption.
 //! - `gguf`, `safetensors`, `model`, `manifest`: model files.
 //! - `text`, `grammar`: tokenizers, chat templates, and answers that must have a certain form.
+//! - `tune`: adapters, and the orders that train them.
 //! - `prefix`: names for the beginnings of prompts, so that cached ones can be found.
 //! - `config`, `logging`, `events`: configuration files and logs.
 //! - `service`, `vitals`, `disk`, `secrecy`: running under systemd, detecting hanging loops and full
@@ -38,5 +39,6 @@ pub mod signature;
 mod source;
 pub mod text;
 pub mod tls;
+pub mod tune;
 pub mod vitals;
 pub mod wire;

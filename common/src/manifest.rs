@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Hash;
 use crate::model::encoder::{BERT, CROSS_ENCODER};
+use crate::model::whisper::WHISPER;
 use crate::seal::WrappedKey;
 
 /// A file of a model, identified by its content.
@@ -55,6 +56,16 @@ impl Manifest {
     /// does not count.
     pub fn is_encoder(&self) -> bool {
         self.architecture == BERT || self.is_cross_encoder()
+    }
+
+    /// Whether the model transcribes speech.
+    pub fn is_speech(&self) -> bool {
+        self.architecture == WHISPER
+    }
+
+    /// Whether the model answers prompts.
+    pub fn is_language_model(&self) -> bool {
+        !self.is_encoder() && !self.is_speech()
     }
 
     /// Whether the model only ranks documents.

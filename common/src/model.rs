@@ -11,6 +11,7 @@ pub mod gguf;
 pub mod minifloat;
 mod tensors;
 pub mod weights;
+pub mod whisper;
 
 /// Why model files cannot be used. Each error names the file, and the tensor or key.
 #[derive(Debug, thiserror::Error)]

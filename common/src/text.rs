@@ -16,6 +16,7 @@ mod ggml;
 mod input;
 pub mod reply;
 mod special;
+mod speech;
 mod spm;
 mod stop;
 mod template;
@@ -31,6 +32,7 @@ pub use decode::Detokenizer;
 pub use deepseek::DeepSeek;
 pub use embedding::{Embedding, Pooling};
 pub use input::{PAIR_MARKERS, pair};
+pub use speech::Speech;
 pub use stop::{Released, StopMatcher};
 
 use crate::chat::{Conversation, Grammar, Token, Tool, ToolChoice};
@@ -119,6 +121,7 @@ struct Model {
     /// The markers of that format that are special tokens.
     markers: Markers,
     embedding: Option<Embedding>,
+    speech: Option<Speech>,
 }
 
 impl fmt::Debug for Text {
@@ -194,6 +197,7 @@ impl Text {
             calls,
             markers,
             embedding: bundle.embedding,
+            speech: bundle.speech.clone(),
         }));
         Ok(Self {
             language,
@@ -388,11 +392,19 @@ impl Text {
             Language::Model(model) => model.template.is_some() || model.deepseek.is_some(),
         }
     }
-    /// Whether the model writes text. If not, it only makes embeddings.
+    /// Whether the model writes text. If not, it makes embeddings or transcripts.
     pub fn has_answers(&self) -> bool {
         match &self.language {
             Language::Echo => true,
-            Language::Model(model) => model.embedding.is_none(),
+            Language::Model(model) => model.embedding.is_none() && model.speech.is_none(),
+        }
+    }
+
+    /// The tokens that steer the model, if it transcribes speech.
+    pub fn speech(&self) -> Option<&Speech> {
+        match &self.language {
+            Language::Echo => None,
+            Language::Model(model) => model.speech.as_ref(),
         }
     }
     /// The length of the model's embeddings, if it makes any. The echo model does both: it writes

@@ -37,7 +37,7 @@ mod tests;
 mod tripwire;
 
 pub use crate::scheduler::NoPlace;
-pub use job::{AgentLost, JobStream};
+pub use job::{AgentLost, JobStream, Seat};
 use roster::Roster;
 use tripwire::Tripwires;
 
@@ -134,6 +134,11 @@ impl Agents {
         avoid: &[WorkerId],
     ) -> Result<JobStream, NoPlace> {
         self.inner.roster.submit(job, avoid).await
+    }
+
+    /// Sends a job to the worker that had an earlier one, whatever its load.
+    pub async fn submit_to(&self, seat: &Seat, job: Job) -> JobStream {
+        self.inner.roster.submit_to(seat, job).await
     }
 
     /// Returns how many jobs the workers of a deployment can take.

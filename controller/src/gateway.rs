@@ -52,6 +52,7 @@ use ready::{Leaderless, Readiness};
 use request::Endpoint;
 
 mod access;
+mod adapters;
 mod admit;
 mod answer;
 mod anthropic;
@@ -62,12 +63,16 @@ mod content;
 mod contexts;
 mod cursor;
 mod dialect;
+mod errand;
 pub mod error;
 mod evidence;
+mod form;
 mod front;
 mod gauges;
 mod generation;
 mod idempotency;
+mod items;
+mod knowledge;
 mod leftover;
 pub mod limits;
 mod listener;
@@ -76,6 +81,7 @@ mod models;
 mod openai;
 mod openapi;
 mod outlet;
+mod pending;
 mod permits;
 pub mod provisional;
 mod queues;
@@ -89,10 +95,12 @@ mod screening;
 mod signature;
 mod signed;
 mod spans;
+mod speech;
 mod surrogate;
 mod tools;
 pub mod trace;
 mod transcript;
+mod tuning;
 mod urgency;
 mod variables;
 
@@ -200,6 +208,7 @@ pub struct Inner {
     cache: Cache,
     audit: Audit,
     lists: screening::Lists,
+    indexes: knowledge::Indexes,
     traces: Traces,
     pepper: Arc<Pepper>,
     /// Opens the secrets of key pairs.
@@ -291,6 +300,7 @@ impl Gateway {
             audit,
             keyring,
             lists: screening::Lists::default(),
+            indexes: knowledge::Indexes::default(),
             traces,
             capsules: pepper.capsule_key(),
             master_key,
@@ -442,6 +452,10 @@ impl Gateway {
         accepting.spawn(
             stop.clone()
                 .run_until_cancelled_owned(request::background::run(self.clone())),
+        );
+        accepting.spawn(
+            stop.clone()
+                .run_until_cancelled_owned(pending::run(self.clone())),
         );
         let (queues, end) = (self.queues.clone(), abort.clone());
         let verdicts = tokio::spawn(async move { end.run_until_cancelled(queues.run()).await });

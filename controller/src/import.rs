@@ -17,6 +17,7 @@ use izar_common::manifest::{File, Kind, Manifest};
 use izar_common::model::config::Config;
 use izar_common::model::encoder::Encoder;
 use izar_common::model::weights::Source;
+use izar_common::model::whisper::{WHISPER, Whisper};
 use izar_common::safetensors::{self, Checkpoint, Fault, INDEX};
 use izar_common::seal::{DataKey, WrappedKey};
 use izar_common::text::{self, Bundle, Text};
@@ -238,6 +239,13 @@ fn import_folder(
         let bundle = Bundle::from_encoder_folder(folder).map_err(unusable)?;
         let shape = Shape::of_encoder(folder, &encoder, &bundle)?;
         (bundle, shape)
+    } else if let Some(whisper) = source.check_whisper().map_err(|source| Error::Model {
+        path: folder.to_owned(),
+        source,
+    })? {
+        let bundle = Bundle::from_speech_folder(folder).map_err(unusable)?;
+        let shape = Shape::of_whisper(folder, &whisper, &bundle)?;
+        (bundle, shape)
     } else {
         let config = check(folder, &source)?;
         let shape = Shape::of(&config, &Kind::Safetensors);
@@ -279,6 +287,22 @@ impl Shape {
                 _ => family.name(),
             },
         }
+    }
+
+    /// Checks that the model has the tokens that steer it.
+    fn of_whisper(folder: &Path, whisper: &Whisper, bundle: &Bundle) -> Result<Self, Error> {
+        let speech = bundle.speech.as_ref().expect("it is a speech model's");
+        if speech.highest() as usize >= whisper.vocabulary || speech.end >= speech.zero {
+            return Err(Error::Malformed {
+                path: folder.join("generation_config.json"),
+                reason: "its tokens do not fit the model's vocabulary".to_owned(),
+            });
+        }
+        Ok(Self {
+            context: whisper.context as u32,
+            vocabulary: whisper.vocabulary as u32,
+            architecture: WHISPER,
+        })
     }
 
     /// Checks that the encoder has what its vectors are said to be made of.

@@ -10,6 +10,7 @@ use izar_common::{secrecy, service};
 use izar_controller::config::Config;
 use izar_controller::daemon::{self, Daemon};
 use izar_controller::kms::pkcs11;
+use izar_controller::reader;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A request allocates on one thread and frees on others, which is slow with the C library's
@@ -46,6 +47,7 @@ fn main() -> std::process::ExitCode {
     secrecy::no_onlookers();
     let result = match std::env::args_os().next() {
         Some(name) if name == pkcs11::PROGRAM => pkcs11::main(),
+        Some(name) if name == reader::PROGRAM => reader::main(),
         _ => run(&Arguments::parse()),
     };
     match result {

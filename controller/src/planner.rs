@@ -706,7 +706,7 @@ impl<'a> Draft<'a> {
         let model = self.config.models.get(&revision);
         engine.cache_budget() == 0
             && model.is_some_and(|model| {
-                !model.manifest.is_encoder() && !model.manifest.files.is_empty()
+                model.manifest.is_language_model() && !model.manifest.files.is_empty()
             })
     }
 
@@ -730,9 +730,9 @@ impl<'a> Draft<'a> {
                 if place.engine.device == Device::Cpu
                     && !matches!(manifest.kind, Kind::Echo { .. }) =>
             {
-                let cache = match manifest.is_encoder() {
-                    true => 0,
-                    false => place.engine.cache_budget() * u64::from(place.engine.split),
+                let cache = match manifest.is_language_model() {
+                    false => 0,
+                    true => place.engine.cache_budget() * u64::from(place.engine.split),
                 };
                 manifest.files.iter().map(|file| file.bytes).sum::<u64>() + cache
             }

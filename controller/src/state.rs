@@ -27,6 +27,7 @@ pub mod deployments;
 pub mod erasures;
 pub mod filters;
 pub mod gpus;
+pub mod items;
 pub mod kept;
 pub mod keys;
 pub mod last_backup;
@@ -119,6 +120,7 @@ pub struct State {
     erasures: erasures::Erasures,
     epochs: BTreeMap<TenantId, caching::Epoch>,
     backgrounds: background::Backgrounds,
+    items: items::Items,
     sites: sites::Sites,
     alerts: alerts::Alerts,
     origins: Origins,
@@ -151,6 +153,7 @@ impl State {
             erasures: erasures::Erasures::default(),
             epochs: BTreeMap::new(),
             backgrounds: background::Backgrounds::default(),
+            items: items::Items::default(),
             sites: sites::Sites::default(),
             alerts: alerts::Alerts::default(),
             origins: Origins::default(),
@@ -277,6 +280,7 @@ impl State {
             Command::CloseTurn { turn, outcome } => self.end_turn(step, proposer, *turn, outcome),
             Command::ResumeTurn { turn, key, origin } => self.resume_turn(step, *turn, key, origin),
             Command::AdoptTurn(opening) => self.adopt_turn(step, opening),
+            Command::Items(order) => self.change_items(step, order),
             Command::Sites(order) => self.run_order(step, order),
             Command::Alerts(order) => self.change_alerts(step, order),
             Command::Audit(order) => self.run_audit_order(step, order),
@@ -338,6 +342,7 @@ impl State {
             || self.contexts.expired(now_ms).next().is_some()
             || self.expired_erasures(now_ms).next().is_some()
             || self.backgrounds.expired(now_ms).next().is_some()
+            || self.items.expired(now_ms).next().is_some()
             || self.expired_grants(now_ms).next().is_some()
             || self.alerts.has_expired(now_ms)
     }
@@ -355,6 +360,9 @@ impl State {
         }
         for name in some(self.backgrounds.expired(now_ms)) {
             self.remove_background(step, name);
+        }
+        for name in some(self.items.expired(now_ms)) {
+            self.drop_item(step, &name);
         }
         for grant in some(self.expired_grants(now_ms)) {
             self.forget_grant(step, grant);

@@ -1,4 +1,4 @@
-//! The sealed texts of conversations, on disk and apart for each tenant.
+//! The sealed texts of conversations and items, on disk and apart for each tenant.
 //!
 //! The replicated state says which texts exist; their bytes are only here. They are not in a database,
 //! because a database keeps deleted values in its free pages. An erased text is overwritten where it
@@ -12,7 +12,7 @@ mod segment;
 mod writer;
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 
@@ -30,6 +30,7 @@ pub struct Texts {
     unwritten: Arc<Mutex<HashMap<TextId, Bytes>>>,
     index: Arc<RwLock<Index>>,
     impaired: Arc<AtomicBool>,
+    home: Arc<PathBuf>,
 }
 
 /// Where the texts are. It is rebuilt from the files at every start.
@@ -57,6 +58,11 @@ impl Texts {
         let sealed =
             segment::read(path, *span).with_context(|| format!("read {}", path.display()))?;
         Ok(Some(sealed))
+    }
+
+    /// The folder for texts in the data directory.
+    pub fn home(&self) -> &Path {
+        &self.home
     }
 
     /// Whether a tenant's storage cannot be used, so that erased texts may remain in it.

@@ -33,6 +33,7 @@ def until(condition, seconds=60):
 
 
 class Cluster(unittest.TestCase):
+    MODEL = "echo"
     OPTIONS = "--echo-next-ms 5 --controllers 3"
 
     @classmethod
@@ -51,12 +52,12 @@ class Cluster(unittest.TestCase):
         cls.izar(f"tenants set default --time-zone Etc/GMT{time.gmtime().tm_hour - 12:+}")
 
     @classmethod
-    def start(cls):
+    def start(cls, seconds=60):
         cls.file.unlink(missing_ok=True)
-        line = [IZAR, "dev", "--model", "echo", *cls.OPTIONS.split()]
+        line = [IZAR, "dev", "--model", cls.MODEL, *cls.OPTIONS.split()]
         cls.dev = subprocess.Popen([*line, "--dir", cls.folder / "cluster", "--ready-file", cls.file], stdout=subprocess.DEVNULL)
         cls.addClassCleanup(cls.stop)
-        until(cls.file.exists)
+        until(cls.file.exists, seconds)
 
     @classmethod
     def stop(cls):
@@ -109,6 +110,13 @@ class Cluster(unittest.TestCase):
     def client(self, pair, at=0, max_retries=0, **options):
         endpoints = self.endpoints[at:] + self.endpoints[:at]
         client = Client(pair["access_key"], pair["key"], endpoints, max_retries=max_retries, **options)
+        self.addCleanup(client.close)
+        return client
+
+    def openai(self, key=None, at=0, max_retries=0):
+        import openai  # The operators' tests run without it.
+
+        client = openai.OpenAI(base_url=f"{self.endpoints[at]}/v1", api_key=(key or self.ready)["key"], max_retries=max_retries)
         self.addCleanup(client.close)
         return client
 

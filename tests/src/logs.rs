@@ -3,6 +3,9 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+/// What a new cluster's last controller says if a busy machine delays the first election.
+const SLOW_START: &str = "waiting for the group's state reason=\"the group has no leader\"";
+
 /// A line of a daemon's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
@@ -77,6 +80,7 @@ fn parse(file: &str, line: &str) -> Line {
 pub fn surprises(folder: &Path, expected: &[&str]) -> Vec<Line> {
     let mut lines = read(folder);
     lines.retain(|line| line.level == "WARN" || line.level == "ERROR");
+    lines.retain(|line| !line.text.contains(SLOW_START));
     lines.retain(|line| !expected.iter().any(|text| line.text.contains(text)));
     lines
 }

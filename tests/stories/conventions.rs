@@ -31,7 +31,7 @@ fn sources() -> &'static [Source] {
 fn read_sources() -> Vec<Source> {
     let root = repository();
     let mut paths = Vec::new();
-    for member in ["common", "controller", "agent", "cli", "tests"] {
+    for member in ["common", "files", "controller", "agent", "cli", "tests"] {
         rust_files(&root.join(member), &mut paths);
     }
     assert!(paths.len() > 50, "the sources are found: {}", paths.len());
@@ -151,6 +151,15 @@ fn each_library_has_one_home() {
         ("cryptoki", &["controller/src/kms/pkcs11"]),
         ("moka", &["controller/src/cache"]),
         ("redis", &["controller/src/cache/remote"]),
+        ("multer", &["controller/src/gateway/form"]),
+        ("pulldown_cmark", &["files/src/document"]),
+        ("htmd", &["files/src/document"]),
+        ("pdf_extract", &["files/src/document"]),
+        ("docx_rs", &["files/src/document"]),
+        ("tantivy", &["files/src/index/words"]),
+        ("jieba_rs", &["files/src/index/words"]),
+        ("symphonia", &["files/src/audio"]),
+        ("rubato", &["files/src/audio"]),
         ("ratatui", &["cli/src/top"]),
         ("rcgen", &["common/src/tls"]),
         ("x509_parser", &["common/src/tls"]),
@@ -388,6 +397,7 @@ fn unsafe_code_is_limited_to_kernels_and_the_fake_gpu_library() {
         .collect();
     for root in [
         "common/src/lib.rs",
+        "files/src/lib.rs",
         "controller/src/lib.rs",
         "controller/src/main.rs",
         "cli/src/main.rs",

@@ -12,15 +12,15 @@ use izar_controller::state::State;
 use izar_controller::state::command::{Command, Origin, Reply};
 use izar_controller::state::rows::Row;
 use izar_controller::state::tenants::DEFAULT;
-use izar_controller::state::{alerts, audit};
+use izar_controller::state::{alerts, audit, items};
 use izar_tests::binaries::repository;
 
-use crate::golden_bytes::commands::{all_commands, audit_commands, batch};
+use crate::golden_bytes::commands::{all_commands, audit_commands, batch, item_commands};
 use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 34] = [
+const KINDS: [&str; 35] = [
     "head",
     "tenant",
     "project",
@@ -55,6 +55,7 @@ const KINDS: [&str; 34] = [
     "epoch",
     "hold",
     "text-key",
+    "part",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -80,7 +81,11 @@ pub fn state() -> State {
     let mut revision = None;
     let mut commands = Vec::new();
     let mut between_sites = Vec::new();
-    for mut command in all_commands(&origin).into_iter().chain(audit_commands()) {
+    for mut command in all_commands(&origin)
+        .into_iter()
+        .chain(audit_commands())
+        .chain(item_commands())
+    {
         match &mut command {
             // These would remove what the other commands add.
             Command::RevokeKey(_)
@@ -88,6 +93,7 @@ pub fn state() -> State {
             | Command::Erase { .. }
             | Command::Alerts(alerts::Order::Unsilence(_))
             | Command::Audit(audit::Order::Release(_))
+            | Command::Items(items::Order::Abandon(..) | items::Order::Remove { .. })
             | Command::RemoveFilter(_)
             | Command::Undeploy(_)
             | Command::RemoveModel(_)

@@ -26,6 +26,7 @@ mod golden_bytes;
 mod golden_rows;
 mod gpu_health;
 mod gpu_repair;
+mod hospital;
 mod idle;
 mod idle_clients;
 mod openai_client;

@@ -28,7 +28,7 @@ pub enum Ends {
 }
 
 /// What an engine calls whenever there is something to poll.
-pub type Wake = Box<dyn Fn() + Send>;
+pub type Wake = Box<dyn Fn() + Send + Sync>;
 
 /// An engine, with numbers for its jobs.
 pub struct Drive {

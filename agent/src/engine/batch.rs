@@ -29,6 +29,7 @@ use super::checkpoints::Checkpoints;
 use super::pace::{self, Pace};
 use super::sampler::{self, Drawer, Failure, Grammars};
 use super::sequence::{self, Advance, Limits, Sequence, SequenceId, Share};
+use crate::model::adapter::Lora;
 use crate::model::{Batch, Wants};
 
 /// Most jobs that wait for a place in the batch. The controllers' scheduler spreads the load long
@@ -165,6 +166,16 @@ impl Batcher {
 
     /// Takes a job. Returns its last event if it ends at once.
     pub fn submit(&mut self, number: u64, job: Job) -> Option<JobEvent> {
+        self.submit_with(number, job, None)
+    }
+
+    /// Like `submit`, with the adapter that the job names.
+    pub fn submit_with(
+        &mut self,
+        number: u64,
+        job: Job,
+        adapter: Option<Lora>,
+    ) -> Option<JobEvent> {
         let failed = |reason: String, retryable| Some(JobEvent::Failed { reason, retryable });
         if let Err(reason) = sequence::check(&job, &self.limits) {
             return failed(reason, false);
@@ -176,7 +187,8 @@ impl Batcher {
             Ok(drawer) => drawer,
             Err(reason) => return failed(reason, false),
         };
-        let sequence = Sequence::new(number, SequenceId(self.next_id), job);
+        let mut sequence = Sequence::new(number, SequenceId(self.next_id), job);
+        sequence.adapter = adapter;
         self.next_id += 1;
         let ended = sequence.ended(&self.limits);
         if ended.is_none() {
@@ -555,11 +567,9 @@ fn add(step: &mut Step, blocks: &mut Blocks, sequence: &mut Sequence, share: Sha
         wants,
         sequence.blocks(),
     );
-    if let Some((checkpoints, chunk)) = blocks
-        .checkpoints
-        .as_mut()
-        .zip(step.batch.chunks.last_mut())
-    {
+    let chunk = step.batch.chunks.last_mut().expect("it was just added");
+    chunk.adapter = sequence.adapter.clone();
+    if let Some(checkpoints) = &mut blocks.checkpoints {
         chunk.window = sequence.window_use(tokens, checkpoints);
     }
     sequence.compute(tokens);

@@ -376,7 +376,7 @@ fn failure(drawer: &Drawer) -> Failure {
 }
 
 /// Runs a closure and turns a panic into its message.
-fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+pub(super) fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     // Unwind safety: only the model may be left half changed, and it is dropped after a panic.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| message(panic.as_ref()))
 }

@@ -4,12 +4,13 @@
 //! but counted as part of the answer, and are never sent again.
 
 use izar_common::chat::{
-    Class, Finish, Job, JobEvent, Logprobs, Sampling, TOP_LOGPROBS, Task, Token, Usage,
+    Class, Finish, Job, JobEvent, Logprobs, Sampling, TOP_LOGPROBS, Token, Usage,
 };
 use izar_common::prefix::{Name, Namer};
 
 use super::blocks::{Block, Blocks, Title};
 use super::checkpoints::Checkpoints;
+use crate::model::adapter::Lora;
 use crate::model::{Wants, WindowUse};
 use crate::ops::TOKENS;
 
@@ -34,6 +35,7 @@ pub struct Sequence {
     pub job: u64,
     pub id: SequenceId,
     pub class: Class,
+    pub adapter: Option<Lora>,
     /// The prompt, followed by the answer.
     tokens: Vec<Token>,
     prompt: usize,
@@ -85,7 +87,7 @@ pub struct Advance {
 /// Refuses a job that no worker of this model could run. The client sees the message.
 pub fn check(job: &Job, limits: &Limits) -> Result<(), String> {
     let sampling = &job.sampling;
-    if job.task != Task::Answer {
+    if !job.task.is_answer() {
         return Err("the model writes text; it makes no embeddings".into());
     }
     if job.prompt.is_empty() {
@@ -169,6 +171,7 @@ impl Sequence {
             job: number,
             id,
             class: job.class,
+            adapter: None,
             tokens,
             prompt,
             cached: None,
@@ -542,7 +545,7 @@ pub mod tests {
             attempt: 0,
             deployment: DeploymentId::new("d").unwrap(),
             revision: Hash([0; 32]),
-            task: Task::Answer,
+            task: izar_common::chat::Task::Answer,
             prompt: prompt.to_vec(),
             delivered: delivered.to_vec(),
             sampling: Sampling {

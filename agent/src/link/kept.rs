@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{Job, JobEvent, Logprobs, Task, Token};
+use izar_common::chat::{Job, JobEvent, Logprobs, Token};
 use izar_common::id::{NumericsId, TurnId, WorkerId};
+use izar_common::tune::Reply;
 use tokio::sync::watch;
 
 /// How long a job runs on without its controller, and how long its answer is kept after its end.
@@ -90,7 +91,7 @@ impl Kept {
         now: Instant,
     ) -> Arc<Entry> {
         let scored = job.sampling.logprobs.is_some();
-        let whole = job.task == Task::Answer && (!scored || job.delivered.is_empty());
+        let whole = job.task.is_answer() && (!scored || job.delivered.is_empty());
         let numerics = match job.delivered.is_empty() || job.numerics == numerics {
             true => numerics,
             false => Some(NumericsId::SEVERAL),
@@ -226,6 +227,10 @@ impl Entry {
                     .map(|l| LOGPROB_BYTES + 8 * l.top.len())
                     .sum();
                 log.bytes += 4 * tokens.len() + scored;
+            }
+            // A part of a checkpoint is too large to keep.
+            JobEvent::Tuned(_) => {
+                (log.end, log.ended) = (Some(JobEvent::Tuned(Reply::Missing)), Some(now))
             }
             end => (log.end, log.ended) = (Some(end.clone()), Some(now)),
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use burn::tensor::Tensor;
 
+use super::adapter::{Adapted, Site};
 use super::config::{self, Config};
 use super::layers::{Cut, Loading};
 use super::sparse::SparseLatent;
@@ -57,9 +58,10 @@ impl Attention {
         x: Input,
         residual: Tensor<2>,
         plan: &Plan,
+        adapted: Option<Adapted<'_>>,
     ) -> Tensor<2> {
         match self {
-            Self::Grouped(attention) => attention.forward_onto(ops, x, residual, plan),
+            Self::Grouped(attention) => attention.forward_onto(ops, x, residual, plan, adapted),
             Self::Latent(attention) => attention.forward_onto(ops, x, residual, plan),
         }
     }
@@ -160,15 +162,29 @@ impl GroupedAttention {
                 .grouped_cache(shape, loading.options.cache, loading.blocks),
         })
     }
-    fn forward_onto(&mut self, ops: &Ops, x: Input, residual: Tensor<2>, plan: &Plan) -> Tensor<2> {
-        let mixed = ops.attend(
-            self.shape,
-            self.norms.as_ref(),
-            self.qkv.forward(x),
-            &mut self.cache,
-            plan,
-        );
-        self.output.forward_onto(mixed, residual)
+    fn forward_onto(
+        &mut self,
+        ops: &Ops,
+        x: Input,
+        residual: Tensor<2>,
+        plan: &Plan,
+        adapted: Option<Adapted<'_>>,
+    ) -> Tensor<2> {
+        let qkv = match adapted {
+            Some(adapted) => adapted.forward(ops, Site::Qkv, &self.qkv, x, None),
+            None => self.qkv.forward(x),
+        };
+        let mixed = ops.attend(self.shape, self.norms.as_ref(), qkv, &mut self.cache, plan);
+        match adapted {
+            Some(adapted) => adapted.forward(
+                ops,
+                Site::Output,
+                &self.output,
+                mixed.into(),
+                Some(residual),
+            ),
+            None => self.output.forward_onto(mixed, residual),
+        }
     }
 }
 

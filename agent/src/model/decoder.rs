@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use burn::tensor::Tensor;
 use rayon::prelude::*;
 
+use super::adapter::Rows;
 use super::attention::Attention;
 use super::config::Config;
 use super::experts::Experts;
@@ -121,6 +122,7 @@ impl Network {
         mut x: Tensor<2>,
         plan: &Plan,
         (wanted, rows): (&[usize], usize),
+        mut adapters: Rows,
         stop: &AtomicBool,
     ) -> Option<Tensor<2>> {
         let (ops, epsilon, last) = (&self.ops, self.epsilon, self.layers.len());
@@ -131,7 +133,9 @@ impl Network {
             LAYERS.fetch_add(1, Relaxed);
             let normed = ops.normed(x.clone(), &layer.attention_norm, epsilon);
             x = self.group.sum_onto(ops, x, |x| {
-                layer.attention.forward_onto(ops, normed, x, plan)
+                layer
+                    .attention
+                    .forward_onto(ops, normed, x, plan, adapters.at(number - 1))
             });
             // After the last attention, nothing depends on rows whose logits nobody wants.
             if number == last && wanted.len() < rows {
@@ -140,10 +144,14 @@ impl Network {
                     return None;
                 }
                 x = ops.select(x, wanted);
+                adapters.select(wanted);
             }
             let normed = ops.normed(x.clone(), &layer.mlp_norm, epsilon);
             x = self.group.sum_onto(ops, x, |x| match &layer.feed_forward {
-                FeedForward::Dense(mlp) => mlp.forward_onto(ops, normed, x),
+                FeedForward::Dense(mlp) => match adapters.at(number - 1) {
+                    Some(adapted) => mlp.adapted_onto(ops, normed, x, adapted),
+                    None => mlp.forward_onto(ops, normed, x),
+                },
                 FeedForward::Experts(experts) => experts.forward_onto(ops, normed, x),
             });
         }
@@ -172,11 +180,11 @@ impl Decoder {
                 let x = network
                     .vocabulary
                     .embed_on_card(&network.ops, &plan.on_card().tokens);
-                network.compute(x, plan, (wanted, rows), &never)
+                network.compute(x, plan, (wanted, rows), Rows::default(), &never)
             });
         }
         let x = network.vocabulary.embed(&network.ops, &batch.tokens);
-        network.compute(x, &plan, (wanted, rows), stop)
+        network.compute(x, &plan, (wanted, rows), Rows::of(batch), stop)
     }
 }
 

@@ -7,6 +7,7 @@ use izar_common::chat::Token;
 use izar_common::gguf::GgmlType;
 use izar_common::wire::agent::Activations;
 
+use super::adapter::{Adapted, Site};
 use super::config::Config;
 use super::group::{Group, scaled};
 use super::weights::{Number, Raw, Source};
@@ -32,6 +33,18 @@ impl Mlp {
     pub fn forward_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
         self.down.forward_onto(self.gated(ops, x), residual)
     }
+    /// Like [`Mlp::forward_onto`], with adapters. Models that can have them have no `limit`.
+    pub fn adapted_onto(
+        &self,
+        ops: &Ops,
+        x: Input,
+        residual: Tensor<2>,
+        adapted: Adapted<'_>,
+    ) -> Tensor<2> {
+        let inner = ops.swiglu(adapted.forward(ops, Site::GateUp, &self.gate_up, x, None));
+        adapted.forward(ops, Site::Down, &self.down, inner.into(), Some(residual))
+    }
+
     pub fn bytes(&self) -> usize {
         self.gate_up.bytes() + self.down.bytes()
     }

@@ -16,6 +16,7 @@ pub mod memory;
 pub mod pack;
 pub mod pool;
 pub mod rows;
+pub mod small;
 pub mod sparse;
 pub mod words;
 
@@ -354,6 +355,12 @@ impl Cache {
     }
 }
 
+/// Runs plain loops, compiled for an instruction set. `work` must be `#[inline(always)]`.
+#[inline(always)]
+pub(super) fn with_instructions<T>(isa: Isa, work: impl FnOnce() -> T) -> T {
+    dispatch!(isa, _simd => work())
+}
+
 /// Creates a tensor of zeros, on huge pages if possible.
 fn zeros(format: CacheFormat, count: usize, device: &Device) -> Tensor<1> {
     let (bytes, dtype) = match format {
@@ -368,13 +375,13 @@ fn zeros(format: CacheFormat, count: usize, device: &Device) -> Tensor<1> {
 }
 
 /// The numbers of a contiguous tensor.
-fn slice(x: &FlexTensor) -> &[f32] {
+pub(super) fn slice(x: &FlexTensor) -> &[f32] {
     x.as_slice::<f32>()
         .expect("activations are f32 and contiguous")
 }
 
 /// Makes a tensor contiguous, if it is not.
-fn whole(x: FlexTensor) -> FlexTensor {
+pub(super) fn whole(x: FlexTensor) -> FlexTensor {
     if x.is_contiguous() {
         x
     } else {
@@ -391,7 +398,7 @@ fn done(x: FlexTensor) {
     }
 }
 
-fn made(values: Vec<f32>, shape: Vec<usize>) -> FlexTensor {
+pub(super) fn made(values: Vec<f32>, shape: Vec<usize>) -> FlexTensor {
     FlexTensor::new(
         Bytes::from_elems(values),
         Layout::contiguous(Shape::from(shape)),

@@ -20,7 +20,7 @@ pub const BATCHES_PER_WORKER: usize = 32;
 /// there is at most one for each accepted job.
 const OUTBOX: usize = 256;
 
-/// Most tokens in one event, so that it fits into a frame of 64 KiB. A token takes 5 bytes, or 200
+/// Most tokens in one event, so that it stays below 64 KiB. A token takes 5 bytes, or 200
 /// with log-probabilities and all alternatives.
 const TOKENS_PER_EVENT: usize = 4096;
 const LOGPROBS_PER_EVENT: usize = 256;
@@ -217,14 +217,15 @@ struct Waiting {
 impl Inbox {
     fn new(job: &Job) -> Self {
         let (next, limit) = match &job.task {
-            Task::Answer => (
+            Task::Tune(_) => (0, 0),
+            Task::Answer | Task::Adapted(_) | Task::Transcribe(_) => (
                 u32::try_from(job.delivered.len()).unwrap_or(u32::MAX),
                 job.sampling.max_tokens.saturating_add(job.echoed() as u32),
             ),
             Task::Embed(Inputs { lengths, delivered }) => (*delivered, lengths.len() as u32),
         };
         let waiting = Waiting {
-            embeds: job.task != Task::Answer,
+            embeds: matches!(job.task, Task::Embed(_)),
             vectors: Vec::new(),
             tokens: Vec::new(),
             logprobs: Vec::new(),
@@ -282,7 +283,7 @@ impl Inbox {
             JobEvent::Refused { reason } => Some(JobEvent::Refused {
                 reason: reason.chars().take(REASON).collect(),
             }),
-            done @ JobEvent::Done { .. } => Some(done),
+            done @ (JobEvent::Done { .. } | JobEvent::Tuned(_)) => Some(done),
         };
         let ended = end.is_some();
         if ended {

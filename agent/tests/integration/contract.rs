@@ -226,7 +226,9 @@ impl Running {
                     all.extend(tokens);
                     self.logprobs.entry(number).or_default().extend(logprobs);
                 }
-                JobEvent::Embeddings { .. } => panic!("job {number} asked for text"),
+                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
+                    panic!("job {number} asked for text")
+                }
                 JobEvent::Done { .. } => self.ended += 1,
                 JobEvent::Failed { reason, .. } | JobEvent::Refused { reason } => {
                     panic!("job {number} failed: {reason}")

@@ -350,7 +350,9 @@ fn answers_with(
                     given[number as usize].0.extend(tokens);
                     given[number as usize].1.extend(logprobs);
                 }
-                JobEvent::Embeddings { .. } => panic!("job {number} asked for text"),
+                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
+                    panic!("job {number} asked for text")
+                }
                 JobEvent::Done { .. } => left -= 1,
                 JobEvent::Failed { reason, .. } | JobEvent::Refused { reason } => {
                     panic!("job {number} failed: {reason}")

@@ -9,4 +9,5 @@ mod gguf;
 mod golden;
 mod link;
 mod repair_helper;
+mod tuning;
 mod worker;

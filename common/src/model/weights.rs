@@ -21,6 +21,7 @@ use crate::{gguf, text};
 use super::Error;
 use super::config::{Config, Engram};
 use super::encoder::Encoder;
+use super::whisper::Whisper;
 use container::Container;
 pub use folder::Folder;
 pub use stored::{Number, Raw, Stored};
@@ -155,6 +156,18 @@ impl Source {
         Ok(Some(encoder))
     }
 
+    /// Like `check`, for Whisper. Returns `None` for any other model.
+    pub fn check_whisper(&self) -> Result<Option<Whisper>, Error> {
+        let Self::Safetensors(folder) = self else {
+            return Ok(None);
+        };
+        let whisper = folder.whisper()?;
+        for wanted in whisper.iter().flat_map(Whisper::tensors) {
+            folder.check(&wanted.name, &wanted.shape)?;
+        }
+        Ok(whisper)
+    }
+
     /// The tokens that end an answer.
     pub fn eos(&self) -> Result<Vec<Token>, Error> {
         let mut eos = match self {
@@ -188,7 +201,7 @@ impl Source {
         self.finite(name, values)
     }
 
-    /// Like `rows`, for encoders.
+    /// Like `rows`, for encoders and Whisper.
     pub fn encoder_rows(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
         match self {
             Self::Safetensors(folder) => {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::DeepSeek;
 use super::embedding::Embedding;
 use super::reply::Format;
-use super::{Error, ggml};
+use super::{Error, Speech, ggml};
 use crate::chat::Token;
 use crate::gguf;
 use crate::model::encoder;
@@ -48,6 +48,9 @@ pub struct Bundle {
     /// What the model returns for a text, if it makes embeddings. Such a model writes no text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub embedding: Option<Embedding>,
+    /// Set if the model transcribes speech.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub speech: Option<Speech>,
 }
 
 /// Sampling defaults that a model's authors recommend. They are stored here and not in the
@@ -163,6 +166,7 @@ impl Bundle {
             add_bos: false,
             defaults: Defaults::default(),
             embedding: None,
+            speech: None,
         }
     }
 
@@ -200,6 +204,7 @@ impl Bundle {
             tokenizer: Some(found.json),
             defaults: Defaults::from_gguf(file)?.or_careful(),
             embedding: None,
+            speech: None,
             deepseek: None,
         }
         .for_architecture(file.str("general.architecture").ok()))
@@ -260,6 +265,7 @@ impl Bundle {
             tokenizer: Some(tokenizer),
             defaults: Defaults::read("generation_config.json", &generation)?.or_careful(),
             embedding: None,
+            speech: None,
             chat_template,
             tool_template,
             bos,
@@ -292,6 +298,15 @@ impl Bundle {
 }
 
 impl Bundle {
+    /// Reads that of a Whisper model.
+    pub fn from_speech_folder(folder: &Path) -> Result<Self, Error> {
+        let bundle = Self::from_folder(folder)?;
+        Ok(Self {
+            speech: Some(Speech::from_folder(folder, bundle.eos[0])?),
+            ..bundle
+        })
+    }
+
     /// Reads that of an encoder from a folder in the format of sentence-transformers.
     pub fn from_encoder_folder(folder: &Path) -> Result<Self, Error> {
         let tokenizer = json(folder, "tokenizer.json")?.ok_or(Error::Missing {

@@ -43,7 +43,7 @@ pub struct Part {
 
 /// Where a model's thinking begins and ends.
 pub(crate) const OPEN: &str = "<think>";
-pub(crate) const CLOSE: &str = "</think>";
+pub const CLOSE: &str = "</think>";
 
 /// Whether an answer begins with thinking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

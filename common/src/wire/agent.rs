@@ -371,7 +371,7 @@ impl Wire for Recalled {
 /// The frames that a job stream returns; the last one is `Done` or `Failed`.
 impl Wire for JobEvent {
     const TYPE: u16 = 19;
-    const LIMIT: usize = 1 << 16;
+    const LIMIT: usize = crate::tune::PART_BYTES + 64;
 }
 
 #[cfg(test)]

@@ -31,6 +31,14 @@ pub struct JobStream {
     pace: Option<Pace>,
 }
 
+/// Where a job has run.
+#[derive(Debug, Clone)]
+pub struct Seat {
+    pub agent: NodeId,
+    pub worker: WorkerId,
+    pub(super) numerics: Option<NumericsId>,
+}
+
 /// The job's agent failed or cannot be reached, and why. The job may be placed again.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AgentLost(pub String);
@@ -110,6 +118,14 @@ impl JobStream {
             instead,
             counted: Some(counted),
             pace: None,
+        }
+    }
+
+    pub fn seat(&self) -> Seat {
+        Seat {
+            agent: self.agent.clone(),
+            worker: self.worker.clone(),
+            numerics: self.numerics,
         }
     }
 

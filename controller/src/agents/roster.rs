@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use izar_common::chat::{Job, Task};
+use izar_common::chat::Job;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::Health;
 use izar_common::health::{Machine, Report, WorkerReport};
@@ -19,7 +19,7 @@ use izar_common::wire::agent::{Recall, Recalled, Resume, Resumed, Submit};
 use izar_common::wire::handshake::Open;
 use tokio::sync::{Notify, watch};
 
-use super::job::{Counted, JobStream};
+use super::job::{Counted, JobStream, Seat};
 use crate::fleet::Fleet;
 use crate::paces::Paces;
 use crate::prefixes::Prefixes;
@@ -410,31 +410,60 @@ impl Roster {
         avoid: &[WorkerId],
     ) -> Result<JobStream, NoPlace> {
         let (counted, connection) = self.place(&job, avoid)?;
-        let tokens = job.prompt.len() + job.delivered.len();
-        if tokens > JOB_TOKENS {
-            let reason = format!("the job has {tokens} tokens, the limit is {JOB_TOKENS}");
-            return Ok(JobStream::refused(counted, reason));
-        }
-        let (tx, rx) = match connection.open_bi(Open::Job).await {
-            Ok(streams) => streams,
-            Err(error) => {
-                let reason = format!("cannot reach agent {}: {error}", counted.agent);
-                return Ok(JobStream::unreached(counted, reason));
-            }
-        };
-        let submit = Submit {
-            worker: counted.worker.clone(),
-            job,
-        };
-        let mut stream = JobStream::running(counted, tx, rx);
-        if let Some((tx, _)) = stream.streams() {
-            // If the write fails, reading fails too, and returns the reason.
-            if tx.send(&submit).await.is_ok() {
-                quic::finish(tx);
-            }
-        }
-        Ok(stream)
+        Ok(send(counted, &connection, job).await)
     }
+
+    /// Sends a job to a particular worker.
+    pub async fn submit_to(self: &Arc<Self>, seat: &Seat, job: Job) -> JobStream {
+        let Seat {
+            agent,
+            worker,
+            numerics,
+        } = seat.clone();
+        let connection = self.soft().sessions.get(&agent).cloned();
+        self.soft().fleet.begin(&agent, &worker);
+        let (roster, sent) = (self.clone(), Instant::now());
+        let counted = Counted {
+            roster,
+            agent,
+            worker,
+            numerics,
+            why: None,
+            sent,
+            stays: true,
+        };
+        match connection {
+            Some(connection) => send(counted, &connection, job).await,
+            None => JobStream::unreached(counted, format!("agent {} is not connected", seat.agent)),
+        }
+    }
+}
+
+async fn send(counted: Counted, connection: &Connection, job: Job) -> JobStream {
+    let tokens = job.prompt.len() + job.delivered.len();
+    if tokens > JOB_TOKENS {
+        let reason = format!("the job has {tokens} tokens, the limit is {JOB_TOKENS}");
+        return JobStream::refused(counted, reason);
+    }
+    let (tx, rx) = match connection.open_bi(Open::Job).await {
+        Ok(streams) => streams,
+        Err(error) => {
+            let reason = format!("cannot reach agent {}: {error}", counted.agent);
+            return JobStream::unreached(counted, reason);
+        }
+    };
+    let submit = Submit {
+        worker: counted.worker.clone(),
+        job,
+    };
+    let mut stream = JobStream::running(counted, tx, rx);
+    if let Some((tx, _)) = stream.streams() {
+        // If the write fails, reading fails too, and returns the reason.
+        if tx.send(&submit).await.is_ok() {
+            quic::finish(tx);
+        }
+    }
+    stream
 }
 
 /// Names the part of a job that a worker can have in its cache: the known tokens, in full blocks.
@@ -444,7 +473,7 @@ fn names(job: &Job, config: &Config) -> Vec<Name> {
         .models
         .get(&job.revision)
         .map(|model| &model.manifest.kind);
-    if job.task != Task::Answer || matches!(kind, None | Some(Kind::Echo { .. })) {
+    if !job.task.is_answer() || matches!(kind, None | Some(Kind::Echo { .. })) {
         return Vec::new();
     }
     let known = job

@@ -1,4 +1,4 @@
-//! A backup of one tenant's conversations: each exchange, followed by its text.
+//! A backup of one tenant's conversations and items: each exchange or part, followed by its text.
 //!
 //! It is taken from a running cluster and restored into one, without affecting other tenants. The state
 //! decides what comes back (`Command::ImportExchanges`).
@@ -8,15 +8,19 @@ use std::io::{Read, Write};
 use anyhow::{Context, ensure};
 use izar_common::id::{ProjectId, TenantId};
 use izar_common::seal::MasterKey;
-use izar_common::wire;
+use izar_common::wire::{self, Wire};
 
 use super::{list, time_in_name};
 use crate::raft::Raft;
 use crate::state::contexts::{Exchange, head_branch_first};
+use crate::state::items::Part;
 use crate::state::text::TextId;
 
-/// Exchanges with their sealed texts.
-pub type Batch = Vec<(Exchange, Vec<u8>)>;
+/// What one command restores, with the sealed texts.
+pub enum Batch {
+    Exchanges(Vec<(Exchange, Vec<u8>)>),
+    Part(Box<Part>, Vec<u8>),
+}
 
 /// A batch has at most this many exchanges and bytes, unless one exchange alone is larger.
 const BATCH: usize = 500;
@@ -70,6 +74,28 @@ pub fn write(
             after = Some(context);
         }
     }
+    let parts: Vec<Part> = raft.state().read(|state| {
+        state
+            .lasting_parts()
+            .filter(|part| part.item.tenant == *tenant)
+            .cloned()
+            .collect()
+    });
+    for part in parts {
+        let Some(sealed) = raft.texts().read(part.text())? else {
+            let (project, id) = part.item.name();
+            let was_removed = raft
+                .state()
+                .read(|state| state.item(&project, id).is_none());
+            ensure!(
+                was_removed,
+                "this controller is missing part of item {id}; use another controller, or restore or delete that item"
+            );
+            continue;
+        };
+        list.push(&wire::to_bytes(&part))?;
+        list.push(&sealed)?;
+    }
     list.finish()?;
     Ok(())
 }
@@ -89,14 +115,18 @@ pub fn read(
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while let Some(frame) = next()? {
         let sealed = next()?.context("its last text is missing")?;
+        if wire::type_of(&frame)? == Part::TYPE {
+            sink(Batch::Part(Box::new(wire::decode(&frame)?.0), sealed))?;
+            continue;
+        }
         if batch.len() == BATCH || (bytes > 0 && bytes + sealed.len() > BATCH_BYTES) {
-            sink(std::mem::take(&mut batch))?;
+            sink(Batch::Exchanges(std::mem::take(&mut batch)))?;
             bytes = 0;
         }
         bytes += sealed.len();
         batch.push((wire::decode(&frame)?.0, sealed));
     }
-    sink(batch)
+    sink(Batch::Exchanges(batch))
 }
 
 fn purpose(tenant: &TenantId) -> String {

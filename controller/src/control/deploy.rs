@@ -190,16 +190,14 @@ fn check_deployment(order: &Deploy, config: &Config) -> Result<Deployment, Error
 }
 
 /// The options of a new deployment. Encoders are small, and their vectors are compared with stored
-/// ones, so their weights stay nearly exact.
+/// ones, so their weights stay nearly exact. So do those of speech models, where one wrong word matters.
 fn default_engine(model: &Model) -> EngineOptions {
     let ours = EngineOptions::default();
-    match model.manifest.is_encoder() {
-        true => EngineOptions {
-            quant: Quant::Int16,
-            ..ours
-        },
-        false => ours,
-    }
+    let quant = match model.manifest.is_language_model() {
+        true => ours.quant,
+        false => Quant::Int16,
+    };
+    EngineOptions { quant, ..ours }
 }
 
 fn check_engine(
@@ -236,7 +234,8 @@ fn check_engine(
             }
         },
     };
-    if engine.split > 1 && (model.manifest.is_encoder() || model.manifest.files.is_empty()) {
+    if engine.split > 1 && (!model.manifest.is_language_model() || model.manifest.files.is_empty())
+    {
         return Err(Error::Invalid(
             "split: only language models can be split; use 1".into(),
         ));

@@ -98,9 +98,11 @@ impl From<Rejection> for Error {
             | Rejection::UnknownContext(_)
             | Rejection::UnknownFilter(_)
             | Rejection::UnknownHold(_)
+            | Rejection::UnknownItem(_)
             | Rejection::UnknownSilence
             | Rejection::UnknownTurn(_) => Self::NotFound(text),
             Rejection::KeyExists(_)
+            | Rejection::Finished
             | Rejection::Held { .. }
             | Rejection::KeyRevoked(_)
             | Rejection::TurnExists(_)

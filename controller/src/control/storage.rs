@@ -18,6 +18,7 @@ use crate::backup::take::{Given, give};
 use crate::backup::{erasures, tenant};
 use crate::sites::{protocol::Question, report};
 use crate::state::command::{Command, Rejection};
+use crate::state::items;
 
 /// The longest pause in an upload.
 const STALL: Duration = Duration::from_secs(60);
@@ -143,6 +144,15 @@ async fn import(
 ) -> Result<Imported, Error> {
     let mut imported = Imported::default();
     while let Some(batch) = batches.recv().await {
+        let batch = match batch {
+            tenant::Batch::Exchanges(batch) => batch,
+            tenant::Batch::Part(part, sealed) => {
+                control
+                    .order(Command::Items(items::Order::Import(*part, sealed)))
+                    .await?;
+                continue;
+            }
+        };
         control
             .order(Command::ImportExchanges(batch.clone()))
             .await?;

@@ -12,7 +12,7 @@ use super::view::{DeletedContexts, Usage};
 use crate::reports::{self, ContextPage, Period};
 use crate::state::Config;
 use crate::state::command::{Command, Rejection};
-use crate::state::erasures::Erasure;
+use crate::state::erasures::{ALL_ITEMS, Erasure};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -102,7 +102,7 @@ pub async fn delete_contexts(
     Ok(Json(DeletedContexts { contexts, dry_run }))
 }
 
-/// Erases the conversations of all of a tenant's projects.
+/// Erases the conversations and the items of all of a tenant's projects.
 pub async fn erase_tenant(
     Extract(control): Shared,
     Path(name): Path<String>,
@@ -138,6 +138,16 @@ pub async fn erase_tenant(
         if !dry_run {
             control.order(command).await?;
         }
+    }
+    for project in own.into_iter().filter(|_| !dry_run) {
+        let items = Erasure {
+            tenant: tenant.clone(),
+            project,
+            turn: Some(ALL_ITEMS),
+            at_ms: control.parts.raft.clock().now().ms(),
+            expires_ms: u64::MAX,
+        };
+        control.order(Command::RepeatErasures(vec![items])).await?;
     }
     Ok(Json(DeletedContexts { contexts, dry_run }))
 }

@@ -5,17 +5,19 @@
 //! requests, add a step there. Everything that a request has to wait for comes later, in
 //! `answer::wait`.
 
+mod grammars;
 pub mod history;
 mod screen;
 mod words;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use izar_common::chat::{Conversation, Grammar, Message, Sampling, Task, Token, Tool, ToolChoice};
-use izar_common::id::{DeploymentId, Hash, KeyId, NumericsId, TurnId};
+use izar_common::chat::{Conversation, Grammar, Message, Sampling, Task, Token};
+use izar_common::id::{DeploymentId, Hash, ItemId, KeyId, NumericsId, TurnId};
 use izar_common::seal::Pepper;
+use izar_common::text;
 use izar_common::text::reply::Reader;
-use izar_common::{grammar, text};
 use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -39,6 +41,10 @@ use crate::filter::{Category, Verdict};
 use crate::queue::BATCH_WAIT;
 use crate::state::sites::Replication;
 use crate::state::turns::{Once, Outcome, Turn};
+use grammars::{
+    after_thinking, call_grammar, check_grammar, grammar_field, is_required, must_follow_schemas,
+    tools,
+};
 
 pub mod inputs;
 
@@ -115,6 +121,8 @@ pub struct Admitted {
     /// What workers do with the prompt.
     pub task: Task,
     pub prompt: Vec<Token>,
+    /// The items whose passages are in the prompt.
+    pub sources: BTreeSet<ItemId>,
     /// The answer continues the text of the prompt.
     pub continues: bool,
     /// The prompt, if the client wants it repeated before the answer.
@@ -160,6 +168,50 @@ pub struct Admitted {
 }
 
 impl Admitted {
+    /// A request for something other than text, whose prompt is still empty.
+    pub fn plain(
+        arrival: Arrival,
+        caller: Caller,
+        served: Served,
+        task: Task,
+        asked: Asked,
+        memory: Charge,
+    ) -> Box<Self> {
+        Box::new(Self {
+            cursor: Cursor::begin(arrival.turn, Seal::default(), 1),
+            arrival,
+            caller,
+            served,
+            task,
+            prompt: Vec::new(),
+            sources: BTreeSet::new(),
+            reader: None,
+            hides_reasoning: false,
+            single_call: false,
+            continues: false,
+            echo: None,
+            sampling: Sampling {
+                max_tokens: 0,
+                ..Sampling::default()
+            },
+            choices: 1,
+            stops: Vec::new(),
+            stream: false,
+            permit: None,
+            pass: None,
+            wait: None,
+            claim: Claim::Begin { once: None },
+            capsule: Vec::new(),
+            place: None,
+            pending: None,
+            screening: None,
+            reuse: None,
+            cache_seed: None,
+            asked,
+            memory,
+        })
+    }
+
     pub fn deployment(&self) -> &DeploymentId {
         &self.served.deployment
     }
@@ -167,8 +219,8 @@ impl Admitted {
     /// How many vectors the client wants; 0 if it wants text.
     pub fn inputs(&self) -> usize {
         match &self.task {
-            Task::Answer => 0,
             Task::Embed(inputs) => inputs.lengths.len(),
+            _ => 0,
         }
     }
 
@@ -323,7 +375,7 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
     let reuse = uses_cache.then(|| {
         let identity = Identity {
             tenant: &caller.tenant,
-            revision: served.revision,
+            revision: served.weights(),
             engine: &served.engine,
             filter,
             prompt: &prompt,
@@ -345,7 +397,7 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
     let sealed = cursor::Request {
         turn: arrival.turn,
         key,
-        revision: served.revision,
+        revision: served.weights(),
         prompt: &prompt,
         sampling: &sampling,
         stops: &options.stops,
@@ -366,9 +418,10 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
     Ok(Box::new(Admitted {
         arrival,
         caller,
+        task: served.adapter_id().map_or(Task::Answer, Task::Adapted),
         served,
-        task: Task::Answer,
         prompt,
+        sources: BTreeSet::new(),
         reader,
         hides_reasoning: options.reasoning == Reasoning::Hidden,
         single_call: !options.parallel_calls,
@@ -585,53 +638,6 @@ fn check_token(served: &Served, field: &str, token: Option<Token>) -> Result<(),
     }
 }
 
-/// Lets a model that thinks do so before its answer follows a grammar.
-fn after_thinking(
-    served: &Served,
-    prompt: &[Token],
-    field: &str,
-    grammar: Grammar,
-) -> Result<Grammar, Error> {
-    let grammar = served.text.after_thinking(prompt, grammar);
-    grammar.map_err(|error| Error::invalid(field, format!("`{field}`: {error}")))
-}
-
-/// The field that asks for a grammar, for errors.
-fn grammar_field(grammar: &Grammar) -> &'static str {
-    match grammar {
-        Grammar::JsonObject | Grammar::JsonSchema(_) => "response_format",
-        Grammar::Regex(_) => "guided_regex",
-        Grammar::Choice(_) => "guided_choice",
-        Grammar::Lark(_) => "guided_grammar",
-    }
-}
-
-/// Checks that a grammar can be compiled and satisfied, before anything is recorded or computed.
-/// `field` is the one that asks for it.
-async fn check_grammar(
-    gateway: &Gateway,
-    served: &Served,
-    grammar: Grammar,
-    field: &str,
-    key: &KeyId,
-) -> Result<Grammar, Error> {
-    let invalid =
-        |reason: &dyn std::fmt::Display| Error::invalid(field, format!("`{field}`: {reason}"));
-    if served.text.eos().is_empty() {
-        return Err(invalid(&grammar::Error::NoEnd));
-    }
-    let text = served.text.clone();
-    let check = move || {
-        grammar::check(&grammar)?;
-        grammar::check_characters(&grammar, &text)?;
-        Ok(grammar)
-    };
-    match compute(gateway, key, None, check).await? {
-        Some(checked) => checked.map_err(|error: grammar::Error| invalid(&error)),
-        None => Err(invalid(&"it cannot be compiled")),
-    }
-}
-
 /// Shortens a prompt that is too long, if the client wants that.
 fn truncate(mut prompt: Vec<Token>, truncation: Option<Truncation>, context: u32) -> Vec<Token> {
     let Some(truncation) = truncation else {
@@ -643,58 +649,6 @@ fn truncate(mut prompt: Vec<Token>, truncation: Option<Truncation>, context: u32
         false => drop(prompt.drain(..prompt.len().saturating_sub(kept))),
     }
     prompt
-}
-
-/// The tools that the answer may call. As in vLLM, a format of the answer applies to all of it, so
-/// the model cannot call a tool, unless it must.
-fn tools<'a>(given: &'a Prompt, options: &Options) -> &'a [Tool] {
-    match given {
-        Prompt::Chat(chat) if options.grammar.is_none() || is_required(options) => &chat.tools,
-        _ => &[],
-    }
-}
-
-fn is_required(options: &Options) -> bool {
-    options.tool_choice != ToolChoice::Auto
-}
-
-/// Whether the arguments of at least one tool must conform to its schema. Without end tokens, no
-/// grammar can be enforced; of the models that answer chats, only the echo model has none.
-fn must_follow_schemas(served: &Served, tools: &[Tool], options: &Options) -> bool {
-    let is_strict = |tool: &Tool| tool.definition["function"]["strict"] == Value::Bool(true);
-    let has_end = !served.text.eos().is_empty();
-    is_required(options) || (has_end && tools.iter().any(is_strict))
-}
-
-/// Makes the grammar of an answer that calls tools.
-async fn call_grammar(
-    gateway: &Gateway,
-    served: &Served,
-    given: &Arc<Prompt>,
-    prompt: &[Token],
-    options: &Options,
-    key: &KeyId,
-) -> Result<Grammar, Error> {
-    let (given, prompt, text) = (given.clone(), prompt.to_vec(), served.text.clone());
-    let (choice, parallel) = (options.tool_choice.clone(), options.parallel_calls);
-    let make = move || match &*given {
-        Prompt::Chat(chat) => {
-            let made = text.call_grammar(&prompt, &chat.tools, &choice, parallel)?;
-            grammar::check_characters(&made, &text)?;
-            Ok(made)
-        }
-        Prompt::Text(_) | Prompt::Tokens(_) => Err(grammar::Error::NoTool),
-    };
-    let made = compute(gateway, key, None, make).await?;
-    let made = made.unwrap_or_else(|| Err(grammar::Error::Refused("it failed".to_owned())));
-    made.map_err(|error| match error {
-        grammar::Error::Tool { index, error } => {
-            let field = format!("tools[{index}].{}", options.schema_field);
-            let message = format!("`{field}` cannot be enforced: {error}");
-            Error::invalid(field, message)
-        }
-        error => Error::invalid("tools", format!("`tools`: {error}")),
-    })
 }
 
 /// Turns a prompt into tokens, with the model's chat template if it is a chat. Refuses one with more

@@ -545,7 +545,9 @@ fn job(gateway: &Gateway, request: &Admitted, choice: u32, attempt: u32) -> Job 
         prompt: request.prompt.clone(),
         delivered: Vec::new(),
         sampling: request.sampling.clone(),
-        cache_salt: gateway.pepper.cache_salt(&request.caller.tenant),
+        cache_salt: request
+            .served
+            .cache_salt(gateway.pepper.cache_salt(&request.caller.tenant)),
         // A resumed stream continues with exactly the same tokens only on a worker with the same
         // numerics.
         numerics: request.cursor.numerics,

@@ -217,6 +217,19 @@ pub async fn open<T: DeserializeOwned + Send + 'static>(
     tenant: &TenantId,
     ids: Vec<TextId>,
 ) -> Result<Vec<T>, Error> {
+    open_as(gateway, tenant, ids, |plain| {
+        serde_json::from_slice(&plain).ok()
+    })
+    .await
+}
+
+/// Like [`open`], for texts of any format.
+pub async fn open_as<T: Send + 'static>(
+    gateway: &Gateway,
+    tenant: &TenantId,
+    ids: Vec<TextId>,
+    parse: fn(Vec<u8>) -> Option<T>,
+) -> Result<Vec<T>, Error> {
     let (texts, keyring) = (gateway.raft.texts().clone(), gateway.keyring.clone());
     let (tenant, runtime) = (tenant.clone(), tokio::runtime::Handle::current());
     let open = move |id: TextId| {
@@ -226,7 +239,7 @@ pub async fn open<T: DeserializeOwned + Send + 'static>(
         });
         let sealed = sealed.ok_or(Error::MissingText)?;
         let plain = runtime.block_on(keyring.open(&tenant, &id.0, &sealed))?;
-        serde_json::from_slice(&plain).map_err(|_| Error::wrong_master_key())
+        parse(plain).ok_or_else(Error::wrong_master_key)
     };
     let opened = tokio::task::spawn_blocking(move || ids.into_iter().map(open).collect());
     opened.await.unwrap_or(Err(Error::Stopping))

@@ -14,10 +14,11 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Response};
 use bytes::BytesMut;
 use izar_common::chat::{Conversation, Finish, Grammar, Token, ToolChoice, Usage};
-use izar_common::id::{ContextId, DeploymentId, NumericsId, TurnId};
+use izar_common::id::{ContextId, DeploymentId, ItemId, NumericsId, TurnId};
 use izar_common::text::reply::Kind;
+use izar_files::passage::Passage;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::auth;
 use super::cursor::Cursor;
@@ -204,6 +205,40 @@ pub struct Options {
     pub instructions: String,
     /// The request is stored and acknowledged, and its answer is fetched later.
     pub background: bool,
+    /// Set if the prompt gets passages from knowledge bases.
+    pub retrieval: Option<Retrieval>,
+}
+
+/// Which passages a client wants.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Retrieval {
+    pub stores: Vec<ItemId>,
+    pub limit: usize,
+    /// A condition on the attributes of documents.
+    pub filter: Option<Value>,
+    /// The lowest score.
+    pub threshold: f32,
+    /// The share of words in a score; the rest is the vectors'.
+    pub word_weight: f32,
+}
+
+/// What was searched for a prompt, and the passages that it got.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Grounds {
+    pub query: String,
+    pub sources: Vec<Source>,
+}
+
+/// A passage that was found.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Source {
+    pub file: ItemId,
+    pub document: ItemId,
+    pub filename: String,
+    pub attributes: Map<String, Value>,
+    /// From 0 to 1.
+    pub score: f32,
+    pub passage: Passage,
 }
 
 /// The stored conversation that a turn is added to.
@@ -291,6 +326,7 @@ impl Default for Options {
             store: None,
             instructions: String::new(),
             background: false,
+            retrieval: None,
         }
     }
 }
@@ -373,6 +409,7 @@ pub struct Head {
     pub top_p: f32,
     pub reasoning: Reasoning,
     pub repeated: Arc<str>,
+    pub grounds: Option<Arc<Grounds>>,
 }
 
 #[cfg(test)]
@@ -392,6 +429,7 @@ impl Head {
             top_p: 1.0,
             reasoning: Reasoning::Apart,
             repeated: Arc::default(),
+            grounds: None,
         }
     }
 }
@@ -417,6 +455,8 @@ pub struct Choice {
     pub scored: Vec<Scored>,
     /// A vector for each input, if the client asked for them instead of text.
     pub vectors: Vec<Vec<f32>>,
+    /// The tokens of a transcript, with its timestamps.
+    pub tokens: Vec<Token>,
     pub ending: Ending,
 }
 
@@ -475,6 +515,7 @@ impl Default for Choice {
             calls: Vec::new(),
             scored: Vec::new(),
             vectors: Vec::new(),
+            tokens: Vec::new(),
             ending: Finish::Stop.into(),
         }
     }

@@ -13,6 +13,7 @@ use super::memory::Full;
 use super::permits::Busy;
 use crate::kms;
 use crate::raft::Unavailable;
+use crate::reader;
 use crate::scheduler::NoPlace;
 use crate::state::command::Rejection;
 use crate::state::sites::Refusal;
@@ -49,13 +50,19 @@ pub enum Error {
     #[error("{reason}; the quota resets in {retry_after_s} s")]
     QuotaSpent { reason: String, retry_after_s: u32 },
     #[error(
-        "the tenant's conversations are at their limit of {mib} MiB; delete some, or start a new one with `store` set to false"
+        "the tenant's conversations and files are at their limit of {mib} MiB; delete some, or start a new conversation with `store` set to false"
     )]
     StorageFull { mib: u32 },
     #[error(
         "the conversation is unknown, expired or deleted; to start a new one, leave out `context_id` or `previous_response_id`"
     )]
     UnknownContext,
+    #[error("this project has no object `{id}`; it may have been deleted")]
+    UnknownItem { id: String },
+    #[error(
+        "the server's disk is nearly full, so nothing was stored; ask an operator to make room"
+    )]
+    DiskFull,
     #[error("another turn of this context is running or has just finished; retry shortly")]
     ContextBusy,
     #[error(
@@ -320,6 +327,8 @@ impl Error {
                 row(StatusCode::TOO_MANY_REQUESTS, QUOTA, "storage_full", None)
             }
             Error::UnknownContext => row(StatusCode::NOT_FOUND, REQUEST, "context_not_found", None),
+            Error::UnknownItem { .. } => row(StatusCode::NOT_FOUND, REQUEST, "not_found", None),
+            Error::DiskFull => row(StatusCode::INSUFFICIENT_STORAGE, SERVER, "disk_full", None),
             Error::ContextBusy => row(StatusCode::CONFLICT, REQUEST, "context_busy", Some(1)),
             Error::MissingText => row(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -532,6 +541,17 @@ impl From<kms::Error> for Error {
     }
 }
 
+impl From<reader::Error> for Error {
+    fn from(error: reader::Error) -> Self {
+        match error {
+            reader::Error::File(message) => Error::invalid("file", message),
+            reader::Error::Process(_) => Error::Failed {
+                reason: error.to_string(),
+            },
+        }
+    }
+}
+
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {
         Error::Unavailable {
@@ -567,7 +587,8 @@ impl From<Rejection> for Error {
             Rejection::OldNonce { now_ms } => Error::Skewed { now_ms },
             Rejection::UnknownContext(_) => Error::UnknownContext,
             Rejection::ContextBusy => Error::ContextBusy,
-            Rejection::ContextFull => Error::Invalid {
+            Rejection::UnknownItem(id) => Error::UnknownItem { id: id.to_string() },
+            Rejection::ContextFull | Rejection::Finished => Error::Invalid {
                 field: None,
                 message: rejection.to_string(),
             },

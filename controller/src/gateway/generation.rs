@@ -220,6 +220,7 @@ impl Generation {
                 end: Some(self.fail(reason, retryable, AGENTS_FOR_A_WORKER)),
                 ..Step::default()
             },
+            JobEvent::Tuned(_) => broken("the worker does not keep the adapter".to_owned()),
             JobEvent::Refused { reason } => Step {
                 end: Some(End::Refused { reason }),
                 ..Step::default()

@@ -31,6 +31,9 @@ pub struct Limits {
     /// Size limit for the body of a request, in bytes; a larger one gets status 413.
     /// Default 4194304.
     pub body_bytes: usize,
+    /// The same for the upload of a file or a recording, which may take ten minutes. An upload counts
+    /// three times its size against `memory_bytes`. Default 67108864.
+    pub upload_bytes: usize,
     /// Milliseconds for the whole body of a request to arrive; a slower one gets status 408.
     /// Default 30000.
     pub body_ms: u64,
@@ -87,6 +90,7 @@ impl Default for Limits {
             header_ms: 15_000,
             header_bytes: 32 << 10,
             body_bytes: 4 << 20,
+            upload_bytes: 64 << 20,
             body_ms: 30_000,
             body_bytes_per_s: 16 << 10,
             http2_streams: 128,
@@ -116,6 +120,7 @@ impl Limits {
             ("handshake_ms", self.handshake_ms),
             ("header_ms", self.header_ms),
             ("body_bytes", self.body_bytes as u64),
+            ("upload_bytes", self.upload_bytes as u64),
             ("body_ms", self.body_ms),
             ("body_bytes_per_s", self.body_bytes_per_s),
             ("http2_streams", self.http2_streams.into()),
@@ -142,6 +147,15 @@ impl Limits {
             ));
         }
         Ok(())
+    }
+
+    /// The limits for a body that has a file.
+    pub(super) fn of_uploads(&self) -> Self {
+        Self {
+            body_bytes: self.upload_bytes,
+            body_ms: self.body_ms.max(600_000),
+            ..self.clone()
+        }
     }
 
     pub(super) fn handshake(&self) -> Duration {

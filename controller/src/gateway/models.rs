@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use izar_common::id::{DeploymentId, Hash};
+use izar_common::blob;
+use izar_common::id::{DeploymentId, Hash, ItemId};
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::text::{Defaults, Text};
 use izar_common::wire::agent::EngineOptions;
@@ -11,6 +12,7 @@ use izar_common::wire::agent::EngineOptions;
 use super::Gateway;
 use super::auth::Caller;
 use super::error::Error;
+use crate::state::items::{self, Item};
 use crate::state::{Config, Deployment, Model};
 
 /// The most models that an error suggests.
@@ -28,6 +30,55 @@ pub struct Served {
     pub text: Arc<Text>,
     /// Sampling options for requests that do not set them.
     pub defaults: Defaults,
+    pub adapter: Option<Arc<Item>>,
+}
+
+impl Served {
+    /// Its name in answers: that of the adapter, or of the deployment.
+    pub fn name(&self) -> &DeploymentId {
+        match self.adapter.as_ref().map(|item| &item.kind) {
+            Some(items::Kind::Adapter { name, .. }) => name,
+            _ => &self.deployment,
+        }
+    }
+
+    pub fn adapter_id(&self) -> Option<ItemId> {
+        self.adapter.as_ref().map(|item| item.id)
+    }
+
+    /// Identifies the revision together with the adapter.
+    pub fn weights(&self) -> Hash {
+        let with = |id| blob::hash(format!("{} {id}", self.revision).as_bytes());
+        self.adapter_id().map_or(self.revision, with)
+    }
+
+    /// An adapter changes the keys and values of a prompt, so it shares no cached blocks.
+    pub fn cache_salt(&self, of_tenant: [u8; 16]) -> [u8; 16] {
+        let id = self.adapter_id().map_or(0, |id| id.0.0);
+        (u128::from_be_bytes(of_tenant) ^ id).to_be_bytes()
+    }
+}
+
+/// The name by which requests choose an adapter. The suffix has been checked.
+pub fn adapter_name(id: ItemId, suffix: Option<&str>) -> DeploymentId {
+    let name = suffix.map_or_else(|| format!("ft-{id}"), |suffix| format!("ft-{suffix}-{id}"));
+    DeploymentId::new(&name).expect("it is short, and has only allowed characters")
+}
+
+/// Finds an adapter of the caller's project.
+pub fn adapter(gateway: &Gateway, caller: &Caller, wanted: &str) -> Option<Item> {
+    let id = wanted
+        .strip_prefix("ft-")?
+        .rsplit('-')
+        .next()?
+        .parse()
+        .ok()?;
+    let item = gateway
+        .raft
+        .state()
+        .read(|state| state.item(&caller.project.id, id).cloned())?;
+    matches!(&item.kind, items::Kind::Adapter { name, .. } if name.as_str() == wanted)
+        .then_some(item)
 }
 
 /// The context length of a deployment: the model's own, or less if the operator has limited it.
@@ -42,6 +93,11 @@ pub fn context(model: &Model, deployment: &Deployment) -> u32 {
 /// of the new one are ready.
 pub fn find(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Error> {
     let config = &*gateway.config();
+    let adapter = adapter(gateway, caller, name).map(Arc::new);
+    let name = match adapter.as_ref().map(|item| &item.kind) {
+        Some(items::Kind::Adapter { base, .. }) => base.as_str(),
+        _ => name,
+    };
     check_scope(config, caller, name)?;
     let deployment = look_up(config, name).ok_or_else(|| unknown(config, name))?;
     let revision = match config.rolling.contains(&deployment.id) {
@@ -66,6 +122,7 @@ pub fn find(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Er
         vocabulary: model.manifest.vocabulary,
         defaults: deployment.sampling.over(text.defaults()),
         text,
+        adapter,
     })
 }
 
@@ -95,7 +152,7 @@ pub fn listed<'a>(config: &'a Config, caller: &Caller) -> Vec<(&'a DeploymentId,
     let found = allowed.filter_map(|name| Some((name, look_up(config, name.as_str())?)));
     let (encoders, others): (Vec<_>, Vec<_>) = found.partition(|(_, deployment)| {
         let model = config.models.get(&deployment.revision);
-        model.is_some_and(|model| model.manifest.is_encoder())
+        model.is_some_and(|model| !model.manifest.is_language_model())
     });
     [others, encoders].concat()
 }
@@ -106,18 +163,38 @@ pub enum Wanted {
     Text,
     Embeddings,
     Rankings,
+    Transcripts,
 }
 
 impl Wanted {
     fn is_made_by(self, manifest: &Manifest) -> bool {
         match self {
-            Wanted::Text => !manifest.is_encoder(),
+            Wanted::Text => manifest.is_language_model(),
+            Wanted::Transcripts => manifest.is_speech(),
             Wanted::Embeddings if manifest.is_cross_encoder() => false,
             Wanted::Embeddings | Wanted::Rankings => {
                 manifest.is_encoder() || matches!(manifest.kind, Kind::Echo { .. })
             }
         }
     }
+}
+
+/// The first model that makes embeddings for the caller. Real models come before the echo model.
+pub fn first_embedder(config: &Config, caller: &Caller) -> Result<String, Error> {
+    let manifests = listed(config, caller)
+        .into_iter()
+        .filter_map(|(name, deployment)| {
+            Some((name, &config.models.get(&deployment.revision)?.manifest))
+        });
+    let suited = manifests.filter(|(_, manifest)| Wanted::Embeddings.is_made_by(manifest));
+    let first = suited.min_by_key(|(_, manifest)| manifest.files.is_empty());
+    let none = || {
+        Error::invalid(
+            "model",
+            "this key can use no model for embeddings; ask an operator to deploy one",
+        )
+    };
+    first.map(|(name, _)| name.to_string()).ok_or_else(none)
 }
 
 /// The error for a model that does not make what a request wants. It names models that do.
@@ -136,6 +213,7 @@ pub fn unsuited(config: &Config, name: &str, wanted: Wanted) -> Error {
         Wanted::Text => ("writes no text", "text"),
         Wanted::Embeddings => ("makes no embeddings", "embeddings"),
         Wanted::Rankings => ("cannot rank documents", "rankings"),
+        Wanted::Transcripts => ("cannot transcribe speech", "transcripts"),
     };
     let instead = match suited.is_empty() {
         true => format!("no model for {lacks} is deployed"),

@@ -3,7 +3,8 @@
 //!
 //! `chat` and `completions` are dialects of their own. They share the fields of a request
 //! (`parameters`), the events of a stream (`sse`) and the form of errors. `embeddings` and `rerank`
-//! read and write requests whose answers are made of vectors.
+//! read and write requests whose answers are made of vectors. `files`, `stores` and `jobs` are the
+//! routes of stored `objects`, and `audio` is that of transcriptions.
 
 use axum::Router;
 use axum::body::Body;
@@ -25,18 +26,23 @@ pub use completions::Completions;
 pub use document::routes as documented;
 pub use responses::Responses;
 
+mod audio;
 mod chat;
 mod completions;
 mod document;
 mod embeddings;
 pub mod error;
 mod fields;
+mod files;
+mod jobs;
 mod logprobs;
 mod models;
+mod objects;
 mod parameters;
 mod rerank;
 mod responses;
 mod sse;
+mod stores;
 mod thinking;
 mod tokens;
 mod tools;
@@ -64,15 +70,29 @@ const VECTORS: [(&str, Parse); 4] = [
 /// Other routes of this API, for metrics.
 const OTHERS: [&str; 4] = ["/v1/usage", "/v1/models", "/tokenize", "/detokenize"];
 
+/// Routes that count as one in metrics, each with all paths that continue it.
+const FAMILIES: [&str; 5] = [
+    "/v1/files",
+    "/v1/vector_stores",
+    "/v1/fine_tuning/jobs",
+    "/v1/fine_tuning/adapters",
+    audio::ROUTE,
+];
+
 /// Finds the route that serves a path, unless it belongs to a dialect.
 pub fn route(path: &str) -> Option<&'static str> {
     let mut routes = VECTORS.iter().map(|(route, _)| *route).chain(OTHERS);
-    routes.find(|route| *route == path)
+    routes
+        .find(|route| *route == path)
+        .or_else(|| FAMILIES.into_iter().find(|family| path.starts_with(family)))
 }
 
 /// The routes that do not answer with text.
 pub fn routes() -> Router<Gateway> {
     let mut router = responses::routes::all();
+    for add in [files::routes, stores::routes, jobs::routes, audio::routes] {
+        router = add(router);
+    }
     for (route, parse) in VECTORS {
         let answer = move |gateway, taken| vectors::answer(gateway, taken, parse);
         router = router.route(
@@ -111,14 +131,14 @@ async fn usage(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> 
 }
 
 async fn list_models(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
-    Ok(json(models::list(&gateway.config(), &taken.caller)))
+    Ok(json(models::list(&gateway, &taken.caller)))
 }
 
 async fn show_model(gateway: Gateway, mut taken: Taken) -> Result<Response<Body>, Error> {
     // A name that is not UTF-8 is as unknown as an empty one.
     let name = Path::<String>::from_request_parts(&mut taken.head, &()).await;
     let name = name.map(|Path(name)| name).unwrap_or_default();
-    models::one(&gateway.config(), &taken.caller, &name).map(json)
+    models::one(&gateway, &taken.caller, &name).map(json)
 }
 
 fn json(body: Vec<u8>) -> Response<Body> {

@@ -4,14 +4,16 @@
 //! the turn that the request belongs to, admit it, answer it. Only the first and the last steps
 //! depend on the dialect ([`Dialect`]).
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{self, HeaderMap, HeaderName, HeaderValue, Response, header};
 use bytes::Bytes;
 use izar_common::chat::CAPSULE_BYTES;
 use izar_common::clock::wall_ms;
-use izar_common::id::KeyId;
-use izar_common::id::TurnId;
+use izar_common::id::{ItemId, KeyId, TurnId};
 use izar_common::seal::MasterKey;
 use tokio::time::Instant;
 
@@ -20,13 +22,13 @@ use super::admit::{Claim, Query, admit};
 use super::auth::{self, Caller};
 use super::capsule::{self, Content};
 use super::cursor::Cursor;
-use super::dialect::{Dialect, EventIds, Head, Request};
+use super::dialect::{Dialect, EventIds, Grounds, Head, Options, Prompt, Request};
 use super::error::Error;
 use super::evidence::{Asked, Visit};
 use super::front::{Arrival, REQUEST_ID, Streamed};
 use super::permits::Permit;
-use super::{Gateway, answer, body, idempotency, memory};
-use crate::state::turns::Once;
+use super::{Gateway, answer, body, idempotency, knowledge, memory};
+use crate::state::turns::{Once, Turn};
 
 pub use endpoint::{Endpoint, Taken, count_request};
 
@@ -346,6 +348,14 @@ async fn prepare(
     let arrival = Arrival { turn, ..arrival };
     let (key, model) = (caller.key.id.clone(), request.model.clone());
 
+    let grounds = match (&request.options.retrieval, &mut request.prompts[0]) {
+        (Some(wanted), Prompt::Chat(chat)) => {
+            let grounds = knowledge::ground(gateway, &caller, &arrival, &model, wanted, chat);
+            Some(Arc::new(Box::pin(grounds).await?))
+        }
+        _ => None,
+    };
+    let sources = sources(gateway, &claim, &request.options, grounds.as_deref())?;
     let query = Query {
         asked: Asked::new(gateway, &caller, &body),
         arrival,
@@ -369,7 +379,7 @@ async fn prepare(
     }
 
     admitted.memory.grow(repeated.len())?;
-
+    admitted.sources = sources;
     let head = Head {
         turn,
         background,
@@ -378,7 +388,7 @@ async fn prepare(
             .as_ref()
             .map(|pending| pending.link.context),
         created: turn.ms() / 1000,
-        model: admitted.deployment().clone(),
+        model: admitted.served.name().clone(),
         prompt_tokens: admitted.prompt.len() as u32,
         include_usage,
         event_ids: arrival.event_ids,
@@ -386,6 +396,7 @@ async fn prepare(
         top_p: admitted.sampling.top_p,
         reasoning,
         repeated,
+        grounds,
     };
     if let Some(pending) = admitted
         .pending
@@ -395,6 +406,37 @@ async fn prepare(
         pending.head = Some(head.clone());
     }
     Ok((admitted, head))
+}
+
+/// The items whose passages a prompt has. A turn that is repeated or resumed must have found the same.
+fn sources(
+    gateway: &Gateway,
+    claim: &Claim,
+    options: &Options,
+    grounds: Option<&Grounds>,
+) -> Result<BTreeSet<ItemId>, Error> {
+    let (Some(retrieval), Some(grounds)) = (&options.retrieval, grounds) else {
+        return Ok(BTreeSet::new());
+    };
+    let items = grounds
+        .sources
+        .iter()
+        .flat_map(|source| [source.file, source.document]);
+    let sources: BTreeSet<_> = items.chain(retrieval.stores.iter().copied()).collect();
+    let differs = |turn: &Turn| !turn.opening.details.sources.iter().eq(&sources);
+    let is_changed = gateway.raft.state().read(|state| {
+        claim
+            .turn()
+            .and_then(|id| state.turn(&id))
+            .is_some_and(differs)
+    });
+    match claim {
+        Claim::Resume(_) if is_changed => Err(Error::UnknownStream),
+        _ if is_changed => Err(Error::AnswerLost {
+            reason: "the knowledge base has changed".to_owned(),
+        }),
+        _ => Ok(sources),
+    }
 }
 
 fn request_id(turn: TurnId) -> HeaderValue {
@@ -427,7 +469,7 @@ fn event_ids(headers: &HeaderMap, resumes: bool) -> Result<EventIds, Error> {
 }
 
 /// A response of server-sent events.
-fn event_stream(body: Body) -> Response<Body> {
+pub fn event_stream(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(

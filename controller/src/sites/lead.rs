@@ -195,7 +195,7 @@ impl Link {
         if shipment
             .rows
             .iter()
-            .any(|row| matches!(row, SharedRow::Exchange(..)))
+            .any(|row| matches!(row, SharedRow::Exchange(..) | SharedRow::Part(..)))
         {
             let texts = self.raft.texts().clone();
             shipment = spawn_blocking(move || with_texts(shipment, &texts))
@@ -273,13 +273,16 @@ impl Link {
     }
 }
 
-/// Adds the texts of exchanges. One that cannot be read must not hold up other tenants, so it follows in
+/// Adds the texts of exchanges and items. One that cannot be read must not hold up other tenants, so it follows in
 /// [`Feed::Texts`].
 fn with_texts(mut shipment: Shipment, texts: &Texts) -> Shipment {
     for row in &mut shipment.rows {
-        if let SharedRow::Exchange(exchange, sealed) = row
-            && let Ok(Some(text)) = texts.read(TextId::exchange(exchange.turn))
-        {
+        let (id, sealed) = match row {
+            SharedRow::Exchange(exchange, sealed) => (TextId::exchange(exchange.turn), sealed),
+            SharedRow::Part(part, sealed) => (part.text(), sealed),
+            _ => continue,
+        };
+        if let Ok(Some(text)) = texts.read(id) {
             *sealed = text.into();
         }
     }

@@ -270,9 +270,13 @@ pub(super) fn recent_day() -> Day {
 }
 
 fn unsent_texts(state: &State) -> Option<String> {
-    let mut texts = state.unacknowledged(Feed::Texts);
-    let count = texts.len();
-    let Name::Text(project, context, _) = texts.next()? else {
+    let texts = || {
+        state
+            .unacknowledged(Feed::Texts)
+            .filter(|name| matches!(name, Name::Text(..)))
+    };
+    let count = texts().count();
+    let Name::Text(project, context, _) = texts().next()? else {
         return None;
     };
     Some(format!(

@@ -12,7 +12,9 @@ use std::fmt;
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::RepairOutcome;
-use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId};
+use izar_common::id::{
+    DeploymentId, GpuId, Hash, ItemId, KeyId, NodeId, ProjectId, SiteId, TurnId,
+};
 use izar_common::tls::Revocation;
 use izar_common::wire::checksum;
 use serde::{Deserialize, Serialize};
@@ -226,6 +228,21 @@ pub enum Event {
         revision: Hash,
     },
     Checkpoint(Checkpoint),
+    ItemStored {
+        project: ProjectId,
+        key: KeyId,
+        item: ItemId,
+        kind: super::items::Kind,
+        owners: Vec<ItemId>,
+        bytes: u64,
+    },
+    /// `count` includes what the item owned, and the stored turns that had used it.
+    ItemRemoved {
+        project: ProjectId,
+        key: KeyId,
+        item: ItemId,
+        count: u64,
+    },
 }
 
 /// The end of a turn. It repeats whose turn it was, so that a search needs only this record.

@@ -6,7 +6,8 @@
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, Hold, RepairOutcome};
 use izar_common::id::{
-    ContextId, DeploymentId, GpuId, Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId,
+    ContextId, DeploymentId, GpuId, Hash, HoldId, ItemId, KeyId, NodeId, ProjectId, TenantId,
+    TurnId,
 };
 use izar_common::tls::Revocation;
 use izar_common::wire::Wire;
@@ -19,6 +20,7 @@ use super::background::{Background, Stop};
 use super::contexts::Exchange;
 use super::erasures::Erasure;
 use super::filters::Filter;
+use super::items;
 use super::sites::{self, Order, merge::SharedRow};
 use super::{Deployment, Key, Plan, Project, Standing, Tenant};
 use crate::state::last_backup::LastBackup;
@@ -222,6 +224,7 @@ pub enum Command {
     PutFilter(Filter),
     RemoveFilter(ProjectId),
     Audit(audit::Order),
+    Items(items::Order),
 }
 
 impl Command {
@@ -244,9 +247,10 @@ impl Command {
             | Command::Submit { .. }
             | Command::ImportExchanges(_)
             | Command::Audit(audit::Order::AddTextKey(_)) => true,
+            Command::Items(order) => order.text().is_some(),
             Command::Sites(Order::Merge(shipment)) => shipment.rows.iter().any(|row| match row {
                 SharedRow::Decision(decision) => decision.is_text_key(),
-                other => matches!(other, SharedRow::Exchange(..)),
+                other => matches!(other, SharedRow::Exchange(..) | SharedRow::Part(..)),
             }),
             _ => false,
         }
@@ -293,7 +297,8 @@ impl Command {
                 Command::SetPolicy { .. } | Command::PutProject(_) => POLICY,
                 Command::PutFilter(filter) => filter.text.len(),
                 Command::OpenTurn(opening) | Command::AdoptTurn(opening) => {
-                    opening.details.hits.len() * NAME + opening.details.parameters.len()
+                    (opening.details.hits.len() + opening.details.sources.len()) * NAME
+                        + opening.details.parameters.len()
                 }
                 Command::CloseTurn { outcome, .. } => ending(outcome),
                 Command::AppendTurn {
@@ -304,6 +309,7 @@ impl Command {
                 Command::Sites(order) => order.weight(),
                 Command::Alerts(order) => order.weight(),
                 Command::Audit(order) => order.weight(),
+                Command::Items(order) => order.text().map_or(0, <[u8]>::len),
                 Command::RepeatErasures(all) => all.len() * FIXED,
                 Command::ImportExchanges(all) => {
                     all.iter().map(|(_, sealed)| FIXED + sealed.len()).sum()
@@ -445,7 +451,7 @@ pub enum Rejection {
     ContextBusy,
     #[error("the conversation is at its limit of 1,000 turns or 16 MiB; start a new one")]
     ContextFull,
-    #[error("the tenant's conversations are at their limit of {mib} MiB")]
+    #[error("the tenant's conversations and files are at their limit of {mib} MiB")]
     StorageFull { mib: u32 },
     #[error(
         "the project is at its limit of {limit} background requests without an answer (failed and cancelled ones count until they are deleted)"
@@ -463,4 +469,8 @@ pub enum Rejection {
         "project {project} has texts in the audit trail, which legal hold {hold} keeps; release it first"
     )]
     Held { project: ProjectId, hold: HoldId },
+    #[error("there is no item {0}")]
+    UnknownItem(ItemId),
+    #[error("it has already ended")]
+    Finished,
 }

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
-use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
+use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +56,8 @@ pub struct Exchange {
     /// The time of the project's latest erasure that was known when the context began. That erasure does
     /// not cover it, whatever the clocks said.
     pub after_erasure_ms: u64,
+    /// The items whose passages it has. It is erased with any of them.
+    pub sources: Vec<ItemId>,
 }
 
 /// All contexts. Everything but `chains` is derived.
@@ -452,7 +454,12 @@ impl State {
                 .max(head.map_or(0, |head| head.expires_ms)),
             after_erasure_ms: head.map_or(erased_ms, |head| head.after_erasure_ms),
             bytes: sealed.len() as u32,
+            sources: opening.details.sources.clone(),
         };
+        let is_removed = |id: &&ItemId| self.item(&exchange.project, **id).is_none();
+        if let Some(removed) = exchange.sources.iter().find(is_removed) {
+            return Err(Rejection::UnknownItem(*removed));
+        }
         if end == End::Correction {
             // The turn has given up its lock, and perhaps its reservation.
             let (key, origin) = (opening.key.clone(), opening.origin.clone());

@@ -1,11 +1,11 @@
-//! Erasing conversations, and remembering that they were erased.
+//! Erasing conversations and items, and remembering that they were erased.
 //!
 //! Older backups still hold what was erased. So each erasure leaves a row, until the conversation would
 //! have expired anyway. These rows are stored next to the backups, and every restore applies them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
+use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
@@ -20,12 +20,15 @@ const BYTES: i64 = 200;
 /// the conversation alive, and so can its backups.
 const PARTNER_MS: u64 = 400 * 86_400_000;
 
+/// In place of an id: all items that were created until the time of the erasure.
+pub const ALL_ITEMS: TurnId = TurnId(u128::MAX);
+
 /// The record of an erasure. It says nothing about what the texts were.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erasure {
     pub tenant: TenantId,
     pub project: ProjectId,
-    /// This turn and all that follow from it; `None`: every conversation that began before `at_ms`.
+    /// This turn and all that follow from it, or the item with this id; `None`: every conversation that began before `at_ms`.
     pub turn: Option<TurnId>,
     pub at_ms: u64,
     pub expires_ms: u64,
@@ -74,12 +77,19 @@ impl Erasures {
         self.all.contains_key(&(project.clone(), Scope::Turn(turn)))
     }
 
+    /// Whether an item was erased, alone or with all of its project.
+    pub fn covers_item(&self, tenant: &TenantId, project: &ProjectId, id: ItemId) -> bool {
+        let all = self.get(&(project.clone(), Scope::Turn(ALL_ITEMS)));
+        self.has(project, id.0)
+            || all.is_some_and(|all| all.tenant == *tenant && id.0.ms() <= all.at_ms)
+    }
+
     /// The latest erasure of a whole project.
     pub fn of_project(&self, tenant: &TenantId, project: &ProjectId) -> Option<&Erasure> {
         self.get(&(project.clone(), Scope::All(tenant.clone())))
     }
 
-    /// Whether an exchange, its parent or its whole context was erased.
+    /// Whether an exchange, its parent, one of its sources or its whole context was erased.
     pub fn cover(&self, exchange: &Exchange) -> bool {
         let Exchange {
             project,
@@ -89,6 +99,10 @@ impl Erasures {
         } = exchange;
         let mut turns = [*turn, link.context.0].into_iter().chain(link.parent);
         turns.any(|turn| self.has(project, turn))
+            || exchange
+                .sources
+                .iter()
+                .any(|id| self.covers_item(&exchange.tenant, project, *id))
             || self
                 .of_project(&exchange.tenant, project)
                 .is_some_and(|all| all.follows(exchange))
@@ -285,7 +299,7 @@ impl State {
     }
 
     /// Removes what an erasure covers, and remembers it. Returns the number of removed turns.
-    fn carry_out(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
+    pub(super) fn carry_out(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
         let erasure = &self.merged_erasure(erasure);
         let project = &erasure.project;
         let firsts = match erasure.turn {
@@ -314,6 +328,38 @@ impl State {
         self.begin_cache_epoch(step, &erasure.tenant);
         if erasure.turn.is_none() {
             self.destroy_text_keys(step, erasure);
+        }
+        count + self.erase_item(step, erasure)
+    }
+
+    /// Removes the items that an erasure names, if any, and erases the turns that have their passages.
+    fn erase_item(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
+        let named = match erasure.turn {
+            Some(ALL_ITEMS) => self.erased_items(&erasure.project),
+            turn => turn.map(ItemId).into_iter().collect(),
+        };
+        let removed: BTreeSet<_> = named
+            .into_iter()
+            .flat_map(|id| self.drop_with_owned(step, &erasure.project, id))
+            .collect();
+        if removed.is_empty() {
+            return 0;
+        }
+        let exchanges = self.contexts(&erasure.project, None).flatten();
+        let citing =
+            exchanges.filter(|exchange| exchange.sources.iter().any(|id| removed.contains(id)));
+        let mut count = removed.len() as u64;
+        for turn in citing
+            .map(|exchange| Some(exchange.turn))
+            .collect::<Vec<_>>()
+        {
+            count += self.carry_out(
+                step,
+                &Erasure {
+                    turn,
+                    ..erasure.clone()
+                },
+            );
         }
         count
     }

@@ -42,6 +42,14 @@ pub enum Operation {
     /// The list of models, and their tokenizers.
     Models,
     Usage,
+    /// Uploads, and changes to knowledge bases.
+    Files,
+    /// Searching knowledge bases, also for a chat.
+    Search,
+    /// Transcriptions.
+    Audio,
+    /// Tuning jobs, and importing, exporting or deleting adapters.
+    Tuning,
 }
 
 impl Policy {
@@ -84,6 +92,10 @@ impl Operation {
             Self::Embeddings => "embeddings",
             Self::Models => "models",
             Self::Usage => "usage",
+            Self::Files => "files",
+            Self::Search => "search",
+            Self::Audio => "audio",
+            Self::Tuning => "tuning",
         }
     }
 }

@@ -22,6 +22,7 @@ use super::deployments::{Alias, Deployment};
 use super::erasures::Erasure;
 use super::filters::Filter;
 use super::gpus::GpuRecord;
+use super::items::Part;
 use super::keys::Key;
 use super::last_backup::LastBackup;
 use super::level::{self, Program, Running};
@@ -60,7 +61,7 @@ pub(super) trait Replicated: Wire {
 }
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 34] = [
+static KINDS: [Kind; 35] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -95,6 +96,7 @@ static KINDS: [Kind; 34] = [
     Kind::of::<Epoch>(),
     Kind::of::<LegalHold>(),
     Kind::of::<TextKey>(),
+    Kind::of::<Part>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.

@@ -11,6 +11,7 @@ use izar_common::manifest::{File, Kind};
 use proptest::prelude::*;
 
 mod access;
+mod items;
 
 pub(crate) fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()

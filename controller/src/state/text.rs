@@ -5,11 +5,12 @@
 //! log purged once every member has the entries with texts.
 
 use bytes::Bytes;
-use izar_common::id::{TenantId, TurnId};
+use izar_common::id::{ItemId, TenantId, TurnId};
 
 use super::{State, Step};
 
-/// Identifies a text: its turn, then which of the turn's two texts it is.
+/// Identifies a text: its turn, then which of the turn's two texts it is. Or the same for the
+/// parts of an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TextId(pub [u8; 17]);
 
@@ -39,6 +40,12 @@ impl TextId {
         Self::new(turn, 1)
     }
 
+    /// A part of an item. Ids are random, so changing their last byte meets no other.
+    pub fn part(item: ItemId, index: u16) -> Self {
+        let [high, low] = index.to_be_bytes();
+        Self::new(TurnId(item.0.0 ^ u128::from(high)), low)
+    }
+
     fn new(turn: TurnId, part: u8) -> Self {
         let mut id = [part; 17];
         id[..16].copy_from_slice(&turn.0.to_be_bytes());
@@ -62,7 +69,8 @@ impl Step {
 impl State {
     /// Every text that exists, with its tenant.
     pub fn texts(&self) -> impl Iterator<Item = (&TenantId, TextId)> {
-        self.contexts.texts().chain(self.backgrounds.texts())
+        let turns = self.contexts.texts().chain(self.backgrounds.texts());
+        turns.chain(self.items.texts())
     }
 
     /// The ids of all texts, sorted.

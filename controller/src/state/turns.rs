@@ -10,7 +10,9 @@ use std::net::IpAddr;
 
 use izar_common::chat::{Finish, Usage};
 use izar_common::clock::Hlc;
-use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId};
+use izar_common::id::{
+    DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
+};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +77,10 @@ pub struct Details {
     pub cached: bool,
     /// Its seed, if the cache has chosen one.
     pub cache_seed: Option<u64>,
+    /// The adapter that answered.
+    pub adapter: Option<ItemId>,
+    /// The knowledge bases that were searched, and the files and documents whose passages the prompt had.
+    pub sources: Vec<ItemId>,
 }
 
 /// What decides whether a turn may open.

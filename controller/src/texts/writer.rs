@@ -67,7 +67,10 @@ impl Writer {
     /// A writer that ignores existing files, for a member that is being restored.
     pub fn empty(home: PathBuf, owner: String) -> anyhow::Result<Self> {
         Ok(Self {
-            texts: Texts::default(),
+            texts: Texts {
+                home: home.clone().into(),
+                ..Texts::default()
+            },
             folders: Folders::open(home, owner)?,
             segments: BTreeMap::new(),
             open: BTreeMap::new(),

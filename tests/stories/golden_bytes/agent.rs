@@ -7,9 +7,11 @@ use izar_common::health::gpu::{
     Action, Health, Mode, Repair, RepairOrder, RepairOutcome, RepairReport, State, View,
 };
 use izar_common::health::{Generation, Load, Machine, Report, WorkerReport, WorkerState};
+use izar_common::id::{ItemId, TurnId};
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::manifest::Kind;
 use izar_common::seal::DataKey;
+use izar_common::tune::{Content, Example, Order, Reply, Step};
 use izar_common::wire::agent::{
     Activations, Assignment, CacheType, Device, Down, EngineOptions, Kernels, KeyReply, KeyRequest,
     Quant, Recall, Recalled, Resume, Resumed, Submit, Up, WorkerSpec,
@@ -203,14 +205,36 @@ pub fn agent(frames: &mut Frames) {
         lengths: vec![2, 300],
         delivered: 1,
     });
-    frames.check(
-        "submit",
-        "embed",
-        &Submit {
-            worker: name("echo.1"),
-            job: Job { task, ..job() },
-        },
-    );
+    let (run, content) = (ItemId(TurnId(9)), Content::Checkpoint);
+    let examples = vec![Example {
+        tokens: vec![1, 300],
+        prompt: 1,
+    }];
+    let step = Step {
+        run,
+        number: 2,
+        rank: 8,
+        learning_rate: 0.25,
+        examples,
+    };
+    let put = Order::Put {
+        name: run,
+        content,
+        offset: 1,
+        total: 3,
+        bytes: vec![1, 255],
+    };
+    for (kind, task) in [
+        ("embed", task),
+        ("adapted", Task::Adapted(run)),
+        ("transcribe", Task::Transcribe(vec![1, 255])),
+        ("put", Task::Tune(put)),
+        ("get", Task::Tune(Order::Get { run, offset: 300 })),
+        ("train", Task::Tune(Order::Train(step))),
+    ] {
+        let (worker, job) = (name("echo.1"), Job { task, ..job() });
+        frames.check("submit", kind, &Submit { worker, job });
+    }
     options(frames);
 }
 
@@ -398,11 +422,22 @@ fn job_event(event: &JobEvent) -> &'static str {
         } => "done-length",
         JobEvent::Failed { .. } => "failed",
         JobEvent::Refused { .. } => "refused",
+        JobEvent::Tuned(Reply::Missing) => "missing",
+        JobEvent::Tuned(Reply::Stored { .. }) => "stored",
+        JobEvent::Tuned(Reply::Part { .. }) => "part",
+        JobEvent::Tuned(Reply::Trained { .. }) => "trained",
     }
 }
 
-fn all_job_events() -> [JobEvent; 7] {
+fn all_job_events() -> [JobEvent; 11] {
     [
+        JobEvent::Tuned(Reply::Missing),
+        JobEvent::Tuned(Reply::Stored { base: None }),
+        JobEvent::Tuned(Reply::Part {
+            total: 300,
+            bytes: vec![1, 255],
+        }),
+        JobEvent::Tuned(Reply::Trained { loss: 0.5 }),
         JobEvent::Tokens {
             position: 1000,
             tokens: vec![0, 250, 251, 100_000],

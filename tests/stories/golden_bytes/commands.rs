@@ -3,6 +3,7 @@
 use izar_common::chat::{Class, Finish};
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, RepairOutcome};
+use izar_common::id::ItemId;
 use izar_common::id::TurnId;
 use izar_common::id::{ContextId, DeploymentId, KeyId, NodeId, NumericsId, ProjectId, TenantId};
 use izar_common::manifest::Kind;
@@ -19,6 +20,7 @@ use izar_controller::state::contexts::Exchange;
 use izar_controller::state::contexts::Link;
 use izar_controller::state::erasures::Erasure;
 use izar_controller::state::filters::Filter;
+use izar_controller::state::items;
 use izar_controller::state::last_backup::LastBackup;
 use izar_controller::state::level::Program;
 use izar_controller::state::nonces::Nonce;
@@ -81,6 +83,10 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
         Command::RemoveFilter(_) => "remove-filter",
+        Command::Items(items::Order::Put(..)) => "put-part",
+        Command::Items(items::Order::Import(..)) => "import-part",
+        Command::Items(items::Order::Abandon(..)) => "abandon-item",
+        Command::Items(items::Order::Remove { .. }) => "remove-item",
         Command::Audit(audit::Order::Checkpoint { .. }) => "checkpoint",
         Command::Audit(audit::Order::Calls { .. }) => "calls",
         Command::Audit(audit::Order::Text(_)) => "audit-text",
@@ -99,7 +105,11 @@ pub(super) fn commands(frames: &mut Frames) {
         incarnation: 3,
     };
     let turn = job().turn;
-    for command in all_commands(&origin).into_iter().chain(audit_commands()) {
+    for command in all_commands(&origin)
+        .into_iter()
+        .chain(audit_commands())
+        .chain(item_commands())
+    {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);
     }
@@ -302,6 +312,8 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
             hits: hits(),
             cached: true,
             cache_seed: Some(15),
+            adapter: Some(ItemId(TurnId(18))),
+            sources: Vec::new(),
         }),
     };
     let labels = [("rack".to_owned(), "r7".to_owned())].into();
@@ -485,6 +497,7 @@ pub fn all_commands(origin: &Origin) -> Vec<Command> {
                 place: 1,
                 expires_ms: 1 << 41,
                 bytes: 1,
+                sources: vec![ItemId(TurnId(19))],
             },
             vec![9],
         )]),
@@ -540,4 +553,47 @@ fn hits() -> Vec<Hit> {
         verdict: Verdict::Mask,
         count: 2,
     }]
+}
+
+/// A command of each kind about items.
+pub fn item_commands() -> [Command; 4] {
+    let training = items::Training {
+        revision: hash(20),
+        digest: hash(21),
+        examples: 3,
+        tokens: 400,
+    };
+    let item = items::Item {
+        tenant: name("default"),
+        project: name("default"),
+        id: ItemId(TurnId(18)),
+        kind: items::Kind::Adapter {
+            name: name("ft-1"),
+            base: name("echo"),
+            training: Some(training),
+        },
+        owners: Vec::new(),
+        key: name("k"),
+        site: name("east"),
+        parts: 2,
+        bytes: 300,
+    };
+    let (project, id, key) = (item.project.clone(), item.id, item.key.clone());
+    let part = items::Part {
+        item,
+        index: 1,
+        bytes: 1,
+        at_ms: 0,
+    };
+    [
+        items::Order::Put(part.clone(), vec![9]),
+        items::Order::Import(part, vec![9]),
+        items::Order::Abandon(project.clone(), id),
+        items::Order::Remove {
+            key,
+            project,
+            item: id,
+        },
+    ]
+    .map(Command::Items)
 }

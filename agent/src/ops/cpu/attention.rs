@@ -13,6 +13,7 @@
 //! value.
 
 mod encoder;
+mod recall;
 mod tile;
 
 use std::ops::Range;
@@ -23,6 +24,7 @@ use super::isa::{Isa, LANES, Lanes, Simd, dispatch};
 use super::pool::{self, Parts};
 use super::rows::{norm, rotate};
 pub use encoder::encode;
+pub use recall::Recall;
 use tile::{GroupedBlocks, LatentBlocks, Query, tile};
 
 /// Positions in a block. A vector holds the scores of one block.

@@ -13,6 +13,7 @@ use crate::gguf::GgmlType;
 use crate::model::Error;
 use crate::model::config::{self, Config};
 use crate::model::encoder::Encoder;
+use crate::model::whisper::Whisper;
 use crate::safetensors::{Checkpoint, Dtype, Fault, INDEX};
 use crate::seal::DataKey;
 use crate::source::Source;
@@ -81,6 +82,12 @@ impl Folder {
             Some(text) => Encoder::from_json(CONFIG, text),
             None => Err(Error::NoFile(CONFIG.into())),
         }
+    }
+
+    /// The shape of the speech model, if the checkpoint is one.
+    pub fn whisper(&self) -> Result<Option<Whisper>, Error> {
+        let text = self.json.get(CONFIG);
+        text.map_or(Ok(None), |text| Whisper::from_json(CONFIG, text))
     }
 
     /// The name under which an encoder's tensor is stored. A checkpoint with a head, such as a

@@ -3,13 +3,12 @@
 //! All inputs of a request are one turn, so it waits, counts and is recorded once. Their tokens
 //! follow each other in the prompt.
 
-use izar_common::chat::{self, Sampling, Task, Token};
+use izar_common::chat::{self, Task, Token};
 use izar_common::text;
 
-use super::{Admitted, Claim, INLINE_BYTES, compute, prompt_bytes};
+use super::{Admitted, INLINE_BYTES, compute, prompt_bytes};
 use crate::gateway::Gateway;
 use crate::gateway::auth::Caller;
-use crate::gateway::cursor::{Cursor, Seal};
 use crate::gateway::dialect::Prompt;
 use crate::gateway::error::Error;
 use crate::gateway::evidence::Asked;
@@ -94,41 +93,13 @@ pub async fn admit(
     };
     memory.grow(memory::TURN_BYTES + memory::PROMPT_TOKEN_BYTES * prompt.len())?;
 
-    Ok(Box::new(Admitted {
-        cursor: Cursor::begin(arrival.turn, Seal::default(), 1),
-        arrival,
-        caller,
-        served,
-        task: Task::Embed(chat::Inputs {
-            lengths,
-            delivered: 0,
-        }),
-        prompt,
-        reader: None,
-        hides_reasoning: false,
-        single_call: false,
-        continues: false,
-        echo: None,
-        sampling: Sampling {
-            max_tokens: 0,
-            ..Sampling::default()
-        },
-        choices: 1,
-        stops: Vec::new(),
-        stream: false,
-        permit: None,
-        pass: None,
-        wait: None,
-        claim: Claim::Begin { once: None },
-        capsule: Vec::new(),
-        place: None,
-        pending: None,
-        screening: None,
-        reuse: None,
-        cache_seed: None,
-        asked,
-        memory,
-    }))
+    let task = Task::Embed(chat::Inputs {
+        lengths,
+        delivered: 0,
+    });
+    let mut admitted = Admitted::plain(arrival, caller, served, task, asked, memory);
+    admitted.prompt = prompt;
+    Ok(admitted)
 }
 
 fn check_dimensions(wanted: Option<u32>, model: u32) -> Result<(), Error> {

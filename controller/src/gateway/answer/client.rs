@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use izar_common::chat::Usage;
+use izar_common::chat::{Token, Usage};
 use izar_common::id::NumericsId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -139,6 +139,13 @@ impl Client {
     pub fn vectors(&mut self, choice: u32, vectors: Vec<Vec<f32>>) {
         if let Client::Whole { choices, .. } = self {
             choices[choice as usize].vectors = vectors;
+        }
+    }
+
+    /// The same for the tokens of a transcript.
+    pub fn tokens(&mut self, choice: u32, tokens: &[Token]) {
+        if let Client::Whole { choices, .. } = self {
+            choices[choice as usize].tokens = tokens.to_vec();
         }
     }
 

@@ -13,13 +13,15 @@ use std::time::Duration;
 use futures_util::stream::{BoxStream, StreamExt};
 use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
 use izar_common::id::{NumericsId, WorkerId};
+use izar_common::tune::Content;
 use tokio::time::Instant;
 
 use super::{Client, Ended, Supply, Totals, job, record};
-use crate::agents::{AgentLost, JobStream, NoPlace};
+use crate::agents::{AgentLost, JobStream, NoPlace, Seat};
 use crate::cache::Recording;
 use crate::filter::Findings;
 use crate::gateway::Gateway;
+use crate::gateway::adapters::Visit;
 use crate::gateway::admit::Admitted;
 use crate::gateway::contexts::Pieces;
 use crate::gateway::dialect::Ending;
@@ -38,6 +40,9 @@ const RETRY_PAUSE: [Duration; 2] = [Duration::from_millis(20), Duration::from_mi
 
 /// How often a job that has no replica to run on looks for one.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
+
+/// How often a choice sends its adapter to a worker. It needs that once for each worker that it runs on.
+const SUPPLIES: u32 = 8;
 
 /// How many agents the record of a turn names.
 const RECORDED_AGENTS: usize = 16;
@@ -189,6 +194,8 @@ struct Branch<'a> {
     resumed: bool,
     /// Workers that have failed since the last token.
     failed: Vec<WorkerId>,
+    /// How often it has sent its adapter.
+    supplies: u32,
 }
 
 /// Where a choice's events come from.
@@ -196,14 +203,14 @@ enum Source<'a> {
     Worker(Box<JobStream>),
     Tape(BoxStream<'static, JobEvent>),
     /// Its job failed and is being sent to another worker.
-    Placing(Pin<Box<dyn Future<Output = Result<Box<JobStream>, NoPlace>> + Send + 'a>>),
+    Placing(Pin<Box<dyn Future<Output = Result<Box<JobStream>, Error>> + Send + 'a>>),
     Ended,
 }
 
 /// What happened to a choice.
 enum Happened {
     Event(Result<JobEvent, AgentLost>),
-    Placed(Result<Box<JobStream>, NoPlace>),
+    Placed(Result<Box<JobStream>, Error>),
 }
 
 impl Branch<'_> {
@@ -342,6 +349,7 @@ impl<'a> Pump<'a> {
                 numerics: begun_by,
                 resumed: begun_by.is_some() && request.cursor.events[choice as usize] > 0,
                 failed: Vec::new(),
+                supplies: 0,
             };
             inexact |= branch.computed_by(by);
             branch
@@ -463,6 +471,15 @@ impl<'a> Pump<'a> {
         client: &mut Client,
     ) -> Option<Ended> {
         let now = Instant::now();
+        if let (Ok(JobEvent::Tuned(_)), Source::Worker(stream)) =
+            (&event, &self.branches[at].source)
+            && self.branches[at].supplies < SUPPLIES
+        {
+            let supplied = supply(self.gateway, self.request, stream.seat(), self.rest(at, 0));
+            self.branches[at].source = Source::Placing(Box::pin(supplied));
+            self.branches[at].supplies += 1;
+            return None;
+        }
         let branch = &mut self.branches[at];
         let step = match (event, &mut branch.guard) {
             (Ok(event), Some(guard)) => guard.on(&mut branch.generation, event),
@@ -520,6 +537,9 @@ impl<'a> Pump<'a> {
         branch.source = Source::Ended;
         let choice = branch.choice;
         client.vectors(choice, branch.generation.vectors.take());
+        if let Task::Transcribe(_) = self.request.task {
+            client.tokens(choice, branch.generation.delivered());
+        }
         let ending = match branch.guard.as_ref().is_some_and(Guard::has_ended) {
             true => Ending {
                 filtered: true,
@@ -571,16 +591,8 @@ impl<'a> Pump<'a> {
         if let Some(pass) = &request.pass {
             pass.disturbed();
         }
-        let mut job = job(gateway, request, branch.choice, attempt);
-        job.delivered = branch.generation.delivered().to_vec();
-        if let Task::Embed(inputs) = &mut job.task {
-            inputs.delivered = branch.vectors as u32;
-        }
-        // A choice that has no tokens yet may start on any replica, whatever its numerics.
-        job.numerics = branch.numerics.filter(|_| {
-            let begun = !job.delivered.is_empty() || branch.vectors > 0;
-            branch.resumed || begun || request.is_exact()
-        });
+        let job = self.rest(at, attempt);
+        let branch = &mut self.branches[at];
         let failures = branch.generation.fruitless() as usize;
         let pause = RETRY_PAUSE[(failures - 1).min(RETRY_PAUSE.len() - 1)];
         branch.source = Source::Placing(Box::pin(place_again(
@@ -591,16 +603,32 @@ impl<'a> Pump<'a> {
         )));
     }
 
+    /// The job for the rest of a choice.
+    fn rest(&self, at: usize, attempt: u32) -> Job {
+        let (gateway, request, branch) = (self.gateway, self.request, &self.branches[at]);
+        let mut job = job(gateway, request, branch.choice, attempt);
+        job.delivered = branch.generation.delivered().to_vec();
+        if let Task::Embed(inputs) = &mut job.task {
+            inputs.delivered = branch.vectors as u32;
+        }
+        // A choice that has no tokens yet may start on any replica, whatever its numerics.
+        job.numerics = branch.numerics.filter(|_| {
+            let begun = !job.delivered.is_empty() || branch.vectors > 0;
+            branch.resumed || begun || request.is_exact()
+        });
+        job
+    }
+
     /// Continues a choice on its new worker. Fails the turn if there was none.
     fn placed(
         &mut self,
         at: usize,
-        placed: Result<Box<JobStream>, NoPlace>,
+        placed: Result<Box<JobStream>, Error>,
         client: &mut Client,
     ) -> Option<Ended> {
         let stream = match placed {
             Ok(stream) => stream,
-            Err(no_place) => return Some(Ended::Failed(no_place.into())),
+            Err(error) => return Some(Ended::Failed(error)),
         };
         self.listed.placed(
             self.branches[at].choice,
@@ -608,7 +636,8 @@ impl<'a> Pump<'a> {
             &stream.worker,
             stream.why.as_ref(),
         );
-        self.course.moves += 1;
+        // A job that only had to wait for its adapter has not moved.
+        self.course.moves += u32::from(stream.why.is_some());
         note_agent(&mut self.course, &stream);
         if self.request.is_exact() && stream.numerics != self.request.cursor.numerics {
             return Some(Ended::Failed(super::repeat::no_exact_replica()));
@@ -633,6 +662,28 @@ fn note_agent(course: &mut Course, stream: &JobStream) {
     }
 }
 
+/// Sends a worker the adapter that it lacks, and then the job again.
+async fn supply(
+    gateway: &Gateway,
+    request: &Admitted,
+    seat: Seat,
+    job: Job,
+) -> Result<Box<JobStream>, Error> {
+    let adapter = request
+        .served
+        .adapter
+        .as_ref()
+        .ok_or_else(crate::gateway::adapters::unexpected)?;
+    let mut visit = Visit::new(gateway, &request.served, Some(seat.clone()));
+    match visit.supply(adapter.id, Content::Adapter, adapter).await {
+        Ok(()) => Ok(Box::new(gateway.agents.submit_to(&seat, job).await)),
+        Err(Error::Interrupted { .. }) => {
+            place_again(gateway, job, vec![seat.worker], RETRY_PAUSE[1]).await
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Places a job as soon as a replica has room for it. If the deployment has only one replica, that
 /// means waiting for its restart.
 async fn place_again(
@@ -640,7 +691,7 @@ async fn place_again(
     job: Job,
     failed: Vec<WorkerId>,
     pause: Duration,
-) -> Result<Box<JobStream>, NoPlace> {
+) -> Result<Box<JobStream>, Error> {
     tokio::time::sleep(pause).await;
     let patience = Instant::now() + gateway.limits.replica_wait();
     loop {
@@ -650,7 +701,7 @@ async fn place_again(
             {
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
-            placed => return placed.map(Box::new),
+            placed => return Ok(Box::new(placed?)),
         }
     }
 }

@@ -189,6 +189,8 @@ fn opening(gateway: &Gateway, request: &Admitted) -> Opening {
                 ),
                 inputs => format!("inputs={inputs}"),
             },
+            adapter: request.served.adapter_id(),
+            sources: request.sources.iter().copied().collect(),
             request_digest: Some(request.asked.digest),
             filter: screening.map(|screening| screening.version),
             hits: screening.map(Screening::hits).unwrap_or_default(),

@@ -14,6 +14,7 @@ use serde::{Deserialize as FromJson, Serialize};
 use serde_json::Value;
 
 use super::parameters::Parameters;
+use super::stores::search;
 use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse};
 use crate::gateway::dialect::{
     self, Answer, Dialect, Events, Head, Options, Prompt, Reasoning, Request,
@@ -92,6 +93,10 @@ impl Dialect for Chat {
                 .collect(),
             usage: answer.usage.into(),
             system_fingerprint: answer.numerics.map(fingerprint),
+            sources: head
+                .grounds
+                .as_ref()
+                .map(|grounds| search::numbered(&grounds.sources)),
         };
         serde_json::to_vec(&completion).expect("strings and numbers are JSON")
     }
@@ -318,6 +323,8 @@ struct Completion<'a> {
     usage: UsageOut,
     #[serde(skip_serializing_if = "Option::is_none")]
     system_fingerprint: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sources: Option<Value>,
 }
 
 #[derive(Serialize)]

@@ -10,6 +10,8 @@ use super::{Chat, Completions, Responses, embeddings, error, rerank, tokens};
 use crate::gateway::error::Error;
 use crate::gateway::openapi::{ANY, Errors, Limit, Note, Route, note};
 
+mod objects;
+
 /// The fields that chats and completions share.
 const SHARED: &[Note] = &[
     note("model", "The name of a model, as `/v1/models` lists it.")
@@ -180,6 +182,10 @@ const CHAT: &[Note] = &[
         "How much the model thinks; `none` means not at all.",
     )
     .within(&[Limit::Texts(&EFFORTS)]),
+    note(
+        "file_search",
+        "Puts passages from knowledge bases before the last question. The answer lists them in `sources`.",
+    ),
     note("enable_thinking", "Whether the model thinks."),
     note(
         "chat_template_kwargs",
@@ -204,7 +210,8 @@ const CHAT: &[Note] = &[
 ];
 
 /// Of the fields that completions read, those that are only for chats.
-const ONLY_CHATS: [&str; 15] = [
+const ONLY_CHATS: [&str; 16] = [
+    "file_search",
     "messages",
     "continue_final_message",
     "add_generation_prompt",
@@ -318,7 +325,7 @@ pub fn routes() -> Vec<Route> {
         "day": "2026-12-24", "project": "default", "key": "key-5f0c2a9e41d7b386", "model": "smollm2-135m",
         "calls": 2, "prompt_tokens": 62, "completion_tokens": 40, "reserved_tokens": 0,
     });
-    vec![
+    let mut routes = vec![
         Route::of(&Chat, "Answers a conversation", CHAT_ANSWER, refuse).reads(
             &Chat::body().without(&["prompt", "echo", "best_of"]),
             &[CHAT, SHARED].concat(),
@@ -347,8 +354,9 @@ pub fn routes() -> Vec<Route> {
             json!({"model": "smollm2-135m", "input": "Hello!", "max_output_tokens": 50}),
         ),
         Route::of(&Responses, "Shows a stored response; `?stream=true&starting_after=N` streams one that runs in the background", &[], refuse).at("/v1/responses/{id}"),
-Route::of(&Responses, "Cancels a response that runs in the background", &[], refuse).at("/v1/responses/{id}/cancel").post(),
-Route::get("/v1/responses/{id}", "Erases a response and all that continue from it", Errors::Run, refuse).answers(vec![json!({"id": "resp_1", "object": "response", "deleted": true})], &[]).delete(),embeddings::documented(refuse),
+        Route::of(&Responses, "Cancels a response that runs in the background", &[], refuse).at("/v1/responses/{id}/cancel").post(),
+        Route::get("/v1/responses/{id}", "Erases a response and all that continue from it", Errors::Run, refuse).answers(vec![json!({"id": "resp_1", "object": "response", "deleted": true})], &[]).delete(),
+        embeddings::documented(refuse),
         tokens::to_tokens_documented(refuse),
         tokens::to_text_documented(refuse),
         rerank::documented("/v1/rerank", refuse),
@@ -365,7 +373,9 @@ Route::get("/v1/responses/{id}", "Erases a response and all that continue from i
             .answers(vec![json!({"object": "list", "data": [model]})], &[]),
         Route::get("/v1/models/{id}", "Shows a model", Errors::Model, refuse)
             .answers(vec![model], &[]),
-    ]
+    ];
+    routes.extend(objects::routes());
+    routes
 }
 
 fn refuse(error: &Error) -> Response<Body> {

@@ -3,9 +3,11 @@
 use izar_common::id::DeploymentId;
 use serde::Serialize;
 
+use crate::gateway::Gateway;
 use crate::gateway::auth::Caller;
 use crate::gateway::error::Error;
 use crate::gateway::models;
+use crate::state::items::{Item, Kind};
 use crate::state::{Config, Deployment};
 
 #[derive(Serialize)]
@@ -15,7 +17,7 @@ struct List {
 }
 
 #[derive(Serialize)]
-struct Model {
+pub struct Model {
     id: String,
     object: &'static str,
     /// When its revision was registered, in Unix seconds.
@@ -23,6 +25,12 @@ struct Model {
     owned_by: &'static str,
     /// The context length. OpenAI does not have this field, but other servers of open models do.
     max_model_len: u32,
+    /// The base model of an adapter, as in vLLM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parent: Option<DeploymentId>,
+    /// How many examples an adapter was trained on, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    examples: Option<u64>,
 }
 
 fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Option<Model> {
@@ -33,14 +41,48 @@ fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Optio
         created: revision.registered.ms() / 1000,
         owned_by: "izar",
         max_model_len: models::context(revision, deployment),
+        parent: None,
+        examples: None,
+    })
+}
+
+/// Describes an item, if it is an adapter whose base model is deployed.
+pub fn adapter(config: &Config, item: &Item) -> Option<Model> {
+    let Kind::Adapter {
+        name,
+        base,
+        training,
+    } = &item.kind
+    else {
+        return None;
+    };
+    Some(Model {
+        created: item.id.0.ms() / 1000,
+        parent: Some(base.clone()),
+        examples: training.as_ref().map(|training| training.examples),
+        ..model(config, name, models::look_up(config, base.as_str())?)?
     })
 }
 
 /// Lists every name that the caller can use.
-pub fn list(config: &Config, caller: &Caller) -> Vec<u8> {
+pub fn list(gateway: &Gateway, caller: &Caller) -> Vec<u8> {
+    let config = &*gateway.config();
+    let mut adapters: Vec<Model> = gateway.raft.state().read(|state| {
+        state
+            .items(&caller.project.id)
+            .filter_map(|item| adapter(config, item))
+            .collect()
+    });
+    adapters.retain(|model| {
+        model
+            .parent
+            .iter()
+            .all(|base| models::check_scope(config, caller, base.as_str()).is_ok())
+    });
     let data = models::listed(config, caller)
         .into_iter()
         .filter_map(|(name, deployment)| model(config, name, deployment))
+        .chain(adapters)
         .collect();
     serde_json::to_vec(&List {
         object: "list",
@@ -49,11 +91,16 @@ pub fn list(config: &Config, caller: &Caller) -> Vec<u8> {
     .expect("strings and numbers are JSON")
 }
 
-/// Describes one deployment or alias.
-pub fn one(config: &Config, caller: &Caller, name: &str) -> Result<Vec<u8>, Error> {
-    models::check_scope(config, caller, name)?;
+/// Describes one deployment, alias or adapter.
+pub fn one(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Vec<u8>, Error> {
+    let config = &*gateway.config();
+    let adapter = models::adapter(gateway, caller, name).and_then(|item| adapter(config, &item));
+    let base = adapter.as_ref().and_then(|model| model.parent.as_ref());
+    models::check_scope(config, caller, base.map_or(name, DeploymentId::as_str))?;
     let named = name.parse().ok().zip(models::look_up(config, name));
     let found = named.and_then(|(name, deployment)| model(config, &name, deployment));
-    let model = found.ok_or_else(|| models::unknown(config, name))?;
+    let model = adapter
+        .or(found)
+        .ok_or_else(|| models::unknown(config, name))?;
     Ok(serde_json::to_vec(&model).expect("strings and numbers are JSON"))
 }

@@ -13,6 +13,7 @@ use izar_common::chat::{TOP_LOGPROBS, Token, Tool, ToolChoice};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
 
+use super::stores::search::FileSearch;
 use super::thinking::{self, ReasoningIn, Switch};
 use super::values::{Biases, Logprobs, Stop, Whole};
 use super::{Kind, completions, fields, tools};
@@ -97,6 +98,7 @@ pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     include_reasoning: Option<bool>,
     separate_reasoning: Option<bool>,
     reasoning_format: Option<String>,
+    file_search: Option<FileSearch>,
 }
 
 #[derive(Debug, Default, serde::Deserialize)]
@@ -155,6 +157,9 @@ impl<M, P> Parameters<M, P> {
         let variables = thinking.variables()?;
         if kind == Kind::Completion {
             check_no_chat(self.tools.as_deref(), &variables)?;
+            if self.file_search.is_some() {
+                return Err(Error::unsupported("file_search", "it is only for chats"));
+            }
         }
         let stream = self.stream.unwrap_or(false);
         let include_usage = self
@@ -253,6 +258,7 @@ impl<M, P> Parameters<M, P> {
             parallel_calls: self.parallel_tool_calls.unwrap_or(true),
             variables,
             reasoning: thinking.place()?,
+            retrieval: self.file_search.map(FileSearch::read).transpose()?,
             ..Options::default()
         })
     }

@@ -15,6 +15,7 @@ use izar_common::id::TurnId;
 use izar_common::text::reply;
 use serde_json::Value;
 
+use super::stores::search;
 use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs};
 use crate::gateway::cursor::Cursor;
 use crate::gateway::dialect::{self, Ending, EventIds, Events, Head};
@@ -50,6 +51,8 @@ pub struct Writer {
     tail: &'static str,
     include_usage: bool,
     ids: EventIds,
+    /// The passages that the model was given. The first event has them.
+    sources: Option<Value>,
 }
 
 impl Writer {
@@ -77,6 +80,10 @@ impl Writer {
             tail,
             include_usage: head.include_usage,
             ids: head.event_ids,
+            sources: head
+                .grounds
+                .as_ref()
+                .map(|grounds| search::numbered(&grounds.sources)),
         }
     }
 
@@ -131,14 +138,11 @@ impl Events for Writer {
     fn begin(&mut self, choice: u32, out: &mut BytesMut) {
         if self.kind == Kind::Chat {
             let before = r#""delta":{"role":"assistant","content":""#;
-            self.choice(
-                choice,
-                None,
-                out,
-                before,
-                "",
-                r#""},"logprobs":null,"finish_reason":null}"#,
-            );
+            self.choice_without_tail(choice, None, out, before, "", CHAT_AFTER);
+            if let Some(sources) = self.sources.take() {
+                let _ = write!(out, r#","sources":{sources}"#);
+            }
+            out.put_slice(self.tail.as_bytes());
         }
     }
 

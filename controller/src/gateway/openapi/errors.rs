@@ -60,6 +60,10 @@ fn run() -> Vec<Error> {
         },
         Error::UnknownStream,
         Error::UnknownContext,
+        Error::UnknownItem {
+            id: "file-1".into(),
+        },
+        Error::DiskFull,
         Error::ContextBusy,
         Error::MissingText,
         Error::StorageFull { mib: 1024 },

@@ -54,6 +54,7 @@ fn head(dialect: &dyn Dialect, requests: &[&str]) -> Option<Head> {
         top_p: 1.0,
         reasoning: options.reasoning,
         repeated: options.repeated,
+        grounds: None,
     })
 }
 
@@ -87,6 +88,7 @@ fn all() -> Choice {
         }],
         scored: vec![scored("Let"), scored(" me look.")],
         vectors: Vec::new(),
+        tokens: Vec::new(),
         ending: Ending {
             calls: true,
             ..Finish::Stop.into()

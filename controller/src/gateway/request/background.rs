@@ -95,7 +95,11 @@ pub(super) async fn submit(
         body: String::from_utf8_lossy(&body).into_owned(),
         address: arrival.address,
         class: arrival.urgency.class,
-        head,
+        // Passages must not outlive their documents here.
+        head: Head {
+            grounds: None,
+            ..head
+        },
     };
     let sealed = contexts::seal(
         gateway,

@@ -32,6 +32,7 @@ pub struct Endpoint {
     /// Decides how callers authenticate and how errors look.
     dialect: &'static dyn Dialect,
     operation: Operation,
+    takes_uploads: bool,
     answer: Arc<dyn Fn(Gateway, Taken) -> BoxFuture<'static, Answered> + Send + Sync>,
 }
 
@@ -60,7 +61,16 @@ impl Endpoint {
         Self {
             dialect,
             operation,
+            takes_uploads: false,
             answer: Arc::new(move |gateway, taken| Box::pin(answer(gateway, taken))),
+        }
+    }
+
+    /// Allows bodies as large as an upload.
+    pub fn for_uploads(self) -> Self {
+        Self {
+            takes_uploads: true,
+            ..self
         }
     }
 
@@ -123,7 +133,13 @@ impl Endpoint {
 
         let permit = wait_for_intake(gateway, &caller, arrival).await?;
         let charge = gateway.memory.open(&caller.tenant, &caller.key.id);
-        let body = body::read(&mut body, &gateway.limits, charge).await?;
+        let uploads = self.takes_uploads.then(|| gateway.limits.of_uploads());
+        let body = body::read(
+            &mut body,
+            uploads.as_ref().unwrap_or(&gateway.limits),
+            charge,
+        )
+        .await?;
         if let Proof::Signed(signature) = proof {
             signature.verify(&caller, &gateway.master_key, &head, &body)?;
         }

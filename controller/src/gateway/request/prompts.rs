@@ -78,7 +78,7 @@ pub async fn answer(
         context: None,
         background: false,
         created: turn.ms() / 1000,
-        model: served.deployment,
+        model: served.name().clone(),
         prompt_tokens: 0,
         include_usage: request.options.include_usage,
         event_ids: received.arrival.event_ids,
@@ -86,6 +86,7 @@ pub async fn answer(
         top_p: Sampling::default().top_p,
         reasoning: request.options.reasoning,
         repeated: request.options.repeated.clone(),
+        grounds: None,
     };
     let key = &received.caller.key;
     let memory = gateway.memory.open(&received.caller.tenant, &key.id);

@@ -68,6 +68,7 @@ pub async fn answer(gateway: Gateway, taken: Taken, parse: Parse) -> Result<Resp
         top_p: admitted.sampling.top_p,
         reasoning: Reasoning::default(),
         repeated: Default::default(),
+        grounds: None,
     };
     let mut answer = turn::whole(&gateway, admitted).await?;
     let mut vectors = std::mem::take(&mut answer.choices[0].vectors);

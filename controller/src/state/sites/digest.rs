@@ -50,6 +50,7 @@ impl Bucket {
             Name::Tally(..) => (3, hash()),
             // Ids are random. A whole conversation is in one bucket, so that parents are sent first.
             Name::Exchange(_, context, _) => (4, context.0.seed()),
+            Name::Part(_, item, _) => (5, item.0.seed()),
             Name::Nonce(_) | Name::Text(..) => return None,
         };
         Some(Self((kind * BUCKETS + hash % BUCKETS) as u16))
@@ -161,6 +162,9 @@ impl State {
         }
         for tally in self.tallies(horizon.day..=Day(u32::MAX)) {
             digest.add_row(tally.into(), tally);
+        }
+        for part in self.lasting_parts().filter(|part| part.index == 0) {
+            digest.add(part.into(), part.item.id.0.seed());
         }
         let pending = Feed::ALL
             .into_iter()

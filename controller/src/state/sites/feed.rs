@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 
-use izar_common::id::{ContextId, ProjectId, SiteId, TurnId};
+use izar_common::id::{ContextId, ItemId, ProjectId, SiteId, TurnId};
 use izar_common::wire::{Wire, peer::raw};
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,7 @@ use super::{Lives, PATIENCE_MS, Refusal};
 use crate::state::audit::Event;
 use crate::state::contexts::{Exchange, head_branch_first};
 use crate::state::erasures::{self, Erasure};
+use crate::state::items::Part;
 use crate::state::nonces::Nonce;
 use crate::state::rows::{self, Replicated};
 use crate::state::usage::{Day, Line, Tally};
@@ -35,7 +36,8 @@ pub enum Feed {
     Decisions,
     /// Conversations, usage, nonces, and the audit trail.
     Traffic,
-    /// Texts that could not be read when their exchanges were sent. They are retried until they are readable.
+    /// The parts of items, and texts that could not be read when their exchanges were sent. They are retried
+    /// until they are readable.
     Texts,
 }
 
@@ -50,6 +52,7 @@ pub enum Name {
     Nonce(Nonce),
     Exchange(ProjectId, ContextId, TurnId),
     Text(ProjectId, ContextId, TurnId),
+    Part(ProjectId, ItemId, u16),
 }
 
 /// Positions in a feed, in both directions.
@@ -131,7 +134,7 @@ impl Name {
                 Feed::Decisions
             }
             Self::Tally(..) | Self::Nonce(_) | Self::Exchange(..) => Feed::Traffic,
-            Self::Text(..) => Feed::Texts,
+            Self::Text(..) | Self::Part(..) => Feed::Texts,
         }
     }
 }
@@ -143,6 +146,12 @@ impl From<&Exchange> for Name {
             exchange.link.context,
             exchange.turn,
         )
+    }
+}
+
+impl From<&Part> for Name {
+    fn from(part: &Part) -> Self {
+        Self::Part(part.item.project.clone(), part.item.id, part.index)
     }
 }
 
@@ -174,6 +183,7 @@ impl Shipment {
                 SharedRow::Exchange(exchange, sealed) if sealed.is_empty() => {
                     Some(Name::text(exchange))
                 }
+                SharedRow::Part(part, sealed) if sealed.is_empty() => Some(part.into()),
                 _ => None,
             })
             .collect();

@@ -17,6 +17,7 @@ use super::losses::Loss;
 use super::rights::Rights;
 use crate::state::contexts::{Exchange, head_branch_first};
 use crate::state::erasures::Erasure;
+use crate::state::items::Part;
 use crate::state::nonces::Nonce;
 use crate::state::text::TextId;
 use crate::state::usage::{Day, Tally};
@@ -36,6 +37,8 @@ pub enum SharedRow {
     Nonce(Nonce),
     /// With its sealed text, which is empty if the sender cannot read it.
     Exchange(Exchange, #[serde(with = "raw")] Vec<u8>),
+    /// Likewise.
+    Part(Part, #[serde(with = "raw")] Vec<u8>),
 }
 
 impl SharedRow {
@@ -46,6 +49,7 @@ impl SharedRow {
             Self::Exchange(exchange, sealed) => {
                 FIXED_BYTES + sealed.len().max(exchange.bytes as usize)
             }
+            Self::Part(part, _) => 3 * FIXED_BYTES + part.bytes as usize,
             _ => FIXED_BYTES,
         }
     }
@@ -70,6 +74,7 @@ impl State {
             .chain(sites.losses.values().map(Name::from))
             .chain(self.tallies(Day(0)..=Day(u32::MAX)).map(Name::from))
             .chain(self.nonces.iter().map(Name::Nonce))
+            .chain(self.lasting_parts().map(Name::from))
     }
 
     /// The current value of a shared row, without its text.
@@ -85,6 +90,10 @@ impl State {
             }
             Name::Tally(day, line) => SharedRow::Tally(self.ledger.get(*day, line)?.clone()),
             Name::Nonce(nonce) => SharedRow::Nonce(*nonce),
+            Name::Part(project, id, index) => {
+                let part = self.items.part(project, *id, *index)?.clone();
+                SharedRow::Part(Part { at_ms: 0, ..part }, Vec::new())
+            }
             Name::Exchange(project, id, turn) | Name::Text(project, id, turn) => {
                 let chain = self.contexts.holding(project, id.0)?;
                 let exchange = Exchange {
@@ -114,9 +123,13 @@ impl State {
         } else {
             // A repeated shipment can have texts that the first one lacked.
             for row in &shipment.rows {
-                if let SharedRow::Exchange(exchange, sealed) = row {
-                    self.merge_exchange(step, exchange, sealed);
-                }
+                match row {
+                    SharedRow::Exchange(exchange, sealed) => {
+                        self.merge_exchange(step, exchange, sealed)
+                    }
+                    SharedRow::Part(part, sealed) => self.merge_part(step, part, sealed),
+                    _ => continue,
+                };
             }
         }
         self.copy_trail(step, shipment.lives.from, &shipment.trail)?;
@@ -146,6 +159,9 @@ impl State {
                 SharedRow::Loss(loss) => self.merge_loss(step, loss),
                 SharedRow::Tally(tally) => self.ledger.merge(step, tally),
                 SharedRow::Nonce(nonce) => self.nonces.merge(step, *nonce),
+                SharedRow::Part(part, sealed) => {
+                    self.merge_part(step, part, sealed);
+                }
                 SharedRow::Exchange(exchange, sealed) => {
                     if !self.merge_exchange(step, exchange, sealed)
                         && !Bug::OrphanDropped.is_planted()

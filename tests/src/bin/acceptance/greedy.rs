@@ -208,7 +208,9 @@ fn ask(
                     ours[at].extend(their_end.or(eos.first()));
                     ended += 1;
                 }
-                JobEvent::Embeddings { .. } => anyhow::bail!("a job for text got embeddings"),
+                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
+                    anyhow::bail!("a job for text got something else")
+                }
                 JobEvent::Done { .. } => ended += 1,
                 JobEvent::Failed { reason, .. } | JobEvent::Refused { reason } => {
                     anyhow::bail!("a job failed: {reason}")

@@ -59,6 +59,7 @@ pub const REQUEST: &[Row] = &[
     refused("enable_search", OFF, ""),
     supported("enable_thinking"),
     ignored("extra_key"),
+    supported("file_search"),
     supported("frequency_penalty"),
     refused(
         "function_call",

@@ -122,10 +122,22 @@ impl Writer {
                 whole["logprobs"] = part["logprobs"].clone();
                 let mut ended = with("content_index", 0.into());
                 ended["part"] = part;
-                vec![
+                let annotations = ended["part"]["annotations"]
+                    .as_array()
+                    .into_iter()
+                    .flatten();
+                let added = |(number, annotation): (usize, &Value)| {
+                    let mut data = with("content_index", 0.into());
+                    data["annotation_index"] = number.into();
+                    data["annotation"] = annotation.clone();
+                    ("response.output_text.annotation.added", data)
+                };
+                let mut events: Vec<_> = annotations.enumerate().map(added).collect();
+                events.extend([
                     ("response.output_text.done", whole),
                     ("response.content_part.done", ended),
-                ]
+                ]);
+                events
             }
             Kind::Reasoning => {
                 let (number, text_done, part_done) = match self.output.is_summarized() {
@@ -165,6 +177,15 @@ impl Events for Writer {
     fn begin(&mut self, _: u32, out: &mut BytesMut) {
         self.response("response.created", None, out);
         self.response("response.in_progress", None, out);
+        if let Some(item) = self.output.search() {
+            let (place, data) = (
+                json!({"item_id": item["id"], "output_index": 0}),
+                json!({"output_index": 0, "item": item}),
+            );
+            self.event(None, "response.output_item.added", &data, out);
+            self.event(None, "response.file_search_call.completed", &place, out);
+            self.event(None, "response.output_item.done", &data, out);
+        }
     }
 
     fn text(&mut self, _: u32, id: Option<&Cursor>, piece: Piece<'_>, out: &mut BytesMut) {

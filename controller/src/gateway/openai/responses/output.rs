@@ -11,6 +11,7 @@ use crate::gateway::dialect::Progress;
 use crate::gateway::dialect::{self, Ending, Head, Reasoning};
 use crate::gateway::generation::{Piece, Scored};
 use crate::gateway::openai::logprobs;
+use crate::gateway::openai::stores::search;
 use crate::state::background::Stop;
 
 /// A response that grows.
@@ -98,9 +99,21 @@ impl Output {
         }
     }
 
-    /// The last item with its index.
+    /// The last item of the model, with its index.
     pub fn last(&self) -> Option<(usize, &Item)> {
-        self.items.iter().enumerate().next_back()
+        let before = usize::from(self.head.grounds.is_some());
+        self.items
+            .last()
+            .map(|item| (before + self.items.len() - 1, item))
+    }
+
+    /// The item of the search, which comes before all others.
+    pub fn search(&self) -> Option<Value> {
+        let grounds = self.head.grounds.as_ref()?;
+        Some(json!({
+            "id": format!("fs_{:032x}", self.head.turn.0), "type": "file_search_call", "status": "completed",
+            "queries": [grounds.query], "results": search::numbered(&grounds.sources),
+        }))
     }
 
     /// Whether the client reads the thinking as a summary.
@@ -149,11 +162,15 @@ impl Output {
     /// The only part of a message or of thinking: complete, or empty.
     pub fn part(&self, item: &Item, complete: bool) -> Value {
         let text = if complete { item.text.as_str() } else { "" };
+        let grounds = self.head.grounds.as_ref().filter(|_| complete);
+        let sources = grounds.map_or(&[][..], |grounds| &grounds.sources);
         match (item.kind, self.is_summarized()) {
             (Kind::Reasoning, true) => json!({"type": "summary_text", "text": text}),
             (Kind::Reasoning, false) => json!({"type": "reasoning_text", "text": text}),
-            _ => json!({"type": "output_text", "text": text, "annotations": [],
-                "logprobs": if complete { logprobs::tokens(&item.scored) } else { json!([]) }}),
+            _ => {
+                json!({"type": "output_text", "text": text, "annotations": search::annotations(text, sources),
+                "logprobs": if complete { logprobs::tokens(&item.scored) } else { json!([]) }})
+            }
         }
     }
 
@@ -189,7 +206,12 @@ impl Output {
             }
             Some(_) => ("completed", Value::Null),
         };
-        let items = self.items.iter().map(|item| self.item(item, true));
+        let search = self
+            .search()
+            .filter(|_| ending.is_some() || !self.items.is_empty());
+        let items = search
+            .into_iter()
+            .chain(self.items.iter().map(|item| self.item(item, true)));
         let head = &self.head;
         json!({
             "id": super::id(head.turn),

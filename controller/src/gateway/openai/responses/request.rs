@@ -14,9 +14,10 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use crate::gateway::content::Content;
-use crate::gateway::dialect::{self, Options, Prompt, Request, within};
+use crate::gateway::dialect::{self, Options, Prompt, Request, Retrieval, within};
 use crate::gateway::error::Error;
 use crate::gateway::openai::parameters::share;
+use crate::gateway::openai::stores::search::{FileSearch, Ranking};
 use crate::gateway::openai::thinking;
 use crate::gateway::schema;
 use crate::gateway::tools::Tools;
@@ -24,6 +25,8 @@ use crate::gateway::transcript::{Transcript, UnknownCall};
 
 /// In `include`: the client wants log-probabilities.
 const LOGPROBS: &str = "message.output_text.logprobs";
+/// The type of the tool that searches knowledge bases.
+const FILE_SEARCH: &str = "file_search";
 /// The most pairs in `metadata`, as in OpenAI's API.
 const METADATA: usize = 16;
 
@@ -122,6 +125,15 @@ struct ToolIn {
     description: Option<String>,
     parameters: Option<Box<RawValue>>,
     strict: Option<bool>,
+    // For `file_search`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    vector_store_ids: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_num_results: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    filters: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ranking_options: Option<Ranking>,
 }
 
 /// `auto`, `none` or `required`, or an object that names tools.
@@ -269,6 +281,7 @@ impl Body {
                 .push(thinking::effort("reasoning.effort", effort)?);
         }
         let text = self.read_text(&mut options)?;
+        options.retrieval = self.read_retrieval()?;
         let chosen = choose(self.read_tools()?, self.tool_choice.take())?;
         options.tool_choice = chosen.choice;
         self.read_storage(&mut options)?;
@@ -460,15 +473,49 @@ impl Body {
         Ok(metadata)
     }
 
+    /// Reads the tool `file_search`. It always runs before the model, which satisfies any `tool_choice`
+    /// that asks for it.
+    fn read_retrieval(&mut self) -> Result<Option<Retrieval>, Error> {
+        let is_search = |tool: &&ToolIn| tool.r#type.as_deref() == Some(FILE_SEARCH);
+        let mut tools = self.tools.iter().flatten().filter(is_search);
+        let Some(tool) = tools.next() else {
+            return Ok(None);
+        };
+        if tools.next().is_some() {
+            return Err(Error::invalid(
+                "tools",
+                "`tools` can have only one `file_search`",
+            ));
+        }
+        let search = FileSearch {
+            vector_store_ids: tool.vector_store_ids.clone().unwrap_or_default(),
+            max_num_results: tool.max_num_results,
+            filters: tool.filters.clone(),
+            ranking_options: tool.ranking_options.clone(),
+        };
+        match &self.tool_choice {
+            Some(Choice::Word(word)) if word == "none" => return Ok(None),
+            Some(Choice::Word(word)) if word == "required" => self.tool_choice = None,
+            Some(Choice::Tools(chosen)) if chosen.r#type.as_deref() == Some(FILE_SEARCH) => {
+                self.tool_choice = None
+            }
+            _ => {}
+        }
+        search.read().map(Some)
+    }
+
     fn read_tools(&self) -> Result<Tools, Error> {
         let mut tools = Tools::default();
         for (i, tool) in self.tools.iter().flatten().enumerate() {
             let at = |field: &str| format!("tools[{i}].{field}");
             match tool.r#type.as_deref() {
                 Some("function") => {}
+                Some(FILE_SEARCH) => continue,
                 Some(kind) => {
-                    let detail =
-                        format!("it is `{}`, and only `function` is supported", short(kind));
+                    let detail = format!(
+                        "it is `{}`, and only `function` and `file_search` are supported",
+                        short(kind)
+                    );
                     return Err(Error::unsupported(&at("type"), &detail));
                 }
                 None => return Err(Error::required(&at("type"))),
@@ -616,6 +663,8 @@ fn add(transcript: &mut Transcript, item: Item, path: &str) -> Result<(), Error>
                 .ok_or_else(|| Error::required(&at("content")))?;
             transcript.say(role, &text(content, &at("content"))?);
         }
+        // Agents send back all output. The passages were only for that question.
+        Some("file_search_call") => {}
         Some("reasoning") => {
             let content = item.content.map(|content| text(content, &at("content")));
             let thought = match content.transpose()?.filter(|text| !text.is_empty()) {

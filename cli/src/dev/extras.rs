@@ -1,5 +1,5 @@
-//! The encoders that `izar dev` serves beside the first model: all-MiniLM-L6-v2 for embeddings, and
-//! ms-marco-MiniLM-L6-v2 for rankings. Each has 22 million parameters and is licensed under Apache-2.0.
+//! The models that `izar dev` serves beside the first one: all-MiniLM-L6-v2 for embeddings,
+//! ms-marco-MiniLM-L6-v2 for rankings, and on request Whisper base. All are licensed under Apache-2.0.
 //!
 //! They are fetched and deployed once chats are answered, and nothing depends on them. So a failure
 //! is one line of text.
@@ -12,6 +12,10 @@ use super::bring_up::wait_for_replicas;
 use super::layout::Layout;
 use super::package::{Package, Source};
 use crate::admin::{Admin, IMPORT_TIMEOUT};
+
+/// Models, each with its purpose.
+pub const ENCODERS: [(&Package, &str); 2] = [(&EMBEDDER, "embeddings"), (&RERANKER, "rankings")];
+pub const SPEECH: [(&Package, &str); 1] = [(&WHISPER, "transcriptions")];
 
 const EMBEDDER: Package = Package {
     name: "all-minilm-l6-v2",
@@ -50,9 +54,26 @@ const RERANKER: Package = Package {
     sha256: "821d1aa69520101d6e0737f78a042ae25b19e5cb9160701909d10434f4aeb0ae",
 };
 
+const WHISPER: Package = Package {
+    name: "whisper-base",
+    source: Source::Hub {
+        repository: "openai/whisper-base",
+        files: &[
+            "config.json",
+            "generation_config.json",
+            "model.safetensors",
+            "tokenizer.json",
+        ],
+    },
+    bytes: 292_890_000,
+    kept_as: "whisper-base",
+    weights: Some("model.safetensors"),
+    sha256: "07cadb9f25677c8d50df603e66a98fbd842cce45047139baeb16e6219a1e807b",
+};
+
 /// Serves the models, and prints one line for each when it is ready or cannot be served.
-pub async fn serve(layout: &Layout) {
-    for (package, purpose) in [(&EMBEDDER, "embeddings"), (&RERANKER, "rankings")] {
+pub async fn serve(layout: &Layout, models: &[(&Package, &str)]) {
+    for (package, purpose) in models {
         match deploy(layout, package).await {
             Ok(()) => println!("{} is ready, for {purpose}.", package.name),
             Err(error) => eprintln!("izar dev: there is no model for {purpose}: {error:#}"),

@@ -1,0 +1,163 @@
+//! The thread that computes the steps of training. It starts with the first one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::time::Duration;
+
+use izar_common::chat::JobEvent;
+use izar_common::tune::Step;
+
+use crate::engine::executor::guarded;
+use crate::model::LAYERS;
+use crate::model::adapter::Base;
+use crate::model::training::{Network, Run};
+use crate::ops::gradients::Pause;
+use crate::split;
+
+/// How long the frozen weights stay in memory without a step.
+const KEPT: Duration = Duration::from_secs(60);
+
+/// How often a paused step checks whether it may go on.
+const LOOK: Duration = Duration::from_millis(10);
+
+/// The run after a step, with the loss; or the event that ends the job.
+pub type Outcome = Result<(Run, f32), JobEvent>;
+
+/// A step, with the flag that aborts it.
+type Work = (Base, Run, Step, Arc<AtomicBool>);
+
+/// A handle to the thread, which takes one step at a time.
+pub struct Trainer {
+    model: split::Load,
+    wake: Arc<dyn Fn() + Send + Sync>,
+    is_paused: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
+    channels: Option<(SyncSender<Work>, Receiver<Outcome>)>,
+}
+
+impl Trainer {
+    pub fn new(model: split::Load, wake: Arc<dyn Fn() + Send + Sync>) -> Self {
+        Self {
+            model,
+            wake,
+            is_paused: Arc::default(),
+            stop: Arc::default(),
+            channels: None,
+        }
+    }
+
+    pub fn submit(&mut self, base: Base, run: Run, step: Step) {
+        self.stop.store(false, Relaxed);
+        let (steps, _) = self.channels.get_or_insert_with(|| {
+            let ((steps, submitted), (say, outcomes)) = (sync_channel(1), sync_channel(1));
+            let (model, wake, is_paused) = (
+                self.model.clone(),
+                self.wake.clone(),
+                self.is_paused.clone(),
+            );
+            let pause: Pause = Arc::new(move || {
+                while is_paused.load(Relaxed) {
+                    std::thread::sleep(LOOK);
+                }
+                LAYERS.fetch_add(1, Relaxed);
+            });
+            let say = move |outcome| {
+                // If the planner has ended, nobody needs the outcome.
+                let _ = say.send(outcome);
+                wake();
+            };
+            std::thread::Builder::new()
+                .name("trainer".into())
+                .spawn(move || work(&model, &pause, &submitted, say))
+                .expect("a thread can be started");
+            (steps, outcomes)
+        });
+        steps
+            .send((base, run, step, self.stop.clone()))
+            .expect("the thread catches every panic");
+    }
+
+    /// Gives up the current step, and with it its run.
+    pub fn abort(&self) {
+        self.stop.store(true, Relaxed);
+    }
+
+    pub fn poll(&self) -> Option<Outcome> {
+        self.channels.as_ref()?.1.try_recv().ok()
+    }
+
+    pub fn pause(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Relaxed);
+    }
+}
+
+fn work(model: &split::Load, pause: &Pause, steps: &Receiver<Work>, say: impl Fn(Outcome)) {
+    let mut network = None;
+    loop {
+        match steps.recv_timeout(KEPT) {
+            Ok(work) => {
+                let outcome = guarded(|| train(model, pause, &mut network, work));
+                say(outcome.unwrap_or_else(|panic| {
+                    Err(failed(format!("training panicked: {panic}"), false))
+                }));
+            }
+            Err(RecvTimeoutError::Timeout) => network = None,
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+fn train(
+    model: &split::Load,
+    pause: &Pause,
+    network: &mut Option<Network>,
+    (base, mut run, step, stop): Work,
+) -> Outcome {
+    let longest = step
+        .examples
+        .iter()
+        .map(|example| example.tokens.len())
+        .max();
+    let (weights, activations) = Network::memory(&base, longest.unwrap_or(0));
+    let gradients = Run::bytes(&base, step.rank as usize) as u64;
+    let needed = activations + gradients + if network.is_some() { 0 } else { weights };
+    if let Some(free) = free_memory().filter(|free| *free < needed) {
+        let reason = format!(
+            "training needs {} MiB of memory, but the agent has {} MiB free",
+            needed >> 20,
+            free >> 20
+        );
+        return Err(failed(reason, true));
+    }
+    let network = match network {
+        Some(network) => network,
+        None => {
+            let loaded = model
+                .source()
+                .and_then(|source| Network::load(base, &source, pause));
+            network.insert(
+                loaded.map_err(|error| failed(format!("{:#}", anyhow::Error::new(error)), true))?,
+            )
+        }
+    };
+
+    let computed = network.gradient(&run.adapter, &step.examples, &stop);
+    let (loss, gradient) =
+        computed.ok_or_else(|| failed("the step was cancelled".to_owned(), false))?;
+    let is_finite = run.update(&gradient, step.number, step.learning_rate);
+    Ok((run, if is_finite { loss } else { f32::NAN }))
+}
+
+/// The memory that can be used without swapping, in bytes.
+fn free_memory() -> Option<u64> {
+    let info = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let line = info
+        .lines()
+        .find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    Some(line.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
+}
+
+fn failed(reason: String, retryable: bool) -> JobEvent {
+    JobEvent::Failed { reason, retryable }
+}

@@ -1,0 +1,248 @@
+//! Causal grouped-query attention with rotary positions, for training.
+//!
+//! The backward pass computes the scores again, a few rows at a time, so memory grows only linearly with
+//! the length of a sequence. Source of the derivatives: Dao et al. 2022, "FlashAttention", appendix B.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use burn::tensor::Tensor;
+
+use super::{node, softmax};
+use crate::ops::Grouped;
+use crate::ops::cpu::isa::Isa;
+use crate::ops::cpu::small::{View, add_product};
+use crate::ops::cpu::{pool, rows};
+use crate::ops::host::add_scaled;
+
+/// Queries whose scores are in memory at once.
+const QUERIES: usize = 16;
+
+/// The sequences whose rows follow each other in a pass.
+pub struct Sequences {
+    rows: Vec<Range<usize>>,
+    /// `[positions, dim / 2]`.
+    cos: Vec<f32>,
+    sin: Vec<f32>,
+}
+
+/// One query head of one sequence, with its keys and values. All are `[rows, dim]`.
+struct Head<'a> {
+    isa: Isa,
+    shape: Grouped,
+    /// Rotated and scaled.
+    queries: Vec<f32>,
+    /// Rotated.
+    keys: Vec<f32>,
+    values: View<'a>,
+}
+
+impl Sequences {
+    /// For `frequencies` and `magnitude`, see [`crate::ops::Ops::plan`].
+    pub fn new(rows: Vec<Range<usize>>, frequencies: &[f32], magnitude: f32) -> Self {
+        let longest = rows.iter().map(Range::len).max().unwrap_or(0);
+        let angles = (0..longest).flat_map(|at| frequencies.iter().map(move |f| at as f32 * f));
+        let (cos, sin) = angles
+            .map(|a| (a.cos() * magnitude, a.sin() * magnitude))
+            .unzip();
+        Self { rows, cos, sin }
+    }
+
+    /// Rotates each row of `x`, `[rows, dim]`, by its position. `direction` is 1, or -1 for a gradient.
+    fn rotate(&self, isa: Isa, x: &mut [f32], dim: usize, direction: f32) {
+        let angles = self
+            .cos
+            .chunks_exact(dim / 2)
+            .zip(self.sin.chunks_exact(dim / 2));
+        let mut signed = vec![0.0; dim / 2];
+        crate::ops::cpu::with_instructions(
+            isa,
+            #[inline(always)]
+            || {
+                for (row, (cos, sin)) in x.chunks_exact_mut(dim).zip(angles) {
+                    signed
+                        .iter_mut()
+                        .zip(sin)
+                        .for_each(|(to, sin)| *to = direction * sin);
+                    rows::rotate(row, cos, &signed, false);
+                }
+            },
+        );
+    }
+
+    /// Runs `one` for every head of every sequence, on all threads.
+    fn each_head<T: Send + Default>(
+        &self,
+        heads: usize,
+        one: impl Fn(Range<usize>, usize) -> T + Sync,
+    ) -> Vec<(Range<usize>, usize, T)> {
+        let of_sequence = |rows: &Range<usize>| {
+            let rows = rows.clone();
+            (0..heads).map(move |head| (rows.clone(), head, T::default()))
+        };
+        let mut tasks: Vec<_> = self.rows.iter().flat_map(of_sequence).collect();
+        pool::each(&mut tasks, |_, (rows, head, result)| {
+            *result = one(rows.clone(), *head)
+        });
+        tasks
+    }
+}
+
+/// `qkv` is `[rows, (heads + 2 * kv_heads) * dim]`. Returns `[rows, heads * dim]`.
+pub fn attend(isa: Isa, shape: Grouped, qkv: Tensor<2>, sequences: &Arc<Sequences>) -> Tensor<2> {
+    let (inputs, dim, saved) = (qkv.dims()[1], shape.dim, sequences.clone());
+    let outputs = shape.heads * dim;
+    let forward = |[qkv]: [&[f32]; 1]| {
+        let mut out = vec![0.0; qkv.len() / inputs * outputs];
+        let heads = sequences.each_head(shape.heads, |rows, head| {
+            Head::new(
+                isa,
+                shape,
+                View::new(qkv, inputs).rows(rows),
+                head,
+                sequences,
+            )
+            .mix()
+        });
+        for (rows, head, mixed) in heads {
+            scatter(
+                &mixed,
+                dim,
+                &mut out[rows.start * outputs + head * dim..],
+                outputs,
+            );
+        }
+        out
+    };
+    node([qkv], outputs, forward, move |[qkv], outer| {
+        let heads = saved.each_head(shape.heads, |rows, head| {
+            let outer = View::new(outer, outputs).rows(rows.clone());
+            let own = Head::new(isa, shape, View::new(qkv, inputs).rows(rows), head, &saved);
+            let mut gradients = own.derive(outer.columns(head * dim..(head + 1) * dim));
+            for rotated in &mut gradients[..2] {
+                saved.rotate(isa, rotated, dim, -1.0);
+            }
+            gradients
+        });
+        let mut inner = vec![0.0; qkv.len()];
+        for (rows, head, gradients) in heads {
+            for (gradient, column) in gradients.iter().zip(columns(shape, head)) {
+                scatter(
+                    gradient,
+                    dim,
+                    &mut inner[rows.start * inputs + column..],
+                    inputs,
+                );
+            }
+        }
+        [inner]
+    })
+}
+
+/// Where the query, the key and the value of a head begin in a row.
+fn columns(shape: Grouped, head: usize) -> [usize; 3] {
+    let key = shape.heads + head / (shape.heads / shape.kv_heads);
+    [head, key, key + shape.kv_heads].map(|at| at * shape.dim)
+}
+
+/// Adds rows of `dim` numbers to rows that are `stride` apart.
+fn scatter(rows: &[f32], dim: usize, to: &mut [f32], stride: usize) {
+    for (row, to) in rows.chunks_exact(dim).zip(to.chunks_mut(stride)) {
+        add_scaled(to, 1.0, row);
+    }
+}
+
+impl<'a> Head<'a> {
+    fn new(isa: Isa, shape: Grouped, qkv: View<'a>, head: usize, sequences: &Sequences) -> Self {
+        let [queries, keys, values] =
+            columns(shape, head).map(|at| qkv.columns(at..at + shape.dim));
+        let [mut queries, keys] = [queries, keys].map(|part| {
+            let mut part = part.to_vec();
+            sequences.rotate(isa, &mut part, shape.dim, 1.0);
+            part
+        });
+        queries.iter_mut().for_each(|q| *q *= shape.scale);
+        Self {
+            isa,
+            shape,
+            queries,
+            keys,
+            values,
+        }
+    }
+
+    fn mix(&self) -> Vec<f32> {
+        let (dim, mut out) = (self.shape.dim, vec![0.0; self.queries.len()]);
+        self.each_block(|rows, weights| {
+            let (weights, values) = (View::new(weights, rows.end), self.values.rows(0..rows.end));
+            add_product(self.isa, weights, values, &mut out[rows.start * dim..], dim);
+        });
+        out
+    }
+
+    /// Returns the gradients of the rotated queries, of the rotated keys, and of the values.
+    fn derive(&self, outer: View<'_>) -> [Vec<f32>; 3] {
+        let (isa, dim) = (self.isa, self.shape.dim);
+        let [mut of_queries, mut of_keys, mut of_values] =
+            [(); 3].map(|()| vec![0.0; self.keys.len()]);
+        let values = self.values.transposed().to_vec();
+        let values = View::new(&values, self.keys.len() / dim);
+        self.each_block(|rows, weights| {
+            let (seen, outer) = (rows.end, outer.rows(rows.clone()));
+            add_product(
+                isa,
+                View::new(weights, seen).transposed(),
+                outer,
+                &mut of_values,
+                dim,
+            );
+
+            let mut of_scores = vec![0.0; weights.len()];
+            add_product(isa, outer, values.columns(0..seen), &mut of_scores, seen);
+            for (row, weights) in of_scores
+                .chunks_exact_mut(seen)
+                .zip(weights.chunks_exact(seen))
+            {
+                let mean: f32 = row.iter().zip(weights).map(|(d, p)| d * p).sum();
+                row.iter_mut()
+                    .zip(weights)
+                    .for_each(|(d, p)| *d = p * (*d - mean));
+            }
+            let (of_scores, keys) = (View::new(&of_scores, seen), View::new(&self.keys, dim));
+            add_product(
+                isa,
+                of_scores,
+                keys.rows(0..seen),
+                &mut of_queries[rows.start * dim..],
+                dim,
+            );
+            let queries = View::new(&self.queries, dim).rows(rows);
+            add_product(isa, of_scores.transposed(), queries, &mut of_keys, dim);
+        });
+        of_queries.iter_mut().for_each(|d| *d *= self.shape.scale);
+        [of_queries, of_keys, of_values]
+    }
+
+    /// Shows the weights of a few rows at a time, `[rows, rows.end]`.
+    fn each_block(&self, mut show: impl FnMut(Range<usize>, &[f32])) {
+        let (dim, length) = (self.shape.dim, self.keys.len() / self.shape.dim);
+        let keys = View::new(&self.keys, dim).transposed().to_vec();
+        for first in (0..length).step_by(QUERIES) {
+            let seen = length.min(first + QUERIES);
+            let mut scores = vec![0.0; (seen - first) * seen];
+            let queries = View::new(&self.queries, dim).rows(first..seen);
+            add_product(
+                self.isa,
+                queries,
+                View::new(&keys, length).columns(0..seen),
+                &mut scores,
+                seen,
+            );
+            for (position, row) in (first..).zip(scores.chunks_exact_mut(seen)) {
+                softmax(self.isa, &mut row[..=position]);
+                row[position + 1..].fill(0.0);
+            }
+            show(first..seen, &scores);
+        }
+    }
+}

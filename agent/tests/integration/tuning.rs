@@ -1,0 +1,172 @@
+//! Adapters: training gives the losses of PEFT, and serving keeps the numerics contract.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use izar_agent::model::adapter::{Base, Lora};
+use izar_agent::model::training::{Network, Run};
+use izar_agent::model::weights::Source;
+use izar_agent::model::{self, Batch, CausalLm, Options, Wants};
+use izar_agent::ops::Format;
+use izar_agent::ops::gradients::Pause;
+use izar_common::tune::Example;
+
+#[derive(serde::Deserialize)]
+struct Golden {
+    rank: usize,
+    learning_rate: f32,
+    examples: Vec<Example>,
+    /// Before each step, by checkpoint.
+    losses: BTreeMap<String, Vec<f32>>,
+}
+
+fn path(name: &str) -> PathBuf {
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden")).join(name)
+}
+
+fn golden() -> Golden {
+    serde_json::from_slice(&std::fs::read(path("lora/losses.json")).unwrap()).unwrap()
+}
+
+fn base(name: &str) -> Base {
+    Base::of(&Source::open(&path(name)).unwrap()).unwrap()
+}
+
+fn network(name: &str) -> Network {
+    let pause: Pause = Arc::new(|| ());
+    Network::load(base(name), &Source::open(&path(name)).unwrap(), &pause).unwrap()
+}
+
+/// Takes steps, and returns the loss before each.
+fn train(network: &Network, run: &mut Run, steps: std::ops::RangeInclusive<u32>) -> Vec<f32> {
+    let golden = golden();
+    let step = |number| {
+        let (loss, gradient) = network
+            .gradient(&run.adapter, &golden.examples, &false.into())
+            .unwrap();
+        assert!(run.update(&gradient, number, golden.learning_rate));
+        loss
+    };
+    steps.map(step).collect()
+}
+
+fn served(name: &str, format: Format) -> Box<dyn CausalLm> {
+    let source = Source::open(&path(name)).unwrap();
+    let options = Options {
+        format,
+        cache_bytes: 16 << 20,
+        ..Options::default()
+    };
+    model::build(&source.config().unwrap(), &source, &options)
+        .unwrap()
+        .model
+}
+
+/// The logits of sequences in one batch, each with its adapter.
+fn logits(
+    model: &mut dyn CausalLm,
+    wants: Wants,
+    sequences: &[(&Example, Option<&Lora>)],
+) -> Vec<Vec<f32>> {
+    let mut batch = Batch::default();
+    for (first, (example, adapter)) in (0..).step_by(3).zip(sequences) {
+        batch.push(0, &example.tokens, wants, &[first, first + 1, first + 2]);
+        batch.chunks.last_mut().unwrap().adapter = adapter.cloned();
+    }
+    model.forward(&batch).rows().map(<[f32]>::to_vec).collect()
+}
+
+#[test]
+fn training_and_then_serving_give_the_losses_of_peft() {
+    let golden = golden();
+    for (name, expected) in &golden.losses {
+        let mut run = Run::new(&base(name), golden.rank);
+        let mut losses = train(&network(name), &mut run, 1..=4);
+
+        // The last loss comes from the decoder that answers requests.
+        let (adapter, mut model) = (
+            Lora::new(&base(name), &run.adapter).unwrap(),
+            served(name, Format::F32),
+        );
+        let mut each = Vec::new();
+        for example in &golden.examples {
+            let rows = logits(model.as_mut(), Wants::All, &[(example, Some(&adapter))]);
+            for (row, next) in rows
+                .iter()
+                .zip(&example.tokens[1..])
+                .skip(example.prompt as usize - 1)
+            {
+                each.push(row.iter().map(|x| x.exp()).sum::<f32>().ln() - row[*next as usize]);
+            }
+        }
+        losses.push(each.iter().sum::<f32>() / each.len() as f32);
+
+        assert!(expected[4] < expected[0] - 0.5, "the steps matter");
+        let is_close = losses
+            .iter()
+            .zip(expected)
+            .all(|(ours, theirs)| (ours - theirs).abs() < 0.01);
+        assert!(is_close, "{name}: {losses:?}, but PEFT has {expected:?}");
+    }
+}
+
+#[test]
+fn a_run_that_continues_from_a_checkpoint_ends_with_the_same_bits() {
+    let (network, mut run) = (network("llama"), Run::new(&base("llama"), 4));
+    train(&network, &mut run, 1..=2);
+    let mut resumed = Run::from_checkpoint(&base("llama"), &run.to_checkpoint()).unwrap();
+    train(&network, &mut run, 3..=4);
+    train(&network, &mut resumed, 3..=4);
+    assert!(run == resumed);
+}
+
+#[test]
+fn a_sequence_has_the_same_logits_whatever_adapters_share_its_batch() {
+    let (network, mut run, examples) = (
+        network("qwen3"),
+        Run::new(&base("qwen3"), 4),
+        golden().examples,
+    );
+    let [first, second] = [1, 2].map(|step| {
+        train(&network, &mut run, step..=step);
+        Lora::new(&base("qwen3"), &run.adapter).unwrap()
+    });
+    let all = [
+        (&examples[0], Some(&first)),
+        (&examples[0], None),
+        (&examples[1], Some(&second)),
+        (&examples[2], Some(&second)),
+    ];
+    let mut model = served("qwen3", Format::Int4);
+    for wants in [Wants::All, Wants::Last] {
+        let alone: Vec<_> = all
+            .iter()
+            .map(|one| logits(model.as_mut(), wants, &[*one]))
+            .collect();
+        assert!(alone[0] != alone[1], "the adapter matters");
+        assert!(logits(model.as_mut(), wants, &all) == alone.concat());
+    }
+}
+
+#[test]
+fn an_adapter_for_another_model_is_refused() {
+    let mut adapter = Run::new(&base("llama"), 2).adapter;
+    let refusal = Lora::new(&base("qwen3"), &adapter).unwrap_err();
+    assert!(refusal.contains("another base model"), "{refusal}");
+    // One from another program does not say what it was trained for.
+    adapter.base = None;
+    assert!(
+        Lora::new(&base("qwen3"), &adapter)
+            .unwrap_err()
+            .contains("has the shape")
+    );
+
+    let experts = Base::of(&Source::open(&path("deepseek-v3")).unwrap());
+    assert!(
+        experts
+            .unwrap_err()
+            .to_string()
+            .contains("dense Llama and Qwen")
+    );
+}

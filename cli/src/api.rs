@@ -1,0 +1,184 @@
+//! A client of the API for applications, for the commands that act as a project: `izar knowledge` and
+//! `izar tune`. They use an API key, so that administrators need no access to a tenant's records.
+
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::Method;
+use serde_json::Value;
+
+use crate::chat::{Access, error_text};
+use crate::http::Endpoint;
+
+pub struct Api {
+    endpoints: Vec<Endpoint>,
+    key: String,
+}
+
+/// The server has answered with an error.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct Refused {
+    pub status: u16,
+    text: String,
+}
+
+impl Api {
+    pub fn new(access: &Access) -> anyhow::Result<Self> {
+        let (endpoints, key) = access.resolve()?;
+        Ok(Self { endpoints, key })
+    }
+
+    pub async fn get(&self, path: &str) -> anyhow::Result<Value> {
+        parse(&self.download(path).await?)
+    }
+
+    pub async fn download(&self, path: &str) -> anyhow::Result<Bytes> {
+        self.send(Method::GET, path, JSON, Vec::new()).await
+    }
+
+    pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
+        parse(
+            &self
+                .send(Method::POST, path, JSON, body.to_string().into())
+                .await?,
+        )
+    }
+
+    pub async fn delete(&self, path: &str) -> anyhow::Result<Value> {
+        parse(&self.send(Method::DELETE, path, JSON, Vec::new()).await?)
+    }
+
+    /// Reads all pages of a list.
+    pub async fn list(&self, path: &str) -> anyhow::Result<Vec<Value>> {
+        let (mut all, mut after) = (Vec::new(), String::new());
+        loop {
+            let page = self.get(&format!("{path}?limit=1000{after}")).await?;
+            all.extend(page["data"].as_array().into_iter().flatten().cloned());
+            if page["has_more"] != true {
+                return Ok(all);
+            }
+            after = format!("&after={}", text(&page["last_id"]));
+        }
+    }
+
+    /// Uploads a file from the disk, and returns its id.
+    pub async fn upload(&self, file: &Path, purpose: &str) -> anyhow::Result<String> {
+        let content = std::fs::read(file).context("read the file")?;
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        let uploaded = self
+            .form("/v1/files", &[("purpose", purpose)], &name, &content)
+            .await?;
+        Ok(text(&uploaded["id"]))
+    }
+
+    /// Posts fields and a file as `multipart/form-data`.
+    pub async fn form(
+        &self,
+        path: &str,
+        fields: &[(&str, &str)],
+        name: &str,
+        file: &[u8],
+    ) -> anyhow::Result<Value> {
+        let boundary = format!("{:032x}", rand::random::<u128>());
+        let part = |field: &str| {
+            format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{field}\"")
+        };
+        let mut head: String = fields
+            .iter()
+            .map(|(field, value)| format!("{}\r\n\r\n{value}\r\n", part(field)))
+            .collect();
+        head += &format!(
+            "{}; filename=\"{}\"\r\n\r\n",
+            part("file"),
+            name.replace(['"', '\\', '\r', '\n'], "_")
+        );
+        let body = [
+            head.as_bytes(),
+            file,
+            format!("\r\n--{boundary}--\r\n").as_bytes(),
+        ]
+        .concat();
+        parse(
+            &self
+                .send(
+                    Method::POST,
+                    path,
+                    &format!("multipart/form-data; boundary={boundary}"),
+                    body,
+                )
+                .await?,
+        )
+    }
+
+    /// Uses the first endpoint that accepts a connection.
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        kind: &str,
+        body: Vec<u8>,
+    ) -> anyhow::Result<Bytes> {
+        let (last, others) = self.endpoints.split_last().expect("there is an endpoint");
+        let mut chosen = last;
+        for endpoint in others {
+            if endpoint.connect().await.is_ok() {
+                chosen = endpoint;
+                break;
+            }
+        }
+        let response = chosen
+            .send_as(
+                &[("content-type", kind)],
+                method,
+                path,
+                Some(&self.key),
+                body,
+            )
+            .await?;
+        let status = response.status().as_u16();
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .context("read the answer")?
+            .to_bytes();
+        if status >= 300 {
+            bail!(Refused {
+                status,
+                text: error_text(status, &body)
+            });
+        }
+        Ok(body)
+    }
+}
+
+const JSON: &str = "application/json";
+
+fn parse(body: &[u8]) -> anyhow::Result<Value> {
+    serde_json::from_slice(body).context("parse the answer")
+}
+
+/// A value as a person reads it: a string without quotes, and a dash for nothing.
+pub fn text(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Null => "-".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+/// A table of objects. Each column has a header and a JSON pointer.
+pub fn table(objects: &[Value], columns: &[(&str, &str)]) -> String {
+    let cell = |object: &Value, pointer| text(object.pointer(pointer).unwrap_or(&Value::Null));
+    let row = |object| {
+        columns
+            .iter()
+            .map(|(_, pointer)| cell(object, pointer))
+            .collect()
+    };
+    let headers: Vec<&str> = columns.iter().map(|(header, _)| *header).collect();
+    crate::show::table(&headers, &objects.iter().map(row).collect::<Vec<_>>())
+}

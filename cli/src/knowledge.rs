@@ -1,0 +1,385 @@
+//! `izar knowledge`: the knowledge bases of the project that an API key belongs to.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+use serde_json::{Map, Value, json};
+
+use crate::api::{Api, table, text};
+use crate::chat::Access;
+use crate::show;
+
+/// How often to ask whether a file is indexed.
+const LOOK: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    access: Access,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a knowledge base
+    Create {
+        name: String,
+        /// Embedding model [default: the first one]
+        #[arg(long)]
+        model: Option<String>,
+        /// Text that the model expects before a query, such as "query: " for E5
+        #[arg(long)]
+        query_prefix: Option<String>,
+        /// Text that the model expects before a passage
+        #[arg(long)]
+        passage_prefix: Option<String>,
+    },
+    /// List the knowledge bases, or the documents in one
+    List { name: Option<String> },
+    /// Add documents (.txt, .md, .html, .pdf, .docx), and wait until they can be found
+    Add {
+        name: String,
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        /// Attribute of these documents, such as patient=4711; can be repeated
+        #[arg(long = "set", value_name = "KEY=VALUE", value_parser = pair)]
+        attributes: Vec<(String, String)>,
+    },
+    /// Show the passages that fit a query best
+    Search {
+        name: String,
+        query: String,
+        /// Number of passages
+        #[arg(long, default_value_t = 5)]
+        limit: u32,
+        #[command(flatten)]
+        only: Only,
+    },
+    /// Have a model answer from the documents, and show its sources
+    Ask {
+        name: String,
+        question: String,
+        /// Model that answers [default: the first one]
+        #[arg(long)]
+        model: Option<String>,
+        #[command(flatten)]
+        only: Only,
+    },
+    /// Erase documents and their files for good, in every knowledge base and in backups
+    #[command(group = clap::ArgGroup::new("which").required(true).args(["files", "conditions", "all"]))]
+    Remove {
+        name: String,
+        /// Names or ids of files
+        files: Vec<String>,
+        #[command(flatten)]
+        only: Only,
+        /// Erase all documents, and the knowledge base itself
+        #[arg(long)]
+        all: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Only {
+    /// Only documents with this attribute; can be repeated
+    #[arg(long = "where", value_name = "KEY=VALUE", value_parser = pair)]
+    conditions: Vec<(String, String)>,
+}
+
+pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
+    let api = Api::new(&options.access)?;
+    match options.command {
+        Command::Create {
+            name,
+            model,
+            query_prefix,
+            passage_prefix,
+        } => {
+            let stores = api.list("/v1/vector_stores").await?;
+            ensure!(
+                stores.iter().all(|store| store["name"] != name),
+                "there is already a knowledge base named {name}"
+            );
+            let body = json!({"name": name, "model": model, "query_prefix": query_prefix, "passage_prefix": passage_prefix});
+            let store = api.post("/v1/vector_stores", &body).await?;
+            show::print(as_json, &store, |store| {
+                format!(
+                    "created {name} ({}), which uses {}\n",
+                    text(&store["id"]),
+                    text(&store["model"])
+                )
+            })
+        }
+        Command::List { name: None } => {
+            let columns = [
+                ("NAME", "/name"),
+                ("ID", "/id"),
+                ("MODEL", "/model"),
+                ("DOCUMENTS", "/file_counts/completed"),
+            ];
+            show::print(as_json, &api.list("/v1/vector_stores").await?, |all| {
+                table(all, &columns)
+            })
+        }
+        Command::List { name: Some(name) } => {
+            let documents = api
+                .list(&format!(
+                    "/v1/vector_stores/{}/files",
+                    find(&api, &name).await?
+                ))
+                .await?;
+            let columns = [
+                ("FILE", "/filename"),
+                ("ID", "/id"),
+                ("STATUS", "/status"),
+                ("ATTRIBUTES", "/attributes"),
+            ];
+            show::print(as_json, &documents, |all| table(all, &columns))
+        }
+        Command::Add {
+            name,
+            files,
+            attributes,
+        } => {
+            let attributes = attributes
+                .into_iter()
+                .map(|(key, value)| (key, value.into()))
+                .collect();
+            add_all(
+                &api,
+                &find(&api, &name).await?,
+                &files,
+                &attributes,
+                as_json,
+            )
+            .await
+        }
+        Command::Search {
+            name,
+            query,
+            limit,
+            only,
+        } => {
+            let body = json!({"query": query, "max_num_results": limit, "filters": only.filter()});
+            let found = api
+                .post(
+                    &format!("/v1/vector_stores/{}/search", find(&api, &name).await?),
+                    &body,
+                )
+                .await?;
+            show::print(as_json, &found["data"], |found| {
+                let one = |hit: &Value| {
+                    format!(
+                        "{:.2}  {}\n{}\n\n",
+                        hit["score"].as_f64().unwrap_or(0.0),
+                        place(hit),
+                        text(&hit["content"][0]["text"])
+                    )
+                };
+                found.as_array().into_iter().flatten().map(one).collect()
+            })
+        }
+        Command::Ask {
+            name,
+            question,
+            model,
+            only,
+        } => {
+            let model = match model {
+                Some(model) => model,
+                None => text(&api.get("/v1/models").await?["data"][0]["id"]),
+            };
+            let search =
+                json!({"vector_store_ids": [find(&api, &name).await?], "filters": only.filter()});
+            let messages = json!([{"role": "user", "content": question}]);
+            let body = json!({"model": model, "messages": messages, "temperature": 0, "file_search": search});
+            show::print(
+                as_json,
+                &api.post("/v1/chat/completions", &body).await?,
+                |answer| {
+                    let sources = answer["sources"].as_array().into_iter().flatten();
+                    let sources: String = sources
+                        .map(|source| format!("[{}] {}\n", source["index"], place(source)))
+                        .collect();
+                    format!(
+                        "{}\n\n{sources}",
+                        text(&answer["choices"][0]["message"]["content"])
+                    )
+                },
+            )
+        }
+        Command::Remove {
+            name,
+            files,
+            only,
+            all,
+        } => remove(&api, &find(&api, &name).await?, &files, &only, all, as_json).await,
+    }
+}
+
+/// Returns the id of a knowledge base.
+async fn find(api: &Api, name: &str) -> anyhow::Result<String> {
+    let mut stores = api.list("/v1/vector_stores").await?;
+    stores.retain(|store| store["name"] == name || store["id"] == name);
+    match &stores[..] {
+        [store] => Ok(text(&store["id"])),
+        [] => bail!("there is no knowledge base {name}; see: izar knowledge list"),
+        _ => bail!("several knowledge bases are named {name}; use an id from: izar knowledge list"),
+    }
+}
+
+/// A file that fails does not stop the others.
+async fn add_all(
+    api: &Api,
+    store: &str,
+    files: &[PathBuf],
+    attributes: &Map<String, Value>,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let mut added = Vec::new();
+    for file in files {
+        match add(api, store, file, attributes).await {
+            Ok(document) => {
+                if !as_json {
+                    println!("added {} ({})", file.display(), text(&document["id"]));
+                }
+                added.push(document);
+            }
+            Err(error) => eprintln!("izar: {}: {error:#}", file.display()),
+        }
+    }
+    show::print(as_json, &added, |_| String::new())?;
+    ensure!(
+        added.len() == files.len(),
+        "{} of {} files were not added",
+        files.len() - added.len(),
+        files.len()
+    );
+    Ok(())
+}
+
+/// Adds a file, or leaves nothing of it.
+async fn add(
+    api: &Api,
+    store: &str,
+    file: &Path,
+    attributes: &Map<String, Value>,
+) -> anyhow::Result<Value> {
+    let (id, path) = (
+        api.upload(file, "assistants").await?,
+        format!("/v1/vector_stores/{store}/files"),
+    );
+    let index = async {
+        let mut document = api
+            .post(&path, &json!({"file_id": id, "attributes": attributes}))
+            .await?;
+        while document["status"] == "in_progress" {
+            tokio::time::sleep(LOOK).await;
+            document = api.get(&format!("{path}/{id}")).await?;
+        }
+        ensure!(
+            document["status"] == "completed",
+            text(&document["last_error"]["message"])
+        );
+        Ok(document)
+    };
+    let indexed = index.await;
+    if let Err(error) = &indexed {
+        let deleted = api.delete(&format!("/v1/files/{id}")).await;
+        deleted.with_context(|| format!("{error:#}; and its upload {id} could not be deleted"))?;
+    }
+    indexed
+}
+
+async fn remove(
+    api: &Api,
+    store: &str,
+    files: &[String],
+    only: &Only,
+    all: bool,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let mut documents = api
+        .list(&format!("/v1/vector_stores/{store}/files"))
+        .await?;
+    let is_named =
+        |document: &Value, name: &String| document["filename"] == *name || document["id"] == *name;
+    if let Some(name) = files
+        .iter()
+        .find(|name| !documents.iter().any(|document| is_named(document, name)))
+    {
+        bail!("the knowledge base has no file {name}; nothing was removed");
+    }
+    documents.retain(|document| {
+        let has = |(key, value): &(String, String)| {
+            document["attributes"]
+                .get(key)
+                .is_some_and(|own| text(own) == *value)
+        };
+        (files.is_empty() || files.iter().any(|name| is_named(document, name)))
+            && only.conditions.iter().all(has)
+    });
+    ensure!(
+        all || !documents.is_empty(),
+        "no document has these attributes; nothing was removed"
+    );
+    for document in &documents {
+        api.delete(&format!("/v1/files/{}", text(&document["id"])))
+            .await?;
+    }
+    if all {
+        api.delete(&format!("/v1/vector_stores/{store}")).await?;
+    }
+    show::print(as_json, &documents, |removed| {
+        let lines: String = removed
+            .iter()
+            .map(|document| format!("removed {}\n", text(&document["filename"])))
+            .collect();
+        lines
+            + if all {
+                "removed the knowledge base\n"
+            } else {
+                ""
+            }
+    })
+}
+
+impl Only {
+    /// A value matches as text, and also as the number or boolean that it spells.
+    fn filter(&self) -> Value {
+        let one = |(key, value): &(String, String)| {
+            let values: Vec<Value> = value
+                .parse()
+                .into_iter()
+                .chain([value.as_str().into()])
+                .collect();
+            json!({"type": "in", "key": key, "value": values})
+        };
+        match &self.conditions[..] {
+            [] => Value::Null,
+            all => json!({"type": "and", "filters": all.iter().map(one).collect::<Value>()}),
+        }
+    }
+}
+
+/// Where a passage is: its file, page and heading.
+fn place(source: &Value) -> String {
+    let page = source["page"].as_u64().map(|page| format!("page {page}"));
+    let heading = source["heading"]
+        .as_str()
+        .filter(|heading| !heading.is_empty())
+        .map(str::to_owned);
+    [Some(text(&source["filename"])), page, heading]
+        .into_iter()
+        .flatten()
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+fn pair(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("use KEY=VALUE")?;
+    Ok((key.to_owned(), value.to_owned()))
+}

@@ -1,0 +1,217 @@
+//! The items of a project (`state/items`): sealed before they are replicated, opened when they are read.
+
+use std::path::Path;
+
+use izar_common::clock::wall_ms;
+use izar_common::disk;
+use izar_common::id::{ItemId, ProjectId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::auth::Caller;
+use super::error::Error;
+use super::{Gateway, contexts};
+use crate::state::State;
+use crate::state::command::{Command, Reply};
+use crate::state::items::{Item, Kind, Order, PART_BYTES, Part};
+use crate::state::text::TextId;
+
+/// The label of a [`Kind::File`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct File {
+    pub name: String,
+    pub purpose: String,
+}
+
+/// The label of a [`Kind::Failure`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Failure {
+    Cancelled,
+    /// Something is wrong with the file or the settings.
+    Invalid(String),
+    Server(String),
+}
+
+/// Describes a new item of the caller's project.
+pub fn new(gateway: &Gateway, caller: &Caller, kind: Kind, owners: Vec<ItemId>) -> Item {
+    Item {
+        tenant: caller.tenant.clone(),
+        project: caller.project.id.clone(),
+        id: ItemId::random(wall_ms()),
+        kind,
+        owners,
+        key: caller.key.id.clone(),
+        site: gateway.raft.state().read(|state| state.site().clone()),
+        parts: 0,
+        bytes: 0,
+    }
+}
+
+/// Describes a new item that belongs to another one.
+pub fn child(gateway: &Gateway, parent: &Item, kind: Kind) -> Item {
+    Item {
+        id: ItemId::random(wall_ms()),
+        kind,
+        owners: parent.lineage(),
+        site: gateway.raft.state().read(|state| state.site().clone()),
+        ..parent.clone()
+    }
+}
+
+/// Stores a new item, whole or not at all. Cancellation-safe.
+pub async fn put(
+    gateway: &Gateway,
+    mut item: Item,
+    label: &impl Serialize,
+    content: &[u8],
+) -> Result<Item, Error> {
+    let label = serde_json::to_vec(label).expect("strings and numbers are JSON");
+    item.bytes = content.len() as u64;
+    item.parts =
+        u16::try_from(1 + content.len().div_ceil(PART_BYTES)).expect("no content has 64 GiB");
+    let config = gateway.config();
+    let tenant = config.tenants.get(&item.tenant).ok_or(Error::WrongKey)?;
+
+    let mut unfinished = Unfinished(gateway, Some(&item));
+    for (index, plain) in (0..).zip([&label[..]].into_iter().chain(content.chunks(PART_BYTES))) {
+        if item.kind != Kind::Failure {
+            check_disks(gateway, tenant.storage.clone()).await?;
+        }
+        let id = TextId::part(item.id, index);
+        let sealed = Box::pin(gateway.keyring.seal(tenant, &id.0, plain)).await?;
+        let part = Part {
+            item: item.clone(),
+            index,
+            bytes: sealed.len() as u32,
+            at_ms: 0,
+        };
+        order(gateway, Order::Put(part, sealed)).await?;
+    }
+    unfinished.1 = None;
+    Ok(item.clone())
+}
+
+/// Drops the parts of an item if storing it fails. Without a quorum, they expire later.
+struct Unfinished<'a>(&'a Gateway, Option<&'a Item>);
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        if let Some(item) = self.1 {
+            let (gateway, abandon) = (
+                self.0.clone(),
+                Order::Abandon(item.project.clone(), item.id),
+            );
+            self.0
+                .tasks
+                .spawn(async move { order(&gateway, abandon).await });
+        }
+    }
+}
+
+/// A controller whose disk is full stops, so uploads must end well before that.
+async fn check_disks(gateway: &Gateway, storage: Option<String>) -> Result<(), Error> {
+    let texts = gateway.raft.texts().clone();
+    let is_full = tokio::task::spawn_blocking(move || {
+        let folders = storage.iter().map(Path::new).chain([texts.home()]);
+        folders
+            .filter_map(disk::room)
+            .any(|(free, total)| disk::is_nearly_full(free, total))
+    });
+    match is_full.await {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(Error::DiskFull),
+        Err(_) => Err(Error::Stopping),
+    }
+}
+
+/// Erases an item, all that it owns, and the stored responses that used any of it.
+pub async fn remove(gateway: &Gateway, caller: &Caller, item: ItemId) -> Result<(), Error> {
+    let (key, project) = (caller.key.id.clone(), caller.project.id.clone());
+    order(gateway, Order::Remove { key, project, item }).await
+}
+
+async fn order(gateway: &Gateway, order: Order) -> Result<(), Error> {
+    match gateway.raft.propose(Command::Items(order)).await? {
+        Reply::Done => Ok(()),
+        Reply::Rejected(rejection) => Err(rejection.into()),
+    }
+}
+
+/// Finds an item, as far as this controller has applied the log.
+pub fn find(
+    gateway: &Gateway,
+    project: &ProjectId,
+    id: ItemId,
+    is_wanted: impl Fn(&Kind) -> bool,
+) -> Result<Item, Error> {
+    let found = gateway
+        .raft
+        .state()
+        .read(|state| state.item(project, id).cloned());
+    found
+        .filter(|item| is_wanted(&item.kind))
+        .ok_or_else(|| unknown(id))
+}
+
+/// The items of one kind that an item owns, oldest first.
+pub fn owned(gateway: &Gateway, owner: &Item, kind: &Kind) -> Vec<Item> {
+    let of_kind = |state: &State| {
+        state
+            .owned(owner)
+            .filter(|item| item.kind == *kind)
+            .cloned()
+            .collect()
+    };
+    gateway.raft.state().read(of_kind)
+}
+
+/// See [`State::ending`].
+pub fn ending(gateway: &Gateway, item: &Item) -> Option<Item> {
+    gateway
+        .raft
+        .state()
+        .read(|state| state.ending(item).cloned())
+}
+
+pub async fn label<T: DeserializeOwned + Send + 'static>(
+    gateway: &Gateway,
+    item: &Item,
+) -> Result<T, Error> {
+    let opened = contexts::open(gateway, &item.tenant, vec![TextId::part(item.id, 0)]).await;
+    opened
+        .map(|mut labels| labels.remove(0))
+        .map_err(|error| explain(gateway, item, error))
+}
+
+pub async fn content(gateway: &Gateway, item: &Item) -> Result<Vec<u8>, Error> {
+    let mut content = Vec::with_capacity(item.bytes as usize);
+    for index in 1..item.parts {
+        content.extend(part(gateway, item, index).await?);
+    }
+    Ok(content)
+}
+
+/// Reads a part of the content. The first has the index 1.
+pub async fn part(gateway: &Gateway, item: &Item, index: u16) -> Result<Vec<u8>, Error> {
+    let opened = contexts::open_as(
+        gateway,
+        &item.tenant,
+        vec![TextId::part(item.id, index)],
+        Some,
+    )
+    .await;
+    opened
+        .map(|mut parts| parts.remove(0))
+        .map_err(|error| explain(gateway, item, error))
+}
+
+/// The item may have been removed since it was found.
+fn explain(gateway: &Gateway, item: &Item, error: Error) -> Error {
+    find(gateway, &item.project, item.id, |_| true)
+        .err()
+        .unwrap_or(error)
+}
+
+fn unknown(id: ItemId) -> Error {
+    Error::UnknownItem { id: id.to_string() }
+}

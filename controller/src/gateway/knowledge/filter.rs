@@ -1,0 +1,80 @@
+//! Conditions on the attributes of documents, such as a patient's number.
+
+use std::cmp::Ordering;
+
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use crate::gateway::error::Error;
+
+#[derive(Debug, Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase", deny_unknown_fields)]
+pub enum Filter {
+    Eq { key: String, value: Value },
+    Ne { key: String, value: Value },
+    Gt { key: String, value: Value },
+    Gte { key: String, value: Value },
+    Lt { key: String, value: Value },
+    Lte { key: String, value: Value },
+    In { key: String, value: Vec<Value> },
+    Nin { key: String, value: Vec<Value> },
+    And { filters: Vec<Filter> },
+    Or { filters: Vec<Filter> },
+}
+
+impl Filter {
+    pub fn read(json: &Value) -> Result<Self, Error> {
+        Self::deserialize(json).map_err(|error| {
+            Error::invalid("filters", format!("`filters`: {:.300}", error.to_string()))
+        })
+    }
+
+    /// A missing attribute, or one of another type, satisfies only `ne` and `nin`.
+    pub fn allows(&self, attributes: &Map<String, Value>) -> bool {
+        let is = |key: &str, value: &Value, wanted: fn(Ordering) -> bool| {
+            let order = match (attributes.get(key), value) {
+                (Some(Value::Number(a)), Value::Number(b)) => match (a.as_i128(), b.as_i128()) {
+                    // Long numbers of patients would be equal as floats.
+                    (Some(a), Some(b)) => Some(a.cmp(&b)),
+                    _ => a.as_f64().partial_cmp(&b.as_f64()),
+                },
+                (Some(Value::String(a)), Value::String(b)) => Some(a.cmp(b)),
+                (Some(Value::Bool(a)), Value::Bool(b)) => Some(a.cmp(b)),
+                _ => None,
+            };
+            order.is_some_and(wanted)
+        };
+        match self {
+            Self::Eq { key, value } => is(key, value, Ordering::is_eq),
+            Self::Ne { key, value } => !is(key, value, Ordering::is_eq),
+            Self::Gt { key, value } => is(key, value, Ordering::is_gt),
+            Self::Gte { key, value } => is(key, value, Ordering::is_ge),
+            Self::Lt { key, value } => is(key, value, Ordering::is_lt),
+            Self::Lte { key, value } => is(key, value, Ordering::is_le),
+            Self::In { key, value } => value.iter().any(|one| is(key, one, Ordering::is_eq)),
+            Self::Nin { key, value } => !value.iter().any(|one| is(key, one, Ordering::is_eq)),
+            Self::And { filters } => filters.iter().all(|filter| filter.allows(attributes)),
+            Self::Or { filters } => filters.iter().any(|filter| filter.allows(attributes)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_filter_matches_exactly_or_is_refused() {
+        let attributes = json!({"patient": 110_101_199_003_070_001_u64, "year": 2024, "ward": "b"});
+        let allows = |kind: &str, key: &str, value: Value| {
+            let filter = Filter::read(&json!({"type": kind, "key": key, "value": value}));
+            filter.unwrap().allows(attributes.as_object().unwrap())
+        };
+        assert!(allows("eq", "year", json!(2024.0)) && allows("in", "ward", json!(["a", "b"])));
+        assert!(!allows("eq", "patient", json!(110_101_199_003_070_002_u64)));
+        assert!(!allows("lt", "year", json!("2030")) && !allows("gte", "bed", json!(0)));
+        assert!(Filter::read(&json!({"patient": 1})).is_err());
+    }
+}

@@ -1,0 +1,123 @@
+//! Work on items that no client waits for: the leader indexes documents and runs tuning jobs.
+//!
+//! The state says what is unfinished, so a new leader needs no hand-over. It indexes a document from its
+//! beginning, and continues a job from its last checkpoint.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::auth::Caller;
+use super::error::Error;
+use super::items::{self, Failure};
+use super::{Gateway, errand, knowledge, tuning};
+use crate::state::State;
+use crate::state::items::{Item, Kind};
+
+/// How many documents and jobs the site works on at once. Each holds a file in memory.
+const DOCUMENTS: usize = 4;
+const JOBS: usize = 2;
+
+/// The shortest time between two looks at the state.
+const LOOK: Duration = Duration::from_millis(20);
+
+/// How often it looks without any change to items, for example to notice that the other site was lost.
+const LOOK_ANYWAY: Duration = Duration::from_secs(10);
+
+/// How long work is repeated while it keeps failing for a passing reason.
+const PATIENCE: Duration = Duration::from_secs(3600);
+
+/// Works whenever this controller leads, until it is dropped.
+pub async fn run(gateway: Gateway) {
+    let (mut applied, mut running) = (gateway.raft.applied(), BTreeMap::new());
+    let (mut seen, mut looked) = (None, Instant::now());
+    loop {
+        let leads = gateway.leadership.borrow().here;
+        let now = Some((leads, gateway.raft.state().read(State::items_version)));
+        if seen != now || looked.elapsed() >= LOOK_ANYWAY {
+            (seen, looked) = (now, Instant::now());
+            let due = if leads {
+                gateway.raft.state().read(due)
+            } else {
+                Vec::new()
+            };
+            running.retain(|id, _| due.iter().any(|item| item.id == *id));
+            for item in due {
+                let start = || {
+                    AbortOnDropHandle::new(tokio::spawn(complete(gateway.clone(), item.clone())))
+                };
+                running.entry(item.id).or_insert_with(start);
+            }
+            knowledge::forget_removed(&gateway);
+        }
+        sleep(LOOK).await;
+        if let Ok(Err(_)) = tokio::time::timeout(LOOK_ANYWAY, applied.changed()).await {
+            return;
+        }
+    }
+}
+
+/// The oldest documents and jobs. Each tenant's first one comes before any tenant's second one.
+fn due(state: &State) -> Vec<Item> {
+    let mut due = Vec::new();
+    for (kind, count) in [(Kind::Document, DOCUMENTS), (Kind::Job, JOBS)] {
+        let mut all: Vec<&Item> = state
+            .unfinished_items()
+            .filter(|item| item.kind == kind)
+            .collect();
+        all.sort_unstable_by_key(|item| (&item.tenant, item.id));
+        let tenants = all.chunk_by(|a, b| a.tenant == b.tenant);
+        let mut firsts: Vec<_> = tenants
+            .flat_map(|own| own.iter().take(count).enumerate())
+            .collect();
+        firsts.sort_unstable_by_key(|(place, item)| (*place, item.id));
+        due.extend(
+            firsts
+                .into_iter()
+                .take(count)
+                .map(|(_, item)| (*item).clone()),
+        );
+    }
+    due
+}
+
+/// Works until the item has a result or a failure. `run` then drops the task.
+async fn complete(gateway: Gateway, item: Item) {
+    let mut failing_since = Instant::now();
+    loop {
+        let began = Instant::now();
+        let Err(error) = attempt(&gateway, &item).await else {
+            return;
+        };
+        // A job that ran for minutes has saved its progress.
+        if item.kind == Kind::Job && began.elapsed() > PATIENCE / 10 {
+            failing_since = Instant::now();
+        }
+        if !error.row().repeatable || failing_since.elapsed() > PATIENCE {
+            let failure = match &error {
+                Error::Invalid { .. } | Error::Unsupported { .. } => {
+                    Failure::Invalid(error.to_string())
+                }
+                Error::WrongKey => {
+                    Failure::Server("the API key that ordered it was revoked".to_owned())
+                }
+                _ => Failure::Server(error.to_string()),
+            };
+            let ending = items::child(&gateway, &item, Kind::Failure);
+            if items::put(&gateway, ending, &failure, &[]).await.is_ok() {
+                return;
+            }
+        }
+        errand::pause(&error).await;
+    }
+}
+
+async fn attempt(gateway: &Gateway, item: &Item) -> Result<(), Error> {
+    let caller = Caller::of(&item.key, &gateway.config())?;
+    match item.kind {
+        Kind::Document => knowledge::ingest(gateway, &caller, item).await,
+        _ => tuning::train(gateway, &caller, item).await,
+    }
+}

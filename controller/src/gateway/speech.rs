@@ -1,0 +1,282 @@
+//! Transcribes a recording, in pieces of 30 s. Each piece is a turn, so a long recording takes turns with
+//! other requests.
+//!
+//! A piece usually ends in the middle of a sentence. The next one therefore begins where its last whole
+//! segment ends. Source: Radford et al. 2022, section 4.5.
+
+use std::time::Duration;
+
+use izar_common::chat::{Task, Token};
+use izar_common::model::whisper::{PIECE_SAMPLES, POSITIONS, SAMPLE_RATE};
+use izar_common::text::Speech;
+
+use super::admit::Admitted;
+use super::auth::Caller;
+use super::error::Error;
+use super::evidence::Asked;
+use super::front::Arrival;
+use super::memory::{self, Charge};
+use super::models::{self, Served, Wanted};
+use super::{Gateway, answer, errand};
+use crate::reader;
+
+/// The samples between two timestamps.
+const TICK: usize = PIECE_SAMPLES / POSITIONS;
+
+/// A rest of less than this many samples (0.1 s) holds no word, but a model would make one up.
+const LEAST_SAMPLES: usize = SAMPLE_RATE / 10;
+
+/// How long a piece after the first is repeated.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// What a client wants transcribed.
+pub struct Recording<'a> {
+    pub model: &'a str,
+    pub file: &'a [u8],
+    /// A code such as `en`. `None`: the model decides from the first piece.
+    pub language: Option<&'a str>,
+    /// Words that may occur, such as the names of drugs.
+    pub hint: &'a str,
+}
+
+/// A transcription that is under way.
+pub struct Transcription {
+    gateway: Gateway,
+    caller: Caller,
+    arrival: Arrival,
+    asked: Asked,
+    served: Served,
+    /// Two bytes for each sample.
+    sound: Vec<u8>,
+    memory: Charge,
+    /// The sample at which the next piece begins.
+    next: usize,
+    prompt: Vec<Token>,
+}
+
+/// A sentence or a part of one. Times are in seconds.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Segment {
+    pub start: f64,
+    pub end: f64,
+    /// Usually begins with a space.
+    pub text: String,
+    pub tokens: Vec<Token>,
+}
+
+/// A segment in a piece: the samples at which it begins and ends, and its text.
+type Part<'a> = (usize, usize, &'a [Token]);
+
+impl Transcription {
+    /// Checks a request, and decodes its recording.
+    pub async fn new(
+        gateway: Gateway,
+        caller: Caller,
+        arrival: Arrival,
+        recording: Recording<'_>,
+        asked: Asked,
+    ) -> Result<Self, Error> {
+        let served = models::find(&gateway, &caller, recording.model)?;
+        let Some(speech) = served.text.speech() else {
+            return Err(models::unsuited(
+                &gateway.config(),
+                recording.model,
+                Wanted::Transcripts,
+            ));
+        };
+        let prompt = prompt(&served, speech, &recording)?;
+        let sound = reader::recording(recording.file).await?;
+        let mut memory = gateway.memory.open(&caller.tenant, &caller.key.id);
+        memory.grow(sound.len())?;
+        Ok(Self {
+            gateway,
+            caller,
+            arrival,
+            asked,
+            served,
+            sound,
+            memory,
+            next: 0,
+            prompt,
+        })
+    }
+
+    pub fn seconds(&self) -> f64 {
+        seconds(self.sound.len() / 2)
+    }
+
+    /// The code of the language, once it is known.
+    pub fn language(&self) -> Option<&str> {
+        let languages = &self.speech().languages;
+        let known = languages
+            .iter()
+            .find(|(_, token)| self.prompt.contains(token));
+        known
+            .map(|(code, _)| &**code)
+            .or(languages.is_empty().then_some("en"))
+    }
+
+    /// Transcribes the next piece. Returns `None` after the last one.
+    pub async fn next(&mut self) -> Result<Option<Vec<Segment>>, Error> {
+        let (first, samples) = (
+            self.next,
+            PIECE_SAMPLES.min(self.sound.len() / 2 - self.next),
+        );
+        if first > 0 && samples < LEAST_SAMPLES {
+            return Ok(None);
+        }
+        let piece = &self.sound[2 * first..][..2 * samples];
+        let tokens = match first {
+            // Models hear words in complete silence.
+            _ if piece.iter().all(|byte| *byte == 0) => Vec::new(),
+            0 => self.hear(piece, self.arrival).await?,
+            _ => {
+                errand::persist(PATIENCE, || self.hear(piece, errand::again(&self.arrival))).await?
+            }
+        };
+
+        let (zero, end) = (self.speech().zero, self.speech().end);
+        let chosen = tokens
+            .iter()
+            .take_while(|token| (end..zero).contains(token))
+            .count();
+        self.prompt.extend(&tokens[..chosen]);
+        let (parts, heard) = split(&tokens[chosen..], zero, samples);
+        self.next += heard;
+        let segment = |(start, end, tokens): Part<'_>| {
+            let bytes: Vec<u8> = tokens
+                .iter()
+                .flat_map(|token| self.served.text.token_bytes(*token))
+                .copied()
+                .collect();
+            let text = String::from_utf8_lossy(&bytes).into_owned();
+            Segment {
+                start: seconds(first + start),
+                end: seconds(first + end),
+                text,
+                tokens: tokens.to_vec(),
+            }
+        };
+        Ok(Some(parts.into_iter().map(segment).collect()))
+    }
+
+    async fn hear(&self, piece: &[u8], arrival: Arrival) -> Result<Vec<Token>, Error> {
+        let mut memory = self.memory.another();
+        memory.grow(memory::TURN_BYTES + 2 * piece.len())?;
+        let (task, caller) = (Task::Transcribe(piece.to_vec()), self.caller.clone());
+        let mut admitted = Admitted::plain(
+            arrival,
+            caller,
+            self.served.clone(),
+            task,
+            self.asked.clone(),
+            memory,
+        );
+        admitted.prompt = self.prompt.clone();
+        admitted.sampling.temperature = 0.0;
+        admitted.sampling.max_tokens = self.served.context - self.prompt.len() as u32;
+        Ok(answer::whole(&self.gateway, admitted)
+            .await?
+            .choices
+            .remove(0)
+            .tokens)
+    }
+
+    fn speech(&self) -> &Speech {
+        self.served.text.speech().expect("it was checked")
+    }
+}
+
+fn prompt(
+    served: &Served,
+    speech: &Speech,
+    recording: &Recording<'_>,
+) -> Result<Vec<Token>, Error> {
+    let mut prompt = Vec::new();
+    let hint = recording.hint.trim();
+    if !hint.is_empty() {
+        // As in OpenAI's implementation, the end of a long hint counts.
+        let end = &hint[hint.ceil_char_boundary(hint.len().saturating_sub(4096))..];
+        let mut tokens = served
+            .text
+            .encode_part(&format!(" {end}"))
+            .map_err(|error| Error::invalid("prompt", error.to_string()))?;
+        tokens.retain(|token| *token < speech.end);
+        prompt.push(speech.previous);
+        prompt.extend(
+            &tokens[tokens
+                .len()
+                .saturating_sub((served.context as usize / 2).saturating_sub(1))..],
+        );
+    }
+    prompt.push(speech.start);
+
+    // Browsers send codes such as zh-CN.
+    let code = recording
+        .language
+        .and_then(|code| code.split(['-', '_']).next());
+    match code.map(str::to_ascii_lowercase) {
+        None => {}
+        Some(code) if code == "en" && speech.languages.is_empty() => {}
+        Some(code) => {
+            let message = format!(
+                "the model does not know the language `{code:.20}`; use a code such as en or zh"
+            );
+            let language = speech
+                .languages
+                .get(&code)
+                .ok_or_else(|| Error::invalid("language", message))?;
+            prompt.extend([*language, speech.transcribe]);
+        }
+    }
+    Ok(prompt)
+}
+
+/// Finds the segments in the tokens of a piece, and how many of its samples are done.
+fn split(tokens: &[Token], zero: Token, samples: usize) -> (Vec<Part<'_>>, usize) {
+    let (mut segments, mut start, mut from) = (Vec::new(), 0, 0);
+    for (at, token) in tokens
+        .iter()
+        .enumerate()
+        .filter(|(_, token)| **token >= zero)
+    {
+        let time = samples.min((token - zero) as usize * TICK);
+        if at > from {
+            segments.push((start, time, &tokens[from..at]));
+        }
+        (start, from) = (time, at + 1);
+    }
+    let is_closed = matches!(tokens, [.., text, time] if *text < zero && *time >= zero);
+    match segments.last() {
+        _ if is_closed => (segments, samples),
+        // What follows was cut off, and is heard again.
+        Some(&(_, end, _)) if end > 0 => (segments, end),
+        _ => {
+            segments.extend((from < tokens.len()).then(|| (start, samples, &tokens[from..])));
+            (segments, samples)
+        }
+    }
+}
+
+fn seconds(samples: usize) -> f64 {
+    (samples * 1000 / SAMPLE_RATE) as f64 / 1000.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_piece_begins_after_the_last_whole_segment() {
+        let heard = |tokens: &[Token]| {
+            let (segments, done) = split(tokens, 100, 50 * TICK);
+            let ends = segments.iter().map(|(_, end, _)| end / TICK);
+            (ends.collect::<Vec<_>>(), done / TICK)
+        };
+        assert_eq!(heard(&[100, 1, 110, 110, 2, 120]), (vec![10, 20], 50));
+        assert_eq!(heard(&[100, 1, 110, 112]), (vec![10], 10));
+        assert_eq!(heard(&[100, 1, 110, 110, 2]), (vec![10], 10));
+        assert_eq!(heard(&[100, 1, 2]), (vec![50], 50));
+        assert_eq!(heard(&[]), (vec![], 50));
+    }
+}

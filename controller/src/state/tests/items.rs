@@ -1,0 +1,130 @@
+//! Items: whole or invisible, and gone for good with their owners.
+
+use izar_common::id::ItemId;
+
+use super::*;
+use crate::state::items::{Item, Kind, Order, Part};
+
+fn id(number: u128) -> ItemId {
+    ItemId(TurnId(number))
+}
+
+fn part(number: u128, kind: Kind, owners: &[u128], (index, parts): (u16, u16)) -> Part {
+    let item = Item {
+        tenant: name("default"),
+        project: name("default"),
+        id: id(number),
+        kind,
+        owners: owners.iter().copied().map(id).collect(),
+        key: name("k"),
+        site: name("east"),
+        parts,
+        bytes: 0,
+    };
+    Part {
+        item,
+        index,
+        bytes: 1,
+        at_ms: 0,
+    }
+}
+
+fn put(number: u128, kind: Kind, owners: &[u128]) -> Command {
+    Command::Items(Order::Put(part(number, kind, owners, (0, 1)), vec![1]))
+}
+
+fn remove(number: u128) -> Command {
+    Command::Items(Order::Remove {
+        key: name("k"),
+        project: name("default"),
+        item: id(number),
+    })
+}
+
+fn visible(state: &State) -> Vec<u128> {
+    state
+        .items(&name("default"))
+        .map(|item| item.id.0.0)
+        .collect()
+}
+
+const FILE: Kind = Kind::File {
+    digest: Hash([1; 32]),
+};
+
+#[test]
+fn an_item_without_all_its_parts_is_invisible_and_expires() {
+    let mut state = state();
+    check(
+        &mut state,
+        Command::Items(Order::Put(part(1, FILE, &[], (0, 2)), vec![1])),
+        Ok(()),
+    );
+    assert!(visible(&state).is_empty() && state.lasting_parts().next().is_none());
+    assert!(!state.has_expired(3_600_000) && state.has_expired(25 * 3_600_000));
+
+    check(
+        &mut state,
+        Command::Items(Order::Abandon(name("default"), id(1))),
+        Ok(()),
+    );
+    assert!(state.text_ids().is_empty());
+    assert_eq!(state.context_bytes(&name("default")), 0);
+}
+
+#[test]
+fn a_removed_file_takes_all_that_it_owns_and_no_copy_brings_any_back() {
+    let mut state = state();
+    apply(
+        &mut state,
+        vec![
+            put(1, FILE, &[]),
+            put(2, Kind::Store, &[]),
+            put(3, Kind::Document, &[2, 1]),
+        ],
+    );
+    assert_eq!(state.unfinished_items().count(), 1);
+    check(&mut state, put(4, Kind::Passages, &[2, 1, 3]), Ok(()));
+    assert_eq!(state.unfinished_items().count(), 0);
+    let backup: Vec<Part> = state.lasting_parts().cloned().collect();
+
+    check(&mut state, remove(1), Ok(()));
+    check(
+        &mut state,
+        put(5, Kind::Document, &[2, 1]),
+        Err(Rejection::UnknownItem(id(1))),
+    );
+    for part in backup.into_iter().rev() {
+        check(
+            &mut state,
+            Command::Items(Order::Import(part, vec![1])),
+            Ok(()),
+        );
+    }
+    assert_eq!((visible(&state), state.text_ids().len()), (vec![2], 1));
+}
+
+#[test]
+fn a_job_keeps_one_checkpoint_until_it_ends_once() {
+    let mut state = state();
+    apply(&mut state, vec![put(1, FILE, &[]), put(2, Kind::Job, &[1])]);
+    apply(
+        &mut state,
+        vec![
+            put(3, Kind::Checkpoint, &[1, 2]),
+            put(4, Kind::Checkpoint, &[1, 2]),
+        ],
+    );
+    assert_eq!(visible(&state), [1, 2, 4]);
+
+    let rows: Vec<_> = state.rows().map(|row| row.value).collect();
+    let mut state = State::from_rows(name("east"), state.applied(), rows).unwrap();
+    assert_eq!(state.unfinished_items().count(), 1);
+    check(&mut state, put(5, Kind::Failure, &[1, 2]), Ok(()));
+    check(
+        &mut state,
+        put(6, Kind::Checkpoint, &[1, 2]),
+        Err(Rejection::Finished),
+    );
+    assert_eq!(visible(&state), [1, 2, 5]);
+}
