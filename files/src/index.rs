@@ -9,11 +9,16 @@ mod words;
 
 use std::collections::{BTreeMap, HashMap};
 
+use wide::{i8x16, i16x16, i32x8};
+
 use crate::passage::Passage;
 use words::Words;
 
 /// How many passages each kind of search contributes, or more if more results are wanted.
 const CANDIDATES: usize = 100;
+
+/// Beyond this many passages, a second thread scans half of the documents.
+const PASSAGES_ALONE: usize = 20_000;
 
 /// The passages of a document with their vectors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -203,12 +208,42 @@ impl Probe {
     }
 
     fn cosine(&self, vector: &[i8], scale: f32) -> f32 {
-        let products = self.vector.iter().zip(vector);
-        let sum: i32 = products.map(|(a, b)| i32::from(*a) * i32::from(*b)).sum();
+        let ((ours, our_rest), (theirs, their_rest)) =
+            (self.vector.as_chunks::<16>(), vector.as_chunks::<16>());
+        let mut sums = i32x8::ZERO;
+        for (a, b) in ours.iter().zip(theirs) {
+            sums += i16x16::new(*a).dot(i16x16::from_i8x16(i8x16::new(*b)));
+        }
+        let rest = our_rest.iter().zip(their_rest);
+        let sum = sums.reduce_add()
+            + rest
+                .map(|(a, b)| i32::from(*a) * i32::from(*b))
+                .sum::<i32>();
         sum as f32 * self.scale * scale
     }
 
     fn nearest(&self, documents: &[(&u128, &Document)], count: usize) -> Vec<(f32, Place)> {
+        let passages: usize = documents
+            .iter()
+            .map(|(_, document)| document.scales.len())
+            .sum();
+        if passages <= PASSAGES_ALONE {
+            return self.scan(documents, count);
+        }
+        let (first, second) = documents.split_at(documents.len() / 2);
+        let mut best = std::thread::scope(|scope| {
+            let other = scope.spawn(|| self.scan(second, count));
+            [
+                self.scan(first, count),
+                other.join().expect("a scan does not panic"),
+            ]
+            .concat()
+        });
+        keep_best(&mut best, count);
+        best
+    }
+
+    fn scan(&self, documents: &[(&u128, &Document)], count: usize) -> Vec<(f32, Place)> {
         let (mut best, mut least) = (Vec::new(), f32::NEG_INFINITY);
         for (id, document) in documents {
             let vectors = document.embedded.vectors().zip(&document.scales);
