@@ -119,7 +119,10 @@ async fn check_disks(gateway: &Gateway, storage: Option<String>) -> Result<(), E
     });
     match is_full.await {
         Ok(false) => Ok(()),
-        Ok(true) => Err(Error::DiskFull),
+        Ok(true) => {
+            log::warn!("a file was refused, because a disk is nearly full");
+            Err(Error::DiskFull)
+        }
         Err(_) => Err(Error::Stopping),
     }
 }
