@@ -3,7 +3,7 @@
 //! All adapters begin with the same weights. What each has learned is its distance from there, which is
 //! clipped, weighted by its number of examples, and summed; then Gaussian noise is added. The guarantee is
 //! about whole institutions: the result is nearly as likely if any one of them had sent any other adapter.
-//! The numbers of examples count as public, and whoever runs the merge sees the inputs.
+//! It does not hide how many examples each one has, and the person who merges can read every adapter.
 //!
 //! Sources: McMahan et al. 2018, "Learning Differentially Private Recurrent Language Models"; Bun and
 //! Steinke 2016, propositions 1.3 and 1.6.
