@@ -48,7 +48,7 @@ use memory::Memory;
 use permits::Permits;
 use provisional::Provisional;
 use queues::Queues;
-use ready::{Leaderless, Readiness};
+use ready::Readiness;
 use request::Endpoint;
 
 mod access;
@@ -225,7 +225,6 @@ pub struct Inner {
     intake: Permits<KeyId>,
     /// Limits how many requests of a key run at once.
     permits: Permits<KeyId>,
-    leaderless: Leaderless,
     /// The memory budget of requests.
     memory: Arc<Memory>,
     /// Limits how many turns of all keys run at once.
@@ -309,7 +308,6 @@ impl Gateway {
             metrics,
             intake: Permits::new(usize::MAX),
             permits: Permits::new(usize::MAX),
-            leaderless: Leaderless::default(),
             memory: memory.clone(),
             places: Arc::new(Semaphore::new(limits.turns.min(Semaphore::MAX_PERMITS))),
             rehashing: Arc::new(Semaphore::new(REHASHES)),

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use izar_common::clock::Clock;
@@ -122,6 +122,8 @@ pub struct Leadership {
     pub term: u64,
     /// Whether this node leads.
     pub here: bool,
+    /// Since when this node has known no leader.
+    pub leaderless_since: Option<Instant>,
 }
 
 /// No decision was reached in time. The caller may try again; a proposal may still take effect.
@@ -165,6 +167,16 @@ const DURABLE_WITHIN: Duration = Duration::from_secs(30);
 /// How long an election takes at most when the followers start it at once. A leader that has lost
 /// its followers gives up after this time.
 const ELECTED: Duration = Duration::from_millis(500);
+/// How long callers wait for a leader while a majority is connected. With split votes or slow disks, an
+/// election takes several rounds.
+const ELECTION_PATIENCE: Duration = proposer::PATIENCE;
+
+/// How long they wait without a majority. A controller that has only restarted is back by then.
+const QUORUM_PATIENCE: Duration = Duration::from_secs(1);
+
+/// How often they check whether the majority is still connected.
+const QUORUM_LOOK: Duration = Duration::from_millis(100);
+
 /// How long a hand-over to another leader may take; normally it takes milliseconds.
 pub const HAND_OVER: Duration = Duration::from_secs(2);
 /// After this time, another follower is asked to lead. It is far longer than an election takes that
@@ -281,6 +293,29 @@ impl Raft {
         let _ = tokio::time::timeout(limit, handing_over).await;
         let lead = self.leadership.borrow().clone();
         lead.leader.filter(|_| !lead.here)
+    }
+
+    /// Waits for an election that is under way. Returns whether there is a leader.
+    ///
+    /// The wait counts from the loss of the last leader, so during a long outage it ends at once.
+    pub async fn wait_for_leader(&self) -> bool {
+        let mut leadership = self.leadership();
+        loop {
+            let Some(since) = leadership.borrow_and_update().leaderless_since else {
+                return true;
+            };
+            let patience = match self.net.has_majority() {
+                true => ELECTION_PATIENCE,
+                false => QUORUM_PATIENCE,
+            };
+            if since.elapsed() >= patience {
+                return false;
+            }
+            if let Ok(Err(_stopped)) = tokio::time::timeout(QUORUM_LOOK, leadership.changed()).await
+            {
+                return false;
+            }
+        }
     }
 
     /// Follows the configuration. It lags behind `state` by less than the time to apply an entry.

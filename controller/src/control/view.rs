@@ -239,8 +239,8 @@ mod tests {
         let of = |leader, here| {
             role(&Leadership {
                 leader,
-                term: 1,
                 here,
+                ..Leadership::default()
             })
         };
         assert_eq!(of(Some(node.clone()), true), "leader");

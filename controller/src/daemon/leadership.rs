@@ -59,6 +59,7 @@ mod tests {
             leader: Some("c1".parse().unwrap()),
             term: 4,
             here: true,
+            leaderless_since: None,
         };
         assert_eq!(in_words(&lead, false), "leader (term 4)");
         lead.here = false;

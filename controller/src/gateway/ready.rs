@@ -1,11 +1,6 @@
 //! Whether this controller can answer requests, and what is missing if not: for `/readyz`.
 
-use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
-
 use serde::Serialize;
-use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::catalog::Catalog;
 use crate::fleet::Fleet;
@@ -127,40 +122,6 @@ pub fn has_settled(config: &Config, readiness: &Readiness, leadership: &Leadersh
     config.plan.workers.is_empty() || (leadership.leader.is_some() && planned.all(ready))
 }
 
-/// Requests wait for a new leader until there has been none for this long; later ones fail at once.
-/// Elections take less time.
-const LEADERLESS: Duration = Duration::from_secs(1);
-
-/// Remembers when a request first found no leader.
-#[derive(Debug, Default)]
-pub struct Leaderless(Mutex<Option<Instant>>);
-
-impl Leaderless {
-    /// Waits for a leader, if there is none. Returns whether there is one now.
-    pub async fn ends(&self, leadership: &watch::Receiver<Leadership>) -> bool {
-        let mut leadership = leadership.clone();
-        if leadership.borrow_and_update().leader.is_some() {
-            *self.since() = None;
-            return true;
-        }
-        let limit = *self.since().get_or_insert_with(Instant::now) + LEADERLESS;
-        let known =
-            tokio::time::timeout_at(limit, leadership.wait_for(|known| known.leader.is_some()))
-                .await;
-        let has_leader = matches!(known, Ok(Ok(_)));
-        if has_leader {
-            *self.since() = None;
-        }
-        has_leader
-    }
-
-    fn since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0
-            .lock()
-            .expect("no code panics while it holds this lock")
-    }
-}
-
 /// Looks tokenizers up in the catalog, for [`readiness`].
 pub fn has_text(catalog: &Catalog) -> impl Fn(&izar_common::id::Hash) -> bool + '_ {
     |revision| catalog.text(revision).is_some()
@@ -176,16 +137,8 @@ mod tests {
             leader: Some(NodeId::new("c1").unwrap()),
             term: 1,
             here: true,
+            leaderless_since: None,
         }
-    }
-
-    #[tokio::test]
-    async fn each_election_gets_its_own_wait() {
-        let (leaderless, (leadership, seen)) = (Leaderless::default(), watch::channel(led()));
-        leadership.send_modify(|now| now.leader = None);
-        let elect = async { leadership.send_replace(led()) };
-        assert!(tokio::join!(biased; leaderless.ends(&seen), elect).0);
-        assert_eq!(*leaderless.since(), None);
     }
 
     #[test]

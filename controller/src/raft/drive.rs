@@ -99,7 +99,11 @@ impl Loop {
         let member = self.members.iter().find(|member| member.id == lead.leader);
         let leader = member.map(|member| member.node.clone());
         log::info!(message_id = events::LEADER_CHANGED, leader = leader.as_ref().map_or("none", |node| node.as_str()), term = lead.term; "the leader changed");
+        let before = self.leadership.borrow().leaderless_since;
         self.leadership.send_replace(Leadership {
+            leaderless_since: leader
+                .is_none()
+                .then(|| before.unwrap_or_else(Instant::now)),
             leader,
             term: lead.term,
             here: lead.here,

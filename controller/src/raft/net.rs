@@ -108,6 +108,12 @@ impl Net {
         self.peers.values().filter_map(away).collect()
     }
 
+    /// Whether this member and the peers that it reaches are a majority.
+    pub fn has_majority(&self) -> bool {
+        let members = self.peers.len() + 1;
+        members - self.away().len() > members / 2
+    }
+
     /// Raft's number of a peer.
     pub fn id_of(&self, node: &NodeId) -> Option<u64> {
         self.peers

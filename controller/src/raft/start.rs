@@ -201,6 +201,7 @@ fn start_threads(
     // one.
     let begun = Leadership {
         term: found.hard_state.term,
+        leaderless_since: Some(std::time::Instant::now()),
         ..Leadership::default()
     };
     let (leadership_tx, leadership) = watch::channel(begun);

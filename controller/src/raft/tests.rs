@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
+
 use super::*;
 use crate::state::Credential;
 use crate::state::turns::Opening;
@@ -22,6 +24,7 @@ struct Group {
     dir: tempfile::TempDir,
     site: SiteId,
     members: Vec<Member>,
+    election_ticks: usize,
 }
 
 /// A running member.
@@ -41,6 +44,7 @@ impl Group {
             dir,
             site: name("east"),
             members: Vec::new(),
+            election_ticks: 10,
         };
         let mut bound = Vec::new();
         for id in 1..=size {
@@ -66,6 +70,7 @@ impl Group {
             dir: tempfile::tempdir().unwrap(),
             site: name(site),
             members: self.members.clone(),
+            election_ticks: self.election_ticks,
         };
         for file in ["ca.pem", "ca.key"] {
             std::fs::copy(self.dir.path().join(file), group.dir.path().join(file)).unwrap();
@@ -113,7 +118,7 @@ impl Group {
             node: self.members[index].node.clone(),
             members: self.members.clone(),
             tick: Duration::from_millis(20),
-            election_ticks: 10,
+            election_ticks: self.election_ticks,
             heartbeat_ticks: 2,
             program: Program::own(),
             log_bytes: 1 << 30,
@@ -460,6 +465,7 @@ async fn without_a_quorum_nothing_is_committed_and_the_group_recovers() {
     .await;
     let (proposed, read) = tokio::join!(alone.raft.propose(key("late")), alone.raft.read_index());
     assert!(proposed.is_err() && read.is_err());
+    assert_eq!(alone.raft.wait_for_leader().now_or_never(), Some(false));
     all.pop().unwrap().stop().await;
 
     let all = group.start_all().await;
@@ -469,6 +475,37 @@ async fn without_a_quorum_nothing_is_committed_and_the_group_recovers() {
     assert!(has_turns(&all[2], 0..50));
     all[2].done(key("k2")).await;
     same_digest(&members).await;
+    for member in all {
+        member.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_election_is_awaited_while_a_majority_is_connected() {
+    let mut group = Group::new(3).await;
+    // Nobody stands for election within the test.
+    group.election_ticks = 10_000;
+    let (stays, leaves) = (group.start(0).await, group.start(1).await);
+    let since = stays.raft.leadership().borrow().leaderless_since.unwrap();
+    until("a majority is connected", async || {
+        stays.raft.net.has_majority().then_some(())
+    })
+    .await;
+    assert!(!stays.raft.wait_for_leader().await);
+    assert!(since.elapsed() >= ELECTION_PATIENCE);
+    leaves.stop().await;
+    until("the majority is gone", async || {
+        (!stays.raft.net.has_majority()).then_some(())
+    })
+    .await;
+    stays.stop().await;
+
+    group.election_ticks = 10;
+    let all = group.start_all().await;
+    until("the wait ends with a leader", async || {
+        all[0].raft.wait_for_leader().await.then_some(())
+    })
+    .await;
     for member in all {
         member.stop().await;
     }

@@ -60,7 +60,7 @@ pub async fn check_begin(gateway: &Gateway, request: &Admitted) -> Result<(), Er
 /// before that.
 pub(super) async fn record_begin(gateway: &Gateway, request: &Admitted) -> Result<(), Stopped> {
     let opening = opening(gateway, request);
-    if !gateway.leaderless.ends(&gateway.leadership).await {
+    if !gateway.raft.wait_for_leader().await {
         return note_begin(gateway, request, opening, "no leader is known", false).await;
     }
     if gateway.audit.is_full() {
