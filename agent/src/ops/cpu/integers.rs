@@ -83,7 +83,9 @@ pub unsafe fn int4<const M: usize, const BYTES: usize>(
     unsafe {
         match isa {
             #[cfg(target_arch = "x86_64")]
-            Isa::Avx512 => avx512::int4(weights, acts),
+            Isa::Avx512 => avx512::int4_vnni(weights, acts),
+            #[cfg(target_arch = "x86_64")]
+            Isa::Avx512Bw => avx512::int4_plain(weights, acts),
             #[cfg(target_arch = "x86_64")]
             Isa::AvxVnni if M <= 4 => avx2::int4::<avx2::Vnni, M, BYTES>(weights, acts),
             #[cfg(target_arch = "x86_64")]
@@ -114,7 +116,9 @@ pub unsafe fn int8<const M: usize>(
     unsafe {
         match isa {
             #[cfg(target_arch = "x86_64")]
-            Isa::Avx512 => avx512::int8(weights, acts),
+            Isa::Avx512 => avx512::int8::<M, true>(weights, acts),
+            #[cfg(target_arch = "x86_64")]
+            Isa::Avx512Bw => avx512::int8::<M, false>(weights, acts),
             #[cfg(target_arch = "x86_64")]
             Isa::AvxVnni if M <= 4 => avx2::int8::<avx2::Vnni, M>(weights, acts),
             #[cfg(target_arch = "x86_64")]

@@ -35,6 +35,8 @@ pub enum Isa {
     Avx512,
     /// AVX2 with the same instruction for 32 bytes.
     AvxVnni,
+    /// AVX-512 without VNNI (Skylake).
+    Avx512Bw,
     Avx2,
     /// ARM NEON with products of 8-bit matrices (Neoverse V1 and later, such as Grace).
     NeonI8mm,
@@ -45,9 +47,10 @@ pub enum Isa {
 }
 
 impl Isa {
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Avx512,
         Self::AvxVnni,
+        Self::Avx512Bw,
         Self::Avx2,
         Self::NeonI8mm,
         Self::NeonDot,
@@ -57,6 +60,7 @@ impl Isa {
     pub fn name(self) -> &'static str {
         match self {
             Self::Avx512 => "avx512",
+            Self::Avx512Bw => "avx512-bw",
             Self::Avx2 => "avx2",
             Self::AvxVnni => "avx-vnni",
             Self::NeonI8mm => "neon-i8mm",
@@ -69,12 +73,13 @@ impl Isa {
     pub fn available(self) -> bool {
         match self {
             #[cfg(target_arch = "x86_64")]
-            Self::Avx512 => {
+            Self::Avx512 => is_x86_feature_detected!("avx512vnni") && Self::Avx512Bw.available(),
+            #[cfg(target_arch = "x86_64")]
+            Self::Avx512Bw => {
                 is_x86_feature_detected!("avx512f")
                     && is_x86_feature_detected!("avx512bw")
                     && is_x86_feature_detected!("avx512dq")
                     && is_x86_feature_detected!("avx512vl")
-                    && is_x86_feature_detected!("avx512vnni")
                     && Self::Avx2.available()
             }
             #[cfg(target_arch = "x86_64")]
@@ -118,8 +123,10 @@ macro_rules! dispatch {
         );
         match isa {
             #[cfg(target_arch = "x86_64")]
-            $crate::ops::cpu::isa::Isa::Avx512 => {
-                let $simd = $crate::ops::cpu::isa::x86::Avx512;
+            $crate::ops::cpu::isa::Isa::Avx512 | $crate::ops::cpu::isa::Isa::Avx512Bw => {
+                let $simd = $crate::ops::cpu::isa::x86::Avx512 {
+                    has_vnni: isa == $crate::ops::cpu::isa::Isa::Avx512,
+                };
                 // SAFETY: the check above shows that the processor supports these instructions.
                 unsafe {
                     $crate::ops::cpu::isa::x86::with_avx512(
@@ -175,6 +182,17 @@ pub trait Simd: Copy {
     ///
     /// For each block, in order: `y += integer * (scale of weights * scale of activations)`, fused.
     fn int16<const M: usize>(self, weights: &[u8], words: &Words<'_>, row: usize) -> [Lanes; M];
+
+    /// [`Simd::int16`] for two groups. With enough registers, each activation is loaded once for both.
+    #[inline(always)]
+    fn int16_pair<const M: usize>(
+        self,
+        [a, b]: [&[u8]; 2],
+        words: &Words<'_>,
+        row: usize,
+    ) -> [[Lanes; M]; 2] {
+        [self.int16(a, words, row), self.int16(b, words, row)]
+    }
 }
 
 /// Kernels in plain Rust.
@@ -244,7 +262,7 @@ pub mod x86 {
     ///
     /// # Safety
     /// The processor has them.
-    #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx512vnni,avx2,fma,f16c")]
+    #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]
     pub fn with_avx512<R>(run: impl FnOnce() -> R) -> R {
         run()
     }
@@ -264,7 +282,9 @@ pub mod x86 {
 
     /// Exists only inside [`with_avx512`].
     #[derive(Debug, Clone, Copy)]
-    pub struct Avx512;
+    pub struct Avx512 {
+        pub has_vnni: bool,
+    }
 
     /// # Safety
     /// The processor has F16C.
@@ -422,8 +442,36 @@ pub mod x86 {
             words: &Words<'_>,
             row: usize,
         ) -> [Lanes; M] {
-            // SAFETY: the processor has the instructions where there is an `Avx512`.
-            unsafe { words::x86::avx512(weights, words, row) }
+            self.groups([weights], words, row)[0]
+        }
+
+        #[inline(always)]
+        fn int16_pair<const M: usize>(
+            self,
+            weights: [&[u8]; 2],
+            words: &Words<'_>,
+            row: usize,
+        ) -> [[Lanes; M]; 2] {
+            self.groups(weights, words, row)
+        }
+    }
+
+    impl Avx512 {
+        #[inline(always)]
+        fn groups<const M: usize, const N: usize>(
+            self,
+            weights: [&[u8]; N],
+            words: &Words<'_>,
+            row: usize,
+        ) -> [[Lanes; M]; N] {
+            // SAFETY: the processor has the instructions where there is an `Avx512`, and VNNI if it
+            // says so.
+            unsafe {
+                match self.has_vnni {
+                    true => words::x86::avx512::<M, N, true>(weights, words, row),
+                    false => words::x86::avx512::<M, N, false>(weights, words, row),
+                }
+            }
         }
     }
 }

@@ -83,10 +83,19 @@ pub fn linear(
         out: Parts::new(out),
     };
     let least = SHARE.div_ceil((rows * weights.inputs() * LANES).max(1));
+    // 16-bit weights are multiplied two groups at a time.
+    let unit = if weights.format() == Format::Int16 {
+        2
+    } else {
+        1
+    };
     pool::split(
-        weights.groups(),
-        least,
-        |from, to| dispatch!(isa, simd => job.groups(simd, from, to)),
+        weights.groups().div_ceil(unit),
+        least.div_ceil(unit),
+        |from, to| {
+            let to = weights.groups().min(to * unit);
+            dispatch!(isa, simd => job.groups(simd, from * unit, to))
+        },
     );
 }
 
@@ -163,7 +172,21 @@ impl Product<'_> {
 
     /// Computes `M` rows for several groups of outputs.
     #[inline(always)]
-    fn tiles<S: Simd, const M: usize>(&self, simd: S, groups: Range<usize>, row: usize) {
+    fn tiles<S: Simd, const M: usize>(&self, simd: S, mut groups: Range<usize>, row: usize) {
+        if const { M == 8 }
+            && let Acts::Words(rounded) = &self.acts
+        {
+            while groups.len() >= 2 {
+                let [a, b] = [groups.start, groups.start + 1];
+                self.prefetch::<S, M>(simd, a, row);
+                self.prefetch::<S, M>(simd, b, row);
+                let weights = [self.weights.group(a), self.weights.group(b)];
+                let sums = simd.int16_pair::<M>(weights, &rounded.words(), row);
+                self.store(simd, &sums[0], a, row);
+                self.store(simd, &sums[1], b, row);
+                groups.start += 2;
+            }
+        }
         for group in groups {
             self.tile::<S, M>(simd, group, row);
         }
@@ -172,14 +195,7 @@ impl Product<'_> {
     /// Computes `M` rows for a group of outputs.
     #[inline(always)]
     fn tile<S: Simd, const M: usize>(&self, simd: S, group: usize, row: usize) {
-        let (outputs, first) = (self.weights.outputs(), group * LANES);
-        let first_row = row / self.terms;
-        // Each row of the residual is in another cache line, which can arrive during the product.
-        if let Some(residual) = self.epilogue.residual {
-            for m in 0..M / self.terms {
-                simd.soon(&residual[(first_row + m) * outputs + first]);
-            }
-        }
+        self.prefetch::<S, M>(simd, group, row);
         let (isa, weights) = (self.isa, self.weights.group(group));
         let sums: [Lanes; M] = match &self.acts {
             Acts::Words(rounded) => simd.int16(weights, &rounded.words(), row),
@@ -207,7 +223,26 @@ impl Product<'_> {
                 |w| simd.load(w),
             ),
         };
-        let count = LANES.min(outputs - first);
+        self.store(simd, &sums, group, row);
+    }
+
+    /// Each row of the residual is in another cache line, which can arrive during the product.
+    #[inline(always)]
+    fn prefetch<S: Simd, const M: usize>(&self, simd: S, group: usize, row: usize) {
+        if let Some(residual) = self.epilogue.residual {
+            for m in 0..M / self.terms {
+                simd.soon(
+                    &residual[(row / self.terms + m) * self.weights.outputs() + group * LANES],
+                );
+            }
+        }
+    }
+
+    /// Adds the terms of each row and the epilogue, and stores the results.
+    #[inline(always)]
+    fn store<S: Simd, const M: usize>(&self, simd: S, sums: &[Lanes; M], group: usize, row: usize) {
+        let (outputs, first) = (self.weights.outputs(), group * LANES);
+        let (first_row, count) = (row / self.terms, LANES.min(outputs - first));
         for (m, terms) in sums.chunks_exact(self.terms).enumerate() {
             let mut sum = simd.load(&terms[0]);
             for term in &terms[1..] {
@@ -258,9 +293,9 @@ impl Product<'_> {
             }
         }
         let mut out = [[0.0; LANES]; M];
-        out.iter_mut()
-            .zip(sums)
-            .for_each(|(out, sum)| simd.store(sum, out));
+        for (out, sum) in out.iter_mut().zip(sums) {
+            simd.store(sum, out);
+        }
         out
     }
 }

@@ -153,6 +153,7 @@ impl Packed {
         self.memory.len()
     }
     /// The bytes of a group.
+    #[inline]
     pub fn group(&self, group: usize) -> &[u8] {
         let size = self.format.group_bytes(self.inputs, self.symmetric);
         &self.memory[group * size..][..size]

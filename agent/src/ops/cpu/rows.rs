@@ -131,7 +131,9 @@ fn sum(x: &[f32], of: impl Fn(f32) -> f32) -> f32 {
     let mut lanes = [0.0; LANES];
     let (vectors, tail) = x.as_chunks::<LANES>();
     for x in vectors {
-        (0..LANES).for_each(|i| lanes[i] += of(x[i]));
+        for (lane, x) in lanes.iter_mut().zip(x) {
+            *lane += of(*x);
+        }
     }
     for (lane, x) in lanes.iter_mut().zip(tail) {
         *lane += of(*x);

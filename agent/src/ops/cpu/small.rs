@@ -58,7 +58,10 @@ impl<'a, T: Copy> View<'a, T> {
     pub fn to_vec(self) -> Vec<T> {
         let mut all = Vec::with_capacity(self.rows * self.columns);
         for row in 0..self.rows {
-            all.extend((0..self.columns).map(|column| self.at(row, column)));
+            match self.strides[1] {
+                1 => all.extend_from_slice(self.row(row)),
+                _ => all.extend((0..self.columns).map(|column| self.at(row, column))),
+            }
         }
         all
     }
@@ -115,11 +118,14 @@ fn add_rows<S: Simd, T: Stored + Into<f32>, const M: usize>(
         column += LANES;
     }
     for column in column..b.columns {
-        for m in 0..M {
-            let sum = &mut out[m * stride + column];
-            for k in 0..b.rows {
+        let mut sums: [f32; M] = std::array::from_fn(|m| out[m * stride + column]);
+        for k in 0..b.rows {
+            for (m, sum) in sums.iter_mut().enumerate() {
                 *sum = a.at(m, k).mul_add(b.at(k, column).into(), *sum);
             }
+        }
+        for (m, sum) in sums.into_iter().enumerate() {
+            out[m * stride + column] = sum;
         }
     }
 }

@@ -88,13 +88,12 @@ fn f32_at(bytes: &[u8], at: usize) -> f32 {
 /// last.
 #[inline(always)]
 fn largest(x: &[f32]) -> f32 {
-    let mut largest = [0_u32; LANES];
-    let (vectors, tail) = x.as_chunks::<LANES>();
-    for x in vectors {
-        (0..LANES).for_each(|i| largest[i] = largest[i].max(x[i].abs().to_bits()));
+    // With a maximum for each lane, the compiler would use gathers (`findings/lane_maxima_gather.sh`).
+    let mut largest = 0;
+    for x in x {
+        largest = x.abs().to_bits().max(largest);
     }
-    let tail = tail.iter().map(|x| x.abs().to_bits());
-    f32::from_bits(largest.into_iter().chain(tail).fold(0, u32::max))
+    f32::from_bits(largest)
 }
 
 /// The scale of a block, and the factor that makes integers of its numbers. A block with an infinite
@@ -451,49 +450,69 @@ pub mod x86 {
         }
     }
 
-    /// The kernel with AVX-512 instructions, VNNI among them.
+    /// The kernel with AVX-512 instructions, for `N` groups of weights.
     ///
     /// # Safety
-    /// The processor has them.
+    /// The processor has them, and VNNI if it is asked for.
     #[inline(always)]
-    pub unsafe fn avx512<const M: usize>(
-        weights: &[u8],
+    pub unsafe fn avx512<const M: usize, const N: usize, const VNNI: bool>(
+        weights: [&[u8]; N],
         words: &Words<'_>,
         row: usize,
-    ) -> [Lanes; M] {
-        words.check::<M>(weights, row);
-        let mut out = [[0.0; LANES]; M];
+    ) -> [[Lanes; M]; N] {
+        for weights in weights {
+            words.check::<M>(weights, row);
+        }
+        let mut out = [[[0.0; LANES]; M]; N];
         // SAFETY: the processor has the instructions by this function's condition; by the check,
         // every load lies in `weights` or in a row of `words`.
         unsafe {
-            let mut sums = [_mm512_setzero_ps(); M];
             for block in 0..words.blocks {
-                let mut exact = [_mm512_setzero_si512(); M];
+                let scales = words.quads * QUAD_BYTES + block * LANES * 4;
+                let neighbours = scales + words.blocks * LANES * 4;
+                let of = |m: usize| (row + m) * words.blocks + block;
+                let mut exact = [[_mm512_setzero_si512(); M]; N];
+                if !VNNI {
+                    for n in 0..N {
+                        let theirs = _mm512_loadu_si512(weights[n].as_ptr().add(neighbours).cast());
+                        for (m, exact) in exact[n].iter_mut().enumerate() {
+                            let own = _mm512_set1_epi32(*words.neighbours.as_ptr().add(of(m)));
+                            *exact = _mm512_add_epi32(own, theirs);
+                        }
+                    }
+                }
                 for quad in words.quads_of(block) {
-                    let w = weights.as_ptr().add(quad * QUAD_BYTES);
-                    let odd = _mm512_loadu_si512(w.cast());
-                    let even = _mm512_loadu_si512(w.add(64).cast());
-                    // One instruction multiplies and adds, so pairs would save nothing.
-                    for (m, exact) in exact.iter_mut().enumerate() {
+                    for m in 0..M {
                         let at = ((row + m) * words.quads + quad) * 4;
                         let row = words.values.as_ptr().add(at).cast::<i32>();
                         let a = _mm512_set1_epi32(row.read_unaligned());
                         let b = _mm512_set1_epi32(row.add(1).read_unaligned());
-                        *exact = add_pairs(*exact, a, even);
-                        *exact = add_pairs(*exact, b, odd);
+                        for (exact, weights) in exact.iter_mut().zip(weights) {
+                            let w = weights.as_ptr().add(quad * QUAD_BYTES);
+                            let odd = _mm512_loadu_si512(w.cast());
+                            let even = _mm512_loadu_si512(w.add(64).cast());
+                            exact[m] = if VNNI {
+                                // One instruction multiplies and adds, so pairs would save nothing.
+                                add_pairs(add_pairs(exact[m], a, even), b, odd)
+                            } else {
+                                let (a, b) = (_mm512_add_epi16(a, odd), _mm512_add_epi16(b, even));
+                                _mm512_add_epi32(exact[m], _mm512_madd_epi16(a, b))
+                            };
+                        }
                     }
                 }
-                let scales = words.quads * QUAD_BYTES + block * LANES * 4;
-                let scale = _mm512_loadu_ps(weights.as_ptr().add(scales).cast());
-                for (m, (sum, exact)) in sums.iter_mut().zip(exact).enumerate() {
-                    let at = (row + m) * words.blocks + block;
-                    let scale =
-                        _mm512_mul_ps(scale, _mm512_set1_ps(*words.scales.as_ptr().add(at)));
-                    *sum = _mm512_fmadd_ps(_mm512_cvtepi32_ps(exact), scale, *sum);
+                for n in 0..N {
+                    let scale = _mm512_loadu_ps(weights[n].as_ptr().add(scales).cast());
+                    for (m, out) in out[n].iter_mut().enumerate() {
+                        let act_scale = _mm512_set1_ps(*words.scales.as_ptr().add(of(m)));
+                        let sum = _mm512_fmadd_ps(
+                            _mm512_cvtepi32_ps(exact[n][m]),
+                            _mm512_mul_ps(scale, act_scale),
+                            _mm512_loadu_ps(out.as_ptr()),
+                        );
+                        _mm512_storeu_ps(out.as_mut_ptr(), sum);
+                    }
                 }
-            }
-            for (out, sum) in out.iter_mut().zip(sums) {
-                _mm512_storeu_ps(out.as_mut_ptr(), sum);
             }
         }
         out

@@ -94,9 +94,9 @@ impl<'a, T: Stored, K: Fn(usize) -> &'a [T], V: Fn(usize) -> &'a [T]> Blocks<'a>
         }
         for (m, sums) in sums.into_iter().enumerate() {
             let out = out[m * context..][..N * TOKENS].as_chunks_mut::<LANES>().0;
-            out.iter_mut()
-                .zip(sums)
-                .for_each(|(out, sum)| simd.store(sum, out));
+            for (out, sum) in out.iter_mut().zip(sums) {
+                simd.store(sum, out);
+            }
         }
     }
 }
@@ -336,6 +336,11 @@ fn mix<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
         mix_vectors::<S, B, M, N>(simd, source, positions.clone(), weights, context, sums, at);
         at += N;
     }
+    // The heads of small encoders have two vectors.
+    if const { M == 4 && N == 4 } && at + 2 <= vectors {
+        mix_vectors::<S, B, M, 2>(simd, source, positions.clone(), weights, context, sums, at);
+        at += 2;
+    }
     while at < vectors {
         mix_vectors::<S, B, M, 1>(simd, source, positions.clone(), weights, context, sums, at);
         at += 1;
@@ -360,9 +365,9 @@ fn mix_vectors<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
         let sums = sums[m * width + at * LANES..][..N * LANES]
             .as_chunks::<LANES>()
             .0;
-        held.iter_mut()
-            .zip(sums)
-            .for_each(|(held, sum)| *held = simd.load(sum));
+        for (held, sum) in held.iter_mut().zip(sums) {
+            *held = simd.load(sum);
+        }
     }
     let mut position = positions.start;
     while position < positions.end {
@@ -396,9 +401,9 @@ fn mix_vectors<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
         let sums = sums[m * width + at * LANES..][..N * LANES]
             .as_chunks_mut::<LANES>()
             .0;
-        sums.iter_mut()
-            .zip(held)
-            .for_each(|(sum, held)| simd.store(held, sum));
+        for (sum, held) in sums.iter_mut().zip(held) {
+            simd.store(held, sum);
+        }
     }
 }
 
