@@ -4,6 +4,7 @@
 //! quantizes it. The optimizer is Adam, with PyTorch's defaults and gradients clipped to a norm of 1.
 //! Checked against PEFT with `tests/golden/lora`.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -14,6 +15,7 @@ use super::Error;
 use super::adapter::Base;
 use super::weights::Source;
 use crate::ops::cpu::isa::Isa;
+use crate::ops::cpu::memory;
 use crate::ops::cpu::pack::Packed;
 use crate::ops::cpu::small::View;
 use crate::ops::gradients::{self, Frozen, Pause, Projection, Sequences};
@@ -38,6 +40,8 @@ pub struct Network {
     projections: Vec<Arc<Projection>>,
     norm: Arc<Vec<f32>>,
     head: Frozen,
+    /// The most tokens that a pass has had.
+    longest_pass: Cell<usize>,
 }
 
 /// The weights of a layer's norms.
@@ -68,7 +72,7 @@ impl Network {
         }
         (
             4 * weights as u64,
-            5 * (row * tokens.max(PASS_TOKENS)) as u64,
+            6 * (row * tokens.max(PASS_TOKENS)) as u64,
         )
     }
 
@@ -129,6 +133,7 @@ impl Network {
             embedding,
             layers,
             projections,
+            longest_pass: Cell::new(0),
         })
     }
 
@@ -156,6 +161,7 @@ impl Network {
                 .split_off(..fitting.count().max(1))
                 .expect("they were counted");
 
+            self.reuse_memory(pass.iter().map(|example| example.tokens.len()).sum());
             let leaves = self.leaves(adapter);
             let total = self.loss(&leaves, pass);
             let mut gradients = total.backward();
@@ -182,6 +188,15 @@ impl Network {
             }
         }
         Some((loss, sum))
+    }
+
+    /// Lets a pass use the memory of earlier ones. If it is longer than all of them, their memory would
+    /// not fit, and is freed.
+    fn reuse_memory(&self, tokens: usize) {
+        if tokens > self.longest_pass.get() {
+            self.longest_pass.set(tokens);
+            memory::keep(Self::memory(&self.base, tokens).1 as usize);
+        }
     }
 
     /// The matrices of each projection, in the form that [`gradients::project`] takes.
@@ -245,9 +260,9 @@ impl Network {
             if let Some(weights) = &layer.heads {
                 qkv = gradients::rms_norm(qkv, weights, shape.dim, epsilon);
             }
-            x = project(gradients::attend(isa, shape, qkv, &sequences)) + x;
+            x = gradients::add(project(gradients::attend(isa, shape, qkv, &sequences)), x);
             let gate_up = project(gradients::rms_norm(x.clone(), &layer.mlp, hidden, epsilon));
-            x = project(gradients::swiglu(isa, gate_up)) + x;
+            x = gradients::add(project(gradients::swiglu(isa, gate_up)), x);
         }
         let x = gradients::rms_norm(x, &self.norm, hidden, epsilon);
         gradients::cross_entropy(&self.head, x, &targets)

@@ -390,7 +390,7 @@ pub(super) fn whole(x: FlexTensor) -> FlexTensor {
 }
 
 /// Drops an operand. If it has no other owner, its memory is reused for later results.
-fn done(x: FlexTensor) {
+pub(super) fn done(x: FlexTensor) {
     let data = x.data_arc();
     drop(x);
     if let Some(values) = Arc::into_inner(data).and_then(|bytes| bytes.try_into_vec().ok()) {

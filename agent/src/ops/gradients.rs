@@ -19,10 +19,14 @@ use burn::tensor::{Device, Tensor};
 use burn_flex::FlexTensor;
 
 use super::cpu::isa::Isa;
-use super::cpu::{made, pool, rows, slice, whole};
-use super::host::inverse_rms;
+use super::cpu::memory::room;
+use super::cpu::{done, made, pool, rows, slice, whole};
+use super::host::{add_scaled, inverse_rms};
 pub use attention::{Sequences, attend};
 pub use projection::{Frozen, Pause, Projection, cross_entropy, project};
+
+/// Rows in one task.
+const ROWS: usize = 16;
 
 /// Returns the gradient of each input, from the inputs and the gradient of the result.
 type Derive<const N: usize> = dyn Fn([&[f32]; N], &[f32]) -> [Vec<f32>; N] + Send + Sync;
@@ -48,18 +52,17 @@ pub fn input(values: Vec<f32>, width: usize) -> Tensor<2> {
 pub fn rms_norm(x: Tensor<2>, weights: &Arc<Vec<f32>>, group: usize, epsilon: f32) -> Tensor<2> {
     let (width, saved) = (x.dims()[1], weights.clone());
     let forward = |[x]: [&[f32]; 1]| {
-        let mut out = x.to_vec();
-        for row in out.chunks_exact_mut(width) {
+        map_rows(x, width, |_, row| {
             for (x, weights) in row.chunks_exact_mut(group).zip(weights.chunks_exact(group)) {
                 super::host::rms_norm(x, weights, epsilon);
             }
-        }
-        out
+        })
     };
     node([x], width, forward, move |[x], outer| {
-        let mut inner = outer.to_vec();
-        for (row, inner) in x.chunks_exact(width).zip(inner.chunks_exact_mut(width)) {
-            let groups = row.chunks_exact(group).zip(inner.chunks_exact_mut(group));
+        [map_rows(outer, width, |row, inner| {
+            let groups = x[row * width..]
+                .chunks_exact(group)
+                .zip(inner.chunks_exact_mut(group));
             for ((x, inner), weights) in groups.zip(saved.chunks_exact(group)) {
                 let scale = inverse_rms(x, epsilon);
                 inner
@@ -70,22 +73,31 @@ pub fn rms_norm(x: Tensor<2>, weights: &Arc<Vec<f32>>, group: usize, epsilon: f3
                 let along = along * scale * scale / group as f32;
                 inner.iter_mut().zip(x).for_each(|(d, x)| *d -= along * x);
             }
-        }
-        [inner]
+        })]
     })
+}
+
+/// Adds two matrices of the same shape. Burn's own sum would use one thread, and fresh memory.
+pub fn add(a: Tensor<2>, b: Tensor<2>) -> Tensor<2> {
+    let width = a.dims()[1];
+    node(
+        [a, b],
+        width,
+        |[a, b]| map_rows(a, width, |row, sum| add_scaled(sum, 1.0, &b[row * width..])),
+        move |_, outer| [(); 2].map(|()| map_rows(outer, width, |_, _| ())),
+    )
 }
 
 /// See [`super::Ops::swiglu`].
 pub fn swiglu(isa: Isa, gate_up: Tensor<2>) -> Tensor<2> {
     let width = gate_up.dims()[1] / 2;
     let forward = |[both]: [&[f32]; 1]| {
-        let mut out = vec![0.0; both.len() / 2];
+        let mut out = room(both.len() / 2);
         rows::swiglu(isa, both, width, &mut out);
         out
     };
     node([gate_up], width, forward, move |[both], outer| {
-        let mut inner = both.to_vec();
-        pool::chunks(&mut inner, 2 * width, |row, inner| {
+        let inner = map_rows(both, 2 * width, |row, inner| {
             let (gates, ups) = inner.split_at_mut(width);
             let all = gates.iter_mut().zip(ups).zip(&outer[row * width..]);
             super::cpu::with_instructions(
@@ -102,6 +114,25 @@ pub fn swiglu(isa: Isa, gate_up: Tensor<2>) -> Tensor<2> {
         });
         [inner]
     })
+}
+
+/// Copies rows of `width` numbers and lets `change` work on each, with its index, on all threads.
+fn map_rows(x: &[f32], width: usize, change: impl Fn(usize, &mut [f32]) + Sync) -> Vec<f32> {
+    make_rows(x.len() / width, width, |row, out| {
+        out.copy_from_slice(&x[row * width..][..width]);
+        change(row, out);
+    })
+}
+
+/// Lets `write` fill each row of a new matrix, on all threads.
+fn make_rows(rows: usize, width: usize, write: impl Fn(usize, &mut [f32]) + Sync) -> Vec<f32> {
+    let mut out = room(rows * width);
+    pool::chunks(&mut out, ROWS * width, |task, some| {
+        for (row, out) in (task * ROWS..).zip(some.chunks_exact_mut(width)) {
+            write(row, out);
+        }
+    });
+    out
 }
 
 /// Adds a node to the graph. `forward` returns a matrix with `width` columns.
@@ -142,7 +173,9 @@ impl<const N: usize> Backward<Flex, N> for Node {
             if let Some(parent) = parent {
                 all.register::<Flex>(parent.id, made(values, input.layout().shape().to_vec()));
             }
+            done(input);
         }
+        done(outer);
     }
 }
 

@@ -12,6 +12,7 @@ use crate::engine::executor::guarded;
 use crate::model::LAYERS;
 use crate::model::adapter::Base;
 use crate::model::training::{Network, Run};
+use crate::ops::cpu::memory;
 use crate::ops::gradients::Pause;
 use crate::split;
 
@@ -102,7 +103,10 @@ fn work(model: &split::Load, pause: &Pause, steps: &Receiver<Work>, say: impl Fn
                     Err(failed(format!("training panicked: {panic}"), false))
                 }));
             }
-            Err(RecvTimeoutError::Timeout) => network = None,
+            Err(RecvTimeoutError::Timeout) => {
+                network = None;
+                memory::keep(0);
+            }
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
@@ -122,7 +126,8 @@ fn train(
     let (weights, activations) = Network::memory(&base, longest.unwrap_or(0));
     let gradients = Run::bytes(&base, step.rank as usize) as u64;
     let needed = activations + gradients + if network.is_some() { 0 } else { weights };
-    if let Some(free) = free_memory().filter(|free| *free < needed) {
+    let free = free_memory().map(|free| free + memory::kept() as u64);
+    if let Some(free) = free.filter(|free| *free < needed) {
         let reason = format!(
             "training needs {} MiB of memory, but the agent has {} MiB free",
             needed >> 20,

@@ -9,7 +9,7 @@
 //! cost a tenth of a step.
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -158,11 +158,12 @@ pub fn zeros<T: Copy + Default>(count: usize) -> Vec<T> {
     out
 }
 
-/// Most vectors that a thread keeps for later operations.
+/// Most vectors that a thread keeps for later operations, unless it asks for more with [`keep`].
 const SPARE: usize = 16;
 
 thread_local! {
     static SPARES: RefCell<Vec<Vec<f32>>> = const { RefCell::new(Vec::new()) };
+    static KEPT_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns a vector of `count` numbers with arbitrary values. The caller must write all of them.
@@ -186,15 +187,27 @@ pub fn room(count: usize) -> Vec<f32> {
 pub fn spare(vector: Vec<f32>) {
     SPARES.with_borrow_mut(|spares| {
         spares.push(vector);
-        if spares.len() > SPARE {
-            let smallest = spares
-                .iter()
-                .enumerate()
-                .min_by_key(|(_, spare)| spare.capacity())
-                .map(|(at, _)| at);
-            smallest.map(|at| spares.swap_remove(at));
+        while spares.len() > SPARE && bytes_of(spares) > KEPT_BYTES.get() {
+            let smallest = (0..spares.len()).min_by_key(|at| spares[*at].capacity());
+            spares.swap_remove(smallest.expect("there are spares"));
         }
     });
+}
+
+/// Frees this thread's vectors, and lets it keep any number of them from now on, up to these bytes in
+/// all. A pass of training frees hundreds, and the next one needs them again.
+pub fn keep(bytes: usize) {
+    KEPT_BYTES.set(bytes);
+    SPARES.take();
+}
+
+/// The bytes that this thread keeps for later operations.
+pub fn kept() -> usize {
+    SPARES.with_borrow(|spares| bytes_of(spares))
+}
+
+fn bytes_of(spares: &[Vec<f32>]) -> usize {
+    spares.iter().map(Vec::capacity).sum::<usize>() * size_of::<f32>()
 }
 
 #[cfg(test)]
@@ -235,5 +248,16 @@ mod tests {
     fn zeros_are_as_many_as_wanted() {
         assert_eq!(zeros::<u16>(3 << 20), vec![0; 3 << 20]);
         assert!(zeros::<f32>(0).is_empty());
+    }
+
+    #[test]
+    fn a_thread_keeps_more_vectors_only_up_to_its_limit() {
+        let kept_of_100 = |bytes| {
+            keep(bytes);
+            (0..100).for_each(|_| spare(vec![0.0; 256]));
+            kept()
+        };
+        assert_eq!(kept_of_100(50 << 10), 50 << 10);
+        assert_eq!(kept_of_100(0), SPARE << 10);
     }
 }

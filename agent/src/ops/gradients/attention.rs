@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use burn::tensor::Tensor;
 
-use super::{node, softmax};
+use super::{make_rows, node, softmax};
 use crate::ops::Grouped;
 use crate::ops::cpu::isa::Isa;
 use crate::ops::cpu::small::{View, add_product};
@@ -70,21 +70,27 @@ impl Sequences {
         );
     }
 
-    /// Runs `one` for every head of every sequence, on all threads.
-    fn each_head<T: Send + Default>(
+    /// Runs `one` for every head of every sequence, on all threads. Then lets `add` put each head's
+    /// result for a position into that position's row of a new matrix.
+    fn each_head<T: Send + Sync + Default>(
         &self,
-        heads: usize,
+        (heads, width): (usize, usize),
         one: impl Fn(Range<usize>, usize) -> T + Sync,
-    ) -> Vec<(Range<usize>, usize, T)> {
-        let of_sequence = |rows: &Range<usize>| {
-            let rows = rows.clone();
-            (0..heads).map(move |head| (rows.clone(), head, T::default()))
-        };
-        let mut tasks: Vec<_> = self.rows.iter().flat_map(of_sequence).collect();
-        pool::each(&mut tasks, |_, (rows, head, result)| {
-            *result = one(rows.clone(), *head)
+        add: impl Fn(&T, usize, usize, &mut [f32]) + Sync,
+    ) -> Vec<f32> {
+        let mut results = Vec::new();
+        results.resize_with(self.rows.len() * heads, T::default);
+        pool::each(&mut results, |task, result| {
+            *result = one(self.rows[task / heads].clone(), task % heads)
         });
-        tasks
+        let rows = self.rows.last().map_or(0, |last| last.end);
+        make_rows(rows, width, |row, out| {
+            out.fill(0.0);
+            let sequence = self.rows.partition_point(|rows| rows.end <= row);
+            for (head, result) in results[sequence * heads..][..heads].iter().enumerate() {
+                add(result, head, row - self.rows[sequence].start, out);
+            }
+        })
     }
 }
 
@@ -93,29 +99,17 @@ pub fn attend(isa: Isa, shape: Grouped, qkv: Tensor<2>, sequences: &Arc<Sequence
     let (inputs, dim, saved) = (qkv.dims()[1], shape.dim, sequences.clone());
     let outputs = shape.heads * dim;
     let forward = |[qkv]: [&[f32]; 1]| {
-        let mut out = vec![0.0; qkv.len() / inputs * outputs];
-        let heads = sequences.each_head(shape.heads, |rows, head| {
-            Head::new(
-                isa,
-                shape,
-                View::new(qkv, inputs).rows(rows),
-                head,
-                sequences,
-            )
-            .mix()
-        });
-        for (rows, head, mixed) in heads {
-            scatter(
-                &mixed,
-                dim,
-                &mut out[rows.start * outputs + head * dim..],
-                outputs,
-            );
-        }
-        out
+        let qkv = View::new(qkv, inputs);
+        sequences.each_head(
+            (shape.heads, outputs),
+            |rows, head| Head::new(isa, shape, qkv.rows(rows), head, sequences).mix(),
+            |mixed, head, position, out| {
+                out[head * dim..][..dim].copy_from_slice(&mixed[position * dim..][..dim]);
+            },
+        )
     };
     node([qkv], outputs, forward, move |[qkv], outer| {
-        let heads = saved.each_head(shape.heads, |rows, head| {
+        let derive = |rows: Range<usize>, head: usize| {
             let outer = View::new(outer, outputs).rows(rows.clone());
             let own = Head::new(isa, shape, View::new(qkv, inputs).rows(rows), head, &saved);
             let mut gradients = own.derive(outer.columns(head * dim..(head + 1) * dim));
@@ -123,19 +117,20 @@ pub fn attend(isa: Isa, shape: Grouped, qkv: Tensor<2>, sequences: &Arc<Sequence
                 saved.rotate(isa, rotated, dim, -1.0);
             }
             gradients
-        });
-        let mut inner = vec![0.0; qkv.len()];
-        for (rows, head, gradients) in heads {
-            for (gradient, column) in gradients.iter().zip(columns(shape, head)) {
-                scatter(
-                    gradient,
-                    dim,
-                    &mut inner[rows.start * inputs + column..],
-                    inputs,
-                );
-            }
-        }
-        [inner]
+        };
+        [saved.each_head(
+            (shape.heads, inputs),
+            derive,
+            |gradients, head, position, inner| {
+                for (gradient, column) in gradients.iter().zip(columns(shape, head)) {
+                    add_scaled(
+                        &mut inner[column..],
+                        1.0,
+                        &gradient[position * dim..][..dim],
+                    );
+                }
+            },
+        )]
     })
 }
 
@@ -143,13 +138,6 @@ pub fn attend(isa: Isa, shape: Grouped, qkv: Tensor<2>, sequences: &Arc<Sequence
 fn columns(shape: Grouped, head: usize) -> [usize; 3] {
     let key = shape.heads + head / (shape.heads / shape.kv_heads);
     [head, key, key + shape.kv_heads].map(|at| at * shape.dim)
-}
-
-/// Adds rows of `dim` numbers to rows that are `stride` apart.
-fn scatter(rows: &[f32], dim: usize, to: &mut [f32], stride: usize) {
-    for (row, to) in rows.chunks_exact(dim).zip(to.chunks_mut(stride)) {
-        add_scaled(to, 1.0, row);
-    }
 }
 
 impl<'a> Head<'a> {

@@ -7,15 +7,13 @@ use burn::tensor::Tensor;
 use izar_common::chat::Token;
 use izar_common::tune::SCALE;
 
-use super::{node, softmax};
+use super::{ROWS, map_rows, node, softmax};
 use crate::ops::Format;
 use crate::ops::cpu::isa::Isa;
+use crate::ops::cpu::memory::spare;
 use crate::ops::cpu::pack::Packed;
 use crate::ops::cpu::small::{View, add_product, dots};
 use crate::ops::cpu::{Layer, pool};
-
-/// Rows of an adapter's products in one task.
-const ROWS: usize = 16;
 
 /// Rows whose logits are in memory at once.
 const LOGIT_ROWS: usize = 128;
@@ -140,32 +138,36 @@ pub fn project(
         let chunks = of_x.chunks_mut(rows_each * inputs);
         let mut tasks: Vec<_> = chunks.map(|of_x| (of_x, zeros())).collect();
         pool::each(&mut tasks, |task, (of_x, (of_a, of_b))| {
-            let rows = task * rows_each..task * rows_each + of_x.len() / inputs;
-            let x = View::new(x, inputs).rows(rows.clone());
-            for (part, columns) in saved.parts().enumerate() {
-                let outer = View::new(outer, outputs)
-                    .rows(rows.clone())
-                    .columns(columns.clone());
-                let a = View::new(a, inputs).rows(ranks(part));
-                let low = scaled_dots(isa, x, a);
-                let of_low =
-                    scaled_dots(isa, outer, View::new(b, outputs).columns(columns.clone()));
-                let (low, of_low) = (View::new(&low, rank), View::new(&of_low, rank));
-                add_product(isa, of_low, a, of_x, inputs);
-                add_product(
-                    isa,
-                    of_low.transposed(),
-                    x,
-                    &mut of_a[part * rank * inputs..],
-                    inputs,
-                );
-                add_product(
-                    isa,
-                    low.transposed(),
-                    outer,
-                    &mut of_b[columns.start..],
-                    outputs,
-                );
+            // A few rows at a time stay in the cache for all five products.
+            for (block, of_x) in of_x.chunks_mut(ROWS * inputs).enumerate() {
+                let first = task * rows_each + block * ROWS;
+                let rows = first..first + of_x.len() / inputs;
+                let x = View::new(x, inputs).rows(rows.clone());
+                for (part, columns) in saved.parts().enumerate() {
+                    let outer = View::new(outer, outputs)
+                        .rows(rows.clone())
+                        .columns(columns.clone());
+                    let a = View::new(a, inputs).rows(ranks(part));
+                    let low = scaled_dots(isa, x, a);
+                    let of_low =
+                        scaled_dots(isa, outer, View::new(b, outputs).columns(columns.clone()));
+                    let (low, of_low) = (View::new(&low, rank), View::new(&of_low, rank));
+                    add_product(isa, of_low, a, of_x, inputs);
+                    add_product(
+                        isa,
+                        of_low.transposed(),
+                        x,
+                        &mut of_a[part * rank * inputs..],
+                        inputs,
+                    );
+                    add_product(
+                        isa,
+                        low.transposed(),
+                        outer,
+                        &mut of_b[columns.start..],
+                        outputs,
+                    );
+                }
             }
         });
         let (mut of_a, mut of_b) = zeros();
@@ -210,12 +212,15 @@ pub fn cross_entropy(head: &Frozen, x: Tensor<2>, targets: &[(usize, Token)]) ->
             for ((row, _), values) in some.iter().zip(head.backward(&logits).chunks_exact(width)) {
                 of_x[row * width..][..width].copy_from_slice(values);
             }
+            spare(logits);
         }
         gradient.get_or_init(|| of_x);
         vec![loss]
     };
     node([x], 1, forward, move |_, outer| {
         let of_x = saved.get().expect("the forward pass comes first");
-        [of_x.iter().map(|x| x * outer[0]).collect()]
+        [map_rows(of_x, width, |_, row| {
+            row.iter_mut().for_each(|x| *x *= outer[0])
+        })]
     })
 }
