@@ -1,5 +1,5 @@
-//! Kernels for AVX-512, with and without VNNI. A register holds a whole group, and there are enough of them to unpack
-//! a block once for all rows.
+//! Kernels for AVX-512, with and without VNNI. A register holds a whole group, and there are
+//! enough of them to unpack a block once for all rows.
 
 use std::arch::asm;
 use std::arch::x86_64::*;
