@@ -3,10 +3,8 @@
 import json
 import os
 import pathlib
-import shutil
 import struct
 import subprocess
-import sysconfig
 
 import numpy
 
@@ -14,7 +12,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 WORK = ROOT / "target/gpu"
 GOLDEN = ROOT / "tests/golden"
 PROGRAMS = pathlib.Path(os.environ.get("IZAR_PROGRAMS", ROOT / "target/debug"))
-NVIDIA = pathlib.Path(sysconfig.get_path("purelib")) / "nvidia"
+NVIDIA = WORK / "cuda-12.9/nvidia"
 
 
 def llama_7b(layers, dtype):
@@ -64,19 +62,15 @@ class Refused(Exception):
 
 
 class Simulated:
-    """A server with simulated cards (see driver.c), and the real NVRTC."""
+    """A server with simulated cards of its own. The tests run under `simulate`, which installs the rest."""
 
     def __init__(self, folder, cards="A100:80:81920", version=12090, nccl=True, **more):
         self.folder = pathlib.Path(folder)
-        toolkit = WORK / "toolkit"
-        if not toolkit.exists():
-            for package in ("cuda_runtime", "cuda_nvcc", "cuda_cccl"):
-                shutil.copytree(NVIDIA / package / "include", toolkit / "include", dirs_exist_ok=True)
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", self.folder / "libcuda.so", ROOT / "tests/gpu/driver.c"], check=True)
+        (self.folder / "libcuda.so").symlink_to(WORK / "lib/libcuda.so")
         if nccl:
             (self.folder / "libnccl.so").symlink_to("libcuda.so")
         self.environment = os.environ | {
-            "LD_LIBRARY_PATH": f"{self.folder}:{NVIDIA}/cuda_nvrtc/lib", "CUDA_PATH": str(toolkit),
+            "LD_LIBRARY_PATH": f"{self.folder}:{NVIDIA}/cuda_nvrtc/lib",
             "FAKE_CARDS": cards, "FAKE_VERSION": str(version), "FAKE_FOLDER": str(self.folder), **more,
         }
 

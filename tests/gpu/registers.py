@@ -52,8 +52,6 @@ def figures(arch):
 
 def main():
     llama_7b(1, "BF16")
-    with tempfile.TemporaryDirectory() as folder:
-        Simulated(folder)
     wrong = []
     with concurrent.futures.ThreadPoolExecutor() as pool:
         for arch, kernels in zip((80, 90), pool.map(figures, (80, 90))):

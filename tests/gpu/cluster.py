@@ -1,0 +1,70 @@
+"""`izar dev` with simulated cards, as an operator and an application see it."""
+
+import contextlib
+import json
+import os
+import pathlib
+import signal
+import subprocess
+import tempfile
+import time
+
+import openai
+from cards import PROGRAMS, ROOT
+
+# Compiling all kernels of a model on a busy machine.
+LIMIT_S = 1800
+
+
+def until(condition):
+    """Returns the first true result of `condition`."""
+    end = time.monotonic() + LIMIT_S
+    while not (result := condition()):
+        assert time.monotonic() < end, "the condition did not come true"
+        time.sleep(0.2)
+    return result
+
+
+@contextlib.contextmanager
+def dev(*options, **variables):
+    with tempfile.TemporaryDirectory() as name:
+        folder = pathlib.Path(name)
+        line = [ROOT / "tests/gpu/simulate", "--report", folder / "report", PROGRAMS / "izar", "dev", *options]
+        line += ["--embeddings", "false", "--api-port", "0", "--dir", folder / "dev"]
+        with subprocess.Popen(line, stdout=subprocess.DEVNULL, env=os.environ | variables, process_group=0) as process:
+            try:
+                until(lambda: (folder / "dev/ready.json").exists() or process.poll() is not None)
+                yield Cluster(folder)
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGINT)
+
+
+class Cluster:
+    def __init__(self, folder):
+        self.folder = folder
+        self.ready = json.loads((folder / "dev/ready.json").read_text())
+        url = f"{self.ready['plaintext_endpoint']}/v1"
+        self.client = openai.OpenAI(base_url=url, api_key=self.ready["key"], timeout=LIMIT_S, max_retries=0)
+
+    def izar(self, *words):
+        socket = next(process["admin_socket"] for process in self.ready["processes"] if process.get("admin_socket"))
+        return json.loads(subprocess.check_output([PROGRAMS / "izar", *words, "--json", "--socket", socket]))
+
+    def worker(self, deployment, *states):
+        """Waits until the deployment's worker is in one of these states, and returns its status."""
+
+        def found():
+            deployments = self.izar("models", "list")["deployments"]
+            workers = next(one["workers"] for one in deployments if one["name"] == deployment)
+            return [worker for worker in workers if worker["state"] in states and worker["detail"] != "ending"]
+
+        return until(found)[0]
+
+    def log(self):
+        return "".join(path.read_text() for path in self.folder.glob("dev/logs/*"))
+
+    def multiply_adds(self):
+        """Those on the tensor cores so far, and the others."""
+        launches = [line.split() for line in (self.folder / "report/launches").read_text().splitlines()]
+        return [sum(int(words[column]) for words in launches) for column in (2, 3)]

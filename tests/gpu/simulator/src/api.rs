@@ -1,0 +1,107 @@
+//! The C functions of the driver and of NCCL. One lock guards the whole server.
+//!
+//! Like the real libraries, they trust the caller's pointers and handles.
+#![allow(non_snake_case)]
+
+/// Exports functions. Each gets the locked server, and may return a status with `?`.
+macro_rules! export {
+    ($(fn $name:ident($server:pat $(, $argument:ident: $type:ty)*) $body:block)+) => {$(
+        #[unsafe(no_mangle)]
+        extern "C" fn $name($($argument: $type),*) -> i32 {
+            $crate::api::call(|$server| {
+                $body;
+                Ok(())
+            })
+        }
+    )+};
+}
+
+mod devices;
+mod launches;
+mod nccl;
+mod transfers;
+
+use std::cell::Cell;
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard};
+
+use crate::server::{Card, Position, Server, Stream, Work};
+use crate::settings::SETTINGS;
+
+const INVALID: i32 = 1;
+const NO_MEMORY: i32 = 2;
+const INVALID_PTX: i32 = 218;
+const ILLEGAL_ADDRESS: i32 = 700;
+const CAPTURING: i32 = 900;
+
+type Status = Result<(), i32>;
+type Locked = MutexGuard<'static, Server>;
+
+/// A place for a result.
+type Out<'a, T> = &'a mut std::mem::MaybeUninit<T>;
+
+/// Stream 0, the default stream, belongs to the first card.
+static SERVER: LazyLock<Mutex<Server>> = LazyLock::new(|| {
+    let cards = SETTINGS.cards.iter().map(|_| Card::default()).collect();
+    Mutex::new(Server {
+        cards,
+        streams: vec![Stream::default()],
+        ..Server::default()
+    })
+});
+
+/// Signals threads that wait for another card.
+static CHANGED: Condvar = Condvar::new();
+
+thread_local! {
+    /// The card of this thread's context.
+    static CURRENT: Cell<usize> = const { Cell::new(0) };
+}
+
+fn call(body: impl FnOnce(Locked) -> Status) -> i32 {
+    let status = body(SERVER.lock().expect("a panic ends the process"));
+    CHANGED.notify_all();
+    status.err().unwrap_or(0)
+}
+
+fn require(condition: bool, status: i32) -> Status {
+    if condition { Ok(()) } else { Err(status) }
+}
+
+/// Adds an object, and returns its handle.
+fn create<T>(objects: &mut Vec<T>, object: T) -> usize {
+    objects.push(object);
+    objects.len() - 1
+}
+
+/// Records a call of the current card in the report.
+fn note(call: std::fmt::Arguments<'_>) {
+    SETTINGS.record("calls", format_args!("{} {call}", CURRENT.get()));
+}
+
+fn submit(server: &mut Server, stream: usize, work: Work) -> Status {
+    let stream = &mut server.streams[stream];
+    require(!server.cards[stream.card].has_failed, ILLEGAL_ADDRESS)?;
+    match (&mut stream.recording, work) {
+        (Some(graph), Work::Launch(launch)) => graph.push(launch),
+        (Some(_), _) => return Err(CAPTURING),
+        (None, work) => stream.queue.push_back(work),
+    }
+    Ok(())
+}
+
+/// Nothing may allocate or wait while a graph is recorded.
+fn require_no_recording(server: &Server) -> Status {
+    let is_recording = |stream: &Stream| stream.card == CURRENT.get() && stream.recording.is_some();
+    require(!server.streams.iter().any(is_recording), CAPTURING)
+}
+
+fn wait(server: Locked, until: Position) -> Result<Locked, i32> {
+    require_no_recording(&server)?;
+    let card = server.streams[until.stream].card;
+    let is_pending = |server: &mut Server| !server.run(until) && !server.cards[card].has_failed;
+    let server = CHANGED
+        .wait_while(server, is_pending)
+        .expect("a panic ends the process");
+    require(!server.cards[card].has_failed, ILLEGAL_ADDRESS)?;
+    Ok(server)
+}

@@ -1,0 +1,120 @@
+//! Modules, launches, streams, events and graphs.
+
+use std::ffi::{CStr, c_char};
+
+use super::devices::SHARED_BYTES;
+use super::{CURRENT, INVALID, INVALID_PTX, Out, Status, create, note, require, submit, wait};
+use crate::kernel::Kernel;
+use crate::launch::Launch;
+use crate::server::{Server, Stream, Work};
+use crate::settings::SETTINGS;
+
+export! {
+    fn cuModuleLoadData(mut server, out: Out<usize>, text: *const c_char) {
+        server.block("cuModuleLoadData");
+        // SAFETY: PTX ends with a zero.
+        let text = unsafe { CStr::from_ptr(text) }.to_string_lossy();
+        let kernel = Kernel::compile(&text).map_err(|error| {
+            eprintln!("simulated card: {error}");
+            INVALID_PTX
+        })?;
+        let module = *out.write(create(&mut server.kernels, kernel.into()));
+        SETTINGS.record(&format!("{}-{module}.ptx", std::process::id()), format_args!("{text}"))
+    }
+    fn cuModuleGetFunction(_, out: Out<usize>, module: usize) { out.write(module) }
+    fn cuModuleUnload(_) {}
+    fn cuFuncSetAttribute(_) {}
+
+    fn cuLaunchKernel(
+        mut server, module: usize, x: u32, y: u32, z: u32, a: u32, b: u32, c: u32, shared: u32, stream: usize,
+        arguments: *const *const u8
+    ) {
+        let kernel = server.kernels[module].clone();
+        let parameters = copy_arguments(&kernel, arguments);
+        let launch = Launch { kernel, grid: [x, y, z], block: [a, b, c], shared_bytes: shared as usize, parameters };
+        require(!launch.grid.contains(&0) && x <= i32::MAX as u32 && y.max(z) <= 65_535, INVALID)?;
+        require((1..=1024).contains(&launch.threads()) && shared <= SHARED_BYTES, INVALID)?;
+        let kind = if server.streams[stream].recording.is_some() { "record" } else { "launch" };
+        note(format_args!("{kind} {}-{module} {} {shared}", std::process::id(), launch.threads()));
+        count_launch(&mut server)?;
+        submit(&mut server, stream, Work::Launch(launch))?
+    }
+
+    fn cuStreamCreate(mut server, out: Out<usize>) { out.write(new_stream(&mut server)) }
+    fn cuStreamCreateWithPriority(mut server, out: Out<usize>) { out.write(new_stream(&mut server)) }
+    fn cuStreamDestroy_v2(_) {}
+    fn cuStreamSynchronize(server, stream: usize) {
+        note(format_args!("wait"));
+        let end = server.end(stream);
+        drop(wait(server, end)?)
+    }
+    fn cuStreamWaitEvent(mut server, stream: usize, event: usize) {
+        if let Some(position) = server.events[event] {
+            submit(&mut server, stream, Work::Wait(position))?
+        }
+    }
+
+    fn cuEventCreate(mut server, out: Out<usize>) { out.write(create(&mut server.events, None)) }
+    fn cuEventDestroy_v2(_) {}
+    fn cuEventRecord(mut server, event: usize, stream: usize) { server.events[event] = Some(server.end(stream)) }
+    fn cuEventSynchronize(server, event: usize) {
+        note(format_args!("wait"));
+        if let Some(position) = server.events[event] {
+            drop(wait(server, position)?)
+        }
+    }
+
+    fn cuStreamBeginCapture_v2(mut server, stream: usize) { server.streams[stream].recording = Some(Vec::new()) }
+    fn cuStreamEndCapture(mut server, stream: usize, out: Out<usize>) {
+        let mut graph = server.streams[stream].recording.take().ok_or(INVALID)?;
+        if SETTINGS.corrupts("graphs") && !graph.is_empty() {
+            graph.remove(0);
+        }
+        out.write(create(&mut server.graphs, graph))
+    }
+    // CubeCL looks for nodes that allocate, which cannot be recorded here.
+    fn cuGraphGetNodes(_, _graph: usize, _nodes: usize, count: Out<usize>) { count.write(0) }
+    fn cuGraphInstantiateWithFlags(_, out: Out<usize>, graph: usize) { out.write(graph) }
+    fn cuGraphUpload(_) {}
+    fn cuGraphDestroy(_) {}
+    fn cuGraphExecDestroy(_) {}
+    fn cuGraphLaunch(mut server, graph: usize, stream: usize) {
+        note(format_args!("graph"));
+        count_launch(&mut server)?;
+        for launch in server.graphs[graph].clone() {
+            submit(&mut server, stream, Work::Launch(launch))?
+        }
+    }
+}
+
+fn new_stream(server: &mut Server) -> usize {
+    create(
+        &mut server.streams,
+        Stream {
+            card: CURRENT.get(),
+            ..Stream::default()
+        },
+    )
+}
+
+fn copy_arguments(kernel: &Kernel, arguments: *const *const u8) -> Vec<u8> {
+    let mut parameters = Vec::new();
+    for (index, place) in kernel.parameters.iter().enumerate() {
+        parameters.resize(place.start, 0);
+        // SAFETY: the caller passes a pointer to each of the kernel's arguments.
+        parameters
+            .extend(unsafe { std::slice::from_raw_parts(*arguments.add(index), place.len()) });
+    }
+    parameters
+}
+
+/// Fails at the launches that the settings name.
+fn count_launch(server: &mut Server) -> Status {
+    let card = CURRENT.get();
+    server.cards[card].launches += 1;
+    let number = Some(server.cards[card].launches);
+    if number == SETTINGS.fault && card + 1 == server.cards.len() {
+        server.fail(card, "FAKE_FAULT has failed it");
+    }
+    require(number != SETTINGS.miss, INVALID)
+}

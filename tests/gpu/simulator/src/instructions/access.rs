@@ -1,0 +1,209 @@
+//! Loads, stores, atomic sums and asynchronous copies.
+
+use super::{Action, Operands, compute, unknown};
+use crate::memory::{LOCAL, PARAMETERS, SHARED, inverted};
+use crate::warp::{Copying, LANES, Lanes, Register, Value, Warp, each, has, lanes};
+use crate::{Result, ptx};
+
+/// An operand in brackets.
+#[derive(Clone, Copy)]
+pub struct Address {
+    register: Register,
+    offset: u64,
+    /// The generic address at which its space begins.
+    base: u64,
+}
+
+pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action> {
+    let is_hint = |word: &&str| {
+        matches!(
+            *word,
+            "nc" | "ca" | "cg" | "cs" | "volatile" | "L2::128B" | "v2" | "v4"
+        )
+    };
+    let words: Vec<_> = words
+        .iter()
+        .copied()
+        .filter(|word| !is_hint(word))
+        .collect();
+    match words[..] {
+        ["cvta", "to", space, "u64"] => {
+            let base = base(&[space])?;
+            operands.unary(move |address: u64| address.wrapping_sub(base))
+        }
+        ["cvta", space, "u64"] => {
+            let base = base(&[space])?;
+            operands.unary(move |address: u64| address.wrapping_add(base))
+        }
+        [name @ ("ld" | "st"), ref space @ .., kind] => {
+            let is_load = name == "ld";
+            let (address, values) = (
+                Address::of(operands, is_load.into(), space)?,
+                operands.list((!is_load).into())?,
+            );
+            with_type!((kind.starts_with('s'), ptx::size_of(kind)?), T => match values.len() {
+                1 => transfer::<T, { size_of::<T>() }>(is_load, address, values),
+                2 => transfer::<T, { 2 * size_of::<T>() }>(is_load, address, values),
+                4 if size_of::<T>() < 8 => transfer::<T, { 4 * size_of::<T>() }>(is_load, address, values),
+                _ => unknown(),
+            }, [(false, 1) => u8, (true, 1) => i8, (false, 2) => u16, (true, 2) => i16, (false, 4) => u32,
+                (true, 4) => i32, (_, 8) => u64])
+        }
+        ["atom", ref space @ .., "add", "u32" | "s32"] => {
+            atomic(operands, space, u32::wrapping_add)
+        }
+        ["atom", ref space @ .., "add", "f32"] => atomic(operands, space, |a: f32, b| a + b),
+        ["cp", "async", "shared" | "shared::cta", "global"] => match operands.constant(2)? {
+            4 => start_copy::<4>(operands),
+            8 => start_copy::<8>(operands),
+            16 => start_copy::<16>(operands),
+            _ => unknown(),
+        },
+        ["cp", "async", "commit_group"] => compute(|warp, _| {
+            lanes(warp.active).for_each(|lane| warp.groups[lane] += 1);
+            Ok(())
+        }),
+        ["cp", "async", "wait_group"] => finish_copies(Some(operands.constant(0)?)),
+        ["cp", "async", "wait_all"] => finish_copies(None),
+        _ => unknown(),
+    }
+}
+
+impl Address {
+    pub fn of(operands: &mut Operands<'_, '_>, index: usize, space: &[&str]) -> Result<Self> {
+        let inside = operands.text(index)?.trim_matches(['[', ']']);
+        let (name, offset) = inside.split_once('+').unwrap_or((inside, "0"));
+        Ok(Self {
+            register: operands.names.operand(name.trim())?,
+            offset: ptx::constant(offset.trim()).ok_or("an offset must be a constant")?,
+            base: base(space)?,
+        })
+    }
+
+    /// The generic address in each lane.
+    #[inline(always)]
+    pub fn get(&self, warp: &Warp) -> Lanes<u64> {
+        let bits = if self.register.is_wide {
+            u64::MAX
+        } else {
+            u32::MAX.into()
+        };
+        let values = warp.get::<u64>(self.register);
+        each(|lane| (values[lane].wrapping_add(self.offset) & bits).wrapping_add(self.base))
+    }
+}
+
+fn base(space: &[&str]) -> Result<u64> {
+    match space {
+        [] | ["global"] => Ok(0),
+        ["shared" | "shared::cta"] => Ok(SHARED),
+        ["local"] => Ok(LOCAL),
+        ["param"] => Ok(PARAMETERS),
+        _ => unknown(),
+    }
+}
+
+/// Loads or stores a vector of `N` bytes in each lane.
+fn transfer<T: Value, const N: usize>(
+    is_load: bool,
+    address: Address,
+    registers: Vec<Register>,
+) -> Result<Action> {
+    compute(move |warp, block| {
+        let size = size_of::<T>();
+        let elements = registers[..N / size].iter().zip((0..N).step_by(size));
+        if is_load {
+            let vectors = block.load::<N>(warp, &address.get(warp))?;
+            for (register, start) in elements {
+                warp.set(*register, |lane| {
+                    let mut bytes = [0; 8];
+                    bytes[..size].copy_from_slice(&vectors[lane][start..][..size]);
+                    T::decode(u64::from_le_bytes(bytes))
+                });
+            }
+            return Ok(());
+        }
+        let mut vectors = [[0; N]; LANES];
+        for (register, start) in elements {
+            for (vector, value) in vectors.iter_mut().zip(warp.get::<T>(*register)) {
+                vector[start..][..size].copy_from_slice(&value.encode().to_le_bytes()[..size]);
+            }
+        }
+        block.store(warp, &address.get(warp), vectors)
+    })
+}
+
+fn atomic<T: Value>(
+    operands: &mut Operands<'_, '_>,
+    space: &[&str],
+    add: fn(T, T) -> T,
+) -> Result<Action> {
+    let (result, address, term) = (
+        operands.one(0)?,
+        Address::of(operands, 1, space)?,
+        operands.one(2)?,
+    );
+    compute(move |warp, block| {
+        let (addresses, terms) = (address.get(warp), warp.get(term));
+        for lane in lanes(warp.active) {
+            warp.active = 1 << lane;
+            let old = T::decode(u32::from_le_bytes(block.load(warp, &addresses)?[lane]).into());
+            let new = add(old, terms[lane]).encode() as u32;
+            block.store(warp, &addresses, [new.to_le_bytes(); LANES])?;
+            warp.set(result, |_| old);
+        }
+        Ok(())
+    })
+}
+
+/// Until a wait, the target holds NaN. Bytes beyond the source's size become zeros.
+fn start_copy<const N: usize>(operands: &mut Operands<'_, '_>) -> Result<Action> {
+    let (to, from) = (
+        Address::of(operands, 0, &["shared"])?,
+        Address::of(operands, 1, &[])?,
+    );
+    if operands.texts.len() > 4 || operands.texts.iter().any(|text| text.starts_with("%p")) {
+        return unknown();
+    }
+    let size = operands.one(operands.texts.len() - 1)?;
+    compute(move |warp, block| {
+        let (to, from, sizes) = (to.get(warp), from.get(warp), warp.get::<u32>(size));
+        block.store(warp, &to, [[u8::MAX; N]; LANES])?;
+        let mut reading = 0;
+        for lane in lanes(warp.active) {
+            let mut bytes = match sizes[lane] as usize {
+                0 => Vec::new(),
+                size if size <= N && from[lane].is_multiple_of(N as u64) => {
+                    block.global.read(from[lane], size)?
+                }
+                _ => return Err("the source is misaligned or too large".into()),
+            };
+            reading |= u32::from(!bytes.is_empty()) << lane;
+            bytes.resize(N, 0);
+            warp.copies.push(Copying {
+                lane,
+                group: warp.groups[lane],
+                offset: (to[lane] - SHARED) as usize,
+                bytes,
+            });
+        }
+        if reading != 0 {
+            block.counters.global(&from, reading);
+        }
+        Ok(())
+    })
+}
+
+/// Completes the committed groups but for the `newest`, or else all copies.
+fn finish_copies(newest: Option<usize>) -> Result<Action> {
+    compute(move |warp, block| {
+        let is_due = |copy: &mut Copying| {
+            has(warp.active, copy.lane)
+                && newest.is_none_or(|newest| copy.group + newest < warp.groups[copy.lane])
+        };
+        for Copying { offset, bytes, .. } in warp.copies.extract_if(.., is_due) {
+            block.shared[offset..][..bytes.len()].copy_from_slice(&inverted(&bytes));
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,98 @@
+//! Arithmetic on floats. Approximate instructions get the host's results, which are more exact.
+
+use half::{bf16, f16};
+
+use super::{Action, Operands, unknown};
+use crate::Result;
+
+pub fn compile(name: &[&str], kind: &str, operands: &mut Operands<'_, '_>) -> Result<Action> {
+    // Rounding to the nearest is what the host does anyway.
+    let is_default = |word: &&str| matches!(*word, "rn" | "approx" | "full");
+    let name: Vec<_> = name
+        .iter()
+        .copied()
+        .filter(|word| !is_default(word))
+        .collect();
+    if kind != "f32" {
+        return halves(&name, kind, operands);
+    }
+    match name[..] {
+        ["add"] => operands.binary(|a: f32, b: f32| a + b),
+        ["sub"] => operands.binary(|a: f32, b: f32| a - b),
+        ["mul"] => operands.binary(|a: f32, b: f32| a * b),
+        ["div"] => operands.binary(|a: f32, b: f32| a / b),
+        ["fma"] => operands.counted(1, f32::mul_add),
+        ["fma", "rm"] => operands.counted(1, |a: f32, b: f32, c: f32| {
+            let exact = f64::from(a) * f64::from(b) + f64::from(c);
+            let nearest = exact as f32;
+            if f64::from(nearest) > exact {
+                nearest.next_down()
+            } else {
+                nearest
+            }
+        }),
+        ["add", "rz"] => operands.binary(|a: f32, b: f32| {
+            let is_beyond = f64::from(a + b).abs() > (f64::from(a) + f64::from(b)).abs();
+            (a + b).to_bits() - u32::from(is_beyond)
+        }),
+        ["min"] => operands.binary(f32::min),
+        ["max"] => operands.binary(f32::max),
+        ["copysign"] => operands.binary(|sign: f32, a: f32| a.copysign(sign)),
+        ["neg"] => operands.unary(|a: f32| -a),
+        [name] => operands.unary(function(name)?),
+        [name, "ftz"] => {
+            let f = function(name)?;
+            operands.unary(move |a| flushed(f(flushed(a))))
+        }
+        _ => unknown(),
+    }
+}
+
+fn function(name: &str) -> Result<fn(f32) -> f32> {
+    Ok(match name {
+        "abs" => f32::abs,
+        "rcp" => f32::recip,
+        "sqrt" => f32::sqrt,
+        "rsqrt" => |a| a.sqrt().recip(),
+        "ex2" => f32::exp2,
+        "lg2" => f32::log2,
+        "sin" => f32::sin,
+        "cos" => f32::cos,
+        "tanh" => f32::tanh,
+        _ => return unknown(),
+    })
+}
+
+fn flushed(a: f32) -> f32 {
+    if a.is_subnormal() {
+        0.0_f32.copysign(a)
+    } else {
+        a
+    }
+}
+
+/// Floats of 16 bits, alone or in pairs. Both halves of a register are computed either way.
+fn halves(name: &[&str], kind: &str, operands: &mut Operands<'_, '_>) -> Result<Action> {
+    let f: fn([f64; 3]) -> f64 = match name {
+        ["add"] => |[a, b, _]| a + b,
+        ["sub"] => |[a, b, _]| a - b,
+        ["mul"] => |[a, b, _]| a * b,
+        ["min"] => |[a, b, _]| a.min(b),
+        ["max"] => |[a, b, _]| a.max(b),
+        ["fma"] => |[a, b, c]| a * b + c,
+        _ => return unknown(),
+    };
+    with_type!(kind, T => {
+        let both = move |a: u32, b: u32, c: u32| {
+            let [low, high] = [0, 16].map(|shift| {
+                let numbers = [a, b, c].map(|pair| T::from_bits((pair >> shift) as u16).to_f64());
+                u32::from(T::from_f64(f(numbers)).to_bits())
+            });
+            low | high << 16
+        };
+        match name {
+            ["fma"] => operands.counted(1 + u32::from(kind.ends_with("x2")), both),
+            _ => operands.binary(move |a, b| both(a, b, 0)),
+        }
+    }, ["f16" | "f16x2" => f16, "bf16" | "bf16x2" => bf16])
+}

@@ -1,0 +1,203 @@
+//! A card's memory, and a block's view of it. Every access is checked for bounds and alignment.
+//!
+//! An address is the number of a region, followed by 40 bits. All bytes are stored inverted. So pages
+//! that the host has never touched cost nothing, and read as NaN in every floating-point format.
+
+use std::collections::BTreeMap;
+
+use memmap2::{MmapMut, MmapOptions};
+
+use crate::Result;
+use crate::counters::Counters;
+use crate::warp::{LANES, Lanes, Mask, Warp, has};
+
+const OFFSET_BITS: u32 = 40;
+const OFFSET: u64 = (1 << OFFSET_BITS) - 1;
+
+/// The generic addresses at which the other spaces begin.
+pub const SHARED: u64 = 1 << OFFSET_BITS;
+pub const LOCAL: u64 = 2 << OFFSET_BITS;
+pub const PARAMETERS: u64 = 3 << OFFSET_BITS;
+
+/// The allocations of one card, by their addresses.
+#[derive(Default)]
+pub struct Global(BTreeMap<u64, MmapMut>);
+
+/// All that the warps of a block share.
+pub struct Block<'a> {
+    pub global: &'a mut Global,
+    pub shared: Vec<u8>,
+    /// `local_bytes` for each thread.
+    pub local: Vec<u8>,
+    pub local_bytes: usize,
+    pub parameters: Vec<u8>,
+    pub counters: Counters,
+    /// Whether the warps run backwards, and fragments have their second layout.
+    pub is_reversed: bool,
+    /// Whether the numbers that it stores in global memory are wrong.
+    pub is_corrupt: bool,
+    /// If set, collects the address and the former content of each global store.
+    pub journal: Option<Vec<(u64, Vec<u8>)>>,
+}
+
+impl Global {
+    /// `number` is unique in the process, so that stale and foreign addresses are never valid.
+    pub fn allocate(&mut self, number: u64, bytes: usize) -> Option<u64> {
+        let address = PARAMETERS + ((number + 1) << OFFSET_BITS);
+        let pages = MmapOptions::new()
+            .len(bytes)
+            .no_reserve_swap()
+            .map_anon()
+            .ok()?;
+        self.0.insert(address, pages);
+        Some(address)
+    }
+
+    pub fn size(&self, address: u64) -> Option<usize> {
+        self.0.get(&address).map(|pages| pages.len())
+    }
+
+    pub fn free(&mut self, address: u64) {
+        self.0.remove(&address);
+    }
+
+    pub fn read(&mut self, address: u64, bytes: usize) -> Result<Vec<u8>> {
+        Ok(inverted(self.range(address, bytes)?))
+    }
+
+    pub fn write(&mut self, address: u64, bytes: &[u8]) -> Result {
+        let stored = self.range(address, bytes.len())?;
+        stored
+            .iter_mut()
+            .zip(bytes)
+            .for_each(|(to, from)| *to = !from);
+        Ok(())
+    }
+
+    fn range(&mut self, address: u64, bytes: usize) -> Result<&mut [u8]> {
+        let (region, start) = (self.region(address & !OFFSET)?, (address & OFFSET) as usize);
+        let size = region.len();
+        region
+            .get_mut(start..start + bytes)
+            .ok_or_else(|| beyond(address, bytes, size))
+    }
+
+    fn region(&mut self, base: u64) -> Result<&mut [u8]> {
+        match self.0.get_mut(&base) {
+            Some(pages) => Ok(pages),
+            None => Err(format!("this card has no memory at {base:#x}")),
+        }
+    }
+}
+
+impl Block<'_> {
+    pub fn load<const N: usize>(
+        &mut self,
+        warp: &Warp,
+        addresses: &Lanes<u64>,
+    ) -> Result<Lanes<[u8; N]>> {
+        let mut values = [[0; N]; LANES];
+        self.access(warp, addresses, |lane, stored| values[lane] = *stored)?;
+        values
+            .as_flattened_mut()
+            .iter_mut()
+            .for_each(|byte| *byte = !*byte);
+        Ok(values)
+    }
+
+    pub fn store<const N: usize>(
+        &mut self,
+        warp: &Warp,
+        addresses: &Lanes<u64>,
+        mut values: Lanes<[u8; N]>,
+    ) -> Result {
+        values
+            .as_flattened_mut()
+            .iter_mut()
+            .for_each(|byte| *byte = !*byte);
+        let (mut journal, is_corrupt) = (self.journal.take(), self.is_corrupt);
+        self.access(warp, addresses, |lane, stored: &mut [u8; N]| {
+            let is_global = addresses[lane] & !OFFSET > PARAMETERS;
+            if let Some(journal) = journal.as_mut().filter(|_| is_global) {
+                journal.push((addresses[lane], inverted(stored)));
+            }
+            *stored = values[lane];
+            if is_corrupt && is_global {
+                // This makes a float up to four times too large: wrong, but finite.
+                stored[N - 1] = stored[N - 1].wrapping_sub(1);
+            }
+        })?;
+        self.journal = journal;
+        Ok(())
+    }
+
+    /// Visits the stored bytes of each active lane, region by region.
+    #[inline(always)]
+    fn access<const N: usize>(
+        &mut self,
+        warp: &Warp,
+        addresses: &Lanes<u64>,
+        mut visit: impl FnMut(usize, &mut [u8; N]),
+    ) -> Result {
+        let mut left = warp.active;
+        while left != 0 {
+            let base = addresses[left.trailing_zeros() as usize] & !OFFSET;
+            let is_inside = |lane: usize| Mask::from(addresses[lane] & !OFFSET == base) << lane;
+            let inside = left & (0..LANES).fold(0, |mask, lane| mask | is_inside(lane));
+            left &= !inside;
+            let (region, stride): (&mut [u8], _) = match base {
+                SHARED => {
+                    self.counters.shared(addresses, inside, N);
+                    (&mut self.shared, 0)
+                }
+                LOCAL => (
+                    &mut self.local[warp.index * LANES * self.local_bytes..],
+                    self.local_bytes,
+                ),
+                PARAMETERS => (&mut self.parameters, 0),
+                _ => {
+                    self.counters.global(addresses, inside);
+                    (self.global.region(base)?, 0)
+                }
+            };
+            let size = if base == LOCAL { stride } else { region.len() };
+            let units = region.as_chunks_mut().0;
+            for (lane, address) in addresses.iter().enumerate() {
+                if has(inside, lane) {
+                    let offset = (address & OFFSET) as usize;
+                    if !offset.is_multiple_of(N) {
+                        return Err(misaligned(offset, N));
+                    }
+                    if offset + N > size {
+                        return Err(beyond(*address, N, size));
+                    }
+                    visit(lane, &mut units[(lane * stride + offset) / N]);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+pub fn inverted(bytes: &[u8]) -> Vec<u8> {
+    bytes.iter().map(|byte| !byte).collect()
+}
+
+#[cold]
+fn misaligned(offset: usize, bytes: usize) -> String {
+    format!("{bytes} bytes at offset {offset} are misaligned")
+}
+
+#[cold]
+fn beyond(address: u64, bytes: usize, size: usize) -> String {
+    let space = match address & !OFFSET {
+        SHARED => "shared memory",
+        LOCAL => "local memory",
+        PARAMETERS => "parameters",
+        _ => "a buffer",
+    };
+    format!(
+        "{bytes} bytes at offset {} lie beyond {space} of {size} bytes",
+        address & OFFSET
+    )
+}

@@ -1,0 +1,154 @@
+"""A worker checks its card: it falls back or refuses when kernels are wrong, and names whatever hangs or is missing."""
+
+import os
+import pathlib
+import re
+import subprocess
+import tempfile
+import unittest
+
+import openai
+from cards import GOLDEN, PROGRAMS, ROOT, Simulated
+from cluster import dev, until
+
+TWO_CARDS = "A100:80:8192,A100:80:8192"
+SMALL = ("--quant", "f16", "--max-batch", "1", "--max-context", "32")
+
+
+def probe(*options, simulate=(), **variables):
+    """Returns the exit code, and all that `izar-agent probe --kernels` has said."""
+    line = [ROOT / "tests/gpu/simulate", *simulate, PROGRAMS / "izar-agent", "probe", "--kernels", "--device", "cuda:0"]
+    done = subprocess.run([*line, *options], env=os.environ | variables, capture_output=True, text=True, timeout=3600, check=False)
+    return done.returncode, done.stdout + done.stderr
+
+
+def small(family="llama"):
+    return "--model", GOLDEN / family, *SMALL
+
+
+class Case(unittest.TestCase):
+    def setUp(self):
+        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def passes(self, *options, **variables):
+        code, said = probe(*options, **variables)
+        self.assertEqual((code, "all checks passed" in said), (0, True), said)
+        return said
+
+    def fails(self, message, *options, **variables):
+        code, said = probe(*options, **variables)
+        self.assertEqual(code, 1, said)
+        self.assertRegex(said, message)
+
+
+class Workers(Case):
+    def deploy(self, *options, **variables):
+        """Serves one model as `cpu` and as `card`. Returns the status of the card's worker."""
+        self.cluster = self.enterContext(dev("--model", "echo", **variables))
+        self.cluster.izar("models", "import", GOLDEN / "llama", "--name", "cpu")
+        self.cluster.izar("models", "deploy", "cpu", *SMALL)
+        self.cluster.izar("models", "deploy", "cpu", *SMALL, "--name", "card", "--device", "cuda:0", *options)
+        self.cluster.worker("cpu", "ready")
+        return self.cluster.worker("card", "ready", "backoff")
+
+    def ask(self, model, **options):
+        prompt = list(range(10, 30))
+        answer = self.cluster.client.completions.create(model=model, prompt=prompt, temperature=0, max_tokens=8, **options)
+        self.assertEqual(answer.usage.completion_tokens, 8)
+        return answer.choices[0].text
+
+    def assert_falls_back(self, corrupted, message):
+        worker = self.deploy(FAKE_CORRUPT=corrupted)
+        self.assertRegex(worker["detail"], message)
+        self.assertRegex(self.cluster.log(), f"WARN.*falls back.*{message}")
+        self.assertEqual(self.ask("card"), self.ask("cpu"))
+
+    def test_portable_kernels_replace_wrong_tensor_cores(self):
+        self.assert_falls_back("matmul", r"cuda:0: portable kernels replace the tensor cores, because .* is \S+, not")
+
+    def test_plain_launches_replace_wrong_graphs(self):
+        self.assert_falls_back("graphs", "cuda:0: plain launches replace graphs, because .* logits differ")
+
+    def test_a_worker_whose_kernels_are_all_wrong_refuses_to_serve(self):
+        worker = self.deploy(FAKE_CORRUPT="all")
+        self.assertRegex(worker["detail"], "cannot be loaded: device cuda:0: .* failed the check against the CPU")
+        self.assertRaises(openai.APIError, self.ask, "card", timeout=5)
+
+    def test_a_sum_that_never_returns_is_named_while_serving_and_while_starting(self):
+        hang = self.folder / "hang"
+        # Compiles the kernels, so that no other step comes near the deadline.
+        self.passes(*small(), "--split", "2", FAKE_CARDS=TWO_CARDS)
+        worker = self.deploy("--split", "2", FAKE_CARDS=TWO_CARDS, FAKE_HANG=str(hang), IZAR_CARD_TIMEOUT_S="20")
+        self.assertEqual((worker["detail"], self.ask("card")), ("", self.ask("cpu")))
+        self.assertIn("1 join lo 1", (self.cluster.folder / "report/calls").read_text())
+
+        hang.touch()
+        self.assertRaises(openai.APIError, self.ask, "card", timeout=5)
+        until(lambda: "a sum over NCCL did not return" in self.cluster.log())
+        until(lambda: "checking sums over NCCL" in self.cluster.worker("card", "loading")["detail"])
+        until(lambda: "sums over NCCL between 2 cards did not finish within 20 s" in self.cluster.log())
+        hang.unlink()
+        self.cluster.worker("card", "ready")
+        self.assertEqual(self.ask("card"), self.ask("cpu"))
+
+
+class Probes(Case):
+    def test_a_sound_card_passes_with_timings(self):
+        said = self.passes("--cache-type", "bf16")
+        print(f"\n{said}")
+        self.assertRegex(said, "A100.*driver for CUDA 12.9, NVRTC 12.9, NCCL 2")
+        for what in ("products in bf16", "products in FP4", "a graph", "latent attention", "the experts", "sampling"):
+            self.assertRegex(said, rf"\d s  cuda:0: checking {what}")
+
+    def test_each_kernel_of_a_model_is_covered_by_a_check(self):
+        for family, split in (("qwen3", "2"), ("deepseek-v3.2", "1"), ("deepseek-v4", "1")):
+            options = (*small(family), "--split", split)
+            self.passes(*options, simulate=("--report", self.folder), FAKE_CARDS=TWO_CARDS)
+            kernels = [line.split()[0] for line in (self.folder / "counters").read_text().splitlines()[1:]]
+            self.assertIn("matmul", kernels)
+            for kernel in kernels:
+                with self.subTest(family=family, kernel=kernel):
+                    self.fails("failed (the|its) check", *options, FAKE_CORRUPT=kernel, FAKE_CARDS=TWO_CARDS)
+
+    def test_no_two_variants_of_a_kernel_have_the_same_key_in_the_cache(self):
+        for family, kernels in (("qwen2", "auto"), ("deepseek-v4", "auto"), ("deepseek-v3.2", "reference")):
+            server = Simulated(self.enterContext(tempfile.TemporaryDirectory()))
+            server.bench(GOLDEN / family, f"--quant f16 --kernels {kernels} --prompt 9 --tokens 2 --batch 1 --max-context 16")
+            # A name ends with the key, and each variant is loaded once.
+            names = [re.search(r"\.entry (\w+)", file.read_text())[1] for file in server.folder.glob("*.ptx")]
+            self.assertGreater(len(names), 10)
+            self.assertCountEqual(names, set(names))
+
+    def test_a_wrong_sum_is_refused(self):
+        self.fails("a known sum over NCCL failed: number 0 is 2.0, not 3.0", "--split", "2", FAKE_CARDS=TWO_CARDS, FAKE_CORRUPT="sums")
+
+    def test_a_driver_that_does_not_start_gets_its_remedy(self):
+        for code, remedy in ((802, "Fabric Manager"), (999, "nvidia-uvm"), (100, "MIG"), (803, "different versions")):
+            self.fails(rf"CUDA_ERROR_\w+ \({code}\): .*{remedy}", FAKE_INIT=str(code))
+
+    def test_driver_535_works_with_its_own_nvrtc(self):
+        self.fails("supports CUDA 12.2, .* CUDA 12.9: upgrade the driver, or install NVRTC 12.2", FAKE_VERSION="12020")
+        self.assertIn("NVRTC 12.2", self.passes(simulate=("--nvrtc", "12.2"), FAKE_VERSION="12020"))
+
+    def test_kernels_are_kept_between_starts_and_damaged_ones_are_compiled_again(self):
+        cache = {"XDG_CACHE_HOME": str(self.folder / "cache")}
+        # With these headers, no kernel compiles.
+        for header in ("cuda_fp16.h", "crt/mma.h", "cuda/barrier"):
+            (self.folder / "include" / header).parent.mkdir(parents=True, exist_ok=True)
+            (self.folder / "include" / header).write_text("#error no compiler")
+        without_compiler = {"simulate": ("env", f"CUDA_PATH={self.folder}"), **cache}
+        self.fails("FAILED", *small(), **without_compiler)
+        self.passes(*small(), **cache)
+        self.passes(*small(), **without_compiler)
+
+        files = sorted(self.folder.glob("cache/izar/kernels/*/*"), key=lambda file: file.stat().st_size)
+        flipped, cut, zeroed, missing = files[-1], files[-2], files[-3], files[-4]
+        content = bytearray(flipped.read_bytes())
+        content[len(content) // 2] ^= 1
+        flipped.write_bytes(content)
+        os.truncate(cut, 100)
+        zeroed.write_bytes(bytes(zeroed.stat().st_size))
+        missing.unlink()
+        named = re.findall(r"kernel cache is damaged.*file=(\S+)", self.passes(*small(), **cache))
+        self.assertCountEqual(named, map(str, (flipped, cut, zeroed)))
+        self.assertNotIn("damaged", self.passes(*small(), **without_compiler))
