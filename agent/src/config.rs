@@ -79,8 +79,11 @@ pub struct Engine {
     pub threads: u32,
     /// The CPUs to bind worker threads to, one thread each, as Linux numbers them: `"0-7,16"`. A
     /// worker takes the first free ones. If too few are free, its threads are not bound. Default:
-    /// no thread is bound.
+    /// no thread is bound. The threads of a worker on cards share all of its CPUs.
     pub cpus: Option<Cpus>,
+    /// How many seconds an NVIDIA card may take for one step, of starting up or of computing. 1 to
+    /// 86,400. Default: the environment variable `IZAR_CARD_TIMEOUT_S`, or 50.
+    pub card_timeout_s: Option<u64>,
 }
 
 /// A list of CPUs without duplicates, in the order given.
@@ -195,6 +198,14 @@ impl Config {
             "engine.threads: {} is more than 1024",
             self.engine.threads
         );
+        if let Some(seconds) = self.engine.card_timeout_s {
+            let allowed = crate::startup::TIMEOUTS_S;
+            ensure!(
+                allowed.contains(&seconds),
+                "engine.card_timeout_s: {seconds} is not between 1 and {}",
+                allowed.end()
+            );
+        }
         let expected = self.gpu.expected.unwrap_or(0);
         ensure!(
             expected as usize <= GPUS,

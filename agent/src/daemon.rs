@@ -70,6 +70,10 @@ impl Daemon {
             exe: exe.clone(),
             threads: config.engine.threads,
             cpus: config.engine.cpus.map_or_else(Vec::new, |cpus| cpus.0),
+            card_timeout: match config.engine.card_timeout_s {
+                Some(seconds) => Duration::from_secs(seconds),
+                None => crate::startup::timeout()?,
+            },
             cores: facts.cores,
             log_level: config.log.level.clone(),
         };

@@ -292,7 +292,7 @@ mod tests {
 
     use super::sequence::tests::job;
     use super::*;
-    use crate::model::{Batch, CausalLm, Error, Loaded, Logits};
+    use crate::model::{Batch, CausalLm, Error, Loaded, Logits, WarmUp};
 
     /// How long a test waits for an outcome.
     const LIMIT: Duration = Duration::from_secs(10);
@@ -338,7 +338,7 @@ mod tests {
                 vocabulary: 16,
                 eos: vec![9],
                 blocks: 64,
-                warm_up: &[2],
+                warm_up: WarmUp::NONE,
                 plans_ahead,
             })
         })
@@ -501,7 +501,7 @@ mod tests {
                 eos: Vec::new(),
                 blocks: 64,
                 checkpoints: None,
-                warm_up: &[],
+                warm_up: WarmUp::NONE,
                 plans_ahead: false,
             })
         });

@@ -6,7 +6,8 @@
 //! out the repairs that the leader orders.
 //!
 //! A worker process: `serve` talks to the agent, `engine` batches sequences, and `model` computes
-//! them with `ops`. `split` starts further processes for a model that is split.
+//! them with `ops`. `split` starts further processes for a model that is split, and `startup`
+//! sets deadlines while a card is set up.
 //! `bench` measures the engine, and `probe` tests a device with questions whose
 //! answers are known.
 //!
@@ -32,4 +33,5 @@ pub mod repair_helper;
 pub mod repairs;
 pub mod serve;
 pub mod split;
+pub mod startup;
 pub mod worker;

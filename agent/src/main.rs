@@ -85,8 +85,19 @@ enum Command {
 
 fn main() -> ExitCode {
     secrecy::no_core_files();
-    let mut arguments = Arguments::parse();
-    let result = match arguments.command.take() {
+    izar_agent::ops::cuda::set_environment();
+    match run(Arguments::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("izar-agent: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(mut arguments: Arguments) -> anyhow::Result<()> {
+    izar_agent::startup::timeout()?;
+    match arguments.command.take() {
         Some(Command::Worker { log_level, .. }) => {
             parent(log_level.as_deref()).and_then(izar_agent::serve::run)
         }
@@ -103,13 +114,6 @@ fn main() -> ExitCode {
             Some(config) => daemon(config, &arguments),
             None => Err(anyhow::anyhow!("--config FILE is needed")),
         },
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("izar-agent: {error:#}");
-            ExitCode::FAILURE
-        }
     }
 }
 

@@ -13,6 +13,8 @@
 
 pub mod adapter;
 pub mod attention;
+#[cfg(feature = "gpu")]
+pub mod check;
 pub mod decoder;
 pub mod echo;
 pub mod encoder;
@@ -24,6 +26,7 @@ pub mod memory;
 pub mod sparse;
 pub mod training;
 pub mod v4;
+mod warm_up;
 pub mod whisper;
 
 use std::path::PathBuf;
@@ -39,11 +42,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::ops::cpu::isa::Isa;
 use crate::ops::{self, CacheFormat, Format, Ops, Span, TOKENS};
+use crate::startup;
 use config::Config;
 use decoder::Decoder;
 use group::Group;
 use layers::Loading;
 pub use logits::Logits;
+pub use warm_up::WarmUp;
 use weights::Source;
 
 /// Counts the layers that this process has begun. A step of a large model takes minutes, and this shows that
@@ -184,6 +189,8 @@ pub struct Options {
     pub is_native: bool,
     /// On a card: whether large steps use tensor cores, whose results depend on the batch.
     pub tensor_cores: bool,
+    /// On a card: whether small steps are replayed as graphs, in models that allow it.
+    pub graphs: bool,
     /// The precision of activations for integer weights, if kernels are used.
     pub activations: Activations,
     pub path: ops::Path,
@@ -207,6 +214,7 @@ impl Default for Options {
             format: Format::Int4,
             is_native: false,
             tensor_cores: false,
+            graphs: true,
             activations: Activations::Auto,
             path: ops::Path::Kernels(Isa::best()),
             cache: CacheFormat::F16,
@@ -231,6 +239,7 @@ impl Options {
             activations: options.activations,
             is_native: options.quant == Quant::Native,
             tensor_cores: options.device != Device::Cpu && options.kernels == Kernels::Auto,
+            graphs: true,
             format: match options.quant {
                 Quant::F32 => Format::F32,
                 Quant::F16 | Quant::Native => Format::F16,
@@ -255,19 +264,6 @@ impl Options {
     pub(crate) fn ops(&self) -> Result<Ops, Error> {
         Ops::open(self.device, self.path, self.tensor_cores).map_err(Error::Device)
     }
-    /// The sizes of the steps to compute before the first request. Kernels for a card are compiled
-    /// when they are first used.
-    pub fn warm_up(&self) -> &'static [usize] {
-        match self.device {
-            Device::Cpu => &[2],
-            // Every graph, smallest first: each keeps pages as large as the largest tensor so far.
-            Device::Cuda(_) => &[
-                1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 24, 32, 48, 64, 96, 128,
-                256, 512,
-            ],
-            Device::Wgpu => &[2, 1],
-        }
-    }
 }
 
 /// A loaded model, and what the planner must know about it.
@@ -282,8 +278,7 @@ pub struct Loaded {
     pub blocks: usize,
     /// How many checkpoints fit into the cache, if the model has windows.
     pub checkpoints: Option<usize>,
-    /// The sizes of the steps to compute before the first request.
-    pub warm_up: &'static [usize],
+    pub warm_up: WarmUp,
     /// Whether the next step is planned while one runs. That keeps a card busy, but a new job may wait
     /// one step longer, which is too long on a CPU.
     pub plans_ahead: bool,
@@ -331,7 +326,10 @@ pub fn load(
     options: &Options,
 ) -> Result<Loaded, Error> {
     // Fail before reading gigabytes if the device cannot be used.
-    options.ops()?;
+    if options.group.is_alone() {
+        let _step = startup::step(options.device, "opening the card");
+        options.ops()?;
+    }
     let source = Source::of(manifest, files, key)?;
     let config = source.check()?;
     let refused = |what, manifest: &dyn ToString, files: &dyn ToString| {
@@ -354,6 +352,12 @@ pub fn load(
         return refused("vocabulary", &manifest.vocabulary, &config.vocabulary);
     }
     let eos = source.eos()?;
+    // A split model checks all of its cards before it loads the first.
+    #[cfg(feature = "gpu")]
+    if options.group.is_alone() {
+        check::before_loading(&config, &source, options)?;
+    }
+    let _step = startup::reading_weights(options.device);
     Ok(Loaded {
         eos,
         ..build(&config, &source, options)?
@@ -386,7 +390,7 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
         vocabulary: config.vocabulary,
         eos: Vec::new(),
         blocks,
-        warm_up: options.warm_up(),
+        warm_up: WarmUp::new(options, context),
         plans_ahead: options.device != Device::Cpu,
     })
 }

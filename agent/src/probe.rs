@@ -7,6 +7,8 @@
 //! memory, a kernel that does not compile, a crash, a timeout. That says nothing about the device's
 //! results, so the question is repeated a few times. `ops::probe` has the questions.
 
+mod kernels;
+
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -53,10 +55,18 @@ pub struct Arguments {
     /// `cpu`, or a card: `cuda:0`.
     #[arg(long)]
     device: Device,
+    /// Compare the card's kernels with the CPU, as a worker does, and print a report with timings.
+    #[arg(long)]
+    kernels: bool,
+    #[command(flatten)]
+    options: kernels::Arguments,
 }
 
 /// Runs the test in this process and prints the answer.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
+    if arguments.kernels {
+        return kernels::run(arguments.device, &arguments.options);
+    }
     match ops::probe::ask(arguments.device) {
         Answer::Right => println!("ok"),
         Answer::Skipped(why) => println!("{SKIPPED}{why}"),

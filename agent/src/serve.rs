@@ -24,7 +24,7 @@ use izar_common::seal::DataKey;
 use izar_common::text::{Embedding, Speech};
 use izar_common::tune::Reply;
 use izar_common::wire::agent::{Device, EngineOptions, Kernels, Quant};
-use izar_common::wire::worker::{FromWorker, REASON, ToWorker};
+use izar_common::wire::worker::{FromWorker, REASON, REPORTS, ToWorker};
 use izar_common::wire::{self, encode};
 
 use crate::engine::embedder::{Embedder, Facts};
@@ -41,6 +41,7 @@ use crate::model::whisper::Whisper;
 use crate::ops;
 use crate::ops::ledger::{self, Ledger};
 use crate::split;
+use crate::startup::{self, Event};
 
 /// Most inputs that wait for the planner. If the channel is full, the reader stops reading, and
 /// eventually the agent stops sending.
@@ -64,6 +65,7 @@ enum Input {
     Frames(Vec<ToWorker>),
     /// The executor has finished something.
     Wake,
+    Startup(Event),
     /// The agent closed the socket, or sent something that is not a frame.
     Gone(Result<(), wire::Error>),
 }
@@ -82,7 +84,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
     let mut frames = match inputs.recv().context("wait for the load")? {
         Input::Frames(frames) => frames.into_iter(),
         Input::Gone(end) => return end.context("read the load"),
-        Input::Wake => unreachable!("nothing runs before the load"),
+        Input::Wake | Input::Startup(_) => unreachable!("nothing runs before the load"),
     };
     let Some(ToWorker::Load {
         manifest,
@@ -95,7 +97,11 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
     else {
         bail!("the first frame is not a load")
     };
-    let numerics = numerics(&manifest, &engine);
+    // This may ask a card for its name, so it waits until the card is open.
+    let deployed = (manifest.clone(), engine.clone());
+    let numerics = Box::new(move || numerics(&deployed.0, &deployed.1));
+    let listener = planner.clone();
+    startup::listen(move |event| drop(listener.send(Input::Startup(event))));
     let wake = move || {
         // If the planner has ended, there is nobody to wake.
         let _ = planner.send(Input::Wake);
@@ -237,6 +243,7 @@ fn load_encoder(
     let manifest = &model.manifest;
     let text = text.ok_or_else(|| Error::NoFile(manifest.text.name.clone()))?;
     let Made { embedding } = part_of(text)?;
+    let _step = startup::reading_weights(options.device);
     let source = model.source()?;
     let shape = source
         .check_encoder()?
@@ -322,7 +329,7 @@ fn instructions() -> &'static str {
 
 struct Worker {
     engine: Box<dyn Engine>,
-    numerics: NumericsId,
+    numerics: Box<dyn Fn() -> NumericsId>,
     /// The state that the agent was last told.
     reported: State,
     /// The version of the cache in the last sketch, and when the next sketch may be sent.
@@ -379,6 +386,7 @@ impl Worker {
                         frames.into_iter().try_for_each(|frame| self.take(frame))?
                     }
                     Input::Wake => {}
+                    Input::Startup(event) => output.startup(event)?,
                     Input::Gone(end) => return end.context("read from the agent"),
                 }
             }
@@ -402,7 +410,7 @@ impl Worker {
         match &self.reported {
             State::Loading => {}
             State::Ready => output.send(&FromWorker::Ready {
-                numerics: self.numerics,
+                numerics: (self.numerics)(),
             })?,
             State::Unloadable(reason) => {
                 // Cut to a limit, because the reason may quote a file.
@@ -494,6 +502,31 @@ impl Output {
             if events.is_empty() {
                 return self.flush();
             }
+        }
+    }
+    /// Logs an event of a card, and tells an agent that has asked. Fails if the worker must exit.
+    fn startup(&mut self, event: Event) -> anyhow::Result<()> {
+        let message = match event {
+            Event::Began(step) => FromWorker::Starting { step },
+            Event::Ended(step, took) => {
+                log::debug!(step, took_ms = took.as_millis() as u64; "a step of starting up ended");
+                return Ok(());
+            }
+            Event::FellBack(reason) => {
+                log::warn!(reason; "the worker falls back to slower kernels");
+                FromWorker::FellBack { reason }
+            }
+            Event::Failed(reason) => {
+                let reason: String = reason.chars().take(REASON).collect();
+                self.send(&FromWorker::Unloadable {
+                    reason: reason.clone(),
+                })?;
+                bail!(reason);
+            }
+        };
+        match std::env::var_os(REPORTS) {
+            Some(_) => self.send(&message),
+            None => Ok(()),
         }
     }
     fn send(&mut self, message: &FromWorker) -> anyhow::Result<()> {

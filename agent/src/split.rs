@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::Context;
 use izar_common::manifest::Manifest;
 use izar_common::seal::DataKey;
-use izar_common::wire::agent::EngineOptions;
+use izar_common::wire::agent::{Device, EngineOptions};
 use izar_common::wire::{self, Wire};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::Signal;
@@ -78,6 +78,7 @@ impl Load {
         let count = (all / processes).max(1);
         Threads {
             count,
+            shares_cpus: self.engine.device != Device::Cpu,
             cpus: self
                 .cpus
                 .iter()

@@ -52,6 +52,8 @@ pub struct Options {
     /// CPUs to bind worker threads to; if empty, threads are not bound.
     pub cpus: Vec<u32>,
     pub cores: u32,
+    /// How long a card may take for one step.
+    pub card_timeout: Duration,
     pub log_level: Option<String>,
 }
 

@@ -26,6 +26,10 @@ const NOISY: [&str; 10] = [
     "cubecl",
 ];
 
+/// Modules that are never shown. `tracing` turns its spans into records, which mean nothing without
+/// their events. CubeCL warns that it has no database, which is intended (`vendor/turso`).
+const MUTED: [&str; 2] = ["tracing::span", "cubecl_environment::persistence::storage"];
+
 /// The key-value that names a record's event (see `events`). It becomes a journal field and is left
 /// out of lines.
 const MESSAGE_ID: &str = "message_id";
@@ -91,8 +95,8 @@ fn passes(filter: LevelFilter, level: Level, target: &str) -> bool {
     let noisy = NOISY
         .iter()
         .any(|name| library == *name || library.starts_with(&format!("{name}_")));
-    // `tracing` turns its spans into records of their own, which mean nothing without their events.
-    level <= filter && !(noisy && level > Level::Warn) && !target.starts_with("tracing::span")
+    let is_muted = MUTED.iter().any(|module| target.starts_with(module));
+    level <= filter && !(noisy && level > Level::Warn) && !is_muted
 }
 
 fn line(now_ms: u64, record: &Record<'_>) -> String {

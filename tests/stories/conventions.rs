@@ -219,6 +219,7 @@ fn each_library_has_one_home() {
         ("cubecl_cpp", &["agent/src/ops/cuda/nvidia"]),
         ("pliron", &["agent/src/ops/cuda/nvidia"]),
         ("cubek", &["agent/src/ops/cuda/tensor_cores"]),
+        ("cubecl_environment", &["agent/src/ops/cuda/compiled"]),
         ("cubecl_cuda", &["agent/src/ops/cuda"]),
         ("cudarc", &["agent/src/ops/cuda"]),
         ("nvml_wrapper", &["agent/src/gpu/nvml"]),
@@ -415,6 +416,7 @@ fn unsafe_code_is_limited_to_kernels_and_the_fake_gpu_library() {
         "agent/src/ops/",
         "agent/src/engine/sampler/row.rs",
         "tests/nvml/src/",
+        "tests/gpu/simulator/src/api",
     ];
     check("unsafe code outside its homes", |source, line| {
         let used = line

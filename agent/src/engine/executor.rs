@@ -6,7 +6,6 @@
 //! process's thread pool (`ops::cpu::pool`). Burn's own operations use another pool, to which this
 //! thread belongs. Between steps all threads sleep.
 
-use std::any::Any;
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -19,9 +18,10 @@ use izar_common::chat::{Logprobs, Token};
 use super::batch::{Drawn, Score, Scored, Step};
 use super::sampler::{self, Drawer, Failure};
 use super::sequence::SequenceId;
-use crate::model::{Batch, CausalLm, Error, Loaded, Wants};
+use crate::model::{CausalLm, Error, Loaded};
 use crate::ops::cpu::pool::{self, Threads};
-use crate::ops::{TOKENS, ledger};
+use crate::ops::cuda::panic_message;
+use crate::ops::ledger;
 
 /// Most steps that wait for the executor: the current one, and one planned ahead.
 const STEPS: usize = 2;
@@ -217,23 +217,7 @@ fn load_warm(
         warm_up,
         plans_ahead,
     } = load()?;
-    for rows in warm_up {
-        let rows = *rows.min(&context.min(blocks * TOKENS));
-        let table: Vec<u32> = (0..rows.div_ceil(TOKENS) as u32).collect();
-        let mut batch = Batch {
-            cleared: table.clone(),
-            ..Batch::default()
-        };
-        // Small steps are like those of decoding, in which every row has logits.
-        let wants = if rows <= 128 { Wants::All } else { Wants::Last };
-        batch.push(0, &vec![0; rows], wants, &table);
-        let logits = model.forward(&batch);
-        #[cfg(feature = "gpu")]
-        if let Some((card, logits)) = logits.on_card() {
-            card.draw(logits.clone(), &[Default::default()]);
-        }
-        drop(logits);
-    }
+    warm_up.run(model.as_mut(), vocabulary)?;
     ledger::count(|total| *total = ledger::Ledger::default());
     let weight_bytes = model.weight_bytes();
     Ok((
@@ -378,13 +362,5 @@ fn failure(drawer: &Drawer) -> Failure {
 /// Runs a closure and turns a panic into its message.
 pub(super) fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     // Unwind safety: only the model may be left half changed, and it is dropped after a panic.
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| message(panic.as_ref()))
-}
-
-fn message(panic: &(dyn Any + Send)) -> String {
-    let text = panic
-        .downcast_ref::<String>()
-        .map(String::as_str)
-        .or(panic.downcast_ref::<&str>().copied());
-    text.unwrap_or("panicked").to_owned()
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_message(panic.as_ref()))
 }

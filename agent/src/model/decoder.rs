@@ -82,10 +82,12 @@ impl Decoder {
             },
             config: config.clone(),
             #[cfg(feature = "gpu")]
-            steps: loading
-                .ops
-                .card()
-                .map(|card| Steps::new(card, loading.context)),
+            steps: loading.ops.card().map(|card| {
+                match loading.options.graphs && loading.options.group.is_alone() {
+                    true => Steps::with_graphs(card, loading.context),
+                    false => Steps::new(card),
+                }
+            }),
         })
     }
 }
@@ -175,7 +177,7 @@ impl Decoder {
         if let Some(steps) = &mut self.steps {
             // Launching takes so little time that there is nothing to stop.
             let never = AtomicBool::new(false);
-            let is_regular = wanted.len() == rows && network.group.is_alone();
+            let is_regular = wanted.len() == rows;
             return steps.run(&plan, &batch.tokens, is_regular, |plan| {
                 let x = network
                     .vocabulary

@@ -82,7 +82,7 @@ impl Experts {
             experts: Vec::new(),
             first: own.start,
         };
-        let routed = Routed::load(loading, name, blocks, own.map(expert))?;
+        let routed = Routed::load(&loading.ops, name, blocks, own.map(expert))?;
         let shared = match rule.shared {
             0 => None,
             shared => Some(loading.dense(
@@ -95,6 +95,30 @@ impl Experts {
             routed,
             shared,
         })
+    }
+
+    /// A layer of small, alike experts that come from no checkpoint.
+    #[cfg(feature = "gpu")]
+    pub(super) fn of(
+        ops: &Ops,
+        rule: &config::Experts,
+        router: Linear,
+        (bias, table): (Option<Vec<f32>>, Option<Vec<u32>>),
+        expert: impl Fn(usize) -> Mlp,
+    ) -> Self {
+        let blocks = Blocks {
+            rule: rule.clone(),
+            bias,
+            table,
+            experts: Vec::new(),
+            first: 0,
+        };
+        let routed = Routed::load(ops, "a check", blocks, (0..rule.count).map(expert).map(Ok));
+        Self {
+            router,
+            routed: routed.expect("the experts are small and alike"),
+            shared: None,
+        }
     }
 
     /// Computes the block and adds it to `residual`. Both `x` and `residual` are `[rows, hidden]`.
@@ -158,17 +182,19 @@ impl Routed {
     /// Completes `blocks` with its `experts`. A card stacks them as they are read.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     fn load(
-        loading: &Loading<'_>,
+        ops: &Ops,
         name: &str,
         blocks: Blocks,
         experts: impl ExactSizeIterator<Item = Result<Mlp, Error>>,
     ) -> Result<Self, Error> {
         #[cfg(feature = "gpu")]
-        if let Some(card) = loading.ops.card() {
+        if let Some(card) = ops.card() {
+            let mut limit = None;
             let mut stacks = [(); 2].map(|()| cuda::Stack::new(experts.len()));
             for expert in experts {
-                let Mlp { gate_up, down, .. } = expert?;
-                for (stack, linear) in stacks.iter_mut().zip([gate_up, down]) {
+                let expert = expert?;
+                limit = expert.limit;
+                for (stack, linear) in stacks.iter_mut().zip([expert.gate_up, expert.down]) {
                     let pushed = stack.push(linear.on_card());
                     pushed.map_err(|why| Error::Options(format!("the experts of {name} {why}")))?;
                 }
@@ -180,7 +206,7 @@ impl Routed {
                 (blocks.bias.as_deref(), blocks.table.as_deref()),
                 gate_up.zip(down).map(Into::into),
                 blocks.first,
-                loading.config.v4.as_ref().and_then(|v4| v4.swiglu_limit),
+                limit,
             );
             return Ok(Self::Card(experts.into()));
         }

@@ -22,7 +22,7 @@ pub struct Mlp {
     pub gate_up: Linear,
     pub down: Linear,
     /// The upper limit for the gate, and for the magnitude of the up projection.
-    limit: Option<f32>,
+    pub limit: Option<f32>,
 }
 
 impl Mlp {

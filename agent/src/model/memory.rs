@@ -202,7 +202,7 @@ fn step_bytes(config: &Config, options: &Options) -> u64 {
         Attention::Latent(latent) => config.heads * 3 * (latent.kv_rank + latent.rope_dim),
         _ => config.heads * 3 * config.head_dim(),
     };
-    let scores = config.indexer.map_or(0, |_| context);
+    let scores = config.indexer.map_or(0, |_| context.next_power_of_two());
     let row =
         config.vocabulary + 3 * config.intermediate + inner + heads / options.group.size() + scores;
     // Tensor cores unpack half of the largest matrix at once.

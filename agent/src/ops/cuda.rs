@@ -24,6 +24,10 @@ mod attention;
 mod cache;
 #[cfg(feature = "gpu")]
 mod card;
+#[cfg(feature = "gpu")]
+pub mod check;
+#[cfg(feature = "cuda")]
+mod compiled;
 #[cfg(feature = "cuda")]
 mod driver;
 #[cfg(feature = "gpu")]
@@ -34,6 +38,8 @@ mod linear;
 mod matrix;
 #[cfg(feature = "gpu")]
 mod nvidia;
+#[cfg(feature = "gpu")]
+mod ring;
 #[cfg(feature = "gpu")]
 mod rows;
 #[cfg(feature = "gpu")]
@@ -47,17 +53,22 @@ mod tensor_cores;
 #[cfg(all(test, feature = "wgpu-tests"))]
 pub mod tests;
 
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
 use izar_common::wire::agent::Device;
 
 #[cfg(feature = "gpu")]
 pub use {
+    self::ring::Ring,
+    attention::thresholds as attention_thresholds,
     cache::{Cache, Keys},
-    card::{Buffer, Card, Ring},
+    card::{Buffer, Card, configure},
     experts::Experts,
     linear::Epilogue,
     matrix::{Matrix, Stack},
     sampler::{Draw, Edit},
-    step::{Plan, Steps},
+    step::{Plan, Steps, bucket},
 };
 
 /// Why a card cannot be used. Each message says what to do.
@@ -76,6 +87,12 @@ pub enum Error {
          CUDA_VISIBLE_DEVICES), or deploy with the device cpu"
     )]
     NoDriver(u16),
+    #[error("device cuda:{index}: the driver does not start, with {error}: {remedy}")]
+    Init {
+        index: u16,
+        error: String,
+        remedy: &'static str,
+    },
     #[error("device cuda:{index}: there are {count} cards, cuda:0 to cuda:{}", count - 1)]
     NoCard { index: u16, count: usize },
     #[error(
@@ -109,6 +126,24 @@ pub enum Error {
          with the device cpu"
     )]
     NoVulkan,
+    #[error(
+        "device {device}: {what} failed the check against the CPU: {why}; use another card, and send the report of \
+         `izar-agent probe --kernels --device {device}` to Izar's maintainers"
+    )]
+    Wrong {
+        device: Device,
+        what: String,
+        why: String,
+    },
+    #[error(
+        "device {0}: the model's logits are not finite: check its files, or try --cache-type bf16 and another --quant \
+         than f16"
+    )]
+    NotFinite(Device),
+    #[error(
+        "device {0}: a known sum over NCCL failed: {1}; set NCCL_DEBUG=WARN to see NCCL's reasons"
+    )]
+    Sum(Device, String),
     #[error("device {device}: {name} {lacks}")]
     Unsuited {
         device: Device,
@@ -147,6 +182,55 @@ pub fn name(device: Device) -> Result<String, Error> {
         return Ok(format!("{} {}", card.name, card.fingerprint));
     }
     Ok(device.to_string())
+}
+
+/// Describes a card and its libraries, for a report.
+pub fn describe(device: Device) -> Result<String, Error> {
+    let name = name(device)?;
+    #[cfg(feature = "cuda")]
+    if let Some(memory) = memory(device) {
+        return Ok(format!(
+            "{name}, {} MiB free; {}",
+            memory.free_bytes >> 20,
+            driver::libraries()
+        ));
+    }
+    Ok(name)
+}
+
+/// Sets the defaults of NVIDIA's libraries. Call it before the process starts a thread.
+pub fn set_environment() {
+    #[cfg(feature = "cuda")]
+    driver::set_environment();
+}
+
+/// Keeps the kernels that were compiled so far for the next start.
+pub fn save_kernels() {
+    #[cfg(feature = "cuda")]
+    compiled::save();
+}
+
+/// Computes a step, and returns the error of a kernel that fails its check on the way.
+pub fn checked<T>(step: impl FnOnce() -> T) -> Result<T, Error> {
+    let result = catch_unwind(AssertUnwindSafe(step));
+    result.map_err(|panic| {
+        *panic
+            .downcast()
+            .unwrap_or_else(|other| resume_unwind(other))
+    })
+}
+
+/// The message of a panic, which is how the faults of a device appear.
+pub fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let error = panic.downcast_ref().map(Error::to_string);
+    error
+        .or_else(|| panic.downcast_ref::<String>().cloned())
+        .unwrap_or_else(|| {
+            panic
+                .downcast_ref::<&str>()
+                .unwrap_or(&"panicked")
+                .to_string()
+        })
 }
 
 /// What the driver says about a card's memory.

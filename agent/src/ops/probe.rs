@@ -29,7 +29,7 @@ pub fn ask(device: Device) -> Answer {
             Ok(()) => Answer::Right,
             Err(why) => Answer::Wrong(why),
         },
-        Err(error @ (Error::NoDriver(_) | Error::NoCard { .. })) => {
+        Err(error @ (Error::NoDriver(_) | Error::Init { .. } | Error::NoCard { .. })) => {
             Answer::Silent(error.to_string())
         }
         Err(error) => Answer::Skipped(error.to_string()),

@@ -11,7 +11,8 @@ use super::Load;
 use crate::model::group::Group;
 use crate::model::weights::Source;
 use crate::model::{self, Batch, CausalLm, Error, Loaded, Logits, Options, memory};
-use crate::ops::cuda::Ring;
+use crate::ops::cuda::{Ring, panic_message};
+use crate::startup::{self, Event};
 
 /// The model of the first card, and a channel to the thread of each other one.
 struct Leader {
@@ -35,6 +36,7 @@ pub fn load(load: &Load) -> Result<Loaded, Error> {
     let source = Source::of(&load.manifest, &load.files, load.key.as_ref())?;
     let (config, mut cache_bytes) = (source.check()?, u64::MAX);
     for part in &parts {
+        model::check::before_loading(&config, &source, part)?;
         cache_bytes = cache_bytes.min(memory::budget(&config, &source, part)?);
     }
     if whole.cache_bytes == 0 {
@@ -88,10 +90,11 @@ fn follow(mut part: Box<dyn CausalLm>, device: Device) -> Result<SyncSender<Arc<
         }
     };
     let run = move || {
-        if catch_unwind(AssertUnwindSafe(&mut work)).is_err() {
-            log::warn!(device:%; "a card of the split model failed");
-            log::logger().flush();
-            std::process::exit(1);
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(&mut work)) {
+            let reason = panic_message(panic.as_ref());
+            startup::report(Event::Failed(format!(
+                "{device} of the split model failed: {reason}"
+            )));
         }
     };
     let thread = std::thread::Builder::new().name(device.to_string());

@@ -16,8 +16,8 @@ use izar_common::manifest::{Kind, Manifest};
 use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
 use izar_common::vitals::Vital;
-use izar_common::wire::agent::{Device, EngineOptions};
-use izar_common::wire::worker::{FromWorker, ToWorker};
+use izar_common::wire::agent::EngineOptions;
+use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker};
 use izar_common::wire::{Reader, Writer};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -26,6 +26,7 @@ use tokio::process::{Child, Command};
 use super::files::Files;
 use super::jobs::Jobs;
 use super::pulse::Pulse;
+use crate::startup::TIMEOUT_VARIABLE;
 
 /// How long a model may take to load, plus a second for each `LOAD_RATE` bytes. One core converts about
 /// 15 MB of FP4 weights to int4 in a second.
@@ -40,13 +41,22 @@ const END_LIMIT: Duration = Duration::from_secs(2);
 const WATCH: Duration = Duration::from_millis(200);
 const WATCH_IDLE: Duration = Duration::from_secs(1);
 
+/// A worker that has loaded its model.
+#[derive(Debug)]
+pub struct Ready {
+    pub numerics: NumericsId,
+    /// Why it uses slower kernels, if it does.
+    pub fall_backs: Vec<String>,
+}
+
 /// A running worker process.
 pub struct Process {
     child: Child,
     /// Whether the model computes in steps. The echo model only waits, for as long as configured,
     /// so its silence means nothing.
     steps: bool,
-    device: Device,
+    engine: EngineOptions,
+    card_timeout: Duration,
     rx: Reader<OwnedReadHalf>,
     tx: Writer<OwnedWriteHalf>,
 }
@@ -54,7 +64,12 @@ pub struct Process {
 impl Process {
     /// Starts `exe worker` in its own process group, so that Ctrl-C in a terminal reaches only the
     /// agent, which then stops the worker properly.
-    pub fn spawn(exe: &Path, name: &WorkerId, log_level: Option<&str>) -> std::io::Result<Self> {
+    pub fn spawn(
+        exe: &Path,
+        name: &WorkerId,
+        log_level: Option<&str>,
+        card_timeout: Duration,
+    ) -> std::io::Result<Self> {
         let (ours, theirs) = StdStream::pair()?;
         ours.set_nonblocking(true)?;
         let mut command = Command::new(exe);
@@ -67,6 +82,8 @@ impl Process {
         // By default CUDA numbers cards by speed, and `cuda:0` would not be the card that NVML
         // calls 0.
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
+        command.env(REPORTS, "1");
+        command.env(TIMEOUT_VARIABLE, card_timeout.as_secs().to_string());
         if let Some(level) = log_level {
             command.arg("--log-level").arg(level);
         }
@@ -82,7 +99,8 @@ impl Process {
         Ok(Self {
             child,
             steps: false,
-            device: Device::Cpu,
+            engine: EngineOptions::default(),
+            card_timeout,
             rx: Reader::new(rx),
             tx: Writer::new(tx),
         })
@@ -92,7 +110,8 @@ impl Process {
         self.child.id()
     }
 
-    /// Makes the worker load its model. Fails with the reason if it cannot.
+    /// Makes the worker load its model. Fails with the reason if it cannot. Calls `on_step` when a
+    /// step of starting up begins.
     pub async fn load(
         &mut self,
         manifest: &Manifest,
@@ -100,9 +119,10 @@ impl Process {
         key: Option<DataKey>,
         engine: EngineOptions,
         cpus: Vec<u32>,
-    ) -> Result<NumericsId, String> {
+        on_step: impl Fn(String),
+    ) -> Result<Ready, String> {
         self.steps = !matches!(manifest.kind, Kind::Echo { .. });
-        self.device = engine.device;
+        self.engine = engine.clone();
         let load = ToWorker::Load {
             manifest: manifest.clone(),
             files: files.model,
@@ -116,24 +136,37 @@ impl Process {
         }
         let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
         let limit = LOAD_LIMIT + Duration::from_secs(bytes / LOAD_RATE);
-        let answered = tokio::select! {
-            answered = tokio::time::timeout(limit, self.rx.next::<FromWorker>()) => answered,
-            reason = until_stopped(self.child.id(), || WATCH_IDLE) => return Err(reason),
-        };
-        match answered {
-            Ok(Ok(Some(FromWorker::Ready { numerics }))) => Ok(numerics),
-            Ok(Ok(Some(FromWorker::Unloadable { reason }))) => {
-                Err(format!("the model cannot be loaded: {reason}"))
+        let (pid, limit) = (self.pid(), limit.max(self.card_timeout));
+        tokio::select! {
+            ready = self.until_ready(on_step) => ready,
+            reason = until_stopped(pid, || WATCH_IDLE) => Err(reason),
+            () = tokio::time::sleep(limit) => {
+                Err(format!("the model was not loaded within {} s", limit.as_secs()))
             }
-            Ok(Ok(Some(FromWorker::Step { .. } | FromWorker::Sketch(_)))) => {
-                Err("the worker answered before it was ready".into())
+        }
+    }
+
+    async fn until_ready(&mut self, on_step: impl Fn(String)) -> Result<Ready, String> {
+        let mut fall_backs = Vec::new();
+        loop {
+            let frame = self.rx.next::<FromWorker>().await;
+            let frame = frame.map_err(|error| format!("the worker died while loading: {error}"))?;
+            match frame.ok_or("the worker died while loading")? {
+                FromWorker::Starting { step } => on_step(step),
+                FromWorker::FellBack { reason } => fall_backs.push(reason),
+                FromWorker::Ready { numerics } => {
+                    return Ok(Ready {
+                        numerics,
+                        fall_backs,
+                    });
+                }
+                FromWorker::Unloadable { reason } => {
+                    return Err(format!("the model cannot be loaded: {reason}"));
+                }
+                FromWorker::Step { .. } | FromWorker::Sketch(_) => {
+                    return Err("the worker answered before it was ready".into());
+                }
             }
-            Ok(Ok(None)) => Err("the worker died while loading".into()),
-            Ok(Err(error)) => Err(format!("the worker died while loading: {error}")),
-            Err(_) => Err(format!(
-                "the model was not loaded within {} s",
-                limit.as_secs()
-            )),
         }
     }
 
@@ -145,8 +178,15 @@ impl Process {
         jobs: &Jobs,
         on_load: impl Fn(Load),
         on_sketch: impl Fn(Sketch),
+        on_fall_back: impl Fn(String),
     ) -> String {
-        let (pid, steps, device) = (self.child.id(), self.steps, self.device);
+        let (pid, steps) = (self.child.id(), self.steps);
+        let pulse = Pulse::new(Instant::now(), self.engine.device, self.card_timeout);
+        let cause = match self.engine.cards().len() {
+            0 => "",
+            1 => "; the card did not answer within engine.card_timeout_s",
+            _ => "; a card or a sum over NCCL did not return within engine.card_timeout_s",
+        };
         let (rx, tx) = (&mut self.rx, &mut self.tx);
         let frames = AtomicU64::new(0);
         let reading = async {
@@ -160,6 +200,8 @@ impl Process {
                     // Not counted as progress: a worker whose step hangs still sends sketches.
                     Ok(Some(FromWorker::Sketch(sketch))) => on_sketch(sketch),
                     Ok(Some(FromWorker::Unloadable { reason })) => return reason,
+                    Ok(Some(FromWorker::FellBack { reason })) => on_fall_back(reason),
+                    Ok(Some(FromWorker::Starting { .. })) => {}
                     Ok(Some(FromWorker::Ready { .. })) => {
                         return "the worker reported twice that it is ready".to_owned();
                     }
@@ -182,7 +224,7 @@ impl Process {
             reason = reading => reason,
             reason = writing => reason,
             reason = until_stopped(pid, || gap(jobs)) => reason,
-            reason = until_hung(jobs, &frames, device), if steps => reason,
+            reason = until_hung(jobs, &frames, pulse), if steps => reason + cause,
         }
     }
 
@@ -211,8 +253,8 @@ fn gap(jobs: &Jobs) -> Duration {
 }
 
 /// Returns when the worker has jobs but has finished no step for too long.
-async fn until_hung(jobs: &Jobs, frames: &AtomicU64, device: Device) -> String {
-    let (mut pulse, mut seen) = (Pulse::new(Instant::now(), device), 0);
+async fn until_hung(jobs: &Jobs, frames: &AtomicU64, mut pulse: Pulse) -> String {
+    let mut seen = 0;
     loop {
         tokio::time::sleep(gap(jobs)).await;
         let now = frames.load(Relaxed);
@@ -268,7 +310,8 @@ mod tests {
         // It never answers.
         std::fs::write(&exe, "#!/bin/sh\nexec sleep 600\n").unwrap();
         std::fs::set_permissions(&exe, Permissions::from_mode(0o700)).unwrap();
-        let mut process = Process::spawn(&exe, &WorkerId::new("w.0").unwrap(), None).unwrap();
+        let mut process =
+            Process::spawn(&exe, &WorkerId::new("w.0").unwrap(), None, LOAD_LIMIT).unwrap();
         let pid = process.pid().unwrap();
         kill(Pid::from_raw(pid as i32), Signal::SIGSTOP).unwrap();
         let text = File {
@@ -296,6 +339,7 @@ mod tests {
                 None,
                 EngineOptions::default(),
                 Vec::new(),
+                drop,
             )
             .await;
         assert_eq!(loaded.unwrap_err(), "the worker was stopped by a signal");

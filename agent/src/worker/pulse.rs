@@ -20,10 +20,7 @@ const FACTOR: u32 = 20;
 /// machine for seconds.
 const LEAST: Duration = Duration::from_secs(5);
 
-/// The shortest limit on a card, which compiles a kernel when a step first needs it.
-const LEAST_ON_CARD: Duration = Duration::from_secs(30);
-
-/// The longest limit. It also applies before the first step, which may be the slowest.
+/// The longest limit. On a CPU it also applies before the first step, which may be the slowest.
 const MOST: Duration = Duration::from_secs(300);
 
 /// The recent pace of one worker.
@@ -33,19 +30,23 @@ pub struct Pulse {
     gaps: VecDeque<Duration>,
     last: Instant,
     least: Duration,
+    most: Duration,
 }
 
 impl Pulse {
-    pub fn new(now: Instant, device: Device) -> Self {
+    pub fn new(now: Instant, device: Device, card_timeout: Duration) -> Self {
+        let (least, most) = match device {
+            Device::Cpu => (LEAST, MOST),
+            // Earlier steps say little about one that compiles a kernel.
+            Device::Cuda(_) => (card_timeout, card_timeout),
+            // Lavapipe can take minutes for a prompt, without a sign of progress.
+            Device::Wgpu => (MOST, MOST),
+        };
         Self {
             gaps: VecDeque::with_capacity(REMEMBERED),
             last: now,
-            least: match device {
-                Device::Cpu => LEAST,
-                Device::Cuda(_) => LEAST_ON_CARD,
-                // Lavapipe can take minutes for a prompt, without a sign of progress.
-                Device::Wgpu => MOST,
-            },
+            least,
+            most,
         }
     }
 
@@ -67,10 +68,9 @@ impl Pulse {
     }
 
     fn limit(&self) -> Duration {
-        self.gaps
-            .iter()
-            .max()
-            .map_or(MOST, |longest| (*longest * FACTOR).clamp(self.least, MOST))
+        self.gaps.iter().max().map_or(self.most, |longest| {
+            (*longest * FACTOR).clamp(self.least, self.most)
+        })
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
     /// milliseconds.
     fn hangs_after(every_ms: u64, checks: &str) -> Option<(u32, u128)> {
         let begin = Instant::now();
-        let mut pulse = Pulse::new(begin, Device::Cpu);
+        let mut pulse = Pulse::new(begin, Device::Cpu, Duration::MAX);
         checks.chars().zip(1u32..).find_map(|(check, i)| {
             let now = begin + Duration::from_millis(every_ms) * i;
             pulse

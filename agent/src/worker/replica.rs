@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::Options;
 use super::files::{Files, Sources};
 use super::jobs::{Jobs, RunningJob};
-use super::process::Process;
+use super::process::{Process, Ready};
 use crate::backoff::Backoff;
 use crate::gpu::Fit;
 
@@ -282,6 +282,7 @@ impl Replica {
             &options.exe,
             &self.spec.worker,
             options.log_level.as_deref(),
+            options.card_timeout,
         );
         let mut process = match spawned {
             Ok(process) => process,
@@ -331,17 +332,21 @@ impl Replica {
             threads: self.threads,
             ..self.spec.engine.clone()
         };
-        let numerics = match process
+        let Ready {
+            numerics,
+            fall_backs,
+        } = match process
             .load(
                 &self.spec.manifest,
                 files,
                 self.key.get().cloned(),
                 engine,
                 self.cpus.clone(),
+                |step| self.note(|status| status.detail = step),
             )
             .await
         {
-            Ok(numerics) => numerics,
+            Ok(ready) => ready,
             Err(reason) => return (reason, None),
         };
         let ready = Instant::now();
@@ -355,14 +360,20 @@ impl Replica {
         self.note(|status| {
             status.state = WorkerState::Ready;
             status.numerics = Some(numerics);
-            status.detail = String::new();
+            status.detail = fall_backs.join("; ");
         });
         let load = |load| self.note(|status| status.load = load);
         let hold = |sketch| {
             self.seen().sketch = Some(Arc::new(sketch));
             self.changed.send_replace(());
         };
-        let reason = process.carry(&jobs, load, hold).await;
+        let fall_back = |reason: String| {
+            self.note(|status| match status.detail.is_empty() {
+                true => status.detail = reason,
+                false => status.detail += &format!("; {reason}"),
+            })
+        };
+        let reason = process.carry(&jobs, load, hold, fall_back).await;
         jobs.close(&reason);
         (reason, Some(ready.elapsed()))
     }

@@ -8,6 +8,8 @@
 
 #[cfg(feature = "wgpu-tests")]
 mod card;
+#[cfg(feature = "wgpu-tests")]
+mod pairs;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

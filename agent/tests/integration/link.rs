@@ -75,6 +75,7 @@ impl Agent {
             threads: 1,
             cpus: Vec::new(),
             cores: 1,
+            card_timeout: Duration::from_secs(50),
             log_level: None,
         };
         let sources = Sources::default();

@@ -24,6 +24,7 @@ fn options() -> Options {
         threads: 1,
         cpus: Vec::new(),
         cores: 1,
+        card_timeout: Duration::from_secs(50),
         log_level: Some("debug".into()),
     }
 }

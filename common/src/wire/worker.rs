@@ -16,6 +16,10 @@ use crate::seal::DataKey;
 /// The most characters of a reason that are sent, far below the frames' limits.
 pub const REASON: usize = 1000;
 
+/// An agent sets this environment variable if it understands `Starting` and `FellBack`. After an
+/// upgrade, an older agent can start a newer worker.
+pub const REPORTS: &str = "IZAR_WORKER_REPORTS";
+
 /// From the agent. The first frame is `Load`; the worker exits when the stream ends.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToWorker {
@@ -59,6 +63,10 @@ pub enum FromWorker {
     },
     /// Which prompt prefixes the cache holds, sent when that changes.
     Sketch(Sketch),
+    /// A step of starting up on a card has begun. See [`REPORTS`].
+    Starting { step: String },
+    /// A fast path has failed its check, and a slower one replaces it. See [`REPORTS`].
+    FellBack { reason: String },
 }
 impl Wire for FromWorker {
     const TYPE: u16 = 33;

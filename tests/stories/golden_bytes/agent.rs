@@ -373,6 +373,8 @@ pub fn worker(frames: &mut Frames) {
         FromWorker::Unloadable { .. } => "unloadable",
         FromWorker::Step { .. } => "step",
         FromWorker::Sketch(_) => "sketch",
+        FromWorker::Starting { .. } => "starting",
+        FromWorker::FellBack { .. } => "fell-back",
     };
     let events = all_job_events()
         .into_iter()
@@ -396,6 +398,12 @@ pub fn worker(frames: &mut Frames) {
             },
         },
         FromWorker::Sketch(sketch()),
+        FromWorker::Starting {
+            step: "opening cuda:0".into(),
+        },
+        FromWorker::FellBack {
+            reason: "graphs are off".into(),
+        },
     ] {
         frames.check("from-worker", from(&message), &message);
     }

@@ -30,6 +30,9 @@ pub struct Threads {
     /// The CPUs to bind the threads to, one each, as Linux numbers them. If empty, threads are not
     /// bound.
     pub cpus: Vec<u32>,
+    /// Binds each thread to all of `cpus` instead. The threads of a card's libraries inherit the
+    /// CPUs of the thread that opens it, and would crowd on one.
+    pub shares_cpus: bool,
 }
 
 impl Threads {
@@ -38,6 +41,7 @@ impl Threads {
         Self {
             count,
             cpus: Vec::new(),
+            shares_cpus: false,
         }
     }
     /// Binds the calling thread, which has this index in the pool, to its CPU.
@@ -46,8 +50,14 @@ impl Threads {
             return;
         };
         let mut only = CpuSet::new();
-        let bound = only
-            .set(cpu as usize)
+        let own = if self.shares_cpus {
+            &self.cpus[..]
+        } else {
+            &[cpu]
+        };
+        let bound = own
+            .iter()
+            .try_for_each(|cpu| only.set(*cpu as usize))
             .and_then(|()| sched_setaffinity(Pid::from_raw(0), &only));
         // Not an error: the results do not depend on the CPU.
         bound.unwrap_or_else(|error| log::warn!(cpu, error:%; "cannot bind a thread to its CPU"));

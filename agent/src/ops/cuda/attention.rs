@@ -185,6 +185,11 @@ impl Cache {
     }
 }
 
+/// The fewest rows that are computed without splits, and the fewest with several heads in a plane.
+pub fn thresholds(heads: usize, rank: usize) -> [usize; 2] {
+    [PARTIAL_BYTES / (4 * SPLITS * (rank + 2)), FEW_HEADS].map(|most| most / heads + 1)
+}
+
 impl From<Latent> for Shape {
     fn from(latent: Latent) -> Self {
         Self {
@@ -200,13 +205,13 @@ impl From<Latent> for Shape {
 
 impl Variant {
     fn new(shape: Shape, keys: &Keys, lanes: usize) -> Self {
-        let heads = keys.rows * shape.heads;
+        let [unsplit, shared] = thresholds(shape.heads, shape.rank);
         let is_aligned = shape.width.is_multiple_of(4) && shape.rank.is_multiple_of(4);
         let size = if is_aligned { 4 } else { 1 };
         let vectors = shape.rank.div_ceil(size * lanes);
-        let most = match heads {
-            ..=FEW_HEADS => 1,
-            _ => (SUMS / (vectors * size)).clamp(1, 8),
+        let most = match keys.rows < shared {
+            true => 1,
+            false => (SUMS / (vectors * size)).clamp(1, 8),
         };
         let group = shape.heads / shape.kv_heads;
         Self {
@@ -218,7 +223,7 @@ impl Variant {
                 .unwrap_or(1),
             size,
             vectors,
-            is_split: 4 * heads * SPLITS * (shape.rank + 2) <= PARTIAL_BYTES,
+            is_split: keys.rows < unsplit,
         }
     }
 }

@@ -4,13 +4,13 @@
 //! one latent vector. Kernels find slots through [`Keys`], so their launches never depend on the
 //! lengths of the sequences.
 
-use burn::tensor::{DType, Tensor};
+use burn::tensor::{Bytes, DType, Tensor};
 use cubecl::prelude::*;
 
 use super::card::{Buffer, Card, NONE, PLANES, element, grid};
 use super::rows::{angle, norm_scale};
 use super::step::Plan;
-use crate::ops::{CacheFormat, Grouped, HeadNorms, Latent, LatentParts, ledger};
+use crate::ops::{CacheFormat, Grouped, HeadNorms, Latent, LatentParts, TOKENS, ledger};
 
 /// `[blocks, slots in a block, width]`.
 #[derive(Debug)]
@@ -47,12 +47,31 @@ impl Keys {
             start += list.len();
         }
         table.extend(lists.iter().flatten());
+        let buffer = card.growing(table.len());
+        card.client.write(&buffer.handle, Bytes::from_elems(table));
         Self {
-            table: card.words(table),
+            table: buffer,
             rows: lists.len(),
             run: 1,
             most: lists.iter().map(Vec::len).max().unwrap_or(0),
         }
+    }
+
+    /// One row with the first `count` slots of a cache, in blocks.
+    pub fn first(card: &Card, count: usize) -> Self {
+        let blocks = 0..count.div_ceil(TOKENS) as u32;
+        let table = [count as u32, 2].into_iter().chain(blocks);
+        Self {
+            table: card.words(table.collect()),
+            rows: 1,
+            run: TOKENS,
+            most: count,
+        }
+    }
+
+    /// Waits for the lists of all rows, and returns them.
+    pub fn read_lists(&self, card: &Card) -> Vec<u32> {
+        card.read(&self.table).split_off(2 * self.rows)
     }
 
     /// Counts that a kernel reads this many bytes of each key.

@@ -13,10 +13,11 @@ use cubecl::config::memory::CudaAllocator;
 use cubecl::config::streaming::StreamPolicy;
 use cubecl::config::{CubeClRuntimeConfig, RuntimeConfig};
 use cubecl::prelude::*;
-use cubecl::server::{Handle, ReduceOperation};
+use cubecl::server::Handle;
 use izar_common::wire::agent;
 
 use super::Error;
+use super::check::Trust;
 use crate::ops::ledger;
 
 /// Planes in a cube, for all kernels whose planes work alone.
@@ -35,11 +36,12 @@ const PIECE_BYTES: usize = 32 << 20;
 #[derive(Clone)]
 pub struct Card {
     pub(super) client: Client,
-    device: CubeDevice,
+    pub(super) name: agent::Device,
+    pub(super) device: CubeDevice,
     /// Threads in a plane.
     pub(super) lanes: usize,
     pub(super) has_bf16: bool,
-    pub(super) uses_tensor_cores: bool,
+    pub(super) trust: Arc<Trust>,
     /// Held while the allocator is in another mode, which applies to all threads.
     mode: Arc<Mutex<()>>,
     /// The memory into which weights are unpacked for tensor cores, and the size that it needs.
@@ -51,13 +53,6 @@ pub struct Card {
 pub struct Buffer {
     pub(super) handle: Handle,
     pub(super) bytes: usize,
-}
-
-/// A card's place among those that share a model.
-#[derive(Debug, Clone)]
-pub struct Ring {
-    card: Card,
-    members: Vec<CubeDevice>,
 }
 
 impl Card {
@@ -85,7 +80,8 @@ impl Card {
             device,
             lanes: lanes as usize,
             has_bf16,
-            uses_tensor_cores,
+            name,
+            trust: Arc::new(Trust::new(uses_tensor_cores)),
             mode: Arc::default(),
             scratch: Arc::default(),
         })
@@ -129,6 +125,20 @@ impl Card {
         }
     }
 
+    /// Like [`Card::empty`], for a size that grows with the context. The allocator replaces its pages
+    /// for each new largest size and is slow to free the old ones, so it gets powers of two.
+    pub(super) fn growing(&self, count: usize) -> Buffer {
+        let most = (self.buffer_limit(4) / 4) as usize;
+        self.empty(count.next_power_of_two().min(most).max(count))
+            .part(0, 4 * count)
+    }
+
+    /// Returns unused memory to the driver.
+    pub fn release_memory(&self) {
+        self.client.memory_cleanup().expect("the card works");
+        cubecl::future::block_on(self.client.sync()).expect("the card works");
+    }
+
     /// Allocates memory outside of Burn's pools, whose pages would grow to its size.
     pub(super) fn lasting(&self, bytes: usize) -> Buffer {
         let limit = self.client.properties().memory.max_page_size;
@@ -152,6 +162,7 @@ impl Card {
             self.client
                 .write(&buffer.handle.clone().offset_start(at), piece);
         }
+        crate::startup::uploaded();
         buffer
     }
 
@@ -162,6 +173,16 @@ impl Card {
         let bytes = bytes.expect("the card works");
         let words = bytes[..buffer.bytes].as_chunks().0.iter();
         words.map(|word| u32::from_ne_bytes(*word)).collect()
+    }
+
+    /// Like [`Card::read`], for a part of a buffer.
+    pub(super) fn read_bytes(&self, buffer: &Buffer, start: usize, count: usize) -> Vec<u8> {
+        if count == 0 {
+            return Vec::new();
+        }
+        let before = start % 4;
+        let words = self.read(&buffer.part(start - before, (before + count).next_multiple_of(4)));
+        u32::as_bytes(&words)[before..][..count].to_vec()
     }
 
     /// Announces, while loading, that [`Card::scratch`] must have this size.
@@ -213,6 +234,15 @@ impl Buffer {
         Self { handle, bytes }
     }
 
+    fn part(&self, start: usize, bytes: usize) -> Self {
+        let rest = self.handle.clone().offset_start(start as u64);
+        let beyond = rest.size_in_used() - bytes as u64;
+        Self {
+            handle: rest.offset_end(beyond),
+            bytes,
+        }
+    }
+
     /// The buffer as an argument with numbers of 32 bits.
     pub(super) fn arg(&self) -> BufferArg {
         self.arg_of(4)
@@ -222,53 +252,6 @@ impl Buffer {
     pub(super) fn arg_of(&self, size: usize) -> BufferArg {
         // SAFETY: the handle has at least `bytes` bytes.
         unsafe { BufferArg::from_raw_parts(self.handle.clone(), self.bytes / size) }
-    }
-}
-
-impl Ring {
-    /// Connects cards of one type through NCCL. Returns the place of each.
-    pub fn connect(names: &[agent::Device]) -> Result<Vec<Self>, Error> {
-        configure(true);
-        let first = super::name(names[0])?;
-        for name in names {
-            let other = super::name(*name)?;
-            if other != first {
-                let first = format!("{} is {first}", names[0]);
-                return Err(Error::MixedCards(first, format!("{name} is {other}")));
-            }
-        }
-        let cards = names.iter().map(|name| Card::open(*name, false));
-        let cards = cards.collect::<Result<Vec<_>, _>>()?;
-        if !cards[0].client.has_device_transport() {
-            return Err(Error::NoNccl);
-        }
-        let members: Vec<_> = cards.iter().map(|card| card.device.clone()).collect();
-        let place = |card| Self {
-            card,
-            members: members.clone(),
-        };
-        Ok(cards.into_iter().map(place).collect())
-    }
-
-    pub fn card(&self) -> &Card {
-        &self.card
-    }
-
-    /// Sums a tensor over all cards, without waiting for the result.
-    pub fn sum<const D: usize>(&self, part: Tensor<D>) -> Tensor<D> {
-        let (shape, part) = (part.dims(), Buffer::of(part));
-        let sum = self.card.empty(part.bytes / 4);
-        let mut client = self.card.client.clone();
-        ledger::moved(part.bytes, part.bytes);
-        client.all_reduce(
-            part.handle,
-            sum.handle.clone(),
-            element(DType::F32),
-            self.members.iter().map(CubeDevice::to_id).collect(),
-            ReduceOperation::Sum,
-        );
-        client.sync_collective();
-        self.card.wrap(sum, shape)
     }
 }
 
@@ -304,6 +287,13 @@ pub fn configure(is_split: bool) {
         if is_split {
             // The default allocator can wait for another card, which NCCL has made wait for this one.
             config.memory.cuda.allocator = CudaAllocator::Async;
+        }
+        #[cfg(feature = "cuda")]
+        {
+            config.compilation.cache = true;
+            config.environment.records.level = cubecl::records::RecordLevel::Off;
+            // CubeCL creates this folder for a database that it does not have here; see `compiled`.
+            config.environment.path = cubecl::config::cache::CacheConfig::Directory("/".into());
         }
         CubeClRuntimeConfig::set(config);
         // Dropping it would end the counting.

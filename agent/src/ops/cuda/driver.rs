@@ -1,19 +1,42 @@
 //! What NVIDIA's driver and libraries must provide before Burn may use a card.
 
+use std::sync::Once;
+
 use burn::tensor::{Device, DeviceType};
 use cudarc::driver::CudaContext;
 use cudarc::driver::sys::CUdevice_attribute::{
     CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH, CU_DEVICE_ATTRIBUTE_MEMORY_CLOCK_RATE,
 };
 
+use cudarc::driver::sys::CUresult;
+
 use super::{Error, Memory};
 
 /// A header from each of the packages that kernels need: the runtime, nvcc and CCCL.
 const HEADERS: [&str; 3] = ["cuda_fp16.h", "crt/mma.h", "cuda/barrier"];
 
+/// Variables that are set unless the operator has.
+const ENVIRONMENT: [(&str, &str); 3] = [
+    // Number the cards as NVML does.
+    ("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),
+    // All cards are in one process, and the unit may forbid the server's other addresses.
+    ("NCCL_SOCKET_IFNAME", "lo"),
+    // NCCL before 2.23 reads the other cards' tensors directly, which their allocator does not allow.
+    ("NCCL_P2P_DIRECT_DISABLE", "1"),
+];
+
+pub fn set_environment() {
+    for (name, value) in ENVIRONMENT {
+        if std::env::var_os(name).is_none() {
+            // SAFETY: `main` calls this first, when no other thread can read the environment.
+            unsafe { std::env::set_var(name, value) };
+        }
+    }
+}
+
 pub fn open(index: u16) -> Result<Device, Error> {
     super::card::configure(false);
-    // The list is empty without a driver.
+    initialize(index)?;
     let count = Device::enumerate(DeviceType::Cuda).len();
     if count == 0 {
         return Err(Error::NoDriver(index));
@@ -28,6 +51,8 @@ pub fn open(index: u16) -> Result<Device, Error> {
     }
     check_versions(index)?;
     check_headers(index)?;
+    static COMPILED: Once = Once::new();
+    COMPILED.call_once(|| super::compiled::load(&dotted(versions().1)));
     Ok(Device::cuda(usize::from(index)))
 }
 
@@ -43,23 +68,98 @@ pub fn memory(index: u16) -> Option<Memory> {
     })
 }
 
+/// The versions of the libraries, once a card is open.
+pub fn libraries() -> String {
+    let (driver, compiler) = versions();
+    let mut version = 0;
+    // SAFETY: CubeCL has tried to load this library too, and the function only writes to its argument.
+    let has_nccl = unsafe {
+        cudarc::nccl::sys::is_culib_present()
+            && cudarc::nccl::sys::ncclGetVersion(&mut version)
+                .result()
+                .is_ok()
+    };
+    let nccl = match has_nccl {
+        true => format!(
+            "NCCL {}.{}.{}",
+            version / 10_000,
+            version / 100 % 100,
+            version % 100
+        ),
+        false => "no NCCL".to_owned(),
+    };
+    format!(
+        "driver for CUDA {}, NVRTC {}, {nccl}",
+        dotted(driver),
+        dotted(compiler)
+    )
+}
+
+/// Starts the driver. CubeCL would too, but it takes every error for a server without cards.
+fn initialize(index: u16) -> Result<(), Error> {
+    // SAFETY: loading the driver's library has no preconditions.
+    if !unsafe { cudarc::driver::sys::is_culib_present() } {
+        return Err(Error::NoDriver(index));
+    }
+    let Err(cudarc::driver::DriverError(code)) = cudarc::driver::result::init() else {
+        return Ok(());
+    };
+    let remedy = match code {
+        CUresult::CUDA_ERROR_SYSTEM_NOT_READY => {
+            "cards on an NVSwitch board need Fabric Manager in the driver's own version; install it, and run \
+             `systemctl enable --now nvidia-fabricmanager`"
+        }
+        CUresult::CUDA_ERROR_UNKNOWN | CUresult::CUDA_ERROR_OPERATING_SYSTEM => {
+            "the kernel module nvidia-uvm is probably not loaded; run `nvidia-modprobe -u -c 0` as root, and \
+             restart the agent"
+        }
+        CUresult::CUDA_ERROR_NO_DEVICE => {
+            "if `nvidia-smi` lists the card, look at CUDA_VISIBLE_DEVICES, and turn MIG off with `nvidia-smi -mig 0`"
+        }
+        CUresult::CUDA_ERROR_SYSTEM_DRIVER_MISMATCH
+        | CUresult::CUDA_ERROR_COMPAT_NOT_SUPPORTED_ON_DEVICE => {
+            "libcuda.so and the kernel module have different versions; restart the server after upgrading the driver"
+        }
+        CUresult::CUDA_ERROR_STUB_LIBRARY => {
+            "remove the toolkit's `stubs` folder from LD_LIBRARY_PATH"
+        }
+        _ => "look at `nvidia-smi` and the kernel log",
+    };
+    let error = format!("{code:?} ({})", code as u32);
+    Err(Error::Init {
+        index,
+        error,
+        remedy,
+    })
+}
+
 /// Kernels reach the driver as PTX. It accepts none from a newer CUDA than its own, not even from a
 /// newer minor version.
 fn check_versions(index: u16) -> Result<(), Error> {
+    let (driver, compiler) = versions();
+    if driver >= compiler {
+        return Ok(());
+    }
+    Err(Error::OldDriver {
+        index,
+        driver: dotted(driver),
+        compiler: dotted(compiler),
+    })
+}
+
+/// The CUDA versions of the driver and of NVRTC: 12090 is 12.9.
+fn versions() -> (i32, i32) {
     let (mut driver, mut major, mut minor) = (0, 0, 0);
     // SAFETY: both libraries are loaded, and both functions only write to their arguments.
     unsafe {
         cudarc::driver::sys::cuDriverGetVersion(&mut driver);
         cudarc::nvrtc::sys::nvrtcVersion(&mut major, &mut minor);
     }
-    if driver >= 1000 * major + 10 * minor {
-        return Ok(());
-    }
-    Err(Error::OldDriver {
-        index,
-        driver: format!("{}.{}", driver / 1000, driver % 1000 / 10),
-        compiler: format!("{major}.{minor}"),
-    })
+    (driver, 1000 * major + 10 * minor)
+}
+
+fn dotted(version: i32) -> String {
+    format!("{}.{}", version / 1000, version % 1000 / 10)
 }
 
 fn check_headers(index: u16) -> Result<(), Error> {

@@ -9,6 +9,7 @@ use burn::tensor::Tensor;
 use cubecl::prelude::*;
 
 use super::card::{Buffer, NONE, PLANES, grid};
+use super::check::{Kernel, Usage};
 use super::matrix::{Coding, Matrix, OCTET, decode, stored_rows};
 use super::nvidia::{claim_registers, converge};
 use crate::ops::{Input, ledger};
@@ -64,13 +65,16 @@ struct Variant {
     /// Rows for each plane.
     tile: usize,
     is_gated: bool,
+    /// Which optional buffers it gets; see `compiled`.
+    present: [bool; 4],
 }
 
 impl Matrix {
     /// Applies the layer. `x` is `[rows, inputs]`. Returns `[rows, outputs]`, or half as many outputs
     /// after a gate.
     pub fn forward(&self, x: Input, epilogue: Epilogue) -> Tensor<2> {
-        match self.suits_tensor_cores(x.rows.dims()[0]) {
+        let (rows, usage) = (x.rows.dims()[0], Usage::of(&x, &epilogue));
+        match self.suits_tensor_cores(rows) && self.check_tensor_cores(rows, usage) {
             true => self.on_tensor_cores(x, epilogue),
             false => self.multiply(x, Rows::InTurn, epilogue),
         }
@@ -86,6 +90,12 @@ impl Matrix {
 
     /// Looks up the row `token - first` for each token. Tokens without a row get zeros.
     pub fn embed(&self, tokens: &Buffer, first: usize) -> Tensor<2> {
+        self.check_look_up();
+        self.look_up(tokens, first)
+    }
+
+    /// Like [`Matrix::embed`], without the check.
+    pub(super) fn look_up(&self, tokens: &Buffer, first: usize) -> Tensor<2> {
         let (card, rows) = (&self.card, tokens.bytes / 4);
         let out = card.empty(rows * self.inputs);
         let (low, high, skipped) = self.halves();
@@ -112,6 +122,16 @@ impl Matrix {
     }
 
     pub(super) fn multiply(&self, x: Input, order: Rows<'_>, epilogue: Epilogue) -> Tensor<2> {
+        let kernel = match order {
+            Rows::InTurn => Kernel::InTurn(tile_for(x.rows.dims()[0] / self.count)),
+            Rows::Tiles { size, .. } => Kernel::Tiles(size),
+        };
+        self.check_portable(kernel, Usage::of(&x, &epilogue));
+        self.portable(x, order, epilogue)
+    }
+
+    /// Like [`Matrix::multiply`], without the check.
+    pub(super) fn portable(&self, x: Input, order: Rows<'_>, epilogue: Epilogue) -> Tensor<2> {
         let (card, [rows, width]) = (&self.card, x.rows.dims());
         assert!(width >= self.inputs, "a row has all inputs");
         let cubes = self.outputs.div_ceil(2).div_ceil(PAIRS * PLANES);
@@ -178,6 +198,12 @@ impl Matrix {
                     lanes: card.lanes,
                     tile,
                     is_gated: limit.is_some(),
+                    present: [
+                        gain.is_some(),
+                        table.is_some(),
+                        self.bias.is_some(),
+                        residual.is_some(),
+                    ],
                 },
                 self.coding.types(),
             );

@@ -146,6 +146,13 @@ impl Matrix {
     }
 }
 
+impl std::fmt::Display for Matrix {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let coding = format!("{:?}", self.coding).to_lowercase();
+        write!(f, "{} x {} weights in {coding}", self.outputs, self.inputs)
+    }
+}
+
 impl Stack {
     pub fn new(count: usize) -> Self {
         Self {
@@ -228,7 +235,7 @@ impl Coding {
         self.bits() / self.types()[0].size()
     }
 
-    fn bits(self) -> usize {
+    pub(super) fn bits(self) -> usize {
         match self {
             Self::F32 => 32,
             Self::F16 | Self::Bf16 => 16,
@@ -238,7 +245,7 @@ impl Coding {
     }
 
     /// Inputs that share a scale.
-    fn group(self) -> usize {
+    pub(super) fn group(self) -> usize {
         match self {
             Self::F32 | Self::F16 | Self::Bf16 => OCTET,
             Self::Int8 | Self::Int4 | Self::Fp4 => BLOCK,
@@ -246,7 +253,7 @@ impl Coding {
         }
     }
 
-    fn scale_bytes(self) -> usize {
+    pub(super) fn scale_bytes(self) -> usize {
         match self {
             Self::F32 | Self::F16 | Self::Bf16 => 0,
             Self::Fp4 => 1,

@@ -16,7 +16,7 @@ pub mod claim_registers {
     pub fn expand(scope: &super::Scope) {
         if super::is_nvidia(scope) {
             #[cfg(feature = "cuda")]
-            super::one_cube::declare(scope);
+            super::preamble::declare::<super::preamble::OneCube>(scope);
         }
     }
 }
@@ -24,12 +24,15 @@ pub mod claim_registers {
 /// Waits for all threads of the plane. Call it before a plane operation that follows a branch.
 ///
 /// CubeCL's plane operations include only the threads that arrive together, and since Volta the
-/// others may still be in the branch.
+/// others may still be in the branch. In a kernel that calls this, they name the whole plane instead,
+/// which also saves a vote and a branch for each.
 pub fn converge() {}
 
 pub mod converge {
     pub fn expand(scope: &super::Scope) {
         if super::is_nvidia(scope) {
+            #[cfg(feature = "cuda")]
+            super::preamble::declare::<super::preamble::WholePlanes>(scope);
             super::sync_plane::expand(scope);
         }
     }
@@ -41,7 +44,7 @@ fn is_nvidia(scope: &Scope) -> bool {
 }
 
 #[cfg(feature = "cuda")]
-mod one_cube {
+mod preamble {
     use cubecl::prelude::Scope;
     use cubecl_cpp::shared::OpToCPP;
     use cubecl_cpp::target::Cuda;
@@ -52,7 +55,17 @@ mod one_cube {
     use pliron::operation::Operation;
 
     #[pliron_op(name = "cpp.one_cube", format, verifier = "succ")]
-    struct OneCube;
+    pub struct OneCube;
+
+    #[pliron_op(name = "cpp.whole_planes", format, verifier = "succ")]
+    pub struct WholePlanes;
+
+    #[op_interface_impl]
+    impl OpToCPP<Cuda> for WholePlanes {
+        fn to_cpp(&self, _context: &Context) -> String {
+            "#define __activemask() 0xffffffffu\n".to_owned()
+        }
+    }
 
     #[op_interface_impl]
     impl OpToCPP<Cuda> for OneCube {
@@ -63,8 +76,8 @@ mod one_cube {
         }
     }
 
-    pub fn declare(scope: &Scope) {
-        let (context, kind) = (scope.ctx_mut(), OneCube::get_concrete_op_info());
+    pub fn declare<O: Op>(scope: &Scope) {
+        let (context, kind) = (scope.ctx_mut(), O::get_concrete_op_info());
         let operation = Operation::new(context, kind, Vec::new(), Vec::new(), Vec::new(), 0);
         operation.insert_at_front(scope.state().module.get_body(context, 0), context);
     }

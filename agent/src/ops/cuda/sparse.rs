@@ -24,7 +24,7 @@ impl Cache {
     /// each row fills as many as it has keys.
     pub fn index_scores(&self, queries: Tensor<3>, weights: Tensor<2>, keys: &Keys) -> Tensor<2> {
         let (card, heads, most) = (&self.card, queries.dims()[1], keys.most.max(1));
-        let (queries, scores) = (Buffer::of(queries), card.empty(keys.rows * most));
+        let (queries, scores) = (Buffer::of(queries), card.growing(keys.rows * most));
         keys.count(self.width * self.dtype.size());
         ledger::moved(queries.bytes, 0);
         // SAFETY: the keys name only slots of this cache, and no row has more than `most`.

@@ -2,10 +2,10 @@
 //!
 //! A step is padded to a *bucket* of rows. All that differs between two steps of a bucket is in three
 //! small buffers, so the first decode step of each bucket is recorded as a graph, and the later ones
-//! only refill the buffers and launch it.
+//! only refill the buffers and launch it. If a new graph does not give the bits of plain launches,
+//! the model does without graphs.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 
 use burn::tensor::{Bytes, Tensor};
 use cubecl::client::Graph;
@@ -13,6 +13,7 @@ use izar_common::chat::Token;
 
 use super::cache::Keys;
 use super::card::{Buffer, Card};
+use super::check::attempt;
 use crate::ops::cpu::Step;
 use crate::ops::ledger::{self, Ledger};
 use crate::ops::{self, TOKENS};
@@ -39,7 +40,8 @@ pub struct Steps {
     card: Card,
     /// The most tokens of a sequence.
     context: usize,
-    graphs: HashMap<usize, Recorded>,
+    /// By their rows. `None` without graphs, and after a fall-back.
+    graphs: Option<HashMap<usize, Recorded>>,
 }
 
 struct Recorded {
@@ -81,11 +83,18 @@ impl Plan {
 }
 
 impl Steps {
-    pub fn new(card: &Card, context: usize) -> Self {
+    pub fn new(card: &Card) -> Self {
+        Self {
+            graphs: None,
+            ..Self::with_graphs(card, 0)
+        }
+    }
+
+    pub fn with_graphs(card: &Card, context: usize) -> Self {
         Self {
             card: card.clone(),
             context,
-            graphs: HashMap::new(),
+            graphs: Some(HashMap::new()),
         }
     }
 
@@ -109,12 +118,13 @@ impl Steps {
             })
         };
         let (rows, before) = (bucket(tokens.len()), ledger::total());
-        let logits = if is_regular && rows <= GRAPH_ROWS {
+        let replayed = if is_regular && rows <= GRAPH_ROWS {
             let compute = |plan: &Plan| compute(plan).expect("a regular step has logits");
-            Some(self.replay(contents(step, tokens, rows), compute))
+            self.replay(step, tokens, compute)
         } else {
-            compute(&Plan::new(&self.card, step, tokens, rows))
+            None
         };
+        let logits = replayed.or_else(|| compute(&Plan::new(&self.card, step, tokens, rows)));
         let positions: usize = step.spans.iter().map(|span| span.positions().end).sum();
         ledger::count(|total| {
             total.read_bytes += (*total - before).position_bytes * positions as u64;
@@ -122,30 +132,70 @@ impl Steps {
         logits
     }
 
+    /// Computes a step through its graph. Returns `None` if there is none.
     fn replay(
         &mut self,
-        contents: [Vec<u32>; 3],
-        compute: impl FnMut(&Plan) -> Tensor<2>,
-    ) -> Tensor<2> {
-        let (card, rows) = (&self.card, contents[0].len());
-        let recorded = match self.graphs.entry(rows) {
-            Entry::Occupied(recorded) => {
-                recorded.get().plan.refill(card, contents);
-                recorded.into_mut()
-            }
-            Entry::Vacant(place) => {
-                let table = rows * (2 + self.context.div_ceil(TOKENS));
-                let buffers = [rows, table, contents[2].len()].map(|words| card.lasting(4 * words));
-                let plan = Plan::of(buffers, rows, self.context);
-                plan.refill(card, contents);
-                place.insert(record(card, plan, compute))
-            }
+        step: &Step,
+        tokens: &[Token],
+        mut compute: impl FnMut(&Plan) -> Tensor<2>,
+    ) -> Option<Tensor<2>> {
+        let (card, graphs, rows) = (&self.card, self.graphs.as_mut()?, bucket(tokens.len()));
+        let contents = contents(step, tokens, rows);
+        if let Some(recorded) = graphs.get(&rows) {
+            return Some(recorded.replay(card, contents));
+        }
+
+        let before = ledger::total();
+        let table = rows * (2 + self.context.div_ceil(TOKENS));
+        let buffers = [rows, table, contents[2].len()].map(|words| card.lasting(4 * words));
+        let plan = Plan::of(buffers, rows, self.context);
+        plan.refill(card, contents.clone());
+        let bits = |logits: Tensor<2>| {
+            let count = 4 * tokens.len() * logits.dims()[1];
+            card.read_bytes(&Buffer::of(logits), 0, count)
         };
-        // SAFETY: the model keeps its weights and its cache, `recorded` keeps the inputs, and the
-        // graph guards the memory in between. All work is on one stream.
-        unsafe { recorded.graph.replay() }.expect("the card works");
-        ledger::count(|total| *total += recorded.ledger);
-        recorded.logits.clone()
+        let used_tensor_cores = card.uses_tensor_cores();
+        let mut expected = bits(compute(&plan));
+        if card.uses_tensor_cores() != used_tensor_cores {
+            expected = bits(compute(&plan));
+        }
+
+        // Recorded with other tokens, the graph cannot pass by leaving old results in place.
+        let mut other = contents.clone();
+        other[0].iter_mut().for_each(|token| *token ^= 1);
+        plan.refill(card, other);
+        let checked = attempt(|| {
+            let recorded = record(card, plan, compute);
+            match bits(recorded.replay(card, contents)) == expected {
+                true => Ok(recorded),
+                false => Err("its logits differ".to_owned()),
+            }
+        });
+        // The ledger is about steps, not about their preparation.
+        ledger::count(|total| *total = before);
+        match checked.flatten() {
+            Ok(recorded) => {
+                ledger::count(|total| *total += recorded.ledger);
+                Some(graphs.entry(rows).or_insert(recorded).logits.clone())
+            }
+            Err(why) => {
+                let why = format!("a {rows}-row graph failed its check: {why}");
+                card.fall_back("plain launches replace graphs", &why);
+                self.graphs = None;
+                None
+            }
+        }
+    }
+}
+
+impl Recorded {
+    fn replay(&self, card: &Card, contents: [Vec<u32>; 3]) -> Tensor<2> {
+        self.plan.refill(card, contents);
+        // SAFETY: the model keeps its weights and its cache, `plan` keeps the inputs, and the graph
+        // guards the memory in between. All work is on one stream.
+        unsafe { self.graph.replay() }.expect("the card works");
+        ledger::count(|total| *total += self.ledger);
+        self.logits.clone()
     }
 }
 
@@ -161,9 +211,9 @@ pub fn bucket(rows: usize) -> usize {
 }
 
 /// Nothing may be compiled or allocated while a graph is recorded, so the step is rehearsed.
-/// That is harmless, because a step writes the same to the cache each time.
+/// That is harmless, because a step overwrites the same slots of the cache each time.
 fn record(card: &Card, plan: Plan, mut compute: impl FnMut(&Plan) -> Tensor<2>) -> Recorded {
-    let (client, before) = (&card.client, ledger::total());
+    let client = &card.client;
     client.graph_prepare().expect("the card records graphs");
     (0..REHEARSALS).for_each(|_| card.check(compute(&plan)));
 
@@ -177,8 +227,6 @@ fn record(card: &Card, plan: Plan, mut compute: impl FnMut(&Plan) -> Tensor<2>) 
         launches: 1,
         ..ledger::total() - begun
     };
-    // The ledger is about steps, not about their preparation.
-    ledger::count(|total| *total = before);
     Recorded {
         graph,
         plan,

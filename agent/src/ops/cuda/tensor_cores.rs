@@ -42,7 +42,7 @@ impl Matrix {
             true => FEW_PACKED_ROWS,
             false => FEW_ROWS,
         };
-        self.card.uses_tensor_cores
+        self.card.uses_tensor_cores()
             && self.coding != Coding::F32
             && self.inputs.is_multiple_of(OCTET)
             && rows > few
@@ -90,15 +90,16 @@ impl Matrix {
             self.outputs,
             limit.unwrap_or(0.0),
             limit.is_some(),
+            [self.bias.is_some(), residual.is_some()],
         );
         card.wrap(out, [rows, outputs])
     }
 
-    /// Models that ship in floats of other formats than f16 were trained with the range of bf16.
-    fn factor_type(&self) -> DType {
-        match self.coding {
-            Coding::Bf16 | Coding::Fp8(_) | Coding::Fp4 if self.card.has_bf16 => DType::BF16,
-            _ => DType::F16,
+    /// Most models were trained with the range of bf16, and their activations can overflow f16.
+    pub(super) fn factor_type(&self) -> DType {
+        match self.coding != Coding::F16 && self.card.has_bf16 {
+            true => DType::BF16,
+            false => DType::F16,
         }
     }
 
@@ -200,6 +201,8 @@ fn conclude(
     outputs: usize,
     limit: f32,
     #[comptime] is_gated: bool,
+    // See `compiled`.
+    #[comptime] _present: [bool; 2],
 ) {
     let row = CUBE_POS_Y as usize;
     let output = ABSOLUTE_POS_X as usize;

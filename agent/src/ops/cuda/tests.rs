@@ -70,7 +70,7 @@ fn step(
     let frequencies: Vec<_> = (0..pairs).map(|pair| 0.6_f32.powi(pair as i32)).collect();
     let plan = ops.plan(spans, &frequencies, 1.2);
     let out = match ops.card() {
-        Some(card) => Steps::new(card, 0)
+        Some(card) => Steps::new(card)
             .run(&plan, &vec![0; rows], false, |plan| {
                 Some(compute(plan, super::step::bucket(rows)))
             })
@@ -123,14 +123,36 @@ fn tensor_cores_agree_within_the_rounding_of_their_factors() {
         (Format::Int4, [46, 72]),
     ] {
         let before = ledger::total().kernels;
-        check(&ops, 2e-3, |ops| {
+        // NVIDIA cards round the factors of integer weights to bf16.
+        let tolerance = if format == Format::F16 { 2e-3 } else { 2e-2 };
+        check(&ops, tolerance, |ops| {
             uses(ops, &layer(ops, format, shape, true), 27, shape)
         });
         assert!(
             ledger::total().kernels - before > 6,
             "each product has several kernels"
         );
+        assert!(ops.card().unwrap().uses_tensor_cores());
     }
+}
+
+#[test]
+fn activations_beyond_the_range_of_f16_do_not_overflow_with_integer_weights() {
+    let (_turn, ops) = card(true);
+    // Lavapipe has no bf16, so there they stay within the range.
+    let outlier = if ops.card().unwrap().has_bf16 {
+        1e6
+    } else {
+        6e4
+    };
+    for format in [Format::Int8, Format::Int4] {
+        check(&ops, 2e-2, |ops| {
+            let mut x = numbers(27 * 72, 2);
+            x[5] = outlier;
+            values(layer(ops, format, [46, 72], true).forward(ops.tensor(x, [27, 72])))
+        });
+    }
+    assert!(ops.card().unwrap().uses_tensor_cores());
 }
 
 #[test]
@@ -448,7 +470,8 @@ fn the_indexer_scores_like_the_reference_and_ties_go_to_the_lowest_position() {
     let keys = Keys::listed(card, &[(0..count as u32).collect()]);
     for wanted in [1, 300, 700, count - 1, count + 5] {
         let chosen = card.choose(ops.tensor(scores.clone(), [1, count]), &keys, wanted);
-        let got: Vec<_> = card.read(&chosen.table)[2..]
+        let got: Vec<_> = chosen
+            .read_lists(card)
             .iter()
             .map(|slot| *slot as usize)
             .collect();
