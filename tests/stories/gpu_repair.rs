@@ -105,7 +105,7 @@ fn a_gpu_is_reset_once_while_its_streams_continue_elsewhere_and_returns_on_proba
         page.lines()
             .any(|line| line == "izar_gpu_repairs_total{verb=\"reset\",outcome=\"done\"} 1")
     };
-    assert!((1..=3).any(done));
+    until_true("the repair to be counted", SOON, || (1..=3).any(done));
     site.finish(&[WORSE, FAULT, FENCED, STARTED]);
 }
 
@@ -292,7 +292,9 @@ fn after_a_reset_a_gpu_that_computes_wrongly_is_quarantined_and_a_healthy_one_fu
         let line = format!("izar_gpu_repairs_total{{verb=\"{verb}\",outcome=\"{outcome}\"}} 1");
         page().lines().any(|found| found == line)
     };
-    assert!(counted("reset", "wrong"), "{}", page());
+    until_true("the repair to be counted", SOON, || {
+        counted("reset", "wrong")
+    });
     assert_eq!(
         serving(&site),
         [""; 0],

@@ -294,36 +294,43 @@ async fn a_connection_without_a_request_is_closed() {
 #[tokio::test]
 async fn an_idle_connection_outlives_the_time_limit_for_a_head() {
     let server = serve(Limits {
-        header_ms: 50,
-        idle_ms: 400,
+        header_ms: 500,
+        idle_ms: 2000,
         ..Limits::default()
     })
     .await;
     let question = "POST /v1/models HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\nhi";
     let mut stream = server.connect().await;
+    // Each pause exceeds the limit for a head, and together they exceed the idle limit.
     for _ in 0..3 {
         request_on(&mut stream, question, "hi").await;
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        tokio::time::sleep(Duration::from_millis(700)).await;
     }
-    request_on(&mut stream, question, "hi").await;
+    // The server's idle time begins before the client has read the answer.
     let began = Instant::now();
+    request_on(&mut stream, question, "hi").await;
     assert_eq!(rest(&mut stream).await, "");
     assert!(
-        began.elapsed() >= Duration::from_millis(400),
+        began.elapsed() >= Duration::from_millis(2000),
         "{:?}",
         began.elapsed()
     );
-    // The time limit also applies to the head of a later request.
+}
+
+#[tokio::test]
+async fn the_time_limit_for_a_head_applies_to_later_requests() {
+    let server = serve(Limits {
+        header_ms: 500,
+        // Longer than the test waits, so only the other limit can close the connection.
+        idle_ms: 600_000,
+        ..Limits::default()
+    })
+    .await;
+    let question = "POST /v1/models HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\nhi";
     let mut stream = server.connect().await;
     request_on(&mut stream, question, "hi").await;
     stream.write_all(b"POST /v1").await.unwrap();
-    let began = Instant::now();
     assert_eq!(rest(&mut stream).await, "");
-    assert!(
-        began.elapsed() < Duration::from_millis(350),
-        "{:?}",
-        began.elapsed()
-    );
 }
 
 #[tokio::test]

@@ -62,7 +62,8 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
         assert!(has_finished(turn, usage), "{turn:?}");
         assert_eq!(turn.opening.stream, stream);
     }
-    until("all turns to end", || world.gateway.running().is_empty()).await;
+    world.idle().await;
+    assert!(world.gateway.running().is_empty());
     let page = world
         .request("GET", "/metrics", Some(METRICS_TOKEN), "")
         .await

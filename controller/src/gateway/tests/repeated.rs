@@ -133,6 +133,7 @@ async fn the_record_of_a_turn_is_corrected_if_its_controller_was_only_believed_d
         has_finished(&world.turns()[0], usage)
     })
     .await;
+    world.idle().await;
     let page = world
         .request("GET", "/metrics", Some(METRICS_TOKEN), "")
         .await

@@ -366,6 +366,13 @@ impl World {
         .await;
     }
 
+    /// Waits until the task of every turn has ended, so that the metrics are final. A task outlives
+    /// its answer, its record and its entry in the list of running requests.
+    pub async fn idle(&self) {
+        let running = &self.gateway.metrics().running_requests;
+        until("the task of every turn to end", || running.get() == 0).await;
+    }
+
     /// The record of every turn, newest first.
     pub fn turns(&self) -> Vec<Turn> {
         self.raft.state().turns(1000, |_| true)
