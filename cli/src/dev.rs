@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use izar_common::wire::agent::Device;
+use izar_common::wire::agent::{Device, EngineOptions, Quant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -69,6 +69,14 @@ pub struct Options {
     /// for echo]
     #[arg(long)]
     max_batch: Option<u32>,
+    /// Maximum number of prompt and answer tokens combined; 0 means the model's own limit [default:
+    /// 0]
+    #[arg(long)]
+    max_context: Option<u32>,
+    /// Weight format in memory: f32, f16, int16, int8, int4, or on a GPU native (as in the
+    /// checkpoint)
+    #[arg(long, default_value = "int4")]
+    quant: Quant,
     /// Device that runs the model: cpu, cuda:0, or wgpu; the last two need an izar-agent that is built
     /// with the feature cuda or wgpu
     #[arg(long, default_value = "cpu")]
@@ -111,6 +119,13 @@ impl Options {
             self.agents
         );
         ensure!(self.replicas != Some(0), "--replicas 0: use at least 1");
+        let engine = EngineOptions {
+            device: self.device,
+            quant: self.quant,
+            ..EngineOptions::default()
+        };
+        // The controller would refuse this too, but only after the download and the import.
+        engine.check().map_err(anyhow::Error::msg)?;
         let levels = ["error", "warn", "info", "debug", "trace"];
         ensure!(
             levels.contains(&self.log_level.as_str()),
@@ -228,6 +243,8 @@ async fn serve(
         model,
         replicas: options.replicas.unwrap_or(options.agents as u32),
         max_batch: options.max_batch.or(model.default_batch()),
+        max_context: options.max_context,
+        quant: options.quant,
         device: options.device,
     };
     let keys = bring_up::run(layout, &wanted, children, options.dir.is_some()).await?;
@@ -406,6 +423,8 @@ mod tests {
         check(&["--agents", "0"], Err("--agents 0"));
         check(&["--replicas", "0"], Err("--replicas 0"));
         check(&["--echo-first-ms", "nan"], Err("--echo-first-ms"));
+        check(&["--quant", "native", "--device", "cuda:0"], Ok(()));
+        check(&["--quant", "native"], Err("needs the kernels of a card"));
         check(&["--log-level", "loud"], Err("--log-level loud"));
     }
 

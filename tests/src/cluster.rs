@@ -49,6 +49,8 @@ pub struct Options {
     agents: usize,
     model: String,
     embeddings: bool,
+    arguments: Vec<String>,
+    variables: Vec<(String, String)>,
 }
 
 impl Options {
@@ -60,6 +62,8 @@ impl Options {
             agents,
             model: "echo".into(),
             embeddings: false,
+            arguments: Vec::new(),
+            variables: Vec::new(),
         }
     }
 
@@ -82,6 +86,19 @@ impl Options {
     /// Two sites, each with these controllers and agents.
     pub fn two_sites(self) -> Self {
         Self { sites: 2, ..self }
+    }
+
+    /// Passes more arguments to `izar dev`.
+    pub fn with_arguments(mut self, arguments: &[&str]) -> Self {
+        self.arguments
+            .extend(arguments.iter().map(|&argument| argument.to_owned()));
+        self
+    }
+
+    /// Sets an environment variable for `izar dev`.
+    pub fn with_variable(mut self, name: &str, value: &str) -> Self {
+        self.variables.push((name.to_owned(), value.to_owned()));
+        self
     }
 
     pub fn start(self) -> Cluster {
@@ -114,6 +131,7 @@ impl Options {
         command.args(["--model", &self.model]);
         command.args(["--sites", &self.sites.to_string()]);
         command.args(["--embeddings", &self.embeddings.to_string()]);
+        command.args(self.arguments).envs(self.variables);
         // `izar dev` records there that it is running. With its own folder, commands in other tests
         // do not find this cluster.
         command.env("XDG_RUNTIME_DIR", folder.path());

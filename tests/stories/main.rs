@@ -19,6 +19,7 @@ mod controllers_killed;
 mod controllers_replaced;
 mod conventions;
 mod deepseek;
+mod dev_options;
 mod doctor;
 mod embeddings;
 mod events;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use hyper::{Method, StatusCode};
-use izar_common::wire::agent::{CACHE_BYTES, Device};
+use izar_common::wire::agent::{CACHE_BYTES, Device, Quant};
 use izar_controller::control::view::{
     CreatedKey, DeploymentView, Deployments, Keys, ModelView, ReplicaState, Status,
 };
@@ -26,12 +26,18 @@ use crate::ready::write_private;
 /// election takes less than a second.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Longest wait until all replicas are ready. Every agent has to download the model and load it,
-/// perhaps from a slow disk.
+/// Longest wait until all replicas are ready, unless a worker is still loading. Every agent has to
+/// download the model, perhaps from a slow disk.
 const SERVE_LIMIT: Duration = Duration::from_secs(900);
+
+/// How long a worker counts as loading after it was last seen so. A busy controller may miss a check.
+const LOADING_GRACE: Duration = Duration::from_secs(60);
 
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(30);
+
+/// Pause between two checks of a slow start, which needs the processor itself.
+const LONG_PAUSE: Duration = Duration::from_millis(500);
 
 /// After this time without progress, the reason is printed.
 const SPEAK_AFTER: Duration = Duration::from_secs(10);
@@ -48,6 +54,8 @@ pub struct Wanted<'a> {
     pub model: &'a Model,
     pub replicas: u32,
     pub max_batch: Option<u32>,
+    pub max_context: Option<u32>,
+    pub quant: Quant,
     pub device: Device,
 }
 
@@ -124,12 +132,13 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
         "model": model.revision,
         "replicas": wanted.replicas,
         "max_batch": wanted.max_batch,
+        "max_context": wanted.max_context,
+        "quant": wanted.quant,
         "device": wanted.device,
         // The agents share one card, so none may take all of it.
         "cache_bytes": (wanted.device != Device::Cpu).then_some(CACHE_BYTES),
         // The default model is so small that 8-bit activations cost it correct answers, here as in
         // llama.cpp.
-        "quant": "int4",
         "activations": "int16",
         "sampling": wanted.model.sampling(),
     });
@@ -211,7 +220,8 @@ pub async fn wait_for_replicas(
     deployment: &DeploymentView,
     say: impl Fn(&str),
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + SERVE_LIMIT;
+    let began = Instant::now();
+    let mut limit = SERVE_LIMIT;
     let (mut printed, mut quiet_since) = (String::new(), Instant::now());
     loop {
         let seen: anyhow::Result<Deployments> = admin.get("/v1/deployments").await;
@@ -227,18 +237,38 @@ pub async fn wait_for_replicas(
             (Ok(_), Some(d)) => progress(d),
             (Ok(_), None) => format!("deployment {} no longer exists", deployment.name),
         };
-        if Instant::now() > deadline {
+        let workers = now.iter().flat_map(|d| &d.workers);
+        let states: Vec<ReplicaState> = workers.map(|worker| worker.state).collect();
+        let waited = began.elapsed();
+        limit = next_limit(limit, waited, &states);
+        if waited > limit {
             bail!(
                 "{} was not ready within {} s: {text}",
                 deployment.name,
-                SERVE_LIMIT.as_secs()
+                waited.as_secs()
             );
         }
         if text != printed && quiet_since.elapsed() > SPEAK_AFTER {
             say(&text);
             (printed, quiet_since) = (text, Instant::now());
         }
-        tokio::time::sleep(PAUSE).await;
+        let is_slow = waited > SPEAK_AFTER;
+        tokio::time::sleep(if is_slow { LONG_PAUSE } else { PAUSE }).await;
+    }
+}
+
+/// The limit of the wait for replicas, given the states of their workers after `waited`.
+///
+/// A loading worker extends it: compiling and checking kernels can take long, and the agent ends a
+/// worker that hangs. A failed worker cancels the extension, so that restarts cannot prolong the wait
+/// for ever.
+fn next_limit(limit: Duration, waited: Duration, states: &[ReplicaState]) -> Duration {
+    if states.contains(&ReplicaState::Backoff) {
+        SERVE_LIMIT
+    } else if states.contains(&ReplicaState::Loading) {
+        limit.max(waited + LOADING_GRACE)
+    } else {
+        limit
     }
 }
 
@@ -303,4 +333,36 @@ async fn text(response: hyper::Response<hyper::body::Incoming>) -> String {
     let value: Value = serde_json::from_slice(&bytes).unwrap_or_default();
     let message = value["error"]["message"].as_str().map(str::to_owned);
     message.unwrap_or_else(|| String::from_utf8_lossy(&bytes).chars().take(200).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ReplicaState::{AgentAway, Backoff, Loading, Ready};
+
+    /// The minute in which the wait ends, if it does within ten hours.
+    fn gives_up(states_at: impl Fn(u64) -> Vec<ReplicaState>) -> Option<u64> {
+        let mut limit = SERVE_LIMIT;
+        (0..600).find(|&minute| {
+            let waited = Duration::from_secs(60 * minute);
+            limit = next_limit(limit, waited, &states_at(minute));
+            waited > limit
+        })
+    }
+
+    #[test]
+    fn a_loading_worker_is_awaited_for_hours() {
+        assert_eq!(gives_up(|_| vec![Ready, Loading]), None);
+        let one_check_fails = |minute| if minute == 40 { vec![] } else { vec![Loading] };
+        assert_eq!(gives_up(one_check_fails), None);
+    }
+
+    #[test]
+    fn the_wait_ends_if_workers_fail_or_none_loads() {
+        assert_eq!(gives_up(|_| vec![]), Some(16));
+        let restarts = |minute| vec![if minute % 10 == 0 { Backoff } else { Loading }];
+        assert_eq!(gives_up(restarts), Some(20));
+        let agent_lost = |minute| vec![if minute < 40 { Loading } else { AgentAway }];
+        assert_eq!(gives_up(agent_lost), Some(41));
+    }
 }
