@@ -38,6 +38,7 @@ mod proxies;
 mod quorum_lost;
 mod real_model;
 mod refusals;
+mod released;
 mod sampling;
 mod secrets;
 mod shared_prefixes;

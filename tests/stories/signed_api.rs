@@ -9,13 +9,14 @@ use izar_tests::npm;
 use izar_tests::python;
 
 pub fn run(module: &str) {
-    run_with(module, &[]);
+    run_in("tests/signed", module, &[]);
 }
 
-fn run_with(module: &str, variables: &[(&str, &Path)]) {
+/// Runs a module of Python tests in a folder of the repository.
+pub fn run_in(folder: &str, module: &str, variables: &[(&str, &Path)]) {
     let output = Command::new(python::with_izar_client())
         .args(["-B", "-m", "unittest", module])
-        .current_dir(repository().join("tests/signed"))
+        .current_dir(repository().join(folder))
         .env("IZAR", binaries::path("izar"))
         .envs(variables.iter().copied())
         .output()
@@ -55,7 +56,7 @@ fn erased_conversations_stay_out_of_every_file_and_every_restore() {
 fn administrators_can_do_only_the_work_of_their_roles() {
     let _machine = izar_tests::shared();
     match npm::install("oidc-provider@9.16.1") {
-        Some(modules) => run_with("test_admin", &[("NODE_PATH", &modules)]),
+        Some(modules) => run_in("tests/signed", "test_admin", &[("NODE_PATH", &modules)]),
         None => run("test_admin.Socket"),
     }
 }

@@ -1,0 +1,320 @@
+"""Records a release: its fixture, the names that it offers, and the checksums of its golden bytes.
+
+    IZAR=RELEASED_PROGRAM python record.py NEW_FOLDER
+
+Run it once, in a checkout of the release. The fixture ends in the middle of its work, as after a power cut:
+
+- a-c1 and a-c2 have all rows, and a-c3 has none, so it must replay the log;
+- site b has not received the last changes of site a;
+- a tuning job has a checkpoint, but no result;
+- a-c1 has answered a request without a quorum.
+"""
+
+import hashlib
+import json
+import shutil
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+import surface
+import tiny_model
+from fixture import Fixture, Query, differences, export_trails, job_events, losses_after, pack
+from testbed import CONTROLLERS, ROOT, SOFTHSM, Failure, Testbed
+
+# Some absolute paths are stored. For every daemon, this one leads to the testbed, wherever that is.
+TESTBED = "/proc/self/cwd"
+# The longest time for which a tenant may keep conversations: ten years.
+KEEP = "--context-hours 87600"
+PACKED = [
+    *["a-c1", "a-c2", "a-c3", "a-agent", "b-c1", "b-agent", "volume"],
+    *["pki", "pepper", "master.key", "pin", "tokens"],
+    *["backups", "export-a", "export-b", "proof.json"],
+]
+
+
+def main(target: Path) -> None:
+    if target.exists():
+        sys.exit(f"{target} exists; a release is recorded only once")
+    target.mkdir()
+    with Testbed() as testbed:
+        pack(testbed, PACKED, Recorder(testbed).record(), target)
+    (target / "surface.txt").write_text("".join(f"{name}\n" for name in sorted(surface.discover())))
+
+    files = [ROOT / "tests/golden/signatures.json", *target.iterdir()]
+    for folder in ("backup", "rows", "wire"):
+        files += (ROOT / "tests/golden" / folder).iterdir()
+    sums = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.relative_to(ROOT)}\n" for file in sorted(files)]
+    (target / "SHA256SUMS").write_text("".join(sums))
+
+
+class Recorder:
+    """Stores something of every kind, and notes the queries that read it."""
+
+    def __init__(self, testbed: Testbed) -> None:
+        self.testbed = testbed
+        self.fixture = Fixture()
+        self.keys = self.fixture.keys
+        self.ids = self.fixture.ids
+
+    def record(self) -> Fixture:
+        self.create_hsm()
+        self.start_sites()
+        self.add_tenants()
+        self.add_models()
+        self.add_refusals()
+        self.add_conversations()
+        self.add_documents()
+        self.add_adapter()
+        self.leave_site_b_behind()
+        self.back_up()
+        self.record_answers()
+        self.leave_work_unfinished()
+        return self.fixture
+
+    def create_hsm(self) -> None:
+        self.testbed.create_secrets()
+        (self.testbed.folder / "tokens").mkdir()
+        pin = (self.testbed.folder / "pin").read_text()
+        self.testbed.run(*f"softhsm2-util --init-token --free --label izar --so-pin {pin} --pin {pin}".split())
+        tool = f"pkcs11-tool --module {SOFTHSM} --token-label izar --login --pin {pin}"
+        for label in ("models", "bank"):
+            self.testbed.run(*f"{tool} --keygen --key-type AES:32 --sensitive --label {label}".split())
+
+    def start_sites(self) -> None:
+        """Site a begins with a restore. That seals an audit segment, and makes a-c3 a member without starting it."""
+        testbed = self.testbed
+        testbed.issue_certificates()
+        testbed.configure("a", partner=None)
+        testbed.start(*CONTROLLERS["a"])
+        testbed.wait_for_quorum("a-c1")
+        testbed.izar("audit hold inquiry --reason 'an inquiry' --since 2020-01-01")
+        backup = testbed.admin(f"backup --to {TESTBED}/first")["kept_as"]
+        testbed.stop(*CONTROLLERS["a"])
+        for node in CONTROLLERS["a"]:
+            shutil.rmtree(testbed.folder / node)
+            testbed.izar(f"restore {backup} --config {node}.toml")
+
+        testbed.configure("a", partner="b")
+        testbed.configure("b", partner="a")
+        testbed.start("a-c1", "a-c2", "a-agent", "b-c1", "b-agent")
+        self.settle()
+        self.ids["audit key"] = testbed.izar("audit key").strip()
+
+    def add_tenants(self) -> None:
+        """Texts of `bank` are in a KMS envelope, and those of `clinic` on its own storage."""
+        testbed = self.testbed
+        (testbed.folder / "volume").mkdir()
+        (testbed.folder / "words.txt").write_text('[deals] block\n并购计划\n[loans] refuse input "Ask us."\nmortgage\n')
+        for line in (
+            f"tenants set default {KEEP}",
+            f"tenants set bank {KEEP} --kms-key bank --weight 4 --time-zone Europe/Berlin --context-mib 99",
+            f"tenants set clinic {KEEP} --storage {TESTBED}/volume",
+            "projects set desk --tenant bank --audit-texts true --class urgent --deadline-ms 300000",
+            "projects set triage --tenant clinic --available true --cache repeatable",
+            "projects set billing --tokens-per-day 900000 --replicated available",
+            "projects set research",
+            "filters set triage words.txt",
+            "pki issue --cluster fixture --site a --role agent --node stolen --out tls",
+            "pki revoke tls/stolen.pem",
+            "alerts silence IzarBackupOld --reason 'no schedule yet'",
+        ):
+            testbed.izar(line)
+
+        for project in ("desk", "triage", "billing", "research"):
+            self.create_key(project, f"--project {project} --note 测试")
+        self.create_key("scoped", "--operations models --networks 127.0.0.0/24 --expires 2100-01-01T00:00:00Z")
+        self.create_key("revoked", "--calls-per-day 11 --requests-per-second 12 --burst 13 --concurrent-requests 14")
+        pair = self.create_key("pair", "--project desk --pair --requests-per-second unlimited")
+        self.keys["pair"] = f"{pair['access_key']}:{pair['key']}"
+        rotated = testbed.admin(f"keys rotate {pair['id']}")
+        self.keys["rotated pair"] = f"{pair['access_key']}:{rotated['key']}"
+
+        for line in ("tenants list", "projects list", "keys list", "filters show triage"):
+            self.fixture.both_sites.append(Query(line))
+        self.fixture.site_a += [Query("audit holds"), Query("audit key"), Query("pki revoked")]
+
+    def add_models(self) -> None:
+        testbed = self.testbed
+        tiny_model.write(testbed.folder / "tiny")
+        # The command would resolve the path.
+        with testbed.admin_client("a-c1") as client:
+            order = {"name": "tiny", "path": f"{TESTBED}/tiny", "encrypt": True}
+            client.post("/v1/models", json=order).raise_for_status()
+        testbed.izar("models deploy tiny --sites a --quant f32 --cache-type f32 --cache-mib 8 --max-batch 3")
+        testbed.izar("models import --echo --name echo")
+        testbed.izar("models deploy echo")
+        testbed.izar("models alias assistant echo")
+        self.settle()
+        testbed.wait_for_models("a-c1", self.keys["desk"], "echo", "tiny")
+        testbed.wait_for_models("b-c1", self.keys["desk"], "echo")
+
+        self.fixture.site_a.append(Query("models list"))
+        for key, text in (("triage", "a mortgage"), ("triage", "并购计划"), ("scoped", "hello")):
+            body = {"model": "assistant", "messages": [{"role": "user", "content": text}], "max_tokens": 20}
+            self.fixture.both_sites.append(Query("POST /v1/chat/completions", self.keys[key], body, ["choices"]))
+
+    def add_refusals(self) -> None:
+        """Each controller writes the reason for a refusal into its own audit trail, so the wording is a format."""
+        for line in (
+            f"keys delete {self.ids['desk']}",
+            f"keys rotate {self.ids['desk']}",
+            f"keys rotate {self.ids['pair']}",
+            "keys revoke key-0000000000000000",
+            "projects set desk --tenant clinic",
+            "models alias tiny echo",
+            "models alias other missing",
+            "models deploy echo --name assistant",
+            "models unalias missing",
+            "models undeploy echo",
+            "models remove tiny",
+            "filters remove desk",
+            "audit release missing",
+        ):
+            try:
+                self.testbed.izar(line)
+            except Failure:
+                continue
+            raise AssertionError(f"izar {line} was not refused")
+
+    def add_conversations(self) -> None:
+        body = {"model": "echo", "prompt": "我的余额是多少？", "max_tokens": 4}
+        turn = self.testbed.api(self.keys["pair"], "POST /api/v1/chat/complete", body)["data"]
+        self.ids["audited turn"] = turn["request_id"]
+        for key in ("pair", "rotated pair"):
+            self.read(key, f"/api/v1/contexts/{turn['context_id']}")
+
+        self.ids["enveloped response"] = first = self.respond("desk", instructions="Be exact.", metadata={"till": "3"})
+        self.settle()
+        second = self.respond("desk", node="b-c1", previous_response_id=first)
+        self.respond("triage", store=True)
+        background = f"GET /v1/responses/{self.respond('billing', background=True)}"
+        self.testbed.until(
+            "the background response", lambda: self.testbed.api(self.keys["billing"], background)["usage"]
+        )
+        self.respond("billing", node="b-c1")
+        self.ids["erased response"] = self.respond("desk")
+
+        # The number of input tokens shows that the whole conversation was read.
+        more = {"model": "echo", "input": "And?", "max_output_tokens": 4, "previous_response_id": second}
+        self.fixture.both_sites.append(
+            Query("POST /v1/responses", self.keys["desk"], more | {"store": False}, ["usage"])
+        )
+        self.fixture.both_sites.append(Query("usage --project billing --from 2020-01-01 --to 2100-01-01"))
+        self.fixture.site_a.append(Query(f"audit texts {turn['request_id']}"))
+        self.fixture.site_a.append(Query(f"audit search --request {turn['request_id']}"))
+
+    def add_documents(self) -> None:
+        testbed = self.testbed
+        key = self.keys["desk"]
+        store = "/v1/vector_stores/" + testbed.api(key, "POST /v1/vector_stores", {"model": "echo"})["id"]
+        documents = {"fees.md": "A transfer costs two euros.", "hours.txt": "柜台九点开门。", "broken.pdf": "%PDF-1.4"}
+        for name, text in documents.items():
+            file = self.upload("desk", name, text, "assistants")
+            testbed.api(key, f"POST {store}/files", {"file_id": file, "attributes": {"name": name}})
+        testbed.until("the documents", lambda: testbed.api(key, f"GET {store}")["status"] == "completed")
+
+        for path in ("/v1/files", store, f"{store}/files"):
+            self.read("desk", path)
+        # Once by words, and once by the stored vectors.
+        for weight in (0, 1):
+            ranking = {"hybrid_search": {"embedding_weight": weight, "text_weight": 1 - weight}}
+            body = {"query": "cost of a transfer", "ranking_options": ranking}
+            self.fixture.both_sites.append(Query(f"POST {store}/search", key, body, ["data"]))
+
+    def add_adapter(self) -> None:
+        key = self.keys["research"]
+        examples = [json.dumps({"text": f"Branch {n} closes at {n + 7}. " * 10}) for n in range(10)]
+        self.ids["examples"] = self.upload("research", "examples.jsonl", "\n".join(examples), "fine-tune")
+        job = f"/v1/fine_tuning/jobs/{self.tune(epochs=2)}"
+        adapter = self.testbed.until("the adapter", lambda: self.testbed.api(key, f"GET {job}")["fine_tuned_model"])
+        self.read("research", job)
+        self.read("research", f"{job}/events")
+
+        body = {"prompt": "Branch 3", "max_tokens": 1, "temperature": 0, "logprobs": 1}
+        base = Query("POST /v1/completions", key, body | {"model": "tiny"}, ["choices"])
+        tuned = Query("POST /v1/completions", key, body | {"model": adapter}, ["choices"])
+        assert any(differences(base.ask(self.testbed, "a-c1"), tuned.ask(self.testbed, "a-c1"))), "nothing was learned"
+        self.fixture.site_a += [base, tuned]
+
+    def leave_site_b_behind(self) -> None:
+        self.settle()
+        export_trails(self.testbed, "b-c1", self.ids["audit key"]).rename(self.testbed.folder / "export-b")
+        self.testbed.stop("b-agent", "b-c1")
+        self.testbed.izar(f"keys revoke {self.ids['revoked']}")
+        self.read("revoked", "/v1/models")
+        self.respond("desk")
+
+    def back_up(self) -> None:
+        """The backup is older than an erasure, which a restore must repeat from the list beside it."""
+        testbed = self.testbed
+        self.ids["backup"] = Path(testbed.admin(f"backup --to {TESTBED}/backups --with-models")["kept_as"]).name
+        self.ids["tenant backup"] = Path(testbed.admin(f"tenants backup clinic --to {TESTBED}/backups")["kept_as"]).name
+        testbed.api(self.keys["desk"], f"DELETE /v1/responses/{self.ids['erased response']}")
+        testbed.izar(f"backup --to {TESTBED}/backups")
+
+    def record_answers(self) -> None:
+        testbed = self.testbed
+        for query in self.fixture.both_sites + self.fixture.site_a:
+            query.answer = query.ask(testbed, "a-c1")
+        proof = testbed.until("a signed checkpoint", lambda: testbed.izar(f"audit prove {self.ids['audited turn']}"))
+        (testbed.folder / "proof.json").write_text(proof)
+        export_trails(testbed, "a-c1", self.ids["audit key"]).rename(testbed.folder / "export-a")
+
+    def leave_work_unfinished(self) -> None:
+        testbed = self.testbed
+        self.ids["unfinished job"] = self.tune(epochs=900)
+
+        def find_checkpoint() -> tuple[int, list[float]] | None:
+            events = job_events(testbed, self.fixture)
+            for name, data in events.items():
+                if name.startswith("saved") and (losses := losses_after(events, data["step"])):
+                    return data["step"], losses
+            return None
+
+        self.fixture.checkpoint_step, self.fixture.losses = testbed.until("a checkpoint", find_checkpoint)
+        testbed.stop("a-c2", how=signal.SIGKILL)
+        testbed.until("the loss of the quorum", lambda: testbed.admin("status")["leader"] is None)
+        body = {"model": "echo", "prompt": "Anyone there?", "max_tokens": 4}
+        response = testbed.request(self.keys["triage"], "POST /v1/completions", body).raise_for_status()
+        self.ids["provisional turn"] = response.headers["X-Request-Id"]
+        testbed.stop("a-agent")
+        testbed.stop("a-c1", how=signal.SIGKILL)
+
+    def settle(self) -> None:
+        self.testbed.wait_for_partner("a-c1")
+        self.testbed.wait_for_partner("b-c1")
+        self.testbed.wait_for_quorum("a-c1")
+
+    def read(self, key: str, path: str) -> None:
+        self.fixture.both_sites.append(Query(f"GET {path}", self.keys[key]))
+
+    def create_key(self, name: str, options: str) -> Any:
+        created = self.testbed.admin(f"keys create {options}")
+        self.keys[name] = created["key"]
+        self.ids[name] = created["id"]
+        return created
+
+    def respond(self, key: str, node: str = "a-c1", **fields: Any) -> str:
+        body = {"model": "echo", "input": f"A question to {node}.", "max_output_tokens": 4, **fields}
+        response: str = self.testbed.api(self.keys[key], "POST /v1/responses", body, node)["id"]
+        self.read(key, f"/v1/responses/{response}")
+        return response
+
+    def upload(self, key: str, name: str, text: str, purpose: str) -> str:
+        files = {"file": (name, text.encode())}
+        file: str = self.testbed.api(self.keys[key], "POST /v1/files", data={"purpose": purpose}, files=files)["id"]
+        self.read(key, f"/v1/files/{file}/content")
+        return file
+
+    def tune(self, epochs: int) -> str:
+        settings = {"n_epochs": epochs, "batch_size": 1, "rank": 2, "learning_rate_multiplier": 8}
+        body = {"model": "tiny", "training_file": self.ids["examples"], "seed": 7, "hyperparameters": settings}
+        return str(self.testbed.api(self.keys["research"], "POST /v1/fine_tuning/jobs", body)["id"])
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    main(Path(sys.argv[1]).resolve())

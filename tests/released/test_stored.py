@@ -1,0 +1,137 @@
+"""This build opens what the release has stored, and answers as the release did. record.py describes the fixture."""
+
+import shutil
+import unittest
+
+from fixture import differences, export_trails, job_events, losses_after, unpack
+from testbed import CONTROLLERS, Testbed
+
+
+class Unpacked(unittest.TestCase):
+    """Each class has its own copy of the fixture."""
+
+    maxDiff = None
+
+    @classmethod
+    def setUpClass(cls):
+        cls.testbed = cls.enterClassContext(Testbed())
+        cls.fixture = unpack(cls.testbed)
+        cls.keys = cls.fixture.keys
+        cls.ids = cls.fixture.ids
+
+    def check_answers(self, node, queries):
+        found = []
+        for query in queries:
+            found += differences(query.answer, query.ask(self.testbed, node), f"{query.line} ")
+        self.assertEqual(found, [])
+
+    def check_trail(self, node, site, records=None):
+        """A controller's trail of a site begins with the bytes that the release exported."""
+        released = (self.testbed.folder / f"export-{site}/{site}.jsonl").read_bytes().splitlines()[:records]
+        export = export_trails(self.testbed, node, self.ids["audit key"])
+        current = (export / f"{site}.jsonl").read_bytes().splitlines()
+        self.assertTrue(released)
+        for old, new in zip(released, current[: len(released)], strict=True):
+            self.assertEqual(old.decode(), new.decode())
+
+
+class Files(Unpacked):
+    def test_exports_and_proofs_verify(self):
+        for name in ("export-a", "export-b", "proof.json"):
+            self.testbed.izar(f"audit verify {name} --key {self.ids['audit key']}")
+
+    def test_backups_verify(self):
+        backups = list(self.testbed.folder.glob("backups/*.izarbak"))
+        self.assertEqual(len(backups), 2)
+        for backup in backups:
+            self.testbed.izar(f"backup verify backups/{backup.name} --config a-c1.toml")
+
+
+class Restarted(Unpacked):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.testbed.start(*CONTROLLERS["a"], "b-c1")
+        cls.testbed.wait_for_quorum("a-c1")
+        # The job would keep a core busy; `Unfinished` tests it.
+        cls.testbed.api(cls.keys["research"], f"POST /v1/fine_tuning/jobs/{cls.ids['unfinished job']}/cancel")
+        cls.testbed.start("a-agent", "b-agent")
+        for node in ("a-c1", "b-c1"):
+            cls.testbed.wait_for_partner(node)
+        for node in CONTROLLERS["a"]:
+            cls.testbed.wait_for_models(node, cls.keys["desk"], "echo", "tiny")
+        cls.testbed.wait_for_models("b-c1", cls.keys["desk"], "echo")
+
+    def test_stored_rows_give_the_released_answers(self):
+        self.check_answers("a-c1", self.fixture.both_sites + self.fixture.site_a)
+        self.check_trail("a-c1", "a")
+
+    def test_the_replayed_log_gives_the_released_answers_and_audit_trail(self):
+        self.check_answers("a-c3", self.fixture.both_sites + self.fixture.site_a)
+        self.check_trail("a-c3", "a")
+
+    def test_the_other_site_keeps_its_data_and_receives_what_was_queued(self):
+        self.check_answers("b-c1", self.fixture.both_sites)
+        self.check_trail("b-c1", "b")
+        self.testbed.until("the sites to agree", lambda: self.testbed.admin("sites compare")["differing"] == 0)
+
+    def test_a_conversation_goes_on_and_reaches_every_controller(self):
+        body = {"model": "echo", "input": "Still there?", "max_output_tokens": 4}
+        body["previous_response_id"] = self.ids["enveloped response"]
+        created = self.testbed.api(self.keys["desk"], "POST /v1/responses", body, "a-c3")
+        self.testbed.wait_for_partner("a-c3")
+        for node in ("a-c1", "a-c2", "b-c1"):
+            self.assertEqual(
+                self.testbed.api(self.keys["desk"], f"GET /v1/responses/{created['id']}", node=node), created
+            )
+
+    def test_an_answer_without_a_quorum_is_recorded(self):
+        search = f"audit search --request {self.ids['provisional turn']}"
+        self.testbed.until("the provisional turn", lambda: self.testbed.admin(search)["records"])
+
+
+class WithoutKms(Unpacked):
+    def test_an_envelope_opens_only_with_the_key_in_the_hsm(self):
+        (token,) = (self.testbed.folder / "tokens").iterdir()
+        removed = token.rename(self.testbed.folder / "removed")
+        self.testbed.start("b-c1")
+        self.testbed.wait_for_quorum("b-c1")
+        route = f"GET /v1/responses/{self.ids['enveloped response']}"
+        self.assertIn("key for stored conversations", self.testbed.request(self.keys["desk"], route, node="b-c1").text)
+
+        removed.rename(token)
+        (query,) = (query for query in self.fixture.both_sites if query.line == route)
+        self.check_answers("b-c1", [query])
+
+
+class Unfinished(Unpacked):
+    def test_a_tuning_job_continues_from_its_checkpoint_with_the_released_losses(self):
+        step = self.fixture.checkpoint_step
+
+        def resumed_losses():
+            events = job_events(self.testbed, self.fixture)
+            # Until the job reports its new start, the losses are the stored ones.
+            return f"start-{step}" in events and losses_after(events, step)
+
+        self.testbed.start("a-c1", "a-c2", "a-agent")
+        losses = self.testbed.until(f"the job to resume at step {step}", resumed_losses)
+        self.assertEqual(list(differences(self.fixture.losses, losses)), [])
+
+
+class Restored(Unpacked):
+    def test_the_backups_alone_give_the_released_answers(self):
+        testbed = self.testbed
+        for name in (*CONTROLLERS["a"], "a-agent", "volume"):
+            shutil.rmtree(testbed.folder / name)
+        (testbed.folder / "volume").mkdir()
+        for node in ("a-c1", "a-c2"):
+            restored = testbed.admin(f"restore backups/{self.ids['backup']} --config {node}.toml")
+            self.assertEqual(restored["missing_segments"], 0)
+
+        testbed.start("a-c1", "a-c2", "a-agent")
+        testbed.until("site a to work alone", lambda: testbed.izar("sites declare-lost b"))
+        testbed.wait_for_models("a-c1", self.keys["desk"], "echo", "tiny")
+        testbed.izar(f"tenants restore clinic backups/{self.ids['tenant backup']}")
+        self.check_answers("a-c1", self.fixture.both_sites + self.fixture.site_a)
+        # The last record is that of the restore.
+        self.check_trail("a-c1", "a", restored["records"] - 1)
