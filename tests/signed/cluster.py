@@ -76,11 +76,11 @@ class Cluster(unittest.TestCase):
     @classmethod
     def recover(cls):
         """Waits until every controller runs, has caught up with a quorum, and can answer."""
+        until(lambda: all(cls.http.get(f"{url}/readyz").is_success for url in cls.endpoints))
         # /readyz alone proves too little: once a project prefers availability, it answers 200 without a quorum.
         # A listing is a linearizable read.
         for at in range(len(cls.endpoints)):
             until(lambda: cls.izar("tenants list", at))
-        until(lambda: all(cls.http.get(f"{url}/readyz").is_success for url in cls.endpoints))
         until(lambda: sum(os.path.exists(f"/proc/{process['pid']}") for process in cls.controllers()) == len(cls.endpoints))
 
     @classmethod
