@@ -15,6 +15,9 @@ use izar_common::tls::{Files, NodeTls, pki};
 /// On a busy machine, elections and restarts can take seconds.
 const LIMIT: Duration = Duration::from_secs(30);
 
+/// An election timeout of two seconds, for tests in which a busy machine must not change the leader.
+const STABLE_TICKS: usize = 100;
+
 fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
@@ -384,7 +387,8 @@ async fn a_lost_leader_is_replaced_and_catches_up_when_it_returns() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_handed_over_under_load_and_nothing_is_lost() {
-    let group = Group::new(3).await;
+    let mut group = Group::new(3).await;
+    group.election_ticks = STABLE_TICKS;
     let all = group.start_all().await;
     let members: Vec<&Running> = all.iter().collect();
     let mut led = leader(&members).await;
@@ -397,11 +401,15 @@ async fn leadership_is_handed_over_under_load_and_nothing_is_lost() {
     for round in 0..5 {
         let ids = round * 200..round * 200 + 200;
         let (from, term) = (&all[led], all[led].raft.leadership().borrow().term);
+        // With a choice, a slow follower would get a rival, and their votes could split. In turn, it
+        // is the follower that proposes and the one that does not.
+        let successor = [nodes[(led + 1 + round as usize % 2) % 3].clone()];
         let (next, ()) = tokio::join!(
-            from.raft.hand_over(LIMIT, &nodes),
+            from.raft.hand_over(LIMIT, &successor),
             open_turns(&all[(led + 1) % 3], ids)
         );
         let next = next.expect("another one leads");
+        assert_eq!(next, successor[0]);
         led = leader(&members).await;
         assert_eq!(group.members[led].node, next);
         assert_eq!(
@@ -420,12 +428,13 @@ async fn leadership_is_handed_over_under_load_and_nothing_is_lost() {
         None,
         "no other member may lead"
     );
-    let only = [nodes[(led + 1) % 3].clone()];
-    assert_eq!(
-        all[led].raft.hand_over(LIMIT, &only).await.as_ref(),
-        only.first()
-    );
+    let term = all[led].raft.leadership().borrow().term;
+    all[led].raft.hand_over(LIMIT, &nodes).await;
     led = leader(&members).await;
+    assert!(
+        all[led].raft.leadership().borrow().term > term,
+        "the leader chose a successor itself"
+    );
     all[led].raft.read_index().await.unwrap();
     assert!(has_turns(&all[led], 0..1000));
     for member in all {
@@ -546,7 +555,8 @@ async fn a_controller_of_another_site_at_a_members_address_does_not_count() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
-    let group = Group::new(3).await;
+    let mut group = Group::new(3).await;
+    group.election_ticks = STABLE_TICKS;
     let old = Program {
         version: "0.0.9".into(),
         level: FIRST,
