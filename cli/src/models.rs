@@ -136,7 +136,7 @@ pub struct Deploy {
     /// Format of the key-value cache: f16, f32, or on a GPU bf16 [default: f16]
     #[arg(long)]
     cache_type: Option<CacheType>,
-    /// Size of each replica's key-value cache, in MiB [default: 512, or what is left of a GPU]
+    /// Size of the key-value cache of each replica, or of each part of a split one, in MiB [default: 512, or what is left of a GPU]
     #[arg(long)]
     cache_mib: Option<u64>,
     /// Split each replica over this many processes, or GPUs from --device on, of one agent; each
