@@ -18,7 +18,9 @@ SMALL = ("--quant", "f16", "--max-batch", "1", "--max-context", "32")
 def probe(*options, simulate=(), **variables):
     """Returns the exit code, and all that `izar-agent probe --kernels` has said."""
     line = [ROOT / "tests/gpu/simulate", *simulate, PROGRAMS / "izar-agent", "probe", "--kernels", "--device", "cuda:0"]
-    done = subprocess.run([*line, *options], env=os.environ | variables, capture_output=True, text=True, timeout=3600, check=False)
+    done = subprocess.run(
+        [*line, *options], env=os.environ | variables, capture_output=True, text=True, timeout=3600, check=False
+    )
     return done.returncode, done.stdout + done.stderr
 
 
@@ -53,7 +55,9 @@ class Workers(Case):
 
     def ask(self, model, **options):
         prompt = list(range(10, 30))
-        answer = self.cluster.client.completions.create(model=model, prompt=prompt, temperature=0, max_tokens=8, **options)
+        answer = self.cluster.client.completions.create(
+            model=model, prompt=prompt, temperature=0, max_tokens=8, **options
+        )
         self.assertEqual(answer.usage.completion_tokens, 8)
         return answer.choices[0].text
 
@@ -113,14 +117,22 @@ class Probes(Case):
     def test_no_two_variants_of_a_kernel_have_the_same_key_in_the_cache(self):
         for family, kernels in (("qwen2", "auto"), ("deepseek-v4", "auto"), ("deepseek-v3.2", "reference")):
             server = Simulated(self.enterContext(tempfile.TemporaryDirectory()))
-            server.bench(GOLDEN / family, f"--quant f16 --kernels {kernels} --prompt 9 --tokens 2 --batch 1 --max-context 16")
+            server.bench(
+                GOLDEN / family, f"--quant f16 --kernels {kernels} --prompt 9 --tokens 2 --batch 1 --max-context 16"
+            )
             # A name ends with the key, and each variant is loaded once.
             names = [re.search(r"\.entry (\w+)", file.read_text())[1] for file in server.folder.glob("*.ptx")]
             self.assertGreater(len(names), 10)
             self.assertCountEqual(names, set(names))
 
     def test_a_wrong_sum_is_refused(self):
-        self.fails("a known sum over NCCL failed: number 0 is 2.0, not 3.0", "--split", "2", FAKE_CARDS=TWO_CARDS, FAKE_CORRUPT="sums")
+        self.fails(
+            "a known sum over NCCL failed: number 0 is 2.0, not 3.0",
+            "--split",
+            "2",
+            FAKE_CARDS=TWO_CARDS,
+            FAKE_CORRUPT="sums",
+        )
 
     def test_a_driver_that_does_not_start_gets_its_remedy(self):
         for code, remedy in ((802, "Fabric Manager"), (999, "nvidia-uvm"), (100, "MIG"), (803, "different versions")):

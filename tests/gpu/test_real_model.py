@@ -22,7 +22,9 @@ def ask(cluster):
 class RealModel(unittest.TestCase):
     def test_the_answer_is_the_cpus_and_tensor_cores_compute_its_prompt(self):
         files = ["*.json", "model.safetensors"]
-        folder = snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=files, local_dir=WORK / "smollm2")
+        folder = snapshot_download(
+            "HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=files, local_dir=WORK / "smollm2"
+        )
         options = ("--model", folder, "--max-batch", "1", "--max-context", "48")
         with dev(*options, "--quant", "f32") as cluster:
             expected = ask(cluster).choices[0]

@@ -40,7 +40,9 @@ for (int i = T; i < 512; i += 32) x[i] = a[i], y[i] = b[i];
 __syncthreads();
 """
 
-WMMA = FACTORS + """fragment<matrix_a, SHAPE, TYPE, row_major> left;
+WMMA = (
+    FACTORS
+    + """fragment<matrix_a, SHAPE, TYPE, row_major> left;
 fragment<matrix_b, SHAPE, TYPE, LAYOUT> right;
 fragment<accumulator, SHAPE, float> sums;
 fill_fragment(sums, 1.0f);
@@ -48,16 +50,21 @@ load_matrix_sync(left, x, 16);
 load_matrix_sync(right, y, STRIDE);
 mma_sync(sums, left, right, sums);
 store_matrix_sync(out, sums, WIDTH, mem_row_major);"""
+)
 
-MMA = FACTORS + """unsigned l[4], r[2];
+MMA = (
+    FACTORS
+    + """unsigned l[4], r[2];
 float d[4] = {};
 asm volatile("ldmatrix.sync.aligned.m8n8.x4.shared.b16 {%0,%1,%2,%3}, [%4];"
     : "=r"(l[0]), "=r"(l[1]), "=r"(l[2]), "=r"(l[3]) : "r"(SHARED(x + T % 16 * 16 + T / 16 * 8)));
 asm volatile("ldmatrix.sync.aligned.m8n8.x2.trans.shared.b16 {%0,%1}, [%2];"
     : "=r"(r[0]), "=r"(r[1]) : "r"(SHARED(y + T % 16 * 8)));
 asm("mma.sync.aligned.m16n8k16.row.col.f32.KIND.KIND.f32 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, {%0,%1,%2,%3};"
-    : "+f"(d[0]), "+f"(d[1]), "+f"(d[2]), "+f"(d[3]) : "r"(l[0]), "r"(l[1]), "r"(l[2]), "r"(l[3]), "r"(r[0]), "r"(r[1]));
+    : "+f"(d[0]), "+f"(d[1]), "+f"(d[2]), "+f"(d[3])
+    : "r"(l[0]), "r"(l[1]), "r"(l[2]), "r"(l[3]), "r"(r[0]), "r"(r[1]));
 for (int i = 0; i < 4; i++) out[(T / 4 + i / 2 * 8) * 8 + T % 4 * 2 + i % 2] = d[i];"""
+)
 
 TYPES = {"f16": "half", "bf16": "__nv_bfloat16"}
 
@@ -167,7 +174,10 @@ class Results(Driver):
             for at in range(32):
                 first, second, third = (expression(choices, 2) for _ in range(3))
                 body += f"for (int i = x % 3; i; i--) if ({first} & 4) y += {second}; x += words[{at}] = {third};"
-            source, library = f"void host(void *out) {{ for (unsigned T = 0; T < 32; T++) {{ {body} }} }}", self.folder / f"{seed}.so"
+            source, library = (
+                f"void host(void *out) {{ for (unsigned T = 0; T < 32; T++) {{ {body} }} }}",
+                self.folder / f"{seed}.so",
+            )
             subprocess.run(["cc", "-w", "-shared", "-xc", "-o", library, "-"], input=source.encode(), check=True)
             expected = numpy.zeros(1024, numpy.uint32)
             ctypes.CDLL(library).host(expected.ctypes)
@@ -184,15 +194,22 @@ class Results(Driver):
 
     def test_pairs_of_16_bit_floats_are_multiplied(self):
         for convert in ("__floats2half2_rn", "__floats2bfloat162_rn"):
-            got = self.compute(f"auto x = {convert}(a[T], b[T]); x = __hfma2(x, x, x); out[T] = (float)x.x - (float)x.y;")
+            got = self.compute(
+                f"auto x = {convert}(a[T], b[T]); x = __hfma2(x, x, x); out[T] = (float)x.x - (float)x.y;"
+            )
             assert_array_equal(got[:32], (A * A + A - B * B - B)[:32])
 
     def test_wmma_multiplies_in_every_shape(self):
         for kind in TYPES.values():
             for m, n in ((16, 16), (8, 32), (32, 8)):
-                layouts = (("row_major", n, B[: 16 * n].reshape(16, n)), ("col_major", 16, B[: 16 * n].reshape(n, 16).T))
+                layouts = (
+                    ("row_major", n, B[: 16 * n].reshape(16, n)),
+                    ("col_major", 16, B[: 16 * n].reshape(n, 16).T),
+                )
                 for layout, stride, right in layouts:
-                    got = self.compute(filled(WMMA, TYPE=kind, SHAPE=f"{m}, {n}, 16", LAYOUT=layout, STRIDE=stride, WIDTH=n))
+                    got = self.compute(
+                        filled(WMMA, TYPE=kind, SHAPE=f"{m}, {n}, 16", LAYOUT=layout, STRIDE=stride, WIDTH=n)
+                    )
                     assert_array_equal(got[:256].reshape(m, n), A[: 16 * m].reshape(m, 16) @ right + 1)
                     self.assertEqual(self.counters()["tensor"], 4096)
 

@@ -113,10 +113,12 @@ pub fn attempt<T>(run: impl FnOnce() -> T) -> Result<T, String> {
             return format!("{what}: {why}");
         }
         let message = super::panic_message(panic.as_ref());
-        let words = message
-            .trim_start_matches("the card works:")
-            .split_whitespace();
-        let words: Vec<_> = words.take_while(|word| *word != "Backtrace:").collect();
+        // CubeCL names the root cause last.
+        let cause = message.rsplit("Caused by:").next().unwrap_or_default();
+        let words = cause
+            .split_whitespace()
+            .take_while(|word| *word != "Backtrace:");
+        let words: Vec<_> = words.collect();
         words.join(" ").chars().take(PANIC_CHARS).collect()
     })
 }

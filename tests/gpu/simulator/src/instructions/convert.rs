@@ -2,6 +2,7 @@
 
 use half::{bf16, f16};
 
+use super::floats::directed;
 use super::{Action, Operands, compute, unknown};
 use crate::warp::{LANES, Value, each};
 use crate::{Result, ptx};
@@ -81,6 +82,16 @@ fn convert(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action> {
         ["rna", "tf32", "f32"] => operands.unary(|a: u32| a.saturating_add(0x1000) & !0x1fff),
         ["sat", "f32", "f32"] => operands.unary(|a: f32| if a > 0.0 { a.min(1.0) } else { 0.0 }),
         ["rn", "f32", from] => with_type!(integers, from, T => operands.unary(|a: T| a as f32)),
+        ["rn", "f16", from] => {
+            with_type!(integers, from, T => operands.unary(|a: T| f16::from_f64(a as f64)))
+        }
+        ["rn", "bf16", from] => {
+            with_type!(integers, from, T => operands.unary(|a: T| bf16::from_f64(a as f64)))
+        }
+        [mode @ ("rz" | "rp" | "rm"), "f32", from] => {
+            let round = directed(mode);
+            with_type!(from, T => operands.unary(move |a: T| round(a.into())), ["s32" => i32, "u32" => u32, "f64" => f64])
+        }
         [mode, "f32", "f32"] => operands.unary(to_integer(mode)?),
         [mode, to, "f32"] => {
             let round = to_integer(mode)?;

@@ -22,19 +22,16 @@ pub fn compile(name: &[&str], kind: &str, operands: &mut Operands<'_, '_>) -> Re
         ["mul"] => operands.binary(|a: f32, b: f32| a * b),
         ["div"] => operands.binary(|a: f32, b: f32| a / b),
         ["fma"] => operands.counted(1, f32::mul_add),
-        ["fma", "rm"] => operands.counted(1, |a: f32, b: f32, c: f32| {
-            let exact = f64::from(a) * f64::from(b) + f64::from(c);
-            let nearest = exact as f32;
-            if f64::from(nearest) > exact {
-                nearest.next_down()
-            } else {
-                nearest
-            }
-        }),
-        ["add", "rz"] => operands.binary(|a: f32, b: f32| {
-            let is_beyond = f64::from(a + b).abs() > (f64::from(a) + f64::from(b)).abs();
-            (a + b).to_bits() - u32::from(is_beyond)
-        }),
+        ["fma", mode @ ("rz" | "rp" | "rm")] => {
+            let round = directed(mode);
+            operands.counted(1, move |a: f32, b: f32, c: f32| {
+                round(f64::from(a) * f64::from(b) + f64::from(c))
+            })
+        }
+        ["add", mode @ ("rz" | "rp" | "rm")] => {
+            let round = directed(mode);
+            operands.binary(move |a: f32, b: f32| round(f64::from(a) + f64::from(b)))
+        }
         ["min"] => operands.binary(f32::min),
         ["max"] => operands.binary(f32::max),
         ["copysign"] => operands.binary(|sign: f32, a: f32| a.copysign(sign)),
@@ -45,6 +42,19 @@ pub fn compile(name: &[&str], kind: &str, operands: &mut Operands<'_, '_>) -> Re
             operands.unary(move |a| flushed(f(flushed(a))))
         }
         _ => unknown(),
+    }
+}
+
+/// Rounds towards zero (`rz`), up (`rp`) or down (`rm`).
+pub fn directed(mode: &str) -> impl Fn(f64) -> f32 + use<> {
+    let (is_up, is_down) = (mode == "rp", mode == "rm");
+    move |exact| {
+        let nearest = exact as f32;
+        match is_up || !is_down && exact < 0.0 {
+            true if f64::from(nearest) < exact => nearest.next_up(),
+            false if f64::from(nearest) > exact => nearest.next_down(),
+            _ => nearest,
+        }
     }
 }
 
