@@ -2,6 +2,8 @@
 //!
 //! The record is made by the entry that makes the change, so neither exists without the other.
 
+mod refusals;
+
 use izar_common::id::{KeyId, NodeId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -86,7 +88,7 @@ impl State {
                 (
                     before,
                     self.subject(command),
-                    result.as_ref().err().map(Rejection::to_string),
+                    result.as_ref().err().map(refusals::text),
                 )
             }
             Effect::Local { before, after } => (json!(before), json!(after), None),

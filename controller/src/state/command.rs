@@ -149,9 +149,6 @@ pub enum Command {
         program: Program,
         members: Vec<NodeId>,
     },
-    /// Stands for a command of a later version.
-    #[cfg(test)]
-    Later,
     /// Deletes a revoked key.
     DeleteKey(KeyId),
     /// Refuses the certificates that a node had before its current one.
@@ -225,21 +222,104 @@ pub enum Command {
     RemoveFilter(ProjectId),
     Audit(audit::Order),
     Items(items::Order),
+    /// Stands for a command of a later version. It stays last, so that tests number the others as a
+    /// release does.
+    #[cfg(test)]
+    Later,
 }
 
 impl Command {
     /// The feature level that a group must have before this may be proposed (`state/level`).
+    ///
+    /// There is no wildcard, so a new command or order does not compile until it has a level.
     pub fn level(&self) -> u16 {
         match self {
+            Command::CreateKey(..)
+            | Command::RevokeKey(..)
+            | Command::RegisterModel(..)
+            | Command::Deploy(..)
+            | Command::Undeploy(..)
+            | Command::SetPlan { .. }
+            | Command::OpenTurn(..)
+            | Command::CloseTurn { .. }
+            | Command::CloseOrphans { .. }
+            | Command::CompactLog { .. }
+            | Command::ResumeTurn { .. }
+            | Command::PutTenant(..)
+            | Command::PutProject(..)
+            | Command::SetAlias { .. }
+            | Command::SetStanding { .. }
+            | Command::HoldGpu { .. }
+            | Command::ReleaseGpu { .. }
+            | Command::Readmit { .. }
+            | Command::NoteBackup(..)
+            | Command::OrderRepair { .. }
+            | Command::EndRepair { .. }
+            | Command::Redeploy { .. }
+            | Command::ReportProgram { .. }
+            | Command::DeleteKey(..)
+            | Command::RevokeCertificates(..)
+            | Command::RehashKey { .. }
+            | Command::RemoveModel(..)
+            | Command::SetPolicy { .. }
+            | Command::AddSecret { .. }
+            | Command::RetireSecret(..)
+            | Command::CountRequest(..)
+            | Command::AppendTurn { .. }
+            | Command::Erase { .. }
+            | Command::Expire
+            | Command::PurgeLog { .. }
+            | Command::RepeatErasures(..)
+            | Command::ImportExchanges(..)
+            | Command::Submit { .. }
+            | Command::StopBackground { .. }
+            | Command::AdoptTurn(..)
+            | Command::PutFilter(..)
+            | Command::RemoveFilter(..) => FIRST,
+            Command::Sites(
+                Order::Pair { .. }
+                | Order::Meet { .. }
+                | Order::Merge(..)
+                | Order::Acknowledge(..)
+                | Order::Resend(..)
+                | Order::Repair(..)
+                | Order::HandOver(..)
+                | Order::StopWaiting(..)
+                | Order::DeclareLost(..)
+                | Order::Drill(..)
+                | Order::Level(..),
+            ) => FIRST,
+            Command::Alerts(
+                alerts::Order::Update { .. }
+                | alerts::Order::Notified { .. }
+                | alerts::Order::Silence(..)
+                | alerts::Order::Unsilence(..),
+            ) => FIRST,
+            Command::Audit(
+                audit::Order::Checkpoint { .. }
+                | audit::Order::Calls { .. }
+                | audit::Order::Text(..)
+                | audit::Order::AddTextKey(..)
+                | audit::Order::Hold(..)
+                | audit::Order::Release(..)
+                | audit::Order::Forwarded(..)
+                | audit::Order::NoteModelKey { .. },
+            ) => FIRST,
+            Command::Items(
+                items::Order::Put(..)
+                | items::Order::Import(..)
+                | items::Order::Abandon(..)
+                | items::Order::Remove { .. },
+            ) => FIRST,
+            Command::Administer { effect, .. } => match effect {
+                Effect::Change(command) => command.level(),
+                Effect::Local { .. } | Effect::Refused(_) => FIRST,
+            },
             #[cfg(test)]
             Command::Later => FIRST + 1,
-            Command::Administer {
-                effect: Effect::Change(command),
-                ..
-            } => command.level(),
-            _ => FIRST,
         }
     }
+
     /// Whether the command puts a sealed text, or the key of some, into the log, even if it is refused.
     pub(super) fn has_text(&self) -> bool {
         match self {
@@ -356,7 +436,8 @@ pub enum Reply {
     Rejected(Rejection),
 }
 
-/// Why the state refused a command.
+/// Why the state refused a command. The audit trail has its own texts (`acts/refusals`), but records
+/// the strings in these fields as they are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     #[error("there is no key {0}")]
@@ -473,4 +554,24 @@ pub enum Rejection {
     UnknownItem(ItemId),
     #[error("it has already ended")]
     Finished,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unit_tests_number_commands_as_the_release_does() {
+        let batch = Batch {
+            origin: Origin {
+                node: "c1".parse().unwrap(),
+                incarnation: 1,
+            },
+            seq: 1,
+            floor: 1,
+            at: Hlc::default(),
+            commands: vec![Command::Expire],
+        };
+        assert_eq!(izar_common::wire::to_bytes(&batch).last(), Some(&33));
+    }
 }
