@@ -5,9 +5,9 @@
 //! ```
 //! Numbers are big-endian. Each type has a size limit, which is checked before the payload is read.
 //! The payload must be consumed completely, since bincode silently ignores trailing bytes. No
-//! message type is recursive or contains collections of zero-sized items. Structs never change: a
-//! new form is a new variant, so old golden bytes still decode. Only this file uses bincode, so
-//! that another codec can replace it.
+//! message type is recursive or contains collections of zero-sized items. Released structs are frozen: a
+//! new form is a new variant, so old golden bytes still decode. New structs are wrapped in
+//! [`Tagged`], which lets them gain fields. Only this file uses bincode.
 
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
@@ -16,12 +16,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 pub mod agent;
 pub mod handshake;
+pub mod level;
 pub mod peer;
+mod tagged;
 pub mod worker;
 
-/// The oldest and newest schema that this build speaks. The handshake chooses the newest common
-/// one.
-pub const SCHEMA: std::ops::RangeInclusive<u16> = 1..=1;
+pub use tagged::Tagged;
+
+/// The stamp of every frame. It never changes: released versions refuse any other, and stored rows
+/// must encode to the same bytes for ever. What a peer understands is its [`level`].
+const SCHEMA: u16 = 1;
 
 const MAGIC: u16 = 0x49_5a;
 const HEADER_BYTES: usize = 16;
@@ -45,7 +49,7 @@ pub enum Error {
     Magic(u16),
     #[error("frame of type {got}, expected type {expected}")]
     Type { got: u16, expected: u16 },
-    #[error("frame of schema {0}, this build speaks {start} to {end}", start = SCHEMA.start(), end = SCHEMA.end())]
+    #[error("frame of schema {0}, this build speaks {SCHEMA}")]
     Schema(u16),
     #[error("frame with unknown flags {0:#06x}")]
     Flags(u16),
@@ -100,7 +104,7 @@ pub fn encode<M: Wire>(message: &M, out: &mut BytesMut) {
     let mut header = &mut out[start..start + HEADER_BYTES];
     header.put_u16(MAGIC);
     header.put_u16(M::TYPE);
-    header.put_u16(*SCHEMA.end());
+    header.put_u16(SCHEMA);
     header.put_u16(0);
     header.put_u32(bytes as u32);
     header.put_u32(crc);
@@ -132,7 +136,7 @@ fn check_header<M: Wire>(header: &[u8; HEADER_BYTES]) -> Result<(usize, u32), Er
             expected: M::TYPE,
         });
     }
-    if !SCHEMA.contains(&u16_at(4)) {
+    if u16_at(4) != SCHEMA {
         return Err(Error::Schema(u16_at(4)));
     }
     if u16_at(6) != 0 {

@@ -164,6 +164,7 @@ fn each_library_has_one_home() {
         ("rcgen", &["common/src/tls"]),
         ("x509_parser", &["common/src/tls"]),
         ("bincode", &["common/src/wire"]),
+        ("ciborium", &["common/src/wire/tagged"]),
         ("crc32fast", &["common/src/wire"]),
         ("tokenizers", &["common/src/text"]),
         ("deepseek_recipe_core", &["common/src/text"]),

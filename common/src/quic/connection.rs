@@ -34,6 +34,7 @@ pub struct Connection(pub(super) Arc<Inner>);
 pub(super) struct Inner {
     pub(super) quinn: quinn::Connection,
     pub(super) peer: Identity,
+    level: u16,
     own_role: Role,
     refusals: Arc<Refusals>,
     // The accepting caller holds the lock while it waits, so several callers take turns.
@@ -70,6 +71,7 @@ impl Connection {
     pub(super) fn new(
         quinn: quinn::Connection,
         peer: Identity,
+        level: u16,
         own_role: Role,
         refusals: Arc<Refusals>,
     ) -> Self {
@@ -77,6 +79,7 @@ impl Connection {
         Self(Arc::new(Inner {
             quinn,
             peer,
+            level,
             own_role,
             refusals,
             late_bi,
@@ -87,6 +90,12 @@ impl Connection {
     /// The peer's identity, from its certificate.
     pub fn peer(&self) -> &Identity {
         &self.0.peer
+    }
+
+    /// The highest feature level that both ends know. A message of a higher level would make the
+    /// peer close the connection.
+    pub fn level(&self) -> u16 {
+        self.0.level
     }
 
     /// The peer's address.

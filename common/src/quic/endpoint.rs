@@ -17,9 +17,11 @@ use super::registry::Registry;
 use super::{ConnectError, Profile, Receiver, Sender, code, settings};
 use crate::id::{ClusterId, Identity, NodeId, Role};
 use crate::tls::{NodeTls, Revocation, identity_of_peer};
-use crate::wire;
 use crate::wire::handshake::{Hello, Welcome};
+use crate::wire::{self, level};
 
+/// The feature levels that the handshake announces.
+const LEVELS: RangeInclusive<u16> = level::FIRST..=level::NEWEST;
 /// From the first packet to `Welcome`. Between the nodes of a site this takes milliseconds.
 const HANDSHAKE: Duration = Duration::from_secs(2);
 /// The most handshakes at once, including connections that wait for `accept`. A site has some
@@ -145,10 +147,11 @@ impl Endpoint {
                 reason: error.to_string(),
             })?;
         match exchange(&quinn, &self.0.tls.identity().cluster).await {
-            Ok(Welcome::Accepted { schema, .. }) if wire::SCHEMA.contains(&schema) => {
+            Ok(Welcome::Accepted { schema, .. }) if LEVELS.contains(&schema) => {
                 let connection = Connection::new(
                     quinn,
                     peer,
+                    schema,
                     self.0.tls.identity().role,
                     self.0.refusals.clone(),
                 );
@@ -226,8 +229,8 @@ async fn exchange(quinn: &quinn::Connection, cluster: &ClusterId) -> Result<Welc
     let (tx, rx) = quinn.open_bi().await.map_err(std::io::Error::from)?;
     let (mut tx, mut rx) = (Sender::new(tx), Receiver::new(rx));
     let hello = Hello {
-        schema_min: *wire::SCHEMA.start(),
-        schema_max: *wire::SCHEMA.end(),
+        schema_min: level::FIRST,
+        schema_max: level::NEWEST,
         cluster: cluster.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
     };
@@ -369,7 +372,7 @@ impl Answerer {
         let (mut tx, mut rx) = (Sender::new(tx), Receiver::new(rx));
         let node = Some(peer.node.clone());
         let verdict = match rx.expect::<Hello>().await {
-            Ok(hello) => negotiate(&self.own, &peer, &hello, wire::SCHEMA),
+            Ok(hello) => negotiate(&self.own, &peer, &hello, LEVELS),
             Err(error) if error.is_lost() => return Err(Failed::Gone(error.to_string())),
             Err(error) => Err((Kind::Hello, error.to_string())),
         };
@@ -383,7 +386,8 @@ impl Answerer {
                     .await
                     .map_err(|error| Failed::Gone(error.to_string()))?;
                 super::finish(&mut tx);
-                let connection = Connection::new(quinn, peer, self.own.role, self.refusals.clone());
+                let connection =
+                    Connection::new(quinn, peer, schema, self.own.role, self.refusals.clone());
                 Ok(self.registry.add(connection))
             }
             Err((kind, reason)) => {
@@ -399,7 +403,7 @@ impl Answerer {
     }
 }
 
-/// Decides whether to accept a peer with a valid certificate; returns the schema to use.
+/// Decides whether to accept a peer with a valid certificate; returns the connection's level.
 fn negotiate(
     own: &Identity,
     peer: &Identity,

@@ -314,6 +314,27 @@ async fn a_revoked_certificate_loses_its_connections_and_gets_no_new_one() {
 }
 
 #[tokio::test]
+async fn a_connection_keeps_the_highest_level_that_both_ends_know() {
+    let pki = Pki::new("dev");
+    let controller = bind(&pki.node(C1));
+    let agent = pki.node(A1);
+    for (schema_max, level) in [(1, 1), (900, crate::wire::level::NEWEST)] {
+        let conn = raw(&agent, controller.local_addr()).await;
+        let welcome = raw_hello(
+            &conn,
+            &Hello {
+                schema_max,
+                ..hello()
+            },
+        )
+        .await
+        .unwrap();
+        assert!(matches!(welcome, Welcome::Accepted { schema, .. } if schema == level));
+        assert_eq!(soon(controller.accept()).await.unwrap().level(), level);
+    }
+}
+
+#[tokio::test]
 async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
     let pki = Pki::new("dev");
     let controller = bind(&pki.node(C1));
@@ -328,7 +349,7 @@ async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
     )
     .await
     .unwrap();
-    let reason = "the peer speaks schemas 900 to 901, this node 1 to 1";
+    let reason = "the peer speaks schemas 900 to 901, this node 1 to 2";
     assert_eq!(
         welcome,
         Welcome::Refused {

@@ -8,6 +8,7 @@ use crate::id::ClusterId;
 /// Sent by the dialling side on the first bidirectional stream of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
+    /// The lowest and the highest feature level that it knows (`wire::level`).
     pub schema_min: u16,
     pub schema_max: u16,
     pub cluster: ClusterId,
@@ -21,7 +22,7 @@ impl Wire for Hello {
 /// The accepting side's reply, which completes the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Welcome {
-    /// The schema that both sides will use.
+    /// `schema` is the highest feature level that both sides know.
     Accepted {
         schema: u16,
         version: String,
