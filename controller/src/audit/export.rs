@@ -16,6 +16,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, Signature};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::cef;
 use super::search::Entry;
@@ -26,9 +27,8 @@ use crate::state::store::{Reader, Segment};
 pub const MANIFEST: &str = "manifest.json";
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// What an export contains.
+/// What an export contains. Later versions may add optional fields.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Manifest {
     pub site: SiteId,
     pub created_ms: u64,
@@ -37,7 +37,6 @@ pub struct Manifest {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Trail {
     /// The first and last number of each run of consecutive records. There is one unless some are missing.
     pub runs: Vec<(u64, u64)>,
@@ -51,9 +50,10 @@ pub struct Trail {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Signed {
-    pub manifest: Manifest,
+    /// A [`Manifest`] as it was written, with the fields that this version does not know.
+    manifest: Value,
     pub public_key: Hash,
-    pub signature: Signature,
+    signature: Signature,
 }
 
 /// A line of the stream that is not a record.
@@ -89,9 +89,33 @@ struct Files {
     cef: Option<BufWriter<File>>,
 }
 
-impl Manifest {
-    pub(super) fn message(&self) -> String {
-        format!("izar audit export\n{}\n", serde_json::json!(self))
+impl Signed {
+    fn new(manifest: Value, key: &AuditKey) -> Self {
+        Self {
+            signature: key.sign(&Self::message(&manifest)),
+            public_key: key.public(),
+            manifest,
+        }
+    }
+
+    /// Returns the manifest if the signature covers all of its stored JSON.
+    pub(super) fn verify(&self, public_key: Hash) -> anyhow::Result<Manifest> {
+        let is_signed = |json: &Value| self.signature.signs(&Self::message(json), public_key);
+        let manifest = Manifest::deserialize(&self.manifest);
+        // A tool may have sorted the keys. Equality ignores their order.
+        let in_order = manifest.as_ref().ok().map(|manifest| json!(manifest));
+        ensure!(
+            is_signed(&self.manifest)
+                || in_order.is_some_and(|json| json == self.manifest && is_signed(&json)),
+            "{MANIFEST} was changed, or was not signed with the key {public_key}"
+        );
+        manifest.with_context(|| {
+            format!("{MANIFEST} is from a later version; verify it with that version")
+        })
+    }
+
+    fn message(manifest: &Value) -> String {
+        format!("izar audit export\n{manifest}\n")
     }
 }
 
@@ -118,11 +142,7 @@ pub fn send(
                 created_ms: wall_ms(),
                 trails,
             };
-            Note::End(Signed {
-                signature: key.sign(&manifest.message()),
-                public_key: key.public(),
-                manifest,
-            })
+            Note::End(Signed::new(json!(manifest), key))
         }
     };
     sender.note(&note)?;
@@ -155,7 +175,7 @@ pub fn receive(mut stream: impl BufRead, folder: &Path, has_cef: bool) -> anyhow
             Note::End(signed) => {
                 trails.into_values().try_for_each(Files::finish)?;
                 std::fs::write(folder.join(MANIFEST), serde_json::to_vec_pretty(&signed)?)?;
-                return Ok(signed.manifest);
+                return Ok(serde_json::from_value(signed.manifest)?);
             }
         }
     }
@@ -293,5 +313,32 @@ impl Files {
             file.into_inner()?.sync_all()?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use izar_common::seal::MasterKey;
+
+    use super::*;
+
+    #[test]
+    fn the_signature_covers_the_stored_manifest_with_its_unknown_fields() {
+        let key = AuditKey::new(&MasterKey::generate());
+        let stored = |manifest: Value| -> Signed {
+            let text = serde_json::to_string_pretty(&Signed::new(manifest, &key)).unwrap();
+            serde_json::from_str(&text).unwrap()
+        };
+
+        let mut later = stored(json!({"site": "east", "added": 1, "created_ms": 5, "trails": {}}));
+        assert_eq!(later.verify(key.public()).unwrap().created_ms, 5);
+        later.manifest["added"] = json!(2);
+        assert!(later.verify(key.public()).is_err());
+
+        let mut current = stored(json!({"site": "east", "created_ms": 5, "trails": {}}));
+        current.manifest.sort_all_objects();
+        assert!(current.verify(key.public()).is_ok());
+        current.manifest["added"] = json!(1);
+        assert!(current.verify(key.public()).is_err());
     }
 }

@@ -71,16 +71,9 @@ struct Checkpoints {
 pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
     let path = folder.join(MANIFEST);
     let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(&path)?)?);
-    let Signed {
-        manifest,
-        public_key,
-        signature,
-    } = read().with_context(|| format!("read {}", path.display()))?;
-    let public_key = trusted.unwrap_or(public_key);
-    ensure!(
-        signature.signs(&manifest.message(), public_key),
-        "{MANIFEST} was changed, or was not signed with the key {public_key}"
-    );
+    let signed: Signed = read().with_context(|| format!("read {}", path.display()))?;
+    let public_key = trusted.unwrap_or(signed.public_key);
+    let manifest = signed.verify(public_key)?;
     for entry in std::fs::read_dir(folder)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         let trail = name.strip_suffix(".jsonl");
