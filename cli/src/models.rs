@@ -32,6 +32,14 @@ pub enum Command {
         /// Number of replicas, spread over the agents; 0 stops serving but keeps the deployment
         replicas: u32,
     },
+    /// Change the limits of a deployment, without restarting its workers
+    Set {
+        /// Name of the deployment
+        name: String,
+        /// End every answer after this many tokens, whatever the request asks for; 0 removes the limit
+        #[arg(long, value_name = "TOKENS")]
+        max_answer_tokens: u32,
+    },
     /// Remove a deployment
     Undeploy {
         /// Name of the deployment
@@ -217,6 +225,18 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             let path = format!("/v1/deployments/{}/replicas", escape(&name));
             let deployed: Deployed = admin.put(&path, &json!({ "replicas": replicas })).await?;
             show::print(common.json, &deployed, human_deployed)
+        }
+        Command::Set {
+            name,
+            max_answer_tokens,
+        } => {
+            let path = format!("/v1/deployments/{}/options", escape(&name));
+            let body = json!({ "max_answer_tokens": max_answer_tokens });
+            let set: Value = admin.put(&path, &body).await?;
+            show::print(common.json, &set, |_| match max_answer_tokens {
+                0 => format!("answers of {name} are limited only by its context\n"),
+                tokens => format!("answers of {name} end after {tokens} tokens\n"),
+            })
         }
         Command::Undeploy { name } => {
             let gone: Value = admin
@@ -486,6 +506,10 @@ fn human_deployments(deployments: &Deployments) -> String {
                 String::new(),
                 format!("sampling: {sampling}"),
             ]);
+        }
+        if let Some(tokens) = d.options.max_answer_tokens {
+            let limit = format!("answers end after {tokens} tokens");
+            rows.push(vec![String::new(), String::new(), String::new(), limit]);
         }
         if d.unplaced > 0 {
             let why = if d.unmet.is_empty() {

@@ -24,6 +24,7 @@ mod keys;
 mod listings;
 mod models;
 pub mod oidc;
+mod options;
 mod orders;
 pub mod overview;
 pub mod peer;

@@ -34,6 +34,7 @@ pub mod last_backup;
 pub mod level;
 pub mod models;
 pub mod nonces;
+pub mod options;
 pub mod plan;
 pub mod policy;
 pub mod quota;
@@ -331,8 +332,7 @@ impl State {
                 self.head.compacted = self.head.compacted.max((*through).min(step.index));
                 Ok(())
             }
-            #[cfg(test)]
-            Command::Later => Ok(()),
+            Command::SetOptions { was, new } => self.set_options(step, was, new),
         }
     }
 

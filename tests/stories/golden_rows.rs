@@ -15,12 +15,14 @@ use izar_controller::state::tenants::DEFAULT;
 use izar_controller::state::{alerts, audit, items};
 use izar_tests::binaries::repository;
 
-use crate::golden_bytes::commands::{all_commands, audit_commands, batch, item_commands};
+use crate::golden_bytes::commands::{
+    all_commands, audit_commands, batch, item_commands, set_options,
+};
 use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 35] = [
+const KINDS: [&str; 36] = [
     "head",
     "tenant",
     "project",
@@ -56,6 +58,7 @@ const KINDS: [&str; 35] = [
     "hold",
     "text-key",
     "part",
+    "options",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -71,7 +74,7 @@ fn file(row: &Row) -> PathBuf {
     repository().join(format!("tests/golden/rows/{name}.bin"))
 }
 
-/// A state with one row of each kind.
+/// A state with one row of each kind of feature level 1.
 pub fn state() -> State {
     let mut state = State::new(name::<SiteId>("east"));
     let origin = Origin {
@@ -134,12 +137,36 @@ pub fn state() -> State {
     state
 }
 
+/// The rows that feature level 2 adds. They come from a later entry, which leaves the released ones
+/// as they are.
+fn rows_of_level_2() -> Vec<Row> {
+    let mut state = state();
+    let released: Vec<_> = state.rows().map(|row| row.key).collect();
+    let config = state.config_snapshot();
+    let mut deployments = config
+        .deployments
+        .into_keys()
+        .chain(config.elsewhere.into_keys());
+    let commands = vec![set_options(deployments.next().expect("one is deployed"))];
+    let origin = Origin {
+        node: name("c1"),
+        incarnation: 4,
+    };
+    state.apply(2, &batch(&origin, commands));
+    state
+        .rows()
+        .filter(|row| !released.contains(&row.key))
+        .collect()
+}
+
 #[test]
 fn every_row_of_the_state_matches_its_golden_bytes() {
     let state = state();
+    let mut rows: Vec<Row> = state.rows().chain(rows_of_level_2()).collect();
+    rows.sort_by(|a, b| a.key.cmp(&b.key));
     let mut golden = Vec::new();
     let mut problems = Vec::new();
-    for row in state.rows() {
+    for row in rows.clone() {
         let (path, bytes) = (file(&row), row.value);
         if !path.exists() && std::env::var("IZAR_BLESS").is_ok_and(|v| v == "1") {
             std::fs::create_dir_all(path.parent().expect("it has a folder"))
@@ -160,9 +187,9 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
-    let kinds: std::collections::BTreeSet<_> = state.rows().map(|row| row.key[0]).collect();
+    let kinds: std::collections::BTreeSet<_> = rows.iter().map(|row| row.key[0]).collect();
     assert_eq!(kinds.len(), KINDS.len(), "there is a row of each kind");
     let read =
         State::from_rows(name("east"), state.applied(), &golden).expect("golden rows are a state");
-    assert_eq!(read.digest(), state.digest());
+    assert_eq!(read.rows().collect::<Vec<_>>(), rows);
 }

@@ -12,7 +12,8 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, deploy, drain, explain, filters, gpus,
-    keys, listings, models, overview, peers, redeploy, revocations, sites, storage, tenants, usage,
+    keys, listings, models, options, overview, peers, redeploy, revocations, sites, storage,
+    tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -78,6 +79,7 @@ fn system() -> Routes {
         .route("/v1/deployments", post(deploy::deploy))
         .route("/v1/deployments/{name}", delete(deploy::undeploy))
         .route("/v1/deployments/{name}/replicas", put(redeploy::scale))
+        .route("/v1/deployments/{name}/options", put(options::set))
         .route(
             "/v1/aliases/{name}",
             put(deploy::set_alias).delete(deploy::remove_alias),

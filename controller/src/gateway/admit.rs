@@ -326,6 +326,7 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
     let prompt = truncate(prompt, options.truncation, served.context);
 
     let max_tokens = max_tokens(served.context, prompt.len(), options.max_tokens)?;
+    let max_tokens = max_tokens.min(served.max_answer_tokens.unwrap_or(u32::MAX));
     memory.grow(answer_bytes(prompt.len(), max_tokens, &options))?;
 
     let biased = options.logit_bias.last().map(|(token, _)| *token);

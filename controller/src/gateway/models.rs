@@ -26,6 +26,8 @@ pub struct Served {
     pub engine: EngineOptions,
     /// The context length: how many tokens prompt and answer may have together.
     pub context: u32,
+    /// The operator's limit for an answer.
+    pub max_answer_tokens: Option<u32>,
     pub vocabulary: u32,
     pub text: Arc<Text>,
     /// Sampling options for requests that do not set them.
@@ -119,6 +121,7 @@ pub fn find(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Er
         revision,
         engine: deployment.engine.clone(),
         context: context(model, deployment),
+        max_answer_tokens: config.options_of(&deployment.id).max_answer_tokens,
         vocabulary: model.manifest.vocabulary,
         defaults: deployment.sampling.over(text.defaults()),
         text,

@@ -6,6 +6,7 @@ use futures_util::FutureExt;
 
 use super::*;
 use crate::state::Credential;
+use crate::state::tests::limit_answers;
 use crate::state::turns::Opening;
 use crate::state::{Digest, Key, KeyStatus};
 use izar_common::clock::Hlc;
@@ -590,7 +591,10 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
             needed: FIRST + 1,
             level: FIRST,
         });
-        assert_eq!(member.raft.propose(Command::Later).await, Ok(refused));
+        assert_eq!(
+            member.raft.propose(limit_answers(None, Some(5))).await,
+            Ok(refused)
+        );
     }
     all[0].done(key("k")).await;
     same_digest(&members).await;
@@ -604,7 +608,11 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
         known(&members, FIRST + 1)
     })
     .await;
-    all[2].done(Command::Later).await;
+    let applied = all[2].raft.propose(limit_answers(None, Some(5))).await;
+    assert!(matches!(
+        applied,
+        Ok(Reply::Rejected(Rejection::UnknownDeployment(_)))
+    ));
     same_digest(&members).await;
 
     // The older version can no longer start, and the error says so.

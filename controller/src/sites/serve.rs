@@ -97,10 +97,12 @@ impl Link {
     }
 
     async fn merge(&self, shipment: Box<Shipment>) -> Result<Answer, Failure> {
+        // Every member must be able to read the records, not only this one.
+        let level = self.raft.state().read(|state| state.level());
         let decodes = || {
             audit::unpack(&shipment.trail)
                 .and_then(|frames| audit::decode(&frames))
-                .is_ok()
+                .is_ok_and(|records| records.iter().all(|record| record.what.level() <= level))
         };
         // Small shipments take less time than handing the other tasks to another thread.
         let is_readable = if shipment.trail.len() < 64 << 10 {

@@ -135,6 +135,7 @@ impl State {
                 json!(config.deployments.get(&deployment.id))
             }
             Command::Undeploy(id) => json!(config.deployments.get(id)),
+            Command::SetOptions { new, .. } => json!(config.options_of(&new.deployment)),
             Command::SetAlias { alias, .. } => json!(config.aliases.get(alias)),
             Command::SetStanding { agent, .. } => json!(config.standings.get(agent)),
             Command::ReleaseGpu { gpu, .. } => json!(config.gpus.get(gpu)),

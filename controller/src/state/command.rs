@@ -10,7 +10,7 @@ use izar_common::id::{
     TurnId,
 };
 use izar_common::tls::Revocation;
-use izar_common::wire::Wire;
+use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
 use super::acts::{Call, Effect};
@@ -21,6 +21,7 @@ use super::contexts::Exchange;
 use super::erasures::Erasure;
 use super::filters::Filter;
 use super::items;
+use super::options::{DeploymentOptions, Options};
 use super::sites::{self, Order, merge::SharedRow};
 use super::{Deployment, Key, Plan, Project, Standing, Tenant};
 use crate::state::last_backup::LastBackup;
@@ -222,10 +223,11 @@ pub enum Command {
     RemoveFilter(ProjectId),
     Audit(audit::Order),
     Items(items::Order),
-    /// Stands for a command of a later version. It stays last, so that tests number the others as a
-    /// release does.
-    #[cfg(test)]
-    Later,
+    /// Replaces the options of a deployment. Refused if they are no longer equal to `was`.
+    SetOptions {
+        was: Tagged<Options>,
+        new: DeploymentOptions,
+    },
 }
 
 impl Command {
@@ -279,7 +281,6 @@ impl Command {
             Command::Sites(
                 Order::Pair { .. }
                 | Order::Meet { .. }
-                | Order::Merge(..)
                 | Order::Acknowledge(..)
                 | Order::Resend(..)
                 | Order::Repair(..)
@@ -289,6 +290,11 @@ impl Command {
                 | Order::Drill(..)
                 | Order::Level(..),
             ) => FIRST,
+            Command::Sites(Order::Merge(shipment)) => shipment
+                .rows
+                .iter()
+                .map(SharedRow::level)
+                .fold(FIRST, u16::max),
             Command::Alerts(
                 alerts::Order::Update { .. }
                 | alerts::Order::Notified { .. }
@@ -315,8 +321,7 @@ impl Command {
                 Effect::Change(command) => command.level(),
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
             },
-            #[cfg(test)]
-            Command::Later => FIRST + 1,
+            Command::SetOptions { was, new } => was.level().max(new.options.level()),
         }
     }
 
@@ -499,7 +504,7 @@ pub enum Rejection {
     )]
     ChangedMeanwhile(DeploymentId),
     #[error(
-        "this needs feature level {needed}, and the cluster stays at {level} until every controller runs a version that supports it; see: izar status"
+        "this needs feature level {needed}, and the cluster stays at {level} until every node is upgraded and no controller holds the level; see: izar level"
     )]
     Level { needed: u16, level: u16 },
     #[error("key {0} is active: revoke it first (izar keys revoke {0})")]
@@ -554,24 +559,4 @@ pub enum Rejection {
     UnknownItem(ItemId),
     #[error("it has already ended")]
     Finished,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unit_tests_number_commands_as_the_release_does() {
-        let batch = Batch {
-            origin: Origin {
-                node: "c1".parse().unwrap(),
-                incarnation: 1,
-            },
-            seq: 1,
-            floor: 1,
-            at: Hlc::default(),
-            commands: vec![Command::Expire],
-        };
-        assert_eq!(izar_common::wire::to_bytes(&batch).last(), Some(&33));
-    }
 }

@@ -8,6 +8,7 @@ use izar_common::tls::Revoked;
 use super::audit::{LegalHold, TextKey};
 use super::filters::Filter;
 use super::keys::Credential;
+use super::options::DeploymentOptions;
 use super::repairs::OpenRepair;
 use super::{Deployment, GpuRecord, Key, Model, Placement, Plan, Project, Standing, State, Tenant};
 
@@ -23,6 +24,7 @@ pub struct Config {
     pub keys: BTreeMap<KeyId, Key>,
     pub models: BTreeMap<Hash, Model>,
     pub deployments: BTreeMap<DeploymentId, Deployment>,
+    pub options: BTreeMap<DeploymentId, DeploymentOptions>,
     pub aliases: BTreeMap<DeploymentId, DeploymentId>,
     pub standings: BTreeMap<NodeId, Standing>,
     pub gpus: BTreeMap<GpuId, GpuRecord>,

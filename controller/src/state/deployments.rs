@@ -126,6 +126,10 @@ impl State {
         }
         step.save(deployment);
         deployments.insert(deployment.id.clone(), deployment.clone());
+        if is_new {
+            // The other site may have set options while an earlier deployment was being removed.
+            self.forget_options(step, &deployment.id);
+        }
         let event = audit::Event::Deployed {
             deployment: deployment.id.clone(),
             revision: deployment.revision,
@@ -162,6 +166,7 @@ impl State {
             .remove(id)
             .ok_or_else(|| Rejection::UnknownDeployment(id.clone()))?;
         step.delete(&deployment);
+        self.forget_options(step, id);
         let deployment = deployment.id;
         self.audit(step, audit::Event::Undeployed { deployment });
         Ok(())

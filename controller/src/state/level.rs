@@ -13,17 +13,11 @@ use std::collections::BTreeMap;
 
 use izar_common::id::NodeId;
 use izar_common::wire::Wire;
+pub use izar_common::wire::level::{FIRST, NEWEST};
 use serde::{Deserialize, Serialize};
 
 use super::rows::{self, Replicated};
 use super::{State, Step, audit};
-
-/// The level that every version knows.
-pub const FIRST: u16 = 1;
-
-/// The highest level that this program knows. Tests are one ahead, so that they can also act as the
-/// older version.
-pub const NEWEST: u16 = if cfg!(test) { FIRST + 1 } else { FIRST };
 
 /// The version of a controller's program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +80,64 @@ impl Program {
                  install the version that the other controllers run (izar status there shows it)"
             )
         })
+    }
+}
+
+impl audit::Event {
+    /// The feature level that a site must have before it copies this record from its partner.
+    pub fn level(&self) -> u16 {
+        match self {
+            Self::TurnOpened { .. }
+            | Self::TurnClosed(..)
+            | Self::TurnCorrected(..)
+            | Self::TurnResumed { .. }
+            | Self::KeyCreated { .. }
+            | Self::PolicySet { .. }
+            | Self::SecretAdded { .. }
+            | Self::SecretRetired { .. }
+            | Self::Erased { .. }
+            | Self::Administered { .. }
+            | Self::KeyRevoked { .. }
+            | Self::KeyDeleted { .. }
+            | Self::ModelRegistered { .. }
+            | Self::ModelRemoved { .. }
+            | Self::Deployed { .. }
+            | Self::Undeployed { .. }
+            | Self::TenantSet { .. }
+            | Self::ProjectSet { .. }
+            | Self::FilterSet { .. }
+            | Self::FilterRemoved { .. }
+            | Self::AliasSet { .. }
+            | Self::StandingSet { .. }
+            | Self::ClusterRebuilt { .. }
+            | Self::GpuHeld { .. }
+            | Self::GpuReleased { .. }
+            | Self::MemberReadmitted { .. }
+            | Self::BackupKept { .. }
+            | Self::RepairOrdered { .. }
+            | Self::RepairEnded { .. }
+            | Self::LevelRaised { .. }
+            | Self::CertificatesRevoked { .. }
+            | Self::Envelope { .. }
+            | Self::TrailGap { .. }
+            | Self::PartnerMet { .. }
+            | Self::TurnUnacknowledged { .. }
+            | Self::PartnerCaughtUp
+            | Self::SiteLoss { .. }
+            | Self::SitesDiffered { .. }
+            | Self::DrillPlanned { .. }
+            | Self::AlertFired { .. }
+            | Self::AlertResolved { .. }
+            | Self::Called(..)
+            | Self::CallsOmitted { .. }
+            | Self::Text(..)
+            | Self::TextKeyDestroyed { .. }
+            | Self::ModelKeySent { .. }
+            | Self::Checkpoint(..)
+            | Self::ItemStored { .. }
+            | Self::ItemRemoved { .. } => FIRST,
+            Self::Conflict { subject, .. } => subject.level(),
+        }
     }
 }
 

@@ -28,6 +28,7 @@ use super::last_backup::LastBackup;
 use super::level::{self, Program, Running};
 use super::models::Model;
 use super::nonces::Nonce;
+use super::options::DeploymentOptions;
 use super::plan::{AgentStanding, Plan};
 use super::quota::Bucket;
 use super::repairs::OpenRepair;
@@ -61,7 +62,7 @@ pub(super) trait Replicated: Wire {
 }
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 35] = [
+static KINDS: [Kind; 36] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -97,6 +98,7 @@ static KINDS: [Kind; 35] = [
     Kind::of::<LegalHold>(),
     Kind::of::<TextKey>(),
     Kind::of::<Part>(),
+    Kind::of::<DeploymentOptions>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.
@@ -245,7 +247,7 @@ pub enum Error {
     Row(#[from] wire::Error),
     #[error("a row has {0} trailing bytes")]
     Trailing(usize),
-    #[error("a row has the unknown type {0}")]
+    #[error("a row has the unknown type {0}: it is damaged, or from a later version")]
     Kind(u16),
     #[error("the rows belong to site {0}")]
     Site(SiteId),

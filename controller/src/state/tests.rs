@@ -2,12 +2,14 @@
 
 use super::command::Origin;
 use super::last_backup::PLACE_BYTES;
+use super::options::{DeploymentOptions, Options};
 use super::store::Write;
 use super::turns::{Opening, Outcome};
 use super::*;
 use izar_common::chat::{Finish, Usage};
 use izar_common::id::NodeId;
 use izar_common::manifest::{File, Kind};
+use izar_common::wire::Tagged;
 use proptest::prelude::*;
 
 mod access;
@@ -198,6 +200,19 @@ pub(crate) fn registered(state: &mut State, text: Hash, file: Hash) -> Write {
 pub(super) fn opened(state: &mut State, turn: u128) -> Write {
     let applied = apply(state, vec![open(turn, "k", 1)]);
     write(state, applied)
+}
+
+/// Changes the limit for the answers of deployment `m`.
+pub fn limit_answers(from: Option<u32>, to: Option<u32>) -> Command {
+    let [was, options] = [from, to].map(|max_answer_tokens| Tagged(Options { max_answer_tokens }));
+    let deployment = name("m");
+    Command::SetOptions {
+        was,
+        new: DeploymentOptions {
+            deployment,
+            options,
+        },
+    }
 }
 
 #[test]

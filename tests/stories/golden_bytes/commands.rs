@@ -8,6 +8,7 @@ use izar_common::id::TurnId;
 use izar_common::id::{ContextId, DeploymentId, KeyId, NodeId, NumericsId, ProjectId, TenantId};
 use izar_common::manifest::Kind;
 use izar_common::seal::{MasterKey, audit::AuditKey};
+use izar_common::wire::Tagged;
 use izar_controller::filter::{Hit, Verdict};
 use izar_controller::sampling::Sampling as Sampled;
 use izar_controller::state::acts::{Call, Effect, Role};
@@ -24,6 +25,7 @@ use izar_controller::state::items;
 use izar_controller::state::last_backup::LastBackup;
 use izar_controller::state::level::Program;
 use izar_controller::state::nonces::Nonce;
+use izar_controller::state::options::{DeploymentOptions, Options};
 use izar_controller::state::policy::{Operation, Policy};
 use izar_controller::state::quota;
 use izar_controller::state::repairs::Target;
@@ -79,6 +81,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::StopBackground { .. } => "stop-background",
         Command::Administer { .. } => "administer",
         Command::Expire => "expire",
+        Command::SetOptions { .. } => "set-options",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
@@ -109,6 +112,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .into_iter()
         .chain(audit_commands())
         .chain(item_commands())
+        .chain([set_options(name("echo"))])
     {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);
@@ -596,4 +600,18 @@ pub fn item_commands() -> [Command; 4] {
         },
     ]
     .map(Command::Items)
+}
+
+/// Gives a deployment its first options.
+pub fn set_options(deployment: DeploymentId) -> Command {
+    let options = Tagged(Options {
+        max_answer_tokens: Some(300),
+    });
+    Command::SetOptions {
+        was: Tagged::default(),
+        new: DeploymentOptions {
+            deployment,
+            options,
+        },
+    }
 }

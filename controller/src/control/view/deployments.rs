@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::fleet::{AgentView, Fleet};
 use crate::planner;
+use crate::state::options::Options;
 use crate::state::{Config, Constraints, Deployment, Model, Placement};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -67,6 +68,8 @@ pub struct DeploymentView {
     /// Sampling defaults for requests that set none. Empty values come from the model's files.
     #[serde(default)]
     pub sampling: Defaults,
+    #[serde(default)]
+    pub options: Options,
     /// Other names of the deployment.
     pub aliases: Vec<DeploymentId>,
     /// Replicas that are not placed on an agent yet.
@@ -238,6 +241,7 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
     let is_elsewhere = config.elsewhere.contains_key(&wanted.id);
     let replicas = if is_elsewhere { 0 } else { wanted.replicas };
     DeploymentView {
+        options: config.options_of(&wanted.id).0,
         name: wanted.id.clone(),
         revision: wanted.revision,
         model,

@@ -2,7 +2,7 @@
 
 use super::users::{QUOTA, key};
 use super::*;
-use crate::state::tests::{deployment, manifest, name};
+use crate::state::tests::{deployment, limit_answers, manifest, name};
 use crate::state::{Project, level};
 
 #[test]
@@ -243,4 +243,63 @@ fn a_feature_level_is_used_once_both_sites_have_it() {
     assert_eq!(world.sites[0].state.usable_level(), level::FIRST);
     world.order(0, Order::Level(level::NEWEST));
     assert_eq!(world.sites[0].state.usable_level(), level::NEWEST);
+}
+
+/// Two sites that serve deployment `m`.
+fn deployed() -> World {
+    let mut world = World::new(0).unwrap();
+    world.apply(0, Command::RegisterModel(manifest()));
+    world.apply(0, Command::Deploy(deployment(1)));
+    world.settle().unwrap();
+    world
+}
+
+fn settled_limits(world: &mut World) -> [Option<u32>; 2] {
+    world.settle().unwrap();
+    let sites = world.sites.each_ref();
+    sites.map(|site| site.config.options_of(&name("m")).max_answer_tokens)
+}
+
+#[test]
+fn the_later_options_win_and_end_with_their_deployment() {
+    let world = &mut deployed();
+    world.apply(0, limit_answers(None, Some(5)));
+    world.now_ms += 1_000;
+    world.apply(1, limit_answers(None, Some(7)));
+    assert_eq!(settled_limits(world), [Some(7); 2]);
+
+    // Computed from options that have since changed.
+    world.apply(0, limit_answers(Some(5), None));
+    assert_eq!(settled_limits(world), [Some(7); 2]);
+
+    world.apply(0, Command::Undeploy(name("m")));
+    assert_eq!(settled_limits(world), [None; 2]);
+}
+
+#[test]
+fn a_new_deployment_inherits_no_options_that_crossed_a_removal() {
+    let world = &mut deployed();
+    world.apply(0, Command::Undeploy(name("m")));
+    world.apply(1, limit_answers(None, Some(7)));
+    world.settle().unwrap();
+    world.apply(0, Command::Deploy(deployment(1)));
+    assert_eq!(settled_limits(world), [None; 2]);
+}
+
+#[test]
+fn a_shipment_needs_the_level_of_its_rows() {
+    let world = &mut deployed();
+    let needed = [
+        Command::RevokeKey(name("kept")),
+        limit_answers(None, Some(5)),
+    ]
+    .map(|command| {
+        world.apply(0, command);
+        let (shipment, _) = world.sites[0]
+            .state
+            .next_shipment(Feed::Decisions, 1 << 20)
+            .unwrap();
+        Command::Sites(Order::Merge(shipment.into())).level()
+    });
+    assert_eq!(needed, [1, 2]);
 }

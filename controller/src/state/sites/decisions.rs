@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use izar_common::blob;
 use izar_common::clock::Hlc;
 use izar_common::id::{DeploymentId, Hash, HoldId, KeyId, ProjectId, SiteId, TenantId};
-use izar_common::wire::Wire;
+use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
 use super::bugs::Bug;
@@ -20,6 +20,7 @@ use crate::state::audit::{Event, LegalHold, Order, TextKey};
 use crate::state::command::Command;
 use crate::state::deployments::Alias;
 use crate::state::filters::Filter;
+use crate::state::options::{DeploymentOptions, Options};
 use crate::state::rows::{self, Replicated};
 use crate::state::{Credential, Deployment, Key, Model, Project, State, Step, Tenant};
 pub use fields::Conflict;
@@ -38,6 +39,7 @@ pub enum Subject {
     Filter(ProjectId),
     Hold(HoldId),
     TextKey(Hash),
+    Options(DeploymentId),
 }
 
 /// A setting and the versions of its fields.
@@ -66,6 +68,7 @@ enum Setting {
     Hold(HoldId, Option<Box<LegalHold>>),
     /// It never changes, and its tombstone is final.
     TextKey(Hash, Option<Box<TextKey>>),
+    Options(DeploymentId, Tagged<Options>),
 }
 
 /// The greater one wins.
@@ -76,6 +79,22 @@ enum Secret {
 }
 
 impl Subject {
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        match self {
+            Self::Tenant(_)
+            | Self::Project(_)
+            | Self::Key(_)
+            | Self::Model(_)
+            | Self::Deployment(_)
+            | Self::Alias(_)
+            | Self::Filter(_)
+            | Self::Hold(_)
+            | Self::TextKey(_) => level::FIRST,
+            Self::Options(_) => level::SECOND,
+        }
+    }
+
     /// What a command decides, if both sites share it.
     pub(in crate::state) fn of(command: &Command) -> Option<Self> {
         Some(match command {
@@ -102,12 +121,21 @@ impl Subject {
                 Self::Hold(name.clone())
             }
             Command::Audit(Order::AddTextKey(key)) => Self::TextKey(key.id),
+            Command::SetOptions { new, .. } => Self::Options(new.deployment.clone()),
             _ => return None,
         })
     }
 }
 
 impl Decision {
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        match &self.setting {
+            Setting::Options(_, options) => options.level(),
+            _ => self.subject().level(),
+        }
+    }
+
     /// What a new setting is compared with to find the fields that an operator has chosen.
     fn before(new: &Setting) -> Self {
         let setting = match new {
@@ -125,6 +153,7 @@ impl Decision {
             Setting::Alias(id, _) => Setting::Alias(id.clone(), None),
             Setting::Filter(id, _) => Setting::Filter(id.clone(), None),
             Setting::Hold(id, _) => Setting::Hold(id.clone(), None),
+            Setting::Options(id, _) => Setting::Options(id.clone(), Tagged::default()),
         };
         Self {
             setting,
@@ -144,6 +173,7 @@ impl Decision {
             Setting::Filter(id, _) => Subject::Filter(id.clone()),
             Setting::Hold(id, _) => Subject::Hold(id.clone()),
             Setting::TextKey(id, _) => Subject::TextKey(*id),
+            Setting::Options(id, _) => Subject::Options(id.clone()),
         }
     }
 
@@ -360,6 +390,7 @@ impl State {
                 id.clone(),
                 config.deployments.get(id).cloned().map(Box::new),
             ),
+            Subject::Options(id) => Setting::Options(id.clone(), config.options_of(id)),
             Subject::Alias(id) => Setting::Alias(id.clone(), config.aliases.get(id).cloned()),
             Subject::Filter(id) => {
                 Setting::Filter(id.clone(), config.filters.get(id).cloned().map(Box::new))
@@ -417,6 +448,13 @@ impl State {
                     self.enact_model(step, new.revision);
                 }
             }
+            Setting::Options(deployment, options) => self.store_options(
+                step,
+                DeploymentOptions {
+                    deployment,
+                    options,
+                },
+            ),
             Setting::Alias(alias, Some(deployment)) => {
                 config.aliases.insert(alias.clone(), deployment.clone());
                 step.save(&Alias { alias, deployment });

@@ -21,7 +21,7 @@ use crate::state::items::Part;
 use crate::state::nonces::Nonce;
 use crate::state::text::TextId;
 use crate::state::usage::{Day, Tally};
-use crate::state::{State, Step};
+use crate::state::{State, Step, level};
 
 /// More than the names and numbers in any row of a fixed size.
 const FIXED_BYTES: usize = 320;
@@ -42,6 +42,20 @@ pub enum SharedRow {
 }
 
 impl SharedRow {
+    /// The feature level that a site must have before it merges this row.
+    pub fn level(&self) -> u16 {
+        match self {
+            Self::Decision(decision) => decision.level(),
+            Self::Erasure(_)
+            | Self::Rights(_)
+            | Self::Loss(_)
+            | Self::Tally(_)
+            | Self::Nonce(_)
+            | Self::Exchange(..)
+            | Self::Part(..) => level::FIRST,
+        }
+    }
+
     /// An upper bound of its size in bytes, including its text.
     pub fn weight(&self) -> usize {
         match self {

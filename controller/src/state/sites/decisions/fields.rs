@@ -194,6 +194,9 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
         (Setting::Deployment(_, ours), Setting::Deployment(_, theirs)) => {
             visit("settings", &mut (ours, theirs))
         }
+        (Setting::Options(_, ours), Setting::Options(_, theirs)) => {
+            visit("options", &mut (ours, theirs))
+        }
         (Setting::Alias(_, ours), Setting::Alias(_, theirs)) => {
             visit("deployment", &mut (ours, theirs))
         }
