@@ -22,6 +22,7 @@ mod gpus;
 mod http;
 mod keys;
 mod knowledge;
+mod level;
 mod listings;
 mod models;
 mod pki;
@@ -163,6 +164,11 @@ enum Command {
     },
     /// Cancel a drain
     Undrain,
+    /// Show the feature level, hold it during an upgrade, or release it
+    Level {
+        #[command(subcommand)]
+        command: Option<level::Command>,
+    },
     /// Create, list and verify backups
     Backup(backup::Backup),
     Restore(restore::Restore),
@@ -237,6 +243,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Turns(command) => listings::turns(command, &common).await,
             Command::Metrics => common.admin().metrics().await.map(|page| print!("{page}")),
             Command::Drain { force } => drain::drain(force, &common).await,
+            Command::Level { command } => level::run(command, &common).await,
             Command::Undrain => drain::undrain(&common).await,
             Command::Backup(command) => backup::run(command, &common).await,
             Command::Restore(command) => restore::restore(command, &common).await,

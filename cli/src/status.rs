@@ -1,6 +1,6 @@
 //! `izar status`: the state of the cluster, as one controller sees it.
 
-use izar_controller::control::view::{CacheUse, Member, Status};
+use izar_controller::control::view::{CacheUse, Status};
 
 use crate::{Common, show};
 
@@ -103,27 +103,12 @@ fn cache(
     format!("\ncache: {percent} % hits ({hits} of {lookups} since the start){redis}")
 }
 
-/// The cluster's feature level. During an upgrade, also the nodes that must be upgraded before a
-/// higher level is possible.
+/// The feature level. Controllers of version 0.1.0 send only its number.
 fn level(status: &Status) -> String {
-    let known = |m: &Member| m.program.as_ref().map_or(0, |program| program.level);
-    let highest = status.members.iter().map(known).max().unwrap_or(0);
-    let mut text = format!("feature level {}", status.level);
-    if highest > status.level {
-        let behind = status
-            .members
-            .iter()
-            .filter(|m| known(m) < highest)
-            .map(|m| match &m.program {
-                Some(program) => format!("{} ({})", m.node, program.version),
-                None => m.node.to_string(),
-            });
-        text += &format!(
-            ", {highest} after an upgrade of {}",
-            behind.collect::<Vec<_>>().join(" ")
-        );
+    match &status.upgrade {
+        Some(upgrade) => crate::level::human(upgrade),
+        None => format!("feature level {}", status.level),
     }
-    text
 }
 
 #[cfg(test)]
@@ -145,27 +130,5 @@ mod tests {
             text.contains("refused since the start: 2 peers\n"),
             "{text}"
         );
-    }
-
-    #[test]
-    fn during_an_upgrade_the_nodes_that_hold_it_back_are_listed() {
-        let status = |level: u16, old: u16| -> Status {
-            serde_json::from_value(serde_json::json!({
-                "node": "c1", "version": "0.2.0", "role": "leader", "leader": "c1", "term": 3, "applied": 9,
-                "level": level,
-                "members": [
-                    {"node": "c1", "address": "127.0.0.1:1", "program": {"version": "0.2.0", "level": 2}},
-                    {"node": "c2", "address": "127.0.0.1:2", "program": {"version": "0.1.0", "level": old}},
-                ],
-                "api": {"endpoint": "https://127.0.0.1:8443", "plaintext_endpoint": null},
-                "agents": [], "deployments": [], "running": 0, "refused": {},
-            }))
-            .unwrap()
-        };
-        assert_eq!(
-            super::level(&status(1, 1)),
-            "feature level 1, 2 after an upgrade of c2 (0.1.0)"
-        );
-        assert_eq!(super::level(&status(2, 2)), "feature level 2");
     }
 }

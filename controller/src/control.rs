@@ -21,6 +21,7 @@ pub mod filters;
 pub mod gpus;
 mod identity;
 mod keys;
+pub mod level;
 mod listings;
 mod models;
 pub mod oidc;
@@ -68,6 +69,7 @@ use crate::leave::Leaving;
 use crate::monitor::Monitor;
 use crate::raft::Raft;
 use crate::sites::Sites;
+use crate::upgrade::Upgrade;
 use error::Error;
 use peer::{Caller, Gate};
 pub use peer::{Listener, bind, inherit};
@@ -92,6 +94,7 @@ pub struct Parts {
     pub audit: Audit,
     pub keyring: Keyring,
     pub monitor: Monitor,
+    pub upgrade: Upgrade,
     pub alerts: Arc<Alerts>,
     /// Storage for imported files.
     pub store: blob::Store,

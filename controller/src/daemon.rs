@@ -44,6 +44,7 @@ use crate::sites::{self, Sites};
 use crate::state;
 use crate::state::command::Command;
 use crate::traces::Traces;
+use crate::upgrade::Upgrade;
 
 mod leadership;
 mod measured;
@@ -164,6 +165,8 @@ impl Daemon {
             audit.clone().run(config.audit.clone(), problems.clone()),
         ));
         let agents = Agents::start(raft.clone(), store.clone(), keyring.clone());
+        let upgrade = Upgrade::new(&options, raft.clone(), agents.clone());
+        background(Box::pin(upgrade.clone().run()));
         let others = config.others();
         let catalog = Catalog::start(
             raft.config(),
@@ -216,6 +219,7 @@ impl Daemon {
         let certificates = Arc::new(tls::Certificates::new(node_tls, Some(api_tls)));
         let (seen, ahead_ms) = (Arc::new(disk::Seen::default()), Arc::new(AtomicU64::new(0)));
         let monitor = Monitor::new(monitor::Parts {
+            upgrade: upgrade.clone(),
             raft: raft.clone(),
             agents: agents.clone(),
             gateway: gateway.clone(),
@@ -270,6 +274,7 @@ impl Daemon {
         };
         let alerts = Alerts::new(config.alerts.clone(), receivers, parts);
         let control = Control::new(control::Parts {
+            upgrade,
             monitor: monitor.clone(),
             alerts: alerts.clone(),
             raft: raft.clone(),

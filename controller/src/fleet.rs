@@ -27,6 +27,8 @@ pub struct Fleet {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct AgentView {
     pub connected: bool,
+    /// The feature level of its last connection.
+    pub level: u16,
     /// When it last reported or connected, in Unix milliseconds.
     pub last_report_ms: u64,
     /// The newest report. It is kept when the connection is lost, so that an operator sees what was

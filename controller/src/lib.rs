@@ -42,3 +42,4 @@ pub mod sites;
 pub mod state;
 pub mod texts;
 pub mod traces;
+pub mod upgrade;

@@ -27,6 +27,7 @@ use crate::agents::Agents;
 use crate::fleet::Fleet;
 use crate::gateway::Gateway;
 use crate::raft::Raft;
+use crate::upgrade::{Obstacles, Upgrade};
 use history::{History, Traffic};
 
 /// The time between two snapshots.
@@ -52,6 +53,8 @@ pub struct Reading {
     /// How far another controller's clock is ahead.
     pub clock_ahead_ms: u64,
     pub problems: Vec<String>,
+    /// What keeps it from agreeing to a higher feature level.
+    pub obstacles: Obstacles,
 }
 
 /// The site at one moment.
@@ -76,6 +79,7 @@ pub struct Parts {
     pub disk: Arc<disk::Seen>,
     pub clock_ahead_ms: Arc<AtomicU64>,
     pub problems: Problems,
+    pub upgrade: Upgrade,
 }
 
 /// A handle to the monitor. Cheap to clone.
@@ -163,6 +167,7 @@ impl Monitor {
             machine: expiries.map(|(_, expires)| expires).min().map(machine),
             clock_ahead_ms: parts.clock_ahead_ms.load(Relaxed),
             problems: parts.problems.all().values().cloned().collect(),
+            obstacles: parts.upgrade.obstacles(),
         }
     }
 }

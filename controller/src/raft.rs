@@ -80,7 +80,7 @@ pub struct Options {
     pub tick: Duration,
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
-    /// The program that this member reports to the others.
+    /// This member's program. It stops if the group's feature level is higher than it knows.
     pub program: Program,
     /// Bytes of the log that are kept for a member that is away.
     pub log_bytes: u64,

@@ -144,6 +144,9 @@ impl Roster {
         if !soft.fleet.connect(agent, wall_ms()) {
             return false;
         }
+        if let Some(view) = soft.fleet.agents.get_mut(agent) {
+            view.level = connection.level();
+        }
         soft.prefixes.forget(agent);
         if let Some(old) = soft.sessions.insert(agent.clone(), connection.clone()) {
             old.close("replaced by a newer session of the same agent");

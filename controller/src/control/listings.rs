@@ -121,6 +121,7 @@ impl Control {
             applied: parts.raft.state().applied(),
             incarnation: config.incarnation,
             level,
+            upgrade: Some(self.level()),
             members: parts.members.iter().map(member).collect(),
             api: parts.api.clone(),
             agents: fleet

@@ -12,7 +12,7 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, deploy, drain, explain, filters, gpus,
-    keys, listings, models, options, overview, peers, redeploy, revocations, sites, storage,
+    keys, level, listings, models, options, overview, peers, redeploy, revocations, sites, storage,
     tenants, usage,
 };
 
@@ -37,6 +37,7 @@ pub fn all(control: &Arc<Control>) -> Router {
 fn reading() -> Routes {
     Router::new()
         .route("/v1/status", get(listings::status))
+        .route("/v1/level", get(level::show))
         .route("/v1/overview", get(overview::overview))
         .route("/v1/alerts", get(alerts::list))
         .route("/v1/alerts/rules", get(alerts::rules))
@@ -94,6 +95,7 @@ fn system() -> Routes {
         .route("/v1/alerts/test", post(alerts::test))
         .route("/v1/drain", post(drain::drain))
         .route("/v1/undrain", post(drain::undrain))
+        .route("/v1/level/hold", put(level::hold).delete(level::release))
 }
 
 fn security() -> Routes {

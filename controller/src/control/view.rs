@@ -22,6 +22,7 @@ pub use deployments::{
 };
 pub use requests::{Explained, Requests, Story, TurnView, Turns};
 
+pub use super::level::Level;
 pub use crate::gateway::CacheUse;
 use crate::raft::Leadership;
 use crate::reports::UsageLine;
@@ -49,6 +50,9 @@ pub struct Status {
     /// The feature level that all members support.
     #[serde(default)]
     pub level: u16,
+    /// What a higher level waits for.
+    #[serde(default)]
+    pub upgrade: Option<Level>,
     pub members: Vec<Member>,
     pub api: Api,
     pub agents: Vec<AgentSummary>,

@@ -4,11 +4,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::clock::Clock;
-use izar_common::id::NodeId;
 use izar_common::quic::Endpoint;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -28,13 +26,9 @@ use super::{
     log, marker,
 };
 use crate::state::command::{Command, Origin};
-use crate::state::level::Program;
 use crate::state::store::{Reader, Store};
 use crate::state::{self, Config};
 use crate::texts::{self, Texts};
-
-/// Pause before this node's version is reported again.
-const REPORT_AGAIN: Duration = Duration::from_millis(500);
 
 /// The opened contents of the data directory.
 pub struct Found {
@@ -169,19 +163,7 @@ pub fn run(
         texts: texts.reader(),
     };
     let (threads, published) = start_threads(options, &common, log, voters, store, texts);
-    let (raft, driver) = start_tasks(common, published, (reader, terms), endpoint, threads);
-    let members = options
-        .members
-        .iter()
-        .map(|member| member.node.clone())
-        .collect();
-    driver.tasks.spawn(report(
-        raft.clone(),
-        options.program.clone(),
-        members,
-        driver.end.clone(),
-    ));
-    (raft, driver)
+    start_tasks(common, published, (reader, terms), endpoint, threads)
 }
 
 fn start_threads(
@@ -396,28 +378,6 @@ fn thread(name: &'static str, body: impl FnOnce() + Send + 'static) -> JoinHandl
         .name(name.into())
         .spawn(guarded)
         .expect("the system can start a thread")
-}
-
-/// Reports this node's version to the group, unless the group knows it already.
-async fn report(raft: Raft, program: Program, members: Vec<NodeId>, end: CancellationToken) {
-    let known = || {
-        raft.state()
-            .read(|state| state.programs().get(&raft.origin().node) == Some(&program))
-    };
-    let report = async {
-        // This node's state may be outdated: an earlier report can be in the log.
-        while !(known() && raft.read_index().await.is_ok() && known()) {
-            let command = Command::ReportProgram {
-                program: program.clone(),
-                members: members.clone(),
-            };
-            if let Err(error) = raft.propose(command).await {
-                ::log::debug!(error:%; "could not report this node's version to the group yet");
-                tokio::time::sleep(REPORT_AGAIN).await;
-            }
-        }
-    };
-    end.run_until_cancelled(report).await;
 }
 
 /// Proposes to drop the part of the log that every voter has. If that fails, a later attempt

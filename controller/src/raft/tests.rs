@@ -575,6 +575,17 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
             new.first()
         );
     }
+    let report = |program: Program| Command::ReportProgram {
+        program,
+        members: group
+            .members
+            .iter()
+            .map(|member| member.node.clone())
+            .collect(),
+    };
+    for (member, program) in all.iter().zip([Program::own(), old.clone(), old.clone()]) {
+        member.done(report(program)).await;
+    }
     let known = |members: &[&Running], level: u16| {
         let all_know = |state: &State| state.programs().len() == 3 && state.level() == level;
         members
@@ -604,6 +615,10 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
         all.push(group.start(index).await);
     }
     let members: Vec<&Running> = all.iter().collect();
+    leader(&members).await;
+    for member in &members {
+        member.done(report(Program::own())).await;
+    }
     until("the level rises after the last upgrade", async || {
         known(&members, FIRST + 1)
     })

@@ -2,12 +2,9 @@
 //!
 //! While a site is upgraded, its controllers run two versions, and a newer one may already lead. A
 //! command that the older ones do not know would stop them, so every command belongs to a level,
-//! and no controller proposes one above the group's. Each controller reports its version when it
-//! starts; the level rises once all members know the next one. It never falls: from then on, an
-//! older program refuses to start. Pure.
-//!
-//! What a later version adds (a command, a row, a new meaning of an old command) gets the next
-//! level here.
+//! and no controller proposes one above the group's. Each controller reports the level that it
+//! agrees to (`crate::upgrade`), and the group's level rises to the lowest of them. It never falls:
+//! from then on, an older program refuses to start. Pure.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +20,7 @@ use super::{State, Step, audit};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     pub version: String,
-    /// The highest feature level that it knows.
+    /// The highest feature level that it knows. In a report, the highest that it agrees to.
     pub level: u16,
 }
 
@@ -154,7 +151,7 @@ impl State {
         self.head.level
     }
 
-    /// The program of each controller, as reported when it started.
+    /// The program of each controller, as last reported.
     pub fn programs(&self) -> &BTreeMap<NodeId, Program> {
         &self.programs
     }
