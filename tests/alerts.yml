@@ -285,6 +285,18 @@ tests:
             exp_annotations: {summary: "the disk of agent a1 is nearly full; it cannot download new models"}
           - exp_labels: {cluster: "b", site: "e", agent: "a2", severity: "warning"}
             exp_annotations: {summary: "the disk of agent a2 is nearly full; it cannot download new models"}
+  # As soon as one controller finds a difference.
+  - interval: 1m
+    input_series:
+      - series: 'izar_controller_differences{cluster="b",site="e",node="c1"}'
+        values: '0x4 2x4'
+    alert_rule_test:
+      - {eval_time: 4m, alertname: IzarControllersDiffer, exp_alerts: []}
+      - eval_time: 5m
+        alertname: IzarControllersDiffer
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: critical}
+            exp_annotations: {summary: "the controllers at site e have different data; izar alerts list says which"}
   # For as long as the clocks differ.
   - interval: 1m
     input_series:

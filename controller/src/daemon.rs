@@ -328,6 +328,7 @@ impl Daemon {
         background(Box::pin(expire(raft.clone())));
         let trail = audit::fetch::complete(raft.on_disk(), endpoint.clone(), config.others());
         background(Box::pin(trail));
+        measured::comparison(gateway.metrics(), monitor.snapshots());
         background(Box::pin(monitor.run(endpoint.clone(), config.others())));
         background(Box::pin(alerts.run()));
         let (dates, disk_of) = (certificates.clone(), config.data_dir.clone());

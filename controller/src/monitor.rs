@@ -3,6 +3,7 @@
 //! Alerts, the console and `izar top` all use the same [`Snapshot`]. It is soft state. Every controller
 //! has its own, so a new leader needs no time to collect one, and it is there without a quorum.
 
+pub mod comparison;
 pub mod history;
 
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::agents::Agents;
 use crate::fleet::Fleet;
 use crate::gateway::Gateway;
-use crate::raft::Raft;
+use crate::raft::{Fingerprints, Raft};
 use crate::upgrade::{Obstacles, Upgrade};
 use history::{History, Traffic};
 
@@ -55,6 +56,7 @@ pub struct Reading {
     pub problems: Vec<String>,
     /// What keeps it from agreeing to a higher feature level.
     pub obstacles: Obstacles,
+    pub fingerprints: Fingerprints,
 }
 
 /// The site at one moment.
@@ -132,11 +134,18 @@ impl Monitor {
             let mut history = before.history.clone();
             history.add(now_ms, now - last, &before.controllers, &controllers);
             last = now;
-            self.snapshots.send_replace(Arc::new(Snapshot {
+            let snapshot = Snapshot {
                 controllers,
                 fleet: self.parts.agents.fleet(),
                 history,
-            }));
+            };
+            let known = before.compare().differences;
+            for difference in snapshot.compare().differences {
+                if !known.contains(&difference) {
+                    log::error!(difference; "controllers have different data; see docs/upgrading.md");
+                }
+            }
+            self.snapshots.send_replace(Arc::new(snapshot));
         }
     }
 
@@ -168,6 +177,7 @@ impl Monitor {
             clock_ahead_ms: parts.clock_ahead_ms.load(Relaxed),
             problems: parts.problems.all().values().cloned().collect(),
             obstacles: parts.upgrade.obstacles(),
+            fingerprints: parts.raft.fingerprints(),
         }
     }
 }

@@ -30,6 +30,7 @@ use tokio_util::task::TaskTracker;
 mod applier;
 mod compaction;
 mod drive;
+mod fingerprints;
 mod inbox;
 mod keeper;
 mod log;
@@ -47,6 +48,7 @@ pub mod tail;
 mod writer;
 
 pub use compaction::BYTES as LOG_BYTES;
+pub use fingerprints::Fingerprints;
 pub use log::Position;
 pub use marker::{Memory, memory};
 
@@ -145,6 +147,7 @@ pub struct Raft {
     texts: Texts,
     tail: Arc<tail::Tail>,
     durable: Durable,
+    fingerprints: watch::Receiver<Fingerprints>,
     behind: watch::Receiver<bool>,
     origin: Origin,
     clock: Arc<Clock>,
@@ -333,6 +336,11 @@ impl Raft {
     /// Follows the index of the last applied entry.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.clone()
+    }
+
+    /// What other members compare their state with.
+    pub fn fingerprints(&self) -> Fingerprints {
+        self.fingerprints.borrow().clone()
     }
 
     /// The texts that the state names.

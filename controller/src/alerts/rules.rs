@@ -275,6 +275,15 @@ fn old_backup(facts: &Facts<'_>, limit_s: f64, found: &mut Findings) {
     }
 }
 
+fn controllers_differ(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    let comparison = facts.snapshot.compare();
+    if !comparison.differences.is_empty() {
+        found.add(facts.site, comparison.differences.join("; "));
+    } else if !comparison.is_complete {
+        found.unknown.insert(facts.site.to_string(), None);
+    }
+}
+
 fn clocks_apart(facts: &Facts<'_>, limit_s: f64, found: &mut Findings) {
     let readings = facts.snapshot.readings();
     let most_ms = readings.map(|(_, reading)| reading.clock_ahead_ms).max();

@@ -8,9 +8,11 @@ use izar_common::clock::wall_ms;
 use izar_common::disk;
 use izar_common::health::Machine;
 use izar_common::tls::Certificates;
+use tokio::sync::watch;
 
 use crate::agents::Agents;
 use crate::metrics::{Kind, Metrics};
+use crate::monitor::Snapshot;
 use crate::state;
 
 /// Adds the metrics of this machine.
@@ -47,6 +49,22 @@ pub fn clock(metrics: &Metrics, state: state::Shared, ahead_ms: Arc<AtomicU64>) 
             .saturating_sub(wall_ms());
         recorded.max(ahead_ms.load(Relaxed)) as f64 / 1000.0
     });
+}
+
+/// Adds the result of comparing the controllers. Without a result, there is no sample.
+pub fn comparison(metrics: &Metrics, snapshots: watch::Receiver<Arc<Snapshot>>) {
+    let help = "Differences between the states or audit trails of the site's controllers.";
+    metrics.numbers(
+        "izar_controller_differences",
+        help,
+        Kind::Gauge,
+        move |samples| {
+            let comparison = snapshots.borrow().compare();
+            if comparison.is_complete || !comparison.differences.is_empty() {
+                samples(&[], comparison.differences.len() as f64);
+            }
+        },
+    );
 }
 
 /// Adds the metrics that connected agents report.

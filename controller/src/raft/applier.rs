@@ -9,17 +9,20 @@ use std::sync::mpsc::{Receiver, SyncSender};
 
 use anyhow::{Context, bail, ensure};
 use izar_common::clock::Clock;
+use izar_common::id::NodeId;
 use izar_common::vitals::Vital;
 use izar_common::wire;
 use raft::eraftpb::{Entry, EntryType};
 use tokio::sync::watch;
 
 use super::fatal;
+use super::fingerprints::{Fingerprints, Trees, signed_tree};
 use super::inbox::Inbox;
 use super::keeper::Lot;
 use super::proposer::Unsettled;
 use super::tail::Tail;
 use crate::state::audit::Frames;
+use crate::state::audit::tree::Tree;
 use crate::state::command::{Batch, Origin};
 use crate::state::level::Program;
 use crate::state::store::Write;
@@ -32,6 +35,9 @@ pub const QUEUE: usize = 64;
 /// Entries that are applied under one lock. Readers of the state wait that long, a few milliseconds
 /// at most.
 const LOCKED: usize = 16;
+
+/// The index of an entry, and its batch if it has one.
+type Decoded = (u64, Option<Batch>);
 
 /// What the applier works with.
 #[derive(Debug)]
@@ -46,23 +52,34 @@ pub struct Applier {
     pub clock: Arc<Clock>,
     pub inbox: Arc<Inbox>,
     pub program: Program,
+    pub trees: Trees,
+    pub fingerprints: watch::Sender<Fingerprints>,
 }
 
 impl Applier {
     /// Applies entries until the raft loop closes the queue.
-    pub fn run(&self, committed: &Receiver<Vec<Entry>>, keeper: &SyncSender<Lot>) {
+    pub fn run(mut self, committed: &Receiver<Vec<Entry>>, keeper: &SyncSender<Lot>) {
         let vital = Vital::new("raft-apply");
         while let Ok(entries) = committed.recv() {
             vital.work();
             for entries in entries.chunks(LOCKED) {
-                let lot = self
-                    .apply(entries)
+                let decoded = entries
+                    .iter()
+                    .map(|entry| Ok((entry.index, batch_of(entry)?)));
+                let decoded: Vec<Decoded> = decoded
+                    .collect::<anyhow::Result<_>>()
                     .unwrap_or_else(|error| fatal("apply an entry", &error));
-                let applied = lot.write.applied;
-                self.applied.send_replace(applied);
-                self.inbox.applied(applied);
-                if keeper.send(lot).is_err() {
-                    return;
+                // A checkpoint ends its lot, so that all members flush at its index.
+                for entries in decoded.split_inclusive(|entry| checkpoint_of(entry).is_some()) {
+                    let lot = self
+                        .apply(entries)
+                        .unwrap_or_else(|error| fatal("apply an entry", &error));
+                    let applied = lot.write.applied;
+                    self.applied.send_replace(applied);
+                    self.inbox.applied(applied);
+                    if keeper.send(lot).is_err() {
+                        return;
+                    }
                 }
             }
             vital.rest();
@@ -71,19 +88,16 @@ impl Applier {
 
     /// Applies one or more entries, replies to the callers that wait for them, and returns what
     /// must become durable.
-    fn apply(&self, entries: &[Entry]) -> anyhow::Result<Lot> {
-        let batches = entries
-            .iter()
-            .map(batch_of)
-            .collect::<anyhow::Result<Vec<_>>>()?;
-        let mut results = Vec::with_capacity(batches.len());
+    fn apply(&mut self, entries: &[Decoded]) -> anyhow::Result<Lot> {
+        let mut results = Vec::with_capacity(entries.len());
         let mut acknowledged = None;
         let (compacted, purged, latest, config, level) = self.state.write(|state| {
             let config_before = state.config_index();
-            for (entry, batch) in entries.iter().zip(&batches) {
+            for (index, batch) in entries {
+                self.trees.note(&state.audit_progress().written);
                 match batch {
-                    Some(batch) => results.push((batch, state.apply(entry.index, batch))),
-                    None => state.pass(entry.index),
+                    Some(batch) => results.push((batch, state.apply(*index, batch))),
+                    None => state.pass(*index),
                 }
             }
             // Under the lock, so that no reader finds an exchange without its text.
@@ -108,7 +122,15 @@ impl Applier {
         if let Some(config) = config {
             self.config.send_replace(Arc::new(config));
         }
-        let applied = entries.last().expect("at least one").index;
+        let last = entries.last().expect("at least one");
+        let checkpoint = checkpoint_of(last);
+        if let Some((signer, tree)) = checkpoint
+            && let Some(is_same) = self.trees.had(tree)
+        {
+            self.fingerprints
+                .send_modify(|own| own.other_trail = (!is_same).then(|| signer.clone()));
+        }
+        let applied = last.0;
         let mut write = Write {
             applied,
             changes: Vec::new(),
@@ -137,8 +159,15 @@ impl Applier {
             compacted,
             purged,
             latest_ms: latest.ms(),
+            is_checkpoint: checkpoint.is_some(),
         })
     }
+}
+
+/// The signer and the tree of the audit checkpoint in an entry.
+fn checkpoint_of((_, batch): &Decoded) -> Option<(&NodeId, &Tree)> {
+    let batch = batch.as_ref()?;
+    Some((&batch.origin.node, signed_tree(batch)?))
 }
 
 /// Returns the batch of an entry, or `None` for the empty entry of a new leader.
@@ -186,7 +215,9 @@ mod tests {
             node: "c1".parse().unwrap(),
             incarnation: 1,
         };
-        let applier = Applier {
+        let mut applier = Applier {
+            trees: Trees::default(),
+            fingerprints: watch::Sender::default(),
             texts: Texts::default(),
             state: Shared::new(State::new("east".parse().unwrap())),
             config: watch::Sender::new(Arc::default()),
@@ -213,7 +244,7 @@ mod tests {
             commands: vec![report],
         };
         let bytes = wire::to_bytes(&batch);
-        let said = applier.apply(&[entry(1, &bytes)]).unwrap_err().to_string();
+        let said = applier.apply(&[(1, Some(batch))]).unwrap_err().to_string();
         assert!(
             said.contains("is at feature level 2, and this program (version 0.0.9) knows up to 1"),
             "{said}"

@@ -13,6 +13,7 @@ use izar_common::vitals::Vital;
 use tokio::sync::watch;
 
 use super::fatal;
+use super::fingerprints::Fingerprints;
 use super::inbox::Inbox;
 use super::writer::LoggedCommit;
 use crate::state::store::{Store, Write};
@@ -43,6 +44,8 @@ pub struct Lot {
     pub purged: u64,
     /// The latest time in the state.
     pub latest_ms: u64,
+    /// The last entry is an audit checkpoint, at which members compare their rows.
+    pub is_checkpoint: bool,
 }
 
 /// Time between two searches for expired audit segments.
@@ -67,6 +70,7 @@ pub struct Keeper {
     pub durable: watch::Sender<u64>,
     /// How long audit segments are kept.
     pub audit_ms: u64,
+    pub fingerprints: watch::Sender<Fingerprints>,
 }
 
 impl Keeper {
@@ -112,7 +116,10 @@ impl Keeper {
             lot.texts
                 .drain(..)
                 .for_each(|change| self.texts.apply(change));
-            if self.store.pending_bytes() >= DURABLE_BYTES || self.texts.is_full() {
+            if lot.is_checkpoint
+                || self.store.pending_bytes() >= DURABLE_BYTES
+                || self.texts.is_full()
+            {
                 return lot;
             }
             match lots.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
@@ -137,6 +144,8 @@ impl Keeper {
         if let Err(error) = self.store.flush() {
             fatal("make the state durable", &error);
         }
+        self.fingerprints
+            .send_modify(|own| own.note(self.store.sum(), last.is_checkpoint));
         self.durable.send_replace(applied);
         self.inbox.compact(last.compacted.min(applied), last.purged);
     }

@@ -14,6 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use super::applier::{self, Applier};
 use super::drive::Loop;
+use super::fingerprints::{Fingerprints, Trees};
 use super::inbox::Inbox;
 use super::net::Net;
 use super::node::{Node, Times};
@@ -121,6 +122,7 @@ struct Published {
     replicated: watch::Receiver<u64>,
     behind: watch::Receiver<bool>,
     durable: watch::Receiver<u64>,
+    fingerprints: watch::Receiver<Fingerprints>,
 }
 
 /// Starts the threads and tasks of a member.
@@ -219,7 +221,13 @@ fn start_threads(
         behind: behind_tx,
     };
     let tail = Arc::new(Tail::default());
+    let (fingerprints_tx, fingerprints) = watch::channel(Fingerprints {
+        latest: Some(store.sum()),
+        ..Fingerprints::default()
+    });
     let applier = Applier {
+        trees: Trees::default(),
+        fingerprints: fingerprints_tx.clone(),
         tail: tail.clone(),
         state: common.state.clone(),
         texts: common.texts.clone(),
@@ -240,6 +248,7 @@ fn start_threads(
         logged: logged.clone(),
         durable: durable_tx,
         audit_ms: options.audit_ms,
+        fingerprints: fingerprints_tx,
     };
     let threads = vec![
         thread("raft", move || {
@@ -264,6 +273,7 @@ fn start_threads(
             replicated,
             behind,
             durable,
+            fingerprints,
         },
     )
 }
@@ -295,6 +305,7 @@ fn start_tasks(
         replicated,
         behind,
         durable,
+        fingerprints,
     } = published;
     // An election never leads to another life, so this cannot change.
     let life = super::rebuild::life_of(leadership.borrow().term);
@@ -334,6 +345,7 @@ fn start_tasks(
         reached: durable,
     };
     let raft = Raft {
+        fingerprints,
         commands,
         readers,
         config,

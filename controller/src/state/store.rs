@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use izar_common::blob;
-use izar_common::id::SiteId;
+use izar_common::id::{Hash, SiteId};
 use izar_common::wire::{self, Wire};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
@@ -21,10 +21,12 @@ use serde::{Deserialize, Serialize};
 use super::audit::Frames;
 use super::rows::Row;
 use super::{Change, State};
+use sum::Sum;
 use trail::Trail;
 
 mod begin;
 mod cut;
+mod sum;
 mod trail;
 
 pub use begin::{Segments, audit_segment, begin};
@@ -84,6 +86,7 @@ pub struct Store {
     sealed: blob::Store,
     reading: Reading,
     head: Head,
+    sum: Sum,
     pending: Pending,
     /// Segments that were sealed, but whose original files remain because someone may be reading
     /// them.
@@ -108,7 +111,7 @@ impl Store {
         site: &SiteId,
         voters: &[u64],
     ) -> anyhow::Result<Opened> {
-        let open = || -> anyhow::Result<(Database, Head, State)> {
+        let open = || -> anyhow::Result<(Database, Head, State, Sum)> {
             let database = Database::builder()
                 .set_cache_size(DATABASE_CACHE_BYTES)
                 .create(path)?;
@@ -116,10 +119,10 @@ impl Store {
                 Some(head) => head,
                 None => create(&database, site, voters)?,
             };
-            let state = read_state(&database, site, &head)?;
-            Ok((database, head, state))
+            let (state, sum) = read_state(&database, site, &head)?;
+            Ok((database, head, state, sum))
         };
-        let (database, head, state) =
+        let (database, head, state, sum) =
             open().with_context(|| format!("open the state {}", path.display()))?;
         let open = || -> anyhow::Result<(Trail, blob::Store)> {
             let sealed = blob::Store::open(audit.join(SEALED_DIR))?;
@@ -141,6 +144,7 @@ impl Store {
                 sealed,
                 reading,
                 head,
+                sum,
                 pending,
                 left: Vec::new(),
             },
@@ -157,6 +161,11 @@ impl Store {
             self.sealed.clone(),
             self.reading.clone(),
         )
+    }
+
+    /// The index that the disk has reached, and the digest of its rows.
+    pub fn sum(&self) -> (u64, Hash) {
+        (self.head.applied, self.sum.hash())
     }
 
     /// Takes changes; they are durable after the next `flush`.
@@ -198,7 +207,7 @@ impl Store {
             .context("write the audit segment")?;
         self.head.applied = applied;
         (self.head.segment, self.head.segment_bytes) = self.trail.position();
-        let commit = || -> anyhow::Result<()> {
+        let mut commit = || -> anyhow::Result<()> {
             let mut transaction = self.database.begin_write()?;
             // Without this, redb checks the whole file after a crash, and a large state would take
             // long to open.
@@ -206,9 +215,15 @@ impl Store {
             {
                 let mut table = transaction.open_table(ROWS)?;
                 for (key, value) in &rows {
-                    match value {
-                        Some(value) => drop(table.insert(&**key, &**value)?),
-                        None => drop(table.remove(&**key)?),
+                    let old = match value {
+                        Some(value) => {
+                            self.sum.toggle(value);
+                            table.insert(&**key, &**value)?
+                        }
+                        None => table.remove(&**key)?,
+                    };
+                    if let Some(old) = old {
+                        self.sum.toggle(old.value());
                     }
                 }
                 transaction
@@ -364,13 +379,15 @@ fn create(database: &Database, site: &SiteId, voters: &[u64]) -> anyhow::Result<
     Ok(head)
 }
 
-fn read_state(database: &Database, site: &SiteId, head: &Head) -> anyhow::Result<State> {
+fn read_state(database: &Database, site: &SiteId, head: &Head) -> anyhow::Result<(State, Sum)> {
     let table = database.begin_read()?.open_table(ROWS)?;
     let rows = table
         .range::<&[u8]>(..)?
         .map(|row| row.map(|(_, value)| value.value().to_vec()));
     let rows = rows.collect::<Result<Vec<_>, _>>()?;
-    Ok(State::from_rows(site.clone(), head.applied, rows)?)
+    let mut sum = Sum::default();
+    rows.iter().for_each(|row| sum.toggle(row));
+    Ok((State::from_rows(site.clone(), head.applied, rows)?, sum))
 }
 
 #[cfg(test)]

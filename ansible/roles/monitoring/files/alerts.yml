@@ -154,6 +154,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the disk of agent {{ $labels.agent }} is nearly full; it cannot download new models"
+      - alert: IzarControllersDiffer
+        expr: max by (cluster, site) (izar_controller_differences) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "the controllers at site {{ $labels.site }} have different data; izar alerts list says which"
       - alert: IzarClocksApart
         expr: max by (cluster, site) (izar_clock_ahead_seconds) > 0.5
         for: 5m

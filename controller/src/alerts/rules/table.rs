@@ -241,6 +241,21 @@ pub static RULES: &[Rule] = &[
         check: |facts, limit, found| of_agents(nearly_full, facts, limit, found),
     },
     Rule {
+        name: "IzarControllersDiffer",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: [
+            "The controllers have different data",
+            "控制器之间数据不一致",
+        ],
+        advice: [
+            "Stop the controller that differs from the others, move its data directory away, and start it again.",
+            "停止与其他控制器不一致的那一台，移走其数据目录，然后重新启动。",
+        ],
+        check: controllers_differ,
+    },
+    Rule {
         name: "IzarClocksApart",
         severity: Severity::Warning,
         for_s: 300,

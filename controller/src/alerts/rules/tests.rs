@@ -162,6 +162,9 @@ const FAULTS: &[(&str, Fault)] = &[
     ("AgentDiskNearlyFull a1", |w| {
         w.agent.machine.as_mut().unwrap().disk_free_bytes = 0
     }),
+    ("ControllersDiffer east", |w| {
+        w.controller().fingerprints.other_trail = "c2".parse().ok()
+    }),
     ("ClocksApart east", |w| w.controller().clock_ahead_ms = 501),
     ("PartnerUnreachable west", |w| w.partner.connected = false),
     ("PartnerLags west", |w| w.partner.outgoing.lag_ms = 10_001),
