@@ -16,9 +16,9 @@ use izar_common::prefix::Sketch;
 use izar_common::quic::{Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::tls::Certificates;
 use izar_common::vitals::Vital;
-use izar_common::wire;
-use izar_common::wire::agent::{Down, Up};
+use izar_common::wire::agent::{Down, FellBack, Up};
 use izar_common::wire::handshake::Open;
+use izar_common::wire::{self, Tagged};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -245,7 +245,7 @@ async fn keep(parts: Arc<Parts>, controller: SocketAddr) {
 async fn session(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Result<()> {
     let (tx, rx) = connection.open_bi(Open::Session).await?;
     let ended = tokio::select! {
-        ended = send_reports(parts, tx) => ended.map_err(Into::into),
+        ended = send_reports(parts, connection.level(), tx) => ended.map_err(Into::into),
         ended = take_messages(parts, connection, rx) => ended.inspect_err(|error| connection.refuse_frame(error)).map_err(Into::into),
         ended = take_jobs(parts, connection) => ended,
         () = parts.stop.cancelled() => {
@@ -258,12 +258,13 @@ async fn session(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Result<
 }
 
 /// Sends a report on every change, at least every [`REPORT_EVERY`] ([`REPORT_BUSY`] with jobs), and
-/// never more often than every [`REPORT_GAP`]. Two messages follow a report only when they have
-/// changed: which prompts each worker has cached, and the state of certificates and disk.
-async fn send_reports(parts: &Parts, mut tx: Sender) -> std::io::Result<()> {
+/// never more often than every [`REPORT_GAP`]. Other messages follow a report only when they have
+/// changed: each worker's cached prompts and fall-backs, and the state of certificates and disk.
+async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Result<()> {
     let mut changes = parts.workers.changes();
     let mut held: HashMap<WorkerId, Arc<Sketch>> = HashMap::new();
     let mut last_machine = None;
+    let mut sent_fall_backs = BTreeMap::new();
     let vital = Vital::new("link");
     loop {
         vital.work();
@@ -271,6 +272,7 @@ async fn send_reports(parts: &Parts, mut tx: Sender) -> std::io::Result<()> {
         let sent = Instant::now();
         // Read before the report, so that the report names every worker that has a sketch.
         let sketches = parts.workers.sketches();
+        let fall_backs = parts.workers.fall_backs();
         let report = report(parts);
         // Sending waits for a slow controller; the watchdog must not take that for a hang.
         vital.rest();
@@ -288,6 +290,12 @@ async fn send_reports(parts: &Parts, mut tx: Sender) -> std::io::Result<()> {
             }
         }
         held = sketches.into_iter().collect();
+        for message in changed_fall_backs(&sent_fall_backs, &fall_backs) {
+            if message.level() <= level {
+                tx.send(&message).await?;
+            }
+        }
+        sent_fall_backs = fall_backs;
         let machine = parts.watched.machine();
         if last_machine.replace(machine) != Some(machine) {
             tx.send(&Up::Machine(machine)).await?;
@@ -299,6 +307,22 @@ async fn send_reports(parts: &Parts, mut tx: Sender) -> std::io::Result<()> {
             () = sleep_until(sent + if parts.workers.busy() { REPORT_BUSY } else { REPORT_EVERY }) => {}
         }
     }
+}
+
+/// A message for each worker whose fall-backs are not those that were sent.
+fn changed_fall_backs(
+    sent: &BTreeMap<WorkerId, Vec<String>>,
+    now: &BTreeMap<WorkerId, Vec<String>>,
+) -> Vec<Up> {
+    now.iter()
+        .filter(|(worker, reasons)| sent.get(*worker).map_or(&[][..], Vec::as_slice) != *reasons)
+        .map(|(worker, reasons)| {
+            Up::FellBack(Tagged(FellBack {
+                worker: worker.clone(),
+                reasons: reasons.clone(),
+            }))
+        })
+        .collect()
 }
 
 fn report(parts: &Parts) -> Report {

@@ -244,6 +244,16 @@ impl Workers {
             .collect()
     }
 
+    /// Why each worker uses slower kernels. Most have no reasons.
+    pub fn fall_backs(&self) -> BTreeMap<WorkerId, Vec<String>> {
+        let slots = self.inner.slots();
+        slots
+            .running
+            .iter()
+            .map(|(id, slot)| (id.clone(), slot.replica.fall_backs()))
+            .collect()
+    }
+
     /// Changes whenever a new report would differ.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.inner.changed.subscribe()

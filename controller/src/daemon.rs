@@ -334,6 +334,7 @@ impl Daemon {
         let (dates, disk_of) = (certificates.clone(), config.data_dir.clone());
         measured::machine(gateway.metrics(), certificates.clone(), seen.clone());
         measured::agents(gateway.metrics(), &agents);
+        measured::fall_backs(gateway.metrics(), agents.clone());
         sites.measure(gateway.metrics());
         measured::clock(gateway.metrics(), raft.state().clone(), ahead_ms.clone());
         let (staying, asking, others) = (leaving.clone(), endpoint.clone(), config.others());

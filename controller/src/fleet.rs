@@ -36,6 +36,8 @@ pub struct AgentView {
     pub report: Option<Report>,
     /// The last description of its machine.
     pub machine: Option<Machine>,
+    /// Why workers in its report use slower kernels.
+    pub fall_backs: BTreeMap<WorkerId, Vec<String>>,
     /// Jobs of this controller that have not ended, by worker. Workers without any have no entry.
     pub in_flight: HashMap<WorkerId, u32>,
     /// Its workers that are far slower than their peers, each with the reason.
@@ -92,6 +94,7 @@ impl Fleet {
         // The agent may have restarted, so its old report no longer counts.
         view.report = None;
         view.others.clear();
+        view.fall_backs.clear();
         true
     }
 
@@ -120,6 +123,8 @@ impl Fleet {
                 )
             };
             view.others = report.workers.iter().map(excess).collect();
+            view.fall_backs
+                .retain(|id, _| report.workers.iter().any(|known| known.worker == *id));
             view.report = Some(report);
         }
     }

@@ -67,6 +67,8 @@ struct Seen {
     jobs: Option<Arc<Jobs>>,
     /// The worker's last sketch of its cached prompts.
     sketch: Option<Arc<Sketch>>,
+    /// Why its process uses slower kernels.
+    fall_backs: Vec<String>,
 }
 
 /// Why one run of the worker ended.
@@ -105,6 +107,7 @@ impl Replica {
                 status,
                 jobs: None,
                 sketch: None,
+                fall_backs: Vec::new(),
             }),
             changed,
         }
@@ -162,6 +165,11 @@ impl Replica {
     /// A sketch of the prompts in the worker's cache, if it has sent one.
     pub fn sketch(&self) -> Option<Arc<Sketch>> {
         self.seen().sketch.clone()
+    }
+
+    /// Why the worker uses slower kernels, if it does.
+    pub fn fall_backs(&self) -> Vec<String> {
+        self.seen().fall_backs.clone()
     }
 
     /// Sets how much work the worker may get. At a share of 0 its jobs fail at once, so that they
@@ -303,6 +311,7 @@ impl Replica {
         let jobs = {
             let mut seen = self.seen();
             seen.sketch = None;
+            seen.fall_backs.clear();
             seen.jobs.take()
         };
         if let Some(jobs) = jobs {

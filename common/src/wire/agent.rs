@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Wire;
+use super::{Tagged, Wire, level};
 use crate::chat::{CAPSULE_BYTES, Job, JobEvent};
 use crate::health::gpu::{Hold, RepairOrder};
 use crate::health::{Generation, Machine, Report};
@@ -27,10 +27,30 @@ pub enum Up {
     /// The state of the agent's machine: sent at the start and after changes, at most once a
     /// minute.
     Machine(Machine),
+    /// Sent after a report that names the worker, and again when it changes.
+    FellBack(Tagged<FellBack>),
 }
 impl Wire for Up {
     const TYPE: u16 = 16;
     const LIMIT: usize = 1 << 20;
+}
+
+impl Up {
+    /// The feature level that a connection needs for this message.
+    pub fn level(&self) -> u16 {
+        match self {
+            Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FIRST,
+            Self::FellBack(_) => level::SECOND,
+        }
+    }
+}
+
+/// The fast paths that a worker has replaced with slower kernels.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FellBack {
+    pub worker: WorkerId,
+    /// One for each fall-back of its current process; none after that has ended.
+    pub reasons: Vec<String>,
 }
 
 /// From a controller, on an agent's session stream.

@@ -15,6 +15,7 @@ use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::manifest::Kind;
 use izar_common::prefix::{BLOCK, Name, Namer, Sketch};
 use izar_common::quic::{self, Connection};
+use izar_common::wire::agent::FellBack;
 use izar_common::wire::agent::{Recall, Recalled, Resume, Resumed, Submit};
 use izar_common::wire::handshake::Open;
 use tokio::sync::{Notify, watch};
@@ -246,6 +247,20 @@ impl Roster {
             && let Some(view) = soft.fleet.agents.get_mut(agent)
         {
             view.machine = Some(machine);
+        }
+    }
+
+    /// Stores why a worker uses slower kernels.
+    pub fn fell_back(&self, agent: &NodeId, connection: &Connection, message: FellBack) {
+        let mut soft = self.soft();
+        if soft.sessions.get(agent).map(Connection::stable_id) == Some(connection.stable_id())
+            && let Some(view) = soft.fleet.agents.get_mut(agent)
+            && view
+                .workers()
+                .iter()
+                .any(|known| known.worker == message.worker)
+        {
+            view.fall_backs.insert(message.worker, message.reasons);
         }
     }
 

@@ -124,6 +124,7 @@ async fn read_reports(
         match up {
             Up::Report(report) => inner.roster.report(agent, connection, *report),
             Up::Machine(machine) => inner.roster.machine(agent, connection, machine),
+            Up::FellBack(message) => inner.roster.fell_back(agent, connection, message.0),
             Up::Sketch { worker, sketch } => {
                 inner.roster.sketch(agent, connection, &worker, sketch)
             }

@@ -8,6 +8,7 @@ use izar_common::clock::wall_ms;
 use izar_common::disk;
 use izar_common::health::Machine;
 use izar_common::tls::Certificates;
+use izar_common::wire::level;
 use tokio::sync::watch;
 
 use crate::agents::Agents;
@@ -100,6 +101,25 @@ pub fn agents(metrics: &Metrics, agents: &Agents) {
         "Size of the disk with an agent's data directory.",
         |machine| (machine.disk_bytes > 0).then_some(machine.disk_bytes as f64),
     );
+}
+
+/// Adds the fall-backs of each worker. Agents that are too old to report them have no samples.
+pub fn fall_backs(metrics: &Metrics, agents: Agents) {
+    let help = "Fast paths that a worker has replaced with slower kernels since it started.";
+    metrics.numbers("izar_worker_fallbacks", help, Kind::Gauge, move |samples| {
+        let all = agents.fleet().agents.into_iter();
+        for (agent, view) in all.filter(|(_, view)| view.connected && view.level >= level::SECOND) {
+            for worker in view.workers() {
+                let labels = [
+                    ("agent", agent.as_str()),
+                    ("deployment", worker.deployment.as_str()),
+                    ("worker", worker.worker.as_str()),
+                ];
+                let count = view.fall_backs.get(&worker.worker).map_or(0, Vec::len);
+                samples(&labels, count as f64);
+            }
+        }
+    });
 }
 
 /// Adds a sample, unless the disk has not been checked yet. An unknown disk must not look like a

@@ -12,9 +12,10 @@ use izar_common::id::{NumericsId, WorkerId};
 use izar_common::manifest::Kind;
 use izar_common::seal::DataKey;
 use izar_common::tune::{Content, Example, Order, Reply, Step};
+use izar_common::wire::Tagged;
 use izar_common::wire::agent::{
-    Activations, Assignment, CacheType, Device, Down, EngineOptions, Kernels, KeyReply, KeyRequest,
-    Quant, Recall, Recalled, Resume, Resumed, Submit, Up, WorkerSpec,
+    Activations, Assignment, CacheType, Device, Down, EngineOptions, FellBack, Kernels, KeyReply,
+    KeyRequest, Quant, Recall, Recalled, Resume, Resumed, Submit, Up, WorkerSpec,
 };
 use izar_common::wire::worker::{FromWorker, ToWorker};
 
@@ -77,6 +78,7 @@ pub fn agent(frames: &mut Frames) {
         Up::Report(_) => "report",
         Up::Sketch { .. } => "sketch",
         Up::Machine(_) => "machine",
+        Up::FellBack(_) => "fell-back",
     };
     let machine = Machine {
         certificate_expires: 1_800_000_000,
@@ -89,6 +91,10 @@ pub fn agent(frames: &mut Frames) {
             sketch: sketch(),
         },
         Up::Machine(machine),
+        Up::FellBack(Tagged(FellBack {
+            worker: name("echo.1"),
+            reasons: vec!["tensor cores are off".into()],
+        })),
     ] {
         frames.check("up", up(&message), &message);
     }

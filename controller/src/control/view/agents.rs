@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use izar_common::health::{Generation, Machine, WorkerReport, WorkerState};
-use izar_common::id::NodeId;
+use izar_common::id::{NodeId, WorkerId};
 use serde::{Deserialize, Serialize};
 
 use crate::fleet::AgentView;
@@ -35,6 +35,9 @@ pub struct AgentDetail {
     /// Number of jobs that this controller has sent to it.
     pub jobs: u32,
     pub workers: Vec<WorkerReport>,
+    /// Why workers use slower kernels.
+    #[serde(default)]
+    pub fall_backs: BTreeMap<WorkerId, Vec<String>>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -74,6 +77,7 @@ pub fn agent(id: &NodeId, view: &AgentView, config: &Config) -> AgentDetail {
             .count(),
         generation: report.map(|r| r.generation),
         jobs: view.jobs(),
+        fall_backs: view.fall_backs.clone(),
         workers: view
             .workers()
             .iter()
