@@ -1,0 +1,79 @@
+//! A controller whose state differs from the others' raises an alert, and new data mends it.
+
+use izar_controller::state::command::{Command, Origin};
+use izar_controller::state::store::{Opened, Store, Write};
+use izar_tests::nodes::Site;
+use izar_tests::waiting::{SOON, until_true};
+use serde_json::Value;
+
+use crate::golden_bytes::commands::batch;
+use crate::golden_bytes::samples::name;
+
+/// Gives a stopped controller a row and an audit record that are in no log, as a bug would.
+fn diverge(site: &Site, node: &str) {
+    let data = site.data(node);
+    let marker: Value =
+        serde_json::from_slice(&std::fs::read(data.join("izar.json")).unwrap()).unwrap();
+    let site = name(marker["site"].as_str().unwrap());
+    let Opened {
+        mut store,
+        mut state,
+        ..
+    } = Store::open(&data.join("state.redb"), &data.join("audit"), &site, &[]).unwrap();
+
+    let applied = state.applied();
+    let origin = Origin {
+        node: name("c9"),
+        incarnation: 1,
+    };
+    let mut stray = batch(&origin, vec![Command::Readmit { node: name("c8") }]);
+    stray.at = state.latest();
+    let result = state.apply(applied + 1, &stray);
+    store.put(Write {
+        applied,
+        changes: result.changes,
+        audit: result.audit,
+    });
+    store.flush().unwrap();
+}
+
+fn wait_for_output(site: &Site, command: &[&str], text: &str) {
+    until_true(text, SOON, || {
+        site.admin(1).run(command).stdout.contains(text)
+    });
+}
+
+#[test]
+fn a_controller_that_differs_is_named_until_it_has_the_state_of_the_others() {
+    let _machine = izar_tests::shared();
+    let mut site = Site::new(3, false);
+    site.start_controllers();
+    site.admin(3).create_key(&[]).unwrap();
+    wait_for_output(&site, &["metrics"], "izar_controller_differences 0");
+
+    site.stop("c3");
+    diverge(&site, "c3");
+    site.start("izar-controller", "c3");
+    wait_for_output(
+        &site,
+        &["alerts", "list", "--json"],
+        "the states of c1 and c3 differ",
+    );
+
+    // An export signs a checkpoint, which adds the audit trail to the two pairs of states.
+    let folder = site.path("export").display().to_string();
+    site.admin(1)
+        .json(&["audit", "export", "--to", &folder])
+        .unwrap();
+    wait_for_output(&site, &["metrics"], "izar_controller_differences 3");
+
+    site.stop("c3");
+    std::fs::remove_dir_all(site.data("c3")).unwrap();
+    site.start("izar-controller", "c3");
+    wait_for_output(&site, &["metrics"], "izar_controller_differences 0");
+    site.finish(&[
+        "controllers have different data",
+        "IzarControllersDiffer",
+        "this member had lost its data",
+    ]);
+}
