@@ -2,7 +2,8 @@
 # drained first, and must be ready again before the next one is upgraded. If a run is interrupted, run it again; nodes that
 # already have the new version are skipped.
 #
-# Run it from the new release's folder, with your existing inventory.
+# Run it from the new release's folder, with your existing inventory. With `-e upgrade_hold_level=true`, the feature level
+# stays where it is, so that you can roll back until you run release_level.yml.
 ---
 - name: Check everything before changing anything
   hosts: controllers:agents
@@ -57,6 +58,22 @@
       ansible.builtin.group_by:
         key: "{{ (upgrade_status.rc == 0 and (upgrade_status.stdout | from_json).role == 'leader') | ternary('upgrade_last', 'upgrade_first') }}"
       changed_when: false
+
+# Before any restart, and with a file, because the running version may not have `izar level hold`.
+- name: Hold the feature level
+  hosts: controllers
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Create the hold
+      ansible.builtin.copy:
+        content: ""
+        dest: /var/lib/izar/controller/hold-level
+        force: false
+        owner: izar-controller
+        mode: "0600"
+      when: upgrade_hold_level | default(false) | bool
 
 - name: Install the new release beside the old one
   hosts: controllers:agents
