@@ -134,6 +134,9 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
 /// a throttled card. Models with weights ignore it.
 const SLOWDOWN: &str = "IZAR_ECHO_SLOWDOWN";
 
+/// Another one: an echo worker reports a fall-back with this reason, like a card that failed a check.
+const FALL_BACK: &str = "IZAR_ECHO_FALL_BACK";
+
 fn slowdown(value: Option<&str>) -> u64 {
     value
         .and_then(|value| value.parse().ok())
@@ -160,6 +163,9 @@ pub fn start(
             0 => manifest.context as usize,
             asked => asked.min(manifest.context as usize),
         };
+        if let Ok(reason) = std::env::var(FALL_BACK) {
+            startup::report(Event::FellBack(reason));
+        }
         let slower = slowdown(std::env::var(SLOWDOWN).ok().as_deref());
         return Ok(Box::new(Echo::new(
             first_token_us * slower,

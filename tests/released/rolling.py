@@ -49,6 +49,7 @@ def upgrade_with_the_level_held(sites: "Sites") -> None:
         sites.assert_refused(LIMIT_ANSWERS, "needs feature level 2")
     sites.assert_levels_stay(a=1, b=1)
     assert sites.admin("level")["held_by"] == ["a-c3"]
+    sites.wait_for_metric("a-c1", r"izar_worker_fallbacks\{.*\} 1")
     sites.assert_same_data()
 
 
@@ -113,6 +114,7 @@ class Sites(Testbed):
         super().__init__()
         self.old = old
         self.restarts = 0
+        self.environment["IZAR_ECHO_FALL_BACK"] = "a test asked for it"
 
     def install(self) -> None:
         """Starts the release, and the load."""

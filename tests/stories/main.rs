@@ -24,6 +24,7 @@ mod dev_options;
 mod doctor;
 mod embeddings;
 mod events;
+mod fall_backs;
 mod feature_level;
 mod golden_bytes;
 mod golden_rows;

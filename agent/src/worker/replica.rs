@@ -36,6 +36,9 @@ const FAILURES_REPORTED: u32 = 5;
 /// Most characters in a report's detail: the reports of 64 workers must fit into a frame of 1 MiB.
 const DETAIL: usize = 500;
 
+/// The most fall-backs that are reported for one process, so that they fit into a frame.
+const FALL_BACKS: usize = 64;
+
 /// The state and jobs of one worker, as other tasks see them.
 pub struct Replica {
     pub spec: WorkerSpec,
@@ -170,6 +173,14 @@ impl Replica {
     /// Why the worker uses slower kernels, if it does.
     pub fn fall_backs(&self) -> Vec<String> {
         self.seen().fall_backs.clone()
+    }
+
+    /// Keeps a fall-back for the controllers, which get it with the next report.
+    fn note_fall_back(&self, reason: &str) {
+        let mut seen = self.seen();
+        if seen.fall_backs.len() < FALL_BACKS {
+            seen.fall_backs.push(reason.chars().take(DETAIL).collect());
+        }
     }
 
     /// Sets how much work the worker may get. At a share of 0 its jobs fail at once, so that they
@@ -358,6 +369,9 @@ impl Replica {
             Ok(ready) => ready,
             Err(reason) => return (reason, None),
         };
+        for reason in &fall_backs {
+            self.note_fall_back(reason);
+        }
         let ready = Instant::now();
         log::info!(worker:%, pid = process.pid(), load_ms = begun.elapsed().as_millis() as u64, numerics:%; "worker ready");
         let jobs = Arc::new(Jobs::new(self.spec.engine.max_batch));
@@ -377,6 +391,7 @@ impl Replica {
             self.changed.send_replace(());
         };
         let fall_back = |reason: String| {
+            self.note_fall_back(&reason);
             self.note(|status| match status.detail.is_empty() {
                 true => status.detail = reason,
                 false => status.detail += &format!("; {reason}"),
