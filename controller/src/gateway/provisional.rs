@@ -13,9 +13,11 @@
 //! the file is truncated. There are limits for the number of notes and for the time without a
 //! quorum.
 
+mod salvage;
+
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -157,20 +159,6 @@ impl Book {
     }
 }
 
-/// Reads notes up to the first incomplete one, and returns where that begins. It was being written
-/// when the machine went down, so its turn had not been answered yet.
-fn parse(bytes: &[u8]) -> (Vec<Note>, usize) {
-    let (mut notes, mut end) = (Vec::new(), 0);
-    while let Ok((note, length)) = wire::decode::<Note>(&bytes[end..]) {
-        notes.push(note);
-        end += length;
-    }
-    if end < bytes.len() {
-        log::warn!(bytes = bytes.len() - end; "ignoring an incomplete entry at the end of provisional.log");
-    }
-    (notes, end)
-}
-
 /// A handle to the notes. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Provisional(Arc<Inner>);
@@ -192,15 +180,8 @@ impl Provisional {
     pub fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let path = data_dir.join(FILE);
         let read = || -> std::io::Result<(File, Vec<Note>)> {
-            let mut file = File::options()
-                .read(true)
-                .append(true)
-                .create(true)
-                .open(&path)?;
-            let mut bytes = Vec::new();
-            file.read_to_end(&mut bytes)?;
-            let (notes, end) = parse(&bytes);
-            file.set_len(end as u64)?;
+            let notes = salvage::read(&path)?;
+            let file = File::options().append(true).create(true).open(&path)?;
             Ok((file, notes))
         };
         let (file, notes) = read().with_context(|| format!("open {}", path.display()))?;
@@ -496,5 +477,30 @@ mod tests {
             book.admits(now).is_err(),
             "recorded turns count until the file is truncated"
         );
+    }
+
+    #[test]
+    fn a_damaged_note_is_kept_and_costs_no_other() {
+        let notes =
+            [0, 1, 2].map(|turn| wire::to_bytes(&Note::Opened(opening(turn).into())).to_vec());
+        // The magic, the schema, the length and the payload.
+        for (victim, at) in (0..3).flat_map(|victim| [0, 5, 10, 30].map(|at| (victim, at))) {
+            let dir = tempfile::tempdir().unwrap();
+            let mut notes = notes.clone();
+            notes[victim][at] ^= 3;
+            std::fs::write(dir.path().join(FILE), notes.concat()).unwrap();
+            for _restart in 0..2 {
+                let opened = Provisional::open(dir.path()).unwrap();
+                assert!((0..3).all(|turn| opened.holds(TurnId(turn as u128)) == (turn != victim)));
+            }
+            let paths = std::fs::read_dir(dir.path())
+                .unwrap()
+                .map(|entry| entry.unwrap().path());
+            let copies: Vec<_> = paths
+                .filter(|path| !path.ends_with(FILE))
+                .map(|path| std::fs::read(path).unwrap())
+                .collect();
+            assert_eq!(copies, [notes.concat()], "note {victim}, byte {at}");
+        }
     }
 }

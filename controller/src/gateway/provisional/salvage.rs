@@ -1,0 +1,72 @@
+//! Reads `provisional.log` after a restart, whatever has happened to it.
+//!
+//! Only a torn end is dropped: that note was being written when the machine went down, so its turn had
+//! not been answered. Any other unreadable note may be the only record of an answer, so a copy of the
+//! whole file is kept for the operator. Notes contain no prompts or answers.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+
+use izar_common::{blob, wire};
+
+use super::Note;
+
+/// Where a frame's checksum begins. Its payload follows the checksum.
+const CHECKSUM_AT: usize = 12;
+
+/// Returns every readable note, and leaves only those in the file.
+pub(super) fn read(path: &Path) -> io::Result<Vec<Note>> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read?,
+    };
+    let mut notes = Vec::new();
+    let mut readable = Vec::new();
+    let mut at = 0;
+    while at < bytes.len() {
+        let Ok((note, length)) = wire::decode::<Note>(&bytes[at..]) else {
+            at += 1;
+            continue;
+        };
+        notes.push(note);
+        readable.extend_from_slice(&bytes[at..at + length]);
+        at += length;
+    }
+
+    match bytes.strip_prefix(&readable[..]) {
+        Some([]) => {}
+        Some(end) if is_torn(end) => {
+            log::warn!(bytes = end.len(); "ignoring an incomplete entry at the end of provisional.log");
+            File::options()
+                .write(true)
+                .open(path)?
+                .set_len(readable.len() as u64)?;
+        }
+        _ => {
+            let copy =
+                path.with_extension(format!("log.{:016x}.damaged", blob::hash(&bytes).short()));
+            replace(&copy, &bytes)?;
+            replace(path, &readable)?;
+            log::error!(copy:% = copy.display(), bytes = bytes.len() - readable.len(); "provisional.log is damaged, so the audit trail may lack answered requests; give the copy to your auditor");
+        }
+    }
+    Ok(notes)
+}
+
+/// Whether these bytes are the beginning of a note, and not a whole one with a wrong length.
+fn is_torn(end: &[u8]) -> bool {
+    let checked = end.get(CHECKSUM_AT..).and_then(<[u8]>::split_first_chunk);
+    let is_whole =
+        checked.is_some_and(|(crc, payload)| wire::checksum(payload) == u32::from_be_bytes(*crc));
+    !is_whole && matches!(wire::decode::<Note>(end), Err(wire::Error::Truncated))
+}
+
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let folder = path.with_file_name(".");
+    let mut file = tempfile::NamedTempFile::new_in(&folder)?;
+    file.write_all(bytes)?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    File::open(folder)?.sync_all()
+}
