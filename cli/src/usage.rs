@@ -126,7 +126,7 @@ pub async fn erase(path: &str, common: &Common) -> anyhow::Result<()> {
 fn progress(progress: &Progress) -> String {
     let line = match (progress.log_purged, progress.listed_with_backups) {
         _ if !progress.storage_usable => {
-            "pending: this controller cannot use a tenant's storage; see its log"
+            "pending: this controller cannot use a tenant's storage, or a file there is damaged; see its log"
         }
         (false, _) => {
             "pending: the Raft log is not purged yet; that takes a few seconds once every controller is running"

@@ -43,6 +43,7 @@ use crate::rejoin::{self, Giver};
 use crate::sites::{self, Sites};
 use crate::state;
 use crate::state::command::Command;
+use crate::texts::mend::Mender;
 use crate::traces::Traces;
 use crate::upgrade::Upgrade;
 
@@ -159,6 +160,13 @@ impl Daemon {
             None => Sites::alone(raft.clone()),
         };
         background(Box::pin(sites.clone().run()));
+        let mender = Mender {
+            raft: raft.clone(),
+            endpoint: endpoint.clone(),
+            key: master_key.clone(),
+            members: options.members.clone(),
+        };
+        background(Box::pin(mender.run()));
         let keyring = Keyring::new(master_key.clone(), config.kms.clone(), problems.clone());
         let audit = Audit::new(raft.clone(), &master_key, keyring.clone(), &config.data_dir);
         background(Box::pin(

@@ -104,7 +104,7 @@ impl Options {
             self.node,
             state.incarnation()
         );
-        texts::Writer::open(home, owner, &config, &|| state.text_ids())
+        texts::Writer::open(home, owner, &config, &|| state.text_owners())
     }
 }
 

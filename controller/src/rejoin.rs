@@ -307,6 +307,24 @@ async fn take_state(
     Ok(made.map_err(Untaken::Refused))
 }
 
+/// Passes a member's state, as of entry `at_least` or later, to `read` on a thread that may block.
+pub(crate) async fn read_state(
+    endpoint: &Endpoint,
+    from: &Member,
+    at_least: u64,
+    read: impl FnOnce(Given) -> anyhow::Result<u64> + Send + 'static,
+) -> anyhow::Result<u64> {
+    let asked = ask_for(endpoint, from, RejoinRequest::State).await;
+    let (_connection, rx, answer) = asked.map_err(anyhow::Error::msg)?;
+    ensure!(
+        matches!(answer, RejoinAnswer::State { applied, .. } if applied >= at_least),
+        "it answers {answer:?}"
+    );
+    make(rx, &from.node, read)
+        .await?
+        .map_err(anyhow::Error::msg)
+}
+
 async fn join(
     options: &raft::Options,
     mut memory: Memory,
@@ -590,7 +608,7 @@ impl Giver {
                     })
                     .await?;
                     self.give(taking, place, &mut tx).await?;
-                    log::info!(peer:%; "sent the state to a member that was away for too long");
+                    log::info!(peer:%; "sent the state to a member that was away for too long, or lacks texts");
                 }
                 Err(reason) => {
                     tx.send(&RejoinAnswer::Refused {

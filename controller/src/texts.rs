@@ -5,21 +5,26 @@
 //! lies.
 //!
 //! Texts become durable before the state that names them. After a crash, texts that the state does
-//! not name are erased, and the log replays whatever is missing.
+//! not name are erased, and the log replays whatever is missing. Bytes that cannot be read are kept
+//! (`writer/damage`) while `mend` fetches their texts from another controller.
 
 mod folders;
+pub mod mend;
+mod scan;
 mod segment;
 mod writer;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 
 use anyhow::Context;
 use bytes::Bytes;
+use tokio::sync::Notify;
 
-use crate::state::text::{TextChange, TextId};
+use crate::state::text::{Text, TextChange, TextId};
 pub use folders::check_storage;
 pub use writer::Writer;
 
@@ -31,6 +36,22 @@ pub struct Texts {
     index: Arc<RwLock<Index>>,
     impaired: Arc<AtomicBool>,
     home: Arc<PathBuf>,
+    damage: Arc<Mutex<Damage>>,
+    /// Wakes `mend` when a text may be missing.
+    missed: Arc<Notify>,
+}
+
+/// What readers, the writer and `mend` tell each other about damage.
+#[derive(Debug, Default)]
+struct Damage {
+    /// Files in which a read has failed, until the writer takes them.
+    suspects: BTreeSet<SegmentId>,
+    /// One batch of texts from another controller, until the writer takes it.
+    fetched: Vec<Text>,
+    /// Files whose unreadable bytes are being kept.
+    files: Vec<PathBuf>,
+    /// Whether some of those bytes belong to no known text.
+    has_unidentified: bool,
 }
 
 /// Where the texts are. It is rebuilt from the files at every start.
@@ -52,12 +73,20 @@ impl Texts {
         // The lock keeps the text from being moved or erased while it is read.
         let index = self.index.read().expect("no panic while the index is held");
         let Some((segment, span)) = index.records.get(&id) else {
+            self.missed.notify_one();
             return Ok(None);
         };
         let path = &index.paths[segment];
-        let sealed =
-            segment::read(path, *span).with_context(|| format!("read {}", path.display()))?;
-        Ok(Some(sealed))
+        let sealed = segment::read(path, *span).inspect_err(|error| {
+            if let ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::NotFound =
+                error.kind()
+            {
+                self.damage().suspects.insert(*segment);
+            }
+        });
+        sealed
+            .map(Some)
+            .with_context(|| format!("read {}", path.display()))
     }
 
     /// The folder for texts in the data directory.
@@ -70,6 +99,16 @@ impl Texts {
         self.impaired.load(Ordering::Relaxed)
     }
 
+    /// Whether erased texts may remain, in unusable storage or among damaged bytes.
+    pub fn may_hold_erased(&self) -> bool {
+        self.is_impaired() || self.damage().has_unidentified
+    }
+
+    /// The files that are kept for their unreadable bytes.
+    pub fn damaged_files(&self) -> Vec<PathBuf> {
+        self.damage().files.clone()
+    }
+
     /// Makes new texts readable until the [`Writer`] has stored them.
     pub fn stage(&self, changes: &[TextChange]) {
         for change in changes {
@@ -77,6 +116,19 @@ impl Texts {
                 self.unwritten().insert(text.id, text.sealed.clone());
             }
         }
+    }
+
+    fn has(&self, id: TextId) -> bool {
+        // In this order, because the writer indexes a text before it drops the unwritten copy.
+        let is_unwritten = self.unwritten().contains_key(&id);
+        let index = self.index.read().expect("no panic while the index is held");
+        is_unwritten || index.records.contains_key(&id)
+    }
+
+    fn damage(&self) -> MutexGuard<'_, Damage> {
+        self.damage
+            .lock()
+            .expect("no panic while the damage is held")
     }
 
     fn unwritten(&self) -> MutexGuard<'_, HashMap<TextId, Bytes>> {

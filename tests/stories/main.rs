@@ -19,6 +19,7 @@ mod controllers_drained;
 mod controllers_killed;
 mod controllers_replaced;
 mod conventions;
+mod damage;
 mod deepseek;
 mod dev_options;
 mod doctor;

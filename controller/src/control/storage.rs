@@ -35,7 +35,7 @@ pub struct Imported {
 /// How far the latest erasure has got, and with it all earlier ones.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Progress {
-    /// This controller can write to the storage of every tenant.
+    /// This controller can write to the storage of every tenant, and no damage there hides a text.
     pub storage_usable: bool,
     /// Every controller has received it, and the log is purged of the texts.
     pub log_purged: bool,
@@ -67,7 +67,7 @@ impl Control {
     /// How far erasures have got, without asking the other site.
     pub(super) fn erasure_progress(&self) -> Progress {
         self.parts.raft.state().read(|state| Progress {
-            storage_usable: !self.parts.raft.texts().is_impaired(),
+            storage_usable: !self.parts.raft.texts().may_hold_erased(),
             log_purged: state.purged() >= state.last_erasure(),
             listed_with_backups: state
                 .last_backup()

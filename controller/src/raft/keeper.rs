@@ -50,8 +50,8 @@ pub struct Lot {
 
 /// Time between two searches for expired audit segments.
 const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
-/// How often an idle keeper checks whether a tenant's storage has come back.
-const TIDY_EVERY: Duration = Duration::from_secs(5);
+/// How often an idle keeper checks whether a tenant's storage has come back, or texts need mending.
+const TIDY_EVERY: Duration = Duration::from_secs(1);
 
 /// Creates the keeper's queue.
 pub fn queue() -> (SyncSender<Lot>, Receiver<Lot>) {
@@ -134,7 +134,7 @@ impl Keeper {
         let config = self.config.borrow().clone();
         let is_moving = self
             .texts
-            .tidy(&config, &|| self.state.read(State::text_ids))?;
+            .tidy(&config, &|| self.state.read(State::text_owners))?;
         self.texts.flush(&config)?;
         Ok(is_moving)
     }

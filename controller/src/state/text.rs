@@ -80,6 +80,16 @@ impl State {
         ids
     }
 
+    /// The ids of all texts with their tenants, sorted.
+    pub fn text_owners(&self) -> Vec<(TextId, TenantId)> {
+        let mut all: Vec<_> = self
+            .texts()
+            .map(|(tenant, id)| (id, tenant.clone()))
+            .collect();
+        all.sort_unstable_by_key(|(id, _)| *id);
+        all
+    }
+
     /// Index through which the log must leave no trace on any disk.
     pub fn purged(&self) -> u64 {
         self.head.purged

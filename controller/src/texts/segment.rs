@@ -23,13 +23,6 @@ pub struct Span {
     pub bytes: u32,
 }
 
-/// A record that is not erased.
-pub struct Record {
-    pub span: Span,
-    /// `None` if it is damaged, or was cut off by a crash.
-    pub content: Option<(TextId, Bytes)>,
-}
-
 /// A name that no other file has.
 pub fn new_name(tenant: &TenantId) -> String {
     format!("{tenant}.{:016x}{ENDING}", rand::random::<u64>())
@@ -41,33 +34,12 @@ pub fn tenant_of(path: &Path) -> Option<TenantId> {
     TenantId::new(stem.rsplit_once('.')?.0).ok()
 }
 
-/// Reads all records of a file.
-pub fn scan(path: &Path) -> io::Result<Vec<Record>> {
-    let file = Bytes::from(std::fs::read(path)?);
-    let (mut records, mut end) = (Vec::new(), 0);
-    while let Some(length) = file[end..].first_chunk() {
-        let start = end + length.len();
-        end = file.len().min(start + u32::from_be_bytes(*length) as usize);
-        let record = file.slice(start..end);
-        if record.iter().any(|byte| *byte != 0) {
-            records.push(Record {
-                span: Span {
-                    offset: start as u32,
-                    bytes: record.len() as u32,
-                },
-                content: decode(&record),
-            });
-        }
-    }
-    Ok(records)
-}
-
 /// Reads the text of one record.
 pub fn read(path: &Path, span: Span) -> io::Result<Bytes> {
     let mut record = vec![0; span.bytes as usize];
     File::open(path)?.read_exact_at(&mut record, span.offset.into())?;
-    let (_, sealed) =
-        decode(&record.into()).ok_or_else(|| io::Error::other("a text is damaged"))?;
+    let (_, sealed) = decode(&record.into())
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a text is damaged"))?;
     Ok(sealed)
 }
 
@@ -119,7 +91,8 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(path.with_file_name("."))?.sync_all()
 }
 
-fn decode(record: &Bytes) -> Option<(TextId, Bytes)> {
+/// Checks a record, given without its length.
+pub fn decode(record: &Bytes) -> Option<(TextId, Bytes)> {
     let (crc, content) = record.split_first_chunk()?;
     let (id, sealed) = content.split_first_chunk()?;
     (checksum(content) == u32::from_be_bytes(*crc)).then(|| (TextId(*id), record.slice_ref(sealed)))

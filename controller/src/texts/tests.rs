@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use izar_common::id::TurnId;
+use izar_common::id::{TenantId, TurnId};
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::text::Text;
 use crate::state::{Config, Tenant};
 
 /// A writer, and the state that it follows.
@@ -21,7 +20,7 @@ struct Member {
 fn text(number: u8) -> Text {
     Text {
         tenant: "ward".parse().unwrap(),
-        id: TextId::exchange(TurnId(number.into())),
+        id: TextId::exchange(TurnId(u128::from_be_bytes([number + 100; 16]))),
         sealed: format!("<text {number}>").into(),
     }
 }
@@ -58,9 +57,14 @@ impl Member {
         self.dir.path().join(name)
     }
 
-    fn ids(&self) -> impl Fn() -> Vec<TextId> + use<> {
+    fn ids(&self) -> impl Fn() -> Vec<(TextId, TenantId)> + use<> {
         let named = self.named.clone();
-        move || named.iter().map(|number| text(*number).id).collect()
+        move || {
+            named
+                .iter()
+                .map(|number| (text(*number).id, text(*number).tenant))
+                .collect()
+        }
     }
 
     fn restart(&mut self) {
@@ -104,8 +108,12 @@ impl Member {
         }
     }
 
+    fn texts(&self) -> Texts {
+        self.writer.as_ref().unwrap().reader()
+    }
+
     fn readable(&self) -> BTreeSet<u8> {
-        let texts = self.writer.as_ref().unwrap().reader();
+        let texts = self.texts();
         (0..20)
             .filter(|number| texts.read(text(*number).id).unwrap() == Some(text(*number).sealed))
             .collect()
@@ -150,7 +158,102 @@ fn a_damaged_text_keeps_no_other_from_moving() {
     member.set_storage(Some("a"));
     member.settle();
     assert_eq!(member.readable(), [1].into());
+    assert!(file.exists());
+    member.erase(2);
+    member.settle();
     assert!(!file.exists());
+}
+
+/// The size of a record whose number has one digit.
+const RECORD: usize = 33;
+
+/// A member with the texts 0 to 3 in one file, which `damage` changes.
+fn damaged(damage: impl FnOnce(&mut Vec<u8>)) -> (Member, PathBuf) {
+    let mut member = Member::new();
+    (0..4).for_each(|number| member.put(number));
+    let file = member.texts().index().paths[&1].clone();
+    let mut bytes = std::fs::read(&file).unwrap();
+    damage(&mut bytes);
+    std::fs::write(&file, bytes).unwrap();
+    (member, file)
+}
+
+#[test]
+fn texts_that_do_not_decode_are_kept_until_each_is_erased_or_mended() {
+    let (mut member, file) =
+        damaged(|bytes| (0..4).for_each(|number| bytes[number * RECORD + 4] ^= 1));
+    let before = std::fs::read(&file).unwrap();
+    member.restart();
+    member.settle();
+    assert_eq!(std::fs::read(&file).unwrap(), before);
+    assert_eq!(member.texts().damaged_files(), [file.as_path()]);
+
+    member.erase(1);
+    member.settle();
+    member.restart();
+    member.settle();
+    assert_eq!(found_in(&member.path("home")), [0, 2, 3].into());
+    assert!(!member.texts().may_hold_erased());
+
+    // The other controller sent its copy before the erasure.
+    member.texts().damage().fetched = (0..4).map(text).collect();
+    member.settle();
+    assert_eq!(member.readable(), [0, 2, 3].into());
+    assert!(!file.exists());
+}
+
+#[test]
+fn an_erasure_is_pending_while_damage_hides_which_bytes_it_covers() {
+    let (mut member, file) =
+        damaged(|bytes| (1..3).for_each(|number| bytes[number * RECORD + 9] ^= 1));
+    assert!(member.texts().read(text(1).id).is_err());
+    member.settle();
+    member.erase(0);
+    member.erase(1);
+    member.settle();
+    assert_eq!(found_in(&member.path("home")), [1, 2, 3].into());
+    assert!(member.texts().may_hold_erased());
+
+    member.erase(2);
+    member.settle();
+    assert_eq!(member.readable(), [3].into());
+    assert!(!file.exists() && !member.texts().may_hold_erased());
+}
+
+#[test]
+fn a_torn_end_is_dropped() {
+    let (mut member, _) = damaged(|bytes| bytes.truncate(4 * RECORD - 1));
+    member.named.remove(&3);
+    member.restart();
+    member.settle();
+    assert_eq!(member.readable(), [0, 1, 2].into());
+    assert!(member.texts().damaged_files().is_empty());
+}
+
+#[test]
+fn damage_at_any_position_costs_only_the_records_that_it_touches() {
+    let (_member, file) = damaged(|_| ());
+    let intact = std::fs::read(file).unwrap();
+    let ids = [0, 1, 2, 3].map(|number| text(number).id);
+    for at in 0..intact.len() {
+        for (length, value) in [
+            (1, 0),
+            (1, 5),
+            (1, 62),
+            (1, 255),
+            (7, 0),
+            (RECORD, 0),
+            (50, 0),
+        ] {
+            let mut bytes = intact.clone();
+            bytes[at..intact.len().min(at + length)].fill(value);
+            let found = scan::scan(&bytes.clone().into(), |id| ids.contains(&id));
+            for ((now, was), id) in bytes.chunks(RECORD).zip(intact.chunks(RECORD)).zip(ids) {
+                let is_found = found.records.iter().any(|record| record.id == id);
+                assert!(is_found || now != was, "{length} times {value} at {at}");
+            }
+        }
+    }
 }
 
 #[test]

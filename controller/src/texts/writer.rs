@@ -1,5 +1,8 @@
 //! Stores and erases texts, and moves them to where their tenants want them. Only one thread uses it.
 
+mod damage;
+
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use izar_common::id::TenantId;
 
 use super::folders::Folders;
+use super::scan::{Unreadable, scan};
 use super::segment::{self, Span};
 use super::{SegmentId, Texts};
 use crate::state::Config;
@@ -16,9 +20,9 @@ use crate::state::text::{Text, TextChange, TextId};
 /// A file takes no more texts from this size on. Moving one delays the state by some milliseconds.
 const SEGMENT_BYTES: u32 = 4 << 20;
 
-/// Returns the ids of all texts that the state names, sorted. It is only called when there are files
-/// to read.
-pub type Named<'a> = &'a dyn Fn() -> Vec<TextId>;
+/// Returns all texts that the state names, sorted. It is only called when there are files to read or
+/// to mend.
+pub type Named<'a> = &'a dyn Fn() -> Vec<(TextId, TenantId)>;
 
 /// The half of the store that changes files.
 #[derive(Debug)]
@@ -32,6 +36,8 @@ pub struct Writer {
     /// What the next flush writes.
     pending: BTreeMap<TextId, Text>,
     pending_bytes: usize,
+    /// The missing texts of each tenant that has unreadable bytes. No entry: not counted yet.
+    missing: BTreeMap<TenantId, BTreeSet<TextId>>,
 }
 
 #[derive(Debug)]
@@ -43,6 +49,9 @@ struct Segment {
     live_bytes: u32,
     /// Records that are waiting to be overwritten.
     stale: Vec<Span>,
+    unreadable: Vec<Unreadable>,
+    /// Whether its intact records must move to another file.
+    is_damaged: bool,
 }
 
 impl Writer {
@@ -77,6 +86,7 @@ impl Writer {
             next_id: 0,
             pending: BTreeMap::new(),
             pending_bytes: 0,
+            missing: BTreeMap::new(),
         })
     }
 
@@ -93,6 +103,7 @@ impl Writer {
             }
             TextChange::Erase(id) => {
                 self.pending.remove(&id);
+                self.stop_missing(id);
                 self.texts.unwritten().remove(&id);
                 let record = self.texts.index().records.remove(&id);
                 self.discard(record);
@@ -123,6 +134,7 @@ impl Writer {
                 }
             }
         }
+        self.release_unreadable();
         self.wipe()?;
         let is_impaired = self
             .folders
@@ -137,11 +149,14 @@ impl Writer {
     /// step is completed by the next `flush`. Returns whether there was one.
     pub fn tidy(&mut self, config: &Config, named: Named<'_>) -> anyhow::Result<bool> {
         self.attach(config, named)?;
+        self.take_reports(named);
+        self.count_missing(named);
         let should_move = |(id, segment): &(&SegmentId, &Segment)| {
             let wanted = self.folders.of(config.tenants.get(&segment.tenant));
             let is_sparse = segment.live_bytes < segment.bytes / 4
                 && self.open.get(&segment.tenant) != Some(id);
-            (is_sparse || segment.folder() != wanted)
+            (is_sparse || segment.is_damaged || segment.folder() != wanted)
+                && segment.live_bytes > 0
                 && self.folders.is_claimed(&wanted)
                 && self.folders.is_claimed(segment.folder())
         };
@@ -149,41 +164,31 @@ impl Writer {
             return Ok(false);
         };
 
-        let records = match segment::scan(&segment.path) {
-            Ok(records) => records,
+        let file = match std::fs::read(&segment.path) {
+            Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound && segment.folder().exists() => {
                 Vec::new()
             }
             Err(error) => return self.folders.fail(segment.folder(), error).map(|()| false),
         };
         let (tenant, live_bytes, mut moved_bytes) = (segment.tenant.clone(), segment.live_bytes, 0);
-        for record in records {
-            if let Some((text, sealed)) = record.content
-                && self.texts.index().records.get(&text) == Some(&(id, record.span))
-            {
+        let named = LazyCell::new(named);
+        let found = scan(&file.into(), |text| is_among(&named, text));
+        for record in found.records {
+            if self.texts.index().records.get(&record.id) == Some(&(id, record.span)) {
                 moved_bytes += record.span.bytes;
                 self.apply(TextChange::Put(Text {
                     tenant: tenant.clone(),
-                    id: text,
-                    sealed,
+                    id: record.id,
+                    sealed: record.sealed,
                 }));
             }
         }
         if moved_bytes < live_bytes {
-            self.drop_damaged(id);
+            self.unindex_lost(id);
+            self.keep_unreadable(id, found.unreadable);
         }
         Ok(true)
-    }
-
-    /// Gives up the texts of a file that is being moved which could not be read.
-    fn drop_damaged(&mut self, id: SegmentId) {
-        let is_lost = |text: &TextId, record: &mut (SegmentId, Span)| {
-            record.0 == id && !self.pending.contains_key(text)
-        };
-        let lost: Vec<_> = self.texts.index().records.extract_if(.., is_lost).collect();
-        log::error!(texts = lost.len(); "stored conversations are damaged on this controller; replace its data directory");
-        lost.into_iter()
-            .for_each(|(_, record)| self.discard(Some(record)));
     }
 
     /// Starts to use storage that has become available, and lets go of storage that was left.
@@ -220,23 +225,26 @@ impl Writer {
 
     /// Adds the files of a folder to the index. What the state does not name becomes stale.
     fn scan(&mut self, folder: &Path, named: Named<'_>) -> io::Result<()> {
-        let named = std::cell::LazyCell::new(named);
+        let named = LazyCell::new(named);
         let known: BTreeSet<_> = self.texts.index().paths.values().cloned().collect();
         for entry in std::fs::read_dir(folder)? {
             let path = entry?.path();
             let Some(tenant) = segment::tenant_of(&path).filter(|_| !known.contains(&path)) else {
                 continue;
             };
-            let (records, bytes) = (segment::scan(&path)?, path.metadata()?.len() as u32);
+            let file = std::fs::read(&path)?;
             let id = self.add_segment(&tenant, path);
-            self.segment(id).bytes = bytes;
-            for record in records {
+            self.segment(id).bytes = file.len() as u32;
+            let found = scan(&file.into(), |text| is_among(&named, text));
+            for record in found.records {
                 // Of two copies, this one wins: it was just read, and the other may have been moved away.
-                let is_needed = |text: &TextId| named.binary_search(text).is_ok();
-                match record.content.map(|(text, _)| text).filter(is_needed) {
-                    Some(text) => self.place(text, id, record.span),
-                    None => self.segment(id).stale.push(record.span),
+                match is_among(&named, record.id) {
+                    true => self.place(record.id, id, record.span),
+                    false => self.segment(id).stale.push(record.span),
                 }
+            }
+            if !found.unreadable.is_empty() {
+                self.keep_unreadable(id, found.unreadable);
             }
         }
         Ok(())
@@ -252,8 +260,9 @@ impl Writer {
     }
 
     fn append(&mut self, folder: &Path, tenant: &TenantId, texts: &[Text]) -> io::Result<()> {
-        let has_room =
-            |segment: &Segment| segment.bytes < SEGMENT_BYTES && segment.folder() == folder;
+        let has_room = |segment: &Segment| {
+            segment.bytes < SEGMENT_BYTES && !segment.is_damaged && segment.folder() == folder
+        };
         let open = self
             .open
             .remove(tenant)
@@ -275,12 +284,12 @@ impl Writer {
     fn wipe(&mut self) -> anyhow::Result<()> {
         let mut removed = Vec::new();
         for (id, segment) in &mut self.segments {
-            let is_due = !segment.stale.is_empty() || segment.live_bytes == 0;
+            let is_due = !segment.stale.is_empty() || segment.is_empty();
             if !is_due || !self.folders.is_claimed(segment.folder()) {
                 continue;
             }
             match segment.wipe() {
-                Ok(()) if segment.live_bytes == 0 => removed.push(*id),
+                Ok(()) if segment.is_empty() => removed.push(*id),
                 Ok(()) => {}
                 Err(error) => self.folders.fail(segment.folder(), error)?,
             }
@@ -301,6 +310,8 @@ impl Writer {
             bytes: 0,
             live_bytes: 0,
             stale: Vec::new(),
+            unreadable: Vec::new(),
+            is_damaged: false,
         };
         self.segments.insert(self.next_id, segment);
         self.next_id
@@ -308,6 +319,7 @@ impl Writer {
 
     /// Records where a text is. An earlier copy becomes stale.
     fn place(&mut self, text: TextId, id: SegmentId, span: Span) {
+        self.stop_missing(text);
         self.segment(id).live_bytes += span.bytes;
         let earlier = self.texts.index().records.insert(text, (id, span));
         self.discard(earlier);
@@ -328,7 +340,15 @@ impl Writer {
     }
 }
 
+fn is_among(named: &[(TextId, TenantId)], text: TextId) -> bool {
+    named.binary_search_by_key(&text, |(id, _)| *id).is_ok()
+}
+
 impl Segment {
+    fn is_empty(&self) -> bool {
+        self.live_bytes == 0 && self.unreadable.is_empty()
+    }
+
     fn folder(&self) -> &Path {
         self.path.parent().expect("a file is in a folder")
     }
@@ -338,7 +358,7 @@ impl Segment {
         self.folder().metadata()?;
         if self.path.try_exists()? {
             segment::wipe(&self.path, &self.stale)?;
-            if self.live_bytes == 0 {
+            if self.is_empty() {
                 std::fs::remove_file(&self.path)?;
             }
         }
