@@ -13,14 +13,16 @@ use std::sync::{Arc, Mutex, Weak};
 
 use anyhow::Context as _;
 use ring::digest;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, broadcast};
 
 use crate::id::Hash;
 
+mod check;
 mod staging;
 mod sweep;
 mod transfer;
 
+pub use check::{Loss, damaged_in};
 pub use staging::{Progress, Staged};
 pub use sweep::{Hold, Removed, Sweep};
 pub use transfer::{FetchError, fetch, serve, serve_at, serve_from};
@@ -97,6 +99,9 @@ struct Inner {
     fetching: Mutex<HashMap<Hash, Weak<tokio::sync::Mutex<()>>>>,
     /// Shared by everyone who adds or reads files; a sweep takes it exclusively.
     held: Arc<tokio::sync::RwLock<()>>,
+    /// The files that this process has found intact.
+    intact: Mutex<HashMap<Hash, check::Intact>>,
+    losses: broadcast::Sender<Loss>,
 }
 
 impl Store {
@@ -119,6 +124,8 @@ impl Store {
             serving,
             fetching: Mutex::default(),
             held: Arc::default(),
+            intact: Mutex::default(),
+            losses: broadcast::Sender::new(check::LOSSES),
         };
         Ok(Self(Arc::new(inner)))
     }
@@ -145,7 +152,7 @@ impl Store {
     /// Adds a small file from memory. Blocks on disk I/O.
     pub fn add_bytes(&self, bytes: &[u8]) -> anyhow::Result<Hash> {
         let hash = hash(bytes);
-        if !self.has(&hash) {
+        if !std::fs::read(self.path(&hash)).is_ok_and(|stored| stored == bytes) {
             let temporary = self.temporary();
             let write = || -> io::Result<()> {
                 std::fs::write(&temporary, bytes)?;
@@ -170,7 +177,11 @@ impl Store {
     fn name(&self, from: &Path, hash: &Hash) -> io::Result<()> {
         File::open(from)?.sync_all()?;
         std::fs::rename(from, self.path(hash))?;
-        File::open(&self.0.dir)?.sync_all()
+        File::open(&self.0.dir)?.sync_all()?;
+        self.note_intact(hash, &self.path(hash).metadata()?);
+        // There is rarely one. If it cannot be removed, it is only reported for longer.
+        let _ = std::fs::remove_file(self.damaged(hash));
+        Ok(())
     }
 
     /// The lock of one file's fetch.

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
+use std::time::Duration;
 
 use izar_common::id::{Hash, NodeId, Role};
 use izar_common::manifest::File;
@@ -166,6 +167,7 @@ impl Catalog {
     /// Fetches one file after the other, until the configuration's sender is gone.
     async fn run(self, kind: Kind, mut config: watch::Receiver<Arc<Config>>) {
         let mut lane = Lane::default();
+        let mut losses = self.0.store.losses();
         loop {
             let newest = config.borrow_and_update().clone();
             self.follow(kind, &newest, &mut lane);
@@ -183,11 +185,15 @@ impl Catalog {
                     tokio::select! {
                         changed = config.changed() => if changed.is_err() { return },
                         () = tokio::time::sleep_until(when) => {}
+                        Ok(loss) = losses.recv() => self.fetch_again(kind, &newest, &mut lane, loss),
                     }
                 }
                 Next::Idle => {
-                    if config.changed().await.is_err() {
-                        return;
+                    tokio::select! {
+                        changed = config.changed() => if changed.is_err() { return },
+                        loss = losses.recv() => if let Ok(loss) = loss {
+                            self.fetch_again(kind, &newest, &mut lane, loss);
+                        },
                     }
                 }
             }
@@ -217,6 +223,22 @@ impl Catalog {
         }
         for revision in lane.complete() {
             parts.insert(revision, Part::Here);
+        }
+    }
+
+    /// Queues a lost file for every model that has it.
+    fn fetch_again(&self, kind: Kind, config: &Config, lane: &mut Lane, loss: blob::Loss) {
+        let (blob::Loss::Damaged(hash) | blob::Loss::Missing(hash)) = loss;
+        for (revision, model) in &config.models {
+            let files = match kind {
+                Kind::Texts => std::slice::from_ref(&model.manifest.text),
+                Kind::Files => &model.manifest.files[..],
+            };
+            if let Some(file) = files.iter().find(|file| file.hash == hash)
+                && lane.again(revision, file)
+            {
+                self.hold(kind, *revision, Part::Missing);
+            }
         }
     }
 
@@ -315,6 +337,11 @@ impl Catalog {
     /// Reads a bundle from the store and keeps its text in memory.
     async fn load(&self, revision: Hash, file: &File) -> Result<(), Failure> {
         let path = self.0.store.path(&file.hash);
+        match self.0.store.verify(file.hash, Duration::MAX).await {
+            Ok(true) => {}
+            Ok(false) => return Err(Failure::Absent(format!("{} is damaged", path.display()))),
+            Err(error) => return Err(Failure::Absent(format!("cannot read it: {error}"))),
+        }
         let work = move || -> Result<Text, Failure> {
             let json =
                 std::fs::read(path).map_err(|e| Failure::Absent(format!("cannot read it: {e}")))?;

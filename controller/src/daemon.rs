@@ -334,7 +334,7 @@ impl Daemon {
         }
         background(Box::pin(close_orphans(raft.clone())));
         background(Box::pin(expire(raft.clone())));
-        let trail = audit::fetch::complete(raft.on_disk(), endpoint.clone(), config.others());
+        let trail = audit::fetch::run(raft.on_disk(), endpoint.clone(), config.others());
         background(Box::pin(trail));
         measured::comparison(gateway.metrics(), monitor.snapshots());
         background(Box::pin(monitor.run(endpoint.clone(), config.others())));

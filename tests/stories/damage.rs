@@ -3,6 +3,7 @@
 //! `IZAR_SEED` chooses other places for the damage.
 
 mod texts;
+mod weights;
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

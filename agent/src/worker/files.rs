@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::Context;
-use izar_common::blob::{self, FetchError, Store};
+use futures_util::future::try_join_all;
+use izar_common::blob::{self, FetchError, Loss, Store};
 use izar_common::id::Hash;
 use izar_common::manifest::{File, Kind, Manifest};
 use izar_common::quic::Connection;
@@ -20,6 +21,11 @@ use tokio::sync::Semaphore;
 /// How many files an agent fetches at once. Two workers of one model would otherwise write the same
 /// partial file, and more would not be faster: the network or the disk is the limit.
 const AT_ONCE: usize = 1;
+/// How many files of a model are hashed at once, each on a thread: enough for a fast disk.
+const CHECKED_AT_ONCE: usize = 8;
+/// A model up to this size is hashed at every load, which takes about a second. Of a larger one, only
+/// the files are hashed that this agent has not checked yet, or that have changed since.
+const ALWAYS_HASHED_BYTES: u64 = 1 << 30;
 /// The pause before a file that no controller has is requested again.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 /// How long a controller may take to send a model's key: longer than it waits for its KMS.
@@ -63,6 +69,23 @@ pub enum Error {
     Fetch { file: String, source: FetchError },
     #[error("no controller can provide the model's key: {0}")]
     Key(String),
+    #[error("cannot check {}: {source}", path.display())]
+    Check {
+        path: PathBuf,
+        source: std::io::Error,
+    },
+}
+
+/// Returns the reason to stop a worker, once a file of its model is found to be damaged.
+pub async fn damaged(manifest: &Manifest, store: &Store) -> String {
+    let mut losses = store.losses();
+    loop {
+        if let Ok(Loss::Damaged(hash)) = losses.recv().await
+            && let Some(file) = manifest.all_files().find(|file| file.hash == hash)
+        {
+            return format!("{} is damaged", file.name);
+        }
+    }
 }
 
 impl Sources {
@@ -78,7 +101,7 @@ impl Sources {
         self.connections().remove(&controller);
     }
 
-    /// Fetches the files of a model that are missing here, and returns the paths of all of them.
+    /// Fetches the files of a model that are missing or damaged here, and returns the paths of all.
     ///
     /// Reports progress as text. If the future is dropped, files fetched so far are kept.
     pub async fn fetch(
@@ -88,6 +111,8 @@ impl Sources {
         progress: impl Fn(String) + Sync,
     ) -> Result<Files, Error> {
         let _hold = store.hold().await;
+        progress("checking the model's files".into());
+        check(manifest, store).await?;
         let text = Some(&manifest.text).filter(|_| !matches!(manifest.kind, Kind::Echo { .. }));
         for file in manifest.files.iter().chain(text) {
             if !store.has(&file.hash) {
@@ -182,4 +207,27 @@ impl Sources {
             },
         })
     }
+}
+
+/// Sets the damaged files of a model aside, so that they count as missing.
+async fn check(manifest: &Manifest, store: &Store) -> Result<(), Error> {
+    let bytes: u64 = manifest.all_files().map(|file| file.bytes).sum();
+    let max_age = if bytes <= ALWAYS_HASHED_BYTES {
+        Duration::ZERO
+    } else {
+        Duration::MAX
+    };
+    let threads = &Semaphore::new(CHECKED_AT_ONCE);
+    let hashes: Vec<Hash> = manifest.all_files().map(|file| file.hash).collect();
+    let checks = hashes.into_iter().map(|hash| async move {
+        let _thread = threads.acquire().await;
+        store
+            .verify(hash, max_age)
+            .await
+            .map_err(|source| Error::Check {
+                path: store.path(&hash),
+                source,
+            })
+    });
+    try_join_all(checks).await.map(drop)
 }

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Options;
-use super::files::{Files, Sources};
+use super::files::{Files, Sources, damaged};
 use super::jobs::{Jobs, RunningJob};
 use super::process::{Process, Ready};
 use crate::backoff::Backoff;
@@ -314,9 +314,10 @@ impl Replica {
             status.pid = process.pid();
             status.detail = "loading the model".into();
         });
-        let served = stop
-            .run_until_cancelled(self.serve(&mut process, files))
-            .await;
+        let served = tokio::select! {
+            served = stop.run_until_cancelled(self.serve(&mut process, files)) => served,
+            reason = damaged(&self.spec.manifest, store) => Some((reason, None)),
+        };
         // The worker was stopped or has failed. End its jobs before waiting for the process, so
         // that they continue elsewhere without delay.
         let jobs = {

@@ -9,6 +9,7 @@ use std::io;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 use super::Store;
+use super::check::DAMAGED;
 use crate::id::Hash;
 
 /// No file is removed while this exists.
@@ -50,8 +51,13 @@ impl Store {
         for entry in std::fs::read_dir(&self.0.dir)? {
             let name = entry?.file_name();
             let name = name.to_string_lossy();
-            // A partial file is removed together with its hash.
-            found.extend(name.trim_end_matches(PARTIAL).parse::<Hash>().ok());
+            // A partial or damaged file is removed together with its hash.
+            found.extend(
+                name.trim_end_matches(PARTIAL)
+                    .trim_end_matches(DAMAGED)
+                    .parse::<Hash>()
+                    .ok(),
+            );
         }
         found.sort_unstable();
         found.dedup();
@@ -71,7 +77,11 @@ impl Sweep {
     pub fn keep_only(self, needed: impl Fn(&Hash) -> bool) -> io::Result<Removed> {
         let mut removed = Removed::default();
         for hash in self.found.iter().filter(|hash| !needed(hash)) {
-            for path in [self.store.path(hash), self.store.partial(hash)] {
+            for path in [
+                self.store.path(hash),
+                self.store.partial(hash),
+                self.store.damaged(hash),
+            ] {
                 match std::fs::metadata(&path) {
                     Ok(file) => removed.bytes += file.len(),
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -79,6 +89,7 @@ impl Sweep {
                 }
                 std::fs::remove_file(&path)?;
             }
+            self.store.intact().remove(hash);
             removed.files += 1;
         }
         Ok(removed)

@@ -28,6 +28,8 @@ const STALL: Duration = Duration::from_secs(30);
 const PIECES_IN_FLIGHT: usize = 4;
 /// Lower than the connection's other streams: a model may take a minute, a token must not.
 const PRIORITY: i32 = -1;
+/// A file that is sent to many peers is checked only once in this time.
+const CHECK_AGAIN: Duration = Duration::from_secs(600);
 
 /// Why a file could not be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +100,7 @@ pub async fn fetch(
     }
 }
 
-async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work)
@@ -253,7 +255,7 @@ pub async fn serve_at(rate: u64, store: &Store, tx: Sender, rx: Receiver) -> any
 async fn answer(
     stores: [&Store; 2],
     rate: Option<u64>,
-    mut tx: Sender,
+    tx: Sender,
     mut rx: Receiver,
 ) -> anyhow::Result<()> {
     let request: BlobRequest = timeout(STALL, rx.expect()).await??;
@@ -262,6 +264,26 @@ async fn answer(
     } else {
         stores[0]
     };
+    let hash = request.hash;
+    let sent = send(store, request, rate, tx).await;
+
+    // The peer checks what it gets, but does not report back. A check before sending would make it wait
+    // too long, and one in this task would delay a shutdown.
+    let store = store.clone();
+    tokio::spawn(async move {
+        if let Err(error) = store.verify(hash, CHECK_AGAIN).await {
+            log::debug!(hash:%, error:%; "cannot check a file that was requested");
+        }
+    });
+    sent
+}
+
+async fn send(
+    store: &Store,
+    request: BlobRequest,
+    rate: Option<u64>,
+    mut tx: Sender,
+) -> anyhow::Result<()> {
     let _turn = store
         .0
         .serving

@@ -19,8 +19,17 @@ use crate::state::store::{Reader, Sealed};
 /// the longest; they double.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
 
+/// Fetches missing segments after the start, and whenever one is lost. Cancellation-safe.
+pub async fn run(disk: Reader, endpoint: Arc<Endpoint>, peers: Vec<(NodeId, SocketAddr)>) {
+    loop {
+        let mut losses = disk.sealed().losses();
+        complete(&disk, &endpoint, &peers).await;
+        let _ = losses.recv().await;
+    }
+}
+
 /// Fetches segments until none is missing. A member that has all of them seals later ones itself.
-pub async fn complete(disk: Reader, endpoint: Arc<Endpoint>, peers: Vec<(NodeId, SocketAddr)>) {
+async fn complete(disk: &Reader, endpoint: &Endpoint, peers: &[(NodeId, SocketAddr)]) {
     let (mut pause, mut reported) = (AGAIN.0, false);
     loop {
         let missing = match disk.missing() {
@@ -32,7 +41,7 @@ pub async fn complete(disk: Reader, endpoint: Arc<Endpoint>, peers: Vec<(NodeId,
         };
         let mut absent = 0;
         for sealed in &missing {
-            if !fetched(&disk, &endpoint, &peers, sealed).await {
+            if !fetched(disk, endpoint, peers, sealed).await {
                 absent += 1;
             }
         }

@@ -56,6 +56,18 @@ impl Lane {
         }
         changed
     }
+    /// Queues a file once more. Returns false if it is already waiting.
+    pub fn again(&mut self, revision: &Hash, file: &File) -> bool {
+        let Some(item) = self
+            .0
+            .get_mut(revision)
+            .filter(|item| !item.left.contains(file))
+        else {
+            return false;
+        };
+        item.left.push_back(file.clone());
+        true
+    }
     /// Models with no file left to fetch.
     pub fn complete(&self) -> impl Iterator<Item = Hash> + '_ {
         self.0

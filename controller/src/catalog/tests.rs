@@ -192,3 +192,14 @@ async fn existing_files_need_no_peer_and_unusable_ones_are_reported() {
     assert!(catalog.text(&broken).is_none());
     site.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_tokenizer_is_fetched_again_instead_of_being_loaded() {
+    let site = Site::new();
+    let manifest = import::echo("echo", 1, 1, &site.source).unwrap();
+    std::fs::write(site.store.path(&manifest.text.hash), "damaged").unwrap();
+    let revision = site.register(manifest);
+    let catalog = site.start(true);
+    until("the text", || catalog.text(&revision).is_some()).await;
+    site.stop().await;
+}

@@ -269,8 +269,13 @@ impl Store {
             Ok(old)
         };
         let old = forget().context("forget old audit segments")?;
-        for sealed in &old {
-            let path = self.sealed.path(&sealed.hash);
+        let paths = |sealed: &Sealed| {
+            [
+                self.sealed.path(&sealed.hash),
+                self.sealed.damaged(&sealed.hash),
+            ]
+        };
+        for path in old.iter().flat_map(paths) {
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(error).with_context(|| format!("remove {}", path.display()));
