@@ -35,6 +35,16 @@ type Driver = tokio::task::JoinHandle<hyper::Result<()>>;
 /// The body of a request.
 type Outgoing = UnsyncBoxBody<Bytes, std::io::Error>;
 
+/// The message of an answer with status 404.
+#[derive(Debug)]
+struct NotFound(String);
+
+impl std::fmt::Display for NotFound {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// A controller's admin socket.
 #[derive(Debug, Clone)]
 pub struct Admin {
@@ -53,6 +63,14 @@ impl Admin {
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         self.call(Method::GET, path, Outgoing::default(), TIMEOUT)
             .await
+    }
+
+    /// Like `get`; `None` if the controller is too old to have this route.
+    pub async fn get_if_known<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<Option<T>> {
+        match self.get(path).await {
+            Err(error) if error.is::<NotFound>() => Ok(None),
+            answer => answer.map(Some),
+        }
     }
 
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
@@ -130,6 +148,9 @@ impl Admin {
         let (status, bytes) = tokio::time::timeout(limit, exchange)
             .await
             .map_err(|_| anyhow!("the controller did not answer within {} s", limit.as_secs()))??;
+        if status == StatusCode::NOT_FOUND {
+            bail!(NotFound(refusal(status.as_u16(), &bytes)));
+        }
         if !status.is_success() {
             let hint = if status == StatusCode::SERVICE_UNAVAILABLE && listing {
                 "; --stale shows what this node knows"

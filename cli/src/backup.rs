@@ -6,6 +6,7 @@
 //! `--if-leader` makes one of them do the work.
 
 mod bucket;
+pub mod coverage;
 pub mod place;
 mod transport;
 
@@ -20,6 +21,7 @@ use hyper::body::{Bytes, Incoming};
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
 use izar_controller::backup::archive::Reader;
+use izar_controller::backup::coverage::Coverage;
 use izar_controller::backup::erasures;
 use izar_controller::backup::load::{NeededModel, load};
 use izar_controller::backup::{Header, segment};
@@ -32,6 +34,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::admin::{Admin, IMPORT_TIMEOUT};
+use crate::restore::erasure_lists;
 use crate::{Common, show};
 use place::{Place, Stored, Upload};
 
@@ -130,6 +133,8 @@ struct Taken {
     #[serde(flatten)]
     header: Header,
     removed: Vec<String>,
+    #[serde(flatten)]
+    coverage: Coverage,
 }
 
 async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
@@ -168,45 +173,59 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
     ship_trail(&admin, &place)
         .await
         .with_context(|| format!("{kept_as} is stored, but its audit trail is incomplete"))?;
+    let coverage = coverage::ask(&admin, &header, &place)
+        .await
+        .with_context(|| format!("{kept_as} is stored, but unchecked; run izar backup verify"))?;
+    let mut taken = Taken {
+        kept_as,
+        erasures,
+        bytes,
+        header,
+        removed: Vec::new(),
+        coverage,
+    };
+
+    // An incomplete backup must neither silence the alert nor replace one that has what it lacks.
+    if taken.coverage.missing.is_empty() {
+        record(&admin, &taken).await?;
+        if let Some(keep) = take.keep {
+            taken.removed = prune(&place, &taken.header, keep as usize)
+                .await
+                .context("the backup is stored, but older ones could not be removed")?;
+        }
+    }
+    show::print(common.json, &taken, taken_text)?;
+    coverage::require(&taken.coverage)
+}
+
+/// Tells the cluster that this is its last backup.
+async fn record(admin: &Admin, taken: &Taken) -> anyhow::Result<LastBackup> {
+    let kept_as = &taken.kept_as;
     let noted = Kept {
-        taken_ms: header.taken_ms,
-        applied: header.applied,
+        taken_ms: taken.header.taken_ms,
+        applied: taken.header.applied,
         kept_as: kept_as.clone(),
     };
-    let _: LastBackup = admin.post("/v1/backup", &noted).await.with_context(|| {
+    admin.post("/v1/backup", &noted).await.with_context(|| {
         format!("{kept_as} is stored and complete, but the cluster did not record it")
-    })?;
-    let removed = match take.keep {
-        // Older backups may still have the files that are missing from this one.
-        Some(_) if header.damaged_files > 0 => Vec::new(),
-        Some(keep) => prune(&place, &header, keep as usize)
-            .await
-            .context("the backup is stored, but older ones could not be removed")?,
-        None => Vec::new(),
+    })
+}
+
+fn taken_text(taken: &Taken) -> String {
+    let verdict = match taken.coverage.missing.is_empty() {
+        true => "contains everything acknowledged",
+        false => "INCOMPLETE, with the state",
     };
-    show::print(
-        common.json,
-        &Taken {
-            kept_as,
-            erasures,
-            bytes,
-            header,
-            removed,
-        },
-        |t| {
-            let removed = if t.removed.is_empty() {
-                String::new()
-            } else {
-                format!("; removed {}", t.removed.join(", "))
-            };
-            let size = show::bytes(t.bytes);
-            let kept = format!(
-                "{} ({size}): contains everything acknowledged up to entry {}{removed}\n",
-                t.kept_as, t.header.applied
-            );
-            kept + &damaged(&t.header)
-        },
-    )
+    let mut out = format!(
+        "{} ({}): {verdict} up to entry {}",
+        taken.kept_as,
+        show::bytes(taken.bytes),
+        taken.header.applied
+    );
+    if !taken.removed.is_empty() {
+        out += &format!("; removed {}", taken.removed.join(", "));
+    }
+    out + "\n" + &coverage::lines(&taken.coverage)
 }
 
 /// Copies the sealed audit segments that are not stored yet.
@@ -219,7 +238,11 @@ async fn ship_trail(admin: &Admin, place: &Place) -> anyhow::Result<()> {
         if let Err(error) = kept
             && !place.names().await?.contains(name)
         {
-            return Err(error);
+            // The controller may have found it damaged. That must not keep the state from being backed up.
+            let now: Names = admin.get("/v1/backup/segments").await?;
+            if now.names.contains(name) {
+                return Err(error);
+            }
         }
     }
     Ok(())
@@ -312,17 +335,6 @@ async fn interrupted() -> anyhow::Result<()> {
     tokio::select! {
         signal = tokio::signal::ctrl_c() => signal.context("listen for Ctrl-C"),
         _ = terminate.recv() => Ok(()),
-    }
-}
-
-/// A warning about model files that had to be left out.
-pub fn damaged(header: &Header) -> String {
-    match header.damaged_files {
-        0 => String::new(),
-        count => format!(
-            "WARNING: {count} model files of {} are damaged and missing from the backup. Import these models again (the journal names the files). Until then, no older backup is removed.\n",
-            header.node
-        ),
     }
 }
 
@@ -470,6 +482,8 @@ struct Verified {
     missing_segments: usize,
     deployments: Vec<String>,
     models: Vec<NeededModel>,
+    #[serde(flatten)]
+    coverage: Coverage,
 }
 
 async fn verify(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<()> {
@@ -477,7 +491,7 @@ async fn verify(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<
     let input = place::open(file).await?;
     let (runtime, shown) = (tokio::runtime::Handle::current(), file.to_owned());
     let load = move || {
-        let loaded = Reader::open(input, &key).and_then(|reader| load(reader, |_| Ok(())))?;
+        let mut loaded = Reader::open(input, &key).and_then(|reader| load(reader, |_| Ok(())))?;
         let mut missing = 0;
         for sealed in &loaded.segments.sealed {
             let name = segment::file_name(&loaded.header.cluster, &loaded.header.site, sealed);
@@ -485,7 +499,20 @@ async fn verify(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<
                 Some(input) => {
                     drop(segment::read(sealed, &key, input).with_context(|| name.clone())?)
                 }
-                None => missing += 1,
+                None => {
+                    missing += 1;
+                    loaded.coverage.missing.push(name);
+                }
+            }
+        }
+        let header = &loaded.header;
+        if header.conversations {
+            let lists = runtime.block_on(erasure_lists(&shown, &header.cluster, &header.site))?;
+            if lists.is_empty() {
+                loaded.coverage.missing.push("an .izarerased file".into());
+            }
+            for list in lists {
+                erasures::read(runtime.block_on(place::open(&list))?, &key).context(list)?;
             }
         }
         anyhow::Ok((loaded, missing))
@@ -505,14 +532,21 @@ async fn verify(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<
         deployments: config.deployments.keys().map(ToString::to_string).collect(),
         models,
         header: loaded.header,
+        coverage: loaded.coverage,
     };
-    show::print(common.json, &verified, human)
+    show::print(common.json, &verified, human)?;
+    coverage::require(&verified.coverage)
 }
 
 fn human(v: &Verified) -> String {
     let h = &v.header;
+    let verdict = if v.coverage.missing.is_empty() {
+        "complete"
+    } else {
+        "INCOMPLETE"
+    };
     let mut out = format!(
-        "complete: cluster {}, site {}, life {}, applied {}, taken {} by {} (version {})\n\
+        "{verdict}: cluster {}, site {}, life {}, applied {}, taken {} by {} (version {})\n\
          {} keys, {} turns ({} open), {} audit records, deployments: {}\n",
         h.cluster,
         h.site,
@@ -532,6 +566,7 @@ fn human(v: &Verified) -> String {
         },
     );
     out += &models(&v.models);
+    out += &coverage::lines(&v.coverage);
     out += &missing_trail(v.missing_segments);
     out
 }

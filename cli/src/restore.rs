@@ -12,7 +12,9 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_common::clock::wall_ms;
+use izar_common::id::{ClusterId, SiteId};
 use izar_controller::backup::contents::{Contents, Maker};
+use izar_controller::backup::coverage::Coverage;
 use izar_controller::backup::erasures;
 use izar_controller::backup::restore::{Restored, restore as restore_member};
 use izar_controller::backup::segment;
@@ -22,7 +24,7 @@ use izar_controller::state::store::Sealed;
 use serde::Serialize;
 
 use crate::backup::place::{self, Place};
-use crate::backup::{KeySource, damaged, missing_trail, models};
+use crate::backup::{KeySource, coverage, missing_trail, models};
 use crate::{Common, show};
 
 /// Restore the cluster from a backup; run this on every controller, with the same file
@@ -77,7 +79,7 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
         command.key.load()?,
     );
     let input = place::open(&command.file).await?;
-    let lists = erasure_lists(&command.file, &options).await?;
+    let lists = erasure_lists(&command.file, &options.cluster, &options.site).await?;
     let node = options.node.clone();
     let (runtime, shown) = (tokio::runtime::Handle::current(), command.file.clone());
     let restore = move || {
@@ -107,23 +109,24 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
     let restored = tokio::task::spawn_blocking(restore)
         .await?
         .with_context(|| command.file.clone())?;
-    show::print(common.json, &restored, |r| restored_text(r, node.as_str()))
+    show::print(common.json, &restored, |r| restored_text(r, node.as_str()))?;
+    eprintln!(
+        "Keys and certificates that were revoked since the backup are valid again: revoke them again. \
+         Data that was erased since then is back, unless an .izarerased file next to the backup lists it: erase it again."
+    );
+    Ok(())
 }
 
 /// Finds the newest list of erasures of each life next to a backup.
-async fn erasure_lists(
+pub async fn erasure_lists(
     file: &str,
-    options: &izar_controller::raft::Options,
+    cluster: &ClusterId,
+    site: &SiteId,
 ) -> anyhow::Result<Vec<String>> {
     let folder = file.rfind('/').map_or("./", |slash| &file[..=slash]);
     let names = Place::parse(folder)?.names().await?.into_iter();
     let all: BTreeMap<_, _> = names
-        .filter_map(|name| {
-            Some((
-                erasures::position_of(&name, &options.cluster, &options.site)?,
-                name,
-            ))
-        })
+        .filter_map(|name| Some((erasures::position_of(&name, cluster, site)?, name)))
         .collect();
     // Later lists replace earlier ones.
     let newest: BTreeMap<_, _> = all
@@ -150,6 +153,7 @@ fn restored_text(r: &Restored, node: &str) -> String {
         show::short(&r.digest),
     );
     out += &models(&r.models);
+    out += &coverage::lines(&r.coverage);
     out += &missing_trail(r.missing_segments);
     out += "Restore the other members from the same file, then start all of them.\n";
     out
@@ -167,8 +171,8 @@ struct Recovered {
     #[serde(skip_serializing_if = "Option::is_none")]
     kept_as: Option<String>,
     /// What had to be left out of the backup.
-    #[serde(skip)]
-    warning: String,
+    #[serde(flatten)]
+    coverage: Coverage,
 }
 
 pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
@@ -184,7 +188,8 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
         .join("provisional.log")
         .metadata()
         .map_or(0, |meta| meta.len());
-    let (mut kept_as, mut warning) = (None, String::new());
+    let mut kept_as = None;
+    let mut coverage = Coverage::default();
     if let Some(to) = &command.to {
         let key = command.key.load()?;
         let maker = Maker {
@@ -199,14 +204,8 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
         let contents =
             contents.with_files(command.with_models, |hash| blobs.join(hash.to_string()));
         let header = contents.header(&maker, &key);
-        warning = damaged(&header);
-        if let missing @ 1.. = contents.listed().count() {
-            warning += &format!(
-                "WARNING: {missing} old audit segments are missing on this member, and from the backup. Before you restore from it, copy the .izaraudit files of earlier backups to its folder.\n"
-            );
-        }
         // The encrypted backup goes to a temporary file first, and from there to the store.
-        let (file, _) = contents.write(
+        let (file, _, sent) = contents.write(
             &header,
             &key,
             tempfile::tempfile().context("create a temporary file")?,
@@ -221,6 +220,7 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
             place::keep(&place, file, &list, false).await?;
         }
         kept_as = Some(place::keep(&place, file, &header.file_name(), header.models).await?);
+        coverage = coverage::in_place(sent, &place).await?;
     }
     let undecided = reach.last.saturating_sub(reach.committed);
     let recovered = Recovered {
@@ -228,9 +228,10 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
         undecided,
         provisional_bytes,
         kept_as,
-        warning,
+        coverage,
     };
-    show::print(common.json, &recovered, recovered_text)
+    show::print(common.json, &recovered, recovered_text)?;
+    coverage::require(&recovered.coverage)
 }
 
 fn recovered_text(r: &Recovered) -> String {
@@ -264,7 +265,7 @@ fn recovered_text(r: &Recovered) -> String {
         out += "Requests answered without a quorum are in provisional.log: copy that file to the member's new \
                 data directory.\n";
     }
-    out += &r.warning;
+    out += &coverage::lines(&r.coverage);
     out += &match &r.kept_as {
         Some(kept) => format!(
             "The backup is {kept}\nNext: run `izar restore {kept}` on every member, with an empty data directory.\n"
@@ -297,7 +298,7 @@ mod tests {
             undecided: 3,
             provisional_bytes: 5,
             kept_as: None,
-            warning: String::new(),
+            coverage: Coverage::default(),
         });
         for part in [
             "up to entry 12",

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub mod archive;
 pub mod contents;
+pub mod coverage;
 pub mod erasures;
 mod list;
 pub mod load;

@@ -123,6 +123,7 @@ pub struct Control {
     imported: tokio::sync::watch::Sender<izar_common::blob::Progress>,
     /// Allows one backup at a time, because each reads everything on the disk.
     backing_up: Arc<Semaphore>,
+    sent_backups: std::sync::Mutex<backup::Recent>,
     /// Number of refused callers.
     refused: AtomicU64,
     calendar: Calendar,
@@ -137,6 +138,7 @@ impl Control {
             importing: Arc::new(Semaphore::new(1)),
             imported: Default::default(),
             backing_up: Arc::new(Semaphore::new(1)),
+            sent_backups: Default::default(),
             refused: AtomicU64::new(0),
             calendar: Calendar::default(),
         });

@@ -630,7 +630,7 @@ impl Giver {
         tx: &mut Sender,
     ) -> anyhow::Result<()> {
         let store = self.store.clone();
-        let pieces = taking.start(move |hash| store.path(hash), place);
+        let pieces = taking.start(move |hash| store.path(hash), move |_, _| drop(place));
         let given = give(pieces, tx).await;
         if given.is_err() {
             // The receiver must not take a partial transfer for a complete one.

@@ -10,6 +10,7 @@
 
 mod folders;
 pub mod mend;
+mod pin;
 mod scan;
 mod segment;
 mod writer;
@@ -18,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard, Weak};
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -26,6 +27,7 @@ use tokio::sync::Notify;
 
 use crate::state::text::{Text, TextChange, TextId};
 pub use folders::check_storage;
+pub use pin::Pinned;
 pub use writer::Writer;
 
 /// A handle that reads texts. Cheap to clone.
@@ -36,6 +38,7 @@ pub struct Texts {
     index: Arc<RwLock<Index>>,
     impaired: Arc<AtomicBool>,
     home: Arc<PathBuf>,
+    pins: Arc<Mutex<Vec<Weak<Mutex<pin::Erased>>>>>,
     damage: Arc<Mutex<Damage>>,
     /// Wakes `mend` when a text may be missing.
     missed: Arc<Notify>,

@@ -2,6 +2,7 @@
 //!
 //! `IZAR_SEED` chooses other places for the damage.
 
+mod backups;
 mod texts;
 mod weights;
 

@@ -1,7 +1,7 @@
 //! Collects what goes into a backup: the state's rows and the audit trail at one index, from a
 //! running or a stopped member, the texts of its models, and their weights on request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
@@ -12,13 +12,14 @@ use izar_common::id::{ClusterId, Hash, NodeId, SiteId};
 use izar_common::seal::MasterKey;
 
 use super::archive::{Summary, Writer};
-use super::{FORMAT, Header};
+use super::coverage::{Coverage, Sent};
+use super::{FORMAT, Header, segment};
 use crate::raft::rebuild::Remains;
 use crate::state::Shared;
 use crate::state::store::{Cut, Held, Sealed, Segment};
-use crate::state::text::Text;
+use crate::state::text::{Text, TextId};
 use crate::state::{State, audit};
-use crate::texts::Texts;
+use crate::texts::Pinned;
 
 /// The cluster, site and controller that a backup comes from, and its time.
 #[derive(Debug, Clone)]
@@ -44,7 +45,7 @@ pub enum Tenants {
 pub struct Contents {
     state: State,
     rows: Vec<Vec<u8>>,
-    texts: Texts,
+    texts: Pinned,
     /// The state of a running member, which may have erased texts since.
     live: Option<Shared>,
     tenants: Tenants,
@@ -70,7 +71,7 @@ impl Contents {
         Ok(Self {
             state,
             rows: cut.rows,
-            texts: Texts::default(),
+            texts: Pinned::default(),
             live: None,
             tenants: Tenants::All,
             segments: cut.segments,
@@ -97,7 +98,7 @@ impl Contents {
         Self {
             state,
             rows,
-            texts,
+            texts: texts.pin(),
             live: None,
             tenants: Tenants::All,
             segments,
@@ -111,7 +112,7 @@ impl Contents {
     }
 
     /// Adds the texts of a running member.
-    pub fn with_texts(self, texts: Texts, live: Shared, tenants: Tenants) -> Self {
+    pub fn with_texts(self, texts: Pinned, live: Shared, tenants: Tenants) -> Self {
         Self {
             texts,
             live: Some(live),
@@ -186,7 +187,7 @@ impl Contents {
 
     /// The audit segments that are only listed: all sealed ones if that was requested, otherwise
     /// those whose files this member lacks.
-    pub fn listed(&self) -> impl Iterator<Item = &Sealed> {
+    fn listed(&self) -> impl Iterator<Item = &Sealed> {
         self.segments
             .iter()
             .filter_map(move |segment| self.if_listed(segment))
@@ -206,12 +207,12 @@ impl Contents {
         header: &Header,
         key: &MasterKey,
         out: W,
-    ) -> anyhow::Result<(W, Summary)> {
+    ) -> anyhow::Result<(W, Summary, Sent)> {
         let mut writer = Writer::begin(out, header, key)?;
         for row in &self.rows {
             writer.row(row)?;
         }
-        self.write_texts(&mut writer)?;
+        let absent = self.write_texts(&mut writer)?;
         let mut records = None;
         for segment in &self.segments {
             if let Some(sealed) = self.if_listed(segment) {
@@ -245,12 +246,25 @@ impl Contents {
             let bytes = file.metadata().with_context(shown)?.len();
             writer.file(hash, bytes, file).with_context(shown)?;
         }
-        Ok(writer.finish(self.state.digest().hash)?)
+        let (out, summary) = writer.finish(self.state.digest().hash)?;
+        let sent = Sent {
+            coverage: Coverage::of(
+                &self.state,
+                header,
+                |id| !absent.contains(id),
+                |hash| self.files.contains_key(hash),
+            ),
+            segments: self
+                .listed()
+                .map(|sealed| segment::file_name(&header.cluster, &header.site, sealed))
+                .collect(),
+        };
+        Ok((out, summary, sent))
     }
 
-    /// Leaves out texts that were erased since the rows were read, and those that cannot be read: the
-    /// state is more important.
-    fn write_texts(&self, writer: &mut Writer<impl Write>) -> std::io::Result<()> {
+    /// Returns the texts that it left out. Unreadable ones are no error: the state is more important.
+    fn write_texts(&self, writer: &mut Writer<impl Write>) -> std::io::Result<BTreeSet<TextId>> {
+        let mut absent = BTreeSet::new();
         let (config, mut missing) = (self.state.config_snapshot(), Vec::new());
         for (tenant, id) in self.state.texts() {
             let has_storage = config
@@ -258,17 +272,19 @@ impl Contents {
                 .get(tenant)
                 .is_some_and(|tenant| tenant.storage.is_some());
             if has_storage && self.tenants == Tenants::WithoutStorage {
+                absent.insert(id);
                 continue;
             }
             match self.texts.read(id) {
-                Ok(Some(sealed)) => writer.text(&Text {
+                Some(sealed) => writer.text(&Text {
                     tenant: tenant.clone(),
                     id,
                     sealed,
                 })?,
-                Ok(None) | Err(_) => missing.push(id),
+                None => missing.push(id),
             }
         }
+        absent.extend(&missing);
         if let Some(live) = self.live.as_ref().filter(|_| !missing.is_empty()) {
             let named = live.read(State::text_ids);
             missing.retain(|id| named.binary_search(id).is_ok());
@@ -276,7 +292,7 @@ impl Contents {
         if !missing.is_empty() {
             log::error!(texts = missing.len(); "state copy omits unreadable conversations; use another controller, or restore their tenant");
         }
-        Ok(())
+        Ok(absent)
     }
 }
 

@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::Header;
 use super::archive::{Item, Reader, Summary};
 use super::contents::{after, follow};
+use super::coverage::Coverage;
 use crate::state::State;
 use crate::state::store::{SEGMENT_LIMIT, Segments};
+use crate::state::text::TextId;
 
 /// A backup that was read completely and is intact.
 #[derive(Debug)]
@@ -28,6 +30,8 @@ pub struct Loaded {
     pub records: u64,
     /// The model files in it.
     pub files: BTreeSet<Hash>,
+    /// Says nothing about the files next to it.
+    pub coverage: Coverage,
 }
 
 /// A model that the state in the backup refers to.
@@ -70,6 +74,7 @@ enum Part {
 /// What was read so far.
 struct Load {
     rows: Vec<Vec<u8>>,
+    texts: BTreeSet<TextId>,
     part: Part,
     segments: Segments,
     records: Option<u64>,
@@ -85,6 +90,7 @@ pub fn load<R: Read>(
     let (rows, segments, files) = Default::default();
     let mut load = Load {
         rows,
+        texts: BTreeSet::new(),
         part: Part::None,
         segments,
         records: None,
@@ -112,9 +118,18 @@ pub fn load<R: Read>(
         "the audit trail in the backup ends at record {records}, but the state counts {counted}: take another backup"
     );
     let Load {
-        segments, files, ..
+        segments,
+        files,
+        texts,
+        ..
     } = load;
     Ok(Loaded {
+        coverage: Coverage::of(
+            &state,
+            &header,
+            |id| texts.contains(id),
+            |hash| files.contains(hash),
+        ),
         header,
         summary,
         state,
@@ -137,7 +152,9 @@ impl Load {
         self.part_ends()?;
         match item {
             Item::Row(row) => self.rows.push(row.clone()),
-            Item::Text(_) => {}
+            Item::Text(text) => {
+                self.texts.insert(text.id);
+            }
             Item::Segment { number, bytes } => {
                 ensure!(
                     *number > self.segments.open,

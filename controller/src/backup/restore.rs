@@ -17,6 +17,7 @@ use izar_common::seal::MasterKey;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{Item, Reader};
+use super::coverage::Coverage;
 use super::erasures;
 use super::load::{Loaded, NeededModel, load};
 use super::segment;
@@ -48,6 +49,8 @@ pub struct Restored {
     /// Fingerprint of the state: the same on every member.
     pub digest: Hash,
     pub models: Vec<NeededModel>,
+    #[serde(flatten)]
+    pub coverage: Coverage,
 }
 
 /// Restores a member. `incarnation` is the number of the new life; `None` means the one after the
@@ -114,6 +117,7 @@ pub fn restore<R: Read, S: Read>(
         missing_segments,
         digest: state.digest().hash,
         models,
+        coverage: loaded.coverage,
     })
 }
 

@@ -12,12 +12,14 @@ use izar_common::id::{ClusterId, Hash};
 use izar_common::seal::MasterKey;
 use tokio::sync::mpsc;
 
+use super::Header;
 use super::contents::Tenants;
 use super::contents::{Contents, Maker};
+use super::coverage::Sent;
 use crate::raft::Raft;
 use crate::state::Shared;
 use crate::state::store::{Cut, Reader};
-use crate::texts::Texts;
+use crate::texts::Pinned;
 
 /// Pieces that wait for a slow receiver, at most a megabyte each.
 const PIECES: usize = 4;
@@ -27,7 +29,7 @@ pub struct Taking {
     maker: Maker,
     key: Arc<MasterKey>,
     cut: Cut,
-    texts: Texts,
+    texts: Pinned,
     live: Shared,
     tenants: Tenants,
     /// Whether to include the weights of models.
@@ -59,7 +61,7 @@ impl Taking {
             maker,
             key: key.clone(),
             cut,
-            texts: raft.texts().clone(),
+            texts: raft.texts().pin(),
             live: raft.state().clone(),
             tenants: Tenants::All,
             models,
@@ -76,9 +78,13 @@ impl Taking {
         }
     }
 
-    /// Includes only the texts of these tenants.
-    pub fn of_tenants(self, tenants: Tenants) -> Self {
-        Self { tenants, ..self }
+    /// Includes only the texts of these tenants, read through a pin that is older than the state on disk.
+    pub fn of_tenants(self, tenants: Tenants, texts: Pinned) -> Self {
+        Self {
+            tenants,
+            texts,
+            ..self
+        }
     }
 
     /// Index of the last entry in it.
@@ -86,21 +92,25 @@ impl Taking {
         self.cut.applied
     }
 
-    /// Starts the thread. A backup is complete only if it ends with an empty piece. `held` is
-    /// dropped when the thread ends; `place` returns the path of a model file.
+    /// Starts the thread. A backup is complete only if it ends with an empty piece. `done` is
+    /// called before that, or dropped after an error; `place` returns the path of a model file.
     pub fn start(
         self,
         place: impl Fn(&Hash) -> PathBuf + Send + 'static,
-        held: impl Send + 'static,
+        done: impl FnOnce(Header, Sent) + Send + 'static,
     ) -> mpsc::Receiver<io::Result<Bytes>> {
         give(move |out| {
-            let written = self.write(place, out);
-            drop(held);
-            written
+            let (header, sent) = self.write(place, out)?;
+            done(header, sent);
+            Ok(())
         })
     }
 
-    fn write(self, place: impl Fn(&Hash) -> PathBuf, out: &mut Giving) -> anyhow::Result<()> {
+    fn write(
+        self,
+        place: impl Fn(&Hash) -> PathBuf,
+        out: &mut Giving,
+    ) -> anyhow::Result<(Header, Sent)> {
         let Self {
             maker,
             key,
@@ -123,14 +133,14 @@ impl Taking {
             log::warn!(path = path.display().to_string(); "left a damaged model file out of the backup");
         }
         let header = contents.header(&maker, &key);
-        let (_, summary) = contents.write(&header, &key, &mut *out)?;
+        let (_, summary, sent) = contents.write(&header, &key, &mut *out)?;
         let (applied, rows, bytes) = (
             header.applied,
             summary.rows,
             summary.audit_bytes + summary.file_bytes,
         );
         log::info!(applied, rows, bytes, models = header.models; "sent a backup");
-        Ok(())
+        Ok((header, sent))
     }
 }
 

@@ -62,7 +62,7 @@ fn options(dir: &Path, node: &str) -> Options {
 /// sealed backup.
 fn backed_up(dir: &Path, weights: bool) -> (State, Vec<u8>) {
     let (state, contents) = lived(dir, weights);
-    let (bytes, _) = contents
+    let (bytes, ..) = contents
         .write(&contents.header(&maker(), &key()), &key(), Vec::new())
         .unwrap();
     (state, bytes)
@@ -125,6 +125,8 @@ fn a_backup_holds_the_state_and_the_whole_trail_and_weights_only_if_asked_for() 
         panic!("{:?}", loaded.models())
     };
     assert!(model.text && !model.weights);
+    assert!(loaded.coverage.missing.is_empty());
+    assert!(loaded.coverage.omitted[0].starts_with("the weights"));
     assert_eq!(
         loaded.header.file_name(),
         format!("bank-east-20261124T120000Z-{}-c1.izarbak", state.applied())
@@ -241,8 +243,9 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
         .unwrap()
         .with_trail_listed();
     let header = contents.header(&maker(), &key());
-    let (bytes, summary) = contents.write(&header, &key(), Vec::new()).unwrap();
+    let (bytes, summary, sent) = contents.write(&header, &key(), Vec::new()).unwrap();
     assert_eq!((header.trail_from, summary.segments), (1, 1));
+    assert_eq!(sent.segments.len(), 2);
     let kept = sealed.iter().map(|sealed| {
         let path = store.reader().sealed().path(&sealed.hash);
         (
@@ -282,7 +285,7 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
             fs::remove_file(files.path(&sealed[0].hash)).unwrap();
         }
         let contents = Contents::of_remains(remains);
-        let (again, _) = contents
+        let (again, ..) = contents
             .write(&contents.header(&maker(), &key()), &key(), Vec::new())
             .unwrap();
         let loaded = verify(&again, &key()).unwrap();
@@ -359,6 +362,7 @@ fn a_damaged_text_is_left_out_and_reported_and_a_damaged_trail_prevents_the_back
         (1, state.digest())
     );
     assert!(!loaded.models()[0].text && loaded.models()[0].weights);
+    assert!(loaded.coverage.missing[0].starts_with("the tokenizer"));
 
     let dir = tempfile::tempdir().unwrap();
     let (_, contents) = lived(dir.path(), false);

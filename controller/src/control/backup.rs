@@ -5,7 +5,9 @@
 //! the backup is incomplete. After the client has stored a backup, it reports that with `POST
 //! /v1/backup`, so that every controller knows the age of the last one.
 
+use std::collections::VecDeque;
 use std::io;
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -23,12 +25,20 @@ use super::error::Error;
 use super::orders::read;
 use super::{Control, Shared};
 use crate::backup::contents::Tenants;
-use crate::backup::segment;
+use crate::backup::coverage::Sent;
 use crate::backup::take::{self, Taking};
+use crate::backup::{Header, segment};
 use crate::state::command::Command;
 use crate::state::last_backup::{LastBackup, PLACE_BYTES};
 use crate::state::store::Sealed;
 use tokio::sync::mpsc;
+
+/// How many sent backups are remembered. A client asks about its own as soon as it has stored it.
+const RECENT: usize = 8;
+const NO_PANIC: &str = "no panic while the sent backups are held";
+
+/// The last backups that this controller sent, newest first.
+pub(super) type Recent = VecDeque<(Header, Sent)>;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -49,6 +59,7 @@ pub async fn backup(
         asked.map_err(|error| Error::Invalid(error.body_text()))?;
     let place = control.backup_place()?;
     control.note_local("idle", "backup started").await;
+    let texts = control.parts.raft.texts().pin();
     let store = control.parts.raft.durable().await?;
     let parts = &control.parts;
     let taking = Taking::of(
@@ -60,7 +71,7 @@ pub async fn backup(
     )
     .await;
     let taking = taking.map_err(|error| Error::Internal(format!("{error:#}")))?;
-    let taking = taking.of_tenants(Tenants::WithoutStorage);
+    let taking = taking.of_tenants(Tenants::WithoutStorage, texts);
     let taking = if apart {
         taking.with_trail_listed()
     } else {
@@ -72,7 +83,28 @@ pub async fn backup(
         let _ = &hold;
         files.path(hash)
     };
-    Ok(streamed(taking.start(path, place)))
+    let done = move |header, sent| {
+        let mut recent = control.sent_backups.lock().expect(NO_PANIC);
+        recent.push_front((header, sent));
+        recent.truncate(RECENT);
+        drop(place);
+    };
+    Ok(streamed(taking.start(path, done)))
+}
+
+/// `GET /v1/backup/sent/{nonce}`: what the backup with this nonce in its header lacks. The client has no
+/// key to find that out itself.
+pub async fn sent(
+    Extract(control): Shared,
+    Path(nonce): Path<String>,
+) -> Result<Json<Sent>, Error> {
+    let recent = control.sent_backups.lock().expect(NO_PANIC);
+    let found = recent.iter().find(|(header, _)| header.nonce == nonce);
+    // Not 404, which means that the controller is too old for this route.
+    let unknown = || Error::Conflict("this controller has not sent that backup recently".into());
+    found
+        .map(|(_, sent)| Json(sent.clone()))
+        .ok_or_else(unknown)
 }
 
 impl Control {
@@ -149,6 +181,14 @@ pub async fn one_segment(
         .find(|(known, _)| *known == name);
     let (_, sealed) = found
         .ok_or_else(|| Error::NotFound(format!("this controller has no audit segment {name}")))?;
+    // A segment is stored only once, so a damaged copy would never be replaced.
+    let disk = control.parts.raft.on_disk();
+    let checked = disk.sealed().verify(sealed.hash, Duration::ZERO).await;
+    if !checked.map_err(|error| Error::Internal(format!("read {name}: {error}")))? {
+        return Err(Error::NotFound(format!(
+            "this controller's copy of {name} is damaged"
+        )));
+    }
     let (path, key) = (
         control.parts.raft.on_disk().sealed().path(&sealed.hash),
         control.parts.master_key.clone(),

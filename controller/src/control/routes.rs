@@ -68,6 +68,7 @@ fn reading() -> Routes {
 fn system() -> Routes {
     Router::new()
         .route("/v1/backup", get(backup::backup).post(backup::kept))
+        .route("/v1/backup/sent/{nonce}", get(backup::sent))
         .route("/v1/backup/erasures", get(storage::erasures))
         .route("/v1/backup/segments", get(backup::segment_names))
         .route("/v1/backup/segments/{name}", get(backup::one_segment))

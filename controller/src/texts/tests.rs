@@ -277,6 +277,18 @@ fn storage_that_was_moved_by_hand_keeps_its_texts() {
     assert_eq!(member.readable(), [1].into());
 }
 
+#[test]
+fn a_running_backup_still_reads_a_text_that_is_erased_on_disk() {
+    let mut member = Member::new();
+    member.put(1);
+    let pinned = member.texts().pin();
+    member.erase(1);
+    member.settle();
+    assert_eq!(found_in(&member.path("home")), [].into());
+    assert_eq!(pinned.read(text(1).id), Some(text(1).sealed));
+    assert_eq!(member.texts().pin().read(text(1).id), None);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]

@@ -102,6 +102,7 @@ impl Writer {
                 self.pending.insert(text.id, text);
             }
             TextChange::Erase(id) => {
+                self.texts.copy_to_pins(id);
                 self.pending.remove(&id);
                 self.stop_missing(id);
                 self.texts.unwritten().remove(&id);

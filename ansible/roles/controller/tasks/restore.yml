@@ -58,6 +58,15 @@
         argv: "{{ controller_restore_izar + ['backup', 'verify', controller_restore_from, '--config', '/etc/izar/controller.toml'] }}"
       register: controller_verified
       changed_when: false
+      # An incomplete backup can be restored, and only the first controller has the audit segments. An unusable one prints nothing.
+      failed_when: controller_verified.rc != 0 and not controller_verified.stdout
+
+    - name: Show what the restore does not bring back, and what it undoes
+      ansible.builtin.debug:
+        msg: >-
+          Missing from the backup: {{ (controller_verified.stdout | from_json).missing | default([]) | join(', ') or 'nothing' }}.
+          Repeat every revocation since the backup, and every erasure since the newest .izarerased file.
+      run_once: true
 
     - name: Check that all controllers have the same backup
       ansible.builtin.assert:
