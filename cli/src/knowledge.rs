@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::api::{Api, table, text};
 use crate::chat::Access;
+use crate::erase;
 use crate::show;
 
 /// How often to ask whether a file is indexed.
@@ -79,6 +80,8 @@ enum Command {
         /// Erase all documents, and the knowledge base itself
         #[arg(long)]
         all: bool,
+        #[command(flatten)]
+        consent: erase::Consent,
     },
 }
 
@@ -216,7 +219,19 @@ pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
             files,
             only,
             all,
-        } => remove(&api, &find(&api, &name).await?, &files, &only, all, as_json).await,
+            consent,
+        } => {
+            remove(
+                &api,
+                &find(&api, &name).await?,
+                &files,
+                &only,
+                all,
+                consent,
+                as_json,
+            )
+            .await
+        }
     }
 }
 
@@ -300,6 +315,7 @@ async fn remove(
     files: &[String],
     only: &Only,
     all: bool,
+    consent: erase::Consent,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let mut documents = api
@@ -326,6 +342,14 @@ async fn remove(
         all || !documents.is_empty(),
         "no document has these attributes; nothing was removed"
     );
+    if consent.is_needed(as_json) {
+        let mut what: Vec<_> = documents
+            .iter()
+            .map(|document| text(&document["filename"]))
+            .collect();
+        what.extend(all.then(|| "the knowledge base".into()));
+        erase::confirm(&(what.join(", ") + " and the stored turns that used them")).await?;
+    }
     for document in &documents {
         api.delete(&format!("/v1/files/{}", text(&document["id"])))
             .await?;

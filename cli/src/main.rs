@@ -17,6 +17,7 @@ mod chat;
 mod dev;
 mod doctor;
 mod drain;
+mod erase;
 mod filters;
 mod gpus;
 mod http;

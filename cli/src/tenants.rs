@@ -16,8 +16,7 @@ use serde_json::json;
 
 use crate::admin::escape;
 use crate::backup::{download, place::Place};
-use crate::usage;
-use crate::{Common, policy, show};
+use crate::{Common, erase, policy, show};
 
 /// The values of `--replicated`, in the order of `Replication`.
 const REPLICATED: [&str; 3] = ["async", "available", "strict"];
@@ -65,12 +64,14 @@ pub enum Tenants {
     },
     /// Add the conversations in a tenant's backup to the running cluster, except for erased ones
     Restore { name: TenantId, file: PathBuf },
-    /// Erase all conversations of a tenant
+    /// Erase a tenant's conversations, files, knowledge bases, tuning jobs, adapters and audited texts
     Erase {
         name: TenantId,
         /// Only count what would be erased
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        consent: erase::Consent,
     },
 }
 
@@ -154,12 +155,13 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
         }
         Tenants::Backup { name, to } => backup(&name, &to, common).await,
         Tenants::Restore { name, file } => restore(&name, file, common).await,
-        Tenants::Erase { name, dry_run } => {
-            usage::erase(
-                &format!("/v1/tenants/{name}/contexts?dry_run={dry_run}"),
-                common,
-            )
-            .await
+        Tenants::Erase {
+            name,
+            dry_run,
+            consent,
+        } => {
+            let path = |dry_run| format!("/v1/tenants/{name}/contexts?dry_run={dry_run}");
+            erase::run(path, dry_run, consent, common).await
         }
         Tenants::List => {
             let tenants: view::Tenants = common.admin().get(&common.listing("/v1/tenants")).await?;

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::api::{Api, Refused, table, text};
 use crate::chat::Access;
+use crate::erase;
 use crate::show;
 use peft::Folder;
 
@@ -48,6 +49,8 @@ enum Command {
         /// Keep the training file
         #[arg(long)]
         keep_data: bool,
+        #[command(flatten)]
+        consent: erase::Consent,
     },
     /// Write an adapter to a new folder, in the format of PEFT
     Export { adapter: String, folder: PathBuf },
@@ -118,9 +121,21 @@ pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
                 .await?;
             show::print(as_json, &cancelled, |_| format!("cancelled {job}\n"))
         }
-        Command::Remove { adapter, keep_data } => {
+        Command::Remove {
+            adapter,
+            keep_data,
+            consent,
+        } => {
             let api = api()?;
             let jobs = api.list(JOBS).await?;
+            if consent.is_needed(as_json) {
+                let data = if keep_data {
+                    ""
+                } else {
+                    ", and its training file unless another job uses it"
+                };
+                erase::confirm(&format!("{adapter} with its job{data}")).await?;
+            }
             let deleted = api.delete(&format!("/v1/models/{adapter}")).await?;
             let is_shared = |job: &Value| {
                 jobs.iter()

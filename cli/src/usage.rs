@@ -2,11 +2,11 @@
 
 use clap::{Args, Subcommand};
 use izar_controller::control::storage::Progress;
-use izar_controller::control::view::{DeletedContexts, Usage};
+use izar_controller::control::view::Usage;
 use izar_controller::reports::{ContextLine, ContextPage, UsageLine};
 
 use crate::admin::escape;
-use crate::{Common, show};
+use crate::{Common, erase, show};
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -35,12 +35,14 @@ pub enum Contexts {
         project: String,
         #[arg(required_unless_present = "all")]
         context: Option<String>,
-        /// Delete all conversations of the project
+        /// Delete all conversations of the project, and its texts in the audit trail
         #[arg(long, conflicts_with = "context")]
         all: bool,
         /// Only count what would be deleted
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        consent: erase::Consent,
     },
     /// Show whether the erasure of deleted conversations is complete
     Erasures,
@@ -92,10 +94,22 @@ pub async fn contexts(command: Contexts, common: &Common) -> anyhow::Result<()> 
             project,
             context,
             dry_run,
+            consent,
             ..
         } => {
-            let query = query(&[("context", context), ("dry_run", Some(dry_run.to_string()))]);
-            erase(&path(&project, query), common).await
+            let query = |dry_run: bool| {
+                query(&[
+                    ("context", context.clone()),
+                    ("dry_run", Some(dry_run.to_string())),
+                ])
+            };
+            erase::run(
+                |dry_run| path(&project, query(dry_run)),
+                dry_run,
+                consent,
+                common,
+            )
+            .await
         }
         Contexts::Erasures => show::print(
             common.json,
@@ -103,24 +117,6 @@ pub async fn contexts(command: Contexts, common: &Common) -> anyhow::Result<()> 
             progress,
         ),
     }
-}
-
-/// Sends a request that erases conversations.
-pub async fn erase(path: &str, common: &Common) -> anyhow::Result<()> {
-    let deleted = common.admin().delete(path).await?;
-    show::print(
-        common.json,
-        &deleted,
-        |&DeletedContexts { contexts, dry_run }| {
-            let plural = if contexts == 1 { "" } else { "s" };
-            match dry_run {
-                true => format!("would delete {contexts} conversation{plural}\n"),
-                false => format!(
-                    "deleted {contexts} conversation{plural}; `izar contexts erasures` shows when the erasure is complete\n"
-                ),
-            }
-        },
-    )
 }
 
 fn progress(progress: &Progress) -> String {

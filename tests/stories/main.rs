@@ -24,6 +24,7 @@ mod deepseek;
 mod dev_options;
 mod doctor;
 mod embeddings;
+mod erasing;
 mod events;
 mod fall_backs;
 mod feature_level;

@@ -10,9 +10,10 @@ use super::error::Error;
 use super::listings::{Asked, query};
 use super::view::{DeletedContexts, Usage};
 use crate::reports::{self, ContextPage, Period};
-use crate::state::Config;
 use crate::state::command::{Command, Rejection};
 use crate::state::erasures::{ALL_ITEMS, Erasure};
+use crate::state::items::Kind;
+use crate::state::{Config, State};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -91,6 +92,18 @@ pub async fn delete_contexts(
         Some(id) => usize::from(state.context(&project, id, 0).is_some()),
         None => state.erasable(&config.projects[&project].tenant, &project),
     });
+    let mut deleted = DeletedContexts {
+        contexts,
+        dry_run,
+        ..Default::default()
+    };
+    if context.is_none() {
+        control
+            .parts
+            .raft
+            .state()
+            .read(|state| note_audit_texts(state, &config, &project, &mut deleted));
+    }
     if !dry_run {
         control
             .order(Command::Erase {
@@ -99,7 +112,7 @@ pub async fn delete_contexts(
             })
             .await?;
     }
-    Ok(Json(DeletedContexts { contexts, dry_run }))
+    Ok(Json(deleted))
 }
 
 /// Erases the conversations and the items of all of a tenant's projects.
@@ -110,14 +123,24 @@ pub async fn erase_tenant(
 ) -> Result<Json<DeletedContexts>, Error> {
     let EraseQuery { dry_run } = query(asked)?;
     let (tenant, own) = super::storage::find(&control, &name).await?;
-    let mut contexts = 0;
-    for project in control.current().await?.projects.keys().cloned() {
+    let config = control.current().await?;
+    let mut deleted = DeletedContexts {
+        dry_run,
+        ..Default::default()
+    };
+    for project in &own {
+        control.parts.raft.state().read(|state| {
+            count_items(state, project, &mut deleted);
+            note_audit_texts(state, &config, project, &mut deleted);
+        });
+    }
+    for project in config.projects.keys().cloned() {
         let erasable = control
             .parts
             .raft
             .state()
             .read(|state| state.erasable(&tenant, &project));
-        contexts += erasable;
+        deleted.contexts += erasable;
         let command = if own.contains(&project) {
             Command::Erase {
                 project,
@@ -149,7 +172,39 @@ pub async fn erase_tenant(
         };
         control.order(Command::RepeatErasures(vec![items])).await?;
     }
-    Ok(Json(DeletedContexts { contexts, dry_run }))
+    Ok(Json(deleted))
+}
+
+fn count_items(state: &State, project: &ProjectId, deleted: &mut DeletedContexts) {
+    for item in state.items(project) {
+        match item.kind {
+            Kind::File { .. } => deleted.files += 1,
+            Kind::Store => deleted.knowledge_bases += 1,
+            Kind::Job => deleted.tuning_jobs += 1,
+            Kind::Adapter { .. } => deleted.adapters += 1,
+            // Parts of a knowledge base or of a job.
+            Kind::Document
+            | Kind::Batch
+            | Kind::Passages
+            | Kind::Progress
+            | Kind::Checkpoint
+            | Kind::Failure => {}
+        }
+    }
+}
+
+fn note_audit_texts(
+    state: &State,
+    config: &Config,
+    project: &ProjectId,
+    deleted: &mut DeletedContexts,
+) {
+    if config.text_keys.values().any(|key| key.project == *project) {
+        deleted.audit_texts.push(project.clone());
+    }
+    if state.check_unheld(project).is_err() {
+        deleted.held.push(project.clone());
+    }
 }
 
 fn project(config: &Config, name: String) -> Result<ProjectId, Rejection> {

@@ -192,11 +192,20 @@ pub struct Usage {
     pub usage: Vec<UsageLine>,
 }
 
-/// How many conversations were deleted, or would be.
-#[derive(Debug, Serialize, Deserialize)]
+/// What an erasure deleted, or would.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct DeletedContexts {
     pub contexts: usize,
     pub dry_run: bool,
+    pub files: usize,
+    pub knowledge_bases: usize,
+    pub tuning_jobs: usize,
+    pub adapters: usize,
+    /// The projects whose full texts in the audit trail become unreadable.
+    pub audit_texts: Vec<ProjectId>,
+    /// Those of them whose erasure a legal hold refuses.
+    pub held: Vec<ProjectId>,
 }
 
 impl KeyView {

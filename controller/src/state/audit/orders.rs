@@ -203,7 +203,7 @@ impl State {
     }
 
     /// Refuses to erase a project whose full texts are under a legal hold.
-    pub(in crate::state) fn check_unheld(&self, project: &ProjectId) -> Result<(), Rejection> {
+    pub fn check_unheld(&self, project: &ProjectId) -> Result<(), Rejection> {
         let mut keys = self.config.text_keys.values();
         match self.config.holds.keys().next() {
             Some(hold) if keys.any(|key| key.project == *project) => Err(Rejection::Held {
