@@ -34,6 +34,9 @@ pub struct Config {
     /// certificates. Created with mode 0700 if missing. It may be deleted while the agent is
     /// stopped and no repair is open (`izar gpus`).
     pub data_dir: PathBuf,
+    /// An existing folder for model files, which get a subfolder there. Default: they are in `data_dir`.
+    #[serde(default)]
+    pub models_dir: Option<PathBuf>,
     /// This node's certificate for QUIC, issued by the cluster's CA (`izar pki issue`).
     pub tls: tls::Files,
     /// The QUIC addresses of every controller of the site. 1 to 16.
@@ -138,7 +141,10 @@ impl Config {
             &mut config.tls.ca,
             &mut config.tls.cert,
             &mut config.tls.key,
-        ] {
+        ]
+        .into_iter()
+        .chain(&mut config.models_dir)
+        {
             *file = config::locate(base, file, credentials.as_deref());
         }
         let gpu = &mut config.gpu;

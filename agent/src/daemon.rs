@@ -28,6 +28,9 @@ mod status;
 /// is not at fault if no controller answers.
 const LINKED: Duration = Duration::from_secs(20);
 
+/// Room that model files leave for the Raft log of a controller on the same disk: its default size.
+const SHARED_LOG_MIB: u64 = 1 << 10;
+
 /// A running agent.
 pub struct Daemon {
     link: Link,
@@ -59,7 +62,12 @@ impl Daemon {
         let lock = claim(&config.data_dir)?;
         // So revoked certificates stay refused even if no controller is reachable after a restart.
         node_tls.remember_revoked(config.data_dir.join("revoked.json"));
-        let store = blob::Store::open(config.data_dir.join("blobs"))?;
+        let models = blob::models_folder(
+            &config.data_dir,
+            config.models_dir.as_deref(),
+            &expected(&config),
+        );
+        let store = blob::Store::for_models(models, SHARED_LOG_MIB, 0)?;
         let endpoint = Arc::new(quic::Endpoint::bind(config.bind(), &node_tls)?);
         let facts = Facts::of_this_machine(config.labels.clone());
         let exe = std::env::current_exe().context("find this program's own file")?;

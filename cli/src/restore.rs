@@ -64,20 +64,16 @@ pub struct Recover {
     with_models: bool,
 }
 
-fn options(
-    key: &KeySource,
-    data_dir: Option<PathBuf>,
-) -> anyhow::Result<izar_controller::raft::Options> {
-    let mut options = Config::load(&key.config)?.raft_options();
-    options.data_dir = data_dir.unwrap_or(options.data_dir);
-    Ok(options)
+fn config(key: &KeySource, data_dir: Option<PathBuf>) -> anyhow::Result<Config> {
+    let mut config = Config::load(&key.config)?;
+    config.data_dir = data_dir.unwrap_or(config.data_dir);
+    Ok(config)
 }
 
 pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
-    let (options, key) = (
-        options(&command.key, command.data_dir)?,
-        command.key.load()?,
-    );
+    let config = config(&command.key, command.data_dir)?;
+    let options = config.raft_options();
+    let key = command.key.load()?;
     let input = place::open(&command.file).await?;
     let lists = erasure_lists(&command.file, &options.cluster, &options.site).await?;
     let node = options.node.clone();
@@ -100,6 +96,7 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
             input,
             &key,
             &options,
+            &config.models_folder(),
             command.incarnation,
             erased.as_deref(),
             beside,
@@ -176,7 +173,8 @@ struct Recovered {
 }
 
 pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
-    let options = options(&command.key, command.data_dir)?;
+    let config = config(&command.key, command.data_dir)?;
+    let options = config.raft_options();
     let shown = options.data_dir.display().to_string();
     ensure!(options.data_dir.is_dir(), "{shown} is not a directory");
     let remains = remains(&options).with_context(|| {
@@ -199,7 +197,7 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
             now_ms: wall_ms(),
             nonce: rand::random(),
         };
-        let blobs = options.data_dir.join("blobs");
+        let blobs = config.models_folder();
         let contents = Contents::of_remains(remains);
         let contents =
             contents.with_files(command.with_models, |hash| blobs.join(hash.to_string()));

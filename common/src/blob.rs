@@ -18,11 +18,13 @@ use tokio::sync::{Semaphore, broadcast};
 use crate::id::Hash;
 
 mod check;
+mod space;
 mod staging;
 mod sweep;
 mod transfer;
 
 pub use check::{Loss, damaged_in};
+pub use space::models_folder;
 pub use staging::{Progress, Staged};
 pub use sweep::{Hold, Removed, Sweep};
 pub use transfer::{FetchError, fetch, serve, serve_at, serve_from};
@@ -93,6 +95,8 @@ pub struct Store(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     dir: PathBuf,
+    /// Free space that imports and fetches leave on the disk.
+    reserve_mib: u64,
     serving: Semaphore,
     /// One lock for each file that is being fetched, so that two fetches do not write the same
     /// partial file.
@@ -107,7 +111,10 @@ struct Inner {
 impl Store {
     /// Opens a store, and creates its folder if necessary.
     pub fn open(dir: impl AsRef<Path>) -> anyhow::Result<Self> {
-        let dir = dir.as_ref().to_owned();
+        Self::with_reserve(dir.as_ref().to_owned(), 0)
+    }
+
+    fn with_reserve(dir: PathBuf, reserve_mib: u64) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&dir)
             .with_context(|| format!("create the blob folder {}", dir.display()))?;
         let listing = std::fs::read_dir(&dir)
@@ -121,6 +128,7 @@ impl Store {
         let serving = Semaphore::new(SERVED_AT_ONCE);
         let inner = Inner {
             dir,
+            reserve_mib,
             serving,
             fetching: Mutex::default(),
             held: Arc::default(),

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use izar_common::id::{ClusterId, Hash, NodeId, SiteId};
+use izar_common::id::{ClusterId, Hash, Identity, NodeId, Role, SiteId};
 use izar_common::seal::{self, Pepper};
 use izar_common::{config, service, tls};
 use serde::Deserialize;
@@ -32,6 +32,9 @@ pub struct Config {
     /// Folder for the Raft log, the state, audit segments and model files. Created with mode 0700
     /// if it does not exist.
     pub data_dir: PathBuf,
+    /// An existing folder for model files, which get a subfolder there. Default: they are in `data_dir`.
+    #[serde(default)]
+    pub models_dir: Option<PathBuf>,
     /// This node's certificate for QUIC, issued by the cluster's CA (`izar pki issue`).
     pub tls: tls::Files,
     pub quic: Quic,
@@ -247,6 +250,7 @@ impl Config {
                 .and_then(|syslog| syslog.ca.as_mut()),
         )
         .chain(config.alerts.files())
+        .chain(config.models_dir.as_mut())
         {
             *file = config::locate(base, file, credentials.as_deref());
         }
@@ -254,6 +258,17 @@ impl Config {
             .check()
             .with_context(|| format!("check {}", path.display()))?;
         Ok(config)
+    }
+
+    /// The folder of this controller's model files.
+    pub fn models_folder(&self) -> PathBuf {
+        let identity = Identity {
+            cluster: self.cluster.clone(),
+            site: self.site.clone(),
+            role: Role::Controller,
+            node: self.node.clone(),
+        };
+        izar_common::blob::models_folder(&self.data_dir, self.models_dir.as_deref(), &identity)
     }
 
     fn check(&self) -> anyhow::Result<()> {

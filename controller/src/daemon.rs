@@ -132,6 +132,11 @@ impl Daemon {
             .transpose()?;
         let clock = Arc::new(Clock::default());
         rejoin::remember(&options, &endpoint, &master_key).await?;
+        let store = blob::Store::for_models(
+            config.models_folder(),
+            config.raft.log_mib,
+            config.audit.reserve_mib.unwrap_or(0),
+        )?;
         let (raft, driver) = Raft::start(options.clone(), endpoint.clone(), clock.clone())?;
         let driver = Arc::new(driver);
         let (shutdown, links, links_end) = (
@@ -144,7 +149,6 @@ impl Daemon {
             links.spawn(links_end.clone().run_until_cancelled_owned(task));
         };
         background(Box::pin(refuse_revoked(raft.config(), endpoint.clone())));
-        let store = blob::Store::open(config.data_dir.join("blobs"))?;
         let sites = match config.partner.clone() {
             Some(settings) => {
                 let parts = sites::Parts {

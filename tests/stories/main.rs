@@ -35,6 +35,7 @@ mod gpu_repair;
 mod hospital;
 mod idle;
 mod idle_clients;
+mod models_dir;
 mod openai_client;
 mod openai_responses;
 mod overload;

@@ -34,6 +34,7 @@ pub const CERTIFICATE_FIX: &str = "issue a new certificate (izar pki issue, or y
 /// How to fix a full disk.
 const DISK_FIX: &str =
     "free some space, or move data_dir to a larger disk; a controller with a full disk stops";
+pub const MODELS_FIX: &str = "remove unused models, or move models_dir to a larger disk";
 /// Open files that a controller needs under load, for clients, peers and files.
 const OPEN_FILES: u64 = 65_536;
 
@@ -63,6 +64,7 @@ pub fn controller(config: &Config, daemon: Daemon) -> Vec<Finding> {
     }
     findings.push(metrics(config.api.metrics_token_sha256));
     findings.push(space(&config.data_dir, DISK_FIX));
+    findings.extend(config.models_dir.iter().map(|dir| space(dir, MODELS_FIX)));
     findings.push(fsync(&config.data_dir));
     match daemon {
         Daemon::Runs(pid) => {

@@ -44,7 +44,7 @@ struct Original<'a> {
     file: File,
     hasher: Hasher,
     done: u64,
-    report: &'a dyn Fn(u64),
+    report: &'a dyn Fn(u64) -> io::Result<()>,
 }
 
 impl Store {
@@ -68,13 +68,20 @@ impl Store {
             }
         }
         let (total, mut before) = (copies.iter().map(|(_, bytes)| bytes).sum(), 0);
+        let uncopied = |(copy, bytes): &(PathBuf, u64)| {
+            bytes.saturating_sub(copy.metadata().map_or(0, |copy| copy.len()))
+        };
+        self.check_room(copies.iter().map(uncopied).sum())?;
+
         let mut staged = Vec::new();
         for (path, (copy, bytes)) in paths.iter().zip(copies) {
             let advance = |done| {
                 report(Progress {
                     done: before + done,
                     total,
-                })
+                });
+                // Others write to this disk meanwhile.
+                self.check_room(STRETCH_BYTES.min(bytes.saturating_sub(done)))
             };
             let made = match key {
                 Some(key) => encrypt(path, &copy, key, &advance),
@@ -138,12 +145,17 @@ impl Read for Original<'_> {
         let count = self.file.read(into)?;
         self.hasher.update(&into[..count]);
         self.done += count as u64;
-        (self.report)(self.done);
+        (self.report)(self.done)?;
         Ok(count)
     }
 }
 
-fn encrypt(path: &Path, copy: &Path, key: &DataKey, report: &dyn Fn(u64)) -> io::Result<Staged> {
+fn encrypt(
+    path: &Path,
+    copy: &Path,
+    key: &DataKey,
+    report: &dyn Fn(u64) -> io::Result<()>,
+) -> io::Result<Staged> {
     let mut from = Original {
         file: File::open(path)?,
         hasher: Hasher::default(),
@@ -164,7 +176,7 @@ fn encrypt(path: &Path, copy: &Path, key: &DataKey, report: &dyn Fn(u64)) -> io:
 }
 
 /// Completes a copy, and returns its hash.
-fn resume(path: &Path, copy: &Path, report: &dyn Fn(u64)) -> io::Result<Hash> {
+fn resume(path: &Path, copy: &Path, report: &dyn Fn(u64) -> io::Result<()>) -> io::Result<Hash> {
     let (mut from, mut to) = (
         File::open(path)?,
         File::options()
@@ -190,7 +202,7 @@ fn resume(path: &Path, copy: &Path, report: &dyn Fn(u64)) -> io::Result<Hash> {
             0 => return Ok(finish(digest.finish())),
             bytes => done += bytes,
         }
-        report(done);
+        report(done)?;
     }
 }
 

@@ -46,8 +46,8 @@ pub enum FetchError {
     #[error("the peer disconnected or stopped sending {hash}: {reason}")]
     Interrupted { hash: Hash, reason: String },
     /// A local problem, so other peers cannot help.
-    #[error("cannot store the file {hash}")]
-    Disk { hash: Hash, source: io::Error },
+    #[error("cannot store the file {hash}: {reason}")]
+    Disk { hash: Hash, reason: io::Error },
 }
 
 /// Fetches a file from a peer into the store. Does nothing if the store already has it.
@@ -67,16 +67,21 @@ pub async fn fetch(
         progress(file.bytes);
         return Ok(());
     }
-    let disk = |source| FetchError::Disk { hash, source };
+    let disk = |reason| FetchError::Disk { hash, reason };
     let (path, expected) = (store.partial(&hash), file.bytes);
-    let landing = blocking(move || Landing::open(path, expected, alone))
-        .await
-        .map_err(disk)?;
+    let target = store.clone();
+    let landing = blocking(move || {
+        target.check_room(expected.saturating_sub(target.received(&hash)))?;
+        Landing::open(path, expected, alone)
+    })
+    .await
+    .map_err(disk)?;
     let mut here = landing.bytes;
     progress(here);
 
     let (pieces, queue) = mpsc::channel::<Bytes>(PIECES_IN_FLIGHT);
-    let keeper = tokio::task::spawn_blocking(move || landing.take(queue));
+    let target = store.clone();
+    let keeper = tokio::task::spawn_blocking(move || landing.take(queue, &target));
     // If everything has arrived and only the check is missing, there is nothing to request.
     let received = if here == file.bytes {
         drop(pieces);
@@ -217,8 +222,10 @@ impl Landing {
     }
 
     /// Writes pieces until the queue ends.
-    fn take(mut self, mut pieces: mpsc::Receiver<Bytes>) -> io::Result<Self> {
+    fn take(mut self, mut pieces: mpsc::Receiver<Bytes>, store: &Store) -> io::Result<Self> {
         while let Some(piece) = pieces.blocking_recv() {
+            // Others write to this disk meanwhile.
+            store.check_room(piece.len() as u64)?;
             self.file.write_all(&piece)?;
             self.digest.update(&piece);
             self.bytes += piece.len() as u64;

@@ -60,6 +60,7 @@ pub fn restore<R: Read, S: Read>(
     input: R,
     key: &MasterKey,
     options: &raft::Options,
+    models_folder: &Path,
     incarnation: Option<u64>,
     erased: Option<&[Erasure]>,
     beside: impl FnMut(&Sealed) -> Option<S>,
@@ -81,7 +82,7 @@ pub fn restore<R: Read, S: Read>(
         "there is no .izarerased file next to the backup, so erased conversations could come back; copy the newest one there, or add --without-erasures"
     );
     rebuild::claim(options)?;
-    let mut loaded = receive(reader, options)?;
+    let mut loaded = receive(reader, options, models_folder)?;
     let missing_segments = bring(&loaded.segments.sealed, key, options, beside)?;
     if let Some(erased @ [_, ..]) = erased {
         write_synced(
@@ -103,7 +104,11 @@ pub fn restore<R: Read, S: Read>(
         rebirth.audit.bytes(),
     )?;
     rebuild::finish(options, &loaded.state, &rebirth, &segments)?;
-    give_to_owner(&options.data_dir)?;
+    give_to_owner(&options.data_dir, &options.data_dir)?;
+    if !loaded.files.is_empty() {
+        File::open(models_folder)?.sync_all()?;
+        give_to_owner(models_folder, &options.data_dir)?;
+    }
     let state = &loaded.state;
     Ok(Restored {
         data_dir: options.data_dir.clone(),
@@ -132,15 +137,21 @@ pub fn join<R: Read>(
     let reader = Reader::open(input, key)?;
     reader.header.belongs_to(&options.cluster, &options.site)?;
     rebuild::claim_to_join(options)?;
-    let loaded = receive(reader, options)?;
+    // It has only tokenizers. A member with `models_dir` fetches them again.
+    let loaded = receive(reader, options, &options.data_dir.join("blobs"))?;
     finish(options, &loaded.state, &loaded.segments)?;
     Ok(loaded.state.applied())
 }
 
 /// Reads a backup and writes its audit segments and model files to their places.
-fn receive<R: Read>(reader: Reader<R>, options: &raft::Options) -> anyhow::Result<Loaded> {
+fn receive<R: Read>(
+    reader: Reader<R>,
+    options: &raft::Options,
+    models_folder: &Path,
+) -> anyhow::Result<Loaded> {
     let mut files = Files {
         options,
+        models_folder,
         texts: rebuild::texts(options)?,
         open: None,
     };
@@ -173,6 +184,7 @@ fn bring<S: Read>(
 /// Writes segments and model files as they arrive.
 struct Files<'a> {
     options: &'a raft::Options,
+    models_folder: &'a Path,
     texts: texts::Writer,
     /// The file that is being written, its partial name, and the name that it gets when it is
     /// complete.
@@ -204,10 +216,10 @@ impl Files<'_> {
                 self.create(rebuild::audit_segment(self.options, *number))
             }
             Item::File { hash, .. } => {
-                let blobs = self.options.data_dir.join("blobs");
-                match fs::create_dir(&blobs) {
+                let blobs = self.models_folder;
+                match fs::create_dir(blobs) {
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                        rebuild::refuse_links(&blobs)?
+                        rebuild::refuse_links(blobs)?
                     }
                     made => made.with_context(|| format!("create {}", blobs.display()))?,
                 }
@@ -248,12 +260,17 @@ fn write_synced(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 
 /// If root restores into another user's directory, the files must belong to that user, who runs the
 /// daemon. Links are not followed, because they can point to anyone's files.
-fn give_to_owner(dir: &Path) -> anyhow::Result<()> {
-    let owner = fs::metadata(dir).with_context(|| format!("look at {}", dir.display()))?;
+fn give_to_owner(dir: &Path, data_dir: &Path) -> anyhow::Result<()> {
+    let owner =
+        fs::metadata(data_dir).with_context(|| format!("look at {}", data_dir.display()))?;
     if !nix::unistd::Uid::effective().is_root() || owner.uid() == 0 {
         return Ok(());
     }
     let (uid, gid) = (Some(owner.uid()), Some(owner.gid()));
+    if dir != data_dir {
+        rebuild::refuse_links(dir)?;
+        lchown(dir, uid, gid).with_context(|| format!("change the owner of {}", dir.display()))?;
+    }
     let mut left = vec![dir.to_owned()];
     while let Some(path) = left.pop() {
         for entry in fs::read_dir(&path).with_context(|| format!("list {}", path.display()))? {

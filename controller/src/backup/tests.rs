@@ -107,8 +107,16 @@ fn verify(bytes: &[u8], key: &MasterKey) -> Result<load::Loaded, String> {
 }
 
 fn restored(bytes: &[u8], options: &Options) -> Result<Restored, String> {
-    restore(bytes, &key(), options, None, None, |_| None::<&[u8]>)
-        .map_err(|error| format!("{error:#}"))
+    restore(
+        bytes,
+        &key(),
+        options,
+        &options.data_dir.join("blobs"),
+        None,
+        None,
+        |_| None::<&[u8]>,
+    )
+    .map_err(|error| format!("{error:#}"))
 }
 
 #[test]
@@ -267,7 +275,16 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
                 .filter(|_| there)
                 .map(|file| &file[..whole(file)])
         };
-        let restored = restore(&bytes[..], &key(), &options, None, None, beside).unwrap();
+        let restored = restore(
+            &bytes[..],
+            &key(),
+            &options,
+            &options.data_dir.join("blobs"),
+            None,
+            None,
+            beside,
+        )
+        .unwrap();
         assert_eq!(restored.missing_segments, if all { 0 } else { 2 });
         let remains = remains(&options).unwrap();
         let read = |segment: &Segment| segment.read().ok();
@@ -313,12 +330,27 @@ fn a_restore_into_a_used_directory_or_of_another_cluster_changes_nothing() {
     );
     assert!(!mine.data_dir.exists());
     assert!(
-        restore(&bytes[..], &key(), &mine, Some(1), None, |_| None::<&[u8]>).is_err(),
+        restore(
+            &bytes[..],
+            &key(),
+            &mine,
+            &mine.data_dir.join("blobs"),
+            Some(1),
+            None,
+            |_| None::<&[u8]>
+        )
+        .is_err(),
         "a life that was there"
     );
-    let said = restore(&bytes[..], &key(), &mine, Some(u64::MAX), None, |_| {
-        None::<&[u8]>
-    })
+    let said = restore(
+        &bytes[..],
+        &key(),
+        &mine,
+        &mine.data_dir.join("blobs"),
+        Some(u64::MAX),
+        None,
+        |_| None::<&[u8]>,
+    )
     .unwrap_err()
     .to_string();
     assert!(

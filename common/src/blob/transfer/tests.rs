@@ -223,3 +223,15 @@ async fn a_transfer_is_no_faster_than_its_rate() {
     // A lower bound, which a slow machine cannot break.
     assert!(begun.elapsed() >= Duration::from_millis(400));
 }
+
+#[tokio::test]
+async fn a_file_that_does_not_fit_is_not_requested() {
+    let world = world().await;
+    let huge = manifest::File {
+        bytes: 1 << 60,
+        ..file(b"huge")
+    };
+    let error = world.fetch(&huge).await.unwrap_err().to_string();
+    assert!(error.contains("MiB are needed"), "{error}");
+    assert_eq!(world.asked.load(Ordering::Relaxed), 0);
+}
