@@ -53,6 +53,9 @@ pub struct Config {
     pub gpu: gpu::Settings,
     #[serde(default)]
     pub log: Log,
+    /// How stored files are checked in the background.
+    #[serde(default)]
+    pub scrub: izar_common::scrub::Settings,
 }
 
 /// How the agent stops.

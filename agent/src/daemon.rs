@@ -41,7 +41,8 @@ pub struct Daemon {
     drain: Duration,
     /// Carries out GPU repairs; ends before anything else does.
     repairs: JoinSet<()>,
-    /// Background watches: certificates, disk, unused files, status line. They end with the daemon.
+    /// Background watches: certificates, disk, damaged and unused files, status line. They end with the
+    /// daemon.
     _watches: JoinSet<()>,
     /// Held so that no second agent uses the same data directory.
     _lock: File,
@@ -124,6 +125,13 @@ impl Daemon {
         let (dates, data_dir) = (certificates.clone(), config.data_dir.clone());
         watches.spawn(async move { dates.watch_dates().await });
         watches.spawn(async move { disk::watch(&data_dir, &disk_space).await });
+        watches.spawn(
+            config
+                .scrub
+                .run(config.data_dir.clone(), store.clone(), || async {
+                    Vec::new()
+                }),
+        );
         watches.spawn(sweep::run(workers.assignments(), store));
         if service::is_managed() {
             let controllers = config.controllers.len();

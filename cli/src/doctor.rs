@@ -10,6 +10,7 @@
 mod agent;
 mod cluster;
 mod credential;
+mod damage;
 mod machine;
 mod secrecy;
 mod sites;

@@ -138,6 +138,11 @@ impl Store {
         Ok(Self(Arc::new(inner)))
     }
 
+    /// The folder of the files.
+    pub fn dir(&self) -> &Path {
+        &self.0.dir
+    }
+
     /// The path of a file, whether or not it exists.
     pub fn path(&self, hash: &Hash) -> PathBuf {
         self.0.dir.join(hash.to_string())

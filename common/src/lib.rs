@@ -32,6 +32,7 @@ pub mod model;
 pub mod prefix;
 pub mod quic;
 pub mod safetensors;
+pub mod scrub;
 pub mod seal;
 pub mod secrecy;
 pub mod service;

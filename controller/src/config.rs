@@ -61,6 +61,9 @@ pub struct Config {
     pub cache: cache::Settings,
     #[serde(default)]
     pub log: Log,
+    /// How stored files are checked in the background.
+    #[serde(default)]
+    pub scrub: izar_common::scrub::Settings,
     #[serde(default)]
     pub console: console::Settings,
     #[serde(default)]

@@ -96,6 +96,7 @@ pub struct Parts {
     pub monitor: Monitor,
     pub upgrade: Upgrade,
     pub alerts: Arc<Alerts>,
+    pub data_dir: std::path::PathBuf,
     /// Storage for imported files.
     pub store: blob::Store,
     pub pepper: Arc<Pepper>,

@@ -40,6 +40,7 @@ use crate::leave::Leaving;
 use crate::monitor::{self, Monitor, Problems};
 use crate::raft::{self, Raft};
 use crate::rejoin::{self, Giver};
+use crate::scrub;
 use crate::sites::{self, Sites};
 use crate::state;
 use crate::state::command::Command;
@@ -171,6 +172,13 @@ impl Daemon {
             members: options.members.clone(),
         };
         background(Box::pin(mender.run()));
+        let scrubbed = raft.clone();
+        let pass = move || scrub::pass(scrubbed.clone(), config.scrub);
+        background(Box::pin(config.scrub.run(
+            config.data_dir.clone(),
+            store.clone(),
+            pass,
+        )));
         let keyring = Keyring::new(master_key.clone(), config.kms.clone(), problems.clone());
         let audit = Audit::new(raft.clone(), &master_key, keyring.clone(), &config.data_dir);
         background(Box::pin(
@@ -293,6 +301,7 @@ impl Daemon {
             sites: sites.clone(),
             agents: agents.clone(),
             gateway: gateway.clone(),
+            data_dir: config.data_dir.clone(),
             store,
             pepper,
             master_key,

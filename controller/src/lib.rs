@@ -38,6 +38,7 @@ pub mod reports;
 pub mod room;
 pub mod sampling;
 pub mod scheduler;
+pub mod scrub;
 pub mod sites;
 pub mod state;
 pub mod texts;

@@ -67,6 +67,14 @@ struct Index {
 /// Identifies a file while the process runs.
 type SegmentId = u32;
 
+/// Whether a read failed because of what is in its file, so that the text will be fetched again.
+pub fn is_damage(error: &std::io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::NotFound
+    )
+}
+
 impl Texts {
     /// Reads a text; `None` if this controller does not have it. Blocks on the disk.
     pub fn read(&self, id: TextId) -> anyhow::Result<Option<Bytes>> {
@@ -81,9 +89,7 @@ impl Texts {
         };
         let path = &index.paths[segment];
         let sealed = segment::read(path, *span).inspect_err(|error| {
-            if let ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::NotFound =
-                error.kind()
-            {
+            if is_damage(error) {
                 self.damage().suspects.insert(*segment);
             }
         });

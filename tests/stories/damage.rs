@@ -3,6 +3,7 @@
 //! `IZAR_SEED` chooses other places for the damage.
 
 mod backups;
+mod scrub;
 mod texts;
 mod weights;
 

@@ -57,6 +57,7 @@ pub async fn examine(config: &Path) -> Vec<Finding> {
         &checked.data_dir,
         "free some space, or move data_dir to a larger disk; an agent with a full disk cannot download models",
     ));
+    findings.extend(super::damage::agent(&checked.data_dir));
     findings.extend(controllers(&checked.controllers).await);
     findings.extend(machine::gpus(Path::new("/dev")));
     findings.extend(count(&checked.gpu));

@@ -60,6 +60,7 @@ fn reading() -> Routes {
         .route("/v1/gpus", get(gpus::list))
         .route("/v1/projects/{name}/contexts", get(usage::contexts))
         .route("/v1/erasures", get(storage::progress))
+        .route("/v1/damage", get(storage::damage))
         .route("/v1/usage", get(usage::usage))
         .route("/v1/requests/{id}", get(explain::explain))
         .route("/metrics", get(metrics))

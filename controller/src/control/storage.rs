@@ -1,4 +1,5 @@
 //! A tenant's conversations as a whole: their backup, their restore, and how far erasures have got.
+//! Also what is damaged on this controller.
 
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use super::error::Error;
 use super::{Control, Shared};
 use crate::backup::take::{Given, give};
 use crate::backup::{erasures, tenant};
+use crate::scrub::{self, Damage};
 use crate::sites::{protocol::Question, report};
 use crate::state::command::{Command, Rejection};
 use crate::state::items;
@@ -43,6 +45,20 @@ pub struct Progress {
     pub listed_with_backups: bool,
     /// The other site has received it, and all of the above holds there too. True without another site.
     pub confirmed_by_partner: bool,
+}
+
+/// `GET /v1/damage`.
+pub(super) async fn damage(Extract(control): Shared) -> Result<Json<Damage>, Error> {
+    let parts = &control.parts;
+    let found = scrub::damage(
+        parts.raft.clone(),
+        parts.data_dir.clone(),
+        parts.store.clone(),
+    )
+    .await;
+    found
+        .map(Json)
+        .map_err(|error| Error::Internal(format!("{error:#}")))
 }
 
 /// `GET /v1/erasures`.
