@@ -4,6 +4,7 @@
 
 mod backups;
 mod scrub;
+mod start;
 mod texts;
 mod weights;
 

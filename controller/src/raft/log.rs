@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::compaction::Held;
 use super::{fatal, message};
+use crate::state::store::database;
 
 mod life;
 
@@ -112,9 +113,7 @@ impl Disk {
     /// Opens or creates the log, and counts the start.
     pub fn open(path: &Path) -> anyhow::Result<Opened> {
         let open = || -> anyhow::Result<Opened> {
-            let database = Database::builder()
-                .set_cache_size(DATABASE_CACHE_BYTES)
-                .create(path)?;
+            let database = database::open(path, DATABASE_CACHE_BYTES)?;
             let transaction = database.begin_write()?;
             let opened = {
                 let entries = transaction.open_table(ENTRIES)?;

@@ -56,8 +56,8 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
     let ready = marker::is_ready(options)?;
     for path in [&log_path, &state_path] {
         ensure!(
-            !ready || path.exists(),
-            "{} is missing: move the directory away, and this member receives the group's state",
+            !ready || path.metadata().is_ok_and(|file| file.len() > 0),
+            "{} is missing or empty: move the directory away, and this member receives the group's state",
             path.display()
         );
     }

@@ -26,6 +26,7 @@ use trail::Trail;
 
 mod begin;
 mod cut;
+pub(crate) mod database;
 mod sum;
 mod trail;
 
@@ -112,9 +113,7 @@ impl Store {
         voters: &[u64],
     ) -> anyhow::Result<Opened> {
         let open = || -> anyhow::Result<(Database, Head, State, Sum)> {
-            let database = Database::builder()
-                .set_cache_size(DATABASE_CACHE_BYTES)
-                .create(path)?;
+            let database = database::open(path, DATABASE_CACHE_BYTES)?;
             let head = match read_head(&database)? {
                 Some(head) => head,
                 None => create(&database, site, voters)?,
