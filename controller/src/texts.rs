@@ -68,10 +68,12 @@ struct Index {
 type SegmentId = u32;
 
 /// Whether a read failed because of what is in its file, so that the text will be fetched again.
+///
+/// A file that is gone may come back, so it stays in the index until the next start.
 pub fn is_damage(error: &std::io::Error) -> bool {
     matches!(
         error.kind(),
-        ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::NotFound
+        ErrorKind::InvalidData | ErrorKind::UnexpectedEof
     )
 }
 

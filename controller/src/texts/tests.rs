@@ -289,6 +289,16 @@ fn a_running_backup_still_reads_a_text_that_is_erased_on_disk() {
     assert_eq!(member.texts().pin().read(text(1).id), None);
 }
 
+#[test]
+fn a_file_that_was_away_for_a_while_is_read_again() {
+    let (mut member, file) = damaged(|_| ());
+    std::fs::rename(&file, member.path("away")).unwrap();
+    assert!(member.texts().read(text(1).id).is_err());
+    member.settle();
+    std::fs::rename(member.path("away"), &file).unwrap();
+    assert_eq!(member.readable(), [0, 1, 2, 3].into());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
