@@ -67,6 +67,15 @@ pub enum Command {
     Filter(filter::Options),
     /// Measure how fast a large audit trail is searched, exported and verified
     Audit(audit::Options),
+    // These have moved to the program `acceptance`.
+    #[command(hide = true, disable_help_flag = true)]
+    Overload(agent::Options),
+    #[command(hide = true, disable_help_flag = true)]
+    Quality(agent::Options),
+    #[command(hide = true, disable_help_flag = true)]
+    Greedy(agent::Options),
+    #[command(hide = true, disable_help_flag = true)]
+    Urgent(agent::Options),
 }
 
 #[derive(Debug, Args)]
@@ -153,6 +162,10 @@ pub fn run(command: Command, as_json: bool) -> anyhow::Result<()> {
     let options = match command {
         Command::Api(options) => options,
         Command::Engine(options) => return agent::run(options, as_json),
+        Command::Overload(options) => return agent::run_moved("overload", options, as_json),
+        Command::Quality(options) => return agent::run_moved("quality", options, as_json),
+        Command::Greedy(options) => return agent::run_moved("greedy", options, as_json),
+        Command::Urgent(options) => return agent::run_moved("urgent", options, as_json),
         Command::Audit(options) => return audit::run(&options, as_json),
         Command::Filter(options) => return filter::run(&options, as_json),
     };

@@ -29,6 +29,30 @@ pub fn run(options: Options, json: bool) -> anyhow::Result<()> {
     Err(command.exec()).with_context(|| format!("run {}", program.display()))
 }
 
+/// Replaces this process with `acceptance NAME`, which was `izar bench NAME` in an earlier release.
+pub fn run_moved(name: &str, options: Options, json: bool) -> anyhow::Result<()> {
+    let program = std::env::current_exe()
+        .context("find this program")?
+        .with_file_name("acceptance");
+    anyhow::ensure!(
+        program.is_file(),
+        "this measurement needs {}; build it with `cargo build --release --workspace --bin acceptance`",
+        program.display()
+    );
+    let mut command = Command::new(&program);
+    match name {
+        // Its --model is a deployment, not a file.
+        "overload" => command
+            .args(json.then_some("--json"))
+            .arg(name)
+            .args(options.arguments),
+        _ => command
+            .arg(name)
+            .args(arguments(options.arguments, json, small_model)?),
+    };
+    Err(command.exec()).with_context(|| format!("run {}", program.display()))
+}
+
 /// Replaces the small model's name with its path, which `small` returns.
 fn arguments(
     mut given: Vec<OsString>,

@@ -165,33 +165,38 @@ pub fn measure(metrics: &Metrics, agents: &Agents) {
             );
         }
     });
-    repairs(metrics, agents);
+    repairs(
+        metrics,
+        agents,
+        ["izar_gpu_repairs_total", "izar_gpu_repairs_open"],
+    );
+    // Their earlier names, which dashboards and alerts may still use.
+    repairs(
+        metrics,
+        agents,
+        ["izar_gpu_remedies_total", "izar_gpu_remedies_open"],
+    );
 }
 
 /// GPU repairs: how they ended, and those under way.
-fn repairs(metrics: &Metrics, agents: &Agents) {
+fn repairs(metrics: &Metrics, agents: &Agents, [total, open]: [&'static str; 2]) {
     let source = agents.clone();
     let help = "GPU repairs that ended while this controller led.";
-    metrics.numbers(
-        "izar_gpu_repairs_total",
-        help,
-        Kind::Counter,
-        move |samples| {
-            let ended = source.repairs();
-            for action in Action::ALL {
-                for outcome in RepairOutcome::ALL {
-                    let count = ended.get(&(action, outcome)).copied().unwrap_or(0);
-                    samples(
-                        &[("verb", action.as_str()), ("outcome", outcome.as_str())],
-                        count as f64,
-                    );
-                }
+    metrics.numbers(total, help, Kind::Counter, move |samples| {
+        let ended = source.repairs();
+        for action in Action::ALL {
+            for outcome in RepairOutcome::ALL {
+                let count = ended.get(&(action, outcome)).copied().unwrap_or(0);
+                samples(
+                    &[("verb", action.as_str()), ("outcome", outcome.as_str())],
+                    count as f64,
+                );
             }
-        },
-    );
+        }
+    });
     let source = agents.clone();
     metrics.numbers(
-        "izar_gpu_repairs_open",
+        open,
         "GPU repairs under way.",
         Kind::Gauge,
         move |samples| {

@@ -8,7 +8,8 @@ agent_log_level: info
 agent_settings: {}
 # Whether to enable izar-gpu.socket on servers with GPUs. Agents need it for automatic GPU repair, which also needs
 # agent_settings: {gpu: {mode: act}} (docs/gpus.md).
-agent_gpu_repair: false
+# Its earlier name, agent_remediation, still works.
+agent_gpu_repair: "{{ agent_remediation | default(false) }}"
 # Networks of the controllers. Default: those in the unit, which are all private networks.
 agent_networks: []
 # Before an agent stops: seconds for running answers to finish before they move, and for the agent to become empty.

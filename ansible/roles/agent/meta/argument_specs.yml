@@ -22,6 +22,9 @@ argument_specs:
       agent_gpu_repair:
         type: bool
         description: Whether to enable izar-gpu.socket, for automatic GPU repair.
+      agent_remediation:
+        type: bool
+        description: The earlier name of agent_gpu_repair.
       agent_networks:
         type: list
         elements: str
