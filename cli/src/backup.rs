@@ -620,6 +620,7 @@ mod tests {
             conversations: false,
             damaged_files: 0,
             trail_from: 0,
+            term: 0,
             nonce: "0".into(),
         };
         Stored {

@@ -25,6 +25,7 @@ mod keys;
 mod knowledge;
 mod level;
 mod listings;
+mod migrate;
 mod models;
 mod pki;
 mod policy;
@@ -174,6 +175,7 @@ enum Command {
     Backup(backup::Backup),
     Restore(restore::Restore),
     Recover(restore::Recover),
+    Migrate(migrate::Migrate),
     Doctor(doctor::Doctor),
     SupportBundle(bundle::Bundle),
     /// Chat with a model in the terminal
@@ -249,6 +251,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Backup(command) => backup::run(command, &common).await,
             Command::Restore(command) => restore::restore(command, &common).await,
             Command::Recover(command) => restore::recover(command, &common).await,
+            Command::Migrate(command) => migrate::run(&command, &common),
             Command::Chat(options) => chat::run(options).await,
             Command::Knowledge(options) => knowledge::run(options, common.json).await,
             Command::Tune(options) => tune::run(options, common.json).await,

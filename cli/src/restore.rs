@@ -177,6 +177,7 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
     let options = config.raft_options();
     let shown = options.data_dir.display().to_string();
     ensure!(options.data_dir.is_dir(), "{shown} is not a directory");
+    izar_controller::migrate::require_done(&options, &command.key.config)?;
     let remains = remains(&options).with_context(|| {
         format!("read {shown} (stop the controller first, or use another member's data directory)")
     })?;

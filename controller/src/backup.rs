@@ -50,6 +50,9 @@ pub struct Header {
     pub incarnation: u64,
     /// Index of the last entry in it.
     pub applied: u64,
+    /// Term of that entry, in an export of `izar migrate`; otherwise 0.
+    #[serde(default, skip_serializing_if = "none")]
+    pub term: u64,
     pub taken_ms: u64,
     /// The program version that made it.
     pub version: String,

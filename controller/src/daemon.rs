@@ -37,6 +37,7 @@ use crate::gateway::provisional::Provisional;
 use crate::gateway::{self, Gateway};
 use crate::kms::Keyring;
 use crate::leave::Leaving;
+use crate::migrate;
 use crate::monitor::{self, Monitor, Problems};
 use crate::raft::{self, Raft};
 use crate::rejoin::{self, Giver};
@@ -150,6 +151,7 @@ impl Daemon {
             links.spawn(links_end.clone().run_until_cancelled_owned(task));
         };
         background(Box::pin(refuse_revoked(raft.config(), endpoint.clone())));
+        background(Box::pin(migrate::name_pepper(raft.clone(), pepper.clone())));
         let sites = match config.partner.clone() {
             Some(settings) => {
                 let parts = sites::Parts {

@@ -25,6 +25,7 @@ pub mod import;
 pub mod kms;
 pub mod leave;
 pub mod metrics;
+pub mod migrate;
 pub mod monitor;
 pub mod outbound;
 pub mod paces;

@@ -73,6 +73,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         return Ok(());
     }
     let admin = service::inherited_socket()?;
+    izar_controller::migrate::require_done(&config.raft_options(), &arguments.config)?;
     izar_common::logging::init(config.log.level.as_deref());
     let threads = std::thread::available_parallelism()
         .map_or(1, |cores| (cores.get() / 2).clamp(1, RUNTIME_THREADS));

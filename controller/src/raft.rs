@@ -50,6 +50,7 @@ mod writer;
 pub use compaction::BYTES as LOG_BYTES;
 pub use fingerprints::Fingerprints;
 pub use log::Position;
+pub(crate) use log::{Kept, read as read_log};
 pub use marker::{Memory, memory};
 
 use crate::state::command::{Batch, Command, Origin, Rejection, Reply};

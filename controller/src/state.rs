@@ -32,6 +32,7 @@ pub mod kept;
 pub mod keys;
 pub mod last_backup;
 pub mod level;
+mod migrated;
 pub mod models;
 pub mod nonces;
 pub mod options;

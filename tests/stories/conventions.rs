@@ -196,7 +196,11 @@ fn each_library_has_one_home() {
         ),
         (
             "redb",
-            &["controller/src/raft/log", "controller/src/state/store"],
+            &[
+                "controller/src/migrate/directory",
+                "controller/src/raft/log",
+                "controller/src/state/store",
+            ],
         ),
         (
             "lz4_flex",

@@ -14,3 +14,9 @@ fn released_names_remain_and_released_bytes_are_unchanged() {
     let _machine = izar_tests::shared();
     run_in("tests/released", "test_surface", &[]);
 }
+
+#[test]
+fn directories_and_backups_of_format_0_are_migrated_whole() {
+    let _machine = izar_tests::shared();
+    run_in("tests/released", "test_format0", &[]);
+}

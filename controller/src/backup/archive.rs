@@ -13,6 +13,7 @@
 //! key, so lengths are trusted up to their limits. The backup is known to be complete once the
 //! final item was read.
 
+use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 
 use anyhow::{Context, bail, ensure};
@@ -23,6 +24,7 @@ use izar_common::wire::{self, Wire};
 use serde::{Deserialize, Serialize};
 
 use super::{FORMAT, HEADER_LIMIT, Header, MAGIC, PURPOSE};
+use crate::migrate::backup::Converter;
 use crate::state::store::Sealed;
 use crate::state::text::{Text, TextId};
 
@@ -38,6 +40,7 @@ const ROW_LIMIT: usize = 8 << 20;
 const SUMMARY_LIMIT: usize = 4 << 10;
 /// Segments and files are split into pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
+const UNUSABLE: &str = "the backup is unusable: take another one";
 
 /// The final item: what the backup contains.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,6 +172,10 @@ pub struct Reader<R: Read> {
     /// Bytes of the current segment or file that have not been read yet.
     left: u64,
     ended: bool,
+    /// Set if the backup has format 0.
+    converter: Option<Converter>,
+    /// Items that were read or converted, but not returned yet.
+    ready: VecDeque<Item>,
 }
 
 impl<R: Read> Reader<R> {
@@ -182,18 +189,42 @@ impl<R: Read> Reader<R> {
              when it was made",
             header.master_key
         );
-        Ok(Self {
+        let mut reader = Self {
             header,
             input: key.open_stream(PURPOSE, &bytes, input),
             left: 0,
             ended: false,
-        })
+            converter: None,
+            ready: VecDeque::new(),
+        };
+        if let Some(first) = reader.read().context(UNUSABLE)? {
+            reader.converter = Converter::detect(&first, &reader.header, key);
+            reader.queue(first)?;
+        }
+        Ok(reader)
+    }
+
+    /// Whether the backup has format 0. Its items are returned in the current format.
+    pub fn is_converted(&self) -> bool {
+        self.converter.is_some()
     }
 
     /// Reads the next item; `None` at the end of a complete backup.
     pub fn item(&mut self) -> anyhow::Result<Option<Item>> {
-        self.read()
-            .context("the backup is unusable: take another one")
+        while self.ready.is_empty()
+            && let Some(item) = self.read().context(UNUSABLE)?
+        {
+            self.queue(item)?;
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    fn queue(&mut self, item: Item) -> anyhow::Result<()> {
+        match &mut self.converter {
+            Some(converter) => converter.take(item, &mut self.ready).context(UNUSABLE)?,
+            None => self.ready.push_back(item),
+        }
+        Ok(())
     }
 
     fn read(&mut self) -> anyhow::Result<Option<Item>> {

@@ -174,6 +174,7 @@ impl Contents {
             node,
             incarnation: self.state.incarnation(),
             applied: self.state.applied(),
+            term: 0,
             taken_ms: now_ms,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             master_key: key.fingerprint(),

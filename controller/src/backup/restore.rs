@@ -136,6 +136,10 @@ pub fn join<R: Read>(
 ) -> anyhow::Result<u64> {
     let reader = Reader::open(input, key)?;
     reader.header.belongs_to(&options.cluster, &options.site)?;
+    ensure!(
+        !reader.is_converted(),
+        "the other controllers have format 0; migrate them first (docs/migration.md)"
+    );
     rebuild::claim_to_join(options)?;
     // It has only tokenizers. A member with `models_dir` fetches them again.
     let loaded = receive(reader, options, &options.data_dir.join("blobs"))?;

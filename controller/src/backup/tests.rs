@@ -368,6 +368,13 @@ fn a_damaged_backup_never_becomes_a_member() {
     let (_, bytes) = backed_up(dir.path(), false);
     let mine = options(dir.path(), "c1");
     restored(&bytes[..bytes.len() - 1], &mine).unwrap_err();
+    assert!(!mine.data_dir.exists(), "the first chunk is read first");
+
+    // A wrong fingerprint is found only at the end.
+    let (header, _) = Header::read(&mut &bytes[..]).unwrap();
+    let writer = archive::Writer::begin(Vec::new(), &header, &key()).unwrap();
+    let (wrong, _) = writer.finish(Hash([0; 32])).unwrap();
+    restored(&wrong, &mine).unwrap_err();
     assert!(remains(&mine).is_err());
     assert!(
         restored(&bytes, &mine)

@@ -29,7 +29,7 @@ use crate::state::store::database;
 
 mod life;
 
-pub use life::{Promise, begin, lacks, promise, read};
+pub use life::{Kept, Promise, begin, lacks, promise, read};
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
