@@ -12,6 +12,7 @@ mod ledger;
 pub mod local;
 pub mod logits;
 mod machine;
+pub mod moved;
 
 use std::io::{ErrorKind, Write as _};
 
@@ -26,11 +27,20 @@ pub enum Command {
     Engine(engine::Options),
     /// Measure how many texts the engine embeds in a second
     Embeddings(embeddings::Options),
+    #[command(hide = true, disable_help_flag = true)]
+    Quality(moved::Options),
+    #[command(hide = true, disable_help_flag = true)]
+    Greedy(moved::Options),
+    #[command(hide = true, disable_help_flag = true)]
+    Urgent(moved::Options),
 }
 
 /// Runs a measurement and prints the result.
 pub fn run(command: Command) -> anyhow::Result<()> {
     match command {
+        Command::Quality(options) => moved::run("quality", options),
+        Command::Greedy(options) => moved::run("greedy", options),
+        Command::Urgent(options) => moved::run("urgent", options),
         Command::Engine(options) => print(
             options.json,
             &engine::measure(&options)?,

@@ -74,7 +74,7 @@ enum Command {
     },
     /// Carry out one request that needs root; standard input is the socket of the agent's request
     /// (izar-gpu@.service).
-    #[command(hide = true)]
+    #[command(hide = true, alias = "remediate")]
     RepairHelper(izar_agent::repair_helper::Arguments),
     /// Test a device with questions whose answers are known.
     Probe(izar_agent::probe::Arguments),

@@ -190,5 +190,4 @@ class Surface(unittest.TestCase):
         old = {name.replace(" counter", " untyped") if "DCGM_" in name else name for name in old}
         checked_elsewhere = set((ROOT / "tests/released/0.1.0/surface.txt").read_text().splitlines())
         names = sorted(old - checked_elsewhere)
-        # The agent does not have its aliases yet.
-        self.assertEqual(surface.missing(names), [name for name in names if name.startswith("command izar-agent")])
+        self.assertEqual(surface.missing(names), [])
