@@ -21,7 +21,7 @@ from typing import Any
 import surface
 import tiny_model
 from fixture import Fixture, Query, differences, export_trails, job_events, losses_after, pack
-from testbed import CONTROLLERS, ROOT, SOFTHSM, Failure, Testbed
+from testbed import CONTROLLERS, ROOT, Failure, Testbed, hsm
 
 # Some absolute paths are stored. For every daemon, this one leads to the testbed, wherever that is.
 TESTBED = "/proc/self/cwd"
@@ -78,7 +78,7 @@ class Recorder:
         (self.testbed.folder / "tokens").mkdir()
         pin = (self.testbed.folder / "pin").read_text()
         self.testbed.run(*f"softhsm2-util --init-token --free --label izar --so-pin {pin} --pin {pin}".split())
-        tool = f"pkcs11-tool --module {SOFTHSM} --token-label izar --login --pin {pin}"
+        tool = f"pkcs11-tool --module {hsm()} --token-label izar --login --pin {pin}"
         for label in ("models", "bank"):
             self.testbed.run(*f"{tool} --keygen --key-type AES:32 --sensitive --label {label}".split())
 

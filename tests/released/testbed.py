@@ -29,7 +29,6 @@ ROOT = Path(__file__).resolve().parents[2]
 # The folder with the programs under test.
 PROGRAMS = Path(os.environ.get("IZAR", ROOT / "target/debug/izar")).resolve().parent
 CONTROLLERS = {"a": ["a-c1", "a-c2", "a-c3"], "b": ["b-c1"]}
-SOFTHSM = "/usr/lib/softhsm/libsofthsm2.so"
 # The limit of every wait. It only matters if a test fails or the machine is very busy.
 TIMEOUT_S = 120
 
@@ -51,6 +50,19 @@ audit.retention_days = 36500
 # A busy machine must not cause elections.
 raft.election_ticks = 75
 """
+
+
+def hsm() -> str:
+    """Returns SoftHSM's library. If it is not installed, unpacks Debian's package, which needs no root."""
+    installed, folder = "/usr/lib/softhsm/libsofthsm2.so", ROOT / "target/softhsm"
+    if os.path.exists(installed):
+        return installed
+    (folder / "lists/partial").mkdir(parents=True, exist_ok=True)
+    apt = 'apt-get -qq -o Dir::State::Lists="$PWD/lists" -o Dir::Cache="$PWD"'
+    unpack = f"[ -d usr ] || {{ {apt} update && {apt} download libsofthsm2 && dpkg -x libsofthsm2_*.deb .; }}"
+    if subprocess.run(["flock", ".", "sh", "-c", unpack], cwd=folder).returncode:
+        raise Failure(f"SoftHSM cannot be downloaded; install it as {installed}")
+    return str(next(folder.glob("usr/lib/*/softhsm/libsofthsm2.so")))
 
 
 class Failure(Exception):
@@ -90,7 +102,7 @@ class Testbed(contextlib.ExitStack):
         members = ", ".join(f'{{ id = {node[-1]}, node = "{node}", address = "{quic[node]}" }}' for node in quic)
         for node in quic:
             text = (NODE_TOML + CONTROLLER_TOML).format(
-                site=site, node=node, members=members, quic=quic[node], api=self.address(node, "api"), module=SOFTHSM
+                site=site, node=node, members=members, quic=quic[node], api=self.address(node, "api"), module=hsm()
             )
             if partner:
                 listen = self.address(node, "partner")
