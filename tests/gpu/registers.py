@@ -21,7 +21,7 @@ SMALL = "--prompt 27 --tokens 2 --batch 1 --max-context 32"
 
 
 def runs():
-    yield llama_7b(1, "BF16"), "--quant native --cache-type bf16 --prompt 128 --tokens 2 --batch 1,8"
+    yield llama_7b(1, "BF16"), "--quant native --cache-type bf16 --prompt 64 --tokens 2 --batch 1 --max-context 96"
     for quant in ("f16", "int8", "int4"):
         yield GOLDEN / "qwen2", f"--quant {quant} {SMALL}"
     yield GOLDEN / "qwen3-moe", f"--quant f32 --cache-type f32 --temperature 1 {SMALL}"

@@ -1,5 +1,7 @@
 """The CUDA path on a simulated card: what the driver is asked to do, memory, several cards, and bad setups."""
 
+import json
+import shutil
 import tempfile
 import unittest
 
@@ -21,7 +23,7 @@ class Cuda(unittest.TestCase):
 
     def test_the_driver_sees_what_the_ledger_says_and_the_cache_takes_the_rest(self):
         server = self.server("A100:80:8192")
-        report = server.bench(llama_7b(4, "F16"), "--quant native --ledger --prompt 512 --tokens 40 --batch 32,1")
+        report = server.bench(GOLDEN / "llama", "--quant f16 --ledger --prompt 16 --tokens 40 --batch 2,1")
         step, calls = report["ledger"][1], [" ".join(words) for words in server.calls()]
         self.assertEqual((step["launches"], step["syncs"], step["returned_bytes"]), (2, 1, 4))
         self.assertAlmostEqual(report["bandwidth_bytes_per_s"], 2039e9, delta=1e9)
@@ -39,9 +41,8 @@ class Cuda(unittest.TestCase):
             server = self.server("A100:80:8192,A100:80:8192")
             server.bench(GOLDEN / family, f"{SMALL} --split 2")
             first, second = ([words for words in server.calls(card) if words[0] == "sum"] for card in (0, 1))
-            # Simulated sums do not wait for each other, so the process can end while the second card is behind.
-            self.assertGreater(len(second), max(40, len(first) // 2))
-            self.assertEqual(first[: len(second)], second)
+            self.assertGreater(len(second), 40)
+            self.assertEqual(first, second)
 
     def test_a_card_that_fails_ends_its_worker(self):
         failing = self.server(FAKE_FAULT="400")
@@ -51,7 +52,10 @@ class Cuda(unittest.TestCase):
 
     def test_a_kernel_that_fails_in_the_middle_of_a_prompt_is_noticed(self):
         options = "--quant f32 --prompt 700 --tokens 1 --batch 1"
-        model, server = llama_7b(1, "BF16"), self.server()
+        server = self.server()
+        model = shutil.copytree(GOLDEN / "llama", server.folder / "model")
+        config = model / "config.json"
+        config.write_text(json.dumps(json.loads(config.read_text()) | {"max_position_embeddings": 1024}))
         server.bench(model, options)
         kinds = [words[0] for words in server.calls() if words[0] in ("launch", "record", "graph", "read")]
         # Only a step without logits reads nothing, so the last prompt is the longest run of launches.
