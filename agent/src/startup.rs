@@ -106,7 +106,7 @@ fn begin(device: Device, action: &str, timeouts: u32, progress: fn() -> u64) -> 
     let name = format!("{device}: {action}");
     report(Event::Began(name.clone()));
     let late = format!(
-        "{name} did not finish within {} s; look for a fault with `izar gpus`, or raise \
+        "{name} did not finish within {} s; look for a fault with `nvidia-smi`, or raise \
          engine.card_timeout_s ({TIMEOUT_VARIABLE})",
         limit.as_secs()
     );

@@ -56,7 +56,7 @@ impl WarmUp {
             ""
         };
         for &(rows, wants) in &self.steps {
-            let action = format!("warming up with a {rows}-row step{sums}");
+            let action = format!("warming up with a step of size {rows}{sums}");
             let _step = startup::step(self.device, &action);
             let table: Vec<u32> = (0..rows.div_ceil(TOKENS) as u32).collect();
             let tokens: Vec<_> = (0..rows).map(|row| (row % vocabulary) as Token).collect();

@@ -37,7 +37,7 @@ pub struct Arguments {
     /// The most sequences in a step
     #[arg(long, default_value_t = 32, requires = "model", value_parser = clap::value_parser!(u32).range(1..=1024))]
     max_batch: u32,
-    /// The most tokens of a sequence [default: the model's own limit, or what fits]
+    /// The most tokens of a sequence, up to the model's own limit [default: 0, all that fit]
     #[arg(
         long,
         default_value_t = 0,
@@ -115,6 +115,11 @@ fn check(options: &EngineOptions, model: Option<&Local>) -> anyhow::Result<()> {
                 config.layers,
                 config.hidden
             ),
+        );
+        let (batch, context) = (options.max_batch, options.max_context);
+        print(
+            "limits",
+            &format!("--max-batch {batch} --max-context {context}"),
         );
         let load = split::Load {
             manifest: model.manifest.clone(),

@@ -179,7 +179,7 @@ impl Steps {
                 Some(graphs.entry(rows).or_insert(recorded).logits.clone())
             }
             Err(why) => {
-                let why = format!("a {rows}-row graph failed its check: {why}");
+                let why = format!("a graph of size {rows} failed its check: {why}");
                 card.fall_back("plain launches replace graphs", &why);
                 self.graphs = None;
                 None
