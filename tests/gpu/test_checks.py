@@ -87,7 +87,7 @@ class Workers(Case):
         self.assertIn("1 join lo 1", (self.cluster.folder / "report/calls").read_text())
 
         hang.touch()
-        self.assertRaises(openai.APIError, self.ask, "card", timeout=5)
+        self.assertRaises(openai.APIError, self.ask, "card", timeout=25)
         until(lambda: "a sum over NCCL did not return" in self.cluster.log())
         until(lambda: "checking sums over NCCL" in self.cluster.worker("card", "loading")["detail"])
         until(lambda: "sums over NCCL between 2 cards did not finish within 20 s" in self.cluster.log())
