@@ -90,7 +90,7 @@ fn convert(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action> {
         }
         [mode @ ("rz" | "rp" | "rm"), "f32", from] => {
             let round = directed(mode);
-            with_type!(from, T => operands.unary(move |a: T| round(a.into())), ["s32" => i32, "u32" => u32, "f64" => f64])
+            with_type!(from, T => operands.unary(move |a: T| round(a.into())), ["s32" => i32, "u32" => u32])
         }
         [mode, "f32", "f32"] => operands.unary(to_integer(mode)?),
         [mode, to, "f32"] => {
