@@ -34,6 +34,8 @@ pub fn compile(name: &[&str], kind: &str, operands: &mut Operands<'_, '_>) -> Re
         }
         ["min"] => operands.binary(f32::min),
         ["max"] => operands.binary(f32::max),
+        ["max", "NaN"] => operands.binary(|a: f32, b: f32| if a.is_nan() || a > b { a } else { b }),
+        ["min", "NaN"] => operands.binary(|a: f32, b: f32| if a.is_nan() || a < b { a } else { b }),
         ["copysign"] => operands.binary(|sign: f32, a: f32| a.copysign(sign)),
         ["neg"] => operands.unary(|a: f32| -a),
         [name] => operands.unary(function(name)?),
