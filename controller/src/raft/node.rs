@@ -209,6 +209,15 @@ impl Node {
             let Some(message) = self.on_log_beginning(message, &mut effects) else {
                 continue;
             };
+            // The crate would pass these on under their sender's name, which the leader refuses. The
+            // sender asks again when it learns who leads.
+            let needs_leader = matches!(
+                message.msg_type,
+                MessageType::MsgReadIndex | MessageType::MsgTransferLeader
+            );
+            if needs_leader && self.raw.raft.state != StateRole::Leader {
+                continue;
+            }
             if let Err(error) = self.raw.step(message) {
                 log::debug!(error:%; "raft refused a message");
             }

@@ -432,3 +432,22 @@ fn a_follower_does_not_propose() {
     );
     assert!(effects.messages.is_empty() && follower.jobs.is_empty());
 }
+
+#[test]
+fn a_follower_does_not_pass_on_what_was_meant_for_a_leader() {
+    let mut follower = bench(&[1, 2, 3]);
+    follower.hears(append(1, 1, 0));
+    follower.persist();
+    for (kind, term) in [
+        (MessageType::MsgReadIndex, 0),
+        (MessageType::MsgTransferLeader, 1),
+    ] {
+        let effects = follower.hears(Message {
+            from: 3,
+            entries: vec![Entry::default()].into(),
+            ..message(kind, term)
+        });
+        assert_eq!(kinds(&effects.messages), []);
+        assert_eq!(kinds(&follower.persist().messages), []);
+    }
+}
