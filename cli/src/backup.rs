@@ -8,7 +8,9 @@
 mod bucket;
 pub mod coverage;
 pub mod place;
+mod prune;
 mod transport;
+mod verify;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,13 +20,9 @@ use anyhow::{Context, anyhow};
 use clap::{Args, Subcommand};
 use http_body_util::BodyExt;
 use hyper::body::{Bytes, Incoming};
-use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
-use izar_controller::backup::archive::Reader;
 use izar_controller::backup::coverage::Coverage;
-use izar_controller::backup::erasures;
-use izar_controller::backup::load::{NeededModel, load};
-use izar_controller::backup::{Header, segment};
+use izar_controller::backup::{Header, erasures};
 use izar_controller::config::Config;
 use izar_controller::control::backup::{Kept, Names};
 use izar_controller::control::view::Status;
@@ -34,9 +32,9 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::admin::{Admin, IMPORT_TIMEOUT};
-use crate::restore::erasure_lists;
 use crate::{Common, show};
 use place::{Place, Stored, Upload};
+pub use verify::{missing_trail, models};
 
 /// Longest wait for the next piece, which the controller reads from its disk.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,7 +115,7 @@ impl KeySource {
 pub async fn run(backup: Backup, common: &Common) -> anyhow::Result<()> {
     match (backup.command, backup.take) {
         (Some(Command::List { to }), _) => list(&Place::parse(&to)?, common).await,
-        (Some(Command::Verify { file, key }), _) => verify(&file, &key, common).await,
+        (Some(Command::Verify { file, key }), _) => verify::run(&file, &key, common).await,
         (None, Some(take)) => self::take(take, common).await,
         (None, None) => anyhow::bail!("--to is missing: a folder, or s3://BUCKET/PREFIX"),
     }
@@ -189,7 +187,7 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
     if taken.coverage.missing.is_empty() {
         record(&admin, &taken).await?;
         if let Some(keep) = take.keep {
-            taken.removed = prune(&place, &taken.header, keep as usize)
+            taken.removed = prune::run(&place, &taken.header, keep as usize)
                 .await
                 .context("the backup is stored, but older ones could not be removed")?;
         }
@@ -350,76 +348,6 @@ fn leads(status: &Status) -> anyhow::Result<bool> {
     Ok(status.role == "leader")
 }
 
-/// Removes outdated backups of the same kind as the one just created, and audit segments that no
-/// backup needs. Returns their names.
-async fn prune(place: &Place, like: &Header, keep: usize) -> anyhow::Result<Vec<String>> {
-    let mut removed = Vec::new();
-    for name in outdated(place.list().await?, like, keep) {
-        place.remove(&name).await?;
-        removed.push(name);
-    }
-    let headers: Vec<Header> = place
-        .list()
-        .await?
-        .into_iter()
-        .filter_map(|stored| stored.header)
-        .collect();
-    for name in unneeded(place.names().await?, &headers, like) {
-        place.remove(&name).await?;
-        removed.push(name);
-    }
-    for name in place.names().await? {
-        let position = erasures::position_of(&name, &like.cluster, &like.site);
-        if position
-            .is_some_and(|(life, applied)| life == like.incarnation && applied < like.applied)
-        {
-            place.remove(&name).await?;
-        }
-    }
-    Ok(removed)
-}
-
-/// Names of the audit segments that no backup of the same cluster and site needs any more.
-fn unneeded(names: Vec<String>, backups: &[Header], like: &Header) -> Vec<String> {
-    let same = backups
-        .iter()
-        .filter(|h| (&h.cluster, &h.site) == (&like.cluster, &like.site));
-    // Backups without an audit trail need no segments.
-    let oldest = same
-        .map(|h| h.trail_from)
-        .filter(|from| *from > 0)
-        .min()
-        .unwrap_or(0);
-    let is_old = |name: &String| {
-        segment::number_of(name, &like.cluster, &like.site).is_some_and(|n| n < oldest)
-    };
-    names.into_iter().filter(is_old).collect()
-}
-
-/// Names of the backups to remove, so that `keep` remain of the same kind as `like`: the same
-/// cluster, site and master key, and with or without weights. `like` itself always remains. The
-/// order follows the log position in the backups, because a clock may have been wrong.
-fn outdated(stored: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
-    let kind = |h: &Header| {
-        (
-            h.cluster.clone(),
-            h.site.clone(),
-            h.master_key.clone(),
-            h.models,
-        )
-    };
-    let of_kind = stored.into_iter().filter_map(|s| Some((s.header?, s.name)));
-    let mut others: Vec<(Header, String)> = of_kind
-        .filter(|(h, _)| h != like && kind(h) == kind(like))
-        .collect();
-    others.sort_by_key(|(h, _)| std::cmp::Reverse((h.incarnation, h.applied)));
-    others
-        .into_iter()
-        .skip(keep.saturating_sub(1))
-        .map(|(_, name)| name)
-        .collect()
-}
-
 async fn list(place: &Place, common: &Common) -> anyhow::Result<()> {
     let mut stored = place.list().await?;
     stored.sort_by_key(|s| s.header.as_ref().map_or(0, |h| h.taken_ms));
@@ -468,167 +396,9 @@ async fn list(place: &Place, common: &Common) -> anyhow::Result<()> {
     })
 }
 
-/// The contents of a verified backup.
-#[derive(Debug, Serialize)]
-struct Verified {
-    #[serde(flatten)]
-    header: Header,
-    digest: Hash,
-    keys: usize,
-    turns: usize,
-    open_turns: usize,
-    audit_records: u64,
-    /// Audit segments that are not stored next to it.
-    missing_segments: usize,
-    deployments: Vec<String>,
-    models: Vec<NeededModel>,
-    #[serde(flatten)]
-    coverage: Coverage,
-}
-
-async fn verify(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<()> {
-    let key = key.load()?;
-    let input = place::open(file).await?;
-    let (runtime, shown) = (tokio::runtime::Handle::current(), file.to_owned());
-    let load = move || {
-        let mut loaded = Reader::open(input, &key).and_then(|reader| load(reader, |_| Ok(())))?;
-        let mut missing = 0;
-        for sealed in &loaded.segments.sealed {
-            let name = segment::file_name(&loaded.header.cluster, &loaded.header.site, sealed);
-            match place::beside(&runtime, &shown, &name) {
-                Some(input) => {
-                    drop(segment::read(sealed, &key, input).with_context(|| name.clone())?)
-                }
-                None => {
-                    missing += 1;
-                    loaded.coverage.missing.push(name);
-                }
-            }
-        }
-        let header = &loaded.header;
-        if header.conversations {
-            let lists = runtime.block_on(erasure_lists(&shown, &header.cluster, &header.site))?;
-            if lists.is_empty() {
-                loaded.coverage.missing.push("an .izarerased file".into());
-            }
-            for list in lists {
-                erasures::read(runtime.block_on(place::open(&list))?, &key).context(list)?;
-            }
-        }
-        anyhow::Ok((loaded, missing))
-    };
-    // This needs its own thread, because reading may wait for a download on this one.
-    let (loaded, missing_segments) = tokio::task::spawn_blocking(load)
-        .await?
-        .with_context(|| file.to_owned())?;
-    let (config, models) = (loaded.state.config_snapshot(), loaded.models());
-    let verified = Verified {
-        digest: loaded.summary.digest,
-        keys: config.keys.len(),
-        turns: loaded.state.turns().count(),
-        open_turns: loaded.state.open_turns(),
-        audit_records: loaded.records,
-        missing_segments,
-        deployments: config.deployments.keys().map(ToString::to_string).collect(),
-        models,
-        header: loaded.header,
-        coverage: loaded.coverage,
-    };
-    show::print(common.json, &verified, human)?;
-    coverage::require(&verified.coverage)
-}
-
-fn human(v: &Verified) -> String {
-    let h = &v.header;
-    let verdict = if v.coverage.missing.is_empty() {
-        "complete"
-    } else {
-        "INCOMPLETE"
-    };
-    let mut out = format!(
-        "{verdict}: cluster {}, site {}, life {}, applied {}, taken {} by {} (version {})\n\
-         {} keys, {} turns ({} open), {} audit records, deployments: {}\n",
-        h.cluster,
-        h.site,
-        h.incarnation,
-        h.applied,
-        show::time(h.taken_ms),
-        h.node,
-        h.version,
-        v.keys,
-        v.turns,
-        v.open_turns,
-        v.audit_records,
-        if v.deployments.is_empty() {
-            "none".to_owned()
-        } else {
-            v.deployments.join(", ")
-        },
-    );
-    out += &models(&v.models);
-    out += &coverage::lines(&v.coverage);
-    out += &missing_trail(v.missing_segments);
-    out
-}
-
-/// A warning about audit segments that are missing next to a backup.
-pub fn missing_trail(segments: usize) -> String {
-    match segments {
-        0 => String::new(),
-        count => format!(
-            "WARNING: {count} audit segments are damaged or missing. Keep the .izaraudit files of a backup's folder with it.\n"
-        ),
-    }
-}
-
-/// A line for each model: whether its files are in the backup.
-pub fn models(models: &[NeededModel]) -> String {
-    let line = |m: &NeededModel| {
-        let here = match (m.text, m.weights) {
-            (true, true) => "complete in the backup",
-            (true, false) => {
-                "its weights are not in the backup. Agents that have them continue to use them; otherwise import it again"
-            }
-            (false, _) => "not in the backup: import it again",
-        };
-        format!(
-            "model {} {} ({}): {here}\n",
-            m.name,
-            show::short(&m.revision),
-            show::bytes(m.bytes)
-        )
-    };
-    models.iter().map(line).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn stored(site: &str, applied: u64) -> Stored {
-        let header = Header {
-            format: 1,
-            cluster: "bank".parse().unwrap(),
-            site: site.parse().unwrap(),
-            node: "c1".parse().unwrap(),
-            incarnation: 1,
-            applied,
-            taken_ms: 1,
-            version: "0".into(),
-            master_key: "0".into(),
-            models: false,
-            conversations: false,
-            damaged_files: 0,
-            trail_from: 0,
-            term: 0,
-            nonce: "0".into(),
-        };
-        Stored {
-            name: format!("{site}{applied}"),
-            bytes: 1,
-            header: Some(header),
-        }
-    }
 
     #[test]
     fn a_timer_fails_without_a_leader_and_leaves_the_work_to_another_leader() {
@@ -649,84 +419,6 @@ mod tests {
             leads("candidate", None)
                 .unwrap_err()
                 .contains("knows no leader")
-        );
-    }
-
-    #[test]
-    fn only_older_backups_of_the_same_site_are_outdated() {
-        let damaged = Stored {
-            name: "damaged".into(),
-            bytes: 1,
-            header: None,
-        };
-        let all = || {
-            vec![
-                stored("east", 3),
-                stored("west", 1),
-                stored("east", 1),
-                stored("east", 2),
-                damaged.clone(),
-            ]
-        };
-        let like = stored("east", 3).header.unwrap();
-        assert_eq!(outdated(all(), &like, 2), ["east1"]);
-        assert_eq!(outdated(all(), &like, 1), ["east2", "east1"]);
-        assert!(outdated(all(), &like, 3).is_empty());
-    }
-
-    #[test]
-    fn audit_segments_are_removed_when_no_backup_needs_them() {
-        let from = |site: &str, trail_from| Header {
-            trail_from,
-            ..stored(site, 1).header.unwrap()
-        };
-        let name = |number: u64| format!("bank-east-{number:012}-{}.izaraudit", "0".repeat(64));
-        let names = || {
-            vec![
-                name(3),
-                name(4),
-                name(5),
-                name(3).replace("east", "west"),
-                "bank-east-notes".to_owned(),
-            ]
-        };
-        let like = from("east", 5);
-        assert_eq!(
-            unneeded(
-                names(),
-                &[like.clone(), from("east", 4), from("west", 9)],
-                &like
-            ),
-            [name(3)]
-        );
-        assert!(unneeded(names(), &[from("east", 0)], &like).is_empty());
-    }
-
-    #[test]
-    fn the_new_backup_always_remains() {
-        let change = |change: &dyn Fn(&mut Header)| {
-            let mut other = stored("east", 1);
-            change(other.header.as_mut().unwrap());
-            other
-        };
-        let like = stored("east", 2).header.unwrap();
-        // Backups from a clock that was ahead, with weights, under another key, and from a later
-        // life.
-        let future = change(&|h| h.taken_ms = u64::MAX);
-        assert_eq!(
-            outdated(vec![stored("east", 2), future], &like, 1),
-            ["east1"]
-        );
-        for other in [
-            change(&|h| h.models = true),
-            change(&|h| h.master_key = "1".into()),
-        ] {
-            assert!(outdated(vec![stored("east", 2), other], &like, 1).is_empty());
-        }
-        let later = change(&|h| h.incarnation = 2);
-        assert_eq!(
-            outdated(vec![stored("east", 2), later], &like, 1),
-            ["east1"]
         );
     }
 }

@@ -1,0 +1,146 @@
+//! `izar backup verify`: reads a backup and the files next to it, and says what they hold and lack.
+
+use anyhow::Context;
+use izar_common::id::Hash;
+use izar_controller::backup::archive::Reader;
+use izar_controller::backup::coverage::Coverage;
+use izar_controller::backup::load::{NeededModel, load};
+use izar_controller::backup::{Header, erasures, segment};
+use serde::Serialize;
+
+use super::{KeySource, coverage, place};
+use crate::restore::erasure_lists;
+use crate::{Common, show};
+
+/// The contents of a verified backup.
+#[derive(Debug, Serialize)]
+struct Verified {
+    #[serde(flatten)]
+    header: Header,
+    digest: Hash,
+    keys: usize,
+    turns: usize,
+    open_turns: usize,
+    audit_records: u64,
+    /// Audit segments that are not stored next to it.
+    missing_segments: usize,
+    deployments: Vec<String>,
+    models: Vec<NeededModel>,
+    #[serde(flatten)]
+    coverage: Coverage,
+}
+
+pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<()> {
+    let key = key.load()?;
+    let input = place::open(file).await?;
+    let (runtime, shown) = (tokio::runtime::Handle::current(), file.to_owned());
+    let load = move || {
+        let mut loaded = Reader::open(input, &key).and_then(|reader| load(reader, |_| Ok(())))?;
+        let mut missing = 0;
+        for sealed in &loaded.segments.sealed {
+            let name = segment::file_name(&loaded.header.cluster, &loaded.header.site, sealed);
+            match place::beside(&runtime, &shown, &name) {
+                Some(input) => {
+                    drop(segment::read(sealed, &key, input).with_context(|| name.clone())?)
+                }
+                None => {
+                    missing += 1;
+                    loaded.coverage.missing.push(name);
+                }
+            }
+        }
+        let header = &loaded.header;
+        if header.conversations {
+            let lists = runtime.block_on(erasure_lists(&shown, &header.cluster, &header.site))?;
+            if lists.is_empty() {
+                loaded.coverage.missing.push("an .izarerased file".into());
+            }
+            for list in lists {
+                erasures::read(runtime.block_on(place::open(&list))?, &key).context(list)?;
+            }
+        }
+        anyhow::Ok((loaded, missing))
+    };
+    // This needs its own thread, because reading may wait for a download on this one.
+    let (loaded, missing_segments) = tokio::task::spawn_blocking(load)
+        .await?
+        .with_context(|| file.to_owned())?;
+    let (config, models) = (loaded.state.config_snapshot(), loaded.models());
+    let verified = Verified {
+        digest: loaded.summary.digest,
+        keys: config.keys.len(),
+        turns: loaded.state.turns().count(),
+        open_turns: loaded.state.open_turns(),
+        audit_records: loaded.records,
+        missing_segments,
+        deployments: config.deployments.keys().map(ToString::to_string).collect(),
+        models,
+        header: loaded.header,
+        coverage: loaded.coverage,
+    };
+    show::print(common.json, &verified, human)?;
+    coverage::require(&verified.coverage)
+}
+
+fn human(v: &Verified) -> String {
+    let h = &v.header;
+    let verdict = if v.coverage.missing.is_empty() {
+        "complete"
+    } else {
+        "INCOMPLETE"
+    };
+    let mut out = format!(
+        "{verdict}: cluster {}, site {}, life {}, applied {}, taken {} by {} (version {})\n\
+         {} keys, {} turns ({} open), {} audit records, deployments: {}\n",
+        h.cluster,
+        h.site,
+        h.incarnation,
+        h.applied,
+        show::time(h.taken_ms),
+        h.node,
+        h.version,
+        v.keys,
+        v.turns,
+        v.open_turns,
+        v.audit_records,
+        if v.deployments.is_empty() {
+            "none".to_owned()
+        } else {
+            v.deployments.join(", ")
+        },
+    );
+    out += &models(&v.models);
+    out += &coverage::lines(&v.coverage);
+    out += &missing_trail(v.missing_segments);
+    out
+}
+
+/// A warning about audit segments that are missing next to a backup.
+pub fn missing_trail(segments: usize) -> String {
+    match segments {
+        0 => String::new(),
+        count => format!(
+            "WARNING: {count} audit segments are damaged or missing. Keep the .izaraudit files of a backup's folder with it.\n"
+        ),
+    }
+}
+
+/// A line for each model: whether its files are in the backup.
+pub fn models(models: &[NeededModel]) -> String {
+    let line = |m: &NeededModel| {
+        let here = match (m.text, m.weights) {
+            (true, true) => "complete in the backup",
+            (true, false) => {
+                "its weights are not in the backup. Agents that have them continue to use them; otherwise import it again"
+            }
+            (false, _) => "not in the backup: import it again",
+        };
+        format!(
+            "model {} {} ({}): {here}\n",
+            m.name,
+            show::short(&m.revision),
+            show::bytes(m.bytes)
+        )
+    };
+    models.iter().map(line).collect()
+}
