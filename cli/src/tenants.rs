@@ -195,7 +195,8 @@ async fn restore(name: &TenantId, path: PathBuf, common: &Common) -> anyhow::Res
     let imported = common
         .admin()
         .upload(&format!("/v1/tenants/{name}/backup"), file)
-        .await?;
+        .await
+        .with_context(|| format!("restore {}", path.display()))?;
     show::print(common.json, &imported, |Imported { restored, skipped }| {
         format!("turns restored: {restored}; skipped as erased, expired or replaced: {skipped}\n")
     })

@@ -8,10 +8,10 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use izar_common::id::{ClusterId, SiteId};
 use izar_common::seal::MasterKey;
-use izar_common::wire;
+use izar_common::{blob, wire};
 
 use super::{Header, list};
 use crate::raft::Raft;
@@ -20,6 +20,8 @@ use crate::state::erasures::Erasure;
 
 /// The file in a restored data directory with the erasures that are still to be proposed.
 pub(super) const PENDING: &str = "erasures.json";
+/// Its hash. Without it, a changed or lost list would bring erased data back unnoticed.
+pub(super) const PENDING_HASH: &str = "erasures.sha256";
 const ENDING: &str = ".izarerased";
 const PURPOSE: &str = "erasures";
 /// Erasures in one command.
@@ -76,11 +78,17 @@ pub fn read(input: impl Read, key: &MasterKey) -> anyhow::Result<Vec<Erasure>> {
 /// as long as it takes.
 pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output = ()> + use<>> {
     let path = data_dir.join(PENDING);
-    let pending = match std::fs::read(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        read => read.and_then(|json| Ok(serde_json::from_slice(&json)?)),
-    };
-    let pending: Vec<Erasure> = pending.with_context(|| format!("read {}", path.display()))?;
+    let hash_path = data_dir.join(PENDING_HASH);
+    let json = read_if_present(&path)?.unwrap_or_else(|| b"[]".to_vec());
+    if let Some(expected) = read_if_present(&hash_path)? {
+        ensure!(
+            blob::hash(&json).to_string().as_bytes() == expected,
+            "{} is missing or does not match {PENDING_HASH}; restore the backup again",
+            path.display()
+        );
+    }
+    let pending: Vec<Erasure> =
+        serde_json::from_slice(&json).with_context(|| format!("read {}", path.display()))?;
     Ok(async move {
         for some in pending.chunks(AT_ONCE) {
             while raft
@@ -92,6 +100,16 @@ pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output 
             }
         }
         // If the file stays, the next start proposes it again, which changes nothing.
+        let _ = std::fs::remove_file(hash_path);
         let _ = std::fs::remove_file(path);
     })
+}
+
+fn read_if_present(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        read => read
+            .map(Some)
+            .with_context(|| format!("read {}", path.display())),
+    }
 }

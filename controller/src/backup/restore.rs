@@ -85,9 +85,12 @@ pub fn restore<R: Read, S: Read>(
     let mut loaded = receive(reader, options, models_folder)?;
     let missing_segments = bring(&loaded.segments.sealed, key, options, beside)?;
     if let Some(erased @ [_, ..]) = erased {
+        let json = serde_json::to_vec(erased)?;
+        let hash = izar_common::blob::hash(&json).to_string();
+        write_synced(&options.data_dir.join(erasures::PENDING), &json)?;
         write_synced(
-            &options.data_dir.join(erasures::PENDING),
-            &serde_json::to_vec(erased)?,
+            &options.data_dir.join(erasures::PENDING_HASH),
+            hash.as_bytes(),
         )?;
     }
     if let Some(partner) = &options.partner {

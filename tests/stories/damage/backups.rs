@@ -1,6 +1,7 @@
 //! A backup from a damaged controller says what it lacks, and a damaged backup is refused.
 
 use izar_tests::nodes::Site;
+use izar_tests::waiting::{SOON, until_true};
 use serde_json::Value;
 
 use super::{Harm, Stored, files, seeded, text};
@@ -78,5 +79,41 @@ fn a_backup_lists_a_tenants_own_storage_and_succeeds() {
         taken["omitted"][0],
         "3 of the stored texts of tenant default, which has its own storage"
     );
+    site.finish(&[]);
+}
+
+#[test]
+fn a_damaged_audit_segment_or_backup_of_a_tenant_is_named() {
+    let _machine = izar_tests::shared();
+    let mut random = seeded();
+    let mut site = Site::new(1, false);
+    let stored = Stored::on(&mut site);
+    // Enough to seal a segment.
+    site.note_backups(1, 1_400);
+    until_true("a sealed segment", SOON, || {
+        !files(&site.data("c1").join("audit/sealed"), "").is_empty()
+    });
+    let (admin, kept, config) = (site.admin(1), site.path("kept"), site.config("c1"));
+    admin.json(&["backup", "--to", text(&kept)]).unwrap();
+    admin
+        .json(&["tenants", "backup", "default", "--to", text(&kept)])
+        .unwrap();
+    let [backup, segment, tenant] =
+        [".izarbak", ".izaraudit", ".izartenant"].map(|ending| files(&kept, ending).remove(0));
+    let verify = vec!["backup", "verify", text(&backup), "--config", text(&config)];
+    let restore = vec!["tenants", "restore", "default", text(&tenant)];
+
+    for (file, command) in [(&segment, verify), (&tenant, restore)] {
+        let name = file.file_name().unwrap().to_str().unwrap();
+        let intact = std::fs::read(file).unwrap();
+        for harm in Harm::ALL {
+            harm.apply(file, &mut random);
+            let said = admin.run(&command);
+            assert!(!said.success && said.stderr.contains(name), "{said:?}");
+            std::fs::write(file, &intact).unwrap();
+        }
+        admin.json(&command).unwrap();
+    }
+    stored.wait_readable(&site);
     site.finish(&[]);
 }
