@@ -22,6 +22,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use izar_controller::config::Config;
+use izar_controller::control::view::WithOldNames;
 use serde::Serialize;
 
 use crate::{Common, show};
@@ -106,7 +107,7 @@ pub async fn run(doctor: Doctor, common: &Common) -> anyhow::Result<ExitCode> {
         .unwrap_or(Verdict::Ok);
     show::print(
         common.json,
-        &serde_json::json!({ "verdict": worst, "findings": findings }),
+        &WithOldNames(serde_json::json!({ "verdict": worst, "findings": findings })),
         |_| human(&findings),
     )?;
     Ok(if worst == Verdict::Failure {

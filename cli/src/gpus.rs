@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::{Mode, Repair};
 use izar_controller::control::gpus::{Gpus, Released};
+use izar_controller::control::view::WithOldNames;
 use serde_json::json;
 
 use crate::{Common, show};
@@ -33,7 +34,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
     match command.what {
         None | Some(What::List) => {
             let gpus: Gpus = common.admin().get("/v1/gpus").await?;
-            show::print(common.json, &gpus, human)
+            show::print(common.json, &WithOldNames(&gpus), |_| human(&gpus))
         }
         Some(What::Release { agent, gpu, reason }) => {
             let order = json!({ "agent": agent, "gpu": gpu, "reason": reason });

@@ -7,6 +7,7 @@ use anyhow::Context;
 use clap::Subcommand;
 use izar_common::clock::wall_ms;
 use izar_controller::control::view;
+use izar_controller::control::view::WithOldNames;
 use izar_controller::gateway::trace::EventKind;
 use izar_controller::state::Standing;
 use serde_json::{Value, json};
@@ -64,7 +65,9 @@ pub async fn agents(command: Agents, common: &Common) -> anyhow::Result<()> {
     let (agent, standing, words) = match command {
         Agents::List => {
             let agents: view::Agents = common.admin().get("/v1/agents").await?;
-            return show::print(common.json, &agents, human_agents);
+            return show::print(common.json, &WithOldNames(&agents), |_| {
+                human_agents(&agents)
+            });
         }
         Agents::Forget { agent } => {
             let said: Value = common
@@ -92,7 +95,9 @@ pub async fn agents(command: Agents, common: &Common) -> anyhow::Result<()> {
         }
     };
     let detail = set_standing(&agent, standing, &common.admin()).await?;
-    show::print(common.json, &detail, |_| format!("agent {agent} {words}\n"))
+    show::print(common.json, &WithOldNames(&detail), |_| {
+        format!("agent {agent} {words}\n")
+    })
 }
 
 pub async fn set_standing(
@@ -147,7 +152,7 @@ async fn drain(agent: &str, standing: Standing, common: &Common) -> anyhow::Resu
             "the drain of agent {agent} was cancelled"
         );
     }
-    show::print(common.json, &detail, |_| {
+    show::print(common.json, &WithOldNames(&detail), |_| {
         format!(
             "agent {agent} is empty. Stop it, or return it to service with izar agents uncordon {agent}.\n"
         )

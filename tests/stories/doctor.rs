@@ -45,6 +45,7 @@ fn finding(said: &Value, check: &str) -> (String, String) {
         .flatten()
         .find(|finding| finding["check"] == check);
     let found = found.unwrap_or_else(|| panic!("no `{check}` in {said}"));
+    assert_eq!(found["mend"], found["fix"], "its old name");
     (
         found["verdict"].as_str().unwrap_or_default().to_owned(),
         format!("{} {}", found["found"], found["fix"]),

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::error::Error;
+use super::view::WithOldNames;
 use super::{Shared, orders};
 use crate::agents::Agents;
 use crate::fleet::Fleet;
@@ -173,9 +174,9 @@ fn find(config: &Config, fleet: &Fleet, agent: &NodeId, gpu: &str) -> Result<Gpu
     }
 }
 
-pub async fn list(Extract(control): Shared) -> Json<Gpus> {
+pub async fn list(Extract(control): Shared) -> Json<WithOldNames<Gpus>> {
     let config = control.parts.raft.config().borrow().clone();
-    Json(show(&config, &control.parts.agents.fleet()))
+    Json(WithOldNames(show(&config, &control.parts.agents.fleet())))
 }
 
 pub async fn release(Extract(control): Shared, body: Body) -> Result<Json<Released>, Error> {

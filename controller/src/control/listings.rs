@@ -198,18 +198,18 @@ pub async fn deployments(
 }
 
 /// Agents report to each controller separately, so this needs no quorum.
-pub async fn agents(Extract(control): Shared) -> Json<view::Agents> {
+pub async fn agents(Extract(control): Shared) -> Json<view::WithOldNames<view::Agents>> {
     let (config, fleet) = (
         control.parts.raft.config().borrow().clone(),
         control.parts.agents.fleet(),
     );
-    Json(view::Agents {
+    Json(view::WithOldNames(view::Agents {
         agents: fleet
             .agents
             .iter()
             .map(|(id, agent)| view::agent(id, agent, &config))
             .collect(),
-    })
+    }))
 }
 
 pub async fn tenants(

@@ -5,6 +5,7 @@
 
 mod agents;
 mod deployments;
+mod old_names;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ pub use deployments::{
     Change, Deployed, DeploymentView, Deployments, ModelView, Models, ReplicaState, ReplicaView,
     deployment, model, replica,
 };
+pub use old_names::WithOldNames;
 pub use requests::{Explained, Requests, Story, TurnView, Turns};
 
 pub use super::level::Level;
