@@ -13,6 +13,7 @@ mod audit;
 mod backup;
 mod bench;
 mod bundle;
+mod cache;
 mod chat;
 mod dev;
 mod doctor;
@@ -166,6 +167,9 @@ enum Command {
     },
     /// Cancel a drain
     Undrain,
+    /// Empty the answer cache
+    #[command(subcommand)]
+    Cache(cache::Command),
     /// Show the feature level, hold it during an upgrade, or release it
     Level {
         #[command(subcommand)]
@@ -246,6 +250,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Turns(command) => listings::turns(command, &common).await,
             Command::Metrics => common.admin().metrics().await.map(|page| print!("{page}")),
             Command::Drain { force } => drain::drain(force, &common).await,
+            Command::Cache(command) => cache::run(command, &common).await,
             Command::Level { command } => level::run(command, &common).await,
             Command::Undrain => drain::undrain(&common).await,
             Command::Backup(command) => backup::run(command, &common).await,

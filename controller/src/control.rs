@@ -12,6 +12,7 @@ mod agents;
 mod alerts;
 pub mod audit;
 pub mod backup;
+pub mod cache;
 pub mod console;
 mod deploy;
 mod drain;

@@ -334,6 +334,7 @@ impl State {
                 Ok(())
             }
             Command::SetOptions { was, new } => self.set_options(step, was, new),
+            Command::ClearCache(tenant) => self.clear_cache(step, tenant.as_ref()),
         }
     }
 

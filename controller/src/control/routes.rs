@@ -11,9 +11,9 @@ use axum::routing::{delete, get, post, put};
 use super::error::Error;
 use super::roles::{self, Role};
 use super::{
-    Control, Shared, acts, agents, alerts, audit, backup, deploy, drain, explain, filters, gpus,
-    keys, level, listings, models, options, overview, peers, redeploy, revocations, sites, storage,
-    tenants, usage,
+    Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, drain, explain, filters,
+    gpus, keys, level, listings, models, options, overview, peers, redeploy, revocations, sites,
+    storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -95,6 +95,8 @@ fn system() -> Routes {
         .route("/v1/alerts/silence", post(alerts::silence))
         .route("/v1/alerts/unsilence", post(alerts::unsilence))
         .route("/v1/alerts/test", post(alerts::test))
+        .route("/v1/cache", delete(cache::clear_all))
+        .route("/v1/tenants/{name}/cache", delete(cache::clear_tenant))
         .route("/v1/drain", post(drain::drain))
         .route("/v1/undrain", post(drain::undrain))
         .route("/v1/level/hold", put(level::hold).delete(level::release))

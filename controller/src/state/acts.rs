@@ -170,7 +170,7 @@ impl State {
             Command::ImportExchanges(all) => {
                 json!(all.first().map(|(first, _)| stored(&first.tenant)))
             }
-            // Only controllers propose the others.
+            // The others change nothing that can be shown, or only controllers propose them.
             _ => Value::Null,
         }
     }

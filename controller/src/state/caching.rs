@@ -1,11 +1,12 @@
 //! What the replicated state knows about the answer cache: which requests of a project use it, and
-//! when a tenant last erased something.
+//! when a tenant last erased something or had its cache cleared.
 
 use izar_common::clock::Hlc;
 use izar_common::id::TenantId;
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
+use super::command::Rejection;
 use super::rows::{self, Replicated};
 use super::{State, Step};
 
@@ -34,6 +35,23 @@ impl State {
     pub fn cache_epoch(&self, tenant: &TenantId) -> String {
         let began = self.epochs.get(tenant).map_or(0, |epoch| epoch.began.0);
         format!("{} {} {began}", self.head.site, self.head.incarnation)
+    }
+
+    pub(super) fn clear_cache(
+        &mut self,
+        step: &mut Step,
+        only: Option<&TenantId>,
+    ) -> Result<(), Rejection> {
+        let known = &self.config.tenants;
+        let tenants = match only {
+            None => known.keys().cloned().collect(),
+            Some(tenant) if known.contains_key(tenant) => vec![tenant.clone()],
+            Some(tenant) => return Err(Rejection::UnknownTenant(tenant.clone())),
+        };
+        for tenant in &tenants {
+            self.begin_cache_epoch(step, tenant);
+        }
+        Ok(())
     }
 
     pub(super) fn begin_cache_epoch(&mut self, step: &mut Step, tenant: &TenantId) {

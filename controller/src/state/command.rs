@@ -228,6 +228,8 @@ pub enum Command {
         was: Tagged<Options>,
         new: DeploymentOptions,
     },
+    /// Makes this site's cached answers unreachable: those of one tenant, or all.
+    ClearCache(Option<TenantId>),
 }
 
 impl Command {
@@ -322,6 +324,7 @@ impl Command {
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
             },
             Command::SetOptions { was, new } => was.level().max(new.options.level()),
+            Command::ClearCache(_) => izar_common::wire::level::SECOND,
         }
     }
 

@@ -82,6 +82,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Administer { .. } => "administer",
         Command::Expire => "expire",
         Command::SetOptions { .. } => "set-options",
+        Command::ClearCache(_) => "clear-cache",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
@@ -113,6 +114,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(audit_commands())
         .chain(item_commands())
         .chain([set_options(name("echo"))])
+        .chain([Command::ClearCache(Some(name("bank")))])
     {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);

@@ -1,0 +1,36 @@
+//! `izar cache`: empties the answer cache.
+
+use clap::Subcommand;
+use izar_common::id::TenantId;
+use izar_controller::control::cache::Cleared;
+
+use crate::{Common, show};
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Stop reusing the answers that this site has cached so far; no stored data is erased
+    Clear {
+        /// Only the answers of this tenant [default: all tenants]
+        tenant: Option<TenantId>,
+    },
+}
+
+pub async fn run(Command::Clear { tenant }: Command, common: &Common) -> anyhow::Result<()> {
+    let path = match tenant {
+        Some(tenant) => format!("/v1/tenants/{tenant}/cache"),
+        None => "/v1/cache".to_owned(),
+    };
+    let cleared: Cleared = common.admin().delete(&path).await?;
+    show::print(common.json, &cleared, human)
+}
+
+fn human(cleared: &Cleared) -> String {
+    let mut text = match &cleared.tenant {
+        Some(tenant) => format!("cleared the cached answers of tenant {tenant}\n"),
+        None => "cleared the cached answers of all tenants\n".to_owned(),
+    };
+    if cleared.has_other_site {
+        text += "the other site has its own cache: run this command there too\n";
+    }
+    text
+}
