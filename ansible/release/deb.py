@@ -15,6 +15,8 @@ PLACES = (
     ("bin/", "usr/bin/"),
     ("docs/", "usr/share/doc/izar/docs/"),
     ("README", "usr/share/doc/izar/README"),
+    ("CONTRIBUTING", "usr/share/doc/izar/CONTRIBUTING"),
+    ("SECURITY", "usr/share/doc/izar/SECURITY"),
     ("sbom.cdx.json", "usr/share/doc/izar/sbom.cdx.json"),
     ("LICENSE", "usr/share/doc/izar/copyright"),
     ("systemd/izar-", "lib/systemd/system/izar-"),

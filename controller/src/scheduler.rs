@@ -49,7 +49,7 @@ pub const PREFIX_BLOCKS: usize = 512;
 
 /// Surcharge for a full batch on a worker, in prompt tokens.
 ///
-/// On the machine of docs/performance.md, an answer of 128 tokens takes 4.2 s longer in a batch of
+/// With SmolLM2-135M on two cores, an answer of 128 tokens takes 4.2 s longer in a batch of
 /// 32 than alone, which is the time of 7,600 prompt tokens. The surcharge is half of that, because
 /// computing a prompt twice also slows down all other jobs on the worker. So a cached beginning of
 /// 1,000 tokens outweighs eight more jobs in a batch of 32.
