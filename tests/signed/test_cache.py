@@ -58,13 +58,13 @@ class Memory(Cached):
         headers = {"Authorization": f"Bearer {self.key}"}
         files = f"{self.endpoints[0]}/v1/files"
         file = self.http.post(files, headers=headers, data={"purpose": "assistants"}, files={"file": ("a.txt", b"kept")}).json()
-        self.assertEqual([self.result(key=key) for key in (None, bystander, None)], ["miss", "miss", "hit"])
+        self.assertEqual([self.result("again", key=key) for key in (None, bystander, None)], ["miss", "miss", "hit"])
 
         until(lambda: self.izar("level", 1)["usable"] >= 2)
         for tenant, expected in [(self.project, ["miss", "hit", "hit"]), ("", ["miss", "miss", "hit"])]:
             self.izar(f"cache clear {tenant}", 1)
             self.change("tenants list")
-            self.assertEqual([self.result(key=key) for key in (None, bystander, None)], expected)
+            self.assertEqual([self.result("again", key=key) for key in (None, bystander, None)], expected)
         self.assertEqual(self.http.get(f"{files}/{file['id']}/content", headers=headers).content, b"kept")
 
     def test_a_running_answer_is_computed_once_and_outlives_its_first_client(self):

@@ -77,3 +77,18 @@ fn a_controller_that_differs_is_named_until_it_has_the_state_of_the_others() {
         "this member had lost its data",
     ]);
 }
+
+/// Controllers of two versions would otherwise sign different records.
+#[test]
+fn a_reworded_error_keeps_its_released_words_in_the_audit_trail() {
+    let _machine = izar_tests::shared();
+    let mut site = Site::new(1, false);
+    site.start_controllers();
+    let said = site.admin(1).run(&["models", "undeploy", "nothing"]);
+    assert!(said.stderr.contains("see izar models list"), "{said:?}");
+    until_true("the record", SOON, || {
+        let trail = site.admin(1).run(&["audit", "search", "--json"]).stdout;
+        trail.contains(r#""there is no deployment nothing""#)
+    });
+    site.finish(&[]);
+}

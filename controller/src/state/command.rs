@@ -458,7 +458,7 @@ pub enum Rejection {
     UnknownProject(String),
     #[error("there is no model revision {0}")]
     UnknownModel(Hash),
-    #[error("there is no deployment {0}")]
+    #[error("there is no deployment {0}; see izar models list")]
     UnknownDeployment(DeploymentId),
     #[error("turn {0} is already recorded")]
     TurnExists(TurnId),
