@@ -3,7 +3,8 @@
 //!
 //! A step takes milliseconds, or seconds with long prompts, a large model and few cores, and
 //! several times longer on a busy machine. No fixed limit fits all of that. So a worker counts as
-//! hung when it has jobs but has been silent for many times its longest recent step.
+//! hung when it has jobs but has been silent for many times its longest recent step. The
+//! silences of several jobs add up, because each client may give up before the limit.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -28,7 +29,9 @@ const MOST: Duration = Duration::from_secs(300);
 pub struct Pulse {
     /// Times between two signs of progress while the worker had jobs.
     gaps: VecDeque<Duration>,
-    last: Instant,
+    last_check: Instant,
+    /// Time with jobs since the last sign of progress.
+    silence: Duration,
     least: Duration,
     most: Duration,
 }
@@ -44,7 +47,8 @@ impl Pulse {
         };
         Self {
             gaps: VecDeque::with_capacity(REMEMBERED),
-            last: now,
+            last_check: now,
+            silence: Duration::ZERO,
             least,
             most,
         }
@@ -53,17 +57,20 @@ impl Pulse {
     /// Records whether the worker has jobs, and whether it has made progress since the last call.
     /// If the worker hangs, returns how long it has been silent.
     pub fn check(&mut self, now: Instant, busy: bool, progress: bool) -> Option<Duration> {
-        let silence = now.saturating_duration_since(self.last);
-        if busy && !progress {
-            return (silence >= self.limit()).then_some(silence);
+        let last_check = std::mem::replace(&mut self.last_check, now);
+        if busy {
+            self.silence += now.saturating_duration_since(last_check);
         }
+        if !progress {
+            return (self.silence >= self.limit()).then_some(self.silence);
+        }
+        let silence = std::mem::take(&mut self.silence);
         if busy {
             if self.gaps.len() == REMEMBERED {
                 self.gaps.pop_front();
             }
             self.gaps.push_back(silence);
         }
-        self.last = now;
         None
     }
 
@@ -79,15 +86,15 @@ mod tests {
     use super::*;
 
     /// Checks a worker every `every_ms` milliseconds, one character each: `#` progress, `.` none,
-    /// `_` no jobs. Returns the number of the check at which it counts as hung, and its silence in
-    /// milliseconds.
+    /// `_` no jobs, `+` progress without jobs. Returns the number of the check at which it counts as
+    /// hung, and its silence in milliseconds.
     fn hangs_after(every_ms: u64, checks: &str) -> Option<(u32, u128)> {
         let begin = Instant::now();
         let mut pulse = Pulse::new(begin, Device::Cpu, Duration::MAX);
         checks.chars().zip(1u32..).find_map(|(check, i)| {
             let now = begin + Duration::from_millis(every_ms) * i;
             pulse
-                .check(now, check != '_', check == '#')
+                .check(now, "#.".contains(check), "#+".contains(check))
                 .map(|silence| (i, silence.as_millis()))
         })
     }
@@ -115,6 +122,14 @@ mod tests {
     fn the_first_step_may_take_minutes() {
         assert_eq!(hangs_after(1_000, &".".repeat(299)), None);
         assert_eq!(hangs_after(1_000, &".".repeat(301)), Some((300, 300_000)));
+    }
+
+    #[test]
+    fn a_hang_is_noticed_although_each_client_gives_up_early() {
+        let hung = "##".to_owned() + &".....__".repeat(5);
+        assert_eq!(hangs_after(200, &hung), Some((35, 5_000)));
+        let slow = "##".to_owned() + &".....+_".repeat(50);
+        assert_eq!(hangs_after(200, &slow), None, "each step has ended");
     }
 
     #[test]
