@@ -69,7 +69,7 @@ class Cuda(unittest.TestCase):
         self.assertRegex(self.refusal(self.server(version=12040)), "supports CUDA 12.4, .* CUDA 12.9: upgrade the driver")
         self.assertRegex(self.refusal(self.server(CUDA_PATH="/nowhere")), "cuda_fp16.h is missing.*CUDA_PATH")
         self.assertRegex(self.refusal(self.server(), "--cache-mb 90000"), r"90000 MiB does not fit, .* leave \d+ MiB")
-        self.assertRegex(self.refusal(self.server(), "--split 2"), "cuda:1: there are 1 cards")
+        self.assertRegex(self.refusal(self.server(), "--split 2"), "cuda:1: this server's last card is cuda:0")
         mixed = self.server("A100:80:8192,H100:90:8192")
         self.assertRegex(self.refusal(mixed, "--split 2"), "cuda:0 is A100.* cuda:1 is H100.*one type")
         alone = self.server("A100:80:8192,A100:80:8192", nccl=False)

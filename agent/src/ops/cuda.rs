@@ -93,7 +93,7 @@ pub enum Error {
         error: String,
         remedy: &'static str,
     },
-    #[error("device cuda:{index}: there are {count} cards, cuda:0 to cuda:{}", count - 1)]
+    #[error("device cuda:{index}: this server's last card is cuda:{}", count - 1)]
     NoCard { index: u16, count: usize },
     #[error(
         "device cuda:{0}: libnvrtc.so cannot be loaded, which compiles the kernels: install CUDA's runtime compiler \

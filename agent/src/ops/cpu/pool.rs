@@ -344,6 +344,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_threads_of_a_card_inherit_all_of_its_cpus() {
+        fn allowed() -> Vec<u32> {
+            let set = nix::sched::sched_getaffinity(Pid::from_raw(0)).unwrap();
+            let all = 0..CpuSet::count() as u32;
+            all.filter(|cpu| set.is_set(*cpu as usize).unwrap())
+                .collect()
+        }
+        let cpus = allowed();
+        for (shares_cpus, expected) in [(false, &cpus[..1]), (true, &cpus[..])] {
+            let threads = Threads {
+                count: 1,
+                cpus: cpus.clone(),
+                shares_cpus,
+            };
+            threads.bind(0);
+            assert_eq!(std::thread::spawn(allowed).join().unwrap(), expected);
+        }
+    }
+
+    #[test]
     fn every_task_runs_once_whatever_the_number_of_threads() {
         for threads in [1, 2, 5] {
             let pool = Pool::new(&Threads::any(threads));

@@ -5,10 +5,11 @@
 
 mod product;
 
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, Once, PoisonError};
 
 use super::{Card, Error};
 use crate::ops::ledger;
@@ -108,7 +109,7 @@ pub fn compare(got: &[f32], expected: &[f32], tolerance: f32) -> Result<(), Stri
 
 /// Turns the panic of a kernel that does not compile or run into a short reason.
 pub fn attempt<T>(run: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+    catch_quietly(run).map_err(|panic| {
         if let Some(Error::Wrong { what, why, .. }) = panic.downcast_ref() {
             return format!("{what}: {why}");
         }
@@ -117,8 +118,25 @@ pub fn attempt<T>(run: impl FnOnce() -> T) -> Result<T, String> {
         let cause = message.rsplit("Caused by:").next().unwrap_or_default();
         let words = cause
             .split_whitespace()
-            .take_while(|word| *word != "Backtrace:");
+            .take_while(|word| !["Backtrace:", "[Source]"].contains(word));
         let words: Vec<_> = words.collect();
         words.join(" ").chars().take(PANIC_CHARS).collect()
     })
+}
+
+/// Catches a panic without printing it, because that would look like a crash.
+fn catch_quietly<T>(run: impl FnOnce() -> T) -> std::thread::Result<T> {
+    thread_local!(static IS_QUIET: Cell<bool> = const { Cell::new(false) });
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| match IS_QUIET.get() {
+            true => log::debug!(panic:%; "a kernel failed during its check"),
+            false => print(panic),
+        }));
+    });
+    let was_quiet = IS_QUIET.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(run));
+    IS_QUIET.set(was_quiet);
+    result
 }

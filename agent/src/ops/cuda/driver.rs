@@ -4,16 +4,21 @@ use std::sync::Once;
 
 use burn::tensor::{Device, DeviceType};
 use cudarc::driver::CudaContext;
+use cudarc::driver::result::device;
 use cudarc::driver::sys::CUdevice_attribute::{
+    CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR, CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR,
     CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH, CU_DEVICE_ATTRIBUTE_MEMORY_CLOCK_RATE,
 };
-
 use cudarc::driver::sys::CUresult;
+use izar_common::wire::agent;
 
 use super::{Error, Memory};
 
 /// A header from each of the packages that kernels need: the runtime, nvcc and CCCL.
 const HEADERS: [&str; 3] = ["cuda_fp16.h", "crt/mma.h", "cuda/barrier"];
+
+/// The oldest compute capability. Servers' cards before it have no arithmetic in f16.
+const OLDEST: i32 = 6;
 
 /// Variables that are set unless the operator has.
 const ENVIRONMENT: [(&str, &str); 3] = [
@@ -49,6 +54,7 @@ pub fn open(index: u16) -> Result<Device, Error> {
     if !unsafe { cudarc::nvrtc::sys::is_culib_present() } {
         return Err(Error::NoCompiler(index));
     }
+    check_age(index)?;
     check_versions(index)?;
     check_headers(index)?;
     static COMPILED: Once = Once::new();
@@ -131,6 +137,28 @@ fn initialize(index: u16) -> Result<(), Error> {
         error,
         remedy,
     })
+}
+
+/// If the driver does not answer here, opening the card reports why.
+fn check_age(index: u16) -> Result<(), Error> {
+    let ask = || {
+        let card = device::get(index.into()).ok()?;
+        // SAFETY: the driver has just returned this card.
+        let number = |which| unsafe { device::get_attribute(card, which) }.ok();
+        let major = number(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
+        let minor = number(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
+        Some((device::get_name(card).ok()?, major, minor))
+    };
+    match ask() {
+        Some((name, major, minor)) if major < OLDEST => Err(Error::Unsuited {
+            device: agent::Device::Cuda(index),
+            name,
+            lacks: format!(
+                "has compute capability {major}.{minor}, but the kernels need at least {OLDEST}.0"
+            ),
+        }),
+        _ => Ok(()),
+    }
 }
 
 /// Kernels reach the driver as PTX. It accepts none from a newer CUDA than its own, not even from a
