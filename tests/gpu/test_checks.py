@@ -41,6 +41,7 @@ class Case(unittest.TestCase):
         code, said = probe(*options, **variables)
         self.assertEqual(code, 1, said)
         self.assertRegex(said, message)
+        return said
 
 
 class Workers(Case):
@@ -67,6 +68,12 @@ class Workers(Case):
         self.assertRegex(self.cluster.log(), f"WARN.*falls back.*{message}")
         self.assertEqual(self.ask("card"), self.ask("cpu"))
 
+    def test_a_sound_card_answers_as_the_cpu_does(self):
+        self.assertEqual(self.deploy()["detail"], "")
+        before, _ = self.cluster.multiply_adds()
+        self.assertEqual(self.ask("card"), self.ask("cpu"))
+        self.assertGreater(self.cluster.multiply_adds()[0], before)
+
     def test_portable_kernels_replace_wrong_tensor_cores(self):
         self.assert_falls_back("matmul", r"cuda:0: portable kernels replace the tensor cores, because .* is \S+, not")
 
@@ -87,7 +94,9 @@ class Workers(Case):
         self.assertIn("1 join lo 1", (self.cluster.folder / "report/calls").read_text())
 
         hang.touch()
-        self.assertRaises(openai.APIError, self.ask, "card", timeout=25)
+        # No client waits as long as the deadline.
+        for _ in range(5):
+            self.assertRaises(openai.APIError, self.ask, "card", timeout=5)
         until(lambda: "a sum over NCCL did not return" in self.cluster.log())
         until(lambda: "checking sums over NCCL" in self.cluster.worker("card", "loading")["detail"])
         until(lambda: "sums over NCCL between 2 cards did not finish within 20 s" in self.cluster.log())
@@ -138,6 +147,9 @@ class Probes(Case):
         for code, remedy in ((802, "Fabric Manager"), (999, "nvidia-uvm"), (100, "MIG"), (803, "different versions")):
             self.fails(rf"CUDA_ERROR_\w+ \({code}\): .*{remedy}", FAKE_INIT=str(code))
 
+    def test_a_card_that_is_too_old_is_named(self):
+        self.fails("K80 has compute capability 3.7, .* at least 6.0", FAKE_CARDS="K80:37:8192")
+
     def test_driver_535_works_with_its_own_nvrtc(self):
         self.fails("supports CUDA 12.2, .* CUDA 12.9: upgrade the driver, or install NVRTC 12.2", FAKE_VERSION="12020")
         self.assertIn("NVRTC 12.2", self.passes(simulate=("--nvrtc", "12.2"), FAKE_VERSION="12020"))
@@ -149,7 +161,7 @@ class Probes(Case):
             (self.folder / "include" / header).parent.mkdir(parents=True, exist_ok=True)
             (self.folder / "include" / header).write_text("#error no compiler")
         without_compiler = {"simulate": ("env", f"CUDA_PATH={self.folder}"), **cache}
-        self.fails("FAILED", *small(), **without_compiler)
+        self.assertNotIn("panicked", self.fails("FAILED.*no compiler", *small(), **without_compiler))
         self.passes(*small(), **cache)
         self.passes(*small(), **without_compiler)
 

@@ -31,8 +31,8 @@ use serde::Deserialize;
 /// The largest accepted error of a logit, relative to the largest logit in its row.
 const TOLERANCE: f32 = 1e-4;
 
-/// How long the engine may take for all continuations of a checkpoint.
-const LIMIT: Duration = Duration::from_secs(60);
+/// How long the engine may take for all continuations of a checkpoint, even on a simulated card.
+const LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Deserialize)]
 struct Golden {

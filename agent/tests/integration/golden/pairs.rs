@@ -204,6 +204,8 @@ fn covering(folders: &[PathBuf]) -> Vec<Choice> {
         }
         chosen.push(best);
     }
+    // One card first: it fills the kernel cache, where several cards would each compile the same kernel.
+    chosen.sort_by_key(|[.., cards]| *cards);
     chosen
 }
 
