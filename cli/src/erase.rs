@@ -75,6 +75,7 @@ fn list(deleted: &DeletedContexts) -> String {
         (deleted.knowledge_bases, "knowledge base"),
         (deleted.tuning_jobs, "tuning job"),
         (deleted.adapters, "adapter"),
+        (deleted.batch_jobs, "batch job"),
     ];
     let mut all = vec![counted((deleted.contexts, "conversation"))];
     all.extend(

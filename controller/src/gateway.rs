@@ -455,6 +455,10 @@ impl Gateway {
             stop.clone()
                 .run_until_cancelled_owned(pending::run(self.clone())),
         );
+        accepting.spawn(
+            stop.clone()
+                .run_until_cancelled_owned(openai::run_batches(self.clone())),
+        );
         let (queues, end) = (self.queues.clone(), abort.clone());
         let verdicts = tokio::spawn(async move { end.run_until_cancelled(queues.run()).await });
         shutdown.cancelled().await;

@@ -12,6 +12,7 @@ mod anthropic_client;
 mod asked_twice;
 mod backup;
 mod backup_in_a_store;
+mod batches;
 mod client_fields;
 mod compliance;
 mod controllers_differ;

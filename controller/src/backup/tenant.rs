@@ -13,7 +13,7 @@ use izar_common::wire::{self, Wire};
 use super::{list, time_in_name};
 use crate::raft::Raft;
 use crate::state::contexts::{Exchange, head_branch_first};
-use crate::state::items::Part;
+use crate::state::items::{Kind, Part};
 use crate::state::text::TextId;
 
 /// What one command restores, with the sealed texts.
@@ -74,13 +74,15 @@ pub fn write(
             after = Some(context);
         }
     }
-    let parts: Vec<Part> = raft.state().read(|state| {
+    let mut parts: Vec<Part> = raft.state().read(|state| {
         state
             .lasting_parts()
             .filter(|part| part.item.tenant == *tenant)
             .cloned()
             .collect()
     });
+    // A batch that came back before its results and its end would run again.
+    parts.sort_by_key(|part| part.item.kind == Kind::BatchJob);
     for part in parts {
         let Some(sealed) = raft.texts().read(part.text())? else {
             let (project, id) = part.item.name();

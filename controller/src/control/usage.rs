@@ -182,13 +182,17 @@ fn count_items(state: &State, project: &ProjectId, deleted: &mut DeletedContexts
             Kind::Store => deleted.knowledge_bases += 1,
             Kind::Job => deleted.tuning_jobs += 1,
             Kind::Adapter { .. } => deleted.adapters += 1,
+            Kind::BatchJob => deleted.batch_jobs += 1,
             // Parts of a knowledge base or of a job.
             Kind::Document
             | Kind::Batch
             | Kind::Passages
             | Kind::Progress
             | Kind::Checkpoint
-            | Kind::Failure => {}
+            | Kind::Failure
+            | Kind::BatchResults
+            | Kind::BatchStop
+            | Kind::BatchEnd => {}
         }
     }
 }

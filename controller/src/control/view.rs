@@ -204,6 +204,7 @@ pub struct DeletedContexts {
     pub knowledge_bases: usize,
     pub tuning_jobs: usize,
     pub adapters: usize,
+    pub batch_jobs: usize,
     /// The projects whose full texts in the audit trail become unreadable.
     pub audit_texts: Vec<ProjectId>,
     /// Those of them whose erasure a legal hold refuses.

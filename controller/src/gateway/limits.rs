@@ -63,6 +63,11 @@ pub struct Limits {
     /// behind are disconnected. A tenant may use as much as it leaves free, a key half of that;
     /// beyond it, their requests get status 429. Default 1073741824, at least 67108864.
     pub memory_bytes: usize,
+    /// Lines of batches that the site answers at once; others wait. A tenant gets at most half of
+    /// them. Default 128.
+    pub batch_lines: u32,
+    /// Milliseconds from the creation of a batch until it expires. Default 86400000.
+    pub batch_window_ms: u64,
     /// Milliseconds without output after which a worker counts as failed. Default 300000, for long
     /// prompts on slow processors.
     pub worker_silence_ms: u64,
@@ -99,6 +104,8 @@ impl Default for Limits {
             stream_silence_ms: 15_000,
             turns: 8192,
             memory_bytes: 1 << 30,
+            batch_lines: 128,
+            batch_window_ms: 86_400_000,
             worker_silence_ms: 300_000,
             replica_wait_ms: 60_000,
             drain_ms: 1_000,
@@ -128,6 +135,8 @@ impl Limits {
             ("write_stall_ms", self.write_stall_ms),
             ("stream_silence_ms", self.stream_silence_ms),
             ("turns", self.turns as u64),
+            ("batch_lines", self.batch_lines.into()),
+            ("batch_window_ms", self.batch_window_ms),
             ("worker_silence_ms", self.worker_silence_ms),
             ("shutdown_ms", self.shutdown_ms),
         ];

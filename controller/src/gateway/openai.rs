@@ -3,8 +3,8 @@
 //!
 //! `chat` and `completions` are dialects of their own. They share the fields of a request
 //! (`parameters`), the events of a stream (`sse`) and the form of errors. `embeddings` and `rerank`
-//! read and write requests whose answers are made of vectors. `files`, `stores` and `jobs` are the
-//! routes of stored `objects`, and `audio` is that of transcriptions.
+//! read and write requests whose answers are made of vectors. `files`, `stores`, `jobs` and `batches`
+//! are the routes of stored `objects`, and `audio` is that of transcriptions.
 
 use axum::Router;
 use axum::body::Body;
@@ -21,12 +21,14 @@ use super::request::vectors::{self, Parse};
 use super::request::{Endpoint, Taken};
 use super::{Gateway, quota};
 use crate::state::policy::Operation;
+pub use batches::run as run_batches;
 pub use chat::Chat;
 pub use completions::Completions;
 pub use document::routes as documented;
 pub use responses::Responses;
 
 mod audio;
+mod batches;
 mod chat;
 mod completions;
 mod document;
@@ -71,7 +73,8 @@ const VECTORS: [(&str, Parse); 4] = [
 const OTHERS: [&str; 4] = ["/v1/usage", "/v1/models", "/tokenize", "/detokenize"];
 
 /// Routes that count as one in metrics, each with all paths that continue it.
-const FAMILIES: [&str; 5] = [
+const FAMILIES: [&str; 6] = [
+    batches::ROUTE,
     "/v1/files",
     "/v1/vector_stores",
     "/v1/fine_tuning/jobs",
@@ -90,7 +93,13 @@ pub fn route(path: &str) -> Option<&'static str> {
 /// The routes that do not answer with text.
 pub fn routes() -> Router<Gateway> {
     let mut router = responses::routes::all();
-    for add in [files::routes, stores::routes, jobs::routes, audio::routes] {
+    for add in [
+        files::routes,
+        stores::routes,
+        jobs::routes,
+        audio::routes,
+        batches::routes,
+    ] {
         router = add(router);
     }
     for (route, parse) in VECTORS {

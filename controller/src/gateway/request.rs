@@ -36,6 +36,7 @@ pub mod background;
 mod endpoint;
 mod prompts;
 pub mod stored;
+pub mod unattended;
 pub mod vectors;
 
 /// The id of the last event that a client has received. With it, the client repeats a request whose

@@ -313,12 +313,10 @@ impl Command {
                 | audit::Order::Forwarded(..)
                 | audit::Order::NoteModelKey { .. },
             ) => FIRST,
-            Command::Items(
-                items::Order::Put(..)
-                | items::Order::Import(..)
-                | items::Order::Abandon(..)
-                | items::Order::Remove { .. },
-            ) => FIRST,
+            Command::Items(items::Order::Put(part, _) | items::Order::Import(part, _)) => {
+                part.item.kind.level()
+            }
+            Command::Items(items::Order::Abandon(..) | items::Order::Remove { .. }) => FIRST,
             Command::Administer { effect, .. } => match effect {
                 Effect::Change(command) => command.level(),
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,

@@ -1,4 +1,4 @@
-//! What projects store besides conversations: files, knowledge bases, tuning jobs and adapters.
+//! What projects store besides conversations: files, knowledge bases, tuning jobs, adapters and batches.
 //!
 //! All of these are items. An item never changes, so two sites merge theirs as a union. What happens to one
 //! is another item that it owns: a document is indexed once its passages exist, and a job has failed once
@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{DeploymentId, Hash, ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId};
-use izar_common::wire::{Wire, peer::raw};
+use izar_common::wire::{Wire, level, peer::raw};
 use serde::{Deserialize, Serialize};
 
 use super::audit::Event;
@@ -22,6 +22,8 @@ use super::erasures::Erasure;
 use super::rows::{self, Replicated};
 use super::text::TextId;
 use super::{State, Step};
+
+pub mod batches;
 
 /// The most bytes of content in a part.
 pub const PART_BYTES: usize = 1 << 20;
@@ -75,6 +77,14 @@ pub enum Kind {
     },
     /// Why a document or a job has no result.
     Failure,
+    /// A file of requests that is to be answered (`batches`). It owns the next three, and its output files.
+    BatchJob,
+    /// The results of some of its lines.
+    BatchResults,
+    /// Why its remaining lines do not run.
+    BatchStop,
+    /// How it has ended.
+    BatchEnd,
 }
 
 /// What an adapter was trained on, for auditors.
@@ -130,6 +140,7 @@ pub(super) struct Items {
     partial: BTreeSet<Name>,
     /// Documents and jobs without a result or a failure.
     unfinished: BTreeSet<Name>,
+    batches: batches::Index,
     /// Counts changes in this process.
     version: u64,
 }
@@ -138,6 +149,28 @@ const FIRST: ItemId = ItemId(TurnId(0));
 const LAST: ItemId = ItemId(TurnId(u128::MAX));
 
 impl Kind {
+    /// The feature level that knows it.
+    pub fn level(&self) -> u16 {
+        match self {
+            Self::File { .. }
+            | Self::Store
+            | Self::Document
+            | Self::Batch
+            | Self::Passages
+            | Self::Job
+            | Self::Progress
+            | Self::Checkpoint
+            | Self::Adapter { .. }
+            | Self::Failure => level::FIRST,
+            Self::BatchJob | Self::BatchResults | Self::BatchStop | Self::BatchEnd => level::SECOND,
+        }
+    }
+
+    /// Whether it is stored even if there is no room. Otherwise, its parent would be tried forever.
+    pub fn needs_no_room(&self) -> bool {
+        matches!(self, Self::Failure | Self::BatchStop | Self::BatchEnd)
+    }
+
     /// Whether it ends its parent.
     fn is_ending(&self) -> bool {
         matches!(self, Self::Passages | Self::Adapter { .. } | Self::Failure)
@@ -222,6 +255,7 @@ impl Items {
     /// Updates what is derived from an item that has changed.
     fn refresh(&mut self, item: &Item) {
         self.version += 1;
+        self.refresh_batch(item);
         let name = item.name();
         match self.all.get(&name).map(|parts| whole(parts)) {
             Some(None) => self.partial.insert(name),
@@ -300,9 +334,12 @@ impl State {
 
     /// The documents and jobs that this site has to work on, by project, oldest first.
     pub fn unfinished_items(&self) -> impl Iterator<Item = &Item> {
-        let all = self
-            .items
-            .unfinished
+        self.work_of_site(&self.items.unfinished)
+    }
+
+    /// Those of the named items that the other site does not work on.
+    fn work_of_site<'a>(&'a self, names: &'a BTreeSet<Name>) -> impl Iterator<Item = &'a Item> {
+        let all = names
             .iter()
             .filter_map(|(project, id)| self.item(project, *id));
         let is_elsewhere = |item: &Item| {
@@ -388,8 +425,8 @@ impl State {
         {
             return Err(Rejection::Finished);
         }
-        // Without room for its failure, a document would be tried forever.
-        if item.kind != Kind::Failure {
+        self.items.check_batch(item)?;
+        if !item.kind.needs_no_room() && !self.items.is_batch_output(item) {
             self.check_storage(&item.tenant)?;
         }
         if !self.merge_part(step, part, sealed) {
@@ -412,6 +449,10 @@ impl State {
         self.items.all[&item.name()]
             .iter()
             .for_each(|part| step.send(part));
+        // Each line is on record as a turn.
+        if item.kind == Kind::BatchResults {
+            return Ok(());
+        }
         let (project, key) = (item.project.clone(), item.key.clone());
         let (kind, owners) = (item.kind.clone(), item.owners.clone());
         self.audit(
@@ -438,6 +479,9 @@ impl State {
         {
             return false;
         }
+        if self.items.is_late_result(item) {
+            return false;
+        }
         if !sealed.is_empty() {
             step.put_text(&item.tenant, part.text(), sealed);
         }
@@ -453,6 +497,7 @@ impl State {
             step.save(&part);
             self.add_part(part);
         }
+        self.drop_replaced_results(step, item);
 
         let has_ended = item.kind.is_ending() && self.items.get(&item.name()).is_some();
         if let Some(parent) = item.owners.last().filter(|_| has_ended) {

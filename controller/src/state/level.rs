@@ -131,8 +131,8 @@ impl audit::Event {
             | Self::TextKeyDestroyed { .. }
             | Self::ModelKeySent { .. }
             | Self::Checkpoint(..)
-            | Self::ItemStored { .. }
             | Self::ItemRemoved { .. } => FIRST,
+            Self::ItemStored { kind, .. } => kind.level(),
             Self::Conflict { subject, .. } => subject.level(),
         }
     }

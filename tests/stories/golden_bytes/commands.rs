@@ -119,6 +119,19 @@ pub(super) fn commands(frames: &mut Frames) {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);
     }
+    for (label, kind) in [
+        ("put-batch-job", items::Kind::BatchJob),
+        ("put-batch-results", items::Kind::BatchResults),
+        ("put-batch-stop", items::Kind::BatchStop),
+        ("put-batch-end", items::Kind::BatchEnd),
+    ] {
+        let [mut command, ..] = item_commands();
+        if let Command::Items(items::Order::Put(part, _)) = &mut command {
+            part.item.kind = kind;
+        }
+        assert_eq!(command.level(), 2);
+        frames.check("batch", label, &batch(&origin, vec![command]));
+    }
     let outcome = |outcome: &Outcome| match outcome {
         Outcome::Finished { .. } => "finished",
         Outcome::Cancelled { .. } => "cancelled",

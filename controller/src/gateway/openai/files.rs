@@ -1,25 +1,33 @@
 //! `/v1/files`: the uploads of a project.
 
 use axum::Router;
+use axum::body::Body;
+use axum::http::header;
 use axum::routing::MethodFilter;
+use futures_util::stream;
 use izar_common::blob;
 use serde_json::{Value, json};
 
+use super::batches;
 use super::objects::{self, Answered, FILE, Page, Routes, answer};
 use crate::gateway::admit::compute;
 use crate::gateway::error::Error;
 use crate::gateway::form::Form;
 use crate::gateway::items::{self, File};
+use crate::gateway::memory::Charge;
 use crate::gateway::request::Taken;
 use crate::gateway::tuning::dataset;
 use crate::gateway::{Gateway, body, typed};
-use crate::state::items::{Item, Kind};
+use crate::state::items::{Item, Kind, PART_BYTES};
 use crate::state::policy::Operation;
 
 /// The purpose of a training file.
 pub const TRAINING: &str = "fine-tune";
 
-const PURPOSES: [&str; 3] = ["assistants", "user_data", TRAINING];
+const PURPOSES: [&str; 4] = ["assistants", "user_data", batches::INPUT, TRAINING];
+
+/// Larger items are sent part by part. The output of a batch can exceed the whole memory budget.
+const WHOLE_BYTES: u64 = 8 << 20;
 
 pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
     Routes(router, Operation::Files)
@@ -40,8 +48,11 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
     if !PURPOSES.contains(&&*purpose) {
         return Err(Error::invalid(
             "purpose",
-            "`purpose` must be assistants, user_data or fine-tune",
+            "`purpose` must be assistants, user_data, batch or fine-tune",
         ));
+    }
+    if purpose == batches::INPUT {
+        batches::check_level(&gateway)?;
     }
     if form.get("expires_after").is_some() {
         return Err(Error::unsupported(
@@ -98,12 +109,36 @@ pub async fn send(gateway: &Gateway, taken: &Taken, item: &Item) -> Answered {
     let mut memory = gateway
         .memory
         .open(&taken.caller.tenant, &taken.caller.key.id);
+    if item.bytes > WHOLE_BYTES {
+        return send_parts(gateway, item, memory).await;
+    }
     memory.grow(item.bytes as usize)?;
     let content = items::content(gateway, item).await?;
     Ok(typed(
         "application/octet-stream",
         body::charged(content.into(), memory),
     ))
+}
+
+/// If a later part cannot be read, the connection breaks before the announced length.
+async fn send_parts(gateway: &Gateway, item: &Item, mut memory: Charge) -> Answered {
+    // One part is on its way while the next one is read and opened.
+    memory.grow(3 * PART_BYTES)?;
+    // Storage that is unavailable still gets its own status.
+    items::part(gateway, item, 1).await?;
+    let first = (gateway.clone(), item.clone(), memory, 1);
+    let parts = stream::try_unfold(first, |(gateway, item, memory, index)| async move {
+        if index == item.parts {
+            return Ok::<_, Error>(None);
+        }
+        let part = items::part(&gateway, &item, index).await?;
+        Ok(Some((part, (gateway, item, memory, index + 1))))
+    });
+    let mut response = typed("application/octet-stream", Body::from_stream(parts));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_LENGTH, item.bytes.into());
+    Ok(response)
 }
 
 /// An adapter holds traces of its training file, so it would go with it. That must not happen by accident.

@@ -21,6 +21,7 @@ pub const FILE: &str = "file-";
 pub const STORE: &str = "vs_";
 pub const BATCH: &str = "vsfb_";
 pub const JOB: &str = "ftjob-";
+pub const BATCH_JOB: &str = "batch_";
 
 /// The most objects in a page.
 const PAGE_LIMIT: usize = 10_000;
@@ -189,6 +190,7 @@ pub fn find(gateway: &Gateway, taken: &Taken, prefix: &str, text: &str) -> Resul
         Kind::Store => prefix == STORE,
         Kind::Batch => prefix == BATCH,
         Kind::Job => prefix == JOB,
+        Kind::BatchJob => prefix == BATCH_JOB,
         _ => false,
     };
     let found = items::find(

@@ -51,8 +51,8 @@ impl SharedRow {
             | Self::Loss(_)
             | Self::Tally(_)
             | Self::Nonce(_)
-            | Self::Exchange(..)
-            | Self::Part(..) => level::FIRST,
+            | Self::Exchange(..) => level::FIRST,
+            Self::Part(part, _) => part.item.kind.level(),
         }
     }
 

@@ -105,6 +105,50 @@ fn a_removed_file_takes_all_that_it_owns_and_no_copy_brings_any_back() {
 }
 
 #[test]
+fn a_batch_ends_once_and_then_has_no_results_in_whichever_order_its_items_arrive() {
+    let mut first = state();
+    apply(
+        &mut first,
+        vec![
+            put(1, Kind::BatchJob, &[]),
+            put(2, Kind::BatchResults, &[1]),
+            put(3, Kind::BatchStop, &[1]),
+        ],
+    );
+    let rows: Vec<_> = first.rows().map(|row| row.value).collect();
+    let mut first = State::from_rows(name("east"), first.applied(), rows).unwrap();
+    assert_eq!(first.unfinished_batches().count(), 1);
+    check(
+        &mut first,
+        put(9, Kind::BatchStop, &[1]),
+        Err(Rejection::Finished),
+    );
+    let mut parts: Vec<Part> = first.lasting_parts().cloned().collect();
+
+    apply(
+        &mut first,
+        vec![put(4, FILE, &[1]), put(5, Kind::BatchEnd, &[1])],
+    );
+    for late in [FILE, Kind::BatchResults, Kind::BatchEnd] {
+        check(&mut first, put(9, late, &[1]), Err(Rejection::Finished));
+    }
+    assert_eq!(visible(&first), [1, 3, 4, 5]);
+
+    parts.extend(first.lasting_parts().skip(2).cloned());
+    parts.push(part(6, Kind::BatchResults, &[1], (0, 2)));
+    for _ in 0..parts.len() {
+        parts.rotate_left(1);
+        let import = |part: &Part| Command::Items(Order::Import(part.clone(), vec![1]));
+        let mut second = state();
+        apply(&mut second, parts.iter().map(import).collect());
+        assert_eq!(second.text_ids(), first.text_ids());
+        assert_eq!(second.unfinished_batches().count(), 0);
+        check(&mut second, remove(1), Ok(()));
+        assert!(second.text_ids().is_empty());
+    }
+}
+
+#[test]
 fn a_job_keeps_one_checkpoint_until_it_ends_once() {
     let mut state = state();
     apply(&mut state, vec![put(1, FILE, &[]), put(2, Kind::Job, &[1])]);

@@ -1,5 +1,5 @@
-//! The routes for files, knowledge bases, tuning and speech. Their fields are OpenAI's, so only the
-//! required ones are described.
+//! The routes for files, batches, knowledge bases, tuning and speech. Their fields are OpenAI's, so only
+//! the required ones are described.
 
 use serde_json::json;
 
@@ -32,6 +32,21 @@ pub fn routes() -> Vec<Route> {
         get("/v1/files/{id}", "Describes a file", "file"),
         get("/v1/files/{id}", "Erases a file and its passages", "file").delete(),
         bytes("/v1/files/{id}/content", "Returns a file"),
+        post(
+            "/v1/batches",
+            "Has a file of requests answered",
+            "batch",
+            json!({"input_file_id": "file-…", "endpoint": "/v1/chat/completions", "completion_window": "24h"}),
+        ),
+        get("/v1/batches", "Lists the batches", "list"),
+        get("/v1/batches/{id}", "Describes a batch of requests", "batch"),
+        get(
+            "/v1/batches/{id}",
+            "Erases a batch with its output and error files",
+            "batch",
+        )
+        .delete(),
+        get("/v1/batches/{id}/cancel", "Cancels a batch", "batch").post(),
         post(
             "/v1/vector_stores",
             "Creates a knowledge base",

@@ -1,0 +1,112 @@
+"""Batches while controllers and sites are lost, and their data: sealed, backed up, replicated and erased."""
+
+import shutil
+
+import openai
+import sites
+from cluster import Cluster, until
+from sites import A, B
+from test_batches import ENDLESS, chat, codes, ended, has_answered, results, submit, wait_for_level
+from test_storage import read, sealed_texts
+
+
+class Controllers(Cluster):
+    def setUp(self):
+        wait_for_level(self)
+
+    def test_each_line_is_answered_and_charged_once_although_leaders_die(self):
+        # A line that was charged twice would leave another one without a call.
+        key = self.change("keys create --calls-per-day 300 --max-concurrent 16")
+        client = self.openai(key, max_retries=10)
+        lengths = [40 + n % 50 for n in range(300)]
+        batch = submit(client, [chat(tokens=length) for length in lengths])
+        for count in (20, 120):
+            has_answered(client, batch, count)
+            self.kill(self.leader())
+            self.recover()
+        answered = results(client, batch)
+        self.assertEqual(codes(answered), [200] * 300)
+        self.assertEqual([line["response"]["body"]["usage"]["completion_tokens"] for line in answered], lengths)
+        self.assertEqual(results(self.openai(key, 2), batch), answered)
+
+    def test_batches_are_sealed_restored_and_erased_for_good(self):
+        volume, backups = self.folder / "volume", self.folder / "backups"
+        volume.mkdir()
+        self.change(f"tenants set ward --storage {volume}")
+        for project, tenant in (("care", "ward"), ("office", "default")):
+            self.change(f"projects set {project} --tenant {tenant}")
+        ward, office = (self.openai(self.change(f"keys create --project {name}"), 0, 10) for name in ("care", "office"))
+        cases = []
+        for client in (ward, office):
+            kept, erased = (submit(client, [chat("pemphigus"), {}], metadata={"of": "halvorsen"}) for _ in range(2))
+            running = submit(client, [chat("pemphigus"), ENDLESS])
+            has_answered(client, running, 1)
+            cases.append((client, kept, results(client, kept), ended(client, erased), running))
+        of_cluster = self.izar(f"backup --to {backups}")["kept_as"]
+        of_ward = self.izar(f"tenants backup ward --to {backups}")["kept_as"]
+
+        def everything(*more):
+            return b"".join(read(file) for top in (volume, self.folder / "cluster", *more) for file in top.rglob("*"))
+
+        for word in ("pemphigus", "halvorsen", "病历", "chat.completion"):
+            self.assertFalse(word.encode() in everything(backups), word)
+        # For each of three batches, 2 parts of its input and its own. Then 5 for two files and an end, or 3 of results.
+        until(lambda: len(sealed_texts(volume)) == 3 * 3 + 2 * 5 + 3)
+        before = sealed_texts(volume)
+        for client, _, _, erased, _ in cases:
+            client.delete(f"/batches/{erased.id}", cast_to=object)
+            client.files.delete(erased.input_file_id)
+        until(lambda: len(before - sealed_texts(volume)) == 3 + 5)
+        until(lambda: not any(map(everything().__contains__, before - sealed_texts(volume))))
+
+        self.izar(f"backup --to {backups} --keep 2")
+        self.stop()
+        for at in range(3):
+            shutil.rmtree(self.config(at).with_name("data"))
+            shutil.rmtree(volume / f"dev-local-c{at + 1}.1")
+            self.izar(f"restore {of_cluster} --config {self.config(at)}")
+        self.start()
+        self.recover()
+        self.change(f"tenants restore ward {of_ward}")
+        for client, kept, answered, erased, running in cases:
+            self.assertEqual(results(client, kept), answered)
+            self.assertRaises(openai.NotFoundError, client.batches.retrieve, erased.id)
+            self.assertRaises(openai.NotFoundError, client.files.content, erased.output_file_id)
+            client.batches.cancel(running.id)
+            self.assertEqual(codes(results(client, running)), [200, "batch_cancelled"])
+
+        self.assertEqual(self.change("tenants erase ward")["batch_jobs"], 2)
+        self.change(f"tenants restore ward {of_ward}")
+        self.assertEqual((ward.batches.list().data, ward.files.list().data), ([], []))
+        until(lambda: not sealed_texts(volume))
+
+
+class Sites(sites.Sites):
+    def setUp(self):
+        wait_for_level(self)
+        self.a, self.b = (self.openai(at=at, max_retries=10) for at in (A, B))
+
+    def test_the_other_site_shows_cancels_and_erases_a_batch(self):
+        batch = submit(self.a, [chat(), ENDLESS])
+        self.settle()
+        has_answered(self.b, batch, 1)
+        self.b.batches.cancel(batch.id)
+        self.assertEqual(codes(results(self.b, batch)), [200, "batch_cancelled"])
+        self.assertEqual(results(self.a, batch), results(self.b, batch))
+        output = ended(self.a, batch).output_file_id
+        self.b.delete(f"/batches/{batch.id}", cast_to=object)
+        self.settle()
+        self.assertRaises(openai.NotFoundError, self.a.files.content, output)
+        self.assertEqual(self.izar("sites compare")["differing"], 0)
+
+    def test_the_other_site_continues_the_batch_of_a_lost_one(self):
+        batch = submit(self.openai(self.change("keys create --max-concurrent 4")), [chat(tokens=100)] * 60)
+        self.settle()
+        has_answered(self.b, batch, 2)
+        with self.fault(off="a"):
+            self.assertEqual(self.b.batches.retrieve(batch.id).status, "in_progress")
+            until(lambda: self.izar("sites declare-lost a", B))
+            answered = results(self.b, batch)
+        self.assertEqual(codes(answered), [200] * 60)
+        self.assertEqual(results(self.a, batch), answered)
+        until(lambda: self.izar("sites compare")["differing"] == 0)

@@ -1,0 +1,41 @@
+//! Applications have files of requests answered through the Batch API. Most programs are in `tests/signed`.
+
+use izar_tests::nodes::Site;
+use izar_tests::waiting::{SOON, until};
+use serde_json::json;
+
+use crate::signed_api::run;
+
+#[test]
+fn each_line_is_answered_like_a_request_of_its_key() {
+    let _machine = izar_tests::shared();
+    run("test_batches");
+}
+
+#[test]
+fn batches_outlive_controllers_and_sites_until_they_are_erased() {
+    let _machine = izar_tests::shared();
+    run("test_batches_faults");
+}
+
+#[test]
+fn batches_wait_for_feature_level_two() {
+    let _machine = izar_tests::shared();
+    let mut site = Site::new(1, false);
+    std::fs::create_dir_all(site.data("c1")).unwrap();
+    std::fs::write(site.data("c1").join("hold-level"), "").unwrap();
+    site.start_controllers();
+    let key = site.admin(1).create_key(&[]).unwrap();
+    let order = json!({"input_file_id": "file-0", "endpoint": "/v1/completions", "completion_window": "24h"});
+    let is_refused = |reason: &str| {
+        until(reason, SOON, || {
+            let answer = site.client(1, Some(&key)).post("/v1/batches", &order)?;
+            anyhow::ensure!(answer.text().contains(reason), "{}", answer.text());
+            Ok(())
+        })
+    };
+    is_refused("needs feature level 2");
+    site.admin(1).json(&["level", "release"]).unwrap();
+    is_refused("no object `file-0`");
+    site.finish(&[]);
+}
