@@ -36,6 +36,7 @@ mod gpu_repair;
 mod hospital;
 mod idle;
 mod idle_clients;
+mod limits;
 mod models_dir;
 mod openai_client;
 mod openai_responses;

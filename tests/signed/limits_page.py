@@ -1,0 +1,44 @@
+"""Reads the tables of docs/limits.md, and constants in the code. Sizes become bytes, and times milliseconds."""
+
+import math
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[2]
+UNITS = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "s": 1000, "h": 3_600_000}
+
+
+class Row(NamedTuple):
+    section: str
+    name: str
+    default: int | None
+    setting: str
+    statuses: list[str]
+
+
+def rows(page: str) -> list[Row]:
+    found = []
+    for section in (ROOT / "docs" / page).read_text().split("\n## "):
+        title, *lines = section.splitlines()
+        for line in [line for line in lines if line.startswith("|")][2:]:
+            name, default, setting, beyond = (cell.strip().replace("`", "") for cell in line.split("|")[1:-1])
+            found.append(Row(title, name, amount(default), setting, re.findall(r"[45]\d\d", beyond)))
+    return found
+
+
+def amount(text: str) -> int | None:
+    if text == "-":
+        return None
+    if text == "CPUs / 2":
+        return math.ceil(int(os.environ["IZAR_PROCESSORS"]) / 2)
+    number, _, unit = text.partition(" ")
+    return int(number.replace(",", "")) * UNITS[unit]
+
+
+def constant(file: str, name: str) -> int:
+    """The value of a Rust constant: a product, a shift, or seconds."""
+    (text,) = re.findall(rf"(?m)^(?:pub )?const {name}: \w+ = (.+);", (ROOT / file).read_text())
+    product, _, shift = re.sub(r"Duration::from_secs\((.+)\)", r"\1 * 1000", text).partition("<<")
+    return math.prod(map(int, product.split("*"))) << int(shift or 0)

@@ -1,0 +1,551 @@
+"""Holds a cluster to docs/limits.md. Every number comes from that page. `tests/stories/limits.rs` runs this.
+
+To add a limit, add its row to both pages, and its name to one place here:
+
+- EXACT, if one call can send input of any size. The limit itself must pass, and one more must be refused.
+- NAMED, if the error names the limit, but input at the limit is costly or cannot be sized exactly.
+- A test with `@exceeds`, for anything else.
+- CONSTANTS, if no test can afford to reach it. Its row belongs under "Capacity and waiting".
+"""
+
+import contextlib
+import json
+import os
+import re
+import secrets
+import socket
+import ssl
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import limits_page
+from cluster import IZAR, ROOT, Cluster, until
+from test_batches import CHAT, chat, ended, lines, submit, wait_for_level
+
+PAGE = limits_page.rows("limits.md")
+ROWS = {row.name: row for row in PAGE}
+# This model's first token takes a minute, and so does each further one.
+SLOW = chat(model="slow", tokens=100)
+
+
+def words(count):
+    return [f"w{n}" for n in range(count)]
+
+
+def padded(size, template):
+    """Replaces `@`, so that the text has this many bytes."""
+    return template.replace("@", "x" * (size + 1 - len(template.encode())))
+
+
+def tool(name="f", **parameters):
+    return [{"type": "function", "function": {"name": name, "parameters": {"type": "object", **parameters}}}]
+
+
+# The words of the error, in which {} is the limit, and a call that sends input of size n.
+EXACT = {
+    "body of a request": ("limit of {} bytes", lambda t, n: t.post(CHAT, b" " * n)),
+    "body of an upload": ("limit of {} bytes", lambda t, n: t.post("/v1/files", bytes(n))),
+    "n": ("1 to {}", lambda t, n: t.chat(n=n)),
+    "top_logprobs": ("0 to {}", lambda t, n: t.chat(logprobs=True, top_logprobs=n)),
+    "stop strings": ("at most {}", lambda t, n: t.chat(stop=words(n))),
+    "length of a stop string": ("1 to {}", lambda t, n: t.chat(stop="x" * n)),
+    "tokens in logit_bias": ("at most {}", lambda t, n: t.chat(logit_bias=dict.fromkeys(range(n), 1))),
+    "stop_token_ids": ("at most {}", lambda t, n: t.chat(stop_token_ids=[1] * n)),
+    "allowed_token_ids": ("at most {}", lambda t, n: t.chat(allowed_token_ids=[1] * n)),
+    "bad_words": ("at most {}", lambda t, n: t.chat(bad_words=words(n))),
+    "length of a bad word": ("1 to {}", lambda t, n: t.chat(bad_words=["x" * n])),
+    "chat_template_kwargs": ("most {}", lambda t, n: t.chat(chat_template_kwargs=json.loads(padded(n, '{"a":"@"}')))),
+    "name of a tool": ("1 to {}", lambda t, n: t.chat(tools=tool("x" * n))),
+    "JSON schema of an answer": ("at most {}", lambda t, n: t.form(guided_json=json.loads(padded(n, '{"title":"@"}')))),
+    "regular expression": ("at most {}", lambda t, n: t.form(guided_regex="x" * n)),
+    "grammar": ("at most {}", lambda t, n: t.form(guided_grammar=padded(n, 'start: "a"\n//@'))),
+    "nesting of a GBNF grammar": ("too deeply", lambda t, n: t.form(grammar=f'root ::= {"(" * n}"a"{")" * n}')),
+    "prompts of a completion": ("{}", lambda t, n: t.ask("completions", prompt=words(n), max_tokens=1)),
+    "inputs to embed": ("{}", lambda t, n: t.ask("embeddings", input=words(n))),
+    "documents to rerank": ("{}", lambda t, n: t.ask("rerank", query="a", documents=words(n))),
+    "Idempotency-Key": ("1 to {}", lambda t, n: t.post(CHAT, chat(), {"Idempotency-Key": "x" * n})),
+    "X-Izar-Deadline-Ms": ("1 to {}", lambda t, n: t.post(CHAT, chat(), {"X-Izar-Deadline-Ms": str(n)})),
+    "body of a background request": (
+        "limit of {} bytes",
+        lambda t, n: t.post("/v1/responses", b'{"model":"none","input":"a","background":true}'.ljust(n)),
+    ),
+    "name of a file": ("too long", lambda t, n: t.upload(name="x" * n)),
+    "fields of a form": ("too long", lambda t, n: t.upload(**dict.fromkeys(words(n - 1), "a"))),
+    "length of a form's field": ("too long", lambda t, n: t.upload(note="x" * n)),
+    "limit of a list": ("1 to {}", lambda t, n: t.api.get(f"/v1/files?limit={n}")),
+    "pairs in metadata or attributes": ("{} keys", lambda t, n: t.store(metadata=dict.fromkeys(words(n), "a"))),
+    "characters of such a key": ("up to {}", lambda t, n: t.store(metadata={"病" * n: "a"})),
+    "characters of such a value": ("up to {}", lambda t, n: t.store(metadata={"a": "病" * n})),
+    "name or prefix of a knowledge base": ("than {}", lambda t, n: t.store(name="x" * n)),
+    "files added at once": ("at most {}", lambda t, n: t.store(file_ids=words(n))),
+    "tokens of a passage": ("100 to {}", lambda t, n: t.document("a", n)),
+    "knowledge bases of a search": ("1 to {}", lambda t, n: t.chat(file_search={"vector_store_ids": words(n)})),
+    "results of a search": ("1 to {}", lambda t, n: t.search(max_num_results=n)),
+    "line of a training file": ("longer than", lambda t, n: t.upload(padded(n, '{"text":"@"}'), "fine-tune")),
+    "n_epochs": ("at most {}", lambda t, n: t.tune(n_epochs=n)),
+    "batch_size": ("at most {}", lambda t, n: t.tune(batch_size=n)),
+    "learning_rate_multiplier": ("at most {}", lambda t, n: t.tune(learning_rate_multiplier=n)),
+    "rank": ("at most {}", lambda t, n: t.tune(rank=n)),
+    "steps of a tuning job": ("limit is {}", lambda t, n: t.tune(examples=n, n_epochs=1, batch_size=1)),
+    "suffix of an adapter": ("up to {}", lambda t, n: t.tune(suffix="x" * n)),
+    "requests of a batch": ("{} requests", lambda t, n: t.check_batch(lines([{}] * n))),
+    "line of a batch": ("limit of {} bytes", lambda t, n: t.check_batch(padded(n, lines([{"a": "@"}]).strip()))),
+    "custom_id": ("1 to {}", lambda t, n: t.check_batch(lines([{}]).replace("病历-0", "x" * n))),
+    "body that creates a batch": ("limit of {} bytes", lambda t, n: t.post("/v1/batches", b" " * n)),
+    "body of an admin call": ("length limit", lambda t, n: t.admin.post("/keys", content=b"{}".ljust(n))),
+    "name of a tenant or project": ("{}", lambda t, n: t.command(f"projects set {'x' * n}")),
+    "note of a key": ("at most {}", lambda t, n: t.command(f"keys create --note {'x' * n}")),
+    "entries of a scope": ("1 to {}", lambda t, n: t.command(f"keys create --models {','.join(words(n))}")),
+    "--max-concurrent": ("={}", lambda t, n: t.command(f"keys create --max-concurrent {n}")),
+    "--requests-per-second": ("1 to {}", lambda t, n: t.command(f"keys create --requests-per-second {n}")),
+    "--weight": ("={}", lambda t, n: t.command(f"tenants set spare --weight {n}")),
+    "--context-hours": ("={}", lambda t, n: t.command(f"tenants set spare --context-hours {n}")),
+    "--context-mib": ("={}", lambda t, n: t.command(f"tenants set spare --context-mib {n}")),
+    "--replicas": ("{}", lambda t, n: t.deploy(f"--replicas {n}")),
+    "--max-batch": ("={}", lambda t, n: t.deploy(f"--max-batch {n}")),
+    "--split": ("={}", lambda t, n: t.deploy(f"--split {n}")),
+    "--gpus": ("={}", lambda t, n: t.deploy(f"--gpus {n}")),
+    "labels of a deployment": ("at most {}", lambda t, n: t.deploy(" ".join(f"--label {w}=a" for w in words(n - 1)))),
+    "size of a word list": ("limited to", lambda t, n: t.word_list(padded(n, "[a] block\nb\n#@"))),
+    "categories of a word list": ("to {}", lambda t, n: t.word_list("".join(f"[{w}] block\n{w}\n" for w in words(n)))),
+    "name of a category": ("up to {}", lambda t, n: t.word_list(f"[{'x' * n}] block\nb")),
+    "letters of a term": ("to {}", lambda t, n: t.word_list(f"[a] block\n{'x' * n}")),
+    "time of a silence": ("is not in", lambda t, n: t.silence(seconds=-(-n // 1000))),
+    "reason of a silence": ("at most {}", lambda t, n: t.silence(reason="x" * n)),
+    "reason of a legal hold": ("={}", lambda t, n: t.command(f"audit hold case --reason {'x' * n}")),
+    "records in a page of an audit search": ("={}", lambda t, n: t.admin.get(f"/audit/records?limit={n}")),
+}
+
+# Here, {mib} and {s} are the limit in other units.
+NAMED = {
+    "JSON values in all tools": ("at most {}", lambda t, n: t.chat(tools=tool(examples=[0] * n))),
+    "tokens of all inputs": (
+        "at most {}",
+        lambda t, n: t.ask("embeddings", input=[[1] * min(500, n - at) for at in range(0, n, 500)]),
+    ),
+    "age of a signature": (
+        "than {s} s",
+        lambda t, n: t.send(t.signed(t.izar("keys create --pair"), timestamp=int(time.time() - n / 1000))),
+    ),
+    "stored turn": ("limited to {mib} MiB", lambda t, n: t.ask("responses", input="x" * n, store=True)),
+    "turns of a conversation": ("limit of {:,} turns", lambda t, n: t.converse(n)),
+    "passages of a document": ("than {} passages", lambda t, n: t.document("".join(f"# {w}\na\n" for w in words(n)))),
+    "unfinished batches of a project": ("limit of {}", lambda t, n: t.fill(n, t.batch_of(SLOW))),
+    "background requests of a project without an answer": (
+        "{}",
+        lambda t, n: t.fill(n, lambda _: t.ask("responses", model="slow", input="a", background=True)),
+    ),
+}
+
+# Like NAMED, for how many of something a cluster holds. The call creates one under a name.
+COUNTED = {
+    "silences": lambda t, name: t.silence(subject=name),
+    "word lists": lambda t, name: t.word_list("[a] block\nb", name),
+    "aliases": lambda t, name: t.admin.put(f"/aliases/to-{name}", json={"deployment": "echo"}),
+    "legal holds": lambda t, name: t.admin.put(f"/audit/holds/{name}", json={"reason": "a"}),
+    "tenants": lambda t, name: t.admin.put(f"/tenants/{name}", json={}),
+    "deployments": lambda t, name: t.admin.post("/deployments", json={"name": name, "model": "echo", "replicas": 0}),
+}
+
+CONSTANTS = {
+    "waiting requests of a key": ("controller/src/gateway/permits.rs", "WAITING"),
+    "waiting requests of a deployment": ("controller/src/queue.rs", "ENTRIES"),
+    "wait of class interactive": ("controller/src/queue.rs", "INTERACTIVE_WAIT"),
+    "wait of class batch": ("controller/src/queue.rs", "BATCH_WAIT"),
+    "open turns of a site": ("controller/src/state/turns.rs", "OPEN_LIMIT"),
+    "background requests of a site": ("controller/src/state/background.rs", "SITE_LIMIT"),
+    "recent idempotency keys of a site": ("controller/src/state/kept.rs", "LIMIT"),
+    "recent nonces of a site": ("controller/src/state/nonces.rs", "LIMIT"),
+    "size of a conversation": ("controller/src/state/contexts.rs", "BYTE_LIMIT"),
+    "query of a search": ("controller/src/gateway/knowledge.rs", "QUERY_BYTES"),
+    "text of a document": ("controller/src/reader.rs", "TEXT_BYTES"),
+    "memory to read a file": ("controller/src/reader.rs", "MEMORY_BYTES"),
+    "time to read a file": ("controller/src/reader.rs", "PATIENCE"),
+    "seconds of a recording": ("files/src/audio.rs", "SECONDS_LIMIT"),
+    "tokens of a training file": ("controller/src/gateway/tuning/dataset.rs", "TOKEN_LIMIT"),
+    "tokens of a tuning step": ("controller/src/gateway/tuning/dataset.rs", "STEP_TOKENS"),
+    "keys": ("controller/src/state/keys.rs", "KEY_LIMIT"),
+    "projects": ("controller/src/state/tenants.rs", "PROJECT_LIMIT"),
+    "revisions of models": ("controller/src/state/models.rs", "MODEL_LIMIT"),
+    "agents": ("controller/src/fleet.rs", "MAX_AGENTS"),
+    "workers": ("controller/src/state/plan.rs", "WORKER_LIMIT"),
+}
+
+TESTED = []
+
+
+def exceeds(name, lowered=None):
+    """Gives a test its row, after it has set the row's controller setting to `lowered`."""
+
+    def decorate(test):
+        def run(self):
+            if lowered:
+                self.restart(f"{ROWS[name].setting.removeprefix('limits.')} = {lowered}")
+            test(self, ROWS[name])
+
+        return run
+
+    TESTED.append(name)
+    return decorate
+
+
+def failure(answer):
+    """The error in a response. Calls that have no response return their error as text."""
+    return answer if isinstance(answer, str) else answer.text if answer.is_error else ""
+
+
+class Calls(Cluster):
+    """Each test has a project of its own."""
+
+    OPTIONS = "--echo-first-ms 0"
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        wait_for_level(cls)
+        cls.settings = cls.config(0).read_text()
+        cls.izar("models import --echo --name slow --first-ms 60000 --next-ms 60000")
+        cls.izar("models deploy slow")
+        cls.recover()
+
+    def setUp(self):
+        self.project = f"p{secrets.token_hex(4)}"
+        self.izar(f"projects set {self.project}")
+        self.addCleanup(self.command, f"projects set {self.project} --expires 2020-01-01T00:00:00Z")
+        self.api = self.enterContext(httpx.Client(base_url=self.ready["plaintext_endpoint"], timeout=120))
+        transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
+        self.admin = self.enterContext(httpx.Client(base_url="http://izar/v1", transport=transport, timeout=120))
+        self.use_key()
+
+    def use_key(self, options=""):
+        self.key = self.izar(f"keys create --project {self.project} {options}")
+        self.api.headers["Authorization"] = f"Bearer {self.key['key']}"
+
+    def restart(self, limits):
+        self.reconfigure(0, lambda _: f"{self.settings}\n[limits]\n{limits}\n")
+
+    def check_refused(self, row, answer, error):
+        self.assertRegex(failure(answer), re.escape(error) + r"(?!\d)")
+        if row.statuses:
+            self.assertIn(str(answer.status_code), row.statuses)
+
+    def post(self, path, body, headers=None):
+        content = body if isinstance(body, bytes) else json.dumps(body, separators=(",", ":"))
+        return self.api.post(path, content=content, headers=headers)
+
+    def ask(self, route, **fields):
+        return self.post(f"/v1/{route}", {"model": "echo", **fields})
+
+    def chat(self, **fields):
+        return self.post(CHAT, chat(**fields))
+
+    def form(self, **fields):
+        return self.ask("completions", model="tiny", prompt="a", max_tokens=1, **fields)
+
+    def converse(self, turns):
+        fields = {"input": "a", "max_output_tokens": 1, "store": True}
+        first = self.ask("responses", **fields).json()["id"]
+        for _ in range(turns - 2):
+            self.ask("responses", previous_response_id=first, **fields).raise_for_status()
+        return self.ask("responses", previous_response_id=first, **fields)
+
+    def upload(self, text="a", purpose="assistants", name="a.md", **fields):
+        return self.api.post("/v1/files", files={"file": (name, text.encode())}, data={"purpose": purpose, **fields})
+
+    def store(self, **fields):
+        return self.ask("vector_stores", **fields)
+
+    def search(self, **fields):
+        return self.post(f"/v1/vector_stores/{self.store().json()['id']}/search", {"query": "a", **fields})
+
+    def document(self, text, tokens=100):
+        path, file = f"/v1/vector_stores/{self.store().json()['id']}/files", self.upload(text).json()["id"]
+        sizes = {"max_chunk_size_tokens": tokens, "chunk_overlap_tokens": 0}
+        added = self.post(path, {"file_id": file, "chunking_strategy": {"type": "static", "static": sizes}})
+        if added.is_error:
+            return added
+        until(lambda: self.api.get(f"{path}/{file}").json()["status"] != "in_progress", 300)
+        return str(self.api.get(f"{path}/{file}").json()["last_error"])
+
+    def tune(self, examples=1, suffix=None, **hyperparameters):
+        file = self.upload('{"text":"a b"}\n' * examples, "fine-tune").json()["id"]
+        order = {"model": "tiny", "training_file": file, "suffix": suffix, "hyperparameters": hyperparameters}
+        job = self.post("/v1/fine_tuning/jobs", order)
+        self.api.delete(f"/v1/files/{file}")
+        return job
+
+    def check_batch(self, text):
+        """Has a file validated. Its first line is wrong, so that nothing runs."""
+        client = self.openai(self.key)
+        return str(ended(client, submit(client, f"wrong\n{text}".encode())).errors.data[1:])
+
+    def batch_of(self, *bodies):
+        """Returns a function that creates a batch."""
+        file = self.upload(lines(bodies), "batch").json()["id"]
+        order = {"input_file_id": file, "endpoint": CHAT, "completion_window": "24h"}
+        return lambda *_: self.post("/v1/batches", order)
+
+    def command(self, line):
+        socket = self.config(0).with_name("admin.sock")
+        done = subprocess.run([IZAR, "--socket", socket, *line.split()], capture_output=True, text=True)
+        return done.stderr if done.returncode else ""
+
+    def deploy(self, options):
+        """No agent has the label, so no worker starts."""
+        error = self.command(f"models deploy echo --name unplaced --label nowhere=a {options}")
+        self.admin.delete("/deployments/unplaced")
+        return error
+
+    def word_list(self, text, project="listed"):
+        self.admin.put(f"/projects/{project}", json={}).raise_for_status()
+        return self.admin.put(f"/filters/{project}", json={"text": text})
+
+    def silence(self, **fields):
+        order = {"rule": "IzarGpuBusy", "subject": "", "seconds": 3600, "reason": "", **fields}
+        return self.admin.post("/alerts/silence", json=order)
+
+    def fill(self, count, create):
+        """Creates this many, and returns the answer to the last."""
+        with ThreadPoolExecutor(16) as pool:
+            list(pool.map(create, words(count - 1)))
+        return create("last")
+
+    def connect(self, sent=b"", endpoint="plaintext_endpoint"):
+        url = httpx.URL(self.ready[endpoint])
+        connection = self.enterContext(socket.create_connection((url.host, url.port), timeout=120))
+        connection.sendall(sent)
+        return connection
+
+    def head(self, length, line=f"POST {CHAT}"):
+        headers = f"Host: izar\r\nAuthorization: Bearer {self.key['key']}\r\nContent-Length: {length}"
+        return f"{line} HTTP/1.1\r\n{headers}\r\n\r\n".encode()
+
+    def rest(self, connection):
+        """Reads until the server closes the connection."""
+        received = bytearray()
+        with contextlib.suppress(ConnectionResetError):
+            while piece := connection.recv(1 << 20):
+                received += piece
+        return bytes(received)
+
+    def hold(self, **fields):
+        """Starts a request that runs until the test ends."""
+        body = json.dumps(SLOW | fields).encode()
+        connection = self.connect(self.head(len(body)) + body)
+        until(lambda: self.running() == 1)
+        return connection
+
+    def running(self):
+        turns = self.izar("turns list --open --limit 1000")["turns"]
+        return sum(self.key["id"] in json.dumps(turn) for turn in turns)
+
+
+class Inputs(Calls):
+    def test_both_pages_these_tests_and_the_defaults_agree(self):
+        self.assertEqual([row[2:] for row in limits_page.rows("limits.zh-CN.md")], [row[2:] for row in PAGE])
+        compared = [row for row in PAGE if row.section == "Capacity and waiting"]
+        self.assertCountEqual([row.name for row in PAGE if row not in compared], [*EXACT, *NAMED, *COUNTED, *TESTED])
+        constants = {name: limits_page.constant(*place) for name, place in CONSTANTS.items()}
+        self.assertEqual({row.name: row.default for row in compared if not row.setting}, constants)
+        defaults = {(f"limits.{name}", value) for name, value in json.loads(os.environ["IZAR_DEFAULT_LIMITS"]).items()}
+        self.assertEqual({(row.setting, row.default) for row in PAGE if row.setting.startswith("limits.")}, defaults)
+
+    def test_input_is_refused_from_just_over_its_limit(self):
+        # The echo model follows no grammar and cannot be tuned.
+        self.izar(f"models import {ROOT / 'tests/golden/llama'} --name tiny")
+        self.izar("models deploy tiny --quant f32")
+        until(lambda: self.form().is_success)
+        for name, (error, send) in (EXACT | NAMED).items():
+            with self.subTest(name):
+                limit = ROWS[name].default
+                error = error.format(limit, mib=limit >> 20, s=limit // 1000)
+                self.check_refused(ROWS[name], send(self, limit + 1), error)
+                if name in EXACT:
+                    self.assertNotIn(error, failure(send(self, limit)))
+
+
+class Counts(Calls):
+    def test_a_full_cluster_refuses_one_more(self):
+        for name, create in COUNTED.items():
+            with self.subTest(name):
+                last = self.fill(ROWS[name].default + 1, lambda word, create=create: create(self, word))
+                self.check_refused(ROWS[name], last, f"limit of {ROWS[name].default} {name}")
+
+
+class Options(Calls):
+    def lower(self, row, subject, value):
+        command, option = row.setting.removeprefix("izar ").rsplit(" ", 1)
+        self.izar(f"{command} {subject} {option} {value}")
+
+    def lower_quota(self, row, value):
+        field = row.setting.split("--")[1].replace("-", "_")
+        pair = self.izar("keys create --pair")["id"]
+        policies = {key["id"]: key["policy"] for key in self.izar("keys list")["keys"]}
+        self.assertEqual([policies[key].get(field) for key in (pair, self.key["id"])], [row.default, None])
+        self.lower(row, self.key["id"], value)
+
+    @exceeds("requests of a key at once, on each controller")
+    def test_max_concurrent(self, row):
+        keys = {key["id"]: key for key in self.izar("keys list")["keys"]}
+        self.assertEqual(keys[self.key["id"]]["max_concurrent"], row.default)
+        self.use_key(f"{row.setting.split()[-1]} 1")
+        self.hold()
+        self.check_refused(row, self.post(CHAT, chat(), {"X-Izar-Deadline-Ms": "500"}), "limit of 1")
+
+    @exceeds("calls of a key pair per day")
+    def test_calls(self, row):
+        self.lower_quota(row, 1)
+        self.chat().raise_for_status()
+        self.check_refused(row, self.chat(), "its 1 calls")
+
+    @exceeds("requests of a key pair per second")
+    def test_rate(self, row):
+        self.lower_quota(row, 1)
+        self.check_refused(row, until(lambda: (answer := self.chat()).is_error and answer), "1 requests per second")
+
+    @exceeds("tokens per day")
+    def test_tokens(self, row):
+        self.lower_quota(row, 10)
+        self.check_refused(row, self.ask("completions", prompt=[1], max_tokens=10), "need 11")
+        self.ask("completions", prompt=[1], max_tokens=9).raise_for_status()
+
+    @exceeds("requests of a key at once, in the site")
+    def test_concurrent(self, row):
+        self.lower_quota(row, 1)
+        self.hold()
+        self.check_refused(row, self.chat(), "1 concurrent")
+
+    @exceeds("storage of a tenant")
+    def test_storage(self, row):
+        self.assertEqual(self.izar("tenants set small")["context_mib"] << 20, row.default)
+        self.project = "small"
+        self.izar("projects set small --tenant small")
+        self.use_key()
+        self.lower(row, "small", 1)
+        self.check_refused(row, self.upload("x" * ((1 << 20) + 1)), "limit of 1 MiB")
+
+    @exceeds("tokens of a prompt and its answer")
+    def test_context(self, row):
+        self.assertIsNone(row.default)
+        self.lower(row, "echo --name short", 64)
+        until(lambda: self.ask("completions", model="short", prompt=[1] * 63, max_tokens=1).is_success)
+        self.check_refused(row, self.ask("completions", model="short", prompt=[1] * 64, max_tokens=1), "is 64 tokens")
+
+    @exceeds("tokens of an answer")
+    def test_answer(self, row):
+        self.assertIsNone(row.default)
+        self.lower(row, "echo", 50)
+        self.assertEqual(self.chat(tokens=51).json()["usage"]["completion_tokens"], 50)
+
+    @exceeds("running batches of a project")
+    def test_running_batches(self, row):
+        self.fill(row.default + 1, self.batch_of(SLOW))
+        until(lambda: {batch.status for batch in self.openai(self.key).batches.list()} == {"in_progress"})
+        until(lambda: self.running() >= row.default)
+        self.assertEqual(self.running(), row.default)
+
+    @exceeds("head of a request")
+    def test_head(self, row):
+        template = "GET /healthz HTTP/1.1\r\nHost: izar\r\nConnection: close\r\nX-Pad: @\r\n\r\n"
+        heads = [padded(row.default, template), padded(row.default + 1, template.rstrip())]
+        answers = [self.rest(self.connect(head.encode())) for head in heads]
+        self.assertEqual([answer.split()[1].decode() for answer in answers], ["200", *row.statuses])
+
+    @exceeds("requests at once on an HTTP/2 connection")
+    def test_streams(self, row):
+        def frame(kind, flags, stream, payload=b""):
+            return len(payload).to_bytes(3) + bytes([kind, flags]) + stream.to_bytes(4) + payload
+
+        context = ssl.create_default_context()
+        context.set_alpn_protocols(["h2"])
+        host = httpx.URL(self.ready["endpoint"]).host
+        connection = self.enterContext(context.wrap_socket(self.connect(endpoint="endpoint"), server_hostname=host))
+        fields = {":method": "POST", ":scheme": "https", ":authority": host, ":path": CHAT}
+        fields["authorization"] = self.api.headers["Authorization"]
+        block = "".join(f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in fields.items()).encode()
+        # Settings, and then requests whose bodies never come.
+        streams = range(1, 2 * row.default + 2, 2)
+        requests = b"".join(frame(1, 4, stream, block) for stream in streams)
+        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0) + requests)
+        with connection.makefile("rb") as frames:
+            while (head := frames.read(9))[3] != 3:
+                frames.read(int.from_bytes(head[:3]))
+            # The first RST_STREAM, with REFUSED_STREAM.
+            self.assertEqual(head + frames.read(4), frame(3, 0, streams[-1], (7).to_bytes(4)))
+
+
+class Settings(Calls):
+    def restart(self, limits):
+        """No other timeout ends a connection within a test."""
+        others = ("handshake_ms", "header_ms", "idle_ms", "write_stall_ms", "body_ms", "stream_silence_ms")
+        super().restart("\n".join([limits, *(f"{name} = 3600000" for name in others if name not in limits)]))
+
+    @exceeds("open connections", 4)
+    def test_connections(self, _):
+        self.assertEqual(self.rest([self.connect() for _ in range(5)][-1]), b"")
+
+    @exceeds("HTTPS connections from one address", 4)
+    def test_connections_of_an_address(self, _):
+        self.assertEqual(self.rest([self.connect(endpoint="endpoint") for _ in range(5)][-1]), b"")
+        self.chat().raise_for_status()
+
+    @exceeds("time for a TLS handshake", 1000)
+    def test_handshake(self, _):
+        self.assertEqual(self.rest(self.connect(b"\x16", "endpoint")), b"")
+
+    @exceeds("time for the head of a request", 1000)
+    def test_slow_head(self, _):
+        self.assertEqual(self.rest(self.connect(self.head(0)[:-1])), b"")
+
+    @exceeds("time of an idle connection", 1000)
+    def test_idle(self, _):
+        self.assertIn(b"200 OK", self.rest(self.connect(self.head(0, "GET /healthz"))))
+
+    @exceeds("time for which a client accepts no bytes", 1000)
+    def test_stall(self, _):
+        file = self.upload("x" * (4 << 20)).json()["id"]
+        request = self.head(0, f"GET /v1/files/{file}/content")
+        connection = self.connect(request * 20)
+        self.assertRaises(ConnectionError, until, lambda: connection.sendall(request))
+
+    @exceeds("time for a body", 1000)
+    def test_slow_body(self, row):
+        self.assertRegex(self.rest(self.connect(self.head(2) + b"{")).decode(), f"(?s) {row.statuses[0]} .*in 1000 ms")
+
+    @exceeds("lowest rate of a body per second", 10)
+    def test_rate_of_a_body(self, row):
+        self.assertRegex(self.rest(self.connect(self.head(2) + b"{")).decode(), f"(?s) {row.statuses[0]} .*in 5100 ms")
+
+    @exceeds("running requests of a controller", 1)
+    def test_turns(self, row):
+        self.hold()
+        self.check_refused(row, self.chat(), "overloaded")
+
+    @exceeds("memory for requests", 72 << 20)
+    def test_memory(self, row):
+        # A key gets a third, and a body counts three times.
+        self.upload("x" * (7 << 20)).raise_for_status()
+        self.check_refused(row, self.upload("x" * (9 << 20)), "memory_share")
+
+    @exceeds("silence of a worker", 500)
+    def test_worker(self, row):
+        self.check_refused(row, self.post(CHAT, SLOW), "interrupted")
+
+    @exceeds("silence of a stream", 500)
+    def test_stream(self, _):
+        with self.api.stream("POST", CHAT, json=SLOW | {"stream": True}) as answer:
+            events = (json.loads(line[5:]) for line in answer.iter_lines() if line.startswith("data:"))
+            self.assertFalse(any(next(events)["choices"][0]["delta"].get("content") for _ in range(7)))
+
+    @exceeds("running lines of all batches", 4)
+    def test_batch_lines(self, _):
+        self.batch_of(SLOW, SLOW, SLOW)()
+        until(lambda: self.running() >= 2)
+        self.assertEqual(self.running(), 2)
+
+    @exceeds("time for a batch", 1000)
+    def test_batch_window(self, _):
+        client = self.openai(self.key)
+        self.assertEqual(ended(client, submit(client, [SLOW])).status, "expired")
