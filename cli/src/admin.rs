@@ -144,12 +144,17 @@ impl Admin {
         limit: Duration,
     ) -> anyhow::Result<T> {
         let listing = method == Method::GET;
+        let unknown_route = format!("there is no {method} /");
         let exchange = self.exchange(method, path, body);
         let (status, bytes) = tokio::time::timeout(limit, exchange)
             .await
             .map_err(|_| anyhow!("the controller did not answer within {} s", limit.as_secs()))??;
         if status == StatusCode::NOT_FOUND {
-            bail!(NotFound(refusal(status.as_u16(), &bytes)));
+            let mut message = refusal(status.as_u16(), &bytes);
+            if message.starts_with(&unknown_route) {
+                message += "; the controller may be older than this command";
+            }
+            bail!(NotFound(message));
         }
         if !status.is_success() {
             let hint = if status == StatusCode::SERVICE_UNAVAILABLE && listing {

@@ -7,7 +7,9 @@ use std::io::{IsTerminal, stderr, stdin, stdout};
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_controller::control::view::DeletedContexts;
+use serde_json::Value;
 
+use crate::admin::Admin;
 use crate::{Common, show};
 
 /// Whether to ask before erasing.
@@ -38,9 +40,9 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let admin = common.admin();
     if !dry_run && consent.is_needed(common.json) {
-        confirm(&list(&admin.delete(&path(true)).await?)).await?;
+        confirm(&list(&ask(&admin, &path(true)).await?)).await?;
     }
-    let deleted = admin.delete(&path(dry_run)).await?;
+    let deleted = ask(&admin, &path(dry_run)).await?;
     show::print(common.json, &deleted, describe)
 }
 
@@ -54,6 +56,17 @@ pub async fn confirm(what: &str) -> anyhow::Result<()> {
         "nothing was erased"
     );
     Ok(())
+}
+
+async fn ask(admin: &Admin, path: &str) -> anyhow::Result<DeletedContexts> {
+    let answer: Value = admin.delete(path).await?;
+    if answer.get("files").is_none() {
+        eprintln!(
+            "warning: this controller is too old to list more than conversations. Erasing a whole tenant or \
+             project also erases its files, knowledge bases, tuning jobs, adapters and audited texts."
+        );
+    }
+    serde_json::from_value(answer).context("parse the controller's answer")
 }
 
 fn describe(deleted: &DeletedContexts) -> String {

@@ -24,6 +24,11 @@ pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()
         Some(Command::Hold) => admin.put("/v1/level/hold", &json!({})).await?,
         Some(Command::Release) => admin.delete("/v1/level/hold").await?,
     };
+    if level.level == level.newest && !level.held_by.is_empty() {
+        eprintln!(
+            "warning: the level has already risen, so the hold only protects the next upgrade"
+        );
+    }
     show::print(common.json, &level, |level| human(level) + "\n")
 }
 

@@ -7,10 +7,11 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use izar_common::clock::wall_ms;
 use izar_common::id::Hash;
+use izar_common::seal::MasterKey;
 use izar_controller::backup::Header;
 use izar_controller::config::Config;
 use izar_controller::migrate;
-use izar_controller::raft::{Memory, Options, memory};
+use izar_controller::raft::{Memory, memory};
 use serde::Serialize;
 
 use crate::backup::KeySource;
@@ -52,14 +53,15 @@ enum Report {
 
 pub fn run(command: &Migrate, common: &Common) -> anyhow::Result<()> {
     let config = Config::load(&command.key.config)?;
-    let report = convert(command, &config.raft_options())
+    let report = convert(command, &config)
         .with_context(|| format!("migrate {}", config.data_dir.display()))?;
     show::print(common.json, &report, |report| {
         report.text(&config.data_dir, config.audit.retention_days)
     })
 }
 
-fn convert(command: &Migrate, options: &Options) -> anyhow::Result<Report> {
+fn convert(command: &Migrate, config: &Config) -> anyhow::Result<Report> {
+    let options = &config.raft_options();
     ensure!(
         memory(options)? != Memory::None,
         "it has no data of a controller"
@@ -68,6 +70,14 @@ fn convert(command: &Migrate, options: &Options) -> anyhow::Result<Report> {
         return Ok(Report::Unchanged);
     }
     let key = command.key.load()?;
+    // Nothing in the old data shows a wrong key, but it would sign the audit trail. Under systemd, only the
+    // controller may be able to read the configured one.
+    if let Ok(configured) = MasterKey::load(&config.secrets.master_key) {
+        ensure!(
+            configured.open(&[], &key.seal(&[], &[])).is_ok(),
+            "--master-key is not the key that the configuration names"
+        );
+    }
     if let Some(folder) = &command.to {
         let file = migrate::export(options, &key, folder, wall_ms())?;
         let (header, _) = Header::read(&mut File::open(&file)?)?;
@@ -98,7 +108,7 @@ impl Report {
         );
         match self {
             Self::Unchanged => format!(
-                "{} has no data of format 0; nothing was changed.\n",
+                "{} already has the current format; nothing was changed.\n",
                 dir.display()
             ),
             Self::Exported { file, term, entry } => format!(

@@ -99,6 +99,7 @@ class ThreeControllers(Unpacked):
         self.check_refused("a-c1", "izar-controller", "izar migrate --config a-c1.toml --to FOLDER")
         self.check_refused("a-c1", "izar recover", "has format 0")
         self.check_refused("a-c1", "izar migrate", "several controllers")
+        self.check_refused("a-c1", "izar migrate --to exports --master-key pepper", "not the key")
         self.migrate("a-c2", "--to exports")
         self.check_refused("a-c2", "izar migrate --from exports", "the export of a-c1 is needed")
         self.check_refused("a-c1", "izar migrate --from exports/a-c2.izarbak", "but this controller has entry")

@@ -262,7 +262,7 @@ mod refusals {
         let expected = match &error {
             Error::NotBuilt { .. } => "--features izar-agent/cuda",
             Error::NoDriver(_) => "nvidia-smi",
-            _ => "there are",
+            _ => "last card",
         };
         assert!(
             error.to_string().starts_with("device cuda:999: ")

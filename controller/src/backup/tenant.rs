@@ -109,8 +109,9 @@ pub fn read(
 ) -> anyhow::Result<()> {
     let mut list = list::Reader::open(input, key, &purpose(tenant))?;
     let mut next = || {
-        list.next()
-            .context("it is damaged, or belongs to another tenant or master key")
+        list.next().context(
+            "it is damaged, is not an .izartenant file, or belongs to another tenant or master key",
+        )
     };
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while let Some(frame) = next()? {
