@@ -43,6 +43,9 @@ const PURGED: &str = "purged";
 const CACHE_BYTES: usize = 16 << 20;
 /// redb's own cache. The log is read from disk only for a follower that lags far behind.
 const DATABASE_CACHE_BYTES: usize = 16 << 20;
+/// How many more bytes of entries a write may drop than it adds. redb reads whatever it removes, and
+/// every commit waits meanwhile.
+const DROPPED_BYTES: usize = 256 << 10;
 
 /// An entry on disk.
 #[derive(Serialize, Deserialize)]
@@ -103,6 +106,8 @@ pub struct Disk {
     database: Arc<ArcSwap<Database>>,
     /// Index of the last entry on disk.
     last: u64,
+    /// Where the log should begin, while the file still has earlier entries.
+    dropping: Option<Position>,
 }
 
 impl Disk {
@@ -162,6 +167,7 @@ impl Disk {
                 path: path.to_owned(),
                 database: Arc::new(ArcSwap::from_pointee(database)),
                 last: last.index,
+                dropping: None,
             };
             Ok(Opened {
                 disk,
@@ -174,9 +180,10 @@ impl Disk {
         open().with_context(|| format!("open the raft log {}", path.display()))
     }
 
-    /// Writes entries, the hard state and the new beginning of the log in one transaction; all of
-    /// it is durable when this returns. The entries are in order. One whose index exists already
-    /// replaces that entry and everything after it.
+    /// Writes entries and the hard state in one transaction; they are durable when this returns. The
+    /// entries are in order. One whose index exists already replaces that entry and everything after it.
+    ///
+    /// The beginning of the log on disk moves to `truncated` over several writes, or with the next purge.
     pub fn write(
         &mut self,
         entries: &[Entry],
@@ -205,9 +212,12 @@ impl Disk {
                 };
                 meta.insert(HARD_STATE, &*wire::to_bytes(&stored))?;
             }
-            if let Some(position) = truncated {
-                table.retain_in(..=position.index, |_, _| false)?;
+            self.dropping = truncated.or(self.dropping);
+            if let Some(wanted) = self.dropping {
+                let added: usize = entries.iter().map(message::entry_size).sum();
+                let position = drop_towards(&mut table, wanted, added + DROPPED_BYTES)?;
                 meta.insert(TRUNCATED, &*wire::to_bytes(&position))?;
+                self.dropping = (position != wanted).then_some(wanted);
             }
         }
         transaction.commit()?;
@@ -234,27 +244,62 @@ impl Disk {
             .set_cache_size(DATABASE_CACHE_BYTES)
             .create(&partial)?;
         let to = new.begin_write()?;
-        copy_table(ENTRIES, &from, &to)?;
-        copy_table(META, &from, &to)?;
+        copy_kept(&from, &to, self.dropping.take())?;
         to.open_table(META)?.insert(PURGED, &mark[..])?;
         to.commit()?;
 
         std::fs::rename(&partial, &self.path)?;
         super::marker::sync_dir(&self.path.with_file_name("."))?;
         self.database.store(Arc::new(new));
+        // Closing the old file frees its blocks, which takes long if it is large.
+        drop(from);
+        std::thread::Builder::new()
+            .name("raft-log-close".into())
+            .spawn(move || drop(old))?;
         Ok(())
     }
 }
 
-fn copy_table<K: redb::Key + 'static>(
-    table: TableDefinition<'_, K, &'static [u8]>,
+/// Removes about `bytes` of the oldest entries, at most through `wanted`. Returns the last of them.
+fn drop_towards(
+    entries: &mut redb::Table<'_, u64, &'static [u8]>,
+    wanted: Position,
+    mut bytes: usize,
+) -> Result<Position, redb::Error> {
+    let mut reached = wanted;
+    for row in entries.range(..wanted.index)? {
+        let (_, value) = row?;
+        bytes = bytes.saturating_sub(value.value().len());
+        if bytes == 0
+            && let Ok(StoredEntry(RaftEntry { index, term, .. })) = whole(value.value())
+        {
+            reached = Position { index, term };
+            break;
+        }
+    }
+    entries.retain_in(..=reached.index, |_, _| false)?;
+    Ok(reached)
+}
+
+/// Copies a log. The entries through `dropping` are not even read.
+fn copy_kept(
     from: &redb::ReadTransaction,
     to: &redb::WriteTransaction,
+    dropping: Option<Position>,
 ) -> anyhow::Result<()> {
-    let mut copy = to.open_table(table)?;
-    for row in from.open_table(table)?.iter()? {
-        let (key, value) = row?;
-        copy.insert(key.value(), value.value())?;
+    let first = dropping.map_or(0, |position| position.index + 1);
+    let mut entries = to.open_table(ENTRIES)?;
+    for row in from.open_table(ENTRIES)?.range(first..)? {
+        let (index, entry) = row?;
+        entries.insert(index.value(), entry.value())?;
+    }
+    let mut meta = to.open_table(META)?;
+    for row in from.open_table(META)?.iter()? {
+        let (name, value) = row?;
+        meta.insert(name.value(), value.value())?;
+    }
+    if let Some(position) = dropping {
+        meta.insert(TRUNCATED, &*wire::to_bytes(&position))?;
     }
     Ok(())
 }
@@ -674,5 +719,34 @@ mod tests {
         );
         log.append(&[entry(3, 2, 8)]);
         assert_eq!(all(&log), [(1, 1), (2, 1), (3, 2)]);
+    }
+
+    #[test]
+    fn large_entries_are_dropped_a_few_with_each_write_or_all_by_a_purge() {
+        for (writes, purges, dropped) in [(0, false, 1), (2, false, 3), (9, false, 6), (0, true, 6)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("raft.redb");
+            let mut disk = Disk::open(&path).unwrap().disk;
+            let entries: Vec<_> = (1..=8).map(|at| entry(at, at, DROPPED_BYTES)).collect();
+            disk.write(&entries, None, None).unwrap();
+            disk.write(&[], None, Some(Position { index: 6, term: 6 }))
+                .unwrap();
+            (0..writes).for_each(|_| disk.write(&[], None, None).unwrap());
+            if purges {
+                disk.purge(6).unwrap();
+                let file = std::fs::read(&path).unwrap();
+                assert!(!file.chunks(4096).any(|page| page == [6; 4096]));
+            }
+            drop(disk);
+
+            let opened = Disk::open(&path).unwrap();
+            assert_eq!(
+                (opened.truncated.index, opened.truncated.term),
+                (dropped, dropped)
+            );
+            let kept: Vec<_> = (dropped + 1..=8).map(|at| (at, at)).collect();
+            assert_eq!(all(&Log::new(&opened, vec![1])), kept);
+        }
     }
 }

@@ -41,6 +41,9 @@ const UNSETTLED: usize = 4;
 const RIDE: Duration = Duration::from_millis(10);
 /// A batch is sent again if it is not applied after this time.
 const RESEND: Duration = Duration::from_millis(500);
+/// The same for a batch of [`BATCH_BYTES`] or more, such as a part of a file. The leader writes every
+/// copy, so quick repeats would slow down a disk that is already behind.
+const RESEND_LARGE: Duration = Duration::from_secs(3);
 /// How long a caller waits, and for how long a batch is sent again.
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -64,6 +67,16 @@ struct Sent {
     replies: Vec<oneshot::Sender<Reply>>,
     first: Instant,
     last: Instant,
+}
+
+impl Sent {
+    /// When it is sent again, unless the leader changes.
+    fn due(&self) -> Instant {
+        match self.frame.len() < BATCH_BYTES {
+            true => self.last + RESEND,
+            false => self.last + RESEND_LARGE,
+        }
+    }
 }
 
 impl Unsettled {
@@ -194,16 +207,11 @@ impl Proposer {
         }
     }
 
-    /// Sends again every batch whose last sending was so long ago that `due` returns true.
-    fn resend(&self, due: impl Fn(Instant) -> bool) {
+    /// Sends again every batch for which `due` returns true.
+    fn resend(&self, due: impl Fn(&Sent) -> bool) {
         let now = Instant::now();
         let mut frames = Vec::new();
-        for sent in self
-            .unsettled
-            .lock()
-            .values_mut()
-            .filter(|sent| due(sent.last))
-        {
+        for sent in self.unsettled.lock().values_mut().filter(|sent| due(sent)) {
             sent.last = now;
             frames.push(sent.frame.clone());
         }
@@ -219,7 +227,7 @@ impl Proposer {
         self.unsettled
             .lock()
             .retain(|_, sent| now - sent.first < PATIENCE);
-        self.resend(|last| now - last >= RESEND);
+        self.resend(|sent| sent.due() <= now);
     }
 
     /// Returns when a batch must next be sent again or given up.
@@ -227,7 +235,7 @@ impl Proposer {
         self.unsettled
             .lock()
             .values()
-            .map(|sent| (sent.last + RESEND).min(sent.first + PATIENCE))
+            .map(|sent| sent.due().min(sent.first + PATIENCE))
             .min()
     }
 }
