@@ -214,7 +214,7 @@ async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<
                 () => row(entry).join("  "),
             };
             // The reader has closed the pipe.
-            if writeln!(std::io::stdout(), "{line}").is_err() {
+            if writeln!(std::io::stdout(), "{}", crate::printable::line(&line)).is_err() {
                 return Ok(());
             }
         }

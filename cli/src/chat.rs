@@ -263,7 +263,7 @@ impl Chat {
                 Line::Unknown(command) => eprintln!("izar: unknown command {command}\n{HELP}"),
                 Line::Question(question) => {
                     if let Err(error) = self.ask(question.to_owned()).await {
-                        eprintln!("izar: {error:#}");
+                        crate::show::error(&error);
                     }
                 }
             }
@@ -365,7 +365,7 @@ impl Chat {
             };
             let from = answer.len();
             heard.push(&data, |event| end.see(event, answer))?;
-            print!("{}", &answer[from..]);
+            print!("{}", crate::printable::text(&answer[from..]));
             std::io::stdout().flush().context("write to the terminal")?;
         }
         Ok(end)

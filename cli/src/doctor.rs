@@ -13,6 +13,7 @@ mod credential;
 mod damage;
 mod machine;
 mod secrecy;
+mod separation;
 mod sites;
 mod unit;
 

@@ -3,6 +3,7 @@
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use izar_common::seal::Under;
+use izar_controller::control::separation::Separation;
 use izar_controller::control::view::{CreatedKey, KeyView, Keys};
 use izar_controller::state::KeyStatus;
 use serde_json::json;
@@ -29,8 +30,24 @@ pub enum Command {
         /// Administrator roles for the console and /admin/v1; you can only grant your own
         #[arg(long, value_delimiter = ',', value_parser = ["system", "security", "audit"], conflicts_with = "pair")]
         roles: Vec<String>,
+        /// The key can do nothing until an auditor runs `izar keys approve`
+        #[arg(long, conflicts_with_all = ["roles", "operations"])]
+        pending: bool,
         #[command(flatten)]
         policy: Box<policy::Options>,
+    },
+    /// Let a pending key work; needs the audit role
+    Approve {
+        /// Key id or access key
+        id: String,
+        /// Allowed operations, separated by commas, or `any`
+        #[arg(long, value_name = "LIST", value_parser = policy::names)]
+        operations: serde_json::Value,
+    },
+    /// Show or set whether access to a project's data takes both the security and the audit role
+    Separation {
+        #[arg(value_parser = ["on", "off"])]
+        state: Option<String>,
     },
     /// Change the scopes and quotas of a key; options that are not given stay unchanged
     Set {
@@ -74,13 +91,39 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             project,
             pair,
             roles,
+            pending,
             policy,
         } => {
-            let body = json!({
+            let mut body = json!({
                 "note": note, "max_concurrent": max_concurrent, "project": project,
                 "pair": pair, "policy": policy.changes(), "roles": roles,
             });
+            // An older controller refuses fields that it does not know.
+            if pending {
+                body["pending"] = true.into();
+            }
             show::print(common.json, &admin.post("/v1/keys", &body).await?, secret)
+        }
+        Command::Approve { id, operations } => {
+            let body = json!({"operations": operations});
+            show::print(
+                common.json,
+                &admin.post(&path(&id, "approve"), &body).await?,
+                describe,
+            )
+        }
+        Command::Separation { state } => {
+            let view = match state {
+                Some(state) => {
+                    admin
+                        .put("/v1/separation", &json!({"enabled": state == "on"}))
+                        .await?
+                }
+                None => admin.get("/v1/separation").await?,
+            };
+            show::print(common.json, &view, |view| {
+                format!("separation is {}\n", separation(view))
+            })
         }
         Command::Set { id, policy } => {
             let changes = policy.changes();
@@ -135,6 +178,29 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             let view: KeyView = admin.delete(&format!("/v1/keys/{}", escape(&id))).await?;
             show::print(common.json, &view, |v| format!("key {} is deleted\n", v.id))
         }
+    }
+}
+
+/// Says in one line whether separation is on, and what that leaves open.
+pub fn separation(
+    Separation {
+        enabled,
+        mixed_keys,
+    }: &Separation,
+) -> String {
+    let state = match enabled {
+        true => "on",
+        false => {
+            "off: the security role alone can make a key that reads any conversation, and new keys with roles can read their project's data"
+        }
+    };
+    let keys: Vec<_> = mixed_keys.iter().map(|key| key.as_str()).collect();
+    match keys.is_empty() {
+        true => state.to_owned(),
+        false => format!(
+            "{state}; keys with both a role and access to data: {}",
+            keys.join(", ")
+        ),
     }
 }
 

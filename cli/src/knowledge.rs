@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 use crate::api::{Api, table, text};
 use crate::chat::Access;
 use crate::erase;
+use crate::printable;
 use crate::show;
 
 /// How often to ask whether a file is indexed.
@@ -263,7 +264,7 @@ async fn add_all(
                 }
                 added.push(document);
             }
-            Err(error) => eprintln!("izar: {}: {error:#}", file.display()),
+            Err(error) => show::error(&error.context(file.display().to_string())),
         }
     }
     show::print(as_json, &added, |_| String::new())?;
@@ -345,7 +346,7 @@ async fn remove(
     if consent.is_needed(as_json) {
         let mut what: Vec<_> = documents
             .iter()
-            .map(|document| text(&document["filename"]))
+            .map(|document| printable::line(&text(&document["filename"])))
             .collect();
         what.extend(all.then(|| "the knowledge base".into()));
         erase::confirm(&(what.join(", ") + " and the stored turns that used them")).await?;
@@ -360,7 +361,12 @@ async fn remove(
     show::print(as_json, &documents, |removed| {
         let lines: String = removed
             .iter()
-            .map(|document| format!("removed {}\n", text(&document["filename"])))
+            .map(|document| {
+                format!(
+                    "removed {}\n",
+                    printable::line(&text(&document["filename"]))
+                )
+            })
             .collect();
         lines
             + if all {
@@ -399,6 +405,7 @@ fn place(source: &Value) -> String {
     [Some(text(&source["filename"])), page, heading]
         .into_iter()
         .flatten()
+        .map(|part| printable::line(&part))
         .collect::<Vec<_>>()
         .join(", ")
 }

@@ -325,7 +325,10 @@ pub fn human_story(explained: &view::Explained) -> String {
     if let Some(site) = &explained.unreachable_site {
         lines.push(format!("  could not be reached: site {site}"));
     }
-    lines.join("\n") + "\n"
+    lines
+        .iter()
+        .map(|line| crate::printable::line(line) + "\n")
+        .collect()
 }
 
 fn event_text(what: &EventKind) -> String {

@@ -30,6 +30,7 @@ mod migrate;
 mod models;
 mod pki;
 mod policy;
+mod printable;
 mod programs;
 mod ready;
 mod restore;
@@ -204,7 +205,7 @@ fn main() -> ExitCode {
     match run(arguments) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("izar: {error:#}");
+            show::error(&error);
             ExitCode::FAILURE
         }
     }

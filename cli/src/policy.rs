@@ -81,6 +81,13 @@ pub fn summary(policy: &Policy) -> String {
     let parts = [
         list(&policy.operations, |operation| {
             operation.as_str().to_owned()
+        })
+        .map(|all| {
+            if all.is_empty() {
+                "pending approval".to_owned()
+            } else {
+                all
+            }
         }),
         list(&policy.models, ToString::to_string).map(|models| format!("with {models}")),
         list(&policy.networks, ToString::to_string).map(|networks| format!("from {networks}")),
@@ -105,7 +112,8 @@ pub fn summary(policy: &Policy) -> String {
     )
 }
 
-fn names(text: &str) -> Result<Value, String> {
+/// Reads a list with commas, or `any`.
+pub fn names(text: &str) -> Result<Value, String> {
     Ok(entries(text, str::to_owned))
 }
 

@@ -2,9 +2,13 @@
 
 use std::fmt::Write;
 
+use crate::printable;
+
 /// A table with two spaces between columns. Numbers are right-aligned, and lines have no trailing
 /// spaces.
 pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
+    let escape = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
+    let rows: Vec<Vec<String>> = rows.iter().map(escape).collect();
     let cell = |row: &'_ Vec<String>, i: usize| row.get(i).map_or(0, |c| c.chars().count());
     let mut out = String::new();
     let columns: Vec<(usize, bool)> = headers
@@ -110,12 +114,18 @@ pub fn print<T: serde::Serialize>(
     } else {
         human(value)
     };
+    let text = printable::text(&text);
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         // The reader closed the pipe (`izar turns list | head`).
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
         other => Ok(other?),
     }
+}
+
+/// Prints an error, which may quote what a tenant has written.
+pub fn error(error: &anyhow::Error) {
+    eprintln!("izar: {}", printable::text(&format!("{error:#}")));
 }
 
 #[cfg(test)]

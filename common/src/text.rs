@@ -245,6 +245,17 @@ impl Text {
         }
     }
 
+    /// Like `encode_part`, but markers that are written out stay text, as in a message.
+    pub fn encode_content(&self, text: &str) -> Result<Vec<Token>, Error> {
+        let Language::Model(model) = &self.language else {
+            return Ok(echo::encode(text));
+        };
+        let disguise = model.guard.disguise([text].into_iter())?;
+        disguise
+            .encode(&model.tokenizer, &disguise.hide(text))
+            .map_err(|e| Error::Encode(e.to_string()))
+    }
+
     /// Renders the chat template, ready for the assistant's answer, and encodes the result. Only
     /// the template decides about the first token. Markers that are written out in a message stay
     /// text: see `text/special.rs`.

@@ -18,7 +18,7 @@ export function chat() {
   const stop = button(t("Stop"), () => running.abort(), { hidden: true });
   // A token of the identity provider does not work for inference.
   const needsKey = !session.secret.startsWith("sk-izar-");
-  const key = h("input", { name: "key", type: "password", autocomplete: "off", required: true });
+  const key = h("input", { name: "key", type: "password", autocomplete: "off", required: needsKey });
 
   async function submit(values) {
     if (running) return;
@@ -31,7 +31,7 @@ export function chat() {
     const history = messages;
     try {
       const body = { model: values.model, messages: [...history, question] };
-      await stream(body, values.key?.trim(), running, (delta, speed) => {
+      await stream(body, values.key.trim() || undefined, running, (delta, speed) => {
         thought.append(delta.reasoning_content ?? "");
         text.append(delta.content ?? "");
         figures.replaceChildren(...speed);
@@ -60,7 +60,7 @@ export function chat() {
 
   const element = form({ class: "card chat" }, submit,
     h("div", { class: "row" },
-      field(t("Deployment"), model), names, needsKey && field(t("API key"), key), button(t("New chat"), clear)),
+      field(t("Deployment"), model), names, field(t("API key"), key), button(t("New chat"), clear)),
     log,
     h("div", { class: "row" }, field(t("Message"), prompt), start, stop));
 

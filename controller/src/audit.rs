@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use izar_common::disk;
+use izar_common::id::TenantId;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use serde::Deserialize;
@@ -101,8 +102,8 @@ impl Audit {
     }
 
     /// Records a call soon, without waiting for that.
-    pub fn note(&self, call: Call) {
-        self.0.calls.push(call);
+    pub fn note(&self, tenant: Option<TenantId>, call: Call) {
+        self.0.calls.push(tenant, call);
     }
 
     /// Whether the disk has reached its reserve.

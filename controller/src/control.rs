@@ -36,6 +36,7 @@ mod redeploy;
 pub mod revocations;
 pub mod roles;
 mod routes;
+pub mod separation;
 pub mod sites;
 pub mod storage;
 mod tenants;

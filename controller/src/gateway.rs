@@ -76,6 +76,7 @@ mod knowledge;
 mod leftover;
 pub mod limits;
 mod listener;
+mod mandate;
 mod memory;
 mod models;
 mod openai;
@@ -92,6 +93,7 @@ mod reuse;
 pub mod running;
 mod schema;
 mod screening;
+mod shares;
 mod signature;
 mod signed;
 mod spans;
@@ -113,10 +115,6 @@ pub use running::Running;
 /// When the daemon stops, turns that are still running are interrupted. This is the time to send
 /// their clients an error and to record how they ended.
 const LAST_WORDS: Duration = Duration::from_millis(1500);
-
-/// How many long prompts are tokenized at once, if there are as many processors. Each one needs
-/// about ten megabytes.
-const ENCODERS: usize = 8;
 
 /// How long a controller that has just started waits for a leader and for replicas before it
 /// accepts requests. Agents reconnect within a second and report at once.
@@ -231,10 +229,7 @@ pub struct Inner {
     places: Arc<Semaphore>,
     /// Limits how many keys are moved to the current pepper at once.
     rehashing: Arc<Semaphore>,
-    /// Limits how many long prompts are tokenized at once.
-    encoders: Permits<KeyId>,
-    /// How many of them may belong to the same key.
-    encoders_of_key: u32,
+    shares: shares::Shares,
     /// Requests that wait for workers.
     queues: Queues,
     list: running::List,
@@ -284,9 +279,7 @@ impl Gateway {
         metrics.number("izar_requests_memory_bytes", help, Kind::Gauge, move || {
             measured.used() as f64
         });
-        let encoders = std::thread::available_parallelism()
-            .map_or(1, usize::from)
-            .min(ENCODERS);
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let queues = Queues::new(agents.clone(), metrics.clone(), limits.replica_wait());
         Self(Arc::new(Inner {
             config: raft.config(),
@@ -311,8 +304,7 @@ impl Gateway {
             memory: memory.clone(),
             places: Arc::new(Semaphore::new(limits.turns.min(Semaphore::MAX_PERMITS))),
             rehashing: Arc::new(Semaphore::new(REHASHES)),
-            encoders: Permits::new(encoders),
-            encoders_of_key: encoders.div_ceil(2) as u32,
+            shares: shares::Shares::new(processors),
             limits: Arc::new(limits),
             access,
             queues,
@@ -527,11 +519,14 @@ impl Gateway {
             .route("/v1/streams/{id}", get(request::resume))
             .route(
                 anthropic::count::ROUTE,
-                post(Endpoint::new(
-                    &anthropic::Messages,
-                    Operation::Chat,
-                    anthropic::count::count,
-                )),
+                post(
+                    Endpoint::new(
+                        &anthropic::Messages,
+                        Operation::Chat,
+                        anthropic::count::count,
+                    )
+                    .counted(),
+                ),
             )
             .merge(openai::routes())
             .merge(signed::routes());
@@ -551,6 +546,11 @@ impl Gateway {
 /// Where a request to the API's listener comes from.
 pub fn client_address(extensions: &axum::http::Extensions) -> IpAddr {
     request::arrival(extensions).address
+}
+
+/// The id of a request to the API's listener.
+pub fn request_id(extensions: &axum::http::Extensions) -> TurnId {
+    request::arrival(extensions).turn
 }
 
 /// Answers paths and methods that have no route.

@@ -2,6 +2,7 @@
 //!
 //! The libraries for these formats are large, and a file can make one of them crash, loop or fill the
 //! memory. Then only that process ends. It gets the file through a pipe, so nothing touches a disk.
+//! Callers limit how many run at once (`gateway/shares`).
 
 use std::io::{Read, Write};
 use std::process::Stdio;
@@ -11,9 +12,8 @@ use anyhow::Context;
 use izar_files::document::{Format, Paragraph};
 use izar_files::{audio, document};
 use nix::sys::resource::{Resource, setrlimit};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
-use tokio::sync::Semaphore;
 
 /// The controller runs [`main`] if it is started under this name.
 pub const PROGRAM: &str = "izar-reader";
@@ -31,8 +31,11 @@ const PATIENCE: Duration = Duration::from_secs(300);
 /// The most text of a document. Compressed formats can hold far more than their size.
 const TEXT_BYTES: usize = 64 << 20;
 
-/// Limits how many run at once.
-static PROCESSES: Semaphore = Semaphore::const_new(2);
+/// How much of the output is charged and read at a time.
+const OUTPUT_BYTES: usize = 256 << 10;
+
+/// Memory for each byte of a document's JSON: itself, and the paragraphs that it becomes.
+const JSON_COPIES: usize = 3;
 
 /// Why a file was not read.
 #[derive(Debug, thiserror::Error)]
@@ -43,22 +46,35 @@ pub enum Error {
     Process(#[from] std::io::Error),
 }
 
-/// Returns the paragraphs of a document.
-pub async fn document(format: Format, file: &[u8]) -> Result<Vec<Paragraph>, Error> {
-    let json = run(&serde_json::json!(format).to_string(), file).await?;
+/// Returns the paragraphs of a document. `reserve` is asked before memory is taken for them.
+pub async fn document<E: From<Error>>(
+    format: Format,
+    file: &[u8],
+    mut reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Vec<Paragraph>, E> {
+    let format = serde_json::json!(format).to_string();
+    let json = run(&format, file, |bytes| reserve(JSON_COPIES * bytes)).await?;
     let parse = move || serde_json::from_slice(&json).map_err(std::io::Error::from);
-    Ok(tokio::task::spawn_blocking(parse)
-        .await
-        .map_err(std::io::Error::from)??)
+    let parsed = tokio::task::spawn_blocking(parse).await;
+    Ok(parsed
+        .unwrap_or_else(|error| Err(error.into()))
+        .map_err(Error::from)?)
 }
 
-/// Returns the samples of a recording: mono, 16 kHz, 16 bits, little-endian.
-pub async fn recording(file: &[u8]) -> Result<Vec<u8>, Error> {
-    run(AUDIO, file).await
+/// Returns the samples of a recording: mono, 16 kHz, 16 bits, little-endian. `reserve` is asked before
+/// memory is taken for them.
+pub async fn recording<E: From<Error>>(
+    file: &[u8],
+    reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Vec<u8>, E> {
+    run(AUDIO, file, reserve).await
 }
 
-async fn run(argument: &str, file: &[u8]) -> Result<Vec<u8>, Error> {
-    let _place = PROCESSES.acquire().await.expect("it is never closed");
+async fn run<E: From<Error>>(
+    argument: &str,
+    file: &[u8],
+    mut reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Vec<u8>, E> {
     // This path is the running program even after an upgrade has replaced its file.
     let mut child = Command::new("/proc/self/exe")
         .arg0(PROGRAM)
@@ -68,22 +84,33 @@ async fn run(argument: &str, file: &[u8]) -> Result<Vec<u8>, Error> {
         // The message of a panic may quote the file.
         .stderr(Stdio::null())
         .kill_on_drop(true)
-        .spawn()?;
+        .spawn()
+        .map_err(Error::from)?;
+    let mut stdout = child.stdout.take().expect("it is piped");
     let mut stdin = child.stdin.take().expect("it is piped");
     let finished = tokio::time::timeout(PATIENCE, async move {
         // If the process has died, its status says more.
         let _ = stdin.write_all(file).await;
         drop(stdin);
-        child.wait_with_output().await
+        let mut output = Vec::new();
+        loop {
+            reserve(OUTPUT_BYTES)?;
+            let mut next = (&mut stdout).take(OUTPUT_BYTES as u64);
+            if next.read_to_end(&mut output).await.map_err(Error::from)? < OUTPUT_BYTES {
+                break;
+            }
+        }
+        let status = child.wait().await.map_err(Error::from)?;
+        Ok::<_, E>((status, output))
     });
-    let refuse = |reason: &str| Err(Error::File(reason.to_owned()));
+    let refuse = |reason: &str| Err(Error::File(reason.to_owned()).into());
     let Ok(output) = finished.await else {
         return refuse("reading the file takes more than five minutes; split it");
     };
-    let output = output?;
-    match output.status.code() {
-        Some(0) => Ok(output.stdout),
-        Some(REFUSED) => refuse(&String::from_utf8_lossy(&output.stdout)),
+    let (status, output) = output?;
+    match status.code() {
+        Some(0) => Ok(output),
+        Some(REFUSED) => refuse(&String::from_utf8_lossy(&output)),
         _ => refuse("the file is damaged or too complex to read; save it again, or split it"),
     }
 }

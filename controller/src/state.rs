@@ -43,6 +43,7 @@ pub mod rebirth;
 pub mod repairs;
 mod revoked;
 pub mod rows;
+pub mod safeguards;
 pub mod sites;
 pub mod store;
 pub mod tenants;
@@ -335,6 +336,10 @@ impl State {
             }
             Command::SetOptions { was, new } => self.set_options(step, was, new),
             Command::ClearCache(tenant) => self.clear_cache(step, tenant.as_ref()),
+            Command::SetSafeguards(new) => {
+                self.store_safeguards(step, new.clone());
+                Ok(())
+            }
         }
     }
 

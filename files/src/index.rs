@@ -82,8 +82,10 @@ impl Embedded {
 
     /// The length of the passages' JSON (u32, little-endian), that JSON, then the vectors.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let json = serde_json::to_vec(&self.passages).expect("strings and numbers are JSON");
-        let mut bytes = [&(json.len() as u32).to_le_bytes()[..], &json].concat();
+        let mut bytes = vec![0; 4];
+        serde_json::to_writer(&mut bytes, &self.passages).expect("strings and numbers are JSON");
+        let length = (bytes.len() - 4) as u32;
+        bytes[..4].copy_from_slice(&length.to_le_bytes());
         bytes.extend(self.vectors.iter().map(|x| x.cast_unsigned()));
         bytes
     }

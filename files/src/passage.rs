@@ -31,6 +31,14 @@ struct Piece<'a> {
     ends_paragraph: bool,
 }
 
+/// The pieces of the passage that is being filled.
+struct Window<'a> {
+    pieces: Vec<Piece<'a>>,
+    tokens: usize,
+    room: usize,
+    overlap: usize,
+}
+
 impl Passage {
     /// The text together with its heading, which is what gets embedded and searched.
     pub fn titled(&self) -> String {
@@ -42,8 +50,15 @@ impl Passage {
 }
 
 /// Splits a document. `count` returns the number of tokens in a text.
-pub fn split(paragraphs: &[Paragraph], size: Size, count: &dyn Fn(&str) -> usize) -> Vec<Passage> {
-    let mut passages = Vec::new();
+///
+/// `take` gets each passage as soon as it is complete, and its first error ends the work. Nothing else
+/// is kept, so `take` decides how much memory a document can use.
+pub fn split<E>(
+    paragraphs: &[Paragraph],
+    size: Size,
+    count: &dyn Fn(&str) -> usize,
+    mut take: impl FnMut(Passage) -> Result<(), E>,
+) -> Result<(), E> {
     for section in paragraphs.chunk_by(|a, b| (&a.heading, a.page) == (&b.heading, b.page)) {
         let Paragraph { heading, page, .. } = &section[0];
         let skipped = heading.chars().count().saturating_sub(HEADING_CHARS);
@@ -53,92 +68,99 @@ pub fn split(paragraphs: &[Paragraph], size: Size, count: &dyn Fn(&str) -> usize
             .saturating_sub(count(&heading))
             .max(size.tokens / 2);
 
-        let mut pieces = Vec::new();
+        let mut complete = |text: String| match text.is_empty() {
+            true => Ok(()),
+            false => take(Passage {
+                heading: heading.clone(),
+                page: *page,
+                text,
+            }),
+        };
+        let mut window = Window {
+            pieces: Vec::new(),
+            tokens: 0,
+            room,
+            overlap: size.overlap,
+        };
         for paragraph in section {
-            cut(&paragraph.text, room, count, &mut pieces);
-            pieces
-                .last_mut()
-                .expect("a text has a piece")
-                .ends_paragraph = true;
+            cut(&paragraph.text, room, count, &mut |piece| {
+                window.push(piece).map_or(Ok(()), &mut complete)
+            })?;
+            let last = window.pieces.last_mut().expect("a text has a piece");
+            last.ends_paragraph = true;
         }
-        passages.extend(
-            group(&pieces, room, size.overlap)
-                .into_iter()
-                .map(|text| Passage {
-                    heading: heading.clone(),
-                    page: *page,
-                    text,
-                }),
-        );
+        complete(window.text())?;
     }
-    passages
+    Ok(())
 }
 
-fn cut<'a>(text: &'a str, room: usize, count: &dyn Fn(&str) -> usize, pieces: &mut Vec<Piece<'a>>) {
+fn cut<'a, E>(
+    text: &'a str,
+    room: usize,
+    count: &dyn Fn(&str) -> usize,
+    take: &mut dyn FnMut(Piece<'a>) -> Result<(), E>,
+) -> Result<(), E> {
     let tokens = (text.len() <= TOKEN_BYTES * room).then(|| count(text));
-    let middle = text.floor_char_boundary(text.len() / 2);
-    if let Some(tokens) = tokens.filter(|tokens| *tokens <= room || middle == 0) {
-        let ends_paragraph = false;
-        return pieces.push(Piece {
+    let middle = text
+        .floor_char_boundary(text.len() / 2)
+        .max(text.ceil_char_boundary(1));
+    if let Some(tokens) = tokens.filter(|tokens| *tokens <= room || middle == text.len()) {
+        return take(Piece {
             text,
-            tokens,
-            ends_paragraph,
+            tokens: tokens.max(1),
+            ends_paragraph: false,
         });
     }
     let mut ends = sentence_ends(text);
-    if ends.is_empty() {
+    let first = ends.next().unwrap_or_else(|| {
         let space = text[..middle].rfind(' ').filter(|at| *at > middle / 2);
-        ends.push(space.map_or(middle, |at| at + 1));
-    }
+        space.map_or(middle, |at| at + 1)
+    });
     let mut start = 0;
-    for end in ends.into_iter().chain([text.len()]) {
-        cut(&text[start..end], room, count, pieces);
+    for end in [first].into_iter().chain(ends).chain([text.len()]) {
+        cut(&text[start..end], room, count, take)?;
         start = end;
     }
+    Ok(())
 }
 
 /// Where sentences end, except for the last one. The point in `2.5 mg` ends none.
-fn sentence_ends(text: &str) -> Vec<usize> {
+fn sentence_ends(text: &str) -> impl Iterator<Item = usize> {
     let pairs = text.chars().zip(text.char_indices().skip(1));
     let end = |(last, (at, next)): (char, (usize, char))| match last {
         '.' | '!' | '?' | ';' if next.is_ascii_whitespace() => Some(at + 1),
         '。' | '！' | '？' | '；' => Some(at),
         _ => None,
     };
-    pairs
-        .filter_map(end)
-        .filter(|at| *at < text.len())
-        .collect()
+    pairs.filter_map(end).filter(move |at| *at < text.len())
 }
 
-fn group(pieces: &[Piece<'_>], room: usize, overlap: usize) -> Vec<String> {
-    let tokens = |pieces: &[Piece<'_>]| {
-        pieces
-            .iter()
-            .map(|piece| piece.tokens.max(1))
-            .sum::<usize>()
-    };
-    let (mut texts, mut start) = (Vec::new(), 0);
-    for end in 1..=pieces.len() {
-        if end < pieces.len() && tokens(&pieces[start..=end]) <= room {
-            continue;
+impl<'a> Window<'a> {
+    /// Adds a piece. If that begins a new passage, returns the text of the previous one.
+    fn push(&mut self, piece: Piece<'a>) -> Option<String> {
+        let full = (self.tokens + piece.tokens > self.room).then(|| self.text());
+        if full.is_some() {
+            // The next passage must still have room for its first new piece.
+            let spare = self.overlap.min(self.room.saturating_sub(piece.tokens));
+            let mut dropped = 0;
+            while self.tokens > spare {
+                self.tokens -= self.pieces[dropped].tokens;
+                dropped += 1;
+            }
+            self.pieces.drain(..dropped);
         }
-        let parts = pieces[start..end]
+        self.tokens += piece.tokens;
+        self.pieces.push(piece);
+        full
+    }
+
+    fn text(&self) -> String {
+        let parts = self
+            .pieces
             .iter()
             .flat_map(|piece| [piece.text, if piece.ends_paragraph { "\n" } else { "" }]);
-        texts.push(parts.collect::<String>().trim().to_owned());
-
-        // The next passage must still have room for its first new piece.
-        let spare = overlap.min(room.saturating_sub(pieces.get(end).map_or(0, |next| next.tokens)));
-        let fits = |from: &usize| tokens(&pieces[*from..end]) <= spare;
-        start = (start + 1..end)
-            .rev()
-            .take_while(fits)
-            .last()
-            .unwrap_or(end);
+        parts.collect::<String>().trim().to_owned()
     }
-    texts.retain(|text| !text.is_empty());
-    texts
 }
 
 #[cfg(test)]
@@ -153,8 +175,13 @@ mod tests {
         };
         let paragraphs: Vec<_> = paragraphs.iter().map(paragraph).collect();
         let count = |text: &str| text.chars().filter(|c| !c.is_whitespace()).count();
-        let passages = split(&paragraphs, Size { tokens, overlap }, &count);
-        passages.iter().map(Passage::titled).collect()
+        let mut texts = Vec::new();
+        let done = split(&paragraphs, Size { tokens, overlap }, &count, |passage| {
+            texts.push(passage.titled());
+            Ok::<_, ()>(())
+        });
+        assert_eq!(done, Ok(()));
+        texts
     }
 
     #[test]
@@ -177,5 +204,47 @@ mod tests {
         let passages = texts(&[("", &text)], 30, 0);
         assert!(passages.iter().all(|text| text.chars().count() <= 30));
         assert_eq!(passages.concat(), text);
+    }
+
+    #[test]
+    fn a_refused_passage_ends_the_work_at_once() {
+        let paragraph = Paragraph {
+            heading: String::new(),
+            page: None,
+            text: "a. ".repeat(100_000),
+        };
+        let counted = std::cell::Cell::new(0);
+        let count = |text: &str| {
+            counted.set(counted.get() + text.len());
+            text.len()
+        };
+        let size = Size {
+            tokens: 6,
+            overlap: 0,
+        };
+        let refused = split(&[paragraph], size, &count, Err).unwrap_err();
+        assert_eq!((&*refused.text, counted.get()), ("a. a.", 9));
+    }
+
+    #[test]
+    fn random_texts_are_split_within_the_size_and_without_loss() {
+        use rand::{Rng, SeedableRng};
+        let letters = |text: &str| text.split_whitespace().collect::<String>();
+        for seed in 0..300 {
+            let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+            let words = ["a", "word ", ". ", "药", "。", "2.5", " "];
+            let text: String = (0..200)
+                .map(|_| words[random.random_range(0..words.len())])
+                .collect();
+            let tokens = random.random_range(2..60);
+            assert_eq!(
+                letters(&texts(&[("", &text)], tokens, 0).concat()),
+                letters(&text),
+                "seed {seed}"
+            );
+            for passage in texts(&[("", &text)], tokens, tokens / 2) {
+                assert!(letters(&passage).chars().count() <= tokens, "seed {seed}");
+            }
+        }
     }
 }

@@ -62,6 +62,9 @@ class Restarted(Unpacked):
             cls.testbed.wait_for_models(node, cls.keys["desk"], "echo", "tiny")
         cls.testbed.wait_for_models("b-c1", cls.keys["desk"], "echo")
 
+    def test_keys_are_created_as_in_the_release(self):
+        self.assertFalse(self.testbed.admin("keys separation")["enabled"])
+
     def test_stored_rows_give_the_released_answers(self):
         self.check_answers("a-c1", self.fixture.both_sites + self.fixture.site_a)
         self.check_trail("a-c1", "a")

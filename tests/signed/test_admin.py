@@ -125,7 +125,7 @@ class Oidc(Cluster):
         self.check_refused(401, "signing key", self.call(tokens["ops"]))
 
     def check_roles(self, tokens):
-        work = {"ops": ("PUT aliases/chat", {"deployment": "echo"}), "sec": ("POST keys", {}), "aud": ("GET acts", None)}
+        work = {"ops": ("PUT aliases/chat", {"deployment": "echo"}), "sec": ("POST keys", {"pending": True}), "aud": ("GET acts", None)}
         for name, token in tokens.items():
             for owner, call in work.items():
                 answer = self.call(token, *call)
@@ -133,7 +133,7 @@ class Oidc(Cluster):
             self.assertEqual(self.call(token, "GET keys").is_success, name in work)
 
     def check_record(self, tokens):
-        key = self.call(tokens["sec"], "POST keys", {"pair": True}).json()
+        key = self.call(tokens["sec"], "POST keys", {"pair": True, "pending": True}).json()
         for name in ("ops", "sec"):
             self.call(tokens[name], f"POST keys/{key['id']}/revoke")
         revoked, refused, created = acts = self.call(tokens["aud"], "GET acts").json()["acts"][:3]

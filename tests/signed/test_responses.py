@@ -98,14 +98,17 @@ class Responses(Cluster):
         self.assertEqual(self.reaches("incomplete", accepted.id), self.create(2, **fields))
         self.assertRaises(openai.RateLimitError, self.create, key=created["key"], background=True)
 
-    def test_cancelling_stops_the_worker_and_a_revoked_key_fails_what_waits(self):
+    def test_cancelling_stops_the_worker_and_a_revoked_key_fails_what_waits_or_runs(self):
         created = self.change("keys create --concurrent-requests 1")
         running = self.create(key=created["key"], background=True, max_output_tokens=30_000)
         self.reaches("in_progress", running.id)
         waiting = self.create(key=created["key"], background=True)
         self.change(f"keys revoke {created['id']}")
         self.assertIn("revoked", self.reaches("failed", waiting.id).error.message)
+        self.assertIn("revoked", self.reaches("failed", running.id).error.message)
 
+        running = self.create(background=True, max_output_tokens=30_000)
+        self.reaches("in_progress", running.id)
         stream = self.api(2).retrieve(running.id, stream=True)
         self.assertEqual([self.api(at).cancel(running.id).status for at in (1, 2)], ["cancelled"] * 2)
         self.assertRaisesRegex(openai.APIError, "cancelled", list, stream)

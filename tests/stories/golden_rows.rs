@@ -16,13 +16,13 @@ use izar_controller::state::{alerts, audit, items};
 use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{
-    all_commands, audit_commands, batch, item_commands, set_options,
+    all_commands, audit_commands, batch, item_commands, set_options, set_safeguards,
 };
 use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 36] = [
+const KINDS: [&str; 37] = [
     "head",
     "tenant",
     "project",
@@ -59,6 +59,7 @@ const KINDS: [&str; 36] = [
     "text-key",
     "part",
     "options",
+    "safeguards",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -153,6 +154,11 @@ fn rows_of_level_2() -> Vec<Row> {
         incarnation: 4,
     };
     state.apply(2, &batch(&origin, commands));
+    let origin = Origin {
+        incarnation: 5,
+        ..origin
+    };
+    state.apply(3, &batch(&origin, vec![set_safeguards()]));
     state
         .rows()
         .filter(|row| !released.contains(&row.key))

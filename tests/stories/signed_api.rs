@@ -60,3 +60,15 @@ fn administrators_can_do_only_the_work_of_their_roles() {
         None => run("test_admin.Socket"),
     }
 }
+
+#[test]
+fn a_tenant_gets_only_its_share_and_only_while_its_key_is_valid() {
+    let _machine = izar_tests::shared();
+    run("test_guards");
+}
+
+#[test]
+fn no_single_role_reads_the_data_of_a_new_cluster() {
+    let _machine = izar_tests::shared();
+    run("test_separation");
+}

@@ -202,7 +202,8 @@ async fn keys(layout: &Layout, admin: &Admin, keep: bool) -> anyhow::Result<DevK
         }
     }
     let unlimited = json!({ "calls_per_day": null, "requests_per_second": null });
-    let bearer = json!({ "note": "izar dev", "roles": Role::ALL });
+    let bearer =
+        json!({ "note": "izar dev", "roles": Role::ALL, "policy": { "operations": null } });
     let pair = json!({ "note": "izar dev", "pair": true, "policy": unlimited });
     let created = DevKeys {
         bearer: admin.post("/v1/keys", &bearer).await?,

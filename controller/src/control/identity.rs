@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
-use axum::http::header;
+use axum::extract::{MatchedPath, Request, State};
+use axum::http::{HeaderMap, StatusCode, header, request::Parts};
 use axum::middleware::Next;
 use axum::response::Response;
 
@@ -14,36 +14,85 @@ use super::keys::KEY_PREFIX;
 use super::oidc::Oidc;
 use super::roles::Administrator;
 use crate::gateway;
+use crate::state::audit::Call;
 
 /// Adds the [`Administrator`] to a request, or refuses it.
 pub(super) async fn authenticate(
     State((control, oidc)): State<(Arc<Control>, Option<Arc<Oidc>>)>,
-    mut request: Request,
+    request: Request,
     next: Next,
 ) -> Result<Response, Error> {
-    let value = request.headers().get(header::AUTHORIZATION);
-    let words = value.and_then(|value| value.to_str().ok()?.split_once(' '));
-    let Some((_, token)) = words.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) else {
+    let (mut head, body) = request.into_parts();
+    let caller = identify(&control, oidc, &head).await;
+    let caller = caller.inspect_err(|error| note_refusal(&control, &head, error.status()))?;
+    // `roles::guard` records only the refusals of those who have some role.
+    let stranger = caller.roles.is_empty().then(|| head.clone());
+    head.extensions.insert(caller);
+    let response = next.run(Request::from_parts(head, body)).await;
+    if let Some(head) = stranger.filter(|_| response.status() == StatusCode::FORBIDDEN) {
+        note_refusal(&control, &head, response.status());
+    }
+    Ok(response)
+}
+
+async fn identify(
+    control: &Control,
+    oidc: Option<Arc<Oidc>>,
+    head: &Parts,
+) -> Result<Administrator, Error> {
+    let Some(token) = bearer(&head.headers) else {
         return Err(Error::Token(
             "the key or token is missing; send `Authorization: Bearer <key or token>`".into(),
         ));
     };
-    let token = token.trim();
-    let caller = match oidc.filter(|_| !token.starts_with(KEY_PREFIX)) {
-        Some(oidc) => oidc.identify(token).await?,
-        None if token.starts_with(KEY_PREFIX) => by_key(
-            &control,
-            token,
-            gateway::client_address(request.extensions()),
-        )?,
-        None => {
-            return Err(Error::Token(format!(
-                "this is not an API key, which begins with {KEY_PREFIX}; to accept tokens, configure [admin.oidc]"
-            )));
+    match oidc.filter(|_| !token.starts_with(KEY_PREFIX)) {
+        Some(oidc) => oidc.identify(token).await,
+        None if token.starts_with(KEY_PREFIX) => {
+            by_key(control, token, gateway::client_address(&head.extensions))
         }
+        None => Err(Error::Token(format!(
+            "this is not an API key, which begins with {KEY_PREFIX}; to accept tokens, configure [admin.oidc]"
+        ))),
+    }
+}
+
+fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = headers
+        .get(header::AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .split_once(' ')?;
+    scheme
+        .eq_ignore_ascii_case("bearer")
+        .then_some(token.trim())
+}
+
+/// Records a refused call like one of the API, within the same limits. It names even a revoked key.
+fn note_refusal(control: &Control, head: &Parts, status: StatusCode) {
+    // The path itself can hold anything.
+    let Some(route) = head.extensions.get::<MatchedPath>() else {
+        return;
     };
-    request.extensions_mut().insert(caller);
-    Ok(next.run(request).await)
+    let config = control.parts.raft.config().borrow().clone();
+    let key = bearer(&head.headers).and_then(|secret| {
+        let mut peppers = control.parts.pepper.accepted();
+        let id = peppers.find_map(|pepper| config.keys_by_hash.get(&pepper.keyed_hash(secret)))?;
+        config.keys.get(id)
+    });
+    let route = route.as_str().trim_start_matches("/admin");
+    let call = Call {
+        turn: gateway::request_id(&head.extensions),
+        address: gateway::client_address(&head.extensions).to_canonical(),
+        project: key.map(|key| key.project.clone()),
+        key: key.map(|key| key.id.clone()),
+        request: format!("{:.10} /admin{route}", head.method.as_str()),
+        status: status.as_u16(),
+        code: None,
+    };
+    control
+        .parts
+        .audit
+        .note(key.map(|key| key.tenant.clone()), call);
 }
 
 fn by_key(control: &Control, secret: &str, address: IpAddr) -> Result<Administrator, Error> {

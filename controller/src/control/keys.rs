@@ -14,6 +14,7 @@ use super::error::Error;
 use super::orders::{in_range, read};
 use super::policy::{self, Changes};
 use super::roles::{Administrator, Role};
+use super::separation::{WITHOUT_DATA, opens_data, pending};
 use super::view::{CreatedKey, KeyView};
 use super::{Control, Shared};
 use crate::state::command::Command;
@@ -52,6 +53,16 @@ struct CreateKey {
     policy: Changes,
     #[serde(default)]
     roles: BTreeSet<Role>,
+    /// The key can do nothing until the audit role approves it.
+    #[serde(default)]
+    pending: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Approval {
+    /// As in a policy: null allows all.
+    operations: serde_json::Value,
 }
 
 pub async fn create_key(
@@ -62,7 +73,7 @@ pub async fn create_key(
     let order: CreateKey = read(body).await?;
     check_roles(&order, &caller)?;
     let id = new_key_id();
-    let (secret, credential, defaults) = if order.pair {
+    let (secret, credential, mut defaults) = if order.pair {
         let (secret, sealed) = new_signing_secret(&control, &id);
         let secrets = vec![sealed];
         (secret, Credential::Pair { secrets }, Policy::of_new_pair())
@@ -83,6 +94,12 @@ pub async fn create_key(
         .projects
         .get(&project)
         .ok_or_else(|| Rejection::UnknownProject(project.to_string()))?;
+    control.separate_new_cluster().await?;
+    if order.pending {
+        defaults.operations = pending().operations;
+    } else if !order.roles.is_empty() && control.is_separated() {
+        defaults.operations = Some(WITHOUT_DATA.into());
+    }
     let key = Key {
         id,
         tenant: owner.tenant.clone(),
@@ -95,6 +112,7 @@ pub async fn create_key(
         note: check_note(order.note)?,
         roles: order.roles,
     };
+    check_access(&control, &caller, &pending(), &key.policy).await?;
     let view = KeyView::new(&key, &control.parts.pepper);
     control.order(Command::CreateKey(key)).await?;
     log::info!(key:% = view.id; "key created");
@@ -108,6 +126,11 @@ fn check_roles(order: &CreateKey, caller: &Administrator) -> Result<(), Error> {
             "roles: only bearer keys can have roles".into(),
         ));
     }
+    if order.pending && (!order.roles.is_empty() || order.policy.contains_key("operations")) {
+        return Err(Error::Invalid(
+            "pending: such a key has no roles, and gets its operations when it is approved".into(),
+        ));
+    }
     match order.roles.difference(&caller.roles).next() {
         Some(role) => Err(Error::Role(format!(
             "{} cannot grant the {} role without having it; ask root to create this key",
@@ -118,14 +141,56 @@ fn check_roles(order: &CreateKey, caller: &Administrator) -> Result<(), Error> {
     }
 }
 
+/// Checks that the caller may hand out the access that `after` adds to `before`.
+async fn check_access(
+    control: &Control,
+    caller: &Administrator,
+    before: &Policy,
+    after: &Policy,
+) -> Result<(), Error> {
+    if !opens_data(before, after) {
+        return Ok(());
+    }
+    let advice = "create a key with --pending, and have an auditor run: izar keys approve";
+    control
+        .require_both_roles(caller, "giving access to a project's data", advice)
+        .await
+}
+
+/// Gives a pending key its operations. The auditor never sees its secret.
+pub async fn approve(
+    Extract(control): Shared,
+    Path(id): Path<String>,
+    body: Body,
+) -> Result<Json<KeyView>, Error> {
+    let Approval { operations } = read(body).await?;
+    let key = find(&control, &id).await?;
+    if key.policy.operations != pending().operations {
+        return Err(Error::Conflict(format!("key {} is not pending", key.id)));
+    }
+    let changes = Changes::from_iter([("operations".to_owned(), operations)]);
+    let policy = policy::changed(&key.policy, &changes)?;
+    store_policy(&control, key, policy).await
+}
+
 pub async fn set_policy(
     Extract(control): Shared,
+    Extension(caller): Extension<Administrator>,
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<KeyView>, Error> {
     let changes: Changes = read(body).await?;
     let key = find(&control, &id).await?;
     let policy = policy::changed(&key.policy, &changes)?;
+    check_access(&control, &caller, &key.policy, &policy).await?;
+    store_policy(&control, key, policy).await
+}
+
+async fn store_policy(
+    control: &Control,
+    key: KeyView,
+    policy: Policy,
+) -> Result<Json<KeyView>, Error> {
     control
         .order(Command::SetPolicy {
             key: key.id.clone(),
@@ -138,9 +203,12 @@ pub async fn set_policy(
 
 pub async fn rotate(
     Extract(control): Shared,
+    Extension(caller): Extension<Administrator>,
     Path(id): Path<String>,
 ) -> Result<Json<CreatedKey>, Error> {
     let key = find(&control, &id).await?;
+    // A new secret is as good as a new key.
+    check_access(&control, &caller, &pending(), &key.policy).await?;
     let (secret, sealed) = new_signing_secret(&control, &key.id);
     control
         .order(Command::AddSecret {

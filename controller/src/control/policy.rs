@@ -23,8 +23,9 @@ pub fn changed(policy: &Policy, changes: &Changes) -> Result<Policy, Error> {
     let policy: Policy = parse(fields.to_string().as_bytes())?;
 
     for name in ["operations", "models", "networks"] {
-        if fields[name]
-            .as_array()
+        if changes
+            .get(name)
+            .and_then(Value::as_array)
             .is_some_and(|list| !(1..=ENTRIES).contains(&list.len()))
         {
             return Err(Error::Invalid(format!(

@@ -12,8 +12,8 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, drain, explain, filters,
-    gpus, keys, level, listings, models, options, overview, peers, redeploy, revocations, sites,
-    storage, tenants, usage,
+    gpus, keys, level, listings, models, options, overview, peers, redeploy, revocations,
+    separation, sites, storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -44,6 +44,7 @@ fn reading() -> Routes {
         .route("/v1/audit/key", get(audit::key))
         .route("/v1/audit/holds", get(audit::holds))
         .route("/v1/keys", get(listings::keys))
+        .route("/v1/separation", get(separation::show))
         .route("/v1/revocations", get(listings::revocations))
         .route("/v1/models", get(listings::models))
         .route("/v1/import", get(models::progress))
@@ -114,6 +115,7 @@ fn security() -> Routes {
             "/v1/filters/{project}",
             get(filters::show).put(filters::put).delete(filters::remove),
         )
+        .route("/v1/separation", put(separation::set))
         .route("/v1/revocations", post(revocations::revoke))
         .route("/v1/tenants/{name}", put(tenants::put_tenant))
         .route("/v1/tenants/{name}/contexts", delete(usage::erase_tenant))
@@ -127,6 +129,7 @@ fn security() -> Routes {
 fn auditing() -> Routes {
     Router::new()
         .route("/v1/acts", get(acts::list))
+        .route("/v1/keys/{id}/approve", post(keys::approve))
         .route("/v1/sites/audit", get(sites::audit))
         .route("/v1/audit/records", get(audit::search))
         .route("/v1/audit/export", get(audit::export))

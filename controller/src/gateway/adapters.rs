@@ -117,20 +117,38 @@ impl<'a> Visit<'a> {
         }
     }
 
-    /// Reads the checkpoint of a run, or only the adapter, which is its first third.
-    pub async fn fetch(&mut self, run: ItemId, content: Content) -> Result<Vec<u8>, Error> {
-        let mut all = Vec::new();
-        loop {
-            let offset = all.len() as u32;
-            let Reply::Part { total, bytes } = self.order(Order::Get { run, offset }).await? else {
-                return Err(unexpected());
-            };
-            let wanted = total as usize / if content == Content::Adapter { 3 } else { 1 };
-            all.extend(bytes);
-            if all.len() >= wanted {
-                all.truncate(wanted);
-                return Ok(all);
+    /// Stores the checkpoint of a run as `item`, or only the adapter, which is its first third. Only one
+    /// part is in memory at a time.
+    pub async fn save(
+        &mut self,
+        run: ItemId,
+        content: Content,
+        item: Item,
+        label: &impl serde::Serialize,
+    ) -> Result<(), Error> {
+        let (total, mut part) = self.get(run, 0).await?;
+        let wanted = total / if content == Content::Adapter { 3 } else { 1 };
+        let mut writer = items::Writer::begin(self.gateway, item, label, wanted).await?;
+        for offset in (0..wanted).step_by(PART_BYTES) {
+            if offset > 0 {
+                (_, part) = self.get(run, offset).await?;
             }
+            let bytes = part.get(..PART_BYTES.min(wanted - offset));
+            let began = std::time::Instant::now();
+            writer.write(bytes.ok_or_else(unexpected)?).await?;
+            // No client waits for this, so requests get the log for at least half of the time.
+            tokio::time::sleep(began.elapsed()).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the size of a run's checkpoint, and a part of it.
+    async fn get(&mut self, run: ItemId, offset: usize) -> Result<(usize, Vec<u8>), Error> {
+        const { assert!(izar_common::tune::PART_BYTES >= PART_BYTES) };
+        let offset = offset as u32;
+        match self.order(Order::Get { run, offset }).await? {
+            Reply::Part { total, bytes } => Ok((total as usize, bytes)),
+            _ => Err(unexpected()),
         }
     }
 }

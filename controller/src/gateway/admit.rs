@@ -38,7 +38,6 @@ use super::reuse::{self, Identity, Reuse};
 use super::screening::Screening;
 use super::variables;
 use crate::filter::{Category, Verdict};
-use crate::queue::BATCH_WAIT;
 use crate::state::sites::Replication;
 use crate::state::turns::{Once, Outcome, Turn};
 use grammars::{
@@ -273,6 +272,7 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
     if !served.text.has_answers() {
         return Err(models::unsuited(
             &gateway.config(),
+            &query.caller,
             &query.model,
             Wanted::Text,
         ));
@@ -750,7 +750,7 @@ fn encode(
     })
 }
 
-/// Runs long work for a key on a separate thread, once one is free. No key can use all threads.
+/// Runs long work for a key on a separate thread, once one is free. No tenant can use all threads.
 /// Returns `None` if the work panicked. `memory` stays charged until the work ends, even if the
 /// client has left by then.
 pub async fn compute<T: Send + 'static>(
@@ -759,12 +759,11 @@ pub async fn compute<T: Send + 'static>(
     memory: Option<(Charge, usize)>,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<Option<T>, Error> {
-    let limit = gateway.encoders_of_key;
+    let tenant = gateway.config().keys.get(key).map(|key| key.tenant.clone());
     let thread = gateway
-        .encoders
-        .wait(key, limit, BATCH_WAIT)
-        .await
-        .map_err(|_| Error::Overloaded)?;
+        .shares
+        .encoder(&tenant.ok_or(Error::WrongKey)?, key)
+        .await?;
     let memory = memory
         .map(|(mut charge, bytes)| charge.grow(bytes).map(|()| charge))
         .transpose()?;

@@ -68,7 +68,13 @@ impl Caller {
 
     /// Checks every scope but that of models, which `models::find` checks.
     pub fn check(&self, operation: Operation, address: IpAddr, now_ms: u64) -> Result<(), Error> {
-        self.check_validity(address, now_ms)?;
+        self.check_address(address)?;
+        self.check_unattended(operation, now_ms)
+    }
+
+    /// Like [`Caller::check`], for work that has no connection.
+    pub fn check_unattended(&self, operation: Operation, now_ms: u64) -> Result<(), Error> {
+        self.check_expiry(now_ms)?;
         for policy in self.policies() {
             if policy
                 .operations
@@ -85,6 +91,10 @@ impl Caller {
     /// Checks that the key may be used at all, from this address and at this time.
     pub fn check_validity(&self, address: IpAddr, now_ms: u64) -> Result<(), Error> {
         self.check_address(address)?;
+        self.check_expiry(now_ms)
+    }
+
+    fn check_expiry(&self, now_ms: u64) -> Result<(), Error> {
         let mut ends = self
             .policies()
             .into_iter()
@@ -156,13 +166,19 @@ pub fn bearer(headers: &HeaderMap) -> Result<&str, Error> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::state::Tenant;
     use izar_common::clock::Hlc;
     use izar_common::id::ProjectId;
 
     const SECRET: &str = "izar-test-secret";
+
+    /// A caller without scopes.
+    pub fn caller() -> Caller {
+        let pepper = Pepper::from_bytes([7; 32]);
+        authenticate(SECRET, &pepper, &config(&pepper, KeyStatus::Active)).unwrap()
+    }
 
     fn config(pepper: &Pepper, status: KeyStatus) -> Config {
         let (tenant, project) = (

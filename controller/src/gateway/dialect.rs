@@ -214,8 +214,8 @@ pub struct Options {
 pub struct Retrieval {
     pub stores: Vec<ItemId>,
     pub limit: usize,
-    /// A condition on the attributes of documents.
-    pub filter: Option<Value>,
+    /// A condition on the attributes of documents, as JSON.
+    pub filter: Option<Arc<str>>,
     /// The lowest score.
     pub threshold: f32,
     /// The share of words in a score; the rest is the vectors'.

@@ -506,6 +506,12 @@ impl From<Full> for Error {
         match full {
             Full::Server => Error::Overloaded,
             Full::Share => Error::MemoryShare,
+            Full::File { most_mib } => Error::invalid(
+                "file",
+                format!(
+                    "the file needs more than {most_mib} MiB of memory; split it, or ask an operator to raise limits.memory_bytes"
+                ),
+            ),
         }
     }
 }

@@ -8,7 +8,7 @@ use axum::http::{Method, Response, Uri};
 use bytes::Bytes;
 use izar_common::blob::{self, Hasher};
 use izar_common::chat::Sampling;
-use izar_common::id::{Hash, KeyId, ProjectId, TurnId};
+use izar_common::id::{Hash, KeyId, ProjectId, TenantId, TurnId};
 use serde_json::{Value, json};
 
 use super::Gateway;
@@ -39,6 +39,7 @@ pub struct Visit {
     method: Method,
     uri: Uri,
     arrival: Arrival,
+    tenant: Option<TenantId>,
     caller: Option<(ProjectId, KeyId)>,
     code: Option<&'static str>,
 }
@@ -92,12 +93,14 @@ impl Visit {
             method: method.clone(),
             uri: uri.clone(),
             arrival,
+            tenant: None,
             caller: None,
             code: None,
         }
     }
 
     pub fn identify(&mut self, caller: &Caller) {
+        self.tenant = Some(caller.tenant.clone());
         self.caller = Some((caller.key.project.clone(), caller.key.id.clone()));
     }
 
@@ -133,17 +136,20 @@ impl Visit {
         };
         let earlier = response.headers().get(REQUEST_ID);
         let (project, key) = self.caller.unzip();
-        gateway.audit.note(Call {
-            turn: earlier
-                .and_then(|id| id.to_str().ok()?.parse().ok())
-                .unwrap_or(turn),
-            address: address.to_canonical(),
-            project,
-            key,
-            request: format!("{} {path:.200}", self.method),
-            status: response.status().as_u16(),
-            code: self.code.map(str::to_owned),
-        });
+        gateway.audit.note(
+            self.tenant,
+            Call {
+                turn: earlier
+                    .and_then(|id| id.to_str().ok()?.parse().ok())
+                    .unwrap_or(turn),
+                address: address.to_canonical(),
+                project,
+                key,
+                request: format!("{} {path:.200}", self.method),
+                status: response.status().as_u16(),
+                code: self.code.map(str::to_owned),
+            },
+        );
     }
 }
 

@@ -16,6 +16,9 @@ use crate::state::command::{Command, Reply};
 use crate::state::items::{Item, Kind, Order, PART_BYTES, Part};
 use crate::state::text::TextId;
 
+/// A part of more bytes waits for its tenant's share of the log.
+const SMALL_PART_BYTES: usize = 64 << 10;
+
 /// The label of a [`Kind::File`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct File {
@@ -61,47 +64,77 @@ pub fn child(gateway: &Gateway, parent: &Item, kind: Kind) -> Item {
 /// Stores a new item, whole or not at all. Cancellation-safe.
 pub async fn put(
     gateway: &Gateway,
-    mut item: Item,
+    item: Item,
     label: &impl Serialize,
     content: &[u8],
 ) -> Result<Item, Error> {
-    let label = serde_json::to_vec(label).expect("strings and numbers are JSON");
-    item.bytes = content.len() as u64;
-    item.parts =
-        u16::try_from(1 + content.len().div_ceil(PART_BYTES)).expect("no content has 64 GiB");
-    let config = gateway.config();
-    let tenant = config.tenants.get(&item.tenant).ok_or(Error::WrongKey)?;
+    let mut writer = Writer::begin(gateway, item, label, content.len()).await?;
+    for part in content.chunks(PART_BYTES) {
+        writer.write(part).await?;
+    }
+    Ok(writer.item.clone())
+}
 
-    let mut unfinished = Unfinished(gateway, Some(&item));
-    for (index, plain) in (0..).zip([&label[..]].into_iter().chain(content.chunks(PART_BYTES))) {
+/// Stores an item part by part. If it is dropped before the last one, the others are removed; without a
+/// quorum, they expire later.
+pub struct Writer<'a> {
+    gateway: &'a Gateway,
+    item: Item,
+    written: u16,
+}
+
+impl<'a> Writer<'a> {
+    /// Stores the label of an item whose content has `bytes`.
+    pub async fn begin(
+        gateway: &'a Gateway,
+        mut item: Item,
+        label: &impl Serialize,
+        bytes: usize,
+    ) -> Result<Self, Error> {
+        let label = serde_json::to_vec(label).expect("strings and numbers are JSON");
+        item.bytes = bytes as u64;
+        item.parts = u16::try_from(1 + bytes.div_ceil(PART_BYTES)).expect("no content has 64 GiB");
+        let mut writer = Self {
+            gateway,
+            item,
+            written: 0,
+        };
+        writer.write(&label).await?;
+        Ok(writer)
+    }
+
+    /// Stores the next [`PART_BYTES`] of the content, or its rest.
+    pub async fn write(&mut self, plain: &[u8]) -> Result<(), Error> {
+        let (gateway, item) = (self.gateway, &self.item);
+        let _place = match plain.len() > SMALL_PART_BYTES {
+            true => Some(gateway.shares.parts.enter(&item.tenant).await?),
+            false => None,
+        };
+        let config = gateway.config();
+        let tenant = config.tenants.get(&item.tenant).ok_or(Error::WrongKey)?;
         if item.kind != Kind::Failure {
             check_disks(gateway, tenant.storage.clone()).await?;
         }
-        let id = TextId::part(item.id, index);
+        let id = TextId::part(item.id, self.written);
         let sealed = Box::pin(gateway.keyring.seal(tenant, &id.0, plain)).await?;
         let part = Part {
             item: item.clone(),
-            index,
+            index: self.written,
             bytes: sealed.len() as u32,
             at_ms: 0,
         };
         order(gateway, Order::Put(part, sealed)).await?;
+        self.written += 1;
+        Ok(())
     }
-    unfinished.1 = None;
-    Ok(item.clone())
 }
 
-/// Drops the parts of an item if storing it fails. Without a quorum, they expire later.
-struct Unfinished<'a>(&'a Gateway, Option<&'a Item>);
-
-impl Drop for Unfinished<'_> {
+impl Drop for Writer<'_> {
     fn drop(&mut self) {
-        if let Some(item) = self.1 {
-            let (gateway, abandon) = (
-                self.0.clone(),
-                Order::Abandon(item.project.clone(), item.id),
-            );
-            self.0
+        if self.written < self.item.parts {
+            let gateway = self.gateway.clone();
+            let abandon = Order::Abandon(self.item.project.clone(), self.item.id);
+            self.gateway
                 .tasks
                 .spawn(async move { order(&gateway, abandon).await });
         }

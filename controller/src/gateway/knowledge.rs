@@ -7,16 +7,13 @@
 mod filter;
 mod ground;
 mod indexes;
+mod ingest;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
 use izar_common::id::{DeploymentId, Hash, ItemId};
 use izar_files::document::Format;
-use izar_files::index::Embedded;
-use izar_files::passage::{self, Passage, Size};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -27,23 +24,11 @@ use super::error::Error;
 use super::front::Arrival;
 use super::models::{self, Served, Wanted};
 use super::{Gateway, errand, items};
-use crate::reader;
 use crate::state::items::{Item, Kind};
 use crate::state::policy::Operation;
 pub use ground::ground;
 pub use indexes::{Indexes, forget_removed};
-
-/// Passages in one turn: a second or two of a processor's time, so that requests get their turn.
-const PASSAGES_AT_ONCE: usize = 64;
-
-/// The most passages of a document, some 30,000 pages.
-const PASSAGE_LIMIT: usize = 100_000;
-
-/// How long a turn for passages is repeated.
-const PATIENCE: Duration = Duration::from_secs(600);
-
-/// The tokens that a model adds to each text, with a margin for texts that are counted in pieces.
-const MARKERS: usize = 8;
+pub use ingest::ingest;
 
 /// The longest query, in bytes. An embedding model reads less.
 const QUERY_BYTES: usize = 8 << 10;
@@ -81,6 +66,7 @@ pub fn embedder(gateway: &Gateway, caller: &Caller, name: Option<&str>) -> Resul
     if served.text.dimensions().is_none() || served.text.separator().is_some() {
         return Err(models::unsuited(
             &gateway.config(),
+            caller,
             &name,
             Wanted::Embeddings,
         ));
@@ -97,82 +83,6 @@ pub fn format_of(filename: &str) -> Result<Format, Error> {
     })
 }
 
-/// Reads, splits and embeds a document, and stores its passages.
-pub async fn ingest(gateway: &Gateway, caller: &Caller, document: &Item) -> Result<(), Error> {
-    let owner = |at: usize| items::find(gateway, &document.project, document.owners[at], |_| true);
-    let store: Store = items::label(gateway, &owner(0)?).await?;
-    let label: Document = items::label(gateway, document).await?;
-    let served = store.embedder(gateway, caller)?;
-    let file = items::content(gateway, &owner(1)?).await?;
-    let paragraphs = reader::document(format_of(&label.filename)?, &file).await?;
-    drop(file);
-
-    let prefix = store.passage_prefix.clone();
-    let split = compute(gateway, &caller.key.id, None, move || {
-        let count = |text: &str| {
-            served
-                .text
-                .encode_part(text)
-                .map_or(text.len(), |tokens| tokens.len())
-        };
-        let room = (served.context as usize)
-            .saturating_sub(MARKERS + count(&prefix))
-            .max(MARKERS);
-        let tokens = label.tokens.min(room);
-        passage::split(
-            &paragraphs,
-            Size {
-                tokens,
-                overlap: label.overlap.min(tokens / 2),
-            },
-            &count,
-        )
-    });
-    let passages = split
-        .await?
-        .ok_or_else(|| failed("the document could not be split"))?;
-
-    if passages.len() > PASSAGE_LIMIT {
-        return Err(Error::invalid(
-            "file",
-            format!("the file has more than {PASSAGE_LIMIT} passages; split it"),
-        ));
-    }
-
-    let (arrival, store) = (&errand::unattended("/v1/vector_stores"), &store);
-    let embed = |some: Vec<Passage>| async move {
-        let text = |passage: &Passage| format!("{}{}", store.passage_prefix, passage.titled());
-        let attempt = || async {
-            store.embedder(gateway, caller)?;
-            errand::embed(
-                gateway,
-                caller,
-                arrival,
-                store.model.as_str(),
-                some.iter().map(text).collect(),
-            )
-            .await
-        };
-        let vectors = errand::persist(PATIENCE, attempt).await?;
-        Ok::<_, Error>(some.into_iter().zip(vectors))
-    };
-    let batches: Vec<_> = passages
-        .chunks(PASSAGES_AT_ONCE)
-        .map(<[_]>::to_vec)
-        .collect();
-    // The second turn is prepared while the first one runs.
-    let mut turns = stream::iter(batches).map(embed).buffered(2);
-    let mut embedded = Embedded::default();
-    while let Some(some) = turns.try_next().await? {
-        some.for_each(|(passage, vector)| embedded.push(passage, &vector));
-    }
-    let content = tokio::task::spawn_blocking(move || embedded.to_bytes()).await;
-    let result = items::child(gateway, document, Kind::Passages);
-    items::put(gateway, result, &(), &content.map_err(failed)?)
-        .await
-        .map(drop)
-}
-
 /// Returns the best passages of some stores, best first.
 pub async fn search(
     gateway: &Gateway,
@@ -186,13 +96,9 @@ pub async fn search(
         arrival.address,
         izar_common::clock::wall_ms(),
     )?;
-    let filter = Arc::new(
-        wanted
-            .filter
-            .as_ref()
-            .map(filter::Filter::read)
-            .transpose()?,
-    );
+    let mut memory = gateway.memory.open(&caller.tenant, &caller.key.id);
+    let read = |json| filter::Filter::read(json, &mut memory);
+    let filter = Arc::new(wanted.filter.as_deref().map(read).transpose()?);
     let query = query[..query.floor_char_boundary(QUERY_BYTES)].trim();
     if query.is_empty() {
         return Err(Error::invalid("query", "there is no text to search for"));

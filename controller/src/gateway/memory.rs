@@ -34,6 +34,13 @@ pub const ANSWER_TOKEN_BYTES: usize = 4;
 /// The same with the log-probabilities of all alternatives.
 pub const SCORED_TOKEN_BYTES: usize = 512;
 
+/// The share of the budget that one document or training file may take: a little less than a key's third.
+const FILE_PERCENT: usize = 30;
+
+/// The part of the budget that work on files leaves to the requests of its own key, including those that
+/// it needs to finish.
+const SPARED_PART: usize = 64;
+
 /// Refusals can come by the thousand, so they are logged at most once in this time.
 const WARN_EVERY_MS: u64 = 60_000;
 
@@ -73,6 +80,8 @@ pub enum Full {
     Server,
     /// The share of its key or tenant is used up.
     Share,
+    /// A file needs more than it could get on an idle server.
+    File { most_mib: usize },
 }
 
 impl Memory {
@@ -203,7 +212,26 @@ impl Charge {
         Err(full)
     }
 
-    fn shrink(&mut self, bytes: usize) {
+    /// Like [`Charge::grow`], for long work on a file.
+    pub fn reserve(&mut self, bytes: usize) -> Result<(), Full> {
+        let most = self.memory.limit / 100 * FILE_PERCENT;
+        if self.bytes + bytes > most {
+            return Err(Full::File {
+                most_mib: most >> 20,
+            });
+        }
+        self.grow(bytes)?;
+        let spared = self.another().grow(self.memory.limit / SPARED_PART);
+        spared.inspect_err(|_| self.shrink(bytes))
+    }
+
+    /// Returns all but `bytes` to the budget.
+    pub fn keep(&mut self, bytes: usize) {
+        self.shrink(self.bytes.saturating_sub(bytes));
+    }
+
+    /// Returns some of what it has taken.
+    pub fn shrink(&mut self, bytes: usize) {
         self.bytes -= bytes;
         self.account.sub(bytes);
         self.memory.used.fetch_sub(bytes, Relaxed);
@@ -283,5 +311,17 @@ mod tests {
         }
         assert!(memory.accounts.lock().unwrap().keys.len() <= ACCOUNTS);
         assert_eq!(open(&memory, "t", "held").account.used.load(Relaxed), 7);
+    }
+
+    #[test]
+    fn a_file_has_a_limit_and_leaves_room_for_requests_of_its_key() {
+        let memory = Memory::new(100 << 20);
+        let mut file = open(&memory, "t", "k");
+        (0..30).for_each(|_| file.reserve(1 << 20).unwrap());
+        assert_eq!(file.reserve(1), Err(Full::File { most_mib: 30 }));
+        assert_eq!(file.another().reserve(3 << 20), Err(Full::Share));
+        assert_eq!(file.another().grow(3 << 20), Ok(()));
+        file.keep(5);
+        assert_eq!(memory.used(), 5);
     }
 }

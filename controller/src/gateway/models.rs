@@ -101,7 +101,7 @@ pub fn find(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Er
         _ => name,
     };
     check_scope(config, caller, name)?;
-    let deployment = look_up(config, name).ok_or_else(|| unknown(config, name))?;
+    let deployment = look_up(config, name).ok_or_else(|| unknown(config, caller, name))?;
     let revision = match config.rolling.contains(&deployment.id) {
         true => gateway.agents.revision(config, deployment),
         false => deployment.revision,
@@ -109,7 +109,7 @@ pub fn find(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Er
     let model = config
         .models
         .get(&revision)
-        .ok_or_else(|| unknown(config, name))?;
+        .ok_or_else(|| unknown(config, caller, name))?;
     let text = gateway
         .catalog
         .text(&revision)
@@ -200,8 +200,9 @@ pub fn first_embedder(config: &Config, caller: &Caller) -> Result<String, Error>
     first.map(|(name, _)| name.to_string()).ok_or_else(none)
 }
 
-/// The error for a model that does not make what a request wants. It names models that do.
-pub fn unsuited(config: &Config, name: &str, wanted: Wanted) -> Error {
+/// The error for a model that does not make what a request wants. It names those of the caller's
+/// models that do.
+pub fn unsuited(config: &Config, caller: &Caller, name: &str, wanted: Wanted) -> Error {
     let is_suited = |deployment: &&Deployment| {
         let model = config.models.get(&deployment.revision);
         model.is_some_and(|model| wanted.is_made_by(&model.manifest))
@@ -210,6 +211,7 @@ pub fn unsuited(config: &Config, name: &str, wanted: Wanted) -> Error {
     let suited: Vec<&str> = deployments
         .filter(is_suited)
         .map(|deployment| deployment.id.as_str())
+        .filter(|name| check_scope(config, caller, name).is_ok())
         .take(SUGGESTED)
         .collect();
     let (makes, lacks) = match wanted {
@@ -219,6 +221,13 @@ pub fn unsuited(config: &Config, name: &str, wanted: Wanted) -> Error {
         Wanted::Transcripts => ("cannot transcribe speech", "transcripts"),
     };
     let instead = match suited.is_empty() {
+        true if caller
+            .policies()
+            .iter()
+            .any(|policy| policy.models.is_some()) =>
+        {
+            format!("this key can use no model for {lacks}")
+        }
         true => format!("no model for {lacks} is deployed"),
         false => format!("for {lacks}, use {}", suited.join(" or ")),
     };
@@ -233,20 +242,24 @@ pub fn look_up<'a>(config: &'a Config, name: &str) -> Option<&'a Deployment> {
         .or_else(|| config.deployments.get(config.aliases.get(name)?))
 }
 
-/// The error for an unknown model. It lists the names that exist.
-pub fn unknown(config: &Config, name: &str) -> Error {
+/// The error for an unknown model. It lists the names that the caller can use.
+pub fn unknown(config: &Config, caller: &Caller, name: &str) -> Error {
     // The client may have sent a name of any length.
     let name = name.chars().take(100).collect();
     let names = config.deployments.keys().chain(config.aliases.keys());
     Error::UnknownModel {
         name,
-        models: names.map(|id| id.to_string()).collect(),
+        models: names
+            .map(|id| id.to_string())
+            .filter(|name| check_scope(config, caller, name).is_ok())
+            .collect(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::gateway::auth::tests::caller;
     use izar_common::clock::Hlc;
     use izar_common::manifest::File;
     use izar_common::wire::agent::EngineOptions;
@@ -318,7 +331,7 @@ mod tests {
             .insert("gpt-4o".parse().unwrap(), "echo".parse().unwrap());
         assert_eq!(look_up(&config, "gpt-4o").unwrap().id.as_str(), "echo");
         assert!(
-            unknown(&config, "x")
+            unknown(&config, &caller(), "x")
                 .to_string()
                 .ends_with("available: echo, gpt-4o")
         );
@@ -327,7 +340,7 @@ mod tests {
     #[test]
     fn the_error_for_an_unsuited_model_names_another() {
         let mut config = config(0);
-        let text = unsuited(&config, "minilm", Wanted::Text);
+        let text = unsuited(&config, &caller(), "minilm", Wanted::Text);
         assert_eq!(
             text.to_string(),
             "the model `minilm` writes no text; for text, use echo"
@@ -335,7 +348,7 @@ mod tests {
         let (revision, mut model) = config.models.pop_first().unwrap();
         model.manifest.kind = Kind::Gguf;
         config.models.insert(revision, model);
-        let embeddings = unsuited(&config, "echo", Wanted::Embeddings).to_string();
+        let embeddings = unsuited(&config, &caller(), "echo", Wanted::Embeddings).to_string();
         assert!(embeddings.ends_with("no model for embeddings is deployed"));
     }
 
@@ -344,9 +357,14 @@ mod tests {
         let config = config(0);
         assert!(look_up(&config, "gpt-9").is_none());
         assert_eq!(
-            unknown(&config, "gpt-9").to_string(),
+            unknown(&config, &caller(), "gpt-9").to_string(),
             "the model `gpt-9` does not exist; available: echo"
         );
-        assert!(unknown(&config, &"x".repeat(5000)).to_string().len() < 300);
+        assert!(
+            unknown(&config, &caller(), &"x".repeat(5000))
+                .to_string()
+                .len()
+                < 300
+        );
     }
 }

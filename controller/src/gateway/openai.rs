@@ -103,24 +103,24 @@ pub fn routes() -> Router<Gateway> {
     router
         .route(
             "/tokenize",
-            post(Endpoint::new(&Chat, Operation::Models, tokens::tokenize)),
+            post(Endpoint::new(&Chat, Operation::Models, tokens::tokenize).counted()),
         )
         .route(
             "/detokenize",
-            post(Endpoint::new(&Chat, Operation::Models, tokens::detokenize)),
+            post(Endpoint::new(&Chat, Operation::Models, tokens::detokenize).counted()),
         )
         .route(
             "/v1/usage",
-            get(Endpoint::new(&Chat, Operation::Usage, usage)),
+            get(Endpoint::new(&Chat, Operation::Usage, usage).counted()),
         )
         .route(
             "/v1/models",
-            get(Endpoint::new(&Chat, Operation::Models, list_models)),
+            get(Endpoint::new(&Chat, Operation::Models, list_models).counted()),
         )
         // A model's name may contain slashes, either plain or encoded as `%2F`.
         .route(
             "/v1/models/{*id}",
-            get(Endpoint::new(&Chat, Operation::Models, show_model)),
+            get(Endpoint::new(&Chat, Operation::Models, show_model).counted()),
         )
 }
 

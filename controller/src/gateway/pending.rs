@@ -4,21 +4,21 @@
 //! beginning, and continues a job from its last checkpoint.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::auth::Caller;
 use super::error::Error;
 use super::items::{self, Failure};
+use super::tuning::slots::{SLOTS, Slots};
 use super::{Gateway, errand, knowledge, tuning};
 use crate::state::State;
 use crate::state::items::{Item, Kind};
 
-/// How many documents and jobs the site works on at once. Each holds a file in memory.
+/// How many documents the site works on at once, unless more tenants have one.
 const DOCUMENTS: usize = 4;
-const JOBS: usize = 2;
 
 /// The shortest time between two looks at the state.
 const LOOK: Duration = Duration::from_millis(20);
@@ -33,6 +33,7 @@ const PATIENCE: Duration = Duration::from_secs(3600);
 pub async fn run(gateway: Gateway) {
     let (mut applied, mut running) = (gateway.raft.applied(), BTreeMap::new());
     let (mut seen, mut looked) = (None, Instant::now());
+    let slots = Arc::new(Slots::default());
     loop {
         let leads = gateway.leadership.borrow().here;
         let now = Some((leads, gateway.raft.state().read(State::items_version)));
@@ -43,10 +44,15 @@ pub async fn run(gateway: Gateway) {
             } else {
                 Vec::new()
             };
+            slots.set_jobs(due.iter().filter(|item| item.kind == Kind::Job).count());
             running.retain(|id, _| due.iter().any(|item| item.id == *id));
             for item in due {
                 let start = || {
-                    AbortOnDropHandle::new(tokio::spawn(complete(gateway.clone(), item.clone())))
+                    AbortOnDropHandle::new(tokio::spawn(complete(
+                        gateway.clone(),
+                        slots.clone(),
+                        item.clone(),
+                    )))
                 };
                 running.entry(item.id).or_insert_with(start);
             }
@@ -59,10 +65,11 @@ pub async fn run(gateway: Gateway) {
     }
 }
 
-/// The oldest documents and jobs. Each tenant's first one comes before any tenant's second one.
+/// Each tenant's oldest document and oldest job, so that none waits for another's backlog. Places that
+/// are left go to the next ones.
 fn due(state: &State) -> Vec<Item> {
     let mut due = Vec::new();
-    for (kind, count) in [(Kind::Document, DOCUMENTS), (Kind::Job, JOBS)] {
+    for (kind, count) in [(Kind::Document, DOCUMENTS), (Kind::Job, SLOTS)] {
         let mut all: Vec<&Item> = state
             .unfinished_items()
             .filter(|item| item.kind == kind)
@@ -73,10 +80,11 @@ fn due(state: &State) -> Vec<Item> {
             .flat_map(|own| own.iter().take(count).enumerate())
             .collect();
         firsts.sort_unstable_by_key(|(place, item)| (*place, item.id));
+        let tenants = firsts.partition_point(|(place, _)| *place == 0);
         due.extend(
             firsts
                 .into_iter()
-                .take(count)
+                .take(count.max(tenants))
                 .map(|(_, item)| (*item).clone()),
         );
     }
@@ -84,11 +92,11 @@ fn due(state: &State) -> Vec<Item> {
 }
 
 /// Works until the item has a result or a failure. `run` then drops the task.
-async fn complete(gateway: Gateway, item: Item) {
+async fn complete(gateway: Gateway, slots: Arc<Slots>, item: Item) {
     let mut failing_since = Instant::now();
     loop {
         let began = Instant::now();
-        let Err(error) = attempt(&gateway, &item).await else {
+        let Err(error) = attempt(&gateway, &slots, &item).await else {
             return;
         };
         // A job that ran for minutes has saved its progress.
@@ -114,10 +122,9 @@ async fn complete(gateway: Gateway, item: Item) {
     }
 }
 
-async fn attempt(gateway: &Gateway, item: &Item) -> Result<(), Error> {
-    let caller = Caller::of(&item.key, &gateway.config())?;
+async fn attempt(gateway: &Gateway, slots: &Slots, item: &Item) -> Result<(), Error> {
     match item.kind {
-        Kind::Document => knowledge::ingest(gateway, &caller, item).await,
-        _ => tuning::train(gateway, &caller, item).await,
+        Kind::Document => knowledge::ingest(gateway, item).await,
+        _ => tuning::train(gateway, slots, item).await,
     }
 }

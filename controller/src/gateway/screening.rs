@@ -92,6 +92,19 @@ impl Screening {
         *text = self.check(text, syntax).unwrap_or_else(|| "*".to_owned());
     }
 
+    /// Masks a part of the prompt that is sent back with the answer, so both sides of the list apply. A
+    /// term that would stop either replaces the whole text. Nothing is counted.
+    pub fn quotation(&self, text: &mut String) {
+        let check = |side, text: &str| {
+            let mut findings = Findings::default();
+            let masked =
+                Screen::new(self.list.clone(), side, Syntax::Plain).check(text, &mut findings);
+            findings.stop(&self.list).is_none().then_some(masked)
+        };
+        let masked = check(Side::Input, text).and_then(|text| check(Side::Output, &text));
+        *text = masked.unwrap_or_else(|| "*".to_owned());
+    }
+
     /// Checks and masks every string in a value.
     pub fn strings(&mut self, value: &mut Value) {
         match value {
@@ -129,7 +142,8 @@ impl Screening {
         }
     }
 
-    fn message(&mut self, message: &mut Message) {
+    /// Checks and masks one message.
+    pub fn message(&mut self, message: &mut Message) {
         // Most tools return JSON, which many libraries write with escapes.
         let syntax = if message.role == Role::Tool {
             Syntax::Json

@@ -80,14 +80,16 @@ impl Transcription {
         let Some(speech) = served.text.speech() else {
             return Err(models::unsuited(
                 &gateway.config(),
+                &caller,
                 recording.model,
                 Wanted::Transcripts,
             ));
         };
         let prompt = prompt(&served, speech, &recording)?;
-        let sound = reader::recording(recording.file).await?;
         let mut memory = gateway.memory.open(&caller.tenant, &caller.key.id);
-        memory.grow(sound.len())?;
+        let _process = gateway.shares.readers.enter(&caller.tenant).await?;
+        let reserve = |bytes| memory.reserve(bytes).map_err(Error::from);
+        let sound = reader::recording(recording.file, reserve).await?;
         Ok(Self {
             gateway,
             caller,

@@ -5,6 +5,8 @@
 //! ends with the same adapter as one that was never interrupted.
 
 pub mod dataset;
+pub mod plan;
+pub mod slots;
 
 use std::time::Duration;
 
@@ -18,12 +20,23 @@ use super::adapters::{Visit, unexpected};
 use super::admit::compute;
 use super::auth::Caller;
 use super::error::Error;
+use super::mandate::Mandate;
+use super::memory::Charge;
 use super::models::{self, Served, Wanted};
 use super::{Gateway, items};
 use crate::state::items::{Item, Kind, PART_BYTES, Training};
+use crate::state::policy::Operation;
+use plan::Plan;
+use slots::Slots;
 
 /// The most steps of a job. Their losses must fit into a label.
 pub const STEP_LIMIT: usize = 20_000;
+
+/// The most examples of a step.
+pub const BATCH_LIMIT: usize = 1024;
+
+/// The most jobs of a tenant that are queued or running at a site.
+const JOB_LIMIT: usize = 100;
 
 /// The learning rate with a multiplier of 1.
 const LEARNING_RATE: f32 = 5e-4;
@@ -78,9 +91,30 @@ pub fn base(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Er
         ));
     }
     if !served.text.has_answers() || served.text.eos().is_empty() {
-        return Err(models::unsuited(&gateway.config(), name, Wanted::Text));
+        return Err(models::unsuited(
+            &gateway.config(),
+            caller,
+            name,
+            Wanted::Text,
+        ));
     }
     Ok(served)
+}
+
+/// Checks that the caller's tenant may queue another job.
+pub fn check_queue(gateway: &Gateway, caller: &Caller) -> Result<(), Error> {
+    let is_own = |item: &&Item| item.kind == Kind::Job && item.tenant == caller.tenant;
+    let jobs = gateway
+        .raft
+        .state()
+        .read(|state| state.unfinished_items().filter(is_own).count());
+    if jobs < JOB_LIMIT {
+        return Ok(());
+    }
+    Err(Error::QueueFull {
+        reason: format!("the tenant is at its limit of {JOB_LIMIT} unfinished tuning jobs"),
+        retry_after_s: 60,
+    })
 }
 
 /// Checks an adapter that was trained elsewhere on a worker of its base model, and stores it.
@@ -127,73 +161,124 @@ fn adapter(id: ItemId, suffix: Option<&str>, base: &Served, training: Option<Tra
 }
 
 /// Trains until the job has its adapter.
-pub async fn train(gateway: &Gateway, caller: &Caller, item: &Item) -> Result<(), Error> {
+pub async fn train(gateway: &Gateway, slots: &Slots, item: &Item) -> Result<(), Error> {
     let job: Job = items::label(gateway, item).await?;
-    let served = base(gateway, caller, job.model.as_str())?;
+    let mandate = Mandate {
+        key: item.key.clone(),
+        operation: Operation::Tuning,
+        model: job.model.clone(),
+    };
+    let turns = async {
+        let mut interval = CHECKPOINT_AFTER[0];
+        loop {
+            let _slot = slots.take().await;
+            let began = Instant::now();
+            let served = base(gateway, &mandate.caller(gateway)?, job.model.as_str())?;
+            let (plan, training, _memory) = prepare(gateway, item, &job, &served).await?;
+            let mut runner = Runner {
+                gateway,
+                slots,
+                item,
+                job: &job,
+                served: &served,
+                plan,
+                training,
+                visit: Visit::new(gateway, &served, None),
+                // A large file must not spend most of its turns on being encoded again.
+                keeps_slot_until: began + 2 * began.elapsed(),
+                interval: &mut interval,
+                furthest: 0,
+                fruitless: 0,
+            };
+            if runner.persist().await? == End::Trained {
+                return Ok(());
+            }
+        }
+    };
+    mandate.run(gateway, Box::pin(turns)).await
+}
+
+/// Encodes the training file. The charge pays for the plan.
+async fn prepare(
+    gateway: &Gateway,
+    item: &Item,
+    job: &Job,
+    served: &Served,
+) -> Result<(Plan, Training, Charge), Error> {
     let file = items::find(gateway, &item.project, item.owners[0], |_| true)?;
     let Kind::File { digest } = file.kind else {
         return Err(unexpected());
     };
-    let (content, model) = (items::content(gateway, &file).await?, served.clone());
-    let encoded = compute(gateway, &caller.key.id, None, move || {
-        dataset::encode(&content, &model)
-    });
-    let examples = encoded.await?.ok_or_else(unexpected)??;
+    let mut memory = gateway.memory.open(&item.tenant, &item.key);
+    memory.reserve(file.bytes as usize)?;
+    let content = items::content(gateway, &file).await?;
 
-    let plan = dataset::Plan::new(examples, &job)?;
-    let mut runner = Runner {
-        gateway,
-        item,
-        job: &job,
-        plan: &plan,
-        visit: Visit::new(gateway, &served, None),
-        furthest: 0,
-        fruitless: 0,
+    let (job, served) = (job.clone(), served.clone());
+    let encode = move || {
+        let plan = Plan::new(dataset::encode(&content, &served, &mut memory)?, &job)?;
+        memory.shrink(file.bytes as usize);
+        let (examples, tokens) = plan.size();
+        let training = Training {
+            revision: served.revision,
+            digest,
+            examples,
+            tokens,
+        };
+        Ok((plan, training, memory))
     };
-    let (log, content) = loop {
-        match runner.run().await {
-            Err(Error::Interrupted { reason }) if runner.fruitless >= FRUITLESS => {
-                return Err(Error::Failed { reason });
-            }
-            Err(error @ Error::Interrupted { .. }) => {
-                log::warn!(job:% = item.id, error:%; "a tuning job continues from its last checkpoint");
-                runner.fruitless += 1;
-                runner
-                    .visit
-                    .avoid
-                    .extend(runner.visit.seat.take().map(|seat| seat.worker));
-                super::errand::pause(&error).await;
-            }
-            result => break result?,
-        }
-    };
-
-    let (examples, tokens) = plan.size();
-    let training = Training {
-        revision: served.revision,
-        digest,
-        examples,
-        tokens,
-    };
-    let mut result = items::child(gateway, item, Kind::Job);
-    result.kind = adapter(result.id, job.suffix.as_deref(), &served, Some(training));
-    items::put(gateway, result, &log, &content).await.map(drop)
+    gateway.shares.bulk.run(&item.tenant, encode).await
 }
 
+/// A job while it has a slot.
 struct Runner<'a> {
     gateway: &'a Gateway,
+    slots: &'a Slots,
     item: &'a Item,
     job: &'a Job,
-    plan: &'a dataset::Plan,
+    served: &'a Served,
+    plan: Plan,
+    training: Training,
     visit: Visit<'a>,
+    keeps_slot_until: Instant,
+    /// The time between checkpoints, which goes on growing in the job's next turn.
+    interval: &'a mut Duration,
     /// The most steps that any run has taken, and the failures since then.
     furthest: usize,
     fruitless: usize,
 }
 
+/// Why a job gives up its slot.
+#[derive(PartialEq)]
+enum End {
+    /// Its adapter is stored.
+    Trained,
+    /// It has saved a checkpoint, and another tenant's job waits.
+    Yielded,
+}
+
 impl Runner<'_> {
-    /// Takes the steps after the last checkpoint on one worker. Returns the adapter.
-    async fn run(&mut self) -> Result<(Log, Vec<u8>), Error> {
+    /// Runs on one worker after the other, as long as they fail.
+    async fn persist(&mut self) -> Result<End, Error> {
+        loop {
+            match self.run().await {
+                Err(Error::Interrupted { reason }) if self.fruitless >= FRUITLESS => {
+                    return Err(Error::Failed { reason });
+                }
+                Err(error @ Error::Interrupted { .. }) => {
+                    log::warn!(job:% = self.item.id, error:%; "a tuning job continues from its last checkpoint");
+                    self.fruitless += 1;
+                    *self.interval = CHECKPOINT_AFTER[0];
+                    let seat = self.visit.seat.take();
+                    self.visit.avoid.extend(seat.map(|seat| seat.worker));
+                    super::errand::pause(&error).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Takes the steps after the last checkpoint on one worker.
+    async fn run(&mut self) -> Result<End, Error> {
         // A former leader may still be using its own run on the same worker.
         let run = ItemId::random(wall_ms());
         let mut log = Log {
@@ -207,7 +292,7 @@ impl Runner<'_> {
                 .await?;
         }
 
-        let (first, mut interval) = (log.steps.len(), CHECKPOINT_AFTER[0]);
+        let first = log.steps.len();
         let (mut saved, mut reported) = (Instant::now(), Instant::now());
         for done in first..log.total {
             let loss = self.step(run, done).await?;
@@ -220,25 +305,34 @@ impl Runner<'_> {
             log.steps.push((wall_ms() / 1000, loss));
             check_converges(&log.steps)?;
 
-            let is_due = saved.elapsed() >= interval && done + 1 < log.total;
+            let is_due = saved.elapsed() >= *self.interval && done + 1 < log.total;
             if is_due {
-                let content = self.visit.fetch(run, Content::Checkpoint).await?;
                 log.saved = done + 1;
-                self.store(Kind::Checkpoint, &log, &content).await?;
-                (saved, interval) = (Instant::now(), CHECKPOINT_AFTER[1].min(2 * interval));
+                let checkpoint = self.child(Kind::Checkpoint);
+                self.visit
+                    .save(run, Content::Checkpoint, checkpoint, &log)
+                    .await?;
+                saved = Instant::now();
+                *self.interval = CHECKPOINT_AFTER[1].min(2 * *self.interval);
             }
             // A long log is written less often.
             if is_due || reported.elapsed() >= REPORT_EVERY * (1 + done as u32 / 1000) {
-                self.store(Kind::Progress, &log, &[]).await?;
+                items::put(self.gateway, self.child(Kind::Progress), &log, &[]).await?;
                 reported = Instant::now();
             }
+            if is_due && saved >= self.keeps_slot_until && self.slots.are_scarce() {
+                return Ok(End::Yielded);
+            }
         }
-        Ok((log, self.visit.fetch(run, Content::Adapter).await?))
+
+        let mut result = self.child(Kind::Job);
+        let training = Some(self.training.clone());
+        result.kind = adapter(result.id, self.job.suffix.as_deref(), self.served, training);
+        self.visit.save(run, Content::Adapter, result, &log).await?;
+        Ok(End::Trained)
     }
 
     async fn step(&mut self, run: ItemId, done: usize) -> Result<f32, Error> {
-        // A job does not outlive the key that ordered it.
-        Caller::of(&self.item.key, &self.gateway.config())?;
         // The rate rises during the first twentieth of the steps, and then falls to zero.
         let (number, total) = (done as f32 + 1.0, self.plan.steps() as f32);
         let share = (20.0 * number / total).min(1.0 - done as f32 / total);
@@ -247,7 +341,8 @@ impl Runner<'_> {
             number: done as u32 + 1,
             rank: self.job.rank,
             learning_rate: LEARNING_RATE * self.job.multiplier * share,
-            examples: self.plan.examples(done),
+            // The slots limit how many jobs shuffle at once.
+            examples: tokio::task::block_in_place(|| self.plan.examples(done)),
         };
         match self.visit.order(Order::Train(step)).await? {
             Reply::Trained { loss } => Ok(loss),
@@ -255,14 +350,8 @@ impl Runner<'_> {
         }
     }
 
-    async fn store(&self, kind: Kind, log: &Log, content: &[u8]) -> Result<Item, Error> {
-        items::put(
-            self.gateway,
-            items::child(self.gateway, self.item, kind),
-            log,
-            content,
-        )
-        .await
+    fn child(&self, kind: Kind) -> Item {
+        items::child(self.gateway, self.item, kind)
     }
 }
 

@@ -22,6 +22,7 @@ use super::erasures::Erasure;
 use super::filters::Filter;
 use super::items;
 use super::options::{DeploymentOptions, Options};
+use super::safeguards::Safeguards;
 use super::sites::{self, Order, merge::SharedRow};
 use super::{Deployment, Key, Plan, Project, Standing, Tenant};
 use crate::state::last_backup::LastBackup;
@@ -230,6 +231,7 @@ pub enum Command {
     },
     /// Makes this site's cached answers unreachable: those of one tenant, or all.
     ClearCache(Option<TenantId>),
+    SetSafeguards(Tagged<Safeguards>),
 }
 
 impl Command {
@@ -325,6 +327,7 @@ impl Command {
             },
             Command::SetOptions { was, new } => was.level().max(new.options.level()),
             Command::ClearCache(_) => izar_common::wire::level::SECOND,
+            Command::SetSafeguards(new) => new.level(),
         }
     }
 

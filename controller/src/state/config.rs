@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use izar_common::id::{DeploymentId, GpuId, Hash, HoldId, KeyId, NodeId, ProjectId, TenantId};
 use izar_common::tls::Revoked;
+use izar_common::wire::Tagged;
 
 use super::audit::{LegalHold, TextKey};
 use super::filters::Filter;
 use super::keys::Credential;
 use super::options::DeploymentOptions;
 use super::repairs::OpenRepair;
+use super::safeguards::Safeguards;
 use super::{Deployment, GpuRecord, Key, Model, Placement, Plan, Project, Standing, State, Tenant};
 
 /// The configuration at one moment. It is copied for its readers whenever it changes, and only
@@ -33,6 +35,7 @@ pub struct Config {
     /// Certificates of nodes that are refused.
     pub revoked: Revoked,
     pub plan: Plan,
+    pub safeguards: Option<Tagged<Safeguards>>,
 
     // Everything below is computed for the readers by `State::config_snapshot`.
     pub keys_by_hash: HashMap<Hash, KeyId>,

@@ -341,7 +341,8 @@ impl State {
 
     /// What a tenant's conversations count against its limit.
     pub fn context_bytes(&self, tenant: &TenantId) -> u64 {
-        self.contexts.bytes.get(tenant).copied().unwrap_or(0)
+        let charged = self.contexts.bytes.get(tenant).copied().unwrap_or(0);
+        charged.saturating_sub(self.refunded_bytes(tenant))
     }
 
     /// Checks that a turn may begin in its context.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
-use izar_common::wire::Wire;
+use izar_common::wire::{Wire, level};
 use serde::{Deserialize, Serialize};
 
 use super::command::Rejection;
@@ -16,9 +16,13 @@ use super::{State, Step, audit};
 
 /// What an erasure counts against its tenant's limit, which thereby limits their number.
 const BYTES: i64 = 200;
+/// For how many days an erasure counts if it is remembered for ever, as that of an item is. The limit then
+/// bounds how fast they grow.
+const CHARGED_DAYS: u64 = 30;
+const DAY_MS: u64 = 86_400_000;
 /// How much longer a site with a partner remembers an erasure. During a partition, the partner can keep
 /// the conversation alive, and so can its backups.
-const PARTNER_MS: u64 = 400 * 86_400_000;
+const PARTNER_MS: u64 = 400 * DAY_MS;
 
 /// In place of an id: all items that were created until the time of the erasure.
 pub const ALL_ITEMS: TurnId = TurnId(u128::MAX);
@@ -50,6 +54,8 @@ pub type Name = (ProjectId, Scope);
 pub(super) struct Erasures {
     all: BTreeMap<Name, Erasure>,
     by_expiry: BTreeSet<(u64, Name)>,
+    /// How many never expire, by tenant and day.
+    permanent: BTreeMap<TenantId, BTreeMap<u64, i64>>,
 }
 
 impl Erasure {
@@ -108,6 +114,13 @@ impl Erasures {
                 .is_some_and(|all| all.follows(exchange))
     }
 
+    fn count_permanent(&mut self, erasure: &Erasure, change: i64) {
+        if erasure.expires_ms == u64::MAX {
+            let days = self.permanent.entry(erasure.tenant.clone()).or_default();
+            *days.entry(erasure.at_ms / DAY_MS).or_default() += change;
+        }
+    }
+
     /// Those that can be forgotten, oldest first.
     fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
         let expired = self
@@ -132,6 +145,17 @@ impl State {
     /// Index of the entry with the latest erasure; 0 if there was none.
     pub fn last_erasure(&self) -> u64 {
         self.head.last_erasure
+    }
+
+    /// The bytes of a tenant's erasures that no longer count against its limit.
+    pub(super) fn refunded_bytes(&self, tenant: &TenantId) -> u64 {
+        let days = self.erasures.permanent.get(tenant);
+        let Some(days) = days.filter(|_| self.level() >= level::SECOND) else {
+            return 0;
+        };
+        let first_charged = (self.head.latest.ms() / DAY_MS).saturating_sub(CHARGED_DAYS);
+        let count: i64 = days.range(..first_charged).map(|(_, count)| count).sum();
+        (count * BYTES).unsigned_abs()
     }
 
     /// Erases a turn and all that follow from it, or with `None` all conversations of a project.
@@ -295,6 +319,7 @@ impl State {
             step.unsend(&erasure);
             self.erasures.by_expiry.remove(&(erasure.expires_ms, name));
             self.contexts.charge(&erasure.tenant, -BYTES);
+            self.erasures.count_permanent(&erasure, -1);
         }
     }
 
@@ -381,6 +406,7 @@ impl State {
     fn remember_erasure(&mut self, erasure: Erasure) {
         let name = erasure.name();
         self.contexts.charge(&erasure.tenant, BYTES);
+        self.erasures.count_permanent(&erasure, 1);
         self.erasures
             .by_expiry
             .insert((erasure.expires_ms, name.clone()));

@@ -62,7 +62,7 @@ pub(super) trait Replicated: Wire {
 }
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 36] = [
+static KINDS: [Kind; 37] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -99,6 +99,7 @@ static KINDS: [Kind; 36] = [
     Kind::of::<TextKey>(),
     Kind::of::<Part>(),
     Kind::of::<DeploymentOptions>(),
+    Kind::of::<super::safeguards::Stored>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.

@@ -29,6 +29,7 @@ use izar_controller::state::options::{DeploymentOptions, Options};
 use izar_controller::state::policy::{Operation, Policy};
 use izar_controller::state::quota;
 use izar_controller::state::repairs::Target;
+use izar_controller::state::safeguards::Safeguards;
 use izar_controller::state::sites::Replication;
 use izar_controller::state::turns::{Course, Details, Once, Opening, Outcome, Terms};
 use izar_controller::state::usage::Day;
@@ -83,6 +84,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Expire => "expire",
         Command::SetOptions { .. } => "set-options",
         Command::ClearCache(_) => "clear-cache",
+        Command::SetSafeguards(_) => "set-safeguards",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
@@ -115,6 +117,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(item_commands())
         .chain([set_options(name("echo"))])
         .chain([Command::ClearCache(Some(name("bank")))])
+        .chain([set_safeguards()])
     {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);
@@ -602,6 +605,11 @@ pub fn item_commands() -> [Command; 4] {
         },
     ]
     .map(Command::Items)
+}
+
+/// Turns separation on.
+pub fn set_safeguards() -> Command {
+    Command::SetSafeguards(Tagged(Safeguards { separation: true }))
 }
 
 /// Gives a deployment its first options.

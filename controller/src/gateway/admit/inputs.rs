@@ -72,7 +72,12 @@ pub async fn admit(
     let served = models::find(gateway, &caller, &inputs.model)?;
     let is_suited = inputs.wanted == Wanted::Rankings || served.text.separator().is_none();
     let Some(dimensions) = served.text.dimensions().filter(|_| is_suited) else {
-        return Err(models::unsuited(&config, &inputs.model, inputs.wanted));
+        return Err(models::unsuited(
+            &config,
+            &caller,
+            &inputs.model,
+            inputs.wanted,
+        ));
     };
     check_dimensions(inputs.dimensions, dimensions)?;
     check_cut(inputs.cut, served.context)?;

@@ -6,6 +6,16 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::gateway::error::Error;
+use crate::gateway::memory::Charge;
+
+/// The longest filter as JSON: some 3,000 numbers of patients. Every document is compared with all of it.
+const FILTER_BYTES: usize = 64 << 10;
+
+/// How deeply `and` and `or` may nest. Reading copies a condition once for each level above it.
+const DEPTH_LIMIT: usize = 16;
+
+/// Memory for each byte of a filter once it is parsed.
+const PARSED_BYTES: usize = 64;
 
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase", deny_unknown_fields)]
@@ -23,10 +33,20 @@ pub enum Filter {
 }
 
 impl Filter {
-    pub fn read(json: &Value) -> Result<Self, Error> {
-        Self::deserialize(json).map_err(|error| {
-            Error::invalid("filters", format!("`filters`: {:.300}", error.to_string()))
-        })
+    /// Checks the size of a filter before it parses any of it.
+    pub fn read(json: &str, memory: &mut Charge) -> Result<Self, Error> {
+        let invalid =
+            |reason: String| Error::invalid("filters", format!("`filters`: {reason:.300}"));
+        if json.len() > FILTER_BYTES {
+            return Err(invalid(format!("it is longer than {FILTER_BYTES} bytes")));
+        }
+        memory.grow(PARSED_BYTES * json.len())?;
+        let value: Value =
+            serde_json::from_str(json).map_err(|error| invalid(error.to_string()))?;
+        if depth(&value) > DEPTH_LIMIT {
+            return Err(invalid(format!("it has more than {DEPTH_LIMIT} levels")));
+        }
+        Self::deserialize(value).map_err(|error| invalid(error.to_string()))
     }
 
     /// A missing attribute, or one of another type, satisfies only `ne` and `nin`.
@@ -59,22 +79,45 @@ impl Filter {
     }
 }
 
+fn depth(filter: &Value) -> usize {
+    let inner = filter["filters"].as_array().into_iter().flatten();
+    1 + inner.map(depth).max().unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
 
+    fn read(json: &Value) -> Result<Filter, Error> {
+        Filter::read(&json.to_string(), &mut crate::gateway::memory::plenty())
+    }
+
+    #[test]
+    fn one_byte_or_level_too_many_is_refused() {
+        let equal = |bytes| json!({"type": "eq", "key": "k", "value": "v".repeat(bytes)});
+        let room = FILTER_BYTES - equal(0).to_string().len();
+        assert!(read(&equal(room)).is_ok() && read(&equal(room + 1)).is_err());
+        let nested = |levels| {
+            (1..levels).fold(
+                equal(0),
+                |inner, _| json!({"type": "or", "filters": [inner]}),
+            )
+        };
+        assert!(read(&nested(DEPTH_LIMIT)).is_ok() && read(&nested(DEPTH_LIMIT + 1)).is_err());
+    }
+
     #[test]
     fn a_filter_matches_exactly_or_is_refused() {
         let attributes = json!({"patient": 110_101_199_003_070_001_u64, "year": 2024, "ward": "b"});
         let allows = |kind: &str, key: &str, value: Value| {
-            let filter = Filter::read(&json!({"type": kind, "key": key, "value": value}));
+            let filter = read(&json!({"type": kind, "key": key, "value": value}));
             filter.unwrap().allows(attributes.as_object().unwrap())
         };
         assert!(allows("eq", "year", json!(2024.0)) && allows("in", "ward", json!(["a", "b"])));
         assert!(!allows("eq", "patient", json!(110_101_199_003_070_002_u64)));
         assert!(!allows("lt", "year", json!("2030")) && !allows("gte", "bed", json!(0)));
-        assert!(Filter::read(&json!({"patient": 1})).is_err());
+        assert!(read(&json!({"patient": 1})).is_err());
     }
 }

@@ -5,19 +5,26 @@
 use std::fmt::Write;
 
 use izar_common::chat::{Conversation, Role};
+use serde_json::Value;
 
-use super::search;
+use super::ingest::count;
+use super::{failed, search};
 use crate::gateway::Gateway;
+use crate::gateway::admit::compute;
 use crate::gateway::auth::Caller;
-use crate::gateway::dialect::{Grounds, Retrieval};
+use crate::gateway::dialect::{Grounds, Retrieval, Source};
 use crate::gateway::error::Error;
 use crate::gateway::front::Arrival;
-use crate::gateway::models;
+use crate::gateway::models::{self, Served};
+use crate::gateway::screening::Screening;
 
 const INSTRUCTION: &str = "Answer from the sources above, in the language of the question. Cite a source by its number, like [1]. If the sources do not have the answer, say so.";
 
 /// Searches for the user's last message, and adds as many passages to it as fit into half of the model's
 /// context.
+///
+/// The result is shown and stored, so the project's word list applies to it. The message keeps its terms,
+/// because `admit` masks and counts them with those of the other messages.
 pub async fn ground(
     gateway: &Gateway,
     caller: &Caller,
@@ -35,9 +42,40 @@ pub async fn ground(
     else {
         return Ok(Grounds::default());
     };
-    let query = question.content.clone();
+    let mut screening = gateway
+        .lists
+        .begin(&gateway.config(), &caller.project.id)
+        .await?;
+    let mut masked = question.clone();
+    if let Some(screening) = &mut screening {
+        screening.message(&mut masked);
+    }
+    let mut query = masked.content;
+    if screening.as_ref().and_then(Screening::stop).is_some() {
+        return Ok(Grounds {
+            query,
+            sources: Vec::new(),
+        });
+    }
     let found = search(gateway, caller, arrival, wanted, &query).await?;
 
+    let quoted = compute(gateway, &caller.key.id, None, move || {
+        let (text, mut sources) = quote(found, &served);
+        if let Some(screening) = screening {
+            let shown = sources.iter_mut().flat_map(texts).chain([&mut query]);
+            shown.for_each(|text| screening.quotation(text));
+        }
+        (text, Grounds { query, sources })
+    });
+    let (mut text, grounds) = quoted.await?.ok_or_else(|| failed("the search failed"))?;
+    write!(text, "{INSTRUCTION}\n\nQuestion: {}", question.content)
+        .expect("writing to a string succeeds");
+    (question.content, question.seams) = (text, Vec::new());
+    Ok(grounds)
+}
+
+/// Writes the passages that fit, and returns them.
+fn quote(found: Vec<Source>, served: &Served) -> (String, Vec<Source>) {
     let (mut text, mut sources, mut room) =
         (String::new(), Vec::new(), served.context as usize / 2);
     for source in found {
@@ -47,11 +85,7 @@ pub async fn ground(
             source.filename,
             source.passage.titled()
         );
-        let tokens = served
-            .text
-            .encode_part(&entry)
-            .map_or(entry.len(), |tokens| tokens.len());
-        let Some(rest) = room.checked_sub(tokens) else {
+        let Some(rest) = room.checked_sub(count(served, &entry)) else {
             break;
         };
         room = rest;
@@ -61,7 +95,21 @@ pub async fn ground(
     if sources.is_empty() {
         text.push_str("No source was found.\n\n");
     }
-    write!(text, "{INSTRUCTION}\n\nQuestion: {query}").expect("writing to a string succeeds");
-    (question.content, question.seams) = (text, Vec::new());
-    Ok(Grounds { query, sources })
+    (text, sources)
+}
+
+/// All that a client reads of a source.
+fn texts(source: &mut Source) -> impl Iterator<Item = &mut String> {
+    let attributes = source
+        .attributes
+        .values_mut()
+        .filter_map(|value| match value {
+            Value::String(text) => Some(text),
+            _ => None,
+        });
+    attributes.chain([
+        &mut source.filename,
+        &mut source.passage.heading,
+        &mut source.passage.text,
+    ])
 }

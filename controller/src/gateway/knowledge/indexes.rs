@@ -1,6 +1,7 @@
 //! The indexes that this controller has in memory. One is built at the first search of its store, and
 //! follows the state from then on.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -17,8 +18,8 @@ use crate::gateway::{Gateway, items};
 use crate::state::State;
 use crate::state::items::{Item, Kind};
 
-/// Beyond this many bytes of passages, the indexes that were used least recently are dropped. An index
-/// takes about twice the bytes of its passages.
+/// Beyond this many bytes of passages, the tenant that has the most loses the index that it used least
+/// recently. An index takes about twice the bytes of its passages.
 const BYTE_LIMIT: u64 = 1 << 30;
 
 /// The indexes by their stores.
@@ -53,7 +54,13 @@ impl Indexes {
         while entries.len() > 1
             && entries.values().map(|entry| entry.bytes).sum::<u64>() > BYTE_LIMIT
         {
-            let oldest = entries.values().min_by_key(|entry| entry.used);
+            let mut held = HashMap::<_, u64>::new();
+            for entry in entries.values() {
+                *held.entry(&entry.store.tenant).or_default() += entry.bytes;
+            }
+            let others = entries.values().filter(|entry| entry.store.id != store);
+            let oldest =
+                others.min_by_key(|entry| (Reverse(held[&entry.store.tenant]), entry.used));
             let oldest = oldest.expect("there are several").store.id;
             entries.remove(&oldest);
         }
@@ -123,6 +130,10 @@ async fn update(
         wanted.values().map(|(_, passages)| passages.bytes).sum(),
     );
 
+    let _thread = match wanted.keys().eq(loaded.documents.keys()) {
+        true => None,
+        false => Some(gateway.shares.indexers.enter(&store.tenant).await?),
+    };
     let mut added = Vec::new();
     for (id, (document, passages)) in &wanted {
         if loaded.documents.contains_key(id) {

@@ -7,6 +7,7 @@ use axum::routing::MethodFilter;
 use izar_common::tune::RANK_LIMIT;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::files::{self, TRAINING};
@@ -16,13 +17,16 @@ use crate::gateway::error::Error;
 use crate::gateway::form::Form;
 use crate::gateway::items::{self, Failure, File};
 use crate::gateway::request::Taken;
-use crate::gateway::tuning::{self, Job, Log, STEP_LIMIT, dataset};
+use crate::gateway::tuning::{self, BATCH_LIMIT, Job, Log, STEP_LIMIT, dataset, plan};
 use crate::gateway::{Gateway, body, models};
 use crate::state::items::{Item, Kind};
 use crate::state::policy::Operation;
 
 /// The rank of an adapter, unless the client decides.
 const RANK: usize = 8;
+
+/// Memory for each step while the events of a job are listed.
+const EVENT_BYTES: usize = 1536;
 
 /// The longest suffix of an adapter's name.
 const SUFFIX_BYTES: usize = 64;
@@ -56,11 +60,11 @@ struct Supervised {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Hyperparameters {
-    n_epochs: Value,
-    batch_size: Value,
-    learning_rate_multiplier: Value,
+    n_epochs: Option<Box<RawValue>>,
+    batch_size: Option<Box<RawValue>>,
+    learning_rate_multiplier: Option<Box<RawValue>>,
     /// OpenAI does not have this one.
-    rank: Value,
+    rank: Option<Box<RawValue>>,
 }
 
 pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
@@ -121,19 +125,17 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
             "upload the training file with the purpose fine-tune",
         ));
     }
-    let charge = (
-        gateway.memory.open(&caller.tenant, &caller.key.id),
-        file.bytes as usize,
-    );
+    let mut memory = gateway.memory.open(&caller.tenant, &caller.key.id);
+    memory.reserve(file.bytes as usize)?;
     let content = items::content(&gateway, &file).await?;
-    let counted = compute(&gateway, &caller.key.id, Some(charge), move || {
+    let counted = compute(&gateway, &caller.key.id, Some((memory, 0)), move || {
         dataset::check(&content)
     });
     let examples = counted.await?.ok_or(Error::Stopping)??;
 
     let item = items::new(&gateway, caller, Kind::Job, vec![file.id]);
     // A small file is repeated until the model has seen 100 examples.
-    let epochs = count("n_epochs", &given.n_epochs, 1000)?
+    let epochs = count("n_epochs", given.n_epochs.as_deref(), 1000)?
         .unwrap_or(100_usize.div_ceil(examples).clamp(3, 25));
     let batch = (examples / 200)
         .clamp(1, 32)
@@ -145,25 +147,29 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
             .seed
             .map_or(item.id.0.seed() >> 33, i64::unsigned_abs),
         epochs,
-        batch: count("batch_size", &given.batch_size, 1024)?.unwrap_or(batch),
+        batch: count("batch_size", given.batch_size.as_deref(), BATCH_LIMIT)?.unwrap_or(batch),
         multiplier: number(
             "learning_rate_multiplier",
-            &given.learning_rate_multiplier,
+            given.learning_rate_multiplier.as_deref(),
             1000,
         )?
         .unwrap_or(1.0) as f32,
-        rank: count("rank", &given.rank, RANK_LIMIT)?.unwrap_or(RANK) as u32,
+        rank: count("rank", given.rank.as_deref(), RANK_LIMIT)?.unwrap_or(RANK) as u32,
         metadata: creation.metadata,
     };
-    dataset::check_steps(examples, &job)?;
+    plan::check_size(examples, &job)?;
+    tuning::check_queue(&gateway, caller)?;
     answer(&object(&gateway, &items::put(&gateway, item, &job, &[]).await?).await?)
 }
 
 /// Reads a hyperparameter. `None` means `auto`.
-fn number(field: &str, value: &Value, most: usize) -> Result<Option<f64>, Error> {
-    match value.as_f64() {
+fn number(field: &str, value: Option<&RawValue>, most: usize) -> Result<Option<f64>, Error> {
+    let Some(json) = value.map(RawValue::get) else {
+        return Ok(None);
+    };
+    match serde_json::from_str::<f64>(json).ok() {
         Some(number) if number > 0.0 && number <= most as f64 => Ok(Some(number)),
-        None if value.is_null() || value == "auto" => Ok(None),
+        None if json == r#""auto""# => Ok(None),
         _ => Err(Error::invalid(
             field,
             format!("`{field}` must be `auto`, or above 0 and at most {most}"),
@@ -171,7 +177,7 @@ fn number(field: &str, value: &Value, most: usize) -> Result<Option<f64>, Error>
     }
 }
 
-fn count(field: &str, value: &Value, most: usize) -> Result<Option<usize>, Error> {
+fn count(field: &str, value: Option<&RawValue>, most: usize) -> Result<Option<usize>, Error> {
     Ok(number(field, value, most)?.map(|number| number.ceil() as usize))
 }
 
@@ -209,7 +215,20 @@ async fn cancel(gateway: Gateway, taken: Taken) -> Answered {
 /// Lists what has happened, newest first.
 async fn events(gateway: Gateway, taken: Taken) -> Answered {
     let (page, item) = (Page::of(&taken)?, named(&gateway, &taken)?);
-    let (log, mut all) = (log(&gateway, &item).await?, Vec::new());
+    let log = log(&gateway, &item).await?;
+    let key = &taken.caller.key.id;
+    let memory = (
+        gateway.memory.open(&item.tenant, key),
+        EVENT_BYTES * log.steps.len(),
+    );
+    let listed = compute(&gateway, key, Some(memory), move || {
+        list_events(&item, &log, &page)
+    });
+    listed.await?.ok_or(Error::Stopping)?
+}
+
+fn list_events(item: &Item, log: &Log, page: &Page) -> Answered {
+    let mut all = Vec::new();
     let mut push = |id: String, at: u64, message: String, data: Value| {
         let kind = if data["train_loss"].is_null() {
             "message"
@@ -223,7 +242,7 @@ async fn events(gateway: Gateway, taken: Taken) -> Answered {
     };
     push(
         "created".into(),
-        objects::created(&item),
+        objects::created(item),
         "Created the job".into(),
         json!({}),
     );

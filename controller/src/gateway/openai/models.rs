@@ -101,6 +101,6 @@ pub fn one(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Vec<u8>, Er
     let found = named.and_then(|(name, deployment)| model(config, &name, deployment));
     let model = adapter
         .or(found)
-        .ok_or_else(|| models::unknown(config, name))?;
+        .ok_or_else(|| models::unknown(config, caller, name))?;
     Ok(serde_json::to_vec(&model).expect("strings and numbers are JSON"))
 }

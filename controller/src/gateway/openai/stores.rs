@@ -72,7 +72,7 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
         "metadata",
         label.metadata.iter().map(|(key, value)| (key, &**value)),
     )?;
-    let additions = documents::Addition::each(creation.file_ids, None, creation.chunking_strategy)?;
+    let additions = documents::Addition::each(creation.file_ids, None, creation.chunking_strategy);
     let checked = documents::check(&gateway, &taken, additions).await?;
 
     let item = items::new(&gateway, &taken.caller, Kind::Store, Vec::new());

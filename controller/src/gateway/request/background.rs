@@ -21,11 +21,13 @@ use crate::gateway::auth::Caller;
 use crate::gateway::dialect::{EventIds, Head, Request};
 use crate::gateway::error::Error;
 use crate::gateway::front::Arrival;
+use crate::gateway::mandate::Mandate;
 use crate::gateway::urgency::Urgency;
 use crate::gateway::{Gateway, answer, contexts, dialect_at, label, memory};
 use crate::state::State;
 use crate::state::background::{Background, Stop};
 use crate::state::command::{Command, Rejection, Reply};
+use crate::state::policy::Operation;
 use crate::state::text::TextId;
 use crate::state::turns::Once;
 
@@ -173,7 +175,17 @@ async fn complete(gateway: Gateway, (project, turn): (ProjectId, TurnId)) {
     else {
         return;
     };
-    let attempt = async || answer::whole(&gateway, admit(&gateway, &request, false).await?.0).await;
+    let attempt = async || {
+        let (admitted, _) = admit(&gateway, &request, false).await?;
+        let mandate = Mandate {
+            key: request.key.clone(),
+            operation: Operation::Chat,
+            model: admitted.served.deployment.clone(),
+        };
+        mandate
+            .run(&gateway, answer::whole(&gateway, admitted))
+            .await
+    };
     let (began, mut interruptions) = (Instant::now(), 0);
     while gateway.leadership.borrow().here {
         let Err(error) = attempt().await else { return };

@@ -26,6 +26,9 @@ use crate::state;
 use crate::state::command::{Command, Reply};
 use crate::state::policy::Operation;
 
+/// A request with a longer body is handled off the runtime. Parsing this much can take a millisecond.
+const INLINE_BYTES: usize = 32 << 10;
+
 /// The handler of a route that needs a key.
 #[derive(Clone)]
 pub struct Endpoint {
@@ -33,6 +36,7 @@ pub struct Endpoint {
     dialect: &'static dyn Dialect,
     operation: Operation,
     takes_uploads: bool,
+    is_counted: bool,
     answer: Arc<dyn Fn(Gateway, Taken) -> BoxFuture<'static, Answered> + Send + Sync>,
 }
 
@@ -62,6 +66,7 @@ impl Endpoint {
             dialect,
             operation,
             takes_uploads: false,
+            is_counted: false,
             answer: Arc::new(move |gateway, taken| Box::pin(answer(gateway, taken))),
         }
     }
@@ -70,6 +75,14 @@ impl Endpoint {
     pub fn for_uploads(self) -> Self {
         Self {
             takes_uploads: true,
+            ..self
+        }
+    }
+
+    /// Counts each request against rate limits, for a route that opens no turn.
+    pub fn counted(self) -> Self {
+        Self {
+            is_counted: true,
             ..self
         }
     }
@@ -91,7 +104,7 @@ impl Endpoint {
         {
             Ok(taken) => {
                 limited = taken.caller.has_quota().then(|| taken.caller.clone());
-                (self.answer)(gateway.clone(), taken).await
+                self.handle(&gateway, taken).await
             }
             Err(error) => Err(error),
         };
@@ -104,6 +117,18 @@ impl Endpoint {
         }
         visit.end(&gateway, &mut response);
         response
+    }
+
+    async fn handle(&self, gateway: &Gateway, mut taken: Taken) -> Answered {
+        if self.is_counted {
+            Box::pin(count_request(gateway, &mut taken.caller)).await?;
+        }
+        if taken.body.len() <= INLINE_BYTES {
+            return (self.answer)(gateway.clone(), taken).await;
+        }
+        let tenant = taken.caller.tenant.clone();
+        let answer = (self.answer)(gateway.clone(), taken);
+        gateway.shares.handlers.drive(&tenant, answer).await
     }
 
     /// Authenticates the caller and reads the body, within the limits of the caller's key.

@@ -1,17 +1,16 @@
-//! Reads a training file, and decides which examples each step gets.
+//! Reads a training file.
 //!
 //! The file has one JSON object in each line: a conversation, or a plain text. Each answer of the
 //! assistant becomes an example whose prompt is exactly that of a request, and only the answer is learned.
 
-use izar_common::blob;
 use izar_common::chat::{Conversation, Message, Role, Token};
 use izar_common::text;
 use izar_common::text::reply::{CLOSE, Kind};
 use izar_common::tune::Example;
 use serde::Deserialize;
 
-use super::{Job, STEP_LIMIT};
 use crate::gateway::error::Error;
+use crate::gateway::memory::{Charge, ENCODING_BYTES};
 use crate::gateway::models::Served;
 
 /// The most tokens of all examples: 256 MiB. Each answer repeats the conversation before it.
@@ -20,8 +19,8 @@ const TOKEN_LIMIT: usize = 64 << 20;
 /// The longest line. Encoding takes about 128 times as much memory.
 const LINE_BYTES: usize = 1 << 20;
 
-/// The most tokens of a step, so that it fits into a job.
-const STEP_TOKENS: usize = 1 << 20;
+/// Memory for an example besides its tokens: its vector, and its place in a shuffled epoch.
+const EXAMPLE_BYTES: usize = 96;
 
 #[derive(Deserialize)]
 struct Line {
@@ -39,14 +38,6 @@ struct Said {
     tool_calls: Option<Vec<serde::de::IgnoredAny>>,
     /// 0: the answer is not learned.
     weight: Option<u8>,
-}
-
-/// The examples of a job, in the order in which they are learned.
-pub struct Plan {
-    examples: Vec<Example>,
-    /// Indexes of examples, for all epochs.
-    order: Vec<usize>,
-    batch: usize,
 }
 
 /// Checks every line, and returns the number of examples.
@@ -70,13 +61,21 @@ pub fn check(file: &[u8]) -> Result<usize, Error> {
     }
 }
 
-/// Turns a file into examples for a model.
-pub fn encode(file: &[u8], model: &Served) -> Result<Vec<Example>, Error> {
+/// Turns a file into examples for a model, and charges `memory` for them.
+pub fn encode(file: &[u8], model: &Served, memory: &mut Charge) -> Result<Vec<Example>, Error> {
+    let longest = file.split(|byte| *byte == b'\n').map(<[u8]>::len).max();
+    let encoding_bytes = ENCODING_BYTES * longest.unwrap_or(0).min(LINE_BYTES);
+    memory.reserve(encoding_bytes)?;
+
     let (end, mut examples, mut total) = (end_of_answer(model), Vec::new(), 0);
-    each_line(file, |line| {
+    let mut reserved = Ok(());
+    let read = each_line(file, |line| {
         let encoded = line.examples(model, end, |example| {
             total += example.tokens.len();
-            let fits = example.tokens.len() <= model.context as usize && total <= TOKEN_LIMIT;
+            reserved = memory.reserve(EXAMPLE_BYTES + size_of_val(&example.tokens[..]));
+            let fits = example.tokens.len() <= model.context as usize
+                && total <= TOKEN_LIMIT
+                && reserved.is_ok();
             examples.push(example);
             fits.then_some(()).ok_or(text::Error::TooLong { least: 0 })
         });
@@ -90,8 +89,10 @@ pub fn encode(file: &[u8], model: &Served) -> Result<Vec<Example>, Error> {
             ),
             other => other.to_string(),
         })
-    })?;
-    Ok(examples)
+    });
+    reserved?;
+    memory.shrink(encoding_bytes);
+    read.map(|()| examples)
 }
 
 fn each_line(file: &[u8], mut one: impl FnMut(Line) -> Result<(), String>) -> Result<(), Error> {
@@ -200,7 +201,7 @@ impl Line {
                     }
                     (false, _) => content.to_owned(),
                 };
-                let tokens = [&prompt[..], &model.text.encode_part(&answer)?, &[end]].concat();
+                let tokens = [&prompt[..], &model.text.encode_content(&answer)?, &[end]].concat();
                 add(Example {
                     tokens,
                     prompt: prompt.len() as u32,
@@ -216,62 +217,6 @@ impl Said {
     fn is_learned(&self) -> bool {
         self.role == Role::Assistant && self.weight != Some(0)
     }
-}
-
-impl Plan {
-    pub fn new(examples: Vec<Example>, job: &Job) -> Result<Self, Error> {
-        check_steps(examples.len(), job)?;
-        let longest = examples.iter().map(|example| example.tokens.len()).max();
-        if longest.unwrap_or(0) * job.batch > STEP_TOKENS {
-            let message =
-                format!("a step could have more than {STEP_TOKENS} tokens; use a lower batch_size");
-            return Err(Error::invalid("batch_size", message));
-        }
-        let shuffled = |epoch: usize| {
-            let mut order: Vec<usize> = (0..examples.len()).collect();
-            order.sort_by_cached_key(|at| {
-                blob::hash(format!("{} {epoch} {at}", job.seed).as_bytes()).short()
-            });
-            order
-        };
-        let order = (0..job.epochs).flat_map(shuffled).collect();
-        Ok(Self {
-            examples,
-            order,
-            batch: job.batch,
-        })
-    }
-
-    pub fn steps(&self) -> usize {
-        self.order.len().div_ceil(self.batch)
-    }
-
-    /// Those of a step, from 0.
-    pub fn examples(&self, step: usize) -> Vec<Example> {
-        let own = self.order.iter().skip(step * self.batch).take(self.batch);
-        own.map(|at| self.examples[*at].clone()).collect()
-    }
-
-    /// The number of examples, and that of the tokens of all epochs.
-    pub fn size(&self) -> (u64, u64) {
-        let tokens = self
-            .order
-            .iter()
-            .map(|at| self.examples[*at].tokens.len() as u64);
-        (self.examples.len() as u64, tokens.sum())
-    }
-}
-
-/// Checks that a job with this many examples is not too long.
-pub fn check_steps(examples: usize, job: &Job) -> Result<(), Error> {
-    let steps = (examples * job.epochs).div_ceil(job.batch);
-    if steps > STEP_LIMIT {
-        let message = format!(
-            "the job would take {steps} steps, and the limit is {STEP_LIMIT}; use a higher batch_size or fewer epochs"
-        );
-        return Err(Error::invalid("batch_size", message));
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use crate::state::deployments::Alias;
 use crate::state::filters::Filter;
 use crate::state::options::{DeploymentOptions, Options};
 use crate::state::rows::{self, Replicated};
+use crate::state::safeguards::Safeguards;
 use crate::state::{Credential, Deployment, Key, Model, Project, State, Step, Tenant};
 pub use fields::Conflict;
 use fields::{Stamps, Version};
@@ -40,6 +41,7 @@ pub enum Subject {
     Hold(HoldId),
     TextKey(Hash),
     Options(DeploymentId),
+    Safeguards,
 }
 
 /// A setting and the versions of its fields.
@@ -69,6 +71,7 @@ enum Setting {
     /// It never changes, and its tombstone is final.
     TextKey(Hash, Option<Box<TextKey>>),
     Options(DeploymentId, Tagged<Options>),
+    Safeguards(Tagged<Safeguards>),
 }
 
 /// The greater one wins.
@@ -91,7 +94,7 @@ impl Subject {
             | Self::Filter(_)
             | Self::Hold(_)
             | Self::TextKey(_) => level::FIRST,
-            Self::Options(_) => level::SECOND,
+            Self::Options(_) | Self::Safeguards => level::SECOND,
         }
     }
 
@@ -122,6 +125,7 @@ impl Subject {
             }
             Command::Audit(Order::AddTextKey(key)) => Self::TextKey(key.id),
             Command::SetOptions { new, .. } => Self::Options(new.deployment.clone()),
+            Command::SetSafeguards(_) => Self::Safeguards,
             _ => return None,
         })
     }
@@ -132,6 +136,7 @@ impl Decision {
     pub fn level(&self) -> u16 {
         match &self.setting {
             Setting::Options(_, options) => options.level(),
+            Setting::Safeguards(safeguards) => safeguards.level(),
             _ => self.subject().level(),
         }
     }
@@ -154,6 +159,7 @@ impl Decision {
             Setting::Filter(id, _) => Setting::Filter(id.clone(), None),
             Setting::Hold(id, _) => Setting::Hold(id.clone(), None),
             Setting::Options(id, _) => Setting::Options(id.clone(), Tagged::default()),
+            Setting::Safeguards(_) => Setting::Safeguards(Tagged::default()),
         };
         Self {
             setting,
@@ -174,6 +180,7 @@ impl Decision {
             Setting::Hold(id, _) => Subject::Hold(id.clone()),
             Setting::TextKey(id, _) => Subject::TextKey(*id),
             Setting::Options(id, _) => Subject::Options(id.clone()),
+            Setting::Safeguards(_) => Subject::Safeguards,
         }
     }
 
@@ -313,6 +320,12 @@ impl State {
             })
     }
 
+    /// Whether either site has ever created a key. A deleted one leaves a tombstone.
+    pub(in crate::state) fn has_had_keys(&self) -> bool {
+        let mut subjects = self.sites.decisions.keys();
+        !self.config.keys.is_empty() || subjects.any(|subject| matches!(subject, Subject::Key(_)))
+    }
+
     /// Gives a version to what a successful command has changed, and sends it to the partner.
     pub(in crate::state) fn decide(&mut self, step: &mut Step, subject: Subject) {
         let Some(new) = self.setting(&subject) else {
@@ -391,6 +404,7 @@ impl State {
                 config.deployments.get(id).cloned().map(Box::new),
             ),
             Subject::Options(id) => Setting::Options(id.clone(), config.options_of(id)),
+            Subject::Safeguards => Setting::Safeguards(config.safeguards.clone()?),
             Subject::Alias(id) => Setting::Alias(id.clone(), config.aliases.get(id).cloned()),
             Subject::Filter(id) => {
                 Setting::Filter(id.clone(), config.filters.get(id).cloned().map(Box::new))
@@ -439,6 +453,7 @@ impl State {
             Setting::Hold(id, hold) => set(step, &mut config.holds, id, hold),
             Setting::TextKey(id, key) => set(step, &mut config.text_keys, id, key),
             Setting::Model { model, .. } => self.enact_model(step, model.revision),
+            Setting::Safeguards(safeguards) => self.store_safeguards(step, safeguards),
             Setting::Deployment(id, deployment) => {
                 set(step, &mut config.deployments, id, deployment.clone());
                 if let Some(Setting::Deployment(_, Some(old))) = old.map(|old| old.setting) {

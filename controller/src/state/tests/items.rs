@@ -128,3 +128,25 @@ fn a_job_keeps_one_checkpoint_until_it_ends_once() {
     );
     assert_eq!(visible(&state), [1, 2, 5]);
 }
+
+#[test]
+fn a_removed_item_costs_nothing_after_thirty_days_and_stays_removed() {
+    let mut state = state();
+    check(&mut state, put(1, FILE, &[]), Ok(()));
+    check(&mut state, remove(1), Ok(()));
+    for (level, days, bytes) in [(1, 31, 200), (2, 30, 200), (2, 31, 0)] {
+        state.head.level = level;
+        state.head.latest = Hlc::from_ms(days * 86_400_000);
+        let rows = state.rows().map(|row| row.value);
+        let restarted = State::from_rows(state.site().clone(), state.applied(), rows).unwrap();
+        assert_eq!(
+            [&state, &restarted].map(|state| state.context_bytes(&name("default"))),
+            [bytes; 2]
+        );
+    }
+    check(
+        &mut state,
+        put(1, FILE, &[]),
+        Err(Rejection::UnknownItem(id(1))),
+    );
+}

@@ -2,6 +2,7 @@
 //!
 //! What would change the answer and is not supported is refused with an error that names it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use izar_common::chat::{
@@ -11,7 +12,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::gateway::content::Content;
 use crate::gateway::dialect::{self, Options, Prompt, Request, Retrieval, within};
@@ -69,7 +70,7 @@ pub struct Body {
     text: Option<Text>,
     reasoning: Option<Reasoning>,
     stream: Option<bool>,
-    metadata: Option<Map<String, Value>>,
+    metadata: Option<BTreeMap<String, Box<RawValue>>>,
     prompt_cache_key: Option<String>,
     safety_identifier: Option<String>,
     store: Option<bool>,
@@ -131,7 +132,7 @@ struct ToolIn {
     #[serde(skip_serializing_if = "Option::is_none")]
     max_num_results: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    filters: Option<Value>,
+    filters: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ranking_options: Option<Ranking>,
 }
@@ -213,7 +214,7 @@ struct Repeated<'a> {
     frequency_penalty: f64,
     presence_penalty: f64,
     top_logprobs: u8,
-    metadata: Map<String, Value>,
+    metadata: BTreeMap<String, Box<RawValue>>,
     prompt_cache_key: Option<&'a str>,
     safety_identifier: Option<&'a str>,
 }
@@ -309,7 +310,7 @@ impl Body {
             safety_identifier: self.safety_identifier.as_deref(),
         };
         let repeated = serde_json::to_string(&repeated).expect("strings and numbers are JSON");
-        options.repeated = repeated.into();
+        options.repeated = schema::compact(&repeated).into();
         let conversation = Conversation {
             messages,
             tools: chosen.tools,
@@ -464,9 +465,9 @@ impl Body {
         Ok(TextOut { format })
     }
 
-    fn read_metadata(&mut self) -> Result<Map<String, Value>, Error> {
+    fn read_metadata(&mut self) -> Result<BTreeMap<String, Box<RawValue>>, Error> {
         let metadata = self.metadata.take().unwrap_or_default();
-        if metadata.len() > METADATA || !metadata.values().all(Value::is_string) {
+        if metadata.len() > METADATA || !metadata.values().all(|json| json.get().starts_with('"')) {
             let message = format!("`metadata` must be an object with at most {METADATA} strings");
             return Err(Error::invalid("metadata", message));
         }

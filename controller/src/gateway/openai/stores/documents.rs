@@ -3,6 +3,7 @@
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use super::named;
@@ -24,11 +25,19 @@ const OVERLAP: usize = 32;
 /// Tells OpenAI's packages how often to ask whether a file is indexed, instead of every second.
 const POLL_AFTER_MS: (&str, u32) = ("openai-poll-after-ms", 100);
 
+/// No valid attributes have more bytes of JSON, even if every character is escaped.
+const ATTRIBUTE_BYTES: usize = 128 << 10;
+
+/// Attributes that are checked while the body is parsed, because parsed JSON takes many times its size.
+#[derive(Clone, Default, Deserialize)]
+#[serde(try_from = "Box<RawValue>")]
+pub struct Attributes(Map<String, Value>);
+
 /// A file to add.
 #[derive(Deserialize)]
 pub struct Addition {
     file_id: String,
-    attributes: Option<Map<String, Value>>,
+    attributes: Option<Attributes>,
     chunking_strategy: Option<Chunking>,
 }
 
@@ -49,7 +58,7 @@ pub struct Size {
 struct Additions {
     file_ids: Option<Vec<String>>,
     files: Option<Vec<Addition>>,
-    attributes: Option<Map<String, Value>>,
+    attributes: Option<Attributes>,
     chunking_strategy: Option<Chunking>,
 }
 
@@ -85,20 +94,32 @@ pub fn routes(routes: Routes) -> Routes {
 }
 
 impl Addition {
-    /// Several files with the same settings. These are checked before they are copied.
+    /// Several files with the same settings.
     pub fn each(
         ids: Option<Vec<String>>,
-        attributes: Option<Map<String, Value>>,
+        attributes: Option<Attributes>,
         chunking_strategy: Option<Chunking>,
-    ) -> Result<Vec<Self>, Error> {
-        attributes.iter().try_for_each(check_attributes)?;
+    ) -> Vec<Self> {
         let one = |file_id| Self {
             file_id,
             attributes: attributes.clone(),
             chunking_strategy,
         };
         // One too many is enough for `check` to refuse them.
-        Ok(ids.into_iter().flatten().take(FILES + 1).map(one).collect())
+        ids.into_iter().flatten().take(FILES + 1).map(one).collect()
+    }
+}
+
+impl TryFrom<Box<RawValue>> for Attributes {
+    type Error = String;
+
+    fn try_from(json: Box<RawValue>) -> Result<Self, String> {
+        if json.get().len() > ATTRIBUTE_BYTES {
+            return Err(format!("it is longer than {ATTRIBUTE_BYTES} bytes"));
+        }
+        let attributes = serde_json::from_str(json.get()).map_err(|_| "it must be an object")?;
+        check_attributes(&attributes).map_err(|error| error.to_string())?;
+        Ok(Self(attributes))
     }
 }
 
@@ -138,8 +159,7 @@ pub async fn check(
         let File { name: filename, .. } = items::label(gateway, &file).await?;
         knowledge::format_of(&filename)?;
 
-        let attributes = addition.attributes.unwrap_or_default();
-        check_attributes(&attributes)?;
+        let Attributes(attributes) = addition.attributes.unwrap_or_default();
         let (tokens, overlap) = match addition.chunking_strategy {
             Some(Chunking::Static { r#static: size }) => {
                 (size.max_chunk_size_tokens, size.chunk_overlap_tokens)
@@ -238,7 +258,15 @@ async fn create_batch(gateway: Gateway, taken: Taken) -> Answered {
         attributes,
         chunking_strategy,
     } = body::parse(&taken.body)?;
-    let mut additions = Addition::each(file_ids, attributes, chunking_strategy)?;
+    // Each file gets a copy of the attributes.
+    let bytes = attributes
+        .as_ref()
+        .map_or(0, |shared| json!(shared.0).to_string().len());
+    let mut memory = gateway
+        .memory
+        .open(&taken.caller.tenant, &taken.caller.key.id);
+    memory.grow(bytes * file_ids.as_ref().map_or(0, Vec::len).min(FILES))?;
+    let mut additions = Addition::each(file_ids, attributes, chunking_strategy);
     additions.extend(files.into_iter().flatten());
     if additions.is_empty() {
         return Err(Error::required("file_ids"));

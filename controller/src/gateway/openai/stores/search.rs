@@ -2,7 +2,9 @@
 
 use axum::Router;
 use axum::routing::post;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::gateway::dialect::{Retrieval, Source, within};
@@ -17,6 +19,9 @@ use crate::state::policy::Operation;
 const STORES: usize = 8;
 const RESULTS: usize = 50;
 
+/// The most texts in a query. They are joined, and only their first 8 KiB count.
+const QUERIES: usize = 1024;
+
 /// The number of results that a search returns, and that a model gets, unless the client decides.
 const LISTED: usize = 10;
 const PROMPTED: usize = 5;
@@ -30,7 +35,7 @@ const WORD_WEIGHT: f32 = 0.4;
 pub struct FileSearch {
     pub vector_store_ids: Vec<String>,
     pub max_num_results: Option<usize>,
-    pub filters: Option<Value>,
+    pub filters: Option<Box<RawValue>>,
     pub ranking_options: Option<Ranking>,
 }
 
@@ -50,9 +55,9 @@ struct Weights {
 
 #[derive(Deserialize)]
 struct Search {
-    query: Option<Value>,
+    query: Option<Box<RawValue>>,
     max_num_results: Option<usize>,
-    filters: Option<Value>,
+    filters: Option<Box<RawValue>>,
     ranking_options: Option<Ranking>,
 }
 
@@ -94,7 +99,7 @@ impl FileSearch {
         Ok(Retrieval {
             stores: stores.collect::<Result<_, _>>()?,
             limit,
-            filter: self.filters,
+            filter: self.filters.map(|json| json.get().into()),
             threshold: within("score_threshold", ranking.score_threshold, 0.0..=1.0)?
                 .unwrap_or(0.0),
             word_weight,
@@ -109,11 +114,7 @@ async fn search(gateway: Gateway, taken: Taken) -> Answered {
         filters,
         ranking_options,
     } = body::parse(&taken.body)?;
-    let queries: Vec<String> = match query.ok_or_else(|| Error::required("query"))? {
-        Value::String(query) => vec![query],
-        other => serde_json::from_value(other)
-            .map_err(|_| Error::invalid("query", "`query` must be a text, or a list of texts"))?,
-    };
+    let queries = read_queries(query.ok_or_else(|| Error::required("query"))?.get())?;
     let wanted = FileSearch {
         vector_store_ids: vec![objects::segment(&taken, 1).to_owned()],
         max_num_results: max_num_results.or(Some(LISTED)),
@@ -138,6 +139,16 @@ async fn search(gateway: Gateway, taken: Taken) -> Answered {
         "object": "vector_store.search_results.page", "search_query": queries, "data": data,
         "has_more": false, "next_page": null,
     }))
+}
+
+fn read_queries(json: &str) -> Result<Vec<String>, Error> {
+    let count = serde_json::from_str::<Vec<IgnoredAny>>(json).map(|list| list.len());
+    let queries = match count {
+        Ok(..=QUERIES) => serde_json::from_str(json),
+        _ => serde_json::from_str(json).map(|one| vec![one]),
+    };
+    let message = || format!("`query` must be a text, or a list of at most {QUERIES} texts");
+    queries.map_err(|_| Error::invalid("query", message()))
 }
 
 /// The passages that a model was given. It cites each by its `index`.

@@ -197,6 +197,9 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
         (Setting::Options(_, ours), Setting::Options(_, theirs)) => {
             visit("options", &mut (ours, theirs))
         }
+        (Setting::Safeguards(ours), Setting::Safeguards(theirs)) => {
+            visit("safeguards", &mut (ours, theirs))
+        }
         (Setting::Alias(_, ours), Setting::Alias(_, theirs)) => {
             visit("deployment", &mut (ours, theirs))
         }
