@@ -313,6 +313,9 @@ pub fn human_story(explained: &view::Explained) -> String {
         if trace.more > 0 {
             lines.push(format!("    and {} more events", trace.more));
         }
+        if !trace.omitted.is_empty() {
+            lines.push(format!("    omitted: {}", trace.omitted.join(", ")));
+        }
     }
     if !explained.unreachable.is_empty() {
         let nodes: Vec<&str> = explained

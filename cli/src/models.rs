@@ -32,13 +32,17 @@ pub enum Command {
         /// Number of replicas, spread over the agents; 0 stops serving but keeps the deployment
         replicas: u32,
     },
-    /// Change the limits of a deployment, without restarting its workers
+    /// Change the options of a deployment, without restarting its workers
+    #[command(group = clap::ArgGroup::new("option").required(true).multiple(true))]
     Set {
         /// Name of the deployment
         name: String,
         /// End every answer after this many tokens, whatever the request asks for; 0 removes the limit
-        #[arg(long, value_name = "TOKENS")]
-        max_answer_tokens: u32,
+        #[arg(long, value_name = "TOKENS", group = "option")]
+        max_answer_tokens: Option<u32>,
+        /// Build prompts exactly as the model's vendor does, even if a late system message then begins the answer or defeats the prefix cache
+        #[arg(long, value_name = "BOOL", group = "option")]
+        exact_prompt: Option<bool>,
     },
     /// Remove a deployment
     Undeploy {
@@ -229,14 +233,22 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
         Command::Set {
             name,
             max_answer_tokens,
+            exact_prompt,
         } => {
             let path = format!("/v1/deployments/{}/options", escape(&name));
-            let body = json!({ "max_answer_tokens": max_answer_tokens });
+            let body =
+                json!({ "max_answer_tokens": max_answer_tokens, "exact_prompt": exact_prompt });
             let set: Value = admin.put(&path, &body).await?;
-            show::print(common.json, &set, |_| match max_answer_tokens {
+            let limit = max_answer_tokens.map(|tokens| match tokens {
                 0 => format!("answers of {name} are limited only by its context\n"),
                 tokens => format!("answers of {name} end after {tokens} tokens\n"),
-            })
+            });
+            let prompt = exact_prompt.map(|exact| match exact {
+                true => format!("prompts of {name} are exactly the vendor's\n"),
+                false => format!("prompts of {name} are adapted to agents\n"),
+            });
+            let changes: String = limit.into_iter().chain(prompt).collect();
+            show::print(common.json, &set, |_| changes.clone())
         }
         Command::Undeploy { name } => {
             let gone: Value = admin
@@ -510,6 +522,10 @@ fn human_deployments(deployments: &Deployments) -> String {
         if let Some(tokens) = d.options.max_answer_tokens {
             let limit = format!("answers end after {tokens} tokens");
             rows.push(vec![String::new(), String::new(), String::new(), limit]);
+        }
+        if d.options.exact_prompt == Some(true) {
+            let exact = "prompts are exactly the vendor's".to_owned();
+            rows.push(vec![String::new(), String::new(), String::new(), exact]);
         }
         if d.unplaced > 0 {
             let why = if d.unmet.is_empty() {

@@ -9,6 +9,7 @@
 pub(crate) mod calls;
 mod gbnf;
 mod neutral;
+mod relax;
 pub(crate) mod thinking;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ use serde_json::{Value, json};
 
 use crate::chat::{Grammar, Token};
 use crate::text::Text;
+pub use calls::{Demands, Enforced};
 
 /// The longest JSON schema in bytes: far more than people write by hand, and it still compiles
 /// within the limits below.

@@ -13,6 +13,7 @@ mod deepseek;
 pub mod echo;
 mod embedding;
 mod ggml;
+mod infill;
 mod input;
 pub mod reply;
 mod special;
@@ -35,7 +36,7 @@ pub use input::{PAIR_MARKERS, pair};
 pub use speech::Speech;
 pub use stop::{Released, StopMatcher};
 
-use crate::chat::{Conversation, Grammar, Token, Tool, ToolChoice};
+use crate::chat::{Conversation, Grammar, Token, Tool};
 use crate::grammar;
 use decode::Table;
 use reply::{Format, Markers, Reader, Thinking};
@@ -307,16 +308,15 @@ impl Text {
 
     /// The grammar of an answer to `prompt` that calls tools in the model's own format, with
     /// arguments that conform to their schemas. If the model may choose to call none, this only
-    /// binds tools that are `strict`. `parallel`: the answer may call several.
+    /// binds tools that are `strict`.
     ///
     /// Takes as long as [`grammar::check`] for each tool, and the result needs no other check.
     pub fn call_grammar(
         &self,
         prompt: &[Token],
         tools: &[Tool],
-        choice: &ToolChoice,
-        parallel: bool,
-    ) -> Result<Grammar, grammar::Error> {
+        demands: &grammar::Demands,
+    ) -> Result<grammar::Enforced, grammar::Error> {
         let Language::Model(model) = &self.language else {
             return Err(grammar::Error::NoEnd);
         };
@@ -329,16 +329,27 @@ impl Text {
                 Some(grammar::calls::Marker { token, special })
             },
         };
-        grammar::calls::grammar(&style, tools, choice, parallel)
+        grammar::calls::enforce(&style, tools, demands)
     }
 
     /// Lets the model think before an answer to `prompt` that follows a grammar, if it does.
     pub fn after_thinking(
         &self,
         prompt: &[Token],
+        budget: Option<u32>,
         grammar: Grammar,
     ) -> Result<Grammar, grammar::Error> {
-        grammar::thinking::first(self.thinking(prompt), grammar)
+        grammar::thinking::first(self.thinking(prompt), budget, grammar)
+    }
+
+    /// The grammar of any answer to `prompt` that thinks for at most `budget` tokens.
+    pub fn thinking_within(&self, prompt: &[Token], budget: u32) -> Grammar {
+        grammar::thinking::within(self.thinking(prompt), budget)
+    }
+
+    /// Whether an answer to `prompt` may begin with thinking.
+    pub fn may_think(&self, prompt: &[Token]) -> bool {
+        self.thinking(prompt) != Thinking::Never
     }
 
     fn thinking(&self, prompt: &[Token]) -> Thinking {
@@ -385,6 +396,23 @@ impl Text {
     pub fn thinks(&self) -> bool {
         matches!(&self.language, Language::Model(model) if model.thinks)
     }
+    /// Whether a system message after the first turn stays in its place, before the answer begins.
+    pub fn places_late_system(&self) -> bool {
+        let Language::Model(model) = &self.language else {
+            return true;
+        };
+        let mut templates = model.template.iter().chain(&model.tool_template);
+        match model.deepseek {
+            Some(version) => version == DeepSeek::V41,
+            None => templates.all(Template::places_late_system),
+        }
+    }
+
+    /// Whether its prompts describe the format of the answer.
+    pub fn shows_format(&self) -> bool {
+        matches!(&self.language, Language::Model(model) if model.deepseek.is_some())
+    }
+
     /// Whether the model has a chat template.
     pub fn has_chat(&self) -> bool {
         match &self.language {

@@ -78,6 +78,7 @@ pub mod limits;
 mod listener;
 mod memory;
 mod models;
+mod omitted;
 mod openai;
 mod openapi;
 mod outlet;

@@ -102,6 +102,12 @@ class Cluster(unittest.TestCase):
         socket = cls.config(at).with_name("admin.sock")
         return json.loads(subprocess.check_output([IZAR, "--json", "--socket", socket, *words.split()]))
 
+    @classmethod
+    def serve(cls, model, name, options=""):
+        """Deploys an imported model, and waits until it is ready."""
+        cls.izar(f"models deploy {model} --name {name} {options}")
+        until(lambda: any(one["name"] == name and one["ready"] for one in cls.izar("models list")["deployments"]), 600)
+
     def change(self, words):
         """Runs a command, and waits until every controller has applied it."""
         answer = self.izar(words)

@@ -73,7 +73,24 @@ class DeepSeek(Cluster):
                 if event.startswith(b"data: {"):
                     yield json.loads(event[6:])["choices"][0]
 
+    def test_a_late_system_message_neither_begins_the_answer_nor_changes_the_prefix(self):
+        call = {"id": "c1", "type": "function", "function": {"name": "plan", "arguments": "{}"}}
+        first = [{"role": "user", "content": "Hi"}, {"role": "system", "content": "LATE"}]
+        second = [{"role": "assistant", "tool_calls": [call]}, {"role": "tool", "tool_call_id": "c1", "content": "ok"}, {"role": "developer", "content": "LATER"}]
+        for model in MODELS:
+            for thinking in (False, True):
+                with self.subTest(model, thinking=thinking):
+                    ask = {"model": model, "thinking": thinking, "tools": [{"type": "function", "function": {"name": "plan"}}]}
+                    tokens = [self.post("/tokenize", messages=messages, **ask)["tokens"] for messages in (first, first + second)]
+                    before, after = [self.post("/detokenize", model=model, tokens=each)["prompt"] for each in tokens]
+                    self.assertRegex(before, "(?s)Hi.*LATE.*think>$")
+                    self.assertRegex(after, "(?s)LATER.*think>$")
+                    self.assertEqual(after[:len(before)], before)
+
     def test_prompts_are_those_of_the_reference_code(self):
+        for model in MODELS:
+            until(lambda: self.izar(f"models set {model} --exact-prompt true"))
+            self.addCleanup(self.izar, f"models set {model} --exact-prompt false")
         for case in json.loads((GOLDEN / "prompts/prompts.json").read_text()):
             for model, prompt in case["prompts"].items():
                 with self.subTest(case["name"], model=model):
@@ -102,6 +119,23 @@ class DeepSeek(Cluster):
 
                 answer = self.post("/v1/chat/completions", model=model, temperature=0, max_tokens=8, **chat)
                 self.assertTrue(answer["choices"][0]["message"]["reasoning_content"])
+
+    def test_after_a_thinking_budget_comes_a_call_or_the_format(self):
+        tools = [{"type": "function", "function": {"name": "plan", "strict": True}}]
+        form = {"type": "json_schema", "json_schema": {"name": "done", "schema": {"const": {"done": True}}}}
+        ask = {"messages": [{"role": "user", "content": "Plan it."}], "tools": tools, "response_format": form, "parallel_tool_calls": False}
+        kinds = set()
+        for model in ("v3.2", "v4"):
+            # The thinking is noise, so some budgets end it inside a character.
+            for budget in range(12):
+                with self.subTest(model, budget=budget):
+                    answer = self.post("/v1/chat/completions", model=model, thinking_budget=budget, seed=budget, temperature=2, max_tokens=400, **ask)
+                    [choice] = answer["choices"]
+                    self.assertLessEqual(answer["usage"]["completion_tokens_details"]["reasoning_tokens"], budget + len("</think>"))
+                    kinds.add(choice["finish_reason"])
+                    if choice["finish_reason"] == "stop":
+                        self.assertEqual(json.loads(choice["message"]["content"]), {"done": True})
+        self.assertEqual(kinds, {"stop", "tool_calls"})
 
     def test_a_stream_survives_the_death_of_one_process_of_a_split_model(self):
         self.assertIn("a single card", self.fails("models deploy v4.1 --name split --split 2 --device cuda:0 --kernels reference"))

@@ -43,10 +43,7 @@ out["json"] = text(max_tokens=450, guided_json={"type": "object", "properties": 
                                 "additionalProperties": False})
 
 out["context"] = text(max_tokens=512, allowed_token_ids=[x, q])
-try:
-    chat(max_tokens=513)
-except openai.BadRequestError as error:
-    out["beyond"] = error.param
+out["beyond"] = text(max_tokens=32000, allowed_token_ids=[x, q])
 
 out["impossible"] = []
 for fields in [{"guided_choice": ["red"], "allowed_token_ids": [x]}, {"guided_regex": "a", "bad_words": ["a"]}]:
@@ -103,7 +100,7 @@ fn the_openai_client_sends_other_servers_fields_and_they_work() {
     answers_end_where_they_should(&out);
     answers_have_the_form(&out);
     assert_eq!(out["context"][1], "length", "the rest of max_tokens is cut");
-    assert_eq!(out["beyond"], "max_tokens");
+    assert_eq!(out["beyond"], out["context"]);
     let impossible = out["impossible"].as_array().unwrap();
     assert!(
         impossible.len() == 2

@@ -176,11 +176,19 @@ fn the_cross_encoder_scores_like_sentence_transformers(client: &Client) {
     }
 
     body["documents"] = json!(["word ".repeat(505)]);
-    let refused = client.post("/v1/rerank", &body).unwrap().json();
-    assert_eq!(refused["error"]["param"], "documents[0]", "{refused}");
+    let long = client.post("/v1/rerank", &body).unwrap();
+    assert_eq!(
+        long.header("x-izar-omitted"),
+        Some("documents[0]=truncated")
+    );
     body["truncate_prompt_tokens"] = json!(-1);
     let cut = client.post("/v1/rerank", &body).unwrap().json();
     assert_eq!(cut["usage"]["total_tokens"], 512, "{cut}");
+    assert_eq!(cut["results"], long.json()["results"]);
+    body["max_tokens_per_doc"] = json!(10);
+    body["max_tokens_per_query"] = json!(2);
+    let short = client.post("/v1/rerank", &body).unwrap().json();
+    assert_eq!(short["usage"]["total_tokens"], 15, "{short}");
 }
 
 fn each_model_is_asked_for_what_it_makes(client: &Client, model: &str) {

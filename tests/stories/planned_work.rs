@@ -412,7 +412,7 @@ fn any_controller_explains_a_request_even_after_it_ended() {
     let refused = client
         .post(
             CHAT,
-            &json!({ "model": "slow", "messages": [{ "role": "user", "content": "x" }], "max_tokens": 9_000_000 }),
+            &json!({ "model": "slow", "messages": [{ "role": "user", "content": "x".repeat(200_000) }] }),
         )
         .unwrap();
     assert_eq!(refused.status, 400, "{}", refused.text());

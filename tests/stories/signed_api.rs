@@ -47,6 +47,12 @@ fn responses_are_continued_and_answered_in_the_background() {
 }
 
 #[test]
+fn what_agent_frameworks_send_is_answered() {
+    let _machine = izar_tests::shared();
+    run("test_frameworks");
+}
+
+#[test]
 fn erased_conversations_stay_out_of_every_file_and_every_restore() {
     let _machine = izar_tests::shared();
     run("test_storage");

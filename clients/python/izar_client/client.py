@@ -49,7 +49,7 @@ class Base(Generic[Result]):
         self._settings = Settings(
             access_key or environment("access_key"),
             secret_key or environment("secret_key"),
-            [url.strip().rstrip("/").removesuffix("/api/v1") for url in endpoints],
+            [url.strip().rstrip("/").removesuffix("/api/v1").removesuffix("/v1") for url in endpoints],
             max_retries,
         )
         self._options: dict[str, Any] = {

@@ -5,12 +5,35 @@
 //! first.
 
 mod dsml;
+mod formatted;
+
+use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{Error, check, literal, neutral, thinking, with_options};
+use super::{Error, check, literal, neutral, relax, thinking, with_options};
 use crate::chat::{Grammar, Token, Tool, ToolChoice};
 use crate::text::reply::{DSML, Format, Thinking};
+
+/// What a request demands of an answer that may call tools.
+#[derive(Debug, Clone, Default)]
+pub struct Demands {
+    pub choice: ToolChoice,
+    /// It may call several, if the choice and the model's format allow that.
+    pub parallel: bool,
+    /// The form of an answer that calls none. It has been checked.
+    pub format: Option<Grammar>,
+    /// The most tokens of thinking.
+    pub budget: Option<u32>,
+}
+
+/// The grammar of an answer that may call tools.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Enforced {
+    pub grammar: Grammar,
+    /// Keywords that it does not enforce, each with the index of its tool.
+    pub skipped: Vec<(usize, &'static str)>,
+}
 
 /// How a model writes calls.
 pub struct Style<'a> {
@@ -108,48 +131,43 @@ fn layout(format: Format) -> &'static Layout {
     }
 }
 
-/// Builds the grammar of an answer that may or must call tools. `parallel`: it may call several, if
-/// the choice and the model's format allow that.
-pub fn grammar(
-    style: &Style<'_>,
-    tools: &[Tool],
-    choice: &ToolChoice,
-    parallel: bool,
-) -> Result<Grammar, Error> {
+/// Builds the grammar of an answer that may or must call tools.
+pub fn enforce(style: &Style<'_>, tools: &[Tool], demands: &Demands) -> Result<Enforced, Error> {
+    let choice = &demands.choice;
     let is_allowed = |tool: &Tool| match choice {
         ToolChoice::Named(name) => tool.name == *name,
         ToolChoice::Auto | ToolChoice::Required => true,
     };
     let mut schemas = Vec::new();
+    let mut skipped = Vec::new();
     for (index, tool) in tools.iter().enumerate() {
         if is_allowed(tool) {
-            let schema = schema(tool, choice).map_err(|error| error.of_tool(index))?;
+            let (schema, keywords) = schema(tool, choice).map_err(|error| error.of_tool(index))?;
+            skipped.extend(keywords.into_iter().map(|keyword| (index, keyword)));
             schemas.push((&*tool.name, schema));
         }
     }
     if schemas.is_empty() {
         return Err(Error::NoTool);
     }
-    let several = parallel
-        && !matches!(choice, ToolChoice::Named(_))
-        // Llama's template refuses a history with more than one call in a message.
-        && style.format != Format::Llama;
-    let optional = *choice == ToolChoice::Auto;
+
     // The check knows no tokens, so it gets the markers as text.
     let spelled = Style {
         token: &|_| None,
         ..*style
     };
-    check(&Grammar::Lark(lark(&spelled, &schemas, optional, several)))?;
-    Ok(Grammar::Lark(lark(style, &schemas, optional, several)))
+    check(&Grammar::Lark(lark(&spelled, &schemas, demands)?))?;
+    let grammar = Grammar::Lark(lark(style, &schemas, demands)?);
+    Ok(Enforced { grammar, skipped })
 }
 
-/// The schema of a tool's arguments, if they can be enforced. If the model may choose, only tools
-/// that ask for it by `strict` are enforced.
-fn schema(tool: &Tool, choice: &ToolChoice) -> Result<Value, Error> {
+/// The schema of a tool's arguments, and the keywords that had to be left out of it. A `strict` tool
+/// is enforced completely or refused. Others are enforced only if the model must call a tool.
+fn schema(tool: &Tool, choice: &ToolChoice) -> Result<(Value, BTreeSet<&'static str>), Error> {
     let function = &tool.definition["function"];
-    if *choice == ToolChoice::Auto && function["strict"] != Value::Bool(true) {
-        return Ok(json!({"type": "object"}));
+    let is_strict = function["strict"] == Value::Bool(true);
+    if *choice == ToolChoice::Auto && !is_strict {
+        return Ok((json!({"type": "object"}), BTreeSet::new()));
     }
     let mut schema = match &function["parameters"] {
         Value::Null => json!({"type": "object", "properties": {}}),
@@ -167,6 +185,16 @@ fn schema(tool: &Tool, choice: &ToolChoice) -> Result<Value, Error> {
     }
     keywords.insert("type".to_owned(), "object".into());
     neutral::remove(&mut schema);
+    match closed(&schema) {
+        Ok(schema) => Ok((schema, BTreeSet::new())),
+        Err(error) if is_strict => Err(error),
+        Err(_) => Ok(relax::until(schema, closed)),
+    }
+}
+
+/// Closes the objects of a schema, and checks that it can be enforced.
+fn closed(schema: &Value) -> Result<Value, Error> {
+    let mut schema = schema.clone();
     if !combines_objects(&schema) {
         close(&mut schema);
     }
@@ -216,11 +244,18 @@ fn combines_objects(schema: &Value) -> bool {
     }
 }
 
-/// Writes the grammar. `optional`: there may be text instead of calls, or around them.
-fn lark(style: &Style<'_>, schemas: &[(&str, Value)], optional: bool, several: bool) -> String {
+/// Writes the grammar.
+fn lark(style: &Style<'_>, schemas: &[(&str, Value)], demands: &Demands) -> Result<String, Error> {
+    let several = demands.parallel
+        && !matches!(demands.choice, ToolChoice::Named(_))
+        // Llama's template refuses a history with more than one call in a message.
+        && style.format != Format::Llama;
+    let optional = demands.choice == ToolChoice::Auto;
+    let format = demands.format.as_ref().filter(|_| optional);
+
     let layout = layout(style.format);
     let sequence = |text: &str| sequence(text, style);
-    let (thought, rules) = thinking::rules(style.thinking);
+    let (thought, rules) = thinking::rules(style.thinking, demands.budget);
     let mut rules = format!("{rules}{}", thinking::TEXT);
     let more = match several {
         true => format!("({}call)* ", sequence(layout.between_calls)),
@@ -231,7 +266,8 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], optional: bool, several: b
         sequence(layout.begin),
         sequence(layout.end)
     );
-    let start = match (optional, (style.token)(layout.marker)) {
+    let has_free_text = optional && format.is_none();
+    let mut start = match (has_free_text, (style.token)(layout.marker)) {
         // In DSML, the marker is inside the first tag.
         (false, _) if layout.marker == DSML => format!("/\\n{{0,2}}</ {}{calls}", sequence(DSML)),
         (false, _) => format!("{}{calls}", sequence(layout.marker)),
@@ -253,6 +289,10 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], optional: bool, several: b
             format!("(marker {calls})* TEXT")
         }
     };
+    if let Some(format) = format {
+        rules += &formatted::rules(style.format, &start, schemas, format)?;
+        start = "calls_or_answer".to_owned();
+    }
     let names: Vec<String> = (0..schemas.len()).map(|i| format!("call_{i}")).collect();
     let call = names.join(" | ");
     let mut lark = format!("start: {thought}{start}\n{rules}call: {call}\n");
@@ -269,7 +309,7 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], optional: bool, several: b
     if let Format::Dsml(version) = style.format {
         lark += &dsml::rules(style, version);
     }
-    lark
+    Ok(lark)
 }
 
 /// Writes a text as a sequence of literals and tokens, each with a space after it.

@@ -122,6 +122,14 @@ impl Reader {
         }
     }
 
+    /// For an answer that is either calls or a text with a format, which may quote a marker.
+    pub fn calls_or_text(mut self) -> Self {
+        if let Some(calls) = &mut self.calls {
+            calls.follow_text = false;
+        }
+        self
+    }
+
     /// The special tokens whose texts it needs.
     pub fn markers(&self) -> &Markers {
         &self.markers

@@ -154,6 +154,11 @@ impl Template {
         &self.findings.example
     }
 
+    /// See [`super::Text::places_late_system`].
+    pub(super) fn places_late_system(&self) -> bool {
+        self.findings.places_late_system
+    }
+
     /// Whether the template shows tools itself.
     pub(super) fn shows_tools(&self) -> bool {
         self.findings.habits.tools

@@ -19,6 +19,7 @@ use crate::state::options::{DeploymentOptions, Options};
 struct SetOptions {
     /// 0 removes the limit.
     max_answer_tokens: Option<u32>,
+    exact_prompt: Option<bool>,
 }
 
 /// `PUT /v1/deployments/{name}/options`. The name may be an alias.
@@ -36,6 +37,10 @@ pub async fn set(
     let max_answer_tokens = order.max_answer_tokens.or(was.max_answer_tokens);
     let options = Tagged(Options {
         max_answer_tokens: max_answer_tokens.filter(|tokens| *tokens > 0),
+        exact_prompt: order
+            .exact_prompt
+            .or(was.exact_prompt)
+            .filter(|exact| *exact),
     });
     let new = DeploymentOptions {
         deployment,

@@ -73,6 +73,7 @@ impl Access {
             "idempotent-replayed",
             "x-izar-cache",
             "x-izar-audit",
+            super::omitted::HEADER,
         ]
         .map(HeaderName::from_static);
         let exposed = exposed

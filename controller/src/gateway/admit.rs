@@ -5,8 +5,10 @@
 //! requests, add a step there. Everything that a request has to wait for comes later, in
 //! `answer::wait`.
 
+mod adapt;
 mod grammars;
 pub mod history;
+mod references;
 mod screen;
 mod words;
 
@@ -32,6 +34,7 @@ use super::front::Arrival;
 use super::generation::Echo;
 use super::memory::{self, Charge};
 use super::models::{self, Served, Wanted};
+use super::omitted::Omitted;
 use super::permits::Permit;
 use super::queues::{Pass, Wait};
 use super::reuse::{self, Identity, Reuse};
@@ -41,10 +44,6 @@ use crate::filter::{Category, Verdict};
 use crate::queue::BATCH_WAIT;
 use crate::state::sites::Replication;
 use crate::state::turns::{Once, Outcome, Turn};
-use grammars::{
-    after_thinking, call_grammar, check_grammar, grammar_field, is_required, must_follow_schemas,
-    tools,
-};
 
 pub mod inputs;
 
@@ -123,6 +122,8 @@ pub struct Admitted {
     pub prompt: Vec<Token>,
     /// The items whose passages are in the prompt.
     pub sources: BTreeSet<ItemId>,
+    /// What was left out of the request.
+    pub omitted: Omitted,
     /// The answer continues the text of the prompt.
     pub continues: bool,
     /// The prompt, if the client wants it repeated before the answer.
@@ -186,6 +187,7 @@ impl Admitted {
             prompt: Vec::new(),
             sources: BTreeSet::new(),
             reader: None,
+            omitted: Omitted::default(),
             hides_reasoning: false,
             single_call: false,
             continues: false,
@@ -280,6 +282,9 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
     let mut memory = gateway
         .memory
         .open(&query.caller.tenant, &query.caller.key.id);
+    if !query.options.references.is_empty() {
+        Box::pin(references::resolve(gateway, &mut query, &mut memory)).await?;
+    }
     let screening = screen::screen(gateway, &served, &mut query).await?;
     let pending = history::recall(gateway, &served, &mut query, &mut memory).await?;
 
@@ -305,7 +310,7 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
         _ => None,
     };
     memory.grow(written.as_ref().map_or(0, String::len))?;
-    set_variables(&served, &mut prompt, &mut options)?;
+    fit_to_model(&served, &mut prompt, &mut options)?;
     // Models that never learned to call tools repeat a call until their limit ends it.
     options.parallel_calls &= served.text.learned_tools();
     let given = Arc::new(prompt);
@@ -338,32 +343,19 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
         check_token(&served, field, tokens.last().copied())?;
     }
     let bad_words = words::sequences(&served.text, &options.bad_words)?;
-    let tools = tools(&given, &options);
-    let grammar = match options.grammar.take() {
-        _ if must_follow_schemas(&served, tools, &options) => {
-            Some(call_grammar(gateway, &served, &given, &prompt, &options, key).await?)
-        }
-        Some(grammar) => {
-            let field = options.format_field.unwrap_or(grammar_field(&grammar));
-            let checked = check_grammar(gateway, &served, grammar, field, key).await?;
-            Some(match continues {
-                true => checked,
-                false => after_thinking(&served, &prompt, field, checked)?,
-            })
-        }
-        None => None,
-    };
-
     let reader = match !is_chat || options.reasoning == Reasoning::Inline {
         true => None,
-        false => served.text.reader(&prompt, tools).map(|reader| {
-            if is_required(&options) {
-                reader.only_calls()
-            } else {
-                reader
-            }
-        }),
+        false => grammars::reader(&served, &given, &prompt, &options),
     };
+    let answer = grammars::Answer {
+        gateway,
+        served: &served,
+        key,
+        given: &given,
+        prompt: &prompt,
+        max_tokens,
+    };
+    let grammar = answer.grammar(&mut options).await?;
     let mut sampling = Sampling {
         bad_words,
         ..sampling(&served, &options, grammar, max_tokens)
@@ -424,6 +416,7 @@ pub async fn admit(gateway: &Gateway, mut query: Query) -> Result<Box<Admitted>,
         prompt,
         sources: BTreeSet::new(),
         reader,
+        omitted: options.omitted,
         hides_reasoning: options.reasoning == Reasoning::Hidden,
         single_call: !options.parallel_calls,
         continues,
@@ -459,7 +452,7 @@ pub async fn count(gateway: &Gateway, caller: &Caller, request: Request) -> Resu
     let mut served = models::find(gateway, caller, &model)?;
     served.context = u32::MAX;
     let mut prompt = prompts.remove(0);
-    set_variables(&served, &mut prompt, &mut options)?;
+    fit_to_model(&served, &mut prompt, &mut options)?;
     // Models that never learned to call tools repeat a call until their limit ends it.
     options.parallel_calls &= served.text.learned_tools();
     let key = &caller.key.id;
@@ -479,21 +472,30 @@ pub async fn count(gateway: &Gateway, caller: &Caller, request: Request) -> Resu
     Ok(tokens.len())
 }
 
-/// Sets the variables of the chat template, as far as the client decides about them.
-pub fn set_variables(
+/// Gives a prompt the form that its model needs, and sets the variables of the chat template.
+pub fn fit_to_model(
     served: &Served,
     prompt: &mut Prompt,
     options: &mut Options,
 ) -> Result<(), Error> {
     let Prompt::Chat(chat) = prompt else {
-        return Ok(());
+        return adapt::infill(&served.text, prompt, options);
     };
     chat.format = options.grammar.clone();
+    if !served.exact_prompt {
+        adapt::chat(&served.text, chat, options);
+    }
     let knows = |name: &str| served.text.knows_variable(name);
     let thinks = served.text.thinks();
     for hint in std::mem::take(&mut options.hints) {
-        let settled = variables::settle(vec![hint], knows, thinks);
-        chat.variables.extend(settled.into_iter().flatten());
+        let field = hint.field.clone();
+        let is_off = hint.value == false;
+        match variables::settle(vec![hint], knows, thinks) {
+            Ok(settled) => chat.variables.extend(settled),
+            // The thinking is hidden instead, which is all that the client sees of it.
+            Err(_) if is_off => {}
+            Err(_) => options.omitted.add(&field, "unsupported"),
+        }
     }
     let set = std::mem::take(&mut options.variables);
     chat.variables
@@ -781,15 +783,13 @@ pub async fn compute<T: Send + 'static>(
 
 /// Decides how long an answer may be: as long as requested, but at most until the context is full.
 ///
-/// As in vLLM, for chats and completions alike, only a request for more tokens than the whole
-/// context is refused (`TokenizeParams` in `vllm/renderers/params.py`, and `get_max_tokens`). Many
-/// clients send the same large limit with every request.
+/// Agents send the same large limit with every request, whatever the context of the model is.
 fn max_tokens(context: u32, prompt: usize, requested: Option<u64>) -> Result<u32, Error> {
     let prompt = u32::try_from(prompt).unwrap_or(u32::MAX);
     let room = context.saturating_sub(prompt);
     let requested_or_room = requested.unwrap_or(room.into());
     // A worker needs room for one token even if none is requested.
-    if room == 0 || requested_or_room > context.into() {
+    if room == 0 {
         return Err(Error::ContextTooShort {
             context,
             prompt,
@@ -842,7 +842,7 @@ mod tests {
         };
         assert_eq!(max_tokens(100, 60, Some(41)), Ok(40), "the rest is cut");
         assert_eq!(max_tokens(100, 60, Some(100)), Ok(40));
-        assert_eq!(max_tokens(100, 60, Some(101)), too_long(60, 101));
+        assert_eq!(max_tokens(100, 60, Some(u64::MAX)), Ok(40));
         assert_eq!(max_tokens(100, 100, None), too_long(100, 1));
         assert_eq!(max_tokens(100, 100, Some(0)), too_long(100, 1));
     }

@@ -278,6 +278,7 @@ fn list(gateway: &Gateway, request: &Admitted) -> Listed {
     if !request.is_new() {
         listed.note(EventKind::Resumed);
     }
+    listed.omitted(request.omitted.entries());
     listed
 }
 

@@ -1,7 +1,7 @@
 //! Anthropic's API as a dialect: `POST /v1/messages`, which many coding tools speak.
 //!
-//! It supports text, thinking and tools. Content and features that would change the answer, such as
-//! images, are refused with an error that names the field. The API is documented at
+//! It supports text, thinking and tools. Other content and features are refused, or left out and
+//! named if agents send them unasked. The API is documented at
 //! docs.anthropic.com under "Messages"; stories run the `anthropic` package against it.
 
 use axum::body::Body;
@@ -104,7 +104,25 @@ fn error_json(error: &Error) -> Value {
         status if status.is_client_error() => "invalid_request_error",
         _ => "api_error",
     };
-    json!({"type": "error", "error": {"type": kind, "message": error.to_string()}})
+    json!({"type": "error", "error": {"type": kind, "message": message(error)}})
+}
+
+/// Clients shorten their conversation only if an overflow is reported in Anthropic's words.
+fn message(error: &Error) -> String {
+    let (tokens, context, note) = match error {
+        Error::ContextTooShort {
+            context, prompt, ..
+        } => (*prompt as usize, *context, ""),
+        Error::PromptTooLong { context, least, .. } => (
+            least.saturating_add(1),
+            *context,
+            " (the rest was not counted)",
+        ),
+        _ => return error.to_string(),
+    };
+    // A prompt that fills the context exactly leaves no room for an answer.
+    let most = (context as usize).min(tokens.saturating_sub(1));
+    format!("prompt is too long: {tokens} tokens > {most} maximum{note}")
 }
 
 /// An answer: the whole one, or the empty one at the beginning of a stream.

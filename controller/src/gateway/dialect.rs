@@ -7,6 +7,7 @@
 //!
 //! To add a dialect, implement [`Dialect`] in a file of its own and list it in `gateway.rs`.
 
+use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ use super::auth;
 use super::cursor::Cursor;
 use super::error::Error;
 use super::generation::{Piece, Scored};
+use super::omitted::Omitted;
 use super::signature::Signature;
 use crate::state::background::Stop;
 use crate::state::policy::Operation;
@@ -45,6 +47,11 @@ pub trait Dialect: Sync {
     /// Finds the API key or the signature in the headers of a request.
     fn proof<'a>(&self, headers: &'a HeaderMap) -> Result<Proof<'a>, Error> {
         auth::bearer(headers).map(Proof::Bearer)
+    }
+
+    /// The variant of this dialect that a client needs, if it cannot read the usual one.
+    fn variant(&self, _headers: &HeaderMap) -> Option<&'static dyn Dialect> {
+        None
     }
 
     /// Reads a body and checks the range of every value.
@@ -168,6 +175,16 @@ pub struct Options {
     pub format_field: Option<&'static str>,
     /// The field of a tool that has its schema, for errors.
     pub schema_field: &'static str,
+    /// Where each tool is in the body, by its name.
+    pub tool_paths: HashMap<String, String>,
+    /// What has been left out of the request so far.
+    pub omitted: Omitted,
+    /// The text after the answer, for a model that fills in the middle. Usually empty.
+    pub suffix: String,
+    /// The most tokens of thinking.
+    pub budget: Option<Budget>,
+    /// Parts of stored answers that belong into the conversation.
+    pub references: Vec<Reference>,
     pub seed: Option<u64>,
     /// How many answers to compute.
     pub choices: u32,
@@ -207,6 +224,42 @@ pub struct Options {
     pub background: bool,
     /// Set if the prompt gets passages from knowledge bases.
     pub retrieval: Option<Retrieval>,
+}
+
+/// A limit for the thinking of an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Budget {
+    pub tokens: u32,
+    /// The field that the client wrote it in.
+    pub field: &'static str,
+}
+
+impl Budget {
+    /// Reads a number of tokens. -1 means no limit, as in vLLM.
+    pub fn read(field: &'static str, tokens: i128) -> Result<Option<Self>, Error> {
+        match u32::try_from(tokens) {
+            Ok(tokens) => Ok(Some(Self { tokens, field })),
+            Err(_) if tokens == -1 => Ok(None),
+            Err(_) => {
+                let message = format!("`{field}` is {tokens}; it must be from -1 to {}", u32::MAX);
+                Err(Error::invalid(field, message))
+            }
+        }
+    }
+}
+
+/// An item of a stored answer that a client names instead of sending it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reference {
+    /// As the client wrote it, for errors.
+    pub id: String,
+    pub turn: TurnId,
+    /// Its position in that answer.
+    pub index: usize,
+    /// `Call(0)` stands for any call.
+    pub kind: Kind,
+    /// The index of the assistant's message that it is added to.
+    pub message: usize,
 }
 
 /// Which passages a client wants.
@@ -305,6 +358,11 @@ impl Default for Options {
             grammar: None,
             format_field: None,
             schema_field: "function.parameters",
+            tool_paths: HashMap::new(),
+            omitted: Omitted::default(),
+            suffix: String::new(),
+            budget: None,
+            references: Vec::new(),
             seed: None,
             choices: 1,
             max_tokens: None,

@@ -60,6 +60,7 @@ pub async fn embed(
     let inputs = Inputs {
         model: model.to_owned(),
         wanted: Wanted::Embeddings,
+        shares: Default::default(),
         texts: texts.into_iter().map(Prompt::Text).collect(),
         field: |_| "query".to_owned(),
         cut: Some(Cut::Context),

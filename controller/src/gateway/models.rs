@@ -28,6 +28,8 @@ pub struct Served {
     pub context: u32,
     /// The operator's limit for an answer.
     pub max_answer_tokens: Option<u32>,
+    /// The operator wants the vendor's prompts unchanged.
+    pub exact_prompt: bool,
     pub vocabulary: u32,
     pub text: Arc<Text>,
     /// Sampling options for requests that do not set them.
@@ -116,12 +118,14 @@ pub fn find(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Served, Er
         .ok_or_else(|| Error::NoReplica {
             reason: format!("this controller has not received the tokenizer of {name} yet"),
         })?;
+    let options = config.options_of(&deployment.id);
     Ok(Served {
         deployment: deployment.id.clone(),
         revision,
         engine: deployment.engine.clone(),
         context: context(model, deployment),
-        max_answer_tokens: config.options_of(&deployment.id).max_answer_tokens,
+        max_answer_tokens: options.max_answer_tokens,
+        exact_prompt: options.exact_prompt == Some(true),
         vocabulary: model.manifest.vocabulary,
         defaults: deployment.sampling.over(text.defaults()),
         text,

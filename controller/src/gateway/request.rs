@@ -108,6 +108,7 @@ async fn receive(
         permit,
     } = taken;
     let (gateway, headers) = (&gateway, &head.headers);
+    let dialect = dialect.variant(headers).unwrap_or(dialect);
     let request = parse(dialect, &body)?;
 
     let mut received = Received {
@@ -126,11 +127,12 @@ async fn receive(
         let (once, stream) = (once(gateway, headers, &received)?, request.options.stream);
         count_request(gateway, &mut received.caller).await?;
         let caller = received.caller.clone();
-        let turn = background::submit(gateway, received, request, once).await?;
+        let (turn, omitted) = background::submit(gateway, received, request, once).await?;
         drop(permit);
         let mut response =
             stored::fetch(gateway, dialect, caller, turn, stream.then_some(0)).await?;
         response.headers_mut().insert(REQUEST_ID, request_id(turn));
+        omitted.write_header(response.headers_mut());
         return Ok(response);
     }
     let claim = match last_event(headers)? {
@@ -268,6 +270,7 @@ async fn resume_kept(
         None => return Err(Error::NoRequest { reason: NOT_KEPT }),
     };
     let dialect = dialect.ok_or(Error::NoRequest { reason: NOT_KEPT })?;
+    let dialect = dialect.variant(headers).unwrap_or(dialect);
     caller.check(dialect.operation(), arrival.address, wall_ms())?;
     count_request(gateway, &mut caller).await?;
     let request = parse(dialect, &body)?;
@@ -300,6 +303,7 @@ async fn respond(
     drop(permit);
 
     let reuse = admitted.reuse.clone();
+    let omitted = admitted.omitted.clone();
     let mut response = if admitted.stream {
         let events = dialect.events(&head);
         let body = answer::stream(gateway, admitted, events).await?;
@@ -312,6 +316,7 @@ async fn respond(
     };
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID, request_id(head.turn));
+    omitted.write_header(headers);
     if let Some(reuse) = reuse {
         reuse.write_header(headers);
     }

@@ -111,6 +111,11 @@ impl Entry {
         });
     }
 
+    /// Notes what was left out of the request.
+    pub fn omitted(&self, entries: Vec<String>) {
+        self.events.lock().expect(NO_PANIC).omitted = entries;
+    }
+
     /// Keeps an event for `izar explain`.
     pub fn note(&self, what: EventKind) {
         let at_ms = wall_ms().saturating_sub(self.details.started_ms);

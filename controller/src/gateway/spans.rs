@@ -101,6 +101,9 @@ impl Drop for Ending {
             return;
         };
         span.set("izar.key.id", trace.key.to_string());
+        if !trace.omitted.is_empty() {
+            span.set("izar.omitted", trace.omitted.join(", "));
+        }
         for event in &trace.events {
             match &event.what {
                 EventKind::Ended { outcome, tokens } => {

@@ -4,6 +4,8 @@
 //! JSON needs many times the memory of its text, so a definition is measured before it is parsed.
 //! Whether a schema can be enforced is checked in `admit`, and only if the model must call a tool.
 
+use std::collections::HashMap;
+
 use izar_common::chat::Tool;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -13,13 +15,18 @@ use super::error::Error;
 /// The most JSON values in the tools of a request. Parsed, they take about 7 MB. A hundred tools of
 /// common agents have about 5,000.
 const VALUES: usize = 50_000;
-/// The longest name of a tool, as in OpenAI's API.
-const NAME_BYTES: usize = 64;
+/// The longest name of a tool. Agents join the names of an MCP server and its tool.
+const NAME_BYTES: usize = 256;
+
+/// Characters that end a name, or begin a marker, in the calls of some model.
+const DELIMITERS: &str = "\"\\`<>[]{}|｜";
 
 /// Collects the tools of a request.
 #[derive(Debug, Default)]
 pub struct Tools {
     all: Vec<Tool>,
+    /// Where each is in the body, by its name.
+    paths: HashMap<String, String>,
     /// How many JSON values they have.
     values: usize,
 }
@@ -40,13 +47,19 @@ impl Tools {
 
     /// Adds a tool. `field` is where the client sent its name.
     pub fn add(&mut self, field: &str, name: &str, definition: Value) -> Result<(), Error> {
-        let good = |c: u8| c.is_ascii_alphanumeric() || c == b'_' || c == b'-';
-        if !(1..=NAME_BYTES).contains(&name.len()) || !name.bytes().all(good) {
-            let message =
-                format!("`{field}` must be 1 to {NAME_BYTES} letters, digits, `_` and `-`");
+        let is_bad = |c: char| c.is_whitespace() || c.is_control() || DELIMITERS.contains(c);
+        if !(1..=NAME_BYTES).contains(&name.len()) || name.contains(is_bad) {
+            let message = format!(
+                "`{field}` must have 1 to {NAME_BYTES} bytes, without blanks or any of {DELIMITERS}"
+            );
             return Err(Error::invalid(field, message));
         }
-        if self.all.iter().any(|tool| tool.name == name) {
+        let path = field.trim_end_matches(|c| c != ']');
+        if self
+            .paths
+            .insert(name.to_owned(), path.to_owned())
+            .is_some()
+        {
             let message =
                 format!("`{field}`: another tool is called `{name}`, too; names must be unique");
             return Err(Error::invalid(field, message));
@@ -66,6 +79,11 @@ impl Tools {
         let name: String = name.chars().take(NAME_BYTES).collect();
         let message = format!("`{field}` is `{name}`, but `tools` has no tool with this name");
         Err(Error::invalid(field, message))
+    }
+
+    /// Where each tool is in the body, such as `tools[2]`, by its name.
+    pub fn paths(&self) -> HashMap<String, String> {
+        self.paths.clone()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -130,12 +148,18 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_openais_rules() {
+    fn a_name_is_any_word_that_models_can_write_in_a_call() {
         let add = |name: &str| Tools::default().add("tools[0].name", name, Value::Null);
-        for good in ["a", "get_weather-2", &"x".repeat(64)] {
+        for good in [
+            "a",
+            "get_weather-2",
+            "files.read",
+            "查询天气",
+            &"x".repeat(256),
+        ] {
             assert_eq!(add(good), Ok(()), "{good}");
         }
-        for bad in ["", "a b", "a.b", "é", &"x".repeat(65)] {
+        for bad in ["", "a b", "a\"", "a\n", "<a>", &"x".repeat(257)] {
             assert_eq!(add(bad).unwrap_err().field(), Some("tools[0].name"));
         }
     }

@@ -36,6 +36,9 @@ pub struct Trace {
     pub events: Vec<Event>,
     /// How many events there were beyond [`EVENTS`].
     pub more: u32,
+    /// What was left out of the request. It is no event, because older controllers refuse unknown ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
 }
 
 /// Something that happened to a request, in milliseconds after it started on this controller.
@@ -93,6 +96,7 @@ pub enum EventKind {
 pub struct Events {
     list: Vec<Event>,
     more: u32,
+    pub omitted: Vec<String>,
 }
 
 impl Events {
@@ -123,6 +127,7 @@ impl Events {
             running,
             events: self.list.clone(),
             more: self.more,
+            omitted: self.omitted.clone(),
         }
     }
 }

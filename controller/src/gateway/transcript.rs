@@ -48,6 +48,13 @@ impl Transcript {
         self.speaker(Role::Assistant).calls.push(call);
     }
 
+    /// Makes room for a stored item of the assistant, which may be a call. Returns the index of its message.
+    pub fn reserve(&mut self) -> usize {
+        self.has_past = true;
+        self.speaker(Role::Assistant);
+        self.messages.len() - 1
+    }
+
     /// Adds the result of a call.
     pub fn result(&mut self, call_id: String, text: String) -> Result<(), UnknownCall> {
         if !self.has_past && !self.calls.contains(&call_id) {
@@ -73,7 +80,8 @@ impl Transcript {
     }
 }
 
-fn append(all: &mut String, text: &str) {
+/// Adds a text on a new line.
+pub fn append(all: &mut String, text: &str) {
     if !all.is_empty() && !text.is_empty() {
         all.push('\n');
     }

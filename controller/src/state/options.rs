@@ -17,6 +17,9 @@ use super::{Config, State, Step};
 pub struct Options {
     /// Answers end after this many tokens, whatever the request asks for.
     pub max_answer_tokens: Option<u32>,
+    /// Conversations reach the model's template or encoder as the client sent them. Never `false`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exact_prompt: Option<bool>,
 }
 
 /// The options of one deployment.
@@ -31,6 +34,7 @@ impl Options {
     pub fn level(&self) -> u16 {
         let Self {
             max_answer_tokens: _,
+            exact_prompt: _,
         } = self;
         level::SECOND
     }

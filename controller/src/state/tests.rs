@@ -204,7 +204,12 @@ pub(super) fn opened(state: &mut State, turn: u128) -> Write {
 
 /// Changes the limit for the answers of deployment `m`.
 pub fn limit_answers(from: Option<u32>, to: Option<u32>) -> Command {
-    let [was, options] = [from, to].map(|max_answer_tokens| Tagged(Options { max_answer_tokens }));
+    let [was, options] = [from, to].map(|max_answer_tokens| {
+        Tagged(Options {
+            max_answer_tokens,
+            ..Options::default()
+        })
+    });
     let deployment = name("m");
     Command::SetOptions {
         was,

@@ -608,6 +608,7 @@ pub fn item_commands() -> [Command; 4] {
 pub fn set_options(deployment: DeploymentId) -> Command {
     let options = Tagged(Options {
         max_answer_tokens: Some(300),
+        ..Options::default()
     });
     Command::SetOptions {
         was: Tagged::default(),

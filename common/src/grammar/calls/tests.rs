@@ -31,6 +31,26 @@ fn tools() -> Vec<Tool> {
     vec![tool("weather", parameters), tool("time", Value::Null)]
 }
 
+fn grammar(
+    style: &Style<'_>,
+    tools: &[Tool],
+    choice: &ToolChoice,
+    parallel: bool,
+) -> Result<Grammar, Error> {
+    let demands = Demands {
+        parallel,
+        ..choosing(choice.clone())
+    };
+    Ok(enforce(style, tools, &demands)?.grammar)
+}
+
+fn choosing(choice: ToolChoice) -> Demands {
+    Demands {
+        choice,
+        ..Demands::default()
+    }
+}
+
 fn made(format: Format, thinking: Thinking, choice: &ToolChoice, parallel: bool) -> Grammar {
     let style = Style {
         format,
@@ -160,8 +180,9 @@ fn markers_become_tokens_if_the_vocabulary_has_them() {
 fn an_error_names_the_tool_and_the_reason() {
     let text = golden();
     let check = |parameters: Value, reason: &str| {
-        let tools = [tool("time", Value::Null), tool("bad", parameters)];
-        let made = text.call_grammar(&[], &tools, &ToolChoice::Required, true);
+        let mut tools = [tool("time", Value::Null), tool("bad", parameters)];
+        tools[1].definition["function"]["strict"] = true.into();
+        let made = text.call_grammar(&[], &tools, &choosing(ToolChoice::Required));
         let error = made.unwrap_err().to_string();
         let place = "`tools[1].function.parameters`: ";
         assert!(
@@ -176,7 +197,7 @@ fn an_error_names_the_tool_and_the_reason() {
     );
     check(json!({"type": "array"}), "type");
     let choice = ToolChoice::Named("date".to_owned());
-    let made = text.call_grammar(&[], &tools(), &choice, true);
+    let made = text.call_grammar(&[], &tools(), &choosing(choice));
     assert_eq!(made, Err(Error::NoTool));
 }
 
@@ -193,8 +214,9 @@ fn the_order_of_arguments_invents_no_names() {
     let allows = |extra, arguments| {
         let choice = ToolChoice::Required;
         let grammar = golden()
-            .call_grammar(&[], &tools(extra), &choice, true)
-            .unwrap();
+            .call_grammar(&[], &tools(extra), &choosing(choice))
+            .unwrap()
+            .grammar;
         allows(&grammar, &answer(Format::Hermes, &[("weather", arguments)]))
     };
     assert!(allows(Value::Null, r#"{"city": "Oslo", "country": "NO"}"#));
@@ -268,4 +290,127 @@ fn dsml_has_an_element_for_each_argument() {
         assert!(!allows(&[city, bad]), "{bad:?}");
     }
     assert!(!allows(&[]));
+}
+
+#[test]
+fn with_a_format_an_answer_is_a_call_or_fits_the_format() {
+    let schema = json!({
+        "type": "object",
+        "properties": {"name": {"$ref": "#/$defs/name"}},
+        "required": ["name"],
+        "additionalProperties": false,
+        "$defs": {"name": {"type": "string"}},
+    });
+    let dsml = Format::Dsml(crate::text::DeepSeek::V4);
+    for format in FORMATS.into_iter().chain([dsml]) {
+        let call = match format {
+            Format::Dsml(_) => format!("\n\n<{}", answer(format, &[("time", "")])),
+            _ => answer(format, &[("weather", r#"{"city": "Oslo"}"#)]),
+        };
+        for (thinking, thought, budget) in [
+            (Thinking::Never, "", None),
+            (Thinking::Perhaps, "", Some(30)),
+            (Thinking::Begun, "Hm.</think>", None),
+            (Thinking::Perhaps, "<think>Hm.</think>", Some(30)),
+        ] {
+            let style = Style {
+                format,
+                thinking,
+                token: &|_| None,
+            };
+            let demands = Demands {
+                format: Some(Grammar::JsonSchema(schema.to_string())),
+                budget,
+                ..Demands::default()
+            };
+            let grammar = enforce(&style, &tools(), &demands).unwrap().grammar;
+            for (text, expected) in [
+                (&*call, true),
+                (r#"{"name": "weather"}"#, true),
+                ("{\n \"name\":\"Ann\"\n}", true),
+                (r#"{"name": 1}"#, false),
+                ("It is warm.", false),
+                (&format!("{call} Done."), false),
+                ("", false),
+            ] {
+                let text = format!("{thought}{text}");
+                assert_eq!(
+                    allows(&grammar, &text),
+                    expected,
+                    "{format:?} {thinking:?} {text}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_marker_inside_a_formatted_answer_is_no_call() {
+    let text = r#"{"quote": "<function=time>{}</function>"}"#;
+    for cut in 0..text.len() {
+        let reader =
+            Reader::new(Thinking::Never).with_tools(Format::Hermes, &tools(), Default::default());
+        let mut reader = reader.calls_or_text();
+        let mut parts = Vec::new();
+        reader.push(&text[..cut], &mut parts);
+        reader.push(&text[cut..], &mut parts);
+        reader.finish(&mut parts);
+        assert!(parts.iter().all(|part| part.kind == Kind::Text));
+        assert_eq!(
+            parts.into_iter().map(|part| part.text).collect::<String>(),
+            text
+        );
+    }
+}
+
+#[test]
+fn a_tool_that_is_not_strict_loses_only_what_cannot_be_enforced() {
+    for (keyword, schema, value) in [
+        (
+            "uniqueItems",
+            json!({"type": "array", "uniqueItems": true}),
+            "[1]",
+        ),
+        (
+            "propertyNames",
+            json!({"propertyNames": {"enum": ["a"]}}),
+            r#"{"a": 1}"#,
+        ),
+        (
+            "pattern",
+            json!({"items": {"pattern": "^(?!-).+$"}}),
+            r#"["a"]"#,
+        ),
+        ("not", json!({"anyOf": [{"not": {"const": 1}}]}), "2"),
+        (
+            "oneOf",
+            json!({"oneOf": [{"minimum": 1}, {"maximum": 5}]}),
+            "7",
+        ),
+        ("$ref", json!({"$ref": "#/$defs/missing"}), "1"),
+        (
+            "patternProperties",
+            json!({"patternProperties": {"(?=a)": {}}, "additionalProperties": false}),
+            r#"{"a": 1}"#,
+        ),
+    ] {
+        // A property may have the name of a keyword.
+        let properties = json!({"value": schema, "not": {"type": "string", "pattern": "^[0-9]$"}});
+        let tools = [
+            tool("time", Value::Null),
+            tool("查询.a", json!({"properties": properties})),
+        ];
+        let made = golden()
+            .call_grammar(&[], &tools, &choosing(ToolChoice::Required))
+            .unwrap();
+        assert_eq!(made.skipped, [(1, keyword)]);
+        for (digit, expected) in [("1", true), ("x", false)] {
+            let arguments = format!(r#"{{"value": {value}, "not": "{digit}"}}"#);
+            let call = answer(Format::Hermes, &[("查询.a", &arguments)]);
+            assert_eq!(allows(&made.grammar, &call), expected, "{call}");
+        }
+    }
+    let broken = [tool("a", json!({"properties": {"b": {"type": "str"}}}))];
+    let made = golden().call_grammar(&[], &broken, &choosing(ToolChoice::Required));
+    assert_eq!(made.unwrap().skipped, [(0, "schema")]);
 }

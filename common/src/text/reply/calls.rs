@@ -30,6 +30,8 @@ pub struct Calls {
     count: u32,
     /// No text has been passed on since the beginning or the last call.
     fresh: bool,
+    /// Whether a call may come after text.
+    pub follow_text: bool,
 }
 
 /// What is known of a tool.
@@ -66,6 +68,7 @@ impl Calls {
             held: String::new(),
             count: 0,
             fresh: true,
+            follow_text: true,
         }
     }
 
@@ -139,6 +142,9 @@ impl Calls {
         let mut from = 0;
         while let Some(at) = self.held[from..].find(['<', '[', '{', '`']) {
             let at = from + at;
+            if !(self.follow_text || self.fresh && self.held[..at].trim().is_empty()) {
+                break;
+            }
             let line = self.held[..at].trim_end_matches([' ', '\t']);
             let on_new_line = line.ends_with('\n') || line.is_empty() && self.fresh;
             let found = self.read(at, |calls, input| {

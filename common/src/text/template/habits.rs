@@ -58,6 +58,8 @@ pub(super) struct Findings {
     pub variables: HashSet<String>,
     /// What the model writes to call a tool.
     pub example: String,
+    /// A system message after the first turn stays in its place, before the answer begins.
+    pub places_late_system: bool,
 }
 
 /// Variables that only Izar sets.
@@ -104,6 +106,7 @@ pub(super) fn study(template: &Template) -> Result<Findings, Error> {
     Ok(Findings {
         habits,
         example,
+        places_late_system: probe.places_late_system(),
         variables: probe.variables(),
     })
 }
@@ -129,6 +132,23 @@ impl Probe<'_> {
     fn shows_system(&self) -> bool {
         let chat = vec![Message::new(Role::System, RULE), question()].into();
         self.render(&chat, &Habits::default()).contains(RULE)
+    }
+
+    /// Templates may also refuse such a message, drop it, move it, or write it after the marker that
+    /// begins the answer.
+    fn places_late_system(&self) -> bool {
+        let mut chat = Conversation::from(vec![
+            question(),
+            Message::new(Role::Assistant, RESULT),
+            Message::new(Role::User, ARGUMENT),
+        ]);
+        let without = self.render(&chat, &Habits::default());
+        chat.messages.push(Message::new(Role::System, RULE));
+        let with = self.render(&chat, &Habits::default());
+        without.split_once(ARGUMENT).is_some_and(|(before, after)| {
+            with.starts_with(&format!("{before}{ARGUMENT}"))
+                && with.ends_with(&format!("{RULE}{after}"))
+        })
     }
 
     /// How to show calls, and what the model writes to call a tool. `None` if the template shows no
@@ -350,5 +370,31 @@ mod tests {
         let json = "{{ c.function.arguments | tojson }}";
         assert_eq!(shown(&format!("{check}{json}")), shown(json));
         assert!(shown("{{ c.function.arguments }} {{ c.id }}").contains("call_0123456789"));
+    }
+
+    #[test]
+    fn only_some_templates_have_a_place_for_a_late_system_message() {
+        let each = |body: &str| format!("{{% for m in messages %}}{body}{{% endfor %}}");
+        let system = each("{% if m.role == 'system' %}{{ m.content }}{% endif %}");
+        let others = each("{% if m.role != 'system' %}<{{ m.role }}>{{ m.content }}{% endif %}");
+        for (source, expected) in [
+            (
+                each("<{{ m.role }}>{{ m.content }}<end>") + "<assistant>",
+                true,
+            ),
+            (format!("{system}{others}<assistant>"), false),
+            (others, false),
+            (
+                each("{{ m.content }}{% if m.role == 'user' %}<assistant>{% endif %}"),
+                false,
+            ),
+            (
+                each("{{ raise_exception('no') if m.role == 'system' else m.content }}"),
+                false,
+            ),
+        ] {
+            let template = Template::new(&source, None, None).unwrap();
+            assert_eq!(template.places_late_system(), expected, "{source}");
+        }
     }
 }

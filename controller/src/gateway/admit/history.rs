@@ -30,6 +30,7 @@ pub const TURN_BYTES: usize = 1 << 20;
 /// Which turns provide the system message.
 #[derive(Clone, Copy, PartialEq)]
 enum System {
+    /// Each stays in its place, so that a new one does not change the cached prefix.
     All,
     /// The latest one that has any.
     Latest,
@@ -62,8 +63,10 @@ pub async fn recall(
 
     let mut reading = memory.another();
     let past = contexts::read(gateway, &earlier, &mut reading).await?;
-    if !past.is_empty() {
+    if !past.is_empty() || !query.options.references.is_empty() {
         check_results(&past, &own.messages, query.prompt_field)?;
+    }
+    if !past.is_empty() {
         query.prompt = Prompt::Chat(fit(gateway, served, query, &past, own, memory).await?);
     } else if let Prompt::Chat(own) = &mut query.prompt {
         instruct(&mut own.messages, &query.options.instructions);
@@ -261,27 +264,25 @@ fn cuts(past: &[Past], own: &[Message]) -> Vec<usize> {
     turns.filter(can_begin).map(|(at, _)| at).collect()
 }
 
-/// Joins all turns but the first `skipped`. Their system messages become the first message.
+/// Joins all turns but the first `skipped`, whose system messages still apply.
 fn join(past: &[Past], skipped: usize, own: &[Message], system: System) -> Vec<Message> {
-    let is_system = |message: &&Message| message.role == Role::System;
+    let is_system = |message: &Message| message.role == Role::System;
     let turns = || past.iter().map(|past| &past.messages[..]).chain([own]);
-
-    let others = turns()
-        .skip(skipped)
-        .flatten()
-        .filter(|message| !is_system(message));
-    let mut messages = others.cloned().collect();
-    for turn in turns()
-        .rev()
-        .filter(|turn| turn.iter().any(|message| is_system(&message)))
-    {
-        turn.iter()
-            .rev()
-            .filter(is_system)
-            .for_each(|message| instruct(&mut messages, &message.content));
-        if system == System::Latest {
-            break;
+    let mut messages: Vec<_> = turns().skip(skipped).flatten().cloned().collect();
+    let moved: Vec<_> = match system {
+        System::All => turns().take(skipped).collect(),
+        System::Latest => {
+            messages.retain(|message| !is_system(message));
+            Vec::from_iter(turns().rfind(|turn| turn.iter().any(is_system)))
         }
+    };
+    for message in moved
+        .into_iter()
+        .flatten()
+        .rev()
+        .filter(|message| is_system(message))
+    {
+        instruct(&mut messages, &message.content);
     }
     messages
 }

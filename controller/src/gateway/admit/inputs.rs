@@ -15,6 +15,7 @@ use crate::gateway::evidence::Asked;
 use crate::gateway::front::Arrival;
 use crate::gateway::memory;
 use crate::gateway::models::{self, Served, Wanted};
+use crate::gateway::omitted::Omitted;
 
 /// The most tokens of all inputs together, the limit of OpenAI's API. A processor needs about a
 /// minute for them.
@@ -30,10 +31,18 @@ pub struct Inputs {
     pub texts: Vec<Prompt>,
     /// Returns the field that holds an input, for errors.
     pub field: fn(usize) -> String,
-    /// Longer inputs are cut instead of refused.
+    /// Longer inputs are cut instead of refused. Those of rankings always are.
     pub cut: Option<Cut>,
+    pub shares: Shares,
     /// How many numbers of each vector the client wants; `None`: all.
     pub dimensions: Option<u32>,
+}
+
+/// The most tokens of a ranking's query and of each document, without the model's markers.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Shares {
+    pub query: Option<usize>,
+    pub document: Option<usize>,
 }
 
 /// How many tokens of a long input are used.
@@ -79,7 +88,7 @@ pub async fn admit(
 
     let mut memory = gateway.memory.open(&caller.tenant, key);
     let bytes: usize = inputs.texts.iter().map(prompt_bytes).sum();
-    let (prompt, lengths) = if bytes <= INLINE_BYTES {
+    let (prompt, lengths, omitted) = if bytes <= INLINE_BYTES {
         encode(&served, inputs)?
     } else {
         let charge = (memory.another(), memory::ENCODING_BYTES * bytes);
@@ -99,6 +108,7 @@ pub async fn admit(
     });
     let mut admitted = Admitted::plain(arrival, caller, served, task, asked, memory);
     admitted.prompt = prompt;
+    admitted.omitted = omitted;
     Ok(admitted)
 }
 
@@ -136,8 +146,9 @@ fn check_pair_cut(cut: Option<usize>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Turns the inputs into tokens. Returns all of them, and the length of each input.
-fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>), Error> {
+/// Turns the inputs into tokens. Returns all of them, the length of each input, and the cuts that the
+/// client did not ask for.
+fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>, Omitted), Error> {
     let context = served.context as usize;
     let cut = inputs.cut.map(|cut| match cut {
         Cut::Context => context,
@@ -146,15 +157,26 @@ fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>), Err
     let (mut all, mut lengths) = (Vec::new(), Vec::with_capacity(inputs.texts.len()));
     let mut texts = inputs.texts.into_iter().enumerate();
 
-    // A cross-encoder reads the query together with each document. If the client allows cuts, both
-    // are encoded whole, because their lengths decide how they share the room.
-    let whole = cut.map(|_| usize::MAX);
+    let mut omitted = Omitted::default();
+    let markers = served.text.encode("").map_or(0, |tokens| tokens.len());
+    let share = |at| {
+        let tokens = if at == 0 {
+            inputs.shares.query
+        } else {
+            inputs.shares.document
+        };
+        tokens.unwrap_or(usize::MAX).saturating_add(markers)
+    };
+    let room = cut.unwrap_or(context);
+
+    // A cross-encoder reads the query together with each document. Neither is cut to the room before
+    // that, because their lengths decide how they share it.
     let mut query = None;
     if let Some(separator) = served.text.separator()
         && let Some((at, text)) = texts.next()
     {
         check_pair_cut(cut)?;
-        let mut tokens = encode_one(served, text, whole, &|| (inputs.field)(at))?;
+        let mut tokens = encode_one(served, text, Some(share(at)), &|| (inputs.field)(at))?;
         // No pair can use more, and each one copies the query.
         tokens.truncate(2 * context);
         query = Some((tokens, separator));
@@ -162,13 +184,24 @@ fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>), Err
 
     for (at, input) in texts {
         let field = || (inputs.field)(at);
-        let tokens = match &query {
-            None => encode_one(served, input, cut, &field)?,
+        let (tokens, is_cut) = match &query {
+            None if inputs.wanted != Wanted::Rankings => {
+                (encode_one(served, input, cut, &field)?, false)
+            }
+            None => match encode_one(served, input.clone(), Some(share(at)), &field)? {
+                tokens if tokens.len() <= room => (tokens, false),
+                _ => (encode_one(served, input, Some(room), &field)?, true),
+            },
             Some((query, separator)) => {
-                let document = encode_one(served, input, whole, &field)?;
-                text::pair(query, &document, *separator, cut.unwrap_or(usize::MAX))
+                let document = encode_one(served, input, Some(share(at)), &field)?;
+                // The document loses its first marker.
+                let is_cut = query.len() + document.len() > room + 1;
+                (text::pair(query, &document, *separator, room), is_cut)
             }
         };
+        if is_cut && cut.is_none() {
+            omitted.add(&field(), "truncated");
+        }
         if tokens.len() > context {
             return Err(too_long(field(), served.context));
         }
@@ -188,7 +221,7 @@ fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>), Err
             return Err(Error::invalid(field(), message));
         }
     }
-    Ok((all, lengths))
+    Ok((all, lengths, omitted))
 }
 
 fn encode_one(

@@ -53,12 +53,16 @@ pub async fn screen(
                 .variables
                 .iter()
                 .map(|variable| json_bytes(&variable.value));
-            prompt_bytes(text) + options.instructions.len() + variables.sum::<usize>()
+            prompt_bytes(text)
+                + options.instructions.len()
+                + options.suffix.len()
+                + variables.sum::<usize>()
                 > INLINE_BYTES
         }
     };
     let mut check = || {
         screening.text(&mut options.instructions, Syntax::Plain);
+        screening.text(&mut options.suffix, Syntax::Plain);
         for variable in &mut options.variables {
             screening.strings(&mut variable.value);
         }

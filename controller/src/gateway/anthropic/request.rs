@@ -11,8 +11,9 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::gateway::content::Content;
-use crate::gateway::dialect::{self, Options, Prompt, Reasoning, Request, Variable};
+use crate::gateway::dialect::{self, Budget, Options, Prompt, Reasoning, Request, Variable};
 use crate::gateway::error::Error;
+use crate::gateway::omitted::Omitted;
 use crate::gateway::schema;
 use crate::gateway::tools::Tools;
 use crate::gateway::transcript::{Transcript, UnknownCall};
@@ -60,6 +61,7 @@ struct ToolIn {
     name: Option<String>,
     description: Option<String>,
     input_schema: Option<Box<RawValue>>,
+    strict: Option<bool>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -69,11 +71,11 @@ struct Choice {
     disable_parallel_tool_use: Option<bool>,
 }
 
-/// `budget_tokens` is not read: `max_tokens` limits the thinking as well.
 #[derive(Debug, Deserialize)]
 struct Thinking {
     r#type: Option<String>,
     display: Option<String>,
+    budget_tokens: Option<i64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -139,7 +141,11 @@ impl Body {
         self.read_thinking(&mut options)?;
         self.read_format(&mut options)?;
         let tools = self.read_tools(&mut options)?;
-        let (messages, continues) = messages(self.system, self.messages.unwrap_or_default())?;
+        let (messages, continues) = messages(
+            self.system,
+            self.messages.unwrap_or_default(),
+            &mut options.omitted,
+        )?;
         let conversation = Conversation {
             messages,
             tools,
@@ -229,6 +235,12 @@ impl Body {
                 return Err(Error::invalid("thinking.type", message));
             }
         }
+        if let Some(tokens) = thinking
+            .as_ref()
+            .and_then(|thinking| thinking.budget_tokens)
+        {
+            options.budget = Budget::read("thinking.budget_tokens", tokens.into())?;
+        }
         if display == Some("omitted") {
             options.reasoning = Reasoning::Hidden;
         }
@@ -256,11 +268,8 @@ impl Body {
         for (i, tool) in self.tools.take().into_iter().flatten().enumerate() {
             let at = |field: &str| format!("tools[{i}].{field}");
             if let Some(kind) = tool.r#type.filter(|kind| kind != "custom") {
-                let detail = format!(
-                    "it is `{}`, and only tools with an `input_schema` are supported",
-                    short(&kind)
-                );
-                return Err(Error::unsupported(&at("type"), &detail));
+                options.omitted.add(&format!("tools[{i}]"), &kind);
+                continue;
             }
             let name = tool.name.ok_or_else(|| Error::required(&at("name")))?;
             let schema = tool
@@ -277,9 +286,13 @@ impl Body {
                 function["description"] = description.into();
             }
             function["parameters"] = parameters;
+            if tool.strict == Some(true) {
+                function["strict"] = true.into();
+            }
             let definition = json!({"type": "function", "function": function});
             tools.add(&at("name"), &name, definition)?;
         }
+        options.tool_paths = tools.paths();
         let Some(choice) = self.tool_choice.take() else {
             return Ok(tools.into_vec());
         };
@@ -338,15 +351,20 @@ struct Block {
     is_error: Option<bool>,
 }
 
-/// A block where only text is allowed.
+/// A block of the system prompt or of a tool's result.
 #[derive(Debug, Deserialize)]
 struct TextBlock {
     r#type: Option<String>,
     text: Option<String>,
+    tool_name: Option<String>,
 }
 
 /// The text of all blocks. `path` is where they are in the body.
-fn texts(content: Content<TextBlock>, path: &str) -> Result<Vec<String>, Error> {
+fn texts(
+    content: Content<TextBlock>,
+    path: &str,
+    omitted: &mut Omitted,
+) -> Result<Vec<String>, Error> {
     let blocks = match content {
         Content::Text(text) => return Ok(vec![text]),
         Content::Parts(blocks) => blocks,
@@ -355,7 +373,14 @@ fn texts(content: Content<TextBlock>, path: &str) -> Result<Vec<String>, Error> 
         Some("text") => block
             .text
             .ok_or_else(|| Error::required(&format!("{path}[{i}].text"))),
-        kind => Err(wrong_block(&format!("{path}[{i}].type"), kind)),
+        // The result of a search for tools. The prompt already describes all of them.
+        Some("tool_reference") => match block.tool_name {
+            Some(name) => Ok(format!("The tool `{name}` is available.")),
+            None => Err(Error::required(&format!("{path}[{i}].tool_name"))),
+        },
+        kind => omitted
+            .medium(&format!("{path}[{i}]"), kind.unwrap_or_default())
+            .ok_or_else(|| wrong_block(&format!("{path}[{i}].type"), kind)),
     };
     blocks.into_iter().enumerate().map(text).collect()
 }
@@ -371,9 +396,10 @@ fn wrong_block(field: &str, kind: Option<&str>) -> Error {
 fn messages(
     system: Option<Content<TextBlock>>,
     messages: Vec<MessageIn>,
+    omitted: &mut Omitted,
 ) -> Result<(Vec<Message>, bool), Error> {
     let mut transcript = Transcript::default();
-    for text in system.map_or(Ok(Vec::new()), |system| texts(system, "system"))? {
+    for text in system.map_or(Ok(Vec::new()), |system| texts(system, "system", omitted))? {
         let text = match text.strip_prefix(BILLING) {
             Some(header) => header.split_once('\n').map_or("", |(_, rest)| rest),
             None => &text,
@@ -387,6 +413,7 @@ fn messages(
         return Err(Error::invalid("messages", message));
     }
     let mut continues = false;
+    let newest = messages.iter().rposition(is_from_user);
     for (i, message) in messages.into_iter().enumerate() {
         let at = |field: &str| format!("messages[{i}].{field}");
         let role = match message.role.as_deref() {
@@ -407,12 +434,12 @@ fn messages(
             Content::Text(text) => transcript.say(role, &text),
             Content::Parts(blocks) => {
                 for (j, block) in blocks.into_iter().enumerate() {
-                    add(
-                        &mut transcript,
-                        role,
-                        block,
-                        &format!("messages[{i}].content[{j}]"),
-                    )?;
+                    let path = format!("messages[{i}].content[{j}]");
+                    let kind = block.r#type.as_deref().filter(|_| Some(i) != newest);
+                    match kind.and_then(|kind| omitted.medium(&path, kind)) {
+                        Some(text) => transcript.say(role, &text),
+                        None => add(&mut transcript, role, block, &path, omitted)?,
+                    }
                 }
             }
         }
@@ -426,8 +453,22 @@ fn messages(
     Ok((messages, continues))
 }
 
+/// Whether the user says something in a message. The results of tools have the user's role, too.
+fn is_from_user(message: &MessageIn) -> bool {
+    let is_result = |block: &Block| block.r#type.as_deref() == Some("tool_result");
+    let only_results =
+        matches!(&message.content, Some(Content::Parts(blocks)) if blocks.iter().all(is_result));
+    message.role.as_deref() == Some("user") && !only_results
+}
+
 /// Adds a content block of a message. `path` is where it is in the body.
-fn add(transcript: &mut Transcript, role: Role, block: Block, path: &str) -> Result<(), Error> {
+fn add(
+    transcript: &mut Transcript,
+    role: Role,
+    block: Block,
+    path: &str,
+    omitted: &mut Omitted,
+) -> Result<(), Error> {
     let at = |field: &str| format!("{path}.{field}");
     match (block.r#type.as_deref(), role) {
         (Some("text"), _) => {
@@ -442,6 +483,10 @@ fn add(transcript: &mut Transcript, role: Role, block: Block, path: &str) -> Res
         }
         // Only Anthropic's servers could read it.
         (Some("redacted_thinking"), Role::Assistant) => {}
+        // The conversation began on a server that searches by itself.
+        (Some(kind @ ("server_tool_use" | "web_search_tool_result")), Role::Assistant) => {
+            omitted.add(path, kind)
+        }
         (Some("tool_use"), Role::Assistant) => transcript.call(ToolCall {
             id: block.id.ok_or_else(|| Error::required(&at("id")))?,
             name: block.name.ok_or_else(|| Error::required(&at("name")))?,
@@ -452,7 +497,9 @@ fn add(transcript: &mut Transcript, role: Role, block: Block, path: &str) -> Res
         (Some("tool_result"), Role::User) => {
             let field = at("tool_use_id");
             let id = block.tool_use_id.ok_or_else(|| Error::required(&field))?;
-            let result = block.content.map(|content| texts(content, &at("content")));
+            let result = block
+                .content
+                .map(|content| texts(content, &at("content"), omitted));
             let text = result.unwrap_or(Ok(Vec::new()))?.join("\n");
             let text = match block.is_error {
                 // Templates have no other way to say it.

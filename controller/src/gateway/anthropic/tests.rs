@@ -189,8 +189,8 @@ fn a_schema_restricts_the_answer() {
 fn errors_about_unsupported_and_invalid_fields_name_the_field() {
     for (more, field) in [
         (
-            r#""tools": [{"type": "web_search_20250305", "name": "web_search"}],"#,
-            "tools[0].type",
+            r#""thinking": {"type": "enabled", "budget_tokens": -2},"#,
+            "thinking.budget_tokens",
         ),
         (r#""tools": [{"name": "f"}],"#, "tools[0].input_schema"),
         (r#""tools": [{"input_schema": {}}],"#, "tools[0].name"),

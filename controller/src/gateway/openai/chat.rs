@@ -15,11 +15,12 @@ use serde_json::Value;
 
 use super::parameters::Parameters;
 use super::stores::search;
-use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse};
+use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse, tools};
 use crate::gateway::dialect::{
     self, Answer, Dialect, Events, Head, Options, Prompt, Reasoning, Request,
 };
 use crate::gateway::error::Error;
+use crate::gateway::omitted::Omitted;
 use crate::gateway::openapi::Shape;
 
 /// The dialect of `POST /v1/chat/completions`.
@@ -45,19 +46,26 @@ impl Dialect for Chat {
         let mut parameters: Parameters<Vec<MessageIn>> = Parameters::parse(Kind::Chat, body)?;
         let messages = parameters.messages.take().unwrap_or_default();
         let continues = continued::is_wanted(&messages, &parameters)?;
-        let messages = self::messages(messages)?;
+        let mut omitted = Omitted::default();
+        let messages = self::messages(messages, &mut omitted)?;
         if continues {
             continued::check(&messages)?;
         }
-        let (tools, tool_choice) = parameters.tools()?;
+        let definitions = parameters.tools.take().unwrap_or_default();
+        let choice = parameters.tool_choice.take();
+        let model = parameters.model()?.to_owned();
+        let mut options = Options {
+            omitted,
+            ..parameters.options(Kind::Chat)?
+        };
+        let (tools, tool_choice) = tools::read(definitions, choice, &mut options)?;
         let chat = Conversation {
             messages,
             tools,
             continues,
             ..Conversation::default()
         };
-        let model = parameters.model()?.to_owned();
-        let options = parameters.options(Kind::Chat)?;
+
         if options.ignore_eos && tool_choice != ToolChoice::Auto {
             let message =
                 "`ignore_eos` cannot be combined with a `tool_choice` that requires a call";
@@ -178,7 +186,7 @@ impl<'de> Deserialize<'de> for Content {
 }
 
 /// Checks the messages of a body.
-fn messages(messages: Vec<MessageIn>) -> Result<Vec<Message>, Error> {
+fn messages(messages: Vec<MessageIn>, omitted: &mut Omitted) -> Result<Vec<Message>, Error> {
     if messages.is_empty() {
         return Err(Error::invalid(
             "messages",
@@ -186,10 +194,16 @@ fn messages(messages: Vec<MessageIn>) -> Result<Vec<Message>, Error> {
         ));
     }
     let mut called = HashSet::new();
+    let newest = messages
+        .iter()
+        .rposition(|message| message.role.as_deref() == Some("user"));
     let messages: Vec<_> = messages
         .into_iter()
         .enumerate()
-        .map(|(i, message)| self::message(i, message, &mut called))
+        .map(|(i, message)| {
+            let media = (Some(i) != newest).then_some(&mut *omitted);
+            self::message(i, message, &mut called, media)
+        })
         .collect::<Result<_, _>>()?;
     let is_empty = |message: &Message| message.content.is_empty() && message.calls.is_empty();
     if messages.iter().all(is_empty) {
@@ -201,8 +215,14 @@ fn messages(messages: Vec<MessageIn>) -> Result<Vec<Message>, Error> {
     Ok(messages)
 }
 
-/// Checks message `i`. `called` has the ids of all tool calls before it.
-fn message(i: usize, message: MessageIn, called: &mut HashSet<String>) -> Result<Message, Error> {
+/// Checks message `i`. `called` has the ids of all tool calls before it. Without `media`, anything but
+/// text is refused.
+fn message(
+    i: usize,
+    message: MessageIn,
+    called: &mut HashSet<String>,
+    media: Option<&mut Omitted>,
+) -> Result<Message, Error> {
     let at = |field: &str| format!("messages[{i}].{field}");
     let role = role(message.role.as_deref(), &at("role"))?;
     let calls = calls(message.tool_calls.unwrap_or_default(), &at("tool_calls"))?;
@@ -214,7 +234,7 @@ fn message(i: usize, message: MessageIn, called: &mut HashSet<String>) -> Result
     let mut seams = Vec::new();
     let content = match message.content {
         Some(Content::Text(text)) => text,
-        Some(Content::Parts(parts)) => join(parts, &at("content"), &mut seams)?,
+        Some(Content::Parts(parts)) => join(parts, &at("content"), &mut seams, media)?,
         None if matches!(role, Role::Assistant | Role::Tool) => String::new(),
         None => return Err(required(at("content"))),
     };
@@ -294,7 +314,12 @@ fn call_id(id: Option<String>, field: &str, called: &HashSet<String>) -> Result<
     Err(Error::invalid(field, message))
 }
 
-fn join(parts: Vec<Part>, at: &str, seams: &mut Vec<usize>) -> Result<String, Error> {
+fn join(
+    parts: Vec<Part>,
+    at: &str,
+    seams: &mut Vec<usize>,
+    mut media: Option<&mut Omitted>,
+) -> Result<String, Error> {
     let mut all = String::new();
     for (j, part) in parts.into_iter().enumerate() {
         seams.extend((j > 0).then_some(all.len()));
@@ -302,6 +327,12 @@ fn join(parts: Vec<Part>, at: &str, seams: &mut Vec<usize>) -> Result<String, Er
             (Some("text"), Some(text)) => all.push_str(&text),
             (Some("text"), None) => return Err(required(format!("{at}[{j}].text"))),
             (kind, _) => {
+                if let (Some(kind), Some(media)) = (kind, &mut media)
+                    && let Some(text) = media.medium(&format!("{at}[{j}]"), kind)
+                {
+                    all.push_str(&text);
+                    continue;
+                }
                 let kind: String = kind.unwrap_or("none").chars().take(40).collect();
                 return Err(Error::Unsupported {
                     field: format!("{at}[{j}].type"),

@@ -49,8 +49,26 @@ impl Dialect for Completions {
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {
         let mut parameters: Parameters<IgnoredAny, PromptIn> =
             Parameters::parse(Kind::Completion, body)?;
+        let has_suffix = parameters
+            .suffix
+            .as_ref()
+            .is_some_and(|text| !text.is_empty());
+        let prompts = match parameters.prompt.take() {
+            // An editor's cursor may be at the beginning of its file.
+            Some(PromptIn(items)) if has_suffix && matches!(items[..], [Item::Text(_)]) => {
+                items.into_iter().map(prompt_of).collect()
+            }
+            // Each would get a copy of it, beyond the memory that the body has reserved.
+            Some(_) if has_suffix => {
+                return Err(Error::unsupported(
+                    "suffix",
+                    "`prompt` must be a single text",
+                ));
+            }
+            prompt => prompts("prompt", prompt, PROMPTS)?,
+        };
         Ok(Request {
-            prompts: prompts("prompt", parameters.prompt.take(), PROMPTS)?,
+            prompts,
             model: parameters.model()?.to_owned(),
             prompt_field: "prompt",
             options: parameters.options(Kind::Completion)?,

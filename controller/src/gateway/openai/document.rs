@@ -187,6 +187,7 @@ const CHAT: &[Note] = &[
         "Puts passages from knowledge bases before the last question. The answer lists them in `sources`.",
     ),
     note("enable_thinking", "Whether the model thinks."),
+    note("thinking_budget", "The most tokens of thinking."),
     note(
         "chat_template_kwargs",
         "Variables of the model's chat template.",
@@ -210,7 +211,7 @@ const CHAT: &[Note] = &[
 ];
 
 /// Of the fields that completions read, those that are only for chats.
-const ONLY_CHATS: [&str; 16] = [
+const ONLY_CHATS: [&str; 18] = [
     "file_search",
     "messages",
     "continue_final_message",
@@ -222,6 +223,8 @@ const ONLY_CHATS: [&str; 16] = [
     "chat_template_kwargs",
     "enable_thinking",
     "thinking",
+    "thinking_budget",
+    "thinking_token_budget",
     "reasoning_effort",
     "reasoning",
     "include_reasoning",
@@ -327,7 +330,7 @@ pub fn routes() -> Vec<Route> {
     });
     let mut routes = vec![
         Route::of(&Chat, "Answers a conversation", CHAT_ANSWER, refuse).reads(
-            &Chat::body().without(&["prompt", "echo", "best_of"]),
+            &Chat::body().without(&["prompt", "suffix", "echo", "best_of"]),
             &[CHAT, SHARED].concat(),
             json!({"model": "smollm2-135m", "messages": hello, "max_tokens": 50}),
         ),

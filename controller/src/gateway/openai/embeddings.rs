@@ -63,6 +63,7 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
     let inputs = Inputs {
         model: model(fields.model)?,
         wanted: Wanted::Embeddings,
+        shares: Default::default(),
         field: match texts.len() {
             1 => |_| "input".to_owned(),
             _ => |at| format!("input[{at}]"),

@@ -9,7 +9,7 @@ mod tokens;
 
 use std::collections::BTreeMap;
 
-use izar_common::chat::{TOP_LOGPROBS, Token, Tool, ToolChoice};
+use izar_common::chat::{TOP_LOGPROBS, Token, ToolChoice};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
 
@@ -34,6 +34,8 @@ const BIASES: usize = 1024;
 pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     pub messages: Option<M>,
     pub prompt: Option<P>,
+    /// The text after the answer, in completions.
+    pub suffix: Option<String>,
     model: Option<String>,
     /// From vLLM: the answer continues the last message.
     pub continue_final_message: Option<bool>,
@@ -87,12 +89,14 @@ pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     ebnf: Option<String>,
 
     // These are only for chats.
-    tools: Option<Vec<Box<RawValue>>>,
-    tool_choice: Option<tools::Choice>,
+    pub tools: Option<Vec<Box<RawValue>>>,
+    pub tool_choice: Option<tools::Choice>,
     parallel_tool_calls: Option<bool>,
     chat_template_kwargs: Option<Box<RawValue>>,
     enable_thinking: Option<bool>,
     thinking: Option<Switch>,
+    thinking_budget: Option<Whole>,
+    thinking_token_budget: Option<Whole>,
     reasoning_effort: Option<String>,
     reasoning: Option<ReasoningIn>,
     include_reasoning: Option<bool>,
@@ -129,20 +133,14 @@ impl<M, P> Parameters<M, P> {
         }
     }
 
-    /// The tools to describe in the prompt, and whether the model must call one.
-    pub fn tools(&mut self) -> Result<(Vec<Tool>, ToolChoice), Error> {
-        tools::read(
-            self.tools.take().unwrap_or_default(),
-            self.tool_choice.take(),
-        )
-    }
-
     /// The fields about thinking.
     fn thinking(&mut self) -> thinking::Fields {
         thinking::Fields {
             chat_template_kwargs: self.chat_template_kwargs.take(),
             enable_thinking: self.enable_thinking,
             thinking: self.thinking.take(),
+            thinking_budget: self.thinking_budget,
+            thinking_token_budget: self.thinking_token_budget,
             reasoning_effort: self.reasoning_effort.take(),
             reasoning: self.reasoning.take(),
             include_reasoning: self.include_reasoning,
@@ -151,11 +149,19 @@ impl<M, P> Parameters<M, P> {
         }
     }
 
-    /// Checks every range. For chats, `tools` comes first.
+    /// Checks every range.
     pub fn options(mut self, kind: Kind) -> Result<Options, Error> {
         let mut thinking = self.thinking();
         let variables = thinking.variables()?;
+        let budget = thinking.budget()?;
+        let suffix = self.suffix.unwrap_or_default();
+        if kind == Kind::Chat && !suffix.is_empty() {
+            return Err(Error::unsupported("suffix", "it is only for completions"));
+        }
         if kind == Kind::Completion {
+            if let Some(budget) = budget {
+                return Err(Error::unsupported(budget.field, "it is only for chats"));
+            }
             check_no_chat(self.tools.as_deref(), &variables)?;
             if self.file_search.is_some() {
                 return Err(Error::unsupported("file_search", "it is only for chats"));
@@ -258,6 +264,8 @@ impl<M, P> Parameters<M, P> {
             parallel_calls: self.parallel_tool_calls.unwrap_or(true),
             variables,
             reasoning: thinking.place()?,
+            budget,
+            suffix,
             retrieval: self.file_search.map(FileSearch::read).transpose()?,
             ..Options::default()
         })

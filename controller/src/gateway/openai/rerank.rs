@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::embeddings::{Usage, cut, model};
 use super::values::Whole;
-use crate::gateway::admit::inputs::Inputs;
+use crate::gateway::admit::inputs::{Inputs, Shares};
 use crate::gateway::body;
 use crate::gateway::dialect::{Head, Prompt};
 use crate::gateway::error::Error;
@@ -27,8 +27,6 @@ use crate::gateway::request::vectors::Asked;
 const DOCUMENTS: usize = 1000;
 /// Fields of other servers that are only read to refuse them.
 const REFUSED: &[&str] = &[
-    "max_tokens_per_doc",
-    "max_tokens_per_query",
     "max_chunks_per_doc",
     "truncation_side",
     "use_activation",
@@ -44,8 +42,8 @@ struct Fields {
     top_n: Option<Whole>,
     return_documents: Option<bool>,
     truncate_prompt_tokens: Option<Whole>,
-    max_tokens_per_doc: Option<u64>,
-    max_tokens_per_query: Option<u64>,
+    max_tokens_per_doc: Option<usize>,
+    max_tokens_per_query: Option<usize>,
     truncation_side: Option<String>,
     use_activation: Option<bool>,
     raw_scores: Option<bool>,
@@ -113,6 +111,11 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
         field,
         cut: cut(fields.truncate_prompt_tokens)?,
         dimensions: None,
+        // vLLM's default is 0, which stands for no limit.
+        shares: Shares {
+            query: fields.max_tokens_per_query.filter(|most| *most > 0),
+            document: fields.max_tokens_per_doc.filter(|most| *most > 0),
+        },
     };
     let count = documents.len();
     let documents = match fields.return_documents {
@@ -166,20 +169,10 @@ fn field(at: usize) -> String {
 
 /// Refuses what would change the ranking in a way that Izar does not support.
 fn check_fixed(fields: &Fields) -> Result<(), Error> {
-    let cut = "to cut long documents, send `truncate_prompt_tokens`";
+    let cut = "to cut long documents, send `max_tokens_per_doc`";
     let raw = "scores are never raw logits";
     let by_text = |fields: &Vec<String>| fields.iter().all(|field| field == "text");
     let fixed = [
-        (
-            "max_tokens_per_doc",
-            matches!(fields.max_tokens_per_doc, None | Some(0)),
-            cut,
-        ),
-        (
-            "max_tokens_per_query",
-            matches!(fields.max_tokens_per_query, None | Some(0)),
-            cut,
-        ),
         (
             "truncation_side",
             matches!(fields.truncation_side.as_deref(), None | Some("right")),
@@ -346,17 +339,12 @@ mod tests {
             (json!({"raw_scores": true}), "raw_scores", "logits"),
             (json!({"use_activation": false}), "use_activation", "logits"),
             (json!({"truncation_side": "left"}), "truncation_side", "end"),
-            (
-                json!({"max_tokens_per_query": 1}),
-                "max_tokens_per_query",
-                "cut",
-            ),
             (json!({"top_k": 1}), "top_k", "top_n"),
             (json!({"top_n": -1}), "top_n", "at least 1"),
             (
-                json!({"max_tokens_per_doc": 9}),
+                json!({"max_chunks_per_doc": 9}),
+                "max_chunks_per_doc",
                 "max_tokens_per_doc",
-                "truncate_prompt_tokens",
             ),
             (json!({"rank_fields": ["title"]}), "rank_fields", "`text`"),
         ] {

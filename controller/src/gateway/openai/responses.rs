@@ -3,13 +3,16 @@
 //! This is OpenAI's newer form of a chat, which agents use. Responses are stored unless the
 //! client declines, and a later request can continue from any of them.
 
+mod completed;
 mod events;
+mod input;
 mod output;
 mod request;
 pub mod routes;
+mod tools;
 
 use axum::body::Body;
-use axum::http::Response;
+use axum::http::{HeaderMap, Response};
 use izar_common::id::TurnId;
 
 use super::error;
@@ -37,6 +40,10 @@ impl Dialect for Responses {
 
     fn route(&self) -> &'static str {
         "/v1/responses"
+    }
+
+    fn variant(&self, headers: &HeaderMap) -> Option<&'static dyn Dialect> {
+        completed::is_needed(headers).then_some(&completed::AlwaysCompleted)
     }
 
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {

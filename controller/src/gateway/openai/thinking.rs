@@ -8,11 +8,12 @@ use std::fmt;
 
 use serde::Deserialize as FromJson;
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::gateway::dialect::{Reasoning, Variable};
+use super::values::Whole;
+use crate::gateway::dialect::{Budget, Reasoning, Variable};
 use crate::gateway::error::Error;
 
 /// The longest `chat_template_kwargs`, in bytes. Parsed JSON needs many times the memory.
@@ -22,11 +23,15 @@ pub const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhi
 
 /// The value of `thinking`: true, false, or an object as in DeepSeek's API.
 #[derive(Debug)]
-pub struct Switch(Option<bool>);
+pub struct Switch {
+    on: Option<bool>,
+    budget: Option<Whole>,
+}
 
 #[derive(Debug, FromJson)]
 struct Tagged {
     r#type: Option<Kind>,
+    budget_tokens: Option<Whole>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, FromJson)]
@@ -48,15 +53,22 @@ impl<'de> Deserialize<'de> for Switch {
                 f.write_str("true, false or an object with a type")
             }
             fn visit_bool<E: de::Error>(self, on: bool) -> Result<Switch, E> {
-                Ok(Switch(Some(on)))
+                Ok(Switch {
+                    on: Some(on),
+                    budget: None,
+                })
             }
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Switch, A::Error> {
                 let tagged = Tagged::deserialize(MapAccessDeserializer::new(map))?;
-                Ok(Switch(match tagged.r#type {
+                let on = match tagged.r#type {
                     Some(Kind::Enabled) => Some(true),
                     Some(Kind::Disabled) => Some(false),
                     Some(Kind::Adaptive | Kind::Auto) | None => None,
-                }))
+                };
+                Ok(Switch {
+                    on,
+                    budget: tagged.budget_tokens,
+                })
             }
         }
         deserializer.deserialize_any(Either)
@@ -69,7 +81,7 @@ pub struct ReasoningIn {
     effort: Option<String>,
     enabled: Option<bool>,
     exclude: Option<bool>,
-    max_tokens: Option<IgnoredAny>,
+    max_tokens: Option<Whole>,
 }
 
 /// All these fields of a request.
@@ -78,6 +90,8 @@ pub struct Fields {
     pub chat_template_kwargs: Option<Box<RawValue>>,
     pub enable_thinking: Option<bool>,
     pub thinking: Option<Switch>,
+    pub thinking_budget: Option<Whole>,
+    pub thinking_token_budget: Option<Whole>,
     pub reasoning_effort: Option<String>,
     pub reasoning: Option<ReasoningIn>,
     pub include_reasoning: Option<bool>,
@@ -90,19 +104,13 @@ impl Fields {
     /// one applies, so the most precise field comes last.
     pub fn variables(&mut self) -> Result<Vec<Variable>, Error> {
         let reasoning = self.reasoning.as_ref();
-        if reasoning.is_some_and(|reasoning| reasoning.max_tokens.is_some()) {
-            return Err(Error::Unsupported {
-                field: "reasoning.max_tokens".to_owned(),
-                detail: "only `max_tokens` limits an answer, thinking included".to_owned(),
-            });
-        }
         let switch = |field: &str, on: bool| Variable {
             name: "enable_thinking".to_owned(),
             value: on.into(),
             field: field.to_owned(),
         };
         let enabled = reasoning.and_then(|reasoning| reasoning.enabled);
-        let thinking = self.thinking.as_ref().and_then(|Switch(on)| *on);
+        let thinking = self.thinking.as_ref().and_then(|switch| switch.on);
         let switches = [
             ("reasoning.enabled", enabled),
             ("thinking", thinking),
@@ -127,6 +135,31 @@ impl Fields {
             all.extend(kwargs(&json)?);
         }
         Ok(all)
+    }
+
+    /// The most tokens of thinking. If several fields set it, the smallest applies.
+    pub fn budget(&self) -> Result<Option<Budget>, Error> {
+        let fields = [
+            ("thinking_budget", self.thinking_budget),
+            ("thinking_token_budget", self.thinking_token_budget),
+            (
+                "thinking.budget_tokens",
+                self.thinking.as_ref().and_then(|switch| switch.budget),
+            ),
+            (
+                "reasoning.max_tokens",
+                self.reasoning
+                    .as_ref()
+                    .and_then(|reasoning| reasoning.max_tokens),
+            ),
+        ];
+        let mut budgets = Vec::new();
+        for (field, tokens) in fields {
+            if let Some(Whole(tokens)) = tokens {
+                budgets.extend(Budget::read(field, tokens)?);
+            }
+        }
+        Ok(budgets.into_iter().min_by_key(|budget| budget.tokens))
     }
 
     /// Where the client wants to read what the model thinks.
@@ -223,7 +256,11 @@ mod tests {
     #[test]
     fn invalid_values_are_refused_by_name() {
         let check = |mut fields: Fields, field: &str| {
-            let error = fields.variables().and_then(|_| fields.place()).unwrap_err();
+            let error = fields
+                .variables()
+                .and_then(|_| fields.budget())
+                .and_then(|_| fields.place())
+                .unwrap_err();
             assert_eq!(error.field(), Some(field), "{error}");
         };
         let effort = Fields {
@@ -237,7 +274,7 @@ mod tests {
         };
         check(long, "chat_template_kwargs");
         let budget = Fields {
-            reasoning: Some(serde_json::from_str(r#"{"max_tokens": 5}"#).unwrap()),
+            reasoning: Some(serde_json::from_str(r#"{"max_tokens": -5}"#).unwrap()),
             ..Fields::default()
         };
         check(budget, "reasoning.max_tokens");

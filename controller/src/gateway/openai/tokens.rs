@@ -113,7 +113,7 @@ pub async fn tokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>, 
         names,
     } = parse(&taken.body)?;
     let served = models::find(&gateway, &taken.caller, &model)?;
-    admit::set_variables(&served, &mut prompt, &mut options)?;
+    admit::fit_to_model(&served, &mut prompt, &mut options)?;
     let work = move || encode(&served, &prompt, special, names);
     prepare(&gateway, taken, work).await
 }

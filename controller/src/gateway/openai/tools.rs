@@ -9,7 +9,9 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use crate::gateway::dialect::Options;
 use crate::gateway::error::Error;
+use crate::gateway::omitted::Omitted;
 use crate::gateway::tools::Tools;
 
 /// The value of `tool_choice`: a word or an object.
@@ -61,11 +63,18 @@ impl<'de> Deserialize<'de> for Choice {
 pub fn read(
     definitions: Vec<Box<RawValue>>,
     choice: Option<Choice>,
+    options: &mut Options,
 ) -> Result<(Vec<Tool>, ToolChoice), Error> {
     let mut tools = Tools::default();
     for (i, json) in definitions.iter().enumerate() {
-        add(&mut tools, &format!("tools[{i}]"), json)?;
+        add(
+            &mut tools,
+            &format!("tools[{i}]"),
+            json,
+            &mut options.omitted,
+        )?;
     }
+    options.tool_paths = tools.paths();
     let choice = match choice {
         None => ToolChoice::Auto,
         Some(choice) => match choose(&mut tools, choice)? {
@@ -74,14 +83,14 @@ pub fn read(
         },
     };
     if choice != ToolChoice::Auto && tools.is_empty() {
-        let message = "`tool_choice` requires a tool call, but `tools` is empty";
+        let message = "`tool_choice` requires a tool call, but `tools` has no function";
         return Err(Error::invalid("tool_choice", message));
     }
     Ok((tools.into_vec(), choice))
 }
 
 /// Checks a definition and adds it.
-fn add(tools: &mut Tools, at: &str, json: &RawValue) -> Result<(), Error> {
+fn add(tools: &mut Tools, at: &str, json: &RawValue, omitted: &mut Omitted) -> Result<(), Error> {
     let required = |field: String, what: &str| {
         let message = format!("`{field}` is required and must be {what}");
         Err(Error::invalid(field, message))
@@ -96,12 +105,11 @@ fn add(tools: &mut Tools, at: &str, json: &RawValue) -> Result<(), Error> {
             let first = ("type".to_owned(), "function".into());
             tool = std::iter::once(first).chain(tool).collect();
         }
-        _ => {
-            return Err(Error::Unsupported {
-                field: format!("{at}.type"),
-                detail: "only tools of type `function` are supported".to_owned(),
-            });
+        Some(kind) => {
+            omitted.add(at, kind);
+            return Ok(());
         }
+        None => return required(format!("{at}.type"), "a string"),
     }
     let Some(function) = tool.get("function").and_then(Value::as_object) else {
         return required(format!("{at}.function"), "an object");
@@ -186,7 +194,11 @@ mod tests {
 
     fn ask(tools: Value, choice: Value) -> Result<(Vec<Tool>, ToolChoice), Error> {
         let tools = serde_json::from_str(&tools.to_string()).unwrap();
-        read(tools, serde_json::from_value(choice).unwrap())
+        read(
+            tools,
+            serde_json::from_value(choice).unwrap(),
+            &mut Options::default(),
+        )
     }
 
     #[test]
@@ -227,7 +239,7 @@ mod tests {
     fn an_invalid_tool_or_choice_is_refused_with_its_path() {
         for (tool, field) in [
             (json!(5), "tools[0]"),
-            (json!({"type": "web_search"}), "tools[0].type"),
+            (json!({"type": 5}), "tools[0].type"),
             (json!({"type": "function"}), "tools[0].function"),
             (
                 json!({"type": "function", "function": {}}),

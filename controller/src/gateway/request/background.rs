@@ -21,6 +21,7 @@ use crate::gateway::auth::Caller;
 use crate::gateway::dialect::{EventIds, Head, Request};
 use crate::gateway::error::Error;
 use crate::gateway::front::Arrival;
+use crate::gateway::omitted::Omitted;
 use crate::gateway::urgency::Urgency;
 use crate::gateway::{Gateway, answer, contexts, dialect_at, label, memory};
 use crate::state::State;
@@ -48,13 +49,14 @@ pub(super) struct Submitted {
     pub head: Head,
 }
 
-/// Checks a request and stores it. Returns its turn, or that of the request which it repeats.
+/// Checks a request and stores it. Returns its turn, or that of the request which it repeats, and
+/// what is left out of it.
 pub(super) async fn submit(
     gateway: &Gateway,
     received: Received,
     request: Request,
     once: Option<Once>,
-) -> Result<TurnId, Error> {
+) -> Result<(TurnId, Omitted), Error> {
     let Received {
         dialect,
         arrival,
@@ -74,7 +76,7 @@ pub(super) async fn submit(
             .state()
             .read(|state| state.check_unrepeated(&caller.project.id, once))
     {
-        return outcome(rejection);
+        return Ok((outcome(rejection)?, request.options.omitted));
     }
     let (admitted, head) = prepare(gateway, received, request, Claim::Begin { once }).await?;
     if let Some(blocked) = admitted.blocked() {
@@ -124,8 +126,8 @@ pub(super) async fn submit(
         .propose(Command::Submit { request, sealed })
         .await?
     {
-        Reply::Done => Ok(arrival.turn),
-        Reply::Rejected(rejection) => outcome(rejection),
+        Reply::Done => Ok((arrival.turn, admitted.omitted)),
+        Reply::Rejected(rejection) => Ok((outcome(rejection)?, admitted.omitted)),
     }
 }
 

@@ -70,6 +70,7 @@ pub async fn answer(gateway: Gateway, taken: Taken, parse: Parse) -> Result<Resp
         repeated: Default::default(),
         grounds: None,
     };
+    let omitted = admitted.omitted.clone();
     let mut answer = turn::whole(&gateway, admitted).await?;
     let mut vectors = std::mem::take(&mut answer.choices[0].vectors);
     let written = at_length(size_of::<f32>() * numbers, || {
@@ -80,7 +81,9 @@ pub async fn answer(gateway: Gateway, taken: Taken, parse: Parse) -> Result<Resp
         }
         write(&head, vectors)
     });
-    Ok(json(body::charged(written.into(), memory)))
+    let mut response = json(body::charged(written.into(), memory));
+    omitted.write_header(response.headers_mut());
+    Ok(response)
 }
 
 /// Does work on this many bytes. If it takes long, other tasks move to another thread.

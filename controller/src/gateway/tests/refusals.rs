@@ -61,13 +61,15 @@ async fn refused_requests_get_a_clear_error_and_are_not_recorded() {
         "temperature",
         "from 0 to 2",
     );
-    let long = world.chat("say", json!({"max_tokens": 1001})).await;
+    let long = world
+        .chat(&"x".repeat(993), json!({"max_tokens": 11}))
+        .await;
     assert_eq!(long.error("code"), "context_length_exceeded");
     check(
         long,
         400,
         "max_tokens",
-        "context length is 1000 tokens, but the request needs 1011: 10 for the prompt and 1001",
+        "context length is 1000 tokens, but the request needs 1011: 1000 for the prompt and 11",
     );
     check(
         world.chat(&"x".repeat(5000), json!({})).await,

@@ -1,9 +1,8 @@
 //! The events of a streamed response.
 //!
 //! Each item is announced, grows, and is repeated as a whole when it ends; the last event repeats
-//! the whole response. Clients differ in which of these they read. The last event is
-//! `response.completed` even if the answer was cut at its limit, because the `openai` package takes
-//! no result from `response.incomplete`; the status in it says `incomplete`.
+//! the whole response. Clients differ in which of these they read. An answer that was cut ends with
+//! `response.incomplete`, except for the clients of `completed`.
 
 use std::fmt::Write as _;
 
@@ -13,6 +12,7 @@ use izar_common::text::reply::Kind;
 use serde_json::{Value, json};
 
 use super::output::Output;
+use super::tools;
 use crate::gateway::cursor::Cursor;
 use crate::gateway::dialect::{Ending, EventIds, Events, Head};
 use crate::gateway::error::Error;
@@ -26,6 +26,8 @@ pub struct Writer {
     /// The number of the next event.
     sequence: u64,
     ending: Option<Ending>,
+    /// The last event of an answer that was cut.
+    cut_event: &'static str,
 }
 
 impl Writer {
@@ -35,6 +37,15 @@ impl Writer {
             output: Output::new(head),
             sequence: 0,
             ending: None,
+            cut_event: "response.incomplete",
+        }
+    }
+
+    /// Ends even an answer that was cut with `response.completed`.
+    pub fn always_completed(self) -> Self {
+        Self {
+            cut_event: "response.completed",
+            ..self
         }
     }
 
@@ -97,6 +108,11 @@ impl Writer {
                 data["content_index"] = 0.into();
                 "response.reasoning_text.delta"
             }
+            // The model writes its input inside JSON, which is unpacked when the call is complete.
+            _ if item.tool.is_custom => {
+                data["delta"] = "".into();
+                return Some(("response.custom_tool_call_input.delta", data));
+            }
             Kind::Call(_) | Kind::Arguments(_) => "response.function_call_arguments.delta",
         };
         data["delta"] = text.into();
@@ -158,8 +174,18 @@ impl Writer {
                 ended["part"] = part;
                 vec![(text_done, whole), (part_done, ended)]
             }
+            _ if item.tool.is_custom => {
+                let input = Value::from(tools::custom_input(text));
+                vec![
+                    (
+                        "response.custom_tool_call_input.delta",
+                        with("delta", input.clone()),
+                    ),
+                    ("response.custom_tool_call_input.done", with("input", input)),
+                ]
+            }
             Kind::Call(_) | Kind::Arguments(_) => {
-                let mut whole = with("name", item.name.as_str().into());
+                let mut whole = with("name", item.tool.name.as_str().into());
                 whole["arguments"] = text.into();
                 vec![("response.function_call_arguments.done", whole)]
             }
@@ -219,7 +245,11 @@ impl Events for Writer {
     fn finish(&mut self, usage: Usage, out: &mut BytesMut) {
         let ending = self.ending.take();
         let ending = ending.as_ref().map(|ending| (ending, usage));
-        self.response("response.completed", ending, out);
+        let name = match self.output.last() {
+            Some((_, item)) if item.is_cut => self.cut_event,
+            _ => "response.completed",
+        };
+        self.response(name, ending, out);
     }
 
     /// The fields are there twice: the AI SDK and Open Responses read them in `error`, which also

@@ -7,6 +7,7 @@ use izar_common::chat::{Finish, Usage};
 use izar_common::text::reply::Kind;
 use serde_json::{Value, json};
 
+use super::tools::{self, Called, Names};
 use crate::gateway::dialect::Progress;
 use crate::gateway::dialect::{self, Ending, Head, Reasoning};
 use crate::gateway::generation::{Piece, Scored};
@@ -19,6 +20,8 @@ use crate::state::background::Stop;
 pub struct Output {
     head: Head,
     items: Vec<Item>,
+    /// Read at the first call.
+    names: Option<Names>,
 }
 
 /// Consecutive pieces of one kind.
@@ -29,12 +32,12 @@ pub struct Item {
     pub id: String,
     /// What the model thinks or says, or the arguments of a call.
     pub text: String,
-    /// The name of the tool that is called.
-    pub name: String,
+    /// The tool that is called.
+    pub tool: Called,
     call_id: String,
     scored: Vec<Scored>,
     /// The answer reached its limit in this item.
-    is_cut: bool,
+    pub is_cut: bool,
 }
 
 impl Output {
@@ -42,6 +45,7 @@ impl Output {
         Self {
             head: head.clone(),
             items: Vec::new(),
+            names: None,
         }
     }
 
@@ -63,11 +67,18 @@ impl Output {
             }
         };
         let id = format!("{prefix}_{:032x}_{}", self.head.turn.0, self.items.len());
+        let tool = match kind {
+            Kind::Call(_) => {
+                let read = || Names::of(&self.head.repeated);
+                self.names.get_or_insert_with(read).find(name)
+            }
+            _ => Called::default(),
+        };
         self.items.push(Item {
             kind,
             id,
             text: String::new(),
-            name: name.to_owned(),
+            tool,
             call_id,
             scored: Vec::new(),
             is_cut: false,
@@ -153,8 +164,15 @@ impl Output {
                 }
             }
             Kind::Call(_) | Kind::Arguments(_) => {
-                json!({"id": id, "type": "function_call", "status": status,
-                    "call_id": item.call_id, "name": item.name, "arguments": item.text})
+                let (kind, field, text) = match item.tool.is_custom {
+                    true => ("custom_tool_call", "input", tools::custom_input(&item.text)),
+                    false => ("function_call", "arguments", item.text.clone()),
+                };
+                let mut call = json!({"id": id, "type": kind, "status": status, "call_id": item.call_id, "name": item.tool.name, field: text});
+                if let Some(namespace) = &item.tool.namespace {
+                    call["namespace"] = namespace.as_str().into();
+                }
+                call
             }
         }
     }

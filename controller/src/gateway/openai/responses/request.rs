@@ -4,29 +4,27 @@
 
 use std::fmt;
 
-use izar_common::chat::{
-    Conversation, Grammar, Message, Role, TOP_LOGPROBS, Tool, ToolCall, ToolChoice,
-};
+use izar_common::chat::{Conversation, Grammar, TOP_LOGPROBS, Tool, ToolChoice};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
+use super::input::{self, Item};
+use super::tools::{self, FILE_SEARCH, ToolIn};
 use crate::gateway::content::Content;
 use crate::gateway::dialect::{self, Options, Prompt, Request, Retrieval, within};
 use crate::gateway::error::Error;
 use crate::gateway::openai::parameters::share;
-use crate::gateway::openai::stores::search::{FileSearch, Ranking};
+use crate::gateway::openai::stores::search::FileSearch;
 use crate::gateway::openai::thinking;
 use crate::gateway::schema;
 use crate::gateway::tools::Tools;
-use crate::gateway::transcript::{Transcript, UnknownCall};
 
 /// In `include`: the client wants log-probabilities.
 const LOGPROBS: &str = "message.output_text.logprobs";
-/// The type of the tool that searches knowledge bases.
-const FILE_SEARCH: &str = "file_search";
+
 /// The most pairs in `metadata`, as in OpenAI's API.
 const METADATA: usize = 16;
 
@@ -94,48 +92,6 @@ pub struct Body {
     logit_bias: Option<IgnoredAny>,
 }
 
-/// An item of the conversation. Which fields it has depends on its type.
-#[derive(Debug, Deserialize)]
-struct Item {
-    r#type: Option<String>,
-    // A message, or thinking.
-    role: Option<String>,
-    content: Option<Content<Part>>,
-    summary: Option<Vec<Part>>,
-    // A call.
-    call_id: Option<String>,
-    name: Option<String>,
-    arguments: Option<String>,
-    // The result of a call.
-    output: Option<Content<Part>>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Part {
-    r#type: Option<String>,
-    text: Option<String>,
-    refusal: Option<String>,
-}
-
-/// Responses list the tools of their requests in the same form.
-#[derive(Debug, Deserialize, Serialize)]
-struct ToolIn {
-    r#type: Option<String>,
-    name: Option<String>,
-    description: Option<String>,
-    parameters: Option<Box<RawValue>>,
-    strict: Option<bool>,
-    // For `file_search`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    vector_store_ids: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    max_num_results: Option<usize>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    filters: Option<Value>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ranking_options: Option<Ranking>,
-}
-
 /// `auto`, `none` or `required`, or an object that names tools.
 #[derive(Debug)]
 enum Choice {
@@ -147,13 +103,32 @@ enum Choice {
 struct ChosenTools {
     r#type: Option<String>,
     name: Option<String>,
+    namespace: Option<String>,
     mode: Option<String>,
     tools: Option<Vec<ChosenTool>>,
 }
 
 #[derive(Debug, Deserialize)]
 struct ChosenTool {
+    r#type: Option<String>,
     name: Option<String>,
+    namespace: Option<String>,
+}
+
+impl ChosenTool {
+    /// Finds the tool that the client names in `field`. Returns the model's name for it, and the choice
+    /// as responses write it.
+    fn find(self, tools: &Tools, field: &str) -> Result<(String, Value), Error> {
+        let name = self.name.ok_or_else(|| Error::required(field))?;
+        let full = tools::full_name(self.namespace.as_deref(), &name);
+        tools.find(field, &full)?;
+        let mut repeated =
+            json!({"type": self.r#type.as_deref().unwrap_or("function"), "name": name});
+        if let Some(namespace) = self.namespace {
+            repeated["namespace"] = namespace.into();
+        }
+        Ok((full, repeated))
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -275,17 +250,24 @@ impl Body {
             schema_field: "parameters",
             ..Options::default()
         };
+        // Agents choose the effort and the verbosity by the model's name, which may be an alias.
         if let Some(effort) = &reasoning.effort {
             options
-                .variables
+                .hints
                 .push(thinking::effort("reasoning.effort", effort)?);
         }
         let text = self.read_text(&mut options)?;
         options.retrieval = self.read_retrieval()?;
-        let chosen = choose(self.read_tools()?, self.tool_choice.take())?;
+        let tools = tools::read(self.tools.get_or_insert_default(), &mut options.omitted)?;
+        options.tool_paths = tools.paths();
+        let chosen = choose(tools, self.tool_choice.take())?;
         options.tool_choice = chosen.choice;
         self.read_storage(&mut options)?;
-        let messages = messages(self.previous_response_id.is_some(), self.input.take())?;
+        let messages = input::messages(
+            self.previous_response_id.is_some(),
+            self.input.take(),
+            &mut options,
+        )?;
         let metadata = self.read_metadata()?;
         let repeated = Repeated {
             truncation: if self.previous_response_id.is_some() {
@@ -429,11 +411,13 @@ impl Body {
     fn read_text(&mut self, options: &mut Options) -> Result<TextOut, Error> {
         let text = self.text.take();
         let (format, verbosity) = text.map_or((None, None), |text| (text.format, text.verbosity));
-        if verbosity.is_some_and(|verbosity| verbosity != "medium") {
-            return Err(Error::unsupported(
-                "text.verbosity",
-                "only `medium` is accepted",
-            ));
+        match verbosity.as_deref() {
+            None | Some("medium") => {}
+            Some("low" | "high") => options.omitted.add("text.verbosity", "unsupported"),
+            Some(_) => {
+                let message = "`text.verbosity` must be low, medium or high";
+                return Err(Error::invalid("text.verbosity", message));
+            }
         }
         let format = match format {
             None => FormatOut::Text,
@@ -503,47 +487,6 @@ impl Body {
         }
         search.read().map(Some)
     }
-
-    fn read_tools(&self) -> Result<Tools, Error> {
-        let mut tools = Tools::default();
-        for (i, tool) in self.tools.iter().flatten().enumerate() {
-            let at = |field: &str| format!("tools[{i}].{field}");
-            match tool.r#type.as_deref() {
-                Some("function") => {}
-                Some(FILE_SEARCH) => continue,
-                Some(kind) => {
-                    let detail = format!(
-                        "it is `{}`, and only `function` and `file_search` are supported",
-                        short(kind)
-                    );
-                    return Err(Error::unsupported(&at("type"), &detail));
-                }
-                None => return Err(Error::required(&at("type"))),
-            }
-            let name = tool
-                .name
-                .as_deref()
-                .ok_or_else(|| Error::required(&at("name")))?;
-            let mut function = json!({"name": name});
-            if let Some(description) = &tool.description {
-                function["description"] = description.as_str().into();
-            }
-            if let Some(parameters) = &tool.parameters {
-                let field = at("parameters");
-                function["parameters"] = tools.parse(&field, parameters)?;
-                if !function["parameters"].is_object() {
-                    let message = format!("`{field}` must be a JSON schema, which is an object");
-                    return Err(Error::invalid(field, message));
-                }
-            }
-            if let Some(strict) = tool.strict {
-                function["strict"] = strict.into();
-            }
-            let definition = json!({"type": "function", "function": function});
-            tools.add(&at("name"), name, definition)?;
-        }
-        Ok(tools)
-    }
 }
 
 /// What `tool_choice` means.
@@ -561,34 +504,36 @@ fn choose(mut tools: Tools, choice: Option<Choice>) -> Result<Chosen, Error> {
         None => ("tool_choice", "auto".to_owned(), "auto".into()),
         Some(Choice::Word(word)) => ("tool_choice", word.clone(), word.into()),
         Some(Choice::Tools(chosen)) => match chosen.r#type.as_deref() {
-            Some("function") => {
-                let name = chosen
-                    .name
-                    .ok_or_else(|| Error::required("tool_choice.name"))?;
-                tools.find("tool_choice.name", &name)?;
+            Some("function" | "custom") => {
+                let tool = ChosenTool {
+                    r#type: chosen.r#type,
+                    name: chosen.name,
+                    namespace: chosen.namespace,
+                };
+                let (name, repeated) = tool.find(&tools, "tool_choice.name")?;
                 return Ok(Chosen {
                     tools: tools.into_vec(),
-                    repeated: json!({"type": "function", "name": name}),
+                    repeated,
                     choice: ToolChoice::Named(name),
                 });
             }
             Some("allowed_tools") => {
                 let mut names = Vec::new();
+                let mut listed = Vec::new();
                 for (i, tool) in chosen.tools.into_iter().flatten().enumerate() {
                     let field = format!("tool_choice.tools[{i}].name");
-                    let name = tool.name.ok_or_else(|| Error::required(&field))?;
-                    tools.find(&field, &name)?;
+                    let (name, repeated) = tool.find(&tools, &field)?;
+                    listed.push(repeated);
                     names.push(name);
                 }
                 tools.retain(&names);
                 let mode = chosen.mode.unwrap_or_else(|| "auto".to_owned());
-                let tool = |name: String| json!({"type": "function", "name": name});
-                let listed: Vec<_> = names.into_iter().map(tool).collect();
+
                 let repeated = json!({"type": "allowed_tools", "mode": mode, "tools": listed});
                 ("tool_choice.mode", mode, repeated)
             }
             _ => {
-                let detail = "only `function` and `allowed_tools` are supported";
+                let detail = "only `function`, `custom` and `allowed_tools` are supported";
                 return Err(Error::unsupported("tool_choice.type", detail));
             }
         },
@@ -597,7 +542,7 @@ fn choose(mut tools: Tools, choice: Option<Choice>) -> Result<Chosen, Error> {
         "none" => (Vec::new(), ToolChoice::Auto),
         "auto" => (tools.into_vec(), ToolChoice::Auto),
         "required" if tools.is_empty() => {
-            let message = format!("`{field}` requires a tool call, but `tools` is empty");
+            let message = format!("`{field}` requires a tool call, but `tools` has no function");
             return Err(Error::invalid(field, message));
         }
         "required" => (tools.into_vec(), ToolChoice::Required),
@@ -611,126 +556,4 @@ fn choose(mut tools: Tools, choice: Option<Choice>) -> Result<Chosen, Error> {
         choice,
         repeated,
     })
-}
-
-/// The beginning of a client's word, for an error.
-fn short(word: &str) -> String {
-    word.chars().take(40).collect()
-}
-
-/// Builds the conversation.
-fn messages(has_past: bool, input: Option<Content<Item>>) -> Result<Vec<Message>, Error> {
-    let mut transcript = if has_past {
-        Transcript::continued()
-    } else {
-        Transcript::default()
-    };
-    match input {
-        None => return Err(Error::required("input")),
-        Some(Content::Parts(items)) if items.is_empty() => {
-            return Err(Error::invalid(
-                "input",
-                "`input` must have at least one item",
-            ));
-        }
-        Some(Content::Text(text)) => transcript.say(Role::User, &text),
-        Some(Content::Parts(items)) => {
-            for (i, item) in items.into_iter().enumerate() {
-                add(&mut transcript, item, &format!("input[{i}]"))?;
-            }
-        }
-    }
-    Ok(transcript.into_messages())
-}
-
-/// Adds an item. `path` is where it is in the body.
-fn add(transcript: &mut Transcript, item: Item, path: &str) -> Result<(), Error> {
-    let at = |field: &str| format!("{path}.{field}");
-    match item.r#type.as_deref() {
-        None | Some("message") => {
-            let role = match item.role.as_deref() {
-                Some("user") => Role::User,
-                Some("assistant") => Role::Assistant,
-                Some("system" | "developer") => Role::System,
-                _ => {
-                    let field = at("role");
-                    let message = format!("`{field}` must be user, assistant, system or developer");
-                    return Err(Error::invalid(field, message));
-                }
-            };
-            let content = item
-                .content
-                .ok_or_else(|| Error::required(&at("content")))?;
-            transcript.say(role, &text(content, &at("content"))?);
-        }
-        // Agents send back all output. The passages were only for that question.
-        Some("file_search_call") => {}
-        Some("reasoning") => {
-            let content = item.content.map(|content| text(content, &at("content")));
-            let thought = match content.transpose()?.filter(|text| !text.is_empty()) {
-                Some(thought) => thought,
-                None => {
-                    let summary = item.summary.unwrap_or_default();
-                    text(Content::Parts(summary), &at("summary"))?
-                }
-            };
-            if !thought.is_empty() {
-                transcript.think(&thought);
-            }
-        }
-        Some("function_call") => transcript.call(ToolCall {
-            id: item
-                .call_id
-                .ok_or_else(|| Error::required(&at("call_id")))?,
-            name: item.name.ok_or_else(|| Error::required(&at("name")))?,
-            arguments: item
-                .arguments
-                .ok_or_else(|| Error::required(&at("arguments")))?,
-        }),
-        Some("function_call_output") => {
-            let field = at("call_id");
-            let id = item.call_id.ok_or_else(|| Error::required(&field))?;
-            let output = item.output.ok_or_else(|| Error::required(&at("output")))?;
-            let output = text(output, &at("output"))?;
-            transcript.result(id, output).map_err(|UnknownCall| {
-                let message = format!("`{field}` is not the `call_id` of an earlier function call");
-                Error::invalid(&field, message)
-            })?;
-        }
-        // Clients that expect a store refer to earlier items instead of sending them.
-        Some("item_reference") => {
-            let detail = "use `previous_response_id`, or set `store` to false so that the client sends the full item";
-            return Err(Error::unsupported(&at("type"), detail));
-        }
-        Some(kind) => {
-            let detail = format!("`{}` is not a type that Izar knows", short(kind));
-            return Err(Error::unsupported(&at("type"), &detail));
-        }
-    }
-    Ok(())
-}
-
-/// Joins the text of all parts.
-fn text(content: Content<Part>, path: &str) -> Result<String, Error> {
-    let parts = match content {
-        Content::Text(text) => return Ok(text),
-        Content::Parts(parts) => parts,
-    };
-    let mut all = String::new();
-    for (i, part) in parts.into_iter().enumerate() {
-        let at = |field: &str| format!("{path}[{i}].{field}");
-        let (field, text) = match part.r#type.as_deref() {
-            Some("input_text" | "output_text" | "summary_text" | "reasoning_text" | "text") => {
-                ("text", part.text)
-            }
-            Some("refusal") => ("refusal", part.refusal),
-            Some(kind) => {
-                let detail = format!("it is `{}`, and only text is supported", short(kind));
-                return Err(Error::unsupported(&at("type"), &detail));
-            }
-            None => return Err(Error::required(&at("type"))),
-        };
-        all.push_str(&text.ok_or_else(|| Error::required(&at(field)))?);
-    }
-    Ok(all)
 }

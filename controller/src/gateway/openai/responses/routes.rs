@@ -46,7 +46,8 @@ async fn fetch(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> 
     }) = Query::try_from_uri(&taken.head.uri)?;
     let skip = stream.then(|| starting_after.map_or(0, |last| last.saturating_add(1)));
     let turn = named_turn(&gateway, &taken).await?;
-    stored::fetch(&gateway, &Responses, taken.caller, turn, skip).await
+    let dialect = Responses.variant(&taken.head.headers).unwrap_or(&Responses);
+    stored::fetch(&gateway, dialect, taken.caller, turn, skip).await
 }
 
 async fn cancel(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {

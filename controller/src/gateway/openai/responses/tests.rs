@@ -126,7 +126,7 @@ fn fields_become_options() {
     );
     assert_eq!((options.max_tokens, options.logprobs), (Some(20), Some(2)));
     assert_eq!(options.reasoning, Reasoning::Summary);
-    assert_eq!(options.variables[0].field, "reasoning.effort");
+    assert_eq!(options.hints[0].field, "reasoning.effort");
     assert!(options.stream && !options.parallel_calls);
 }
 
@@ -142,7 +142,7 @@ fn what_is_not_supported_is_refused_by_name() {
         ("messages", json!({"messages": []})),
         ("max_tokens", json!({"max_tokens": 5})),
         ("stop", json!({"stop": "x"})),
-        ("text.verbosity", json!({"text": {"verbosity": "low"}})),
+        ("text.verbosity", json!({"text": {"verbosity": "loud"}})),
         (
             "text.format.type",
             json!({"text": {"format": {"type": "xml"}}}),
@@ -151,7 +151,7 @@ fn what_is_not_supported_is_refused_by_name() {
             "text.format.schema",
             json!({"text": {"format": {"type": "json_schema", "name": "n"}}}),
         ),
-        ("tools[0].type", json!({"tools": [{"type": "web_search"}]})),
+        ("tools[0].type", json!({"tools": [{"name": "f"}]})),
         ("tools[0].name", json!({"tools": [{"type": "function"}]})),
         ("tool_choice", json!({"tool_choice": "required"})),
         ("tool_choice", json!({"tool_choice": 5})),
@@ -165,8 +165,8 @@ fn what_is_not_supported_is_refused_by_name() {
         ("input[0].content[1].type", json!({"input": message(image)})),
         ("input[0].role", json!({"input": [{"content": "a"}]})),
         (
-            "input[0].type",
-            json!({"input": [{"type": "item_reference", "id": "msg_1"}]}),
+            "input[0].id",
+            json!({"input": [{"type": "item_reference"}]}),
         ),
         (
             "input[0].call_id",
@@ -324,11 +324,11 @@ fn every_item_of_a_stream_is_announced_and_repeated() {
 }
 
 #[test]
-fn an_answer_that_is_cut_completes_as_incomplete() {
+fn an_answer_that_is_cut_ends_as_incomplete() {
     let head = head(json!({"input": "hi"}));
     let events = stream(&head, &[], &Finish::Length.into());
     let last = events.last().unwrap();
-    assert_eq!(last["type"], "response.completed");
+    assert_eq!(last["type"], "response.incomplete");
     let response = &last["response"];
     assert_eq!(response["status"], "incomplete");
     assert_eq!(
