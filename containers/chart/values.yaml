@@ -26,6 +26,7 @@ controller:
   # More Secrets, whose files the configuration can name as "credential:FILE".
   extraSecrets: []
   # TOML that is appended to the configuration, such as [alerts] or [traces].
+  # A collector without TLS needs `allow_http = true` in [traces].
   config: ""
   # The SHA-256 of the bearer token for /metrics. Empty: /metrics is off.
   metricsTokenSha256: ""
@@ -64,6 +65,9 @@ agent:
 # The API, on port 8443.
 service:
   type: ClusterIP
+  # For NodePort and LoadBalancer. Local keeps the clients' addresses, which keys with --networks and the audit trail
+  # need. Empty: Kubernetes' default, Cluster, with which controllers see the address of a node.
+  externalTrafficPolicy: ""
   annotations: {}
 
 backup:

@@ -26,6 +26,7 @@ EVERYTHING = {
     "model": {"path": "/models/m.gguf", "volume": {"persistentVolumeClaim": {"claimName": "m"}}, "maxBatchSize": 64},
     "controller": {"clusterIPs": ["10.0.0.1", "10.0.0.2", "10.0.0.3"], "extraSecrets": ["x"], "storageClass": "ssd"},
     "agent": {"gpus": 2, "resources": {"limits": {"memory": "64Gi"}}},
+    "service": {"type": "LoadBalancer", "externalTrafficPolicy": "Local"},
     "backup": {"to": PLACE, "restore": [f"{PLACE}/x.izarbak", "--incarnation", 3]},
 }
 
@@ -72,6 +73,12 @@ class Templates(unittest.TestCase):
             service = objects["Service", name]["spec"]
             self.assertTrue(service["publishNotReadyAddresses"])
             self.assertEqual({port["protocol"] for port in service["ports"] if port["port"] == 7443}, {"TCP", "UDP"})
+
+    def test_the_api_can_keep_the_addresses_of_clients(self):
+        self.assertEqual(render(EVERYTHING)["Service", "izar"]["spec"]["externalTrafficPolicy"], "Local")
+        self.assertNotIn("externalTrafficPolicy", render({})["Service", "izar"]["spec"])
+        with self.assertRaisesRegex(helm.HelmError, "NodePort or LoadBalancer"):
+            render({"service": {"externalTrafficPolicy": "Local"}})
 
     def test_values_that_cannot_work_are_named(self):
         with self.assertRaisesRegex(helm.HelmError, "model.volume is not"):

@@ -89,6 +89,22 @@ class Playbooks(unittest.TestCase):
         self.assertEqual(tomllib.loads(self.rendered(hosts, "a1", "agent", "agent.toml"))["gpu"], gpu)
         self.assertEqual(tomllib.loads(self.rendered(hosts, "c1", "controller", "controller.toml"))["x"], gpu)
 
+    def test_the_directory_for_models_reaches_the_daemons_and_their_units(self):
+        known = {"agent_log_level": "info", "agent_labels": {}, "agent_certificate": "node.pem", "controller_log_level": "info"}
+        known.update(controller_api_address="192.0.2.1", controller_api_port=8443, controller_quic_address="192.0.2.1")
+        known.update(agent_settings={}, controller_settings={}, agent_models_dir="/srv/a", controller_models_dir="/srv/c")
+        hosts = inventory({"c1": {"controller_member": 1}}, {"a1": {}}, cluster_models_dir="/srv/a", **known)
+        self.assertEqual(tomllib.loads(self.rendered(hosts, "a1", "agent", "agent.toml"))["models_dir"], "/srv/a")
+        self.assertEqual(tomllib.loads(self.rendered(hosts, "c1", "controller", "controller.toml"))["models_dir"], "/srv/c")
+        self.assertIn("\nReadWritePaths=/srv/a\n", self.rendered(hosts, "a1", "cluster", "models.conf"))
+
+        task = {"ansible.builtin.include_role": {"name": "cluster", "tasks_from": "models_dir"}}
+        for path in ("/srv/models", "models", "/home/models"):
+            task["vars"] = {"cluster_daemon": "agent", "cluster_models_dir": path}
+            status, said = self.role(hosts, "a1", task, words=["--check"])
+            self.assertEqual(status == 0, path == "/srv/models", said)
+            self.assertEqual("agent_models_dir must be" in said, status != 0, said)
+
     def test_controllers_get_the_hash_of_the_token_that_prometheus_sends(self):
         (self.folder / "metrics-token").write_text("ab" * 32 + "\n")
         known = {"cluster_pki_dir": str(self.folder), "controller_settings": {}, "controller_log_level": "info"}

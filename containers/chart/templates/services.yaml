@@ -11,6 +11,12 @@ metadata:
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
+  {{- with .Values.service.externalTrafficPolicy }}
+  {{- if not (and (has . (list "Local" "Cluster")) (has $.Values.service.type (list "NodePort" "LoadBalancer"))) }}
+  {{- fail "service.externalTrafficPolicy is Local or Cluster, and needs the service.type NodePort or LoadBalancer" }}
+  {{- end }}
+  externalTrafficPolicy: {{ . }}
+  {{- end }}
   selector: {{- include "izar.labels" (list $ "controller") | nindent 4 }}
   ports:
     - {name: https, port: 8443, targetPort: https}

@@ -12,6 +12,8 @@ agent_settings: {}
 agent_gpu_repair: "{{ agent_remediation | default(false) }}"
 # Networks of the controllers. Default: those in the unit, which are all private networks.
 agent_networks: []
+# A directory for model files, as in /srv/models. Empty: they are in the data directory.
+agent_models_dir: ""
 # Before an agent stops: seconds for running answers to finish before they move, and for the agent to become empty.
 agent_within_s: 30
 agent_drain_s: 600

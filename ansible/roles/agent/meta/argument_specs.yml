@@ -25,6 +25,9 @@ argument_specs:
       agent_remediation:
         type: bool
         description: The earlier name of agent_gpu_repair.
+      agent_models_dir:
+        type: str
+        description: A directory for model files, in place of the data directory.
       agent_networks:
         type: list
         elements: str

@@ -36,6 +36,14 @@
     state: absent
   when: agent_networks | length == 0
 
+- name: Prepare the directory for model files
+  ansible.builtin.include_role:
+    name: cluster
+    tasks_from: models_dir
+  vars:
+    cluster_daemon: agent
+    cluster_models_dir: "{{ agent_models_dir }}"
+
 - name: Write the configuration
   ansible.builtin.template:
     src: agent.toml.j2

@@ -29,6 +29,12 @@
     - /var/lib/izar/agent
     - /opt/izar/.emptied
 
+- name: Delete its folder in the directory for model files
+  ansible.builtin.file:
+    path: "{{ agent_models_dir }}/{{ cluster_id }}-{{ cluster_site }}-agent-{{ cluster_node }}"
+    state: absent
+  when: agent_models_dir | length > 0
+
 - name: Check whether systemd still has the units
   ansible.builtin.shell:
     cmd: for unit in izar-agent.service izar-gpu.socket; do systemctl show -P LoadState $unit; done

@@ -17,6 +17,8 @@ controller_secrets: {}
 controller_partner: {}
 # Networks of clients, controllers and agents. Default: those in the unit, which are all private networks.
 controller_networks: []
+# A directory for model files, as in /srv/models. Empty: they are in the data directory.
+controller_models_dir: ""
 # Folders for `izar tenants set --storage`.
 controller_storage: []
 # Where hourly backups go: a folder that izar-controller can write to, or s3://BUCKET/PREFIX. Empty: no hourly backups.

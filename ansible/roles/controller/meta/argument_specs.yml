@@ -39,6 +39,9 @@ argument_specs:
       controller_partner:
         type: dict
         description: More settings for the link to the other site.
+      controller_models_dir:
+        type: str
+        description: A directory for model files, in place of the data directory.
       controller_networks:
         type: list
         elements: str

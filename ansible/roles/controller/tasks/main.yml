@@ -64,6 +64,14 @@
   loop: "{{ controller_secrets | dict2items }}"
   no_log: true
 
+- name: Prepare the directory for model files
+  ansible.builtin.include_role:
+    name: cluster
+    tasks_from: models_dir
+  vars:
+    cluster_daemon: controller
+    cluster_models_dir: "{{ controller_models_dir }}"
+
 - name: Write the configuration
   ansible.builtin.template:
     src: controller.toml.j2
