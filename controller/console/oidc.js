@@ -15,13 +15,14 @@ const base64url = (bytes) =>
 const random = () => base64url(crypto.getRandomValues(new Uint8Array(32)));
 
 /** Leaves for the provider's sign-in page. */
-export async function begin({ issuer, client_id }) {
+export async function begin({ issuer, client_id }, wanted = ["profile", "groups"]) {
   const about = await ask(`${issuer.replace(/\/$/, "")}/.well-known/openid-configuration`);
   const [state, verifier] = [random(), random()];
-  sessionStorage.signIn = JSON.stringify({ state, verifier, tokenUrl: about.token_endpoint, page: location.hash });
+  const scopes = wanted.filter((scope) => about.scopes_supported?.includes(scope));
+  const tokenUrl = about.token_endpoint;
+  sessionStorage.signIn = JSON.stringify({ state, verifier, scopes, tokenUrl, page: location.hash });
 
   const url = new URL(about.authorization_endpoint);
-  const scopes = ["profile", "groups"].filter((scope) => about.scopes_supported?.includes(scope));
   const parameters = {
     client_id,
     redirect_uri,
@@ -36,13 +37,18 @@ export async function begin({ issuer, client_id }) {
 }
 
 /** Returns the ID token if the browser has just come back from the provider. */
-export async function finish({ client_id }) {
+export async function finish({ issuer, client_id }) {
   const answer = new URLSearchParams(location.search);
   if (!answer.has("state")) return null;
   const begun = JSON.parse(sessionStorage.signIn ?? "{}");
   sessionStorage.removeItem("signIn");
   history.replaceState(null, "", `/console${begun.page ?? ""}`);
   if (answer.get("state") !== begun.state) throw new Error(t("This sign-in did not start here. Sign in again."));
+  // A provider lists the scopes of all its clients, and this one may get its groups without a scope.
+  if (answer.get("error") === "invalid_scope" && begun.scopes?.includes("groups")) {
+    await begin({ issuer, client_id }, ["profile"]);
+    return null;
+  }
   if (answer.has("error")) throw refusal(Object.fromEntries(answer));
 
   const grant = { grant_type: "authorization_code", code: answer.get("code"), code_verifier: begun.verifier };

@@ -98,6 +98,8 @@ class Oidc(Cluster):
         tokens = {name: self.sign_in(name)["id_token"] for name in ("ops", "sec", "aud", "guest")}
         self.check_roles(tokens)
         self.check_record(tokens)
+        self.check_refused(403, 'claim `groups` has "guest"', self.call(tokens["guest"], "GET keys"))
+        self.check_refused(403, "Full group path", self.call(self.sign_in("/ops")["id_token"], "GET keys"))
 
         self.check_refused(401, "admin.oidc", self.call(tokens["ops"], at=1))
         self.check_refused(401, "missing", self.call(None))
@@ -123,6 +125,12 @@ class Oidc(Cluster):
         self.start_provider("ES256", port)
         self.assertEqual(self.call(self.sign_in("ops")["id_token"]).json()["roles"], ["system"])
         self.check_refused(401, "signing key", self.call(tokens["ops"]))
+
+    def test_the_console_asks_again_without_a_scope_that_its_client_lacks(self):
+        console = shutil.copytree("../../controller/console", self.folder / "console")
+        (console / "package.json").write_text('{"type": "module"}')
+        done = subprocess.run(["node", "sign_in.mjs", console / "oidc.js"], capture_output=True, text=True)
+        self.assertEqual(done.returncode, 0, done.stderr)
 
     def check_roles(self, tokens):
         work = {"ops": ("PUT aliases/chat", {"deployment": "echo"}), "sec": ("POST keys", {}), "aud": ("GET acts", None)}

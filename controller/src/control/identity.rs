@@ -30,7 +30,11 @@ pub(super) async fn authenticate(
     };
     let token = token.trim();
     let caller = match oidc.filter(|_| !token.starts_with(KEY_PREFIX)) {
-        Some(oidc) => oidc.identify(token).await?,
+        Some(oidc) => {
+            let (caller, hint) = oidc.identify(token).await?;
+            request.extensions_mut().insert(hint);
+            caller
+        }
         None if token.starts_with(KEY_PREFIX) => by_key(
             &control,
             token,

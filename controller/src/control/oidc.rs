@@ -3,6 +3,7 @@
 //! The provider is only asked for its public keys (`provider`). So a token works until it expires, on
 //! every controller, even while the provider is down.
 
+mod membership;
 mod provider;
 mod verifier;
 
@@ -15,7 +16,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::error::Error;
-use super::roles::{Administrator, Groups};
+use super::roles::{Administrator, Groups, Hint};
+use membership::Membership;
 use provider::Provider;
 
 /// How far the provider's clock may be from ours.
@@ -76,7 +78,7 @@ impl Oidc {
         self.provider.follow().await;
     }
 
-    pub(super) async fn identify(&self, token: &str) -> Result<Administrator, Error> {
+    pub(super) async fn identify(&self, token: &str) -> Result<(Administrator, Hint), Error> {
         let header = jsonwebtoken::decode_header(token).map_err(|_| {
             Error::Token("the token is not a signed JWT; send the ID token if the provider's access tokens are opaque".into())
         })?;
@@ -90,21 +92,18 @@ impl Oidc {
         let token = jsonwebtoken::decode::<Value>(token, &key, &self.validation(header.alg));
         let claims = token.map_err(|error| self.refusal(error.kind()))?.claims;
 
-        let claim = &self.settings.groups_claim;
-        let is_member = |group: &str| match claims.get(claim).or_else(|| claims.pointer(claim)) {
-            Some(Value::Array(groups)) => groups.iter().any(|other| other == group),
-            only => only.is_some_and(|only| only == group),
-        };
+        let membership = Membership::new(&claims, &self.settings.groups_claim);
         // People can often change their names, but never their subject.
         let subject = claims["sub"].as_str().unwrap_or_default();
         let name = claims["preferred_username"]
             .as_str()
             .or(claims["email"].as_str())
             .unwrap_or(subject);
-        Ok(Administrator {
+        let caller = Administrator {
             name: format!("oidc:{name:.100} ({subject:.255})").replace(char::is_control, " "),
-            roles: self.settings.roles.roles(is_member),
-        })
+            roles: self.settings.roles.roles(|group| membership.has(group)),
+        };
+        Ok((caller, Hint(membership.describe())))
     }
 
     fn validation(&self, algorithm: Algorithm) -> Validation {

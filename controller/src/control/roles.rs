@@ -36,6 +36,10 @@ pub struct Administrator {
     pub roles: BTreeSet<Role>,
 }
 
+/// Why a caller may lack a role. It is added to a refusal, but not to its audit record.
+#[derive(Debug, Clone)]
+pub(super) struct Hint(pub String);
+
 impl Groups {
     /// The roles of a person.
     pub fn roles(&self, is_member: impl Fn(&str) -> bool) -> BTreeSet<Role> {
@@ -76,7 +80,10 @@ pub(super) async fn guard(
         CALL.scope(call, control.note(Effect::Refused(reason.clone())))
             .await;
     }
-    Err(Error::Role(reason))
+    Err(Error::Role(match request.extensions().get() {
+        Some(Hint(hint)) => format!("{reason}: {hint}"),
+        None => reason,
+    }))
 }
 
 /// `GET /v1/whoami`.
