@@ -159,6 +159,8 @@ services:
       IZAR_BACKUP_KEEP:
       AWS_ENDPOINT_URL:
       AWS_REGION:
+      IZAR_S3_ADDRESSING:
+      IZAR_S3_MIN_TLS:
       AWS_ACCESS_KEY_ID:
       AWS_SECRET_ACCESS_KEY:
       # The store's CA. Not SSL_CERT_FILE itself, which many hosts set to a file of their own.

@@ -129,7 +129,10 @@ impl Api {
                 break;
             }
         }
-        let response = chosen
+        let upload = (kind != JSON).then(|| chosen.for_uploads());
+        let response = upload
+            .as_ref()
+            .unwrap_or(chosen)
             .send_as(
                 &[("content-type", kind)],
                 method,

@@ -10,6 +10,7 @@ use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
+use izar_common::tls::{self, MinVersion};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -20,7 +21,11 @@ use tokio_rustls::rustls::pki_types::ServerName;
 /// Limit for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A server that loses power closes no connection. It counts as gone if its kernel is silent for this long.
-const SILENCE_MS: u32 = 3_000;
+const SILENCE: Duration = Duration::from_secs(3);
+/// The same limits for uploads. The kernel also counts it as silence if a busy server does not read,
+/// and a resolver takes 5 s to try its second name server.
+const UPLOAD_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const UPLOAD_SILENCE: Duration = Duration::from_secs(180);
 
 /// A byte stream: TCP, or TLS over it.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -32,22 +37,44 @@ pub struct Endpoint {
     host: String,
     port: u16,
     tls: Option<(TlsConnector, ServerName<'static>)>,
+    connect_timeout: Duration,
+    silence: Duration,
 }
 
 impl Endpoint {
     /// Parses `https://host:port`, which needs the CA's file, or `http://host:port`. A trailing
     /// `/v1` is ignored.
     pub fn new(url: &str, ca: Option<&Path>) -> anyhow::Result<Self> {
+        Self::with_min_tls(url, ca, MinVersion::Tls13)
+    }
+
+    /// Like `new`, for an outside service.
+    pub fn with_min_tls(url: &str, ca: Option<&Path>, min_tls: MinVersion) -> anyhow::Result<Self> {
         let (secure, host, port) = parse(url)?;
         let tls = match (secure, ca) {
             (false, _) => None,
             (true, Some(ca)) => Some((
-                connector(ca)?,
+                connector(ca, min_tls)?,
                 ServerName::try_from(host.clone()).context("the host's name")?,
             )),
             (true, None) => bail!("{url}: https needs the CA's file (--ca)"),
         };
-        Ok(Self { host, port, tls })
+        Ok(Self {
+            host,
+            port,
+            tls,
+            connect_timeout: CONNECT_TIMEOUT,
+            silence: SILENCE,
+        })
+    }
+
+    /// Waits for a busy server, instead of failing fast so that another one can be tried.
+    pub fn for_uploads(&self) -> Self {
+        Self {
+            connect_timeout: UPLOAD_CONNECT_TIMEOUT,
+            silence: UPLOAD_SILENCE,
+            ..self.clone()
+        }
     }
 
     /// The value of the `host` header.
@@ -60,24 +87,30 @@ impl Endpoint {
     }
 
     pub async fn connect(&self) -> anyhow::Result<Box<dyn Io>> {
-        tokio::time::timeout(CONNECT_TIMEOUT, self.dial())
+        tokio::time::timeout(self.connect_timeout, self.dial())
             .await
             .map_err(|_| {
                 anyhow!(
                     "{} did not answer within {} s",
                     self.authority(),
-                    CONNECT_TIMEOUT.as_secs()
+                    self.connect_timeout.as_secs()
                 )
             })?
     }
 
     async fn dial(&self) -> anyhow::Result<Box<dyn Io>> {
         let name = || format!("connect to {}", self.authority());
-        let tcp = TcpStream::connect((self.host.as_str(), self.port))
+        // Such names are this machine (RFC 6761), but not every resolver knows that.
+        let host = if self.host.ends_with(".localhost") {
+            "localhost"
+        } else {
+            &self.host
+        };
+        let tcp = TcpStream::connect((host, self.port))
             .await
             .with_context(name)?;
         tcp.set_nodelay(true).context("disable Nagle's algorithm")?;
-        watch_silence(&tcp).context("enable TCP keep-alives")?;
+        watch_silence(&tcp, self.silence).context("enable TCP keep-alives")?;
         Ok(match &self.tls {
             None => Box::new(tcp),
             Some((connector, name)) => {
@@ -149,15 +182,15 @@ impl Endpoint {
     }
 }
 
-fn watch_silence(tcp: &TcpStream) -> nix::Result<()> {
+fn watch_silence(tcp: &TcpStream, limit: Duration) -> nix::Result<()> {
     setsockopt(tcp, sockopt::KeepAlive, &true)?;
     setsockopt(tcp, sockopt::TcpKeepIdle, &1)?;
     setsockopt(tcp, sockopt::TcpKeepInterval, &1)?;
-    setsockopt(tcp, sockopt::TcpUserTimeout, &SILENCE_MS)
+    setsockopt(tcp, sockopt::TcpUserTimeout, &(limit.as_millis() as u32))
 }
 
-fn connector(ca: &Path) -> anyhow::Result<TlsConnector> {
-    let mut config = ClientConfig::clone(&*izar_common::tls::https_client(ca)?);
+fn connector(ca: &Path, min_tls: MinVersion) -> anyhow::Result<TlsConnector> {
+    let mut config = ClientConfig::clone(&*tls::service_client(ca, min_tls)?);
     // These clients only support HTTP/1.1.
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsConnector::from(Arc::new(config)))

@@ -6,6 +6,8 @@
 //! signature, and the identity `izar://<cluster>/<site>/<role>/<node>` takes the place of a DNS
 //! name. The API's listener has an ordinary server certificate. Files are checked again from time
 //! to time, so a renewed certificate or CA takes effect without a restart.
+//!
+//! Only clients of outside services can be allowed TLS 1.2 ([`MinVersion`]).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use rustls::crypto::CryptoProvider;
 use rustls::server::NoServerSessionStorage;
-use rustls::version::TLS13;
+use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
 use serde::Deserialize;
@@ -370,8 +372,39 @@ pub fn https_server(cert: &Path, key: &Path) -> anyhow::Result<Arc<ServerConfig>
 /// TLS settings of an API client that only trusts the CA in `ca`. Offers no ALPN, which means
 /// HTTP/1.1 unless the caller adds another protocol.
 pub fn https_client(ca: &Path) -> anyhow::Result<Arc<ClientConfig>> {
+    service_client(ca, MinVersion::Tls13)
+}
+
+/// The oldest version of TLS that an outside service may use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+pub enum MinVersion {
+    /// Only with ECDHE, and AES-GCM or ChaCha20-Poly1305.
+    #[serde(rename = "1.2")]
+    Tls12,
+    #[default]
+    #[serde(rename = "1.3")]
+    Tls13,
+}
+
+impl MinVersion {
+    /// Ends the message of a failed handshake. Old servers often just close the connection, so the
+    /// error itself does not tell whether the version was the cause.
+    pub fn advice(self, setting: &str) -> String {
+        match self {
+            Self::Tls12 => String::new(),
+            Self::Tls13 => format!("; if the server has no TLS 1.3, set {setting}"),
+        }
+    }
+}
+
+/// Like [`https_client`], for an outside service.
+pub fn service_client(ca: &Path, min: MinVersion) -> anyhow::Result<Arc<ClientConfig>> {
+    let versions: &[_] = match min {
+        MinVersion::Tls12 => &[&TLS13, &TLS12],
+        MinVersion::Tls13 => &[&TLS13],
+    };
     let config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13])?
+        .with_protocol_versions(versions)?
         .with_root_certificates(files::read_roots(ca)?)
         .with_no_client_auth();
     Ok(Arc::new(config))

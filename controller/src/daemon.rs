@@ -181,7 +181,8 @@ impl Daemon {
             store.clone(),
             pass,
         )));
-        let keyring = Keyring::new(master_key.clone(), config.kms.clone(), problems.clone());
+        let kms = config.kms.clone().map(|kms| (kms, raft.state().clone()));
+        let keyring = Keyring::new(master_key.clone(), kms, problems.clone());
         let audit = Audit::new(raft.clone(), &master_key, keyring.clone(), &config.data_dir);
         background(Box::pin(
             audit.clone().run(config.audit.clone(), problems.clone()),

@@ -25,7 +25,7 @@ use tokio::sync::Semaphore;
 
 use crate::config;
 use crate::monitor::Problems;
-use crate::state::Tenant;
+use crate::state::{self, State, Tenant};
 use pkcs11::{Operation, Reply, Request};
 
 /// How long a call may take, including its wait for earlier ones.
@@ -53,6 +53,20 @@ pub struct Settings {
     pub pin_file: PathBuf,
     /// The label of the AES key that wraps the keys of models.
     pub key: String,
+    /// How new keys are wrapped. Older ones are unwrapped as they were wrapped. Default: `aes-gcm`.
+    #[serde(default)]
+    pub mechanism: Mechanism,
+}
+
+/// How the KMS wraps a key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mechanism {
+    /// `CKM_AES_GCM`.
+    #[default]
+    AesGcm,
+    /// `CKM_AES_KEY_WRAP_PAD`, which has no nonce. Needs feature level 2.
+    AesKeyWrapPad,
 }
 
 /// Why a key or a text is not available.
@@ -71,7 +85,8 @@ pub struct Keyring(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     master: Arc<MasterKey>,
-    settings: Option<Settings>,
+    /// The state says which mechanisms the other controllers can unwrap.
+    kms: Option<(Settings, state::Shared)>,
     problems: Problems,
     /// One call at a time, so that requests which need the same key ask for it once.
     calling: Semaphore,
@@ -96,10 +111,14 @@ impl Wire for Envelope {
 }
 
 impl Keyring {
-    pub fn new(master: Arc<MasterKey>, settings: Option<Settings>, problems: Problems) -> Self {
+    pub fn new(
+        master: Arc<MasterKey>,
+        kms: Option<(Settings, state::Shared)>,
+        problems: Problems,
+    ) -> Self {
         Self(Arc::new(Inner {
             master,
-            settings,
+            kms,
             problems,
             calling: Semaphore::new(1),
             cache: Mutex::default(),
@@ -109,8 +128,8 @@ impl Keyring {
     /// Creates the key of a model. The KMS wraps it if there is one.
     pub async fn model_key(&self) -> Result<(DataKey, WrappedKey), Error> {
         let key = DataKey::generate();
-        let wrapped = match &self.0.settings {
-            Some(settings) => {
+        let wrapped = match &self.0.kms {
+            Some((settings, _)) => {
                 self.in_turn(&settings.key, self.wrap(&settings.key, &key))
                     .await?
             }
@@ -259,9 +278,17 @@ impl Keyring {
     }
 
     async fn wrap(&self, label: &str, key: &DataKey) -> anyhow::Result<WrappedKey> {
+        let (settings, state) = self.kms()?;
+        ensure!(
+            settings.mechanism == Mechanism::AesGcm
+                || state.read(State::usable_level) >= wire::level::SECOND,
+            "this kms.mechanism needs feature level 2; `izar level` shows what it waits for"
+        );
         Ok(WrappedKey {
             kms_key: Some(label.to_owned()),
-            bytes: self.call(label, Operation::Wrap, &key.0).await?,
+            bytes: self
+                .call(label, Operation::Wrap(settings.mechanism), &key.0)
+                .await?,
         })
     }
 
@@ -279,8 +306,7 @@ impl Keyring {
         operation: Operation,
         input: &[u8],
     ) -> anyhow::Result<Vec<u8>> {
-        let settings = self.0.settings.as_ref();
-        let settings = settings.context("this controller's configuration has no [kms] table")?;
+        let (settings, _) = self.kms()?;
         let pin = config::secret(&settings.pin_file)?;
         let wrong = || {
             anyhow::anyhow!(
@@ -316,11 +342,7 @@ impl Keyring {
             "its library failed ({})",
             output.status
         );
-        // The library may have printed something before the reply.
-        let reply = output.stdout.rsplit(|byte| *byte == b'\n').next();
-        match serde_json::from_slice(reply.unwrap_or_default())
-            .context("its library gave no reply")?
-        {
+        match serde_json::from_slice(&output.stdout).context("its library gave no reply")? {
             Reply::Done(output) => Ok(output),
             Reply::Failed(reason) => Err(anyhow::Error::msg(reason)),
             Reply::WrongPin => {
@@ -328,6 +350,11 @@ impl Keyring {
                 Err(wrong())
             }
         }
+    }
+
+    fn kms(&self) -> anyhow::Result<&(Settings, state::Shared)> {
+        let kms = self.0.kms.as_ref();
+        kms.context("this controller's configuration has no [kms] table")
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {

@@ -52,15 +52,18 @@ impl Client {
         Ok(Self(config.build().into()))
     }
 
+    /// A client for plain HTTP to a neighbour, so it uses no proxy.
+    pub fn plain(timeout: Duration) -> Self {
+        Self(settings(timeout).proxy(None).build().into())
+    }
+
     /// A client for one URL, which may use plain HTTP if it is on this machine. Errors do not repeat the
     /// URL, because it can contain a token.
     pub fn for_url(url: &str, ca: &Path, timeout: Duration) -> anyhow::Result<Self> {
         let uri: Uri = url.parse().context("the URL is not valid")?;
         match (uri.scheme_str(), uri.host()) {
             (Some("https"), Some(_)) => Self::new(ca, timeout),
-            (Some("http"), Some("localhost" | "127.0.0.1" | "[::1]")) => {
-                Ok(Self(settings(timeout).proxy(None).build().into()))
-            }
+            (Some("http"), Some("localhost" | "127.0.0.1" | "[::1]")) => Ok(Self::plain(timeout)),
             _ => anyhow::bail!("the URL must begin with https://, unless its host is localhost"),
         }
     }

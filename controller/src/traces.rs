@@ -42,6 +42,9 @@ pub struct Settings {
     /// Certificates of the CAs that may vouch for the collector. Default: Debian's bundle.
     #[serde(default = "outbound::system_ca")]
     pub ca: PathBuf,
+    /// Allows `http://` for a collector on another host. Default: false.
+    #[serde(default)]
+    pub allow_http: bool,
 }
 
 /// Starts spans; by default, none are exported. Cheap to clone.
@@ -73,7 +76,13 @@ impl Settings {
             (0.0..=1.0).contains(&ratio),
             "sample_ratio: {ratio} is not between 0 and 1"
         );
-        Client::for_url(&self.url, &self.ca, TIMEOUT)
+        let uri: hyper::Uri = self.url.parse().context("the URL is not valid")?;
+        let secure = || Client::for_url(&self.url, &self.ca, TIMEOUT);
+        match uri.scheme_str() {
+            Some("http") if self.allow_http => Ok(Client::plain(TIMEOUT)),
+            Some("http") => secure().context("allow_http is not set"),
+            _ => secure(),
+        }
     }
 }
 

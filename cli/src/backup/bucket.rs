@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
+use izar_common::tls::MinVersion;
 use izar_controller::backup::{ENDING, HEADER_LIMIT, Header};
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
@@ -56,6 +57,9 @@ struct Access {
     secret: String,
     token: Option<String>,
     ca: Option<PathBuf>,
+    min_tls: MinVersion,
+    /// Whether the bucket's name goes before the host's name, instead of into the path.
+    is_virtual: bool,
 }
 
 impl Access {
@@ -79,7 +83,19 @@ impl Access {
             endpoint.starts_with("https://") || plain && endpoint.starts_with("http://"),
             "AWS_ENDPOINT_URL: {endpoint} does not use https. AWS_ALLOW_HTTP=true allows this: backups are still encrypted, but others on the network could destroy them or use the access key"
         );
+        let min_tls = match get("IZAR_S3_MIN_TLS").as_deref() {
+            None | Some("1.3") => MinVersion::Tls13,
+            Some("1.2") => MinVersion::Tls12,
+            Some(other) => bail!("IZAR_S3_MIN_TLS is {other:?}; use 1.2 or 1.3"),
+        };
+        let is_virtual = match get("IZAR_S3_ADDRESSING").as_deref() {
+            None | Some("path") => false,
+            Some("virtual") => true,
+            Some(other) => bail!("IZAR_S3_ADDRESSING is {other:?}; use path or virtual"),
+        };
         Ok(Self {
+            min_tls,
+            is_virtual,
             region,
             key_id: need("AWS_ACCESS_KEY_ID")?,
             secret: need("AWS_SECRET_ACCESS_KEY")?,
@@ -101,6 +117,24 @@ fn on_this_machine(url: &str) -> bool {
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
+/// The address of a bucket that is a virtual host of its store.
+fn virtual_host(endpoint: &str, bucket: &str) -> anyhow::Result<String> {
+    let uri: hyper::Uri = endpoint.parse().context("AWS_ENDPOINT_URL")?;
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    ensure!(
+        host.parse::<IpAddr>().is_err(),
+        "IZAR_S3_ADDRESSING=virtual needs a host name in AWS_ENDPOINT_URL, not the address {host}"
+    );
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    ensure!(
+        bucket.bytes().all(is_allowed),
+        "bucket {bucket:?} cannot be a part of a host name; use IZAR_S3_ADDRESSING=path"
+    );
+    Ok(endpoint
+        .trim_end_matches('/')
+        .replacen("://", &format!("://{bucket}."), 1))
+}
+
 /// Backups under one prefix of a bucket.
 #[derive(Debug, Clone)]
 pub struct Bucket {
@@ -109,6 +143,7 @@ pub struct Bucket {
     prefix: Path,
     endpoint: String,
     region: String,
+    min_tls: MinVersion,
 }
 
 impl Bucket {
@@ -122,14 +157,21 @@ impl Bucket {
             secret,
             token,
             ca,
+            min_tls,
+            is_virtual,
         } = Access::read(|name| std::env::var(name).ok())?;
+        let endpoint = if is_virtual {
+            virtual_host(&endpoint, name)?
+        } else {
+            endpoint
+        };
         let ca = ca.or_else(|| {
             SYSTEM_CAS
                 .map(PathBuf::from)
                 .into_iter()
                 .find(|path| path.exists())
         });
-        let route = Endpoint::new(&endpoint, ca.as_deref())
+        let route = Endpoint::with_min_tls(&endpoint, ca.as_deref(), min_tls)
             .context("see AWS_ENDPOINT_URL, and SSL_CERT_FILE for its CA")?;
         let backoff = BackoffConfig {
             max_backoff: Duration::from_secs(5),
@@ -142,6 +184,7 @@ impl Bucket {
         };
         let mut builder = AmazonS3Builder::new()
             .with_endpoint(&endpoint)
+            .with_virtual_hosted_style_request(is_virtual)
             .with_region(&region)
             .with_bucket_name(name)
             .with_access_key_id(key_id)
@@ -149,7 +192,7 @@ impl Bucket {
             .with_retry(retry)
             // Some stores do not support bulk deletes.
             .with_disable_bulk_delete(true)
-            .with_http_connector(Transport(route));
+            .with_http_connector(Transport(route.for_uploads()));
         if let Some(token) = token {
             builder = builder.with_token(token);
         }
@@ -160,6 +203,7 @@ impl Bucket {
             prefix: Path::parse(prefix)?,
             endpoint,
             region,
+            min_tls,
         })
     }
 
@@ -282,28 +326,29 @@ impl Bucket {
         })
     }
 
-    /// Explains an error of the store and what to do. The text of a known error is not shown,
-    /// because it contains the access key and the signed request.
+    /// Explains an error of the store and what to do. Only its code and message are shown,
+    /// because the rest contains the access key and the signed request.
     fn explain(&self, error: object_store::Error) -> anyhow::Error {
         if let Some(Failure(failure)) = found_in(&error) {
             return anyhow!(
-                "{failure}; check AWS_ENDPOINT_URL ({}), and SSL_CERT_FILE for its CA",
-                self.endpoint
+                "{failure}; check AWS_ENDPOINT_URL ({}), and SSL_CERT_FILE for its CA{}",
+                self.endpoint,
+                self.min_tls.advice("IZAR_S3_MIN_TLS=1.2")
             );
         }
         let text = error.to_string();
-        let code = text
-            .split_once("<Code>")
-            .and_then(|(_, rest)| rest.split_once("</Code>"))
-            .map_or("", |(code, _)| code);
-        let kind = match (&error, code) {
-            (_, known) if self.advice(known).is_some() => known,
-            (object_store::Error::NotFound { .. }, _) => "NoSuchKey",
-            (
-                object_store::Error::PermissionDenied { .. }
-                | object_store::Error::Unauthenticated { .. },
-                _,
-            ) => "AccessDenied",
+        if let Some(code) = element(&text, "Code") {
+            let advice = self.advice(&code).unwrap_or_else(|| {
+                let message = element(&text, "Message");
+                let message = message.as_deref().unwrap_or("see its documentation");
+                format!("the store at {} failed: {message}", self.endpoint)
+            });
+            return anyhow!("{advice} ({code})");
+        }
+        let kind = match &error {
+            object_store::Error::NotFound { .. } => "NoSuchKey",
+            object_store::Error::PermissionDenied { .. }
+            | object_store::Error::Unauthenticated { .. } => "AccessDenied",
             _ if text.contains("configured region") => "PermanentRedirect",
             _ => "",
         };
@@ -345,12 +390,23 @@ impl Bucket {
             "AccessDenied" => format!(
                 "the access key has too few permissions for bucket {name}; it needs to put, list, get and delete objects, and to abort uploads"
             ),
+            // Aliyun OSS, Tencent COS and Huawei OBS.
+            "SecondLevelDomainForbidden" | "PathStyleDomainForbidden" | "VirtualHostDomainRequired" => {
+                format!("the store at {endpoint} needs the bucket in the host name; set IZAR_S3_ADDRESSING=virtual")
+            }
             "PermanentRedirect" | "AuthorizationHeaderMalformed" => {
                 format!("bucket {name} is not in region {region}; check AWS_REGION")
             }
             _ => return None,
         })
     }
+}
+
+/// The text of an element in a store's error, fit for a terminal.
+fn element(xml: &str, name: &str) -> Option<String> {
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    let (text, _) = rest.split_once('<')?;
+    Some(format!("{text:.300}").replace(char::is_control, " "))
 }
 
 /// Splits `s3://bucket/prefix`.
@@ -535,6 +591,15 @@ mod tests {
         );
         let access = read(&[KEY[0], KEY[1], ("AWS_REGION", "eu-central-1")]).unwrap();
         assert_eq!(access.endpoint, "https://s3.eu-central-1.amazonaws.com");
+    }
+
+    #[test]
+    fn a_virtual_host_has_the_bucket_before_the_name_of_the_store() {
+        let address = virtual_host("https://obs.example:9000/", "obs").unwrap();
+        assert_eq!(address, "https://obs.obs.example:9000");
+        assert!(virtual_host("https://[::1]:9000", "b").is_err());
+        assert!(virtual_host("https://obs.example", "a_b").is_err());
+        assert!(read(&[KEY[0], KEY[1], ("IZAR_S3_ADDRESSING", "true")]).is_err());
     }
 
     #[test]

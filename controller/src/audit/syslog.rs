@@ -1,4 +1,4 @@
-//! Sends this site's records to a syslog server while this controller leads (RFC 5424 and 5425).
+//! Sends this site's records to a syslog server while this controller leads (RFC 5424, 5425 and 6587).
 //!
 //! Records are read from the trail, so a slow or absent server delays no request and misses nothing.
 //! Syslog has no acknowledgements. A position counts as delivered once the connection has stayed open for
@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use izar_common::tls;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -47,6 +47,23 @@ pub struct Settings {
     /// Default: `json`.
     #[serde(default)]
     pub format: Format,
+    /// Default: `octet-counting`.
+    #[serde(default)]
+    pub framing: Framing,
+    /// The oldest version of TLS, if `ca` is set: "1.2" or "1.3". Default: "1.3".
+    #[serde(default)]
+    pub min_tls: tls::MinVersion,
+}
+
+/// How the server finds the end of a message.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Framing {
+    /// Its length comes first.
+    #[default]
+    OctetCounting,
+    /// A line feed follows it.
+    Newline,
 }
 
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
@@ -94,14 +111,22 @@ impl Forwarder<'_> {
     }
 
     async fn connect(&self) -> anyhow::Result<()> {
-        let Settings { host, port, ca, .. } = self.settings;
+        let Settings {
+            host,
+            port,
+            ca,
+            min_tls,
+            ..
+        } = self.settings;
         let stream = timeout(PATIENCE, TcpStream::connect((host.as_str(), *port))).await??;
         let Some(ca) = ca else {
             return self.send(stream).await;
         };
-        let connector = tokio_rustls::TlsConnector::from(tls::https_client(ca)?);
+        let connector = tokio_rustls::TlsConnector::from(tls::service_client(ca, *min_tls)?);
         let handshake = connector.connect(host.clone().try_into()?, stream);
-        self.send(timeout(PATIENCE, handshake).await??).await
+        let explain = |error| anyhow!("{error}{}", min_tls.advice("min_tls = \"1.2\""));
+        self.send(timeout(PATIENCE, handshake).await?.map_err(explain)?)
+            .await
     }
 
     /// Returns when this controller no longer leads.
@@ -151,7 +176,7 @@ impl Forwarder<'_> {
         Ok(())
     }
 
-    /// A message with its length in front.
+    /// A message in its frame.
     fn message(&self, entry: &Entry) -> String {
         let body = match self.settings.format {
             Format::Json => entry.record.get().to_owned(),
@@ -162,6 +187,27 @@ impl Forwarder<'_> {
             "<{PRIORITY}>1 {time} {node} izar - {} - {body}",
             entry.event
         );
-        format!("{} {message}", message.len())
+        self.settings.framing.frame(&message)
+    }
+}
+
+impl Framing {
+    fn frame(self, message: &str) -> String {
+        match self {
+            Self::OctetCounting => format!("{} {message}", message.len()),
+            // These are CEF's escapes. A record in JSON has no line break.
+            Self::Newline => message.replace('\n', r"\n").replace('\r', r"\r") + "\n",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_break_in_a_record_starts_no_message() {
+        assert_eq!(Framing::Newline.frame("病\r\nb"), "病\\r\\nb\n");
+        assert_eq!(Framing::OctetCounting.frame("病\r\nb"), "6 病\r\nb");
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! Requests never wait for a connection. The first lookup that fails or is late drops it; from then on
 //! every lookup is a miss, until the server has answered a ping again.
+//!
+//! A connection to a replica is dropped too: after a failover, the same address leads to the new primary.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -25,6 +27,8 @@ const LOOKUP_WITHIN: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Entries that wait to be written. Further ones stay in this controller's memory alone.
 const WRITES: usize = 256;
+/// How many keys a new connection tries. A node of Redis Cluster refuses those of other nodes.
+const PROBES: usize = 16;
 
 type Writes = mpsc::Receiver<redis::Cmd>;
 
@@ -88,7 +92,7 @@ impl Remote {
         .await
         {
             Ok(Ok(sealed)) => return Some(sealed).filter(|sealed| !sealed.is_empty()),
-            Ok(Err(error)) if error.code().is_some() => self.report_refusal(&error),
+            Ok(Err(error)) if concerns_one_command(&error) => self.report_refusal(&error),
             _ if self.connection.swap(None).is_some() => self.dropped.notify_one(),
             _ => {}
         }
@@ -125,17 +129,17 @@ impl Remote {
             .expect("no panic while it is held")
             .take();
         let mut unwritten = taken.expect("the cache runs once");
-        let mut is_reported = false;
+        let mut reported = None;
         loop {
             let reason = match answered(self.client.get_multiplexed_async_connection()).await {
-                Ok(connection) => {
-                    self.serve(connection, &mut unwritten, &mut is_reported)
-                        .await
-                }
+                Ok(connection) => self.serve(connection, &mut unwritten, &mut reported).await,
                 Err(reason) => reason,
             };
             self.connection.store(None);
-            if !std::mem::replace(&mut is_reported, true) {
+            // An outage is logged once, and again if it turns out to have another remedy.
+            let advice = reason.downcast_ref().and_then(unsuited);
+            if reported.replace(advice) != Some(advice) {
+                let reason = advice.map_or_else(|| reason.to_string(), str::to_owned);
                 log::warn!(reason:%; "Redis is unavailable; answers are cached in memory only");
             }
             tokio::time::sleep(PATIENCE).await;
@@ -147,30 +151,80 @@ impl Remote {
         &self,
         mut connection: MultiplexedConnection,
         unwritten: &mut Writes,
-        is_reported: &mut bool,
+        reported: &mut Option<Option<&'static str>>,
     ) -> anyhow::Error {
         let ping = redis::cmd("PING");
         if let Err(reason) = answered(ping.exec_async(&mut connection)).await {
             return reason;
         }
+        for number in 0..PROBES {
+            if let Err(reason) = self.write(&mut connection, &probe(number)).await {
+                return reason;
+            }
+        }
         log::info!("connected to Redis");
-        *is_reported = false;
+        *reported = None;
         self.connection.store(Some(Arc::new(connection.clone())));
 
         loop {
             let command = tokio::select! {
                 () = self.dropped.notified() => return anyhow!("a lookup failed or took longer than {LOOKUP_WITHIN:?}"),
                 Some(write) = unwritten.recv() => write,
-                () = tokio::time::sleep(PATIENCE) => ping.clone(),
+                () = tokio::time::sleep(PATIENCE) => probe(0),
             };
-            if let Err(reason) = answered(command.exec_async(&mut connection)).await {
-                match reason.downcast_ref::<redis::RedisError>() {
-                    Some(error) if error.code().is_some() => self.report_refusal(error),
-                    _ => return reason,
-                }
+            if let Err(reason) = self.write(&mut connection, &command).await {
+                return reason;
             }
         }
     }
+
+    /// Fails if the connection is of no further use.
+    async fn write(
+        &self,
+        connection: &mut MultiplexedConnection,
+        command: &redis::Cmd,
+    ) -> anyhow::Result<()> {
+        let Err(reason) = answered(command.exec_async(connection)).await else {
+            return Ok(());
+        };
+        match reason.downcast_ref() {
+            Some(error) if concerns_one_command(error) => self.report_refusal(error),
+            _ => return Err(reason),
+        }
+        Ok(())
+    }
+}
+
+/// A write that changes nothing, because its key does not exist. Unlike a ping, it fails on a replica.
+fn probe(number: usize) -> redis::Cmd {
+    let mut command = redis::cmd("SET");
+    command
+        .arg(key(format!("probe-{number}")))
+        .arg("")
+        .arg("XX");
+    command
+}
+
+fn concerns_one_command(error: &redis::RedisError) -> bool {
+    error.code().is_some() && unsuited(error).is_none()
+}
+
+/// Says why this server cannot hold the cache, if the error shows that.
+fn unsuited(error: &redis::RedisError) -> Option<&'static str> {
+    Some(match error.code()? {
+        "READONLY" | "MASTERDOWN" => {
+            "the server is a replica; cache.redis must lead to the primary"
+        }
+        "MOVED" | "ASK" | "CLUSTERDOWN" => {
+            "Redis Cluster is not supported; use a single primary, or a proxy"
+        }
+        "LOADING" => "the server is loading its data",
+        "NOAUTH" => "the server needs a password; set cache.redis_password_file",
+        "ERR" if error.detail()?.starts_with("unknown command") => {
+            "the server lacks a command; if it is a Sentinel, use the primary's address"
+        }
+        _ => return None,
+    })
 }
 
 async fn answered<T>(reply: impl Future<Output = redis::RedisResult<T>>) -> anyhow::Result<T> {
@@ -178,6 +232,6 @@ async fn answered<T>(reply: impl Future<Output = redis::RedisResult<T>>) -> anyh
     Ok(reply.map_err(|_| anyhow!("no reply within {PATIENCE:?}"))??)
 }
 
-fn key(name: Hash) -> String {
+fn key(name: impl std::fmt::Display) -> String {
     format!("izar:answer:{name}")
 }

@@ -1,17 +1,21 @@
 //! One call to a KMS through PKCS#11, in a process that ends afterwards.
 //!
-//! A wrapped key is `nonce 12 | ciphertext | tag 16`, AES-GCM. Tokens and keys are found by their labels,
-//! because slots and handles change between starts.
+//! A wrapped key is `nonce 12 | ciphertext | tag 16`, AES-GCM, or the output of AES key wrap, which is
+//! always shorter. Tokens and keys are found by their labels, because slots and handles change
+//! between starts.
 
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use cryptoki::context::{CInitializeArgs, CInitializeFlags, Pkcs11};
 use cryptoki::error::{Error, RvError};
 use cryptoki::mechanism::Mechanism;
 use cryptoki::mechanism::aead::GcmParams;
-use cryptoki::object::{Attribute, ObjectClass};
-use cryptoki::session::UserType;
+use cryptoki::object::{Attribute, AttributeType, KeyType, ObjectClass, ObjectHandle};
+use cryptoki::session::{Session, UserType};
 use cryptoki::types::AuthPin;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +25,8 @@ const NONCE_BYTES: usize = 12;
 /// Reasons are passed on to agents and shown in listings.
 const REASON_CHARS: usize = 400;
 const TAG_BITS: u64 = 128;
+/// The length of a key of 32 bytes under AES-GCM. Key wrap gives 40, or 48 with some vendors' padding.
+const GCM_BYTES: usize = NONCE_BYTES + 32 + TAG_BITS as usize / 8;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Request {
@@ -34,7 +40,7 @@ pub(super) struct Request {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Operation {
-    Wrap,
+    Wrap(super::Mechanism),
     Unwrap,
 }
 
@@ -45,11 +51,14 @@ pub(super) enum Reply {
     Failed(String),
 }
 
-/// Reads a request from standard input, and prints the reply as the last line.
+/// Reads a request from standard input, and writes the reply to standard output.
 pub fn main() -> anyhow::Result<()> {
     // A call that hangs must not outlive a controller that is killed.
     nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
-    let request = serde_json::from_reader(std::io::stdin())?;
+    let request = serde_json::from_reader(io::stdin())?;
+    // Whatever the library prints goes to the controller's log, and not into the reply.
+    let mut pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    nix::unistd::dup2_stdout(io::stderr())?;
     let reply = match call(request) {
         Ok(output) => Reply::Done(output),
         Err(error) => match error.downcast_ref() {
@@ -57,7 +66,7 @@ pub fn main() -> anyhow::Result<()> {
             _ => Reply::Failed(format!("{error:#}").chars().take(REASON_CHARS).collect()),
         },
     };
-    print!("\n{}", serde_json::to_string(&reply)?);
+    pipe.write_all(&serde_json::to_vec(&reply)?)?;
     Ok(())
 }
 
@@ -98,24 +107,97 @@ fn call(request: Request) -> anyhow::Result<Vec<u8>> {
         [] => bail!("token `{token}` has no secret key with this label"),
         _ => bail!("token `{token}` has several keys with this label"),
     };
+    let key = WrappingKey { session, key };
     match operation {
-        Operation::Wrap => {
-            let mut nonce: [u8; NONCE_BYTES] = rand::random();
-            let wrapped = session
-                .encrypt(&gcm(&mut nonce)?, key, &input)
-                .context("encrypt")?;
-            // Some HSMs replace the nonce with their own.
-            Ok([&nonce[..], &wrapped].concat())
-        }
-        Operation::Unwrap => {
-            let (nonce, wrapped) = input
-                .split_first_chunk()
-                .context("the wrapped key is too short")?;
-            session
-                .decrypt(&gcm(&mut { *nonce })?, key, wrapped)
-                .context("decrypt; is it the key that this label had before?")
+        Operation::Wrap(super::Mechanism::AesGcm) => key
+            .encrypt(&input)
+            .and_then(|wrapped| key.verify(wrapped, &input))
+            .context("AES-GCM failed (if the token chooses its own nonces, set kms.mechanism = \"aes-key-wrap-pad\")"),
+        Operation::Wrap(super::Mechanism::AesKeyWrapPad) => key.verify(key.wrap(&input)?, &input),
+        Operation::Unwrap => key.open(&input).context("decrypt; is it the key that this label had before?"),
+    }
+}
+
+/// A key in a token.
+struct WrappingKey {
+    session: Session,
+    key: ObjectHandle,
+}
+
+impl WrappingKey {
+    /// Returns `wrapped` only if it opens again. Otherwise all that is sealed with the key would be lost.
+    fn verify(&self, wrapped: Vec<u8>, plain: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let failure = "the token cannot unwrap what it has wrapped";
+        ensure!(self.open(&wrapped).context(failure)? == plain, failure);
+        Ok(wrapped)
+    }
+
+    fn open(&self, wrapped: &[u8]) -> anyhow::Result<Vec<u8>> {
+        match wrapped.split_first_chunk() {
+            Some((nonce, sealed)) if wrapped.len() >= GCM_BYTES => {
+                Ok(self
+                    .session
+                    .decrypt(&gcm(&mut { *nonce })?, self.key, sealed)?)
+            }
+            _ => self.unwrap(wrapped),
         }
     }
+
+    fn encrypt(&self, plain: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let mut nonce: [u8; NONCE_BYTES] = rand::random();
+        let sealed = self.session.encrypt(&gcm(&mut nonce)?, self.key, plain)?;
+        // Some HSMs replace the nonce with their own.
+        Ok([&nonce[..], &sealed].concat())
+    }
+
+    /// Some tokens apply key wrap to bytes, and others only to key objects.
+    fn wrap(&self, plain: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let Self { session, key } = self;
+        let mechanism = Mechanism::AesKeyWrapPad;
+        session.encrypt(&mechanism, *key, plain).or_else(|first| {
+            let mut template = data_key();
+            template.push(Attribute::Value(plain.to_vec()));
+            session
+                .create_object(&template)
+                .and_then(|object| session.wrap_key(&mechanism, *key, object))
+                .map_err(|second| both(&first, &second))
+        })
+    }
+
+    fn unwrap(&self, wrapped: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let Self { session, key } = self;
+        let mechanism = Mechanism::AesKeyWrapPad;
+        session.decrypt(&mechanism, *key, wrapped).or_else(|first| {
+            let object = session
+                .unwrap_key(&mechanism, *key, wrapped, &data_key())
+                .map_err(|second| both(&first, &second))?;
+            match session
+                .get_attributes(object, &[AttributeType::Value])?
+                .pop()
+            {
+                Some(Attribute::Value(plain)) => Ok(plain),
+                _ => bail!("the token does not reveal a data key that it has unwrapped"),
+            }
+        })
+    }
+}
+
+/// Names two failures by their codes, because their descriptions would not fit into a reason.
+fn both(first: &Error, second: &Error) -> anyhow::Error {
+    anyhow!(
+        "CKM_AES_KEY_WRAP_PAD failed with {first:?} and {second:?}; check the key's permissions"
+    )
+}
+
+/// The attributes of a data key, which the token forgets when the session ends.
+fn data_key() -> Vec<Attribute> {
+    vec![
+        Attribute::Class(ObjectClass::SECRET_KEY),
+        Attribute::KeyType(KeyType::AES),
+        Attribute::Token(false),
+        Attribute::Sensitive(false),
+        Attribute::Extractable(true),
+    ]
 }
 
 fn gcm(nonce: &mut [u8; NONCE_BYTES]) -> anyhow::Result<Mechanism<'_>> {
