@@ -181,10 +181,22 @@ pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
             ];
             let imported = api()?
                 .form("/v1/fine_tuning/adapters", &fields, peft::WEIGHTS, &content)
-                .await?;
+                .await
+                .map_err(|error| explain_size(error, content.len()))?;
             show::print(as_json, &imported, |model| ready(&model["id"]))
         }
         Command::Merge(options) => merge::run(&options, as_json),
+    }
+}
+
+/// Names the setting that lets an adapter in, if it was too large.
+fn explain_size(error: anyhow::Error, bytes: usize) -> anyhow::Error {
+    match error.downcast_ref() {
+        Some(Refused { status: 413, .. }) => error.context(format!(
+            "the adapter has {} MiB as f32; it may have a tenth of the controllers' limits.memory_bytes, up to 1 GiB, and must pass any proxy",
+            bytes.div_ceil(1 << 20)
+        )),
+        _ => error,
     }
 }
 

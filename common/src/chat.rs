@@ -287,6 +287,9 @@ pub enum Task {
     Adapted(ItemId),
     /// It continues the prompt with what is said in at most 30 s of sound, and returns all tokens at
     /// once. The samples are mono, 16 kHz, 16 bits, little-endian.
+    ///
+    /// From feature level 2 on, the job may ask for [`Logprobs`]. Those of every token describe the whole
+    /// piece: `logprob` is the transcript's mean, and `top` has the model's token for silence.
     Transcribe(#[serde(with = "raw")] Vec<u8>),
     /// It ignores the prompt, and returns [`JobEvent::Tuned`].
     Tune(tune::Order),

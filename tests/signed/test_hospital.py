@@ -145,6 +145,11 @@ class Hospital(Cluster):
             self.assertEqual(ours.text, theirs["text"])
             self.assertAlmostEqual(ours.end, theirs["end"], delta=0.3)
         self.assertEqual(whole.language, "en")
+        type(whole).model_validate(whole.to_dict())
+        for field, value in json.loads((ROOT / "tests/golden/speech/confidence.json").read_text()).items():
+            self.assertAlmostEqual(getattr(whole.segments[0], field) / value, 1, delta=0.1, msg=field)
+        second = next(at for at, segment in enumerate(whole.segments) if segment.seek)
+        self.assertEqual(whole.segments[second].seek, round(100 * whole.segments[second - 1].end))
 
         *deltas, done = transcribe(model=SPEECH, file=recording, language="en", stream=True)
         self.assertEqual(("".join(event.delta for event in deltas), done.text), (whole.text, whole.text))

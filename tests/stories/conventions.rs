@@ -215,7 +215,10 @@ fn each_library_has_one_home() {
         ("object_store", &["cli/src/backup"]),
         ("prometheus_client", &["controller/src/metrics"]),
         ("tar", &["cli/src/bundle"]),
-        ("flate2", &["cli/src/bundle"]),
+        (
+            "flate2",
+            &["cli/src/bundle", "controller/src/gateway/speech"],
+        ),
         ("hdrhistogram", &["cli/src/bench"]),
         ("burn", &["agent/src/model", "agent/src/ops"]),
         ("burn_flex", &["agent/src/ops"]),

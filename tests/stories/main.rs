@@ -38,6 +38,7 @@ mod idle_clients;
 mod models_dir;
 mod openai_client;
 mod openai_responses;
+mod outside_services;
 mod overload;
 mod planned_work;
 mod proxies;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use izar_common::chat::{Class, Finish, Job, JobEvent, Task, Token, Usage};
+use izar_common::chat::{Class, Finish, Job, JobEvent, Logprobs, Task, Token, Usage};
 use izar_common::health::Load;
 use izar_common::model::whisper::PIECE_SAMPLES;
 use izar_common::prefix::Sketch;
@@ -19,7 +19,7 @@ use crate::ops::cpu::pool::Threads;
 
 /// An engine for a speech model.
 pub struct Transcriber {
-    executor: Executor<Piece, Limits, Vec<Token>>,
+    executor: Executor<Piece, Limits, Heard>,
     state: State,
     limits: Option<Limits>,
     /// By class and job number. The agent limits how many jobs a worker has.
@@ -37,7 +37,11 @@ struct Piece {
     max_tokens: usize,
     /// How many tokens the controller has already. They are computed again, but not sent.
     delivered: usize,
+    is_scored: bool,
 }
+
+/// The new tokens of a piece, with log-probabilities if its job asks for them.
+type Heard = (Vec<Token>, Vec<Logprobs>);
 
 impl Transcriber {
     /// See [`super::embedder::Embedder::start`].
@@ -49,9 +53,11 @@ impl Transcriber {
         let load = move || {
             let (whisper, limits) = load()?;
             let one = move |piece: Piece, stop: &AtomicBool| {
-                let tokens =
+                let heard =
                     whisper.transcribe(&piece.samples, &piece.prompt, piece.max_tokens, stop)?;
-                Some(tokens.into_iter().skip(piece.delivered).collect())
+                let tokens: Vec<_> = heard.tokens.into_iter().skip(piece.delivered).collect();
+                let scored = if piece.is_scored { tokens.len() } else { 0 };
+                Some((tokens, vec![heard.confidence; scored]))
             };
             Ok((one, limits))
         };
@@ -66,7 +72,7 @@ impl Transcriber {
         })
     }
 
-    fn take(&mut self, outcome: Outcome<Limits, Vec<Token>>, events: &mut Events) {
+    fn take(&mut self, outcome: Outcome<Limits, Heard>, events: &mut Events) {
         match outcome {
             Outcome::Loaded(limits) => (self.limits, self.state) = (Some(limits), State::Ready),
             Outcome::Unloadable(reason) => self.state = State::Unloadable(reason),
@@ -74,10 +80,11 @@ impl Transcriber {
             Outcome::Broken(reason) => self.state = State::Broken(reason),
             Outcome::Aborted => self.running = None,
             Outcome::Stepped {
-                results: tokens, ..
+                results: (tokens, logprobs),
+                ..
             } => {
                 let (number, mut usage) = self.running.take().expect("a step has a job");
-                let (position, logprobs) = (usage.completion_tokens, Vec::new());
+                let position = usage.completion_tokens;
                 usage.completion_tokens += tokens.len() as u32;
                 events.push((
                     number,
@@ -113,6 +120,7 @@ impl Piece {
             samples: samples.map(|bytes| i16::from_le_bytes(*bytes)).collect(),
             max_tokens: job.sampling.max_tokens as usize,
             delivered: job.delivered.len(),
+            is_scored: job.sampling.logprobs.is_some(),
             prompt: job.prompt,
         })
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use burn::tensor::Tensor;
-use izar_common::chat::Token;
+use izar_common::chat::{Logprobs, Token};
 use izar_common::model::whisper::{self as shape, POSITIONS};
 use izar_common::text::Speech;
 
@@ -26,6 +26,13 @@ use mel::Mel;
 /// of its transcript is below [`DOUBTFUL`]. Both are the values of OpenAI's implementation.
 const SILENT: f32 = 0.6;
 const DOUBTFUL: f32 = -1.0;
+
+/// What the model has heard in one piece.
+pub struct Transcript {
+    pub tokens: Vec<Token>,
+    /// How sure it is, as [`izar_common::chat::Task::Transcribe`] describes.
+    pub confidence: Logprobs,
+}
 
 /// A loaded model.
 pub struct Whisper {
@@ -138,10 +145,10 @@ impl Whisper {
         prompt: &[Token],
         most: usize,
         stop: &AtomicBool,
-    ) -> Option<Vec<Token>> {
+    ) -> Option<Transcript> {
         let (speech, mut memories) = (&self.speech, self.listen(samples));
         let (mut tokens, mut begin) = (prompt.to_vec(), prompt.len());
-        let (mut silence, mut logprob) = (0.0, 0.0);
+        let (mut silence, mut logprob) = (f32::NEG_INFINITY, 0.0);
         for position in 0..self.shape.context.min(prompt.len() + most) - 1 {
             if stop.load(Relaxed) {
                 return None;
@@ -156,7 +163,7 @@ impl Whisper {
             }
             let mut logits = values(self.words.forward(x));
             if is_start {
-                silence = (logits[speech.silence as usize] - rules::log_sum(&logits)).exp();
+                silence = logits[speech.silence as usize] - rules::log_sum(&logits);
             }
             if is_last && is_start && !speech.languages.is_empty() {
                 tokens.extend([rules::language(speech, &logits), speech.transcribe]);
@@ -170,10 +177,17 @@ impl Whisper {
                 tokens.push(token);
             }
         }
-        if silence > SILENT && logprob / ((tokens.len() - begin + 1) as f32) < DOUBTFUL {
+        let mean = logprob / (tokens.len() - begin + 1) as f32;
+        if silence.exp() > SILENT && mean < DOUBTFUL {
             tokens.clear();
         }
-        Some(tokens.into_iter().skip(prompt.len()).take(most).collect())
+        Some(Transcript {
+            tokens: tokens.into_iter().skip(prompt.len()).take(most).collect(),
+            confidence: Logprobs {
+                logprob: mean,
+                top: vec![(speech.silence, silence)],
+            },
+        })
     }
 
     /// Runs the encoder, and returns what each layer of the decoder starts with.

@@ -1,5 +1,7 @@
 //! Reads a body in the format `multipart/form-data`, in which clients upload files.
 
+mod filename;
+
 use std::convert::Infallible;
 
 use axum::http::{HeaderMap, header};
@@ -13,6 +15,8 @@ const FIELD_BYTES: usize = 64 << 10;
 
 /// The longest name of a file, in bytes.
 const NAME_BYTES: usize = 512;
+/// The longest `Content-Disposition` of a field: enough for a whole path in two encodings.
+const DISPOSITION_BYTES: usize = 8 << 10;
 
 /// A form with one file, in the field `file`.
 #[derive(Debug)]
@@ -41,13 +45,12 @@ impl Form {
         let (mut file, mut fields) = (None, Vec::new());
         while let Some(part) = parts.next_field().await.map_err(|error| invalid(&error))? {
             let name = part.name().unwrap_or_default().to_owned();
-            // Some clients send the whole path.
-            let filename = part
-                .file_name()
-                .unwrap_or("upload")
-                .rsplit(['/', '\\'])
-                .next();
-            let filename = filename.unwrap_or_default().to_owned();
+            let disposition = part.headers().get(header::CONTENT_DISPOSITION);
+            let disposition = disposition.map_or(&[][..], |value| value.as_bytes());
+            if disposition.len() > DISPOSITION_BYTES {
+                return Err(invalid(&format!("the header of `{name:.40}` is too long")));
+            }
+            let filename = filename::read(disposition).unwrap_or_else(|| "upload".to_owned());
             let bytes = part.bytes().await.map_err(|error| invalid(&error))?;
             if name == "file" && file.is_none() && filename.len() <= NAME_BYTES {
                 file = Some((filename, bytes));

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::state::policy::Operation;
+
 /// The `[limits]` of a controller's configuration. Nothing may be 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -33,6 +35,7 @@ pub struct Limits {
     pub body_bytes: usize,
     /// The same for the upload of a file or a recording, which may take ten minutes. An upload counts
     /// three times its size against `memory_bytes`. Default 67108864.
+    /// An adapter may have a tenth of `memory_bytes` if that is more.
     pub upload_bytes: usize,
     /// Milliseconds for the whole body of a request to arrive; a slower one gets status 408.
     /// Default 30000.
@@ -150,9 +153,14 @@ impl Limits {
     }
 
     /// The limits for a body that has a file.
-    pub(super) fn of_uploads(&self) -> Self {
+    pub(super) fn of_uploads(&self, operation: Operation) -> Self {
+        // A key gets a third of the budget, and a body counts three times. So a tenth just fits.
+        let adapter_bytes = (self.memory_bytes / 10).min(izar_common::tune::BYTE_LIMIT);
         Self {
-            body_bytes: self.upload_bytes,
+            body_bytes: match operation {
+                Operation::Tuning => self.upload_bytes.max(adapter_bytes),
+                _ => self.upload_bytes,
+            },
             body_ms: self.body_ms.max(600_000),
             ..self.clone()
         }

@@ -4,11 +4,14 @@
 //! A piece usually ends in the middle of a sentence. The next one therefore begins where its last whole
 //! segment ends. Source: Radford et al. 2022, section 4.5.
 
+use std::io::{self, Write};
 use std::time::Duration;
 
+use flate2::{Compression, write::ZlibEncoder};
 use izar_common::chat::{Task, Token};
 use izar_common::model::whisper::{PIECE_SAMPLES, POSITIONS, SAMPLE_RATE};
 use izar_common::text::Speech;
+use izar_common::wire::level;
 
 use super::admit::Admitted;
 use super::auth::Caller;
@@ -22,6 +25,9 @@ use crate::reader;
 
 /// The samples between two timestamps.
 const TICK: usize = PIECE_SAMPLES / POSITIONS;
+
+/// The samples in a frame of the spectrogram: 10 ms.
+const FRAME: usize = SAMPLE_RATE / 100;
 
 /// A rest of less than this many samples (0.1 s) holds no word, but a model would make one up.
 const LEAST_SAMPLES: usize = SAMPLE_RATE / 10;
@@ -37,6 +43,7 @@ pub struct Recording<'a> {
     pub language: Option<&'a str>,
     /// Words that may occur, such as the names of drugs.
     pub hint: &'a str,
+    pub wants_confidence: bool,
 }
 
 /// A transcription that is under way.
@@ -52,6 +59,7 @@ pub struct Transcription {
     /// The sample at which the next piece begins.
     next: usize,
     prompt: Vec<Token>,
+    wants_confidence: bool,
 }
 
 /// A sentence or a part of one. Times are in seconds.
@@ -62,6 +70,20 @@ pub struct Segment {
     /// Usually begins with a space.
     pub text: String,
     pub tokens: Vec<Token>,
+    /// The frame at which its piece begins. As in OpenAI's implementation, the fields from here on
+    /// describe the whole piece.
+    pub seek: usize,
+    pub compression_ratio: f64,
+    /// `None` if it is not wanted, or while an agent is too old to report it.
+    pub confidence: Option<Confidence>,
+}
+
+/// How sure the model is of a piece.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Confidence {
+    /// The mean log-probability of its tokens, with timestamps and the end.
+    pub avg_logprob: f32,
+    pub no_speech_prob: f32,
 }
 
 /// A segment in a piece: the samples at which it begins and ends, and its text.
@@ -98,6 +120,7 @@ impl Transcription {
             memory,
             next: 0,
             prompt,
+            wants_confidence: recording.wants_confidence,
         })
     }
 
@@ -126,9 +149,9 @@ impl Transcription {
             return Ok(None);
         }
         let piece = &self.sound[2 * first..][..2 * samples];
-        let tokens = match first {
+        let (tokens, confidence) = match first {
             // Models hear words in complete silence.
-            _ if piece.iter().all(|byte| *byte == 0) => Vec::new(),
+            _ if piece.iter().all(|byte| *byte == 0) => (Vec::new(), None),
             0 => self.hear(piece, self.arrival).await?,
             _ => {
                 errand::persist(PATIENCE, || self.hear(piece, errand::again(&self.arrival))).await?
@@ -143,24 +166,24 @@ impl Transcription {
         self.prompt.extend(&tokens[..chosen]);
         let (parts, heard) = split(&tokens[chosen..], zero, samples);
         self.next += heard;
-        let segment = |(start, end, tokens): Part<'_>| {
-            let bytes: Vec<u8> = tokens
-                .iter()
-                .flat_map(|token| self.served.text.token_bytes(*token))
-                .copied()
-                .collect();
-            let text = String::from_utf8_lossy(&bytes).into_owned();
-            Segment {
-                start: seconds(first + start),
-                end: seconds(first + end),
-                text,
-                tokens: tokens.to_vec(),
-            }
+        let compression_ratio = compression_ratio(self.text(&tokens).trim());
+        let segment = |(start, end, tokens): Part<'_>| Segment {
+            start: seconds(first + start),
+            end: seconds(first + end),
+            text: self.text(tokens),
+            tokens: tokens.to_vec(),
+            seek: first / FRAME,
+            compression_ratio,
+            confidence,
         };
         Ok(Some(parts.into_iter().map(segment).collect()))
     }
 
-    async fn hear(&self, piece: &[u8], arrival: Arrival) -> Result<Vec<Token>, Error> {
+    async fn hear(
+        &self,
+        piece: &[u8],
+        arrival: Arrival,
+    ) -> Result<(Vec<Token>, Option<Confidence>), Error> {
         let mut memory = self.memory.another();
         memory.grow(memory::TURN_BYTES + 2 * piece.len())?;
         let (task, caller) = (Task::Transcribe(piece.to_vec()), self.caller.clone());
@@ -175,11 +198,40 @@ impl Transcription {
         admitted.prompt = self.prompt.clone();
         admitted.sampling.temperature = 0.0;
         admitted.sampling.max_tokens = self.served.context - self.prompt.len() as u32;
-        Ok(answer::whole(&self.gateway, admitted)
+        admitted.sampling.logprobs =
+            (self.wants_confidence && self.agents_report_confidence()).then_some(1);
+        let choice = answer::whole(&self.gateway, admitted)
             .await?
             .choices
-            .remove(0)
-            .tokens)
+            .remove(0);
+        let confidence = choice.scored.first().and_then(|scored| {
+            let (_, silence) = scored.top.first()?;
+            Some(Confidence {
+                avg_logprob: scored.logprob?,
+                no_speech_prob: silence.exp(),
+            })
+        });
+        Ok((choice.tokens, confidence))
+    }
+
+    /// An older agent fails a job that asks for it. One that is not connected may be back before the job
+    /// is placed.
+    fn agents_report_confidence(&self) -> bool {
+        let fleet = self.gateway.agents.fleet();
+        fleet
+            .agents
+            .values()
+            .all(|agent| agent.level >= level::SECOND)
+    }
+
+    /// The words among some tokens.
+    fn text(&self, tokens: &[Token]) -> String {
+        let words = tokens.iter().filter(|token| **token < self.speech().end);
+        let bytes: Vec<u8> = words
+            .flat_map(|token| self.served.text.token_bytes(*token))
+            .copied()
+            .collect();
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
     fn speech(&self) -> &Speech {
@@ -256,6 +308,16 @@ fn split(tokens: &[Token], zero: Token, samples: usize) -> (Vec<Part<'_>>, usize
             (segments, samples)
         }
     }
+}
+
+/// How many times smaller zlib makes a text. A model that repeats itself gets a high value.
+fn compression_ratio(text: &str) -> f64 {
+    let mut encoder = ZlibEncoder::new(io::sink(), Compression::default());
+    let written = encoder
+        .write_all(text.as_bytes())
+        .and_then(|()| encoder.try_finish());
+    written.expect("a sink takes everything");
+    text.len() as f64 / encoder.total_out() as f64
 }
 
 fn seconds(samples: usize) -> f64 {

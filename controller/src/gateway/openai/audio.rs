@@ -40,6 +40,7 @@ async fn transcribe(gateway: Gateway, taken: Taken) -> Answered {
         file: &form.file,
         language: form.get("language"),
         hint: form.get("prompt").unwrap_or_default(),
+        wants_confidence: format == "verbose_json",
     };
     // Recordings are too large for the audit trail.
     let asked = Asked {
@@ -73,18 +74,7 @@ async fn transcribe(gateway: Gateway, taken: Taken) -> Answered {
         "srt" => plain(subtitles(&segments, ',')),
         "vtt" => plain(format!("WEBVTT\n\n{}", subtitles(&segments, '.'))),
         "verbose_json" => {
-            let segment = |(
-                id,
-                Segment {
-                    start,
-                    end,
-                    text,
-                    tokens,
-                },
-            ): (usize, &Segment)| {
-                json!({"id": id, "start": start, "end": end, "text": text, "tokens": tokens, "temperature": 0.0})
-            };
-            let segments: Value = segments.iter().enumerate().map(segment).collect();
+            let segments: Value = segments.iter().enumerate().map(verbose).collect();
             answer(&json!({
                 "task": "transcribe", "language": transcription.language(), "duration": seconds,
                 "text": text, "segments": segments, "usage": usage,
@@ -92,6 +82,18 @@ async fn transcribe(gateway: Gateway, taken: Taken) -> Answered {
         }
         _ => answer(&json!({"text": text, "usage": usage})),
     }
+}
+
+fn verbose((id, segment): (usize, &Segment)) -> Value {
+    let mut object = json!({
+        "id": id, "seek": segment.seek, "start": segment.start, "end": segment.end, "text": segment.text,
+        "tokens": segment.tokens, "temperature": 0.0, "compression_ratio": segment.compression_ratio,
+    });
+    if let Some(confidence) = segment.confidence {
+        object["avg_logprob"] = confidence.avg_logprob.into();
+        object["no_speech_prob"] = confidence.no_speech_prob.into();
+    }
+    object
 }
 
 fn check(form: &Form, format: &str) -> Result<(), Error> {
@@ -120,7 +122,7 @@ fn check(form: &Form, format: &str) -> Result<(), Error> {
     match form.get("include") {
         Some(_) => Err(Error::unsupported(
             "include",
-            "transcripts have no log-probabilities",
+            "tokens have no log-probabilities; verbose_json has their mean",
         )),
         None => Ok(()),
     }

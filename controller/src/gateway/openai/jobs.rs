@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::Router;
+use axum::extract::Query;
 use axum::routing::MethodFilter;
 use izar_common::tune::RANK_LIMIT;
 use serde::Deserialize;
@@ -61,6 +62,12 @@ struct Hyperparameters {
     learning_rate_multiplier: Value,
     /// OpenAI does not have this one.
     rank: Value,
+}
+
+/// What a list demands of a job's metadata.
+enum Condition {
+    Has { key: String, value: String },
+    Empty,
 }
 
 pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
@@ -191,8 +198,41 @@ async fn list(gateway: Gateway, taken: Taken) -> Answered {
         objects::all(&gateway, &taken, |kind| *kind == Kind::Job),
         &gateway,
     );
-    let write = |item: Item| async move { object(gateway, &item).await.map(Some) };
+    let conditions = &conditions(&taken)?;
+    let write = |item: Item| async move {
+        let job = object(gateway, &item).await?;
+        let metadata = &job["metadata"];
+        let is_wanted = conditions.iter().all(|condition| match condition {
+            Condition::Has { key, value } => metadata[key] == *value,
+            Condition::Empty => metadata.as_object().is_none_or(|pairs| pairs.is_empty()),
+        });
+        Ok(is_wanted.then_some(job))
+    };
     Page::of(&taken)?.list(JOB, all, 20, write).await
+}
+
+/// Reads the filter of a list. One that cannot be read is refused, because scripts cancel what they list.
+fn conditions(taken: &Taken) -> Result<Vec<Condition>, Error> {
+    let Query(query) = Query::<Vec<(String, String)>>::try_from_uri(&taken.head.uri)?;
+    let read = |(name, value): (String, String)| {
+        let key = name
+            .strip_prefix("metadata[")
+            .and_then(|rest| rest.strip_suffix(']'));
+        match key.map(str::to_owned) {
+            Some(key) => Ok(Condition::Has { key, value }),
+            // Some clients write null as an empty value.
+            None if name == "metadata" && matches!(&*value, "null" | "") => Ok(Condition::Empty),
+            None => Err(Error::invalid(
+                "metadata",
+                "filter with `metadata[key]=value` or `metadata=null`",
+            )),
+        }
+    };
+    query
+        .into_iter()
+        .filter(|(name, _)| name.starts_with("metadata"))
+        .map(read)
+        .collect()
 }
 
 async fn show(gateway: Gateway, taken: Taken) -> Answered {

@@ -133,7 +133,9 @@ impl Endpoint {
 
         let permit = wait_for_intake(gateway, &caller, arrival).await?;
         let charge = gateway.memory.open(&caller.tenant, &caller.key.id);
-        let uploads = self.takes_uploads.then(|| gateway.limits.of_uploads());
+        let uploads = self
+            .takes_uploads
+            .then(|| gateway.limits.of_uploads(self.operation));
         let body = body::read(
             &mut body,
             uploads.as_ref().unwrap_or(&gateway.limits),
