@@ -93,16 +93,16 @@ pub async fn import(
 ) -> Result<Item, Error> {
     let served = base(gateway, caller, model)?;
     let read = compute(gateway, &caller.key.id, None, move || {
-        Adapter::from_bytes(file)
+        Adapter::from_bytes(file).map(|weights| (weights.to_bytes(), weights))
     });
-    let mut weights = read
+    let (content, mut weights) = read
         .await?
         .ok_or_else(unexpected)?
         .map_err(|error| Error::invalid("file", error.to_string()))?;
 
     let mut item = items::new(gateway, caller, Kind::Job, Vec::new());
     item.kind = adapter(item.id, suffix, &served, None);
-    let (mut visit, content) = (Visit::new(gateway, &served, None), weights.to_bytes());
+    let mut visit = Visit::new(gateway, &served, None);
     for (at, part) in content.chunks(PART_BYTES).enumerate() {
         // From now on, it is refused if the deployment gets other weights.
         weights.base = visit
@@ -115,7 +115,10 @@ pub async fn import(
             )
             .await?;
     }
-    items::put(gateway, item, &Log::default(), &weights.to_bytes()).await
+    drop(content);
+    let written = compute(gateway, &caller.key.id, None, move || weights.to_bytes());
+    let content = written.await?.ok_or_else(unexpected)?;
+    items::put(gateway, item, &Log::default(), &content).await
 }
 
 fn adapter(id: ItemId, suffix: Option<&str>, base: &Served, training: Option<Training>) -> Kind {

@@ -312,14 +312,15 @@ async fn events(gateway: Gateway, taken: Taken) -> Answered {
 
 /// Imports PEFT's `adapter_model.safetensors`, with a `lora_alpha` of twice the rank.
 async fn import(gateway: Gateway, taken: Taken) -> Answered {
-    let form = Form::read(&taken.head.headers, taken.body.clone()).await?;
+    let mut form = Form::read(&taken.head.headers, taken.body.clone()).await?;
     check_suffix(form.get("suffix"))?;
+    let file = std::mem::take(&mut form.file).into();
     let item = tuning::import(
         &gateway,
         &taken.caller,
         form.need("model")?,
         form.get("suffix"),
-        form.file.to_vec(),
+        file,
     )
     .await?;
     answer(&json!(super::models::adapter(&gateway.config(), &item)))
