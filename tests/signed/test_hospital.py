@@ -147,7 +147,7 @@ class Hospital(Cluster):
         self.assertEqual(whole.language, "en")
         type(whole).model_validate(whole.to_dict())
         for field, value in json.loads((ROOT / "tests/golden/speech/confidence.json").read_text()).items():
-            self.assertAlmostEqual(getattr(whole.segments[0], field) / value, 1, delta=0.1, msg=field)
+            self.assertAlmostEqual(getattr(whole.segments[0], field) / value, 1, delta=0.03, msg=field)
         second = next(at for at, segment in enumerate(whole.segments) if segment.seek)
         self.assertEqual(whole.segments[second].seek, round(100 * whole.segments[second - 1].end))
 
