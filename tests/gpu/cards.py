@@ -79,6 +79,7 @@ class Simulated:
 
     def calls(self, card=0):
         """The calls that a card has had, each a list of words."""
+        (self.folder / "calls").touch()
         lines = [line.split() for line in (self.folder / "calls").read_text().splitlines()]
         return [words[1:] for words in lines if words[0] == str(card)]
 

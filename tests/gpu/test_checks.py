@@ -95,7 +95,7 @@ class Workers(Case):
 
         hang.touch()
         # No client waits as long as the deadline.
-        for _ in range(5):
+        for _ in range(8):
             self.assertRaises(openai.APIError, self.ask, "card", timeout=5)
         until(lambda: "a sum over NCCL did not return" in self.cluster.log())
         until(lambda: "checking sums over NCCL" in self.cluster.worker("card", "loading")["detail"])

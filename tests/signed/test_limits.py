@@ -116,6 +116,19 @@ EXACT = {
     "reason of a silence": ("at most {}", lambda t, n: t.silence(reason="x" * n)),
     "reason of a legal hold": ("={}", lambda t, n: t.command(f"audit hold case --reason {'x' * n}")),
     "records in a page of an audit search": ("={}", lambda t, n: t.admin.get(f"/audit/records?limit={n}")),
+    "texts in a query": ("at most {}", lambda t, n: t.search(query=words(n))),
+    "size of a search filter": (
+        "than {} bytes",
+        lambda t, n: t.search(filters=json.loads(padded(n, '{"type":"eq","key":"a","value":"@"}'))),
+    ),
+    "references to stored items": (
+        "at most {}",
+        lambda t, n: t.ask("responses", input=[{"type": "item_reference", "id": f"msg_{1:032x}_0"}] * n),
+    ),
+    "header of a form's field": (
+        "the header of",
+        lambda t, n: t.upload(**{"x" * (n - len('form-data; name=""')): "a"}),
+    ),
 }
 
 # Here, {mib} and {s} are the limit in other units.
@@ -137,6 +150,16 @@ NAMED = {
         "{}",
         lambda t, n: t.fill(n, lambda _: t.ask("responses", model="slow", input="a", background=True)),
     ),
+    "levels of a search filter": (
+        "than {} levels",
+        lambda t, n: t.search(filters=json.loads('{"type":"and","filters":[' * n + "]}" * n)),
+    ),
+    "attributes as JSON": (
+        "than {} bytes",
+        lambda t, n: t.ask(f"vector_stores/{t.store().json()['id']}/files", attributes={"a": "x" * (n - 8)}),
+    ),
+    "examples of a tuning job": ("limit is {}", lambda t, n: t.tune(examples=n)),
+    "unfinished tuning jobs of a tenant": ("limit of {}", lambda t, n: t.queue_jobs(n)),
 }
 
 # Like NAMED, for how many of something a cluster holds. The call creates one under a name.
@@ -165,12 +188,16 @@ CONSTANTS = {
     "time to read a file": ("controller/src/reader.rs", "PATIENCE"),
     "seconds of a recording": ("files/src/audio.rs", "SECONDS_LIMIT"),
     "tokens of a training file": ("controller/src/gateway/tuning/dataset.rs", "TOKEN_LIMIT"),
-    "tokens of a tuning step": ("controller/src/gateway/tuning/dataset.rs", "STEP_TOKENS"),
+    "tokens of a tuning step": ("controller/src/gateway/tuning/plan.rs", "STEP_TOKENS"),
     "keys": ("controller/src/state/keys.rs", "KEY_LIMIT"),
     "projects": ("controller/src/state/tenants.rs", "PROJECT_LIMIT"),
     "revisions of models": ("controller/src/state/models.rs", "MODEL_LIMIT"),
     "agents": ("controller/src/fleet.rs", "MAX_AGENTS"),
     "workers": ("controller/src/state/plan.rs", "WORKER_LIMIT"),
+    "running tuning jobs": ("controller/src/gateway/tuning/slots.rs", "SLOTS"),
+    "files that are read at once": ("controller/src/gateway/shares.rs", "READERS"),
+    "percent of the memory for one document or training file": ("controller/src/gateway/memory.rs", "FILE_PERCENT"),
+    "text of all referenced items": ("controller/src/gateway/admit/references.rs", "ADDED_BYTES"),
 }
 
 TESTED = []
@@ -275,6 +302,13 @@ class Calls(Cluster):
         job = self.post("/v1/fine_tuning/jobs", order)
         self.api.delete(f"/v1/files/{file}")
         return job
+
+    def queue_jobs(self, count):
+        file = self.upload('{"text":"a b"}\n' * 20, "fine-tune").json()["id"]
+        order = {"model": "tiny", "training_file": file, "hyperparameters": {"n_epochs": 1000, "batch_size": 1}}
+        last = self.fill(count, lambda _: self.post("/v1/fine_tuning/jobs", order))
+        self.api.delete(f"/v1/files/{file}")
+        return last
 
     def check_batch(self, text):
         """Has a file validated. Its first line is wrong, so that nothing runs."""

@@ -40,6 +40,7 @@ mod limits;
 mod models_dir;
 mod openai_client;
 mod openai_responses;
+mod outside_services;
 mod overload;
 mod planned_work;
 mod proxies;

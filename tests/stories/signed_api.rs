@@ -47,6 +47,12 @@ fn responses_are_continued_and_answered_in_the_background() {
 }
 
 #[test]
+fn what_agent_frameworks_send_is_answered() {
+    let _machine = izar_tests::shared();
+    run("test_frameworks");
+}
+
+#[test]
 fn erased_conversations_stay_out_of_every_file_and_every_restore() {
     let _machine = izar_tests::shared();
     run("test_storage");
@@ -59,4 +65,16 @@ fn administrators_can_do_only_the_work_of_their_roles() {
         Some(modules) => run_in("tests/signed", "test_admin", &[("NODE_PATH", &modules)]),
         None => run("test_admin.Socket"),
     }
+}
+
+#[test]
+fn a_tenant_gets_only_its_share_and_only_while_its_key_is_valid() {
+    let _machine = izar_tests::shared();
+    run("test_guards");
+}
+
+#[test]
+fn no_single_role_reads_the_data_of_a_new_cluster() {
+    let _machine = izar_tests::shared();
+    run("test_separation");
 }

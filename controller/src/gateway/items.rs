@@ -16,6 +16,9 @@ use crate::state::command::{Command, Reply};
 use crate::state::items::{Item, Kind, Order, PART_BYTES, Part};
 use crate::state::text::TextId;
 
+/// A part of more bytes waits for its tenant's share of the log.
+const SMALL_PART_BYTES: usize = 64 << 10;
+
 /// The label of a [`Kind::File`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct File {
@@ -103,6 +106,10 @@ impl<'a> Writer<'a> {
     /// Stores the next [`PART_BYTES`] of the content, or its rest.
     pub async fn write(&mut self, plain: &[u8]) -> Result<(), Error> {
         let (gateway, item) = (self.gateway, &self.item);
+        let _place = match plain.len() > SMALL_PART_BYTES {
+            true => Some(gateway.shares.parts.enter(&item.tenant).await?),
+            false => None,
+        };
         let config = gateway.config();
         let tenant = config.tenants.get(&item.tenant).ok_or(Error::WrongKey)?;
         if !item.kind.needs_no_room() {

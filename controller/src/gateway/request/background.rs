@@ -21,11 +21,14 @@ use crate::gateway::auth::Caller;
 use crate::gateway::dialect::{EventIds, Head, Request};
 use crate::gateway::error::Error;
 use crate::gateway::front::Arrival;
+use crate::gateway::mandate::Mandate;
+use crate::gateway::omitted::Omitted;
 use crate::gateway::urgency::Urgency;
 use crate::gateway::{Gateway, answer, contexts, dialect_at, label, memory};
 use crate::state::State;
 use crate::state::background::{Background, Stop};
 use crate::state::command::{Command, Rejection, Reply};
+use crate::state::policy::Operation;
 use crate::state::text::TextId;
 use crate::state::turns::Once;
 
@@ -48,13 +51,14 @@ pub(super) struct Submitted {
     pub head: Head,
 }
 
-/// Checks a request and stores it. Returns its turn, or that of the request which it repeats.
+/// Checks a request and stores it. Returns its turn, or that of the request which it repeats, and
+/// what is left out of it.
 pub(super) async fn submit(
     gateway: &Gateway,
     received: Received,
     request: Request,
     once: Option<Once>,
-) -> Result<TurnId, Error> {
+) -> Result<(TurnId, Omitted), Error> {
     let Received {
         dialect,
         arrival,
@@ -74,7 +78,7 @@ pub(super) async fn submit(
             .state()
             .read(|state| state.check_unrepeated(&caller.project.id, once))
     {
-        return outcome(rejection);
+        return Ok((outcome(rejection)?, request.options.omitted));
     }
     let (admitted, head) = prepare(gateway, received, request, Claim::Begin { once }).await?;
     if let Some(blocked) = admitted.blocked() {
@@ -124,8 +128,8 @@ pub(super) async fn submit(
         .propose(Command::Submit { request, sealed })
         .await?
     {
-        Reply::Done => Ok(arrival.turn),
-        Reply::Rejected(rejection) => outcome(rejection),
+        Reply::Done => Ok((arrival.turn, admitted.omitted)),
+        Reply::Rejected(rejection) => Ok((outcome(rejection)?, admitted.omitted)),
     }
 }
 
@@ -173,7 +177,17 @@ async fn complete(gateway: Gateway, (project, turn): (ProjectId, TurnId)) {
     else {
         return;
     };
-    let attempt = async || answer::whole(&gateway, admit(&gateway, &request, false).await?.0).await;
+    let attempt = async || {
+        let (admitted, _) = admit(&gateway, &request, false).await?;
+        let mandate = Mandate {
+            key: request.key.clone(),
+            operation: Operation::Chat,
+            model: admitted.served.deployment.clone(),
+        };
+        mandate
+            .run(&gateway, answer::whole(&gateway, admitted))
+            .await
+    };
     let (began, mut interruptions) = (Instant::now(), 0);
     while gateway.leadership.borrow().here {
         let Err(error) = attempt().await else { return };

@@ -123,8 +123,10 @@ impl Block<'_> {
             }
             *stored = values[lane];
             if is_corrupt && is_global {
-                // This makes a float up to four times too large: wrong, but finite.
-                stored[N - 1] = stored[N - 1].wrapping_sub(1);
+                // Wrong, but finite. A mere factor would leave zeros and quotients right.
+                let highest = !stored[N - 1];
+                stored[N - 1] = !highest.wrapping_add(if highest == 0 { 0x3c } else { 1 });
+                stored[N.saturating_sub(2)] ^= 0x40;
             }
         })?;
         self.journal = journal;

@@ -8,7 +8,6 @@ use izar_common::id::{KeyId, ProjectId, TenantId};
 use tokio_util::task::TaskTracker;
 
 use super::stored::Order;
-use crate::gateway::admit::compute;
 use crate::gateway::auth::Caller;
 use crate::gateway::dialect::Dialect;
 use crate::gateway::error::Error;
@@ -120,8 +119,8 @@ impl Job {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let done = compute(&self.gateway, &self.item.key, None, work).await?;
-        done.ok_or_else(panicked)
+        let threads = &self.gateway.shares.handlers;
+        threads.run(&self.item.tenant, move || Ok(work())).await
     }
 }
 

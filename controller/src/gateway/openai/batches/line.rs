@@ -33,7 +33,7 @@ const SHORTAGES: usize = 120;
 /// repeat it exactly may be gone.
 const REPEATS: usize = 30;
 
-/// Longer answers are read on a separate thread.
+/// Longer requests and answers are read on a separate thread.
 const INLINE_BYTES: usize = 64 << 10;
 
 /// The most that a line of output adds to an answer.
@@ -155,9 +155,17 @@ async fn attempt(
         ..errand::unattended(&order.endpoint)
     };
     let handler = job::handler(&order.endpoint)?;
-    let response = handler
-        .answer(gateway, arrival, job.caller()?, body.clone(), earlier)
-        .await?;
+    let answering = handler.answer(gateway, arrival, job.caller()?, body.clone(), earlier);
+    let response = match body.len() > INLINE_BYTES {
+        true => {
+            gateway
+                .shares
+                .handlers
+                .drive(&job.item.tenant, answering)
+                .await?
+        }
+        false => answering.await?,
+    };
 
     let named = response.headers().get(REQUEST_ID);
     let turn = named
