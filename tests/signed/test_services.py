@@ -2,10 +2,12 @@
 
 import json
 import os
+import shutil
 import socket
 import ssl
 import subprocess
 import tempfile
+import unittest
 from pathlib import Path
 
 from cluster import IZAR, ROOT, Cluster, until
@@ -163,6 +165,10 @@ class Backups(Configured):
         self.assertEqual(len([url for method, url in store.requests if method == "PUT" and ".izarbak" in url]), 1)
 
 
+@unittest.skipUnless(
+    shutil.which("softhsm2-util") and shutil.which("pkcs11-tool") and Path("/usr/include/p11-kit-1").is_dir(),
+    "softhsm2, opensc or libp11-kit-dev is not installed; .ci/run installs them",
+)
 class Hsm(Configured):
     @classmethod
     def setUpClass(cls):
