@@ -219,6 +219,7 @@ class Hsm(Configured):
         self.serve("encrypted")
 
 
+@unittest.skipUnless(shutil.which("redis-server"), "redis-server is not installed; .ci/run installs it")
 class Redis(Configured):
     def server(self, *options):
         with socket.create_server(("127.0.0.1", 0)) as free:
