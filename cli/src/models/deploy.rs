@@ -1,0 +1,269 @@
+//! `izar models deploy` and `scale`: sends the settings that were given, and says what has changed.
+
+use clap::Args;
+use izar_admin_types::{Change, Deployed};
+use izar_client::admin::escape;
+use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant};
+use izar_text::Defaults;
+use serde_json::{Value, json};
+
+use crate::{Common, show};
+
+#[derive(Debug, Args)]
+pub struct Deploy {
+    /// Name of a model (uses its newest revision), or the first digits of a revision
+    model: String,
+    /// Name that requests use [default: the model's name]
+    #[arg(long)]
+    name: Option<String>,
+    /// Number of replicas, spread over the agents; 0 stops serving but keeps the deployment
+    /// [default: 1]
+    #[arg(long)]
+    replicas: Option<u32>,
+    /// Maximum number of requests that one replica processes concurrently [default: 32]
+    #[arg(long)]
+    max_batch: Option<u32>,
+    /// Maximum number of prompt and answer tokens combined; 0 means the model's own limit [default:
+    /// 0]
+    #[arg(long)]
+    max_context: Option<u32>,
+    /// Device that runs the model: cpu, cuda:0 for the first GPU, or wgpu [default: cpu]
+    #[arg(long)]
+    device: Option<Device>,
+    /// Weight format in memory: f32, f16, int16, int8, int4, or on a GPU native (as in the
+    /// checkpoint) [default: int4; int16 for embedding models]
+    #[arg(long)]
+    quant: Option<Quant>,
+    /// Precision of activations with int4 weights: int8 or int16 [default: int8]
+    #[arg(long)]
+    activations: Option<Activations>,
+    /// Kernels: auto (the fastest for the processor), reference, portable (on a GPU: exact, without
+    /// tensor cores), avx2 or avx512 [default: auto]
+    #[arg(long)]
+    kernels: Option<Kernels>,
+    /// Format of the key-value cache: f16, f32, or on a GPU bf16 [default: f16]
+    #[arg(long)]
+    cache_type: Option<CacheType>,
+    /// Size of the key-value cache of each replica, or of each part of a split one, in MiB [default: 512, or what is left of a GPU]
+    #[arg(long)]
+    cache_mib: Option<u64>,
+    /// Split each replica over this many processes, or GPUs from --device on, of one agent; each
+    /// has its own cache [default: 1]
+    #[arg(long)]
+    split: Option<u32>,
+    /// Memory to reserve for each worker, in MiB; 0 means the size of its files and its cache
+    /// [default: 0]
+    #[arg(long)]
+    memory_mib: Option<u64>,
+    /// GPUs to reserve for each worker [default: 0]
+    #[arg(long)]
+    gpus: Option<u32>,
+    /// Label that agents must have; repeatable, replaces earlier labels
+    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    label: Vec<(String, String)>,
+    /// Remove all required labels
+    #[arg(long, conflicts_with = "label")]
+    no_label: bool,
+    /// Never place two of its workers on one agent; `--apart=false` allows it again
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    apart: Option<bool>,
+    /// Serve it only at these sites, separated by commas [default: at both]
+    #[arg(long, value_delimiter = ',')]
+    sites: Vec<String>,
+    /// Serve it at both sites again
+    #[arg(long, conflicts_with = "sites")]
+    all_sites: bool,
+    /// Sampling defaults for requests that set none, such as temperature=0.2,top_p=0.9 (also top_k,
+    /// min_p and repetition_penalty); `model` uses the recommendation in the model's files
+    #[arg(long, value_name = "KEY=VALUE,…", value_parser = sampling)]
+    sampling: Option<Defaults>,
+}
+
+fn label(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text
+        .split_once('=')
+        .ok_or("expected KEY=VALUE, such as rack=r7")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+fn sampling(text: &str) -> Result<Defaults, String> {
+    if text == "model" {
+        return Ok(Defaults::default());
+    }
+    let mut values = serde_json::Map::new();
+    for pair in text.split(',') {
+        let (key, value) = pair
+            .split_once('=')
+            .ok_or_else(|| format!("`{pair}`: expected KEY=VALUE, such as top_p=0.9"))?;
+        let value: serde_json::Number = value
+            .parse()
+            .map_err(|_| format!("{key}: `{value}` is not a number"))?;
+        values.insert(key.to_owned(), value.into());
+    }
+    serde_json::from_value(Value::Object(values)).map_err(|e| e.to_string())
+}
+
+pub async fn run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
+    let deployed: Deployed = common
+        .admin()
+        .post("/v1/deployments", &deploy_body(deploy))
+        .await?;
+    show::print(common.json, &deployed, human_deployed)
+}
+
+pub async fn scale(name: &str, replicas: u32, common: &Common) -> anyhow::Result<()> {
+    let path = format!("/v1/deployments/{}/replicas", escape(name));
+    let deployed: Deployed = common
+        .admin()
+        .put(&path, &json!({ "replicas": replicas }))
+        .await?;
+    show::print(common.json, &deployed, human_deployed)
+}
+
+/// Options that were not given are null: the controller leaves these settings unchanged.
+fn deploy_body(deploy: &Deploy) -> Value {
+    let labels = (deploy.no_label || !deploy.label.is_empty()).then(|| {
+        deploy
+            .label
+            .iter()
+            .cloned()
+            .collect::<std::collections::BTreeMap<_, _>>()
+    });
+    json!({
+        "name": deploy.name,
+        "model": deploy.model,
+        "replicas": deploy.replicas,
+        "max_batch": deploy.max_batch,
+        "max_context": deploy.max_context,
+        "quant": deploy.quant,
+        "device": deploy.device,
+        "split": deploy.split,
+        "activations": deploy.activations,
+        "kernels": deploy.kernels,
+        "cache_type": deploy.cache_type,
+        "cache_bytes": deploy.cache_mib.map(|mib| mib.saturating_mul(1 << 20)),
+        "constraints": {
+            "memory_bytes": deploy.memory_mib.map(|mib| mib.saturating_mul(1 << 20)),
+            "gpus": deploy.gpus,
+            "labels": labels,
+            "apart": deploy.apart,
+            "sites": (deploy.all_sites || !deploy.sites.is_empty()).then_some(&deploy.sites),
+        },
+        "sampling": deploy.sampling,
+    })
+}
+
+/// Describes a new deployment, or each setting that changed.
+fn human_deployed(deployed: &Deployed) -> String {
+    let d = &deployed.deployment;
+    let (revision, replicas) = (show::short(&d.revision), d.wanted);
+    let now = format!(
+        "{} (revision {revision}) with {replicas} replicas{}; see izar models list\n",
+        d.model,
+        limited_to(&d.constraints.sites)
+    );
+    if deployed.created {
+        return format!("{} serves {now}", d.name);
+    }
+    if deployed.changes.is_empty() {
+        return format!("nothing changed: {} serves {now}", d.name);
+    }
+    let changes = deployed.changes.iter().map(|Change { setting, from, to }| {
+        format!(
+            "  {setting}: {} -> {}\n",
+            setting_value(setting, from),
+            setting_value(setting, to)
+        )
+    });
+    format!(
+        "{} changed:\n{}it serves {now}",
+        d.name,
+        changes.collect::<String>()
+    )
+}
+
+pub fn limited_to(sites: &std::collections::BTreeSet<izar_common::id::SiteId>) -> String {
+    match sites.first() {
+        Some(site) if sites.len() == 1 => format!(" here (limited to site {site})"),
+        _ => String::new(),
+    }
+}
+
+/// Shortens revisions, and removes the quotes from strings.
+fn setting_value(setting: &str, value: &Value) -> String {
+    match value.as_str() {
+        Some(hash) if setting == "revision" => hash.chars().take(12).collect(),
+        Some(word) => word.to_owned(),
+        None => value.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        deploy: Deploy,
+    }
+
+    fn deploy(arguments: &[&str]) -> Value {
+        deploy_body(&Line::parse_from(["deploy", "m"].iter().chain(arguments)).deploy)
+    }
+
+    #[test]
+    fn only_given_options_are_sent() {
+        let said = |value: &Value| {
+            value
+                .as_object()
+                .unwrap()
+                .values()
+                .filter(|v| !v.is_null())
+                .count()
+        };
+        let bare = deploy(&[]);
+        assert_eq!(
+            (said(&bare), said(&bare["constraints"])),
+            (2, 0),
+            "the model and an empty group: {bare}"
+        );
+        let all = deploy(&["--replicas", "2", "--label", "rack=r7", "--apart"]);
+        assert_eq!(
+            (&all["replicas"], &all["constraints"]["apart"]),
+            (&json!(2), &json!(true))
+        );
+        assert_eq!(all["constraints"]["labels"], json!({ "rack": "r7" }));
+        let none = deploy(&["--no-label", "--apart=false"]);
+        assert_eq!(
+            (
+                &none["constraints"]["labels"],
+                &none["constraints"]["apart"]
+            ),
+            (&json!({}), &json!(false))
+        );
+    }
+
+    #[test]
+    fn sampling_defaults_are_parsed() {
+        let read = sampling("temperature=0.2,top_k=40").unwrap();
+        assert_eq!(
+            read,
+            Defaults {
+                temperature: Some(0.2),
+                top_k: Some(40),
+                ..Defaults::default()
+            }
+        );
+        assert_eq!(sampling("model"), Ok(Defaults::default()));
+        for (wrong, part) in [
+            ("warm", "expected KEY=VALUE"),
+            ("top_p=much", "top_p"),
+            ("heat=1", "heat"),
+        ] {
+            assert!(sampling(wrong).unwrap_err().contains(part), "{wrong}");
+        }
+    }
+}
