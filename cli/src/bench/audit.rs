@@ -15,9 +15,9 @@ use izar_common::clock::{Hlc, wall_ms};
 use izar_common::id::{Hash, KeyId, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
-use izar_state::audit::tree::{self, Tree};
 use izar_state::audit::{Checkpoint, Closing, Event, Frames, Record};
 use izar_state::command::Origin;
+use izar_state::merkle::{self, Tree};
 use izar_state::store::{Reader, Store, Write};
 use izar_state::turns::{Course, Details, Opening, Outcome, Terms};
 use serde_json::{Map, json};
@@ -104,7 +104,7 @@ fn fill(
         let mut audit = Frames::default();
         let mut push = |written: &mut Tree, what| {
             let (seq, at) = (written.size + 1, Hlc::from_ms(first_ms + written.size));
-            written.push(tree::leaf(
+            written.push(merkle::leaf(
                 audit
                     .push(&Record {
                         site: site.clone(),

@@ -5,9 +5,6 @@
 //! that `store` keeps. In an envelope, the JSON is followed by a newline and frames from the other
 //! site.
 
-mod orders;
-pub mod tree;
-
 use std::fmt;
 
 use izar_common::clock::Hlc;
@@ -20,17 +17,15 @@ use izar_common::wire::checksum;
 use serde::{Deserialize, Serialize};
 
 use crate::acts::Act;
+pub use crate::audit_orders::{Call, LegalHold, Order, Progress, Text, TextKey};
 use crate::filters::Filter;
 use crate::last_backup::LastBackup;
+pub use crate::merkle::Checkpoint;
+use crate::partner::{Conflict, Drill, Life, Loss, Subject};
 use crate::policy::Policy;
 use crate::repairs::OpenRepair;
-use crate::sites::decisions::{Conflict, Subject};
-use crate::sites::losses::Loss;
-use crate::sites::{Drill, Life};
 use crate::turns::{Opening, Outcome};
 use crate::{Project, Standing, Tenant};
-pub use orders::{Call, LegalHold, Order, Progress, Text, TextKey};
-pub use tree::Checkpoint;
 
 /// Largest record that is accepted when a segment is read. Openings have about 700 bytes; an act
 /// holds two versions of what an admin request can carry.

@@ -10,8 +10,8 @@ use izar_common::id::{ContextId, KeyId, ProjectId, TenantId, TurnId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
 use crate::contexts::OVERHEAD_BYTES;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::text::TextId;
 use crate::turns::Once;

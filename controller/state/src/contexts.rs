@@ -12,9 +12,9 @@ use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
+use crate::partner::Name;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::sites::feed::Name;
 use crate::text::TextId;
 use crate::turns::{End, Opening, Outcome};
 use crate::{State, Step};

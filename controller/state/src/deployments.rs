@@ -8,7 +8,7 @@ use izar_common::wire::Wire;
 use izar_common::wire::agent::EngineOptions;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::{State, Step, audit, check_room};
 

@@ -9,8 +9,8 @@ use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{Wire, level};
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
 use crate::contexts::Exchange;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::{State, Step, audit};
 

@@ -7,7 +7,7 @@ use izar_common::id::{Hash, ProjectId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::{State, Step, audit, check_room};
 

@@ -17,14 +17,12 @@ use izar_common::wire::{Wire, level};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::Event;
-use crate::command::Rejection;
 use crate::contexts::OVERHEAD_BYTES;
 use crate::erasures::Erasure;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::text::TextId;
 use crate::{State, Step};
-
-pub mod batches;
 
 /// The most bytes of content in a part.
 pub const PART_BYTES: usize = 1 << 20;

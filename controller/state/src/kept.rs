@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use izar_common::clock::Hlc;
 use izar_common::id::{TenantId, TurnId};
 
-use crate::command::Rejection;
+use crate::rejection::Rejection;
 
 /// How long a key is remembered; other services do the same.
 pub const KEPT_MS: u64 = 24 * 3_600_000;

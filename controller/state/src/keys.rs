@@ -8,10 +8,10 @@ use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use crate::acts::Role;
-use crate::command::Rejection;
 use crate::policy::Policy;
+use crate::rejection::Refusal;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::sites::Refusal;
 use crate::{State, Step, audit, check_room};
 
 /// Keys of a site, revoked ones included until they are deleted: every member holds them all in

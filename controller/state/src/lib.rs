@@ -6,7 +6,8 @@
 //!
 //! What `apply` changes is a **feed of rows**. Folding the feed from its beginning gives the whole
 //! state, so `store` only has to write what the feed says. Each thing that is replicated has one
-//! file here, with its type, its row and the commands that change it; `rows` lists them all.
+//! file here, with its type, its row and the commands that change it; `tables` lists them all. Those files
+//! do not import `sites`, `command` or `tables`, which are built on them.
 #![forbid(unsafe_code)]
 // The order of a hash map differs between members.
 #![deny(clippy::iter_over_hash_type)]
@@ -19,9 +20,12 @@ use izar_common::id::{Hash, NodeId, ProjectId, SiteId, TenantId, TurnId};
 use izar_common::manifest::Manifest;
 
 pub mod acts;
+mod administer;
 pub mod alerts;
 pub mod audit;
+mod audit_orders;
 pub mod background;
+pub mod batches;
 pub mod caching;
 pub mod calendar;
 pub mod command;
@@ -39,14 +43,17 @@ pub mod kept;
 pub mod keys;
 pub mod last_backup;
 pub mod level;
+pub mod merkle;
 mod migrated;
 pub mod models;
 pub mod nonces;
 pub mod options;
+mod partner;
 pub mod plan;
 pub mod policy;
 pub mod quota;
 pub mod rebirth;
+mod rejection;
 pub mod repairs;
 pub mod reports;
 mod revoked;
@@ -54,6 +61,7 @@ pub mod rows;
 pub mod safeguards;
 pub mod sites;
 pub mod store;
+mod tables;
 pub mod tenants;
 pub mod text;
 pub mod turns;

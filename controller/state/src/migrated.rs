@@ -3,7 +3,7 @@
 use izar_common::clock::Hlc;
 
 use crate::command::{Command, Origin};
-use crate::sites::decisions::Subject;
+use crate::partner::Subject;
 use crate::{Config, State, Step, audit};
 
 impl State {

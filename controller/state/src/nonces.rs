@@ -9,9 +9,9 @@ use izar_common::clock::Hlc;
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
+use crate::partner::Name;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::sites::feed::Name;
 use crate::{State, Step, check_room};
 
 /// How far a request's timestamp may be from the controller's clock.

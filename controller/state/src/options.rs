@@ -7,9 +7,9 @@ use izar_common::id::DeploymentId;
 use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
+use crate::partner::Subject;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::sites::decisions::Subject;
 use crate::{Config, State, Step};
 
 /// What `izar models set` changes.

@@ -12,11 +12,11 @@ use izar_common::id::KeyId;
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
 use crate::nonces::Nonce;
+use crate::partner::{Need, Unit};
 use crate::policy::Policy;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::sites::rights::{Need, Unit};
 use crate::turns::Opening;
 use crate::usage::Account;
 use crate::{Config, State, Step};

@@ -13,7 +13,7 @@ use izar_common::id::{GpuId, NodeId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::{Config, Plan, Standing, State, Step, audit};
 

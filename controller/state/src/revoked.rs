@@ -5,7 +5,7 @@ use izar_common::tls::Revocation;
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Rejection;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::{State, Step, audit, check_room};
 

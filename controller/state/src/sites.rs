@@ -17,7 +17,6 @@ mod simulation;
 pub(super) mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::ops::Bound;
 
 use izar_common::id::{SiteId, TurnId};
@@ -25,8 +24,10 @@ use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::Event;
-use crate::command::Rejection;
 use crate::contexts::{ContextName, head_branch_first};
+pub use crate::partner::{Drill, Fault, Life, Lives, Replication};
+pub use crate::rejection::Refusal;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::turns::Turns;
 use crate::{State, Step, level};
@@ -35,33 +36,6 @@ use feed::{Feed, Name, Progress, Receipt, Shipment};
 
 /// How long a client waits for the partner's acknowledgement.
 pub const PATIENCE_MS: u64 = 2_000;
-
-/// A random id for a site's history from its creation, or from a restore. Positions in feeds and
-/// shares of quotas are valid for one life only. The default stands for the time without a partner.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct Life(pub u64);
-
-/// The lives at the two ends of a link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Lives {
-    pub from: Life,
-    pub to: Life,
-}
-
-/// Whether a turn waits until the partner has its record.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Replication {
-    /// It does not wait.
-    #[default]
-    Async,
-    /// It waits, but continues without the partner.
-    Available,
-    /// It fails without the partner, unless that is declared lost.
-    Strict,
-}
 
 /// The commands that concern the other site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -92,53 +66,6 @@ pub enum Order {
     Drill(Drill),
     /// The partner has reached this feature level.
     Level(u16),
-}
-
-/// A planned fault at this site. Times are Unix milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drill {
-    pub fault: Fault,
-    pub from_ms: u64,
-    pub until_ms: u64,
-}
-
-/// What a drill takes away.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Fault {
-    /// Both sites serve, without a link.
-    Link,
-    /// The controllers exit abruptly, and serve again when the drill is over.
-    Site,
-    /// The site writes a row that has no effect, and never sends it. Only the digests can find that.
-    Row,
-}
-
-/// Why an [`Order`] or a request was refused.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
-    #[error("this site has no partner; see docs/sites.md")]
-    NoPartner,
-    #[error("this site's partner is {0}")]
-    OtherPartner(SiteId),
-    #[error("the message belongs to another life of one of the sites")]
-    OtherLife,
-    #[error(
-        "one site runs on outdated data, such as an old disk snapshot; stop it and rebuild it with izar recover or izar restore"
-    )]
-    Outdated,
-    #[error("earlier turns of {} conversations have not arrived", .0.len())]
-    MissingTurns(Vec<ContextName>),
-    #[error("the audit records are damaged, or come from a newer version; upgrade the older site")]
-    Unreadable,
-    #[error("this site has too little of the quota left")]
-    NoRights,
-    #[error(
-        "this site was restored or has just joined, and is waiting for the other site's data; use the other site"
-    )]
-    CatchingUp,
-    #[error("strict replication is required, and the other site is not acknowledging records")]
-    Unacknowledged,
 }
 
 /// What this site knows about its partner.
@@ -185,12 +112,6 @@ pub(super) struct Sites {
     pub turns: Turns,
     /// The last audit record of a turn that waits for the partner. It is not stored.
     awaited: Option<u64>,
-}
-
-impl fmt::Display for Life {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
 }
 
 impl Lives {

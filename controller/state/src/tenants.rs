@@ -6,10 +6,10 @@ use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
 use crate::caching::Caching;
-use crate::command::Rejection;
+use crate::partner::Replication;
 use crate::policy::Policy;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::sites::Replication;
 use crate::{State, Step, audit, check_room};
 
 /// The tenant and project that every cluster begins with.

@@ -16,14 +16,14 @@ use izar_common::id::{
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Origin, Rejection};
 use crate::contexts::Link;
 use crate::filter::Hit;
 use crate::kept::{self, KEPT_MS, Kept};
 use crate::nonces::Nonce;
+use crate::partner::Replication;
 use crate::quota::Exceeded;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::sites::Replication;
 use crate::usage::{Bill, Day};
 use crate::{State, Step, audit};
 
@@ -38,6 +38,13 @@ pub const REMEMBERED: usize = 20_000;
 pub const ABANDONED: usize = 20_000;
 /// Longest recorded reason of a failed turn, in bytes; the rest is cut off.
 pub const REASON_BYTES: usize = 512;
+
+/// A controller process: the node, and how often it has started on its data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Origin {
+    pub node: NodeId,
+    pub incarnation: u64,
+}
 
 /// What is known when a turn begins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

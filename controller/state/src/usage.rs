@@ -12,8 +12,8 @@ use izar_common::id::{DeploymentId, KeyId, ProjectId, TenantId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
+use crate::partner::Life;
 use crate::rows::{self, Replicated};
-use crate::sites::Life;
 use crate::turns::{Opening, Outcome};
 use crate::{State, Step};
 

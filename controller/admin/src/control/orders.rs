@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use izar_state::Config;
-use izar_state::acts::{Call, Effect};
-use izar_state::command::{Command, Reply};
+use izar_state::acts::Call;
+use izar_state::command::{Command, Effect, Reply};
 use serde::de::DeserializeOwned;
 
 use super::Control;

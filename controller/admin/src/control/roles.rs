@@ -12,8 +12,9 @@ use axum::middleware::Next;
 use axum::response::Response;
 use axum::{Extension, Json};
 use izar_admin_types::access::Administrator;
+use izar_state::acts::Call;
 pub use izar_state::acts::Role;
-use izar_state::acts::{Call, Effect};
+use izar_state::command::Effect;
 use serde::Deserialize;
 
 use super::Control;

@@ -15,7 +15,8 @@ use izar_common::blob::Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, Signature};
-use izar_state::audit::{self, Event, Frames, Heading, Position, Progress, tree};
+use izar_state::audit::{self, Event, Frames, Heading, Position, Progress};
+use izar_state::merkle;
 use izar_state::sites::Life;
 use izar_state::store::{Reader, Segment};
 use serde::{Deserialize, Serialize};
@@ -265,7 +266,7 @@ impl<W: Write> Sender<'_, W> {
                 Some((_, last)) if *last + 1 == heading.seq => *last += 1,
                 _ => runs.push((heading.seq, heading.seq)),
             }
-            leaves.update(&tree::leaf(frame.payload()).0);
+            leaves.update(&merkle::leaf(frame.payload()).0);
             self.out.write_all(frame.payload())?;
             self.out.write_all(b"\n")?;
         }
@@ -296,7 +297,7 @@ impl Files {
     fn add(&mut self, json: &[u8]) -> anyhow::Result<()> {
         self.lines.write_all(json)?;
         self.lines.write_all(b"\n")?;
-        self.leaves.write_all(&tree::leaf(json).0)?;
+        self.leaves.write_all(&merkle::leaf(json).0)?;
         if let Some(file) = &mut self.cef {
             let mut frames = Frames::default();
             let entry = Entry::new(

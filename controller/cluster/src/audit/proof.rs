@@ -4,7 +4,8 @@ use std::ops::ControlFlow;
 
 use anyhow::{Context, ensure};
 use izar_common::id::Hash;
-use izar_state::audit::{Checkpoint, Event, Heading, Record, tree};
+use izar_state::audit::{Checkpoint, Event, Heading, Record};
+use izar_state::merkle;
 use izar_state::store::Reader;
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +70,7 @@ impl Proof {
                     return Ok(ControlFlow::Break(()));
                 }
                 if Heading::of(frame.payload()).is_some_and(|heading| heading.seq == wanted) {
-                    leaves.push(tree::leaf(frame.payload()));
+                    leaves.push(merkle::leaf(frame.payload()));
                     wanted -= 1;
                 }
                 Ok(ControlFlow::Continue(()))
@@ -91,7 +92,7 @@ impl Proof {
     /// Returns the record if the proof holds.
     pub fn verify(&self, public_key: Hash) -> anyhow::Result<Record> {
         let record: Record = serde_json::from_str(&self.record).context("read a record")?;
-        let (seq, leaf) = (record.seq, tree::leaf(self.record.as_bytes()));
+        let (seq, leaf) = (record.seq, merkle::leaf(self.record.as_bytes()));
         ensure!(
             self.checkpoint.is_signed(&record.site, public_key),
             "the checkpoint of record {seq} was not signed with the key {public_key}"

@@ -12,8 +12,8 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::id::Hash;
-use izar_state::audit::tree::{self, Tree};
 use izar_state::audit::{Event, Heading, RECORD_LIMIT, Record};
+use izar_state::merkle::{self, Tree};
 use serde::Serialize;
 
 use super::export::{MANIFEST, Signed, Trail};
@@ -139,7 +139,7 @@ impl TrailReport {
             self.records += 1;
             let json = line.strip_suffix(b"\n").unwrap_or(&line);
             if let Some(heading) = Heading::of(json) {
-                let leaf = tree::leaf(json);
+                let leaf = merkle::leaf(json);
                 if let Some(listed) = &mut listed {
                     listed.check(heading.seq, leaf, &mut self.faults)?;
                 }

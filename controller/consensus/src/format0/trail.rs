@@ -12,7 +12,8 @@ use izar_common::health::gpu::RepairOutcome;
 use izar_common::id::{KeyId, NodeId, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
-use izar_state::audit::{self, Checkpoint, Closing, Event, Frames, Progress, Record, tree};
+use izar_state::audit::{self, Checkpoint, Closing, Event, Frames, Progress, Record};
+use izar_state::merkle;
 use izar_state::repairs::OpenRepair;
 use izar_state::turns::{Opening, Outcome};
 use serde::Deserialize;
@@ -169,7 +170,7 @@ impl Trail {
             at,
             what,
         });
-        self.progress.written.push(tree::leaf(frame.payload()));
+        self.progress.written.push(merkle::leaf(frame.payload()));
     }
 
     fn convert(&mut self, old: Value) -> anyhow::Result<Event> {

@@ -6,7 +6,8 @@ use izar_common::id::{SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_common::wire;
-use izar_state::audit::{self, Event, Progress, tree};
+use izar_state::audit::{self, Event, Progress};
+use izar_state::merkle;
 use serde_json::{Value, json};
 
 use super::{provisional, replay};
@@ -151,11 +152,11 @@ fn each_full_segment_is_signed_by_the_first_record_of_the_next() {
     let progress = trail.finish();
     assert_eq!(progress.written.size, 2 * SEGMENT_RECORDS + 2);
 
-    let mut signed = tree::Tree::default();
+    let mut signed = merkle::Tree::default();
     for pair in trail.complete.windows(2) {
         let before = signed.clone();
         for frame in audit::frames(pair[0].1.bytes()) {
-            signed.push(tree::leaf(frame.unwrap().payload()));
+            signed.push(merkle::leaf(frame.unwrap().payload()));
         }
         let expected = audit::Checkpoint::new(&east(), before, &signed, &AuditKey::new(&key()));
         let first = audit::frames(pair[1].1.bytes()).next().unwrap().unwrap();

@@ -17,32 +17,15 @@ use serde::{Deserialize, Serialize};
 use super::bugs::Bug;
 use super::feed::Name;
 use crate::audit::{Event, LegalHold, Order, TextKey};
-use crate::command::Command;
 use crate::deployments::Alias;
 use crate::filters::Filter;
 use crate::options::{DeploymentOptions, Options};
+pub use crate::partner::Subject;
 use crate::rows::{self, Replicated};
 use crate::safeguards::Safeguards;
 use crate::{Credential, Deployment, Key, Model, Project, State, Step, Tenant};
 pub use fields::Conflict;
 use fields::{Stamps, Version};
-
-/// What a decision is about. Subjects sort after those that they refer to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Subject {
-    Tenant(TenantId),
-    Project(ProjectId),
-    Key(KeyId),
-    Model(Hash),
-    Deployment(DeploymentId),
-    Alias(DeploymentId),
-    Filter(ProjectId),
-    Hold(HoldId),
-    TextKey(Hash),
-    Options(DeploymentId),
-    Safeguards,
-}
 
 /// A setting and the versions of its fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,38 +79,6 @@ impl Subject {
             | Self::TextKey(_) => level::FIRST,
             Self::Options(_) | Self::Safeguards => level::SECOND,
         }
-    }
-
-    /// What a command decides, if both sites share it.
-    pub(crate) fn of(command: &Command) -> Option<Self> {
-        Some(match command {
-            Command::PutTenant(tenant) => Self::Tenant(tenant.id.clone()),
-            Command::PutProject(project) => Self::Project(project.id.clone()),
-            Command::CreateKey(Key { id: key, .. })
-            | Command::RevokeKey(key)
-            | Command::DeleteKey(key)
-            | Command::RetireSecret(key)
-            | Command::RehashKey { key, .. }
-            | Command::SetPolicy { key, .. }
-            | Command::AddSecret { key, .. } => Self::Key(key.clone()),
-            Command::RegisterModel(manifest) => Self::Model(manifest.revision()),
-            Command::RemoveModel(revision) => Self::Model(*revision),
-            Command::Deploy(deployment) | Command::Redeploy { deployment, .. } => {
-                Self::Deployment(deployment.id.clone())
-            }
-            Command::Undeploy(id) => Self::Deployment(id.clone()),
-            Command::SetAlias { alias, .. } => Self::Alias(alias.clone()),
-            Command::PutFilter(Filter { project, .. }) | Command::RemoveFilter(project) => {
-                Self::Filter(project.clone())
-            }
-            Command::Audit(Order::Hold(LegalHold { name, .. }) | Order::Release(name)) => {
-                Self::Hold(name.clone())
-            }
-            Command::Audit(Order::AddTextKey(key)) => Self::TextKey(key.id),
-            Command::SetOptions { new, .. } => Self::Options(new.deployment.clone()),
-            Command::SetSafeguards(_) => Self::Safeguards,
-            _ => return None,
-        })
     }
 }
 

@@ -23,6 +23,7 @@ use crate::contexts::{Exchange, head_branch_first};
 use crate::erasures::{self, Erasure};
 use crate::items::Part;
 use crate::nonces::Nonce;
+pub use crate::partner::Name;
 use crate::rows::{self, Replicated};
 use crate::usage::{Day, Line, Tally};
 use crate::{State, Step};
@@ -40,20 +41,6 @@ pub enum Feed {
     /// The parts of items, and texts that could not be read when their exchanges were sent. They are retried
     /// until they are readable.
     Texts,
-}
-
-/// Identifies a row that both sites share.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Name {
-    Decision(Subject),
-    Erasure(erasures::Name),
-    Rights(Grant),
-    Loss(SiteId, u64),
-    Tally(Day, Line),
-    Nonce(Nonce),
-    Exchange(ProjectId, ContextId, TurnId),
-    Text(ProjectId, ContextId, TurnId),
-    Part(ProjectId, ItemId, u16),
 }
 
 /// Positions in a feed, in both directions.

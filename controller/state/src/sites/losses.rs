@@ -11,17 +11,9 @@ use super::Refusal;
 use super::bugs::Bug;
 use super::feed::Name;
 use crate::audit::Event;
+pub use crate::partner::Loss;
 use crate::rows::{self, Replicated};
 use crate::{State, Step};
-
-/// A period in which a site counts as switched off. Times are Unix milliseconds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
-    pub site: SiteId,
-    pub from_ms: u64,
-    /// `None` until the site is back. The later end wins a merge.
-    pub until_ms: Option<u64>,
-}
 
 impl From<&Loss> for Name {
     fn from(loss: &Loss) -> Self {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::bugs::Bug;
 use super::feed::Name;
 use super::{Life, Lives, Refusal};
+pub use crate::partner::{Grant, Need, Rights, Unit};
 use crate::policy::Policy;
 use crate::quota::Exceeded;
 use crate::rows::{self, Replicated};
@@ -20,39 +21,6 @@ use crate::{State, Step};
 
 /// How long after the start of their day rights are kept. Turns can be resumed on the next day.
 const KEPT_MS: u64 = 7 * 86_400_000;
-
-/// What a daily quota counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Unit {
-    Calls,
-    Tokens,
-}
-
-/// One quota on one day, from one life to another.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Grant {
-    pub day: Day,
-    pub account: Account,
-    pub unit: Unit,
-    pub lives: Lives,
-}
-
-/// The sum of all that was handed over under a grant.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rights {
-    pub grant: Grant,
-    pub amount: u64,
-    pub day_began_ms: u64,
-}
-
-/// A site's request for more rights.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Need {
-    /// What it has received so far.
-    pub received: Rights,
-    /// The least that would help.
-    pub missing: u64,
-}
 
 impl Unit {
     fn limit(self, policy: &Policy) -> Option<u64> {

@@ -14,7 +14,7 @@ use super::bugs::Bug;
 use super::feed::Name;
 use super::{Life, Refusal, Replication};
 use crate::audit::{self, Event, Record};
-use crate::command::Rejection;
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::turns::{Opening, Outcome, Remembered, Turn};
 use crate::{State, Step, kept};

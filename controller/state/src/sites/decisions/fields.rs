@@ -9,20 +9,13 @@ use serde_json::{Value, json};
 
 use super::Setting;
 use crate::filters::Filter;
+pub use crate::partner::Conflict;
 use crate::policy::Policy;
 use crate::sites::bugs::Bug;
 use crate::{Credential, Key, Project, Tenant};
 
 /// The hash of a bearer key. It must not appear in the audit trail.
 const CREDENTIAL: &str = "credential";
-
-/// Two sites changed a field, and neither had seen the other's change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Conflict {
-    pub field: String,
-    pub kept: Value,
-    pub lost: Value,
-}
 
 /// Later than every version that its site had applied or merged. It is not a time of day.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -4,8 +4,8 @@
 //! signed trail during an upgrade. Add a text for a new refusal; never change one. The messages that
 //! users see are those of [`Rejection`], and may be reworded.
 
-use crate::command::Rejection;
 use crate::quota::Exceeded;
+use crate::rejection::Rejection;
 use crate::sites::Refusal;
 use crate::usage::Account;
 

@@ -8,13 +8,12 @@ use izar_common::id::{Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use super::tree::{self, Checkpoint, Tree};
-use super::{Event, Position, Record};
-use crate::command::Rejection;
+use crate::audit::{Event, Position, Record};
 use crate::erasures::Erasure;
+use crate::merkle::{self, Checkpoint, Tree};
+use crate::partner::{Life, Subject};
+use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::sites::Life;
-use crate::sites::decisions::Subject;
 use crate::tenants::PROJECT_LIMIT;
 use crate::{State, Step, check_room};
 
@@ -142,7 +141,7 @@ impl State {
             at: step.at,
             what: event,
         });
-        self.head.audit.written.push(tree::leaf(frame.payload()));
+        self.head.audit.written.push(merkle::leaf(frame.payload()));
     }
 
     pub(crate) fn run_audit_order(

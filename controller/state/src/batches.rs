@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{ItemId, ProjectId};
 
-use super::{FIRST, Item, Items, Kind, LAST, Name};
-use crate::command::Rejection;
+use crate::items::{FIRST, Item, Items, Kind, LAST, Name};
+use crate::rejection::Rejection;
 use crate::{State, Step};
 
 /// The most batches of a project that have not ended. Each has a task on the leader.

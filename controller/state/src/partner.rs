@@ -1,0 +1,147 @@
+//! What rows, replies and audit records say about the other site. The rules are above this, in `sites`.
+
+use std::fmt;
+
+use izar_common::id::{
+    ContextId, DeploymentId, Hash, HoldId, ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::erasures;
+use crate::nonces::Nonce;
+use crate::usage::{Account, Day, Line};
+
+/// A random id for a site's history from its creation, or from a restore. Positions in feeds and
+/// shares of quotas are valid for one life only. The default stands for the time without a partner.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Life(pub u64);
+
+/// Whether a turn waits until the partner has its record.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Replication {
+    /// It does not wait.
+    #[default]
+    Async,
+    /// It waits, but continues without the partner.
+    Available,
+    /// It fails without the partner, unless that is declared lost.
+    Strict,
+}
+
+/// A planned fault at this site. Times are Unix milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drill {
+    pub fault: Fault,
+    pub from_ms: u64,
+    pub until_ms: u64,
+}
+
+/// What a drill takes away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Fault {
+    /// Both sites serve, without a link.
+    Link,
+    /// The controllers exit abruptly, and serve again when the drill is over.
+    Site,
+    /// The site writes a row that has no effect, and never sends it. Only the digests can find that.
+    Row,
+}
+
+/// Identifies a row that both sites share.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Name {
+    Decision(Subject),
+    Erasure(erasures::Name),
+    Rights(Grant),
+    Loss(SiteId, u64),
+    Tally(Day, Line),
+    Nonce(Nonce),
+    Exchange(ProjectId, ContextId, TurnId),
+    Text(ProjectId, ContextId, TurnId),
+    Part(ProjectId, ItemId, u16),
+}
+
+/// What a decision is about. Subjects sort after those that they refer to.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Subject {
+    Tenant(TenantId),
+    Project(ProjectId),
+    Key(KeyId),
+    Model(Hash),
+    Deployment(DeploymentId),
+    Alias(DeploymentId),
+    Filter(ProjectId),
+    Hold(HoldId),
+    TextKey(Hash),
+    Options(DeploymentId),
+    Safeguards,
+}
+
+/// Two sites changed a field, and neither had seen the other's change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conflict {
+    pub field: String,
+    pub kept: Value,
+    pub lost: Value,
+}
+
+/// A period in which a site counts as switched off. Times are Unix milliseconds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    pub site: SiteId,
+    pub from_ms: u64,
+    /// `None` until the site is back. The later end wins a merge.
+    pub until_ms: Option<u64>,
+}
+
+/// What a daily quota counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Unit {
+    Calls,
+    Tokens,
+}
+
+/// One quota on one day, from one life to another.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Grant {
+    pub day: Day,
+    pub account: Account,
+    pub unit: Unit,
+    pub lives: Lives,
+}
+
+/// A site's request for more rights.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Need {
+    /// What it has received so far.
+    pub received: Rights,
+    /// The least that would help.
+    pub missing: u64,
+}
+
+/// The lives at the two ends of a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Lives {
+    pub from: Life,
+    pub to: Life,
+}
+
+/// The sum of all that was handed over under a grant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rights {
+    pub grant: Grant,
+    pub amount: u64,
+    pub day_began_ms: u64,
+}
+
+impl fmt::Display for Life {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
