@@ -65,6 +65,10 @@ pub struct Limits {
     /// behind are disconnected. A tenant may use as much as it leaves free, a key half of that;
     /// beyond it, their requests get status 429. Default 1073741824, at least 67108864.
     pub memory_bytes: usize,
+    /// Memory that the search indexes of all knowledge bases may use, in bytes. An index counts twice its
+    /// stored passages, and a tenant gets three quarters. Idle indexes make room for others. Default
+    /// 3221225472, or three times the largest `--context-mib` of a tenant if that is more.
+    pub index_bytes: Option<u64>,
     /// Lines of batches that the site answers at once; others wait. A tenant gets at most half of
     /// them. Default 128.
     pub batch_lines: u32,
@@ -106,6 +110,7 @@ impl Default for Limits {
             stream_silence_ms: 15_000,
             turns: 8192,
             memory_bytes: 1 << 30,
+            index_bytes: None,
             batch_lines: 128,
             batch_window_ms: 86_400_000,
             worker_silence_ms: 300_000,
@@ -136,6 +141,7 @@ impl Limits {
             ("idle_ms", self.idle_ms),
             ("write_stall_ms", self.write_stall_ms),
             ("stream_silence_ms", self.stream_silence_ms),
+            ("index_bytes", self.index_bytes.unwrap_or(1)),
             ("turns", self.turns as u64),
             ("batch_lines", self.batch_lines.into()),
             ("batch_window_ms", self.batch_window_ms),

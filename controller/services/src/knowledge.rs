@@ -6,6 +6,7 @@
 
 mod filter;
 mod ground;
+mod index_budget;
 mod indexes;
 mod ingest;
 mod ranking;

@@ -1,7 +1,6 @@
 //! The indexes that this controller has in memory. One is built at the first search of its store, and
 //! follows the state from then on.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -18,11 +17,8 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
 
 use super::filter::Filter;
+use super::index_budget::{self, Resident};
 use super::{Document, failed, file_of, ranking, readings};
-
-/// Beyond this many bytes of passages, the tenant that has the most loses the index that it used least
-/// recently. An index takes about twice the bytes of its passages.
-const BYTE_LIMIT: u64 = 1 << 30;
 
 /// The indexes by their stores.
 #[derive(Default)]
@@ -56,22 +52,28 @@ impl Indexes {
         self.0.lock().expect("no panic while the indexes are held")
     }
 
-    fn resize(&self, store: ItemId, bytes: u64) {
+    /// Charges a store's index to the budget, before it is built. If it does not fit, it counts as empty.
+    fn charge(&self, store: &Item, bytes: u64, limit: u64) -> Result<(), Error> {
         let mut entries = self.entries();
-        entries.entry(store).and_modify(|entry| entry.bytes = bytes);
-        while entries.len() > 1
-            && entries.values().map(|entry| entry.bytes).sum::<u64>() > BYTE_LIMIT
-        {
-            let mut held = HashMap::<_, u64>::new();
-            for entry in entries.values() {
-                *held.entry(&entry.store.tenant).or_default() += entry.bytes;
-            }
-            let others = entries.values().filter(|entry| entry.store.id != store);
-            let oldest =
-                others.min_by_key(|entry| (Reverse(held[&entry.store.tenant]), entry.used));
-            let oldest = oldest.expect("there are several").store.id;
-            entries.remove(&oldest);
+        let mut others: Vec<_> = entries
+            .values()
+            .filter(|entry| entry.store.id != store.id)
+            .collect();
+        others.sort_by_key(|entry| entry.used);
+        let others = others.iter().map(|entry| Resident {
+            store: entry.store.id,
+            tenant: &entry.store.tenant,
+            bytes: entry.bytes,
+            is_idle: Arc::strong_count(&entry.loaded) == 1,
+        });
+        let losers = index_budget::make_room(others.collect(), &store.tenant, bytes, limit);
+        if let Some(entry) = entries.get_mut(&store.id) {
+            entry.bytes = if losers.is_ok() { bytes } else { 0 };
         }
+        for entry in losers?.iter().filter_map(|id| entries.remove(id)) {
+            tokio::task::spawn_blocking(move || drop(entry));
+        }
+        Ok(())
     }
 }
 
@@ -155,10 +157,16 @@ async fn update(
         .raft
         .state()
         .read(|state| (state.items_version(), indexed(state, &store)));
-    knowledge.indexes.resize(
-        store.id,
-        wanted.values().map(|(_, passages)| passages.bytes).sum(),
-    );
+    let stored: u64 = wanted.values().map(|(_, passages)| passages.bytes).sum();
+    let default = || index_budget::default_limit(&inference.raft.config().borrow());
+    let limit = inference.limits.index_bytes.unwrap_or_else(default);
+    if let Err(error) = knowledge
+        .indexes
+        .charge(&store, stored * index_budget::EXPANSION, limit)
+    {
+        tokio::task::spawn_blocking(move || *loaded = Loaded::default());
+        return Err(error);
+    }
 
     let _thread = match wanted.keys().eq(loaded.documents.keys()) {
         true => None,
