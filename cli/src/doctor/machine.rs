@@ -22,7 +22,7 @@ use crate::show;
 /// react.
 const SPACE_FAILURE: u64 = 1 << 30;
 const SPACE_WARNING: u64 = 10 << 30;
-/// Every first token waits for an fsync, and elections start after 200 ms without a heartbeat.
+/// Every first token waits for an fsync, and elections start after 500 ms without a heartbeat.
 const FSYNC_WARNING: Duration = Duration::from_millis(10);
 const FSYNC_FAILURE: Duration = Duration::from_millis(100);
 /// Number of fsyncs to time.

@@ -194,8 +194,8 @@ impl Secrets {
 pub struct RaftTimes {
     /// Length of a tick in milliseconds. Default 20, from 5 to 1000.
     pub tick_ms: u64,
-    /// Ticks without a heartbeat until an election starts, plus a random delay of up to the same
-    /// time. Default 10, at least 3 x `heartbeat_ticks`.
+    /// Ticks without a heartbeat until an election starts, plus about an eighth of that for each member
+    /// with a lower id. Default 25, at least 3 x `heartbeat_ticks`.
     pub election_ticks: usize,
     /// Ticks between heartbeats. Default 2.
     pub heartbeat_ticks: usize,
@@ -208,7 +208,7 @@ impl Default for RaftTimes {
     fn default() -> Self {
         Self {
             tick_ms: 20,
-            election_ticks: 10,
+            election_ticks: 25,
             heartbeat_ticks: 2,
             log_mib: raft::LOG_BYTES >> 20,
         }

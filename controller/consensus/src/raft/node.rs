@@ -13,6 +13,7 @@
 //! term, and a slow fsync must not look like a dead follower.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
@@ -48,6 +49,19 @@ const QUIET_BEATS: usize = 2;
 pub struct Times {
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
+}
+
+impl Times {
+    /// The ticks of silence after which a member campaigns; `rank` is its place among the voters.
+    ///
+    /// Each member has its own range, so votes hardly ever split, and a long timeout still gives a quick
+    /// failover. The first range begins a little late, because the others refuse to vote before
+    /// `election_ticks`.
+    fn election_timeout(self, rank: usize) -> Range<usize> {
+        let width = (self.election_ticks / 8).max(2);
+        let start = self.election_ticks + 2 + rank * width;
+        start..start + width - 1
+    }
 }
 
 /// The current leader, by Raft's numbers.
@@ -126,8 +140,12 @@ impl Node {
         times: Times,
         log_bytes: u64,
     ) -> anyhow::Result<Self> {
+        let voters = raft::Storage::initial_state(&log)?.conf_state.voters;
+        let timeout = times.election_timeout(voters.iter().filter(|voter| **voter < id).count());
         let config = raft::Config {
             id,
+            min_election_tick: timeout.start,
+            max_election_tick: timeout.end,
             election_tick: times.election_ticks,
             heartbeat_tick: times.heartbeat_ticks,
             applied,
