@@ -18,6 +18,7 @@ use izar_common::tls::Certificates;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::{Down, FellBack, Up};
 use izar_common::wire::handshake::Open;
+use izar_common::wire::logs::{LogLines, LogRequest};
 use izar_common::wire::{self, Tagged};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -421,6 +422,13 @@ async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Resul
                 parts
                     .tasks
                     .spawn(job::resume(parts.kept.clone(), connection.clone(), tx, rx));
+            }
+            Open::Logs => {
+                let workers = parts.workers.clone();
+                let lines = move |LogRequest(wanted)| LogLines(workers.last_lines(&wanted.worker));
+                parts
+                    .tasks
+                    .spawn(job::reply(connection.clone(), tx, rx, lines));
             }
             Open::Recall => {
                 parts

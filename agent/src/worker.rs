@@ -31,6 +31,7 @@ mod process;
 mod pulse;
 mod replica;
 pub mod sweep;
+mod tail;
 
 use files::Sources;
 pub use jobs::RunningJob;
@@ -286,6 +287,15 @@ impl Workers {
             .replica
             .report()
             .numerics
+    }
+
+    /// The last lines of a worker's log.
+    pub fn last_lines(&self, worker: &WorkerId) -> Vec<String> {
+        let slots = self.inner.slots();
+        slots
+            .running
+            .get(worker)
+            .map_or_else(Vec::new, |slot| slot.replica.tail.lines())
     }
 
     /// Returns whether any worker has a job.

@@ -1,6 +1,7 @@
 //! `izar models`: registered models and their deployments.
 
 mod deploy;
+mod logs;
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -45,6 +46,8 @@ pub enum Command {
         #[arg(long, value_name = "BOOL", group = "option")]
         exact_prompt: Option<bool>,
     },
+    /// Show the last lines that a deployment's workers have logged, and why they restarted
+    Logs(logs::Options),
     /// Remove a deployment
     Undeploy {
         /// Name of the deployment
@@ -150,6 +153,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             let changes: String = limit.into_iter().chain(prompt).collect();
             show::print(common.json, &set, |_| changes.clone())
         }
+        Command::Logs(options) => logs::run(options, common).await,
         Command::Undeploy { name } => {
             let gone: Value = admin
                 .delete(&format!("/v1/deployments/{}", escape(&name)))

@@ -35,6 +35,9 @@ const MUTED: [&str; 2] = ["tracing::span", "cubecl_environment::persistence::sto
 /// out of lines.
 const MESSAGE_ID: &str = "message_id";
 
+/// Set for a child whose standard error is a pipe to a parent under journald. Its records go to both.
+pub const JOURNAL_VARIABLE: &str = "IZAR_LOG_TO_JOURNAL";
+
 /// Sends the process's records to the journal or to standard error.
 ///
 /// `level`: `off`, `error`, `warn`, `info` (the default), `debug` or `trace`; any other word logs a
@@ -45,11 +48,17 @@ pub fn init(level: Option<&str>) {
         Some(Ok(filter)) => filter,
         Some(Err(_)) | None => LevelFilter::Info,
     };
-    let out = match connected_to_journal().then(JournalLog::new) {
-        Some(Ok(journal)) => Out::Journal(journal),
-        Some(Err(_)) | None => Out::Stderr,
-    };
-    if log::set_boxed_logger(Box::new(Logger { filter, out })).is_ok() {
+    let journal = (connected_to_journal() || std::env::var_os(JOURNAL_VARIABLE).is_some())
+        .then(JournalLog::new)
+        .and_then(Result::ok);
+    let has_lines = journal.is_none() || !connected_to_journal();
+    if log::set_boxed_logger(Box::new(Logger {
+        filter,
+        journal,
+        has_lines,
+    }))
+    .is_ok()
+    {
         log::set_max_level(filter);
     }
     if let Some(Err(text)) = wanted {
@@ -57,14 +66,22 @@ pub fn init(level: Option<&str>) {
     }
 }
 
-enum Out {
-    Journal(JournalLog),
-    Stderr,
+/// Whether this process's standard error is the journal.
+pub fn is_under_journald() -> bool {
+    connected_to_journal()
+}
+
+/// Whether a line of standard error is one of our records, and not the text of a library or a panic.
+pub fn is_record(line: &str) -> bool {
+    line.split_once(' ')
+        .is_some_and(|(time, _)| time.parse::<Timestamp>().is_ok())
 }
 
 struct Logger {
     filter: LevelFilter,
-    out: Out,
+    journal: Option<JournalLog>,
+    /// Whether records go to standard error.
+    has_lines: bool,
 }
 
 impl Log for Logger {
@@ -77,13 +94,11 @@ impl Log for Logger {
             return;
         }
         // If logging itself fails, there is nowhere to report it.
-        match &self.out {
-            Out::Journal(journal) => drop(journal.journal_send(record)),
-            Out::Stderr => drop(
-                std::io::stderr()
-                    .lock()
-                    .write_all(line(crate::clock::wall_ms(), record).as_bytes()),
-            ),
+        if let Some(journal) = &self.journal {
+            let _ = journal.journal_send(record);
+        }
+        if self.has_lines {
+            let _ = std::io::stderr().write_all(line(crate::clock::wall_ms(), record).as_bytes());
         }
     }
 
@@ -151,7 +166,7 @@ fn put(out: &mut String, text: &dyn Display, quote: bool) {
 }
 
 /// RFC 3339 in UTC with milliseconds.
-fn timestamp(ms: u64) -> String {
+pub fn timestamp(ms: u64) -> String {
     let time = Timestamp::from_millisecond(ms as i64).unwrap_or(Timestamp::MAX);
     format!("{time:.3}")
 }

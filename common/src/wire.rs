@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 pub mod agent;
 pub mod handshake;
 pub mod level;
+pub mod logs;
 pub mod peer;
 mod tagged;
 pub mod worker;

@@ -131,6 +131,8 @@ fn no_message_is_without_golden_bytes() {
         "Resumed",
         "Recall",
         "Recalled",
+        "LogRequest",
+        "LogLines",
         "ToWorker",
         "FromWorker",
         "RaftBatch",
@@ -239,6 +241,7 @@ fn handshake(frames: &mut Frames) {
         Open::Partner => "partner",
         Open::Reading => "reading",
         Open::ModelKey => "model-key",
+        Open::Logs => "logs",
     };
     let (jobs, peers) = (
         [Open::Job, Open::Resume, Open::Recall],
@@ -253,6 +256,7 @@ fn handshake(frames: &mut Frames) {
         Open::Partner,
         Open::Reading,
         Open::ModelKey,
+        Open::Logs,
     ]
     .into_iter()
     .chain(jobs)

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::JobEvent;
 use izar_common::quic::{self, Connection, Receiver, Sender};
+use izar_common::wire::Wire;
 use izar_common::wire::agent::{Recall, Recalled, Resume, Resumed, Submit};
 
 use super::kept::{GRACE, Kept};
@@ -165,22 +166,29 @@ pub(super) async fn resume(kept: Kept, connection: Connection, mut tx: Sender, m
 
 /// Sends another controller the capsule of a turn: the sealed request, which this agent cannot
 /// open.
-pub(super) async fn recall(kept: Kept, connection: Connection, mut tx: Sender, mut rx: Receiver) {
-    let Recall { turn } = match tokio::time::timeout(SUBMIT_LIMIT, rx.expect::<Recall>()).await {
-        Ok(Ok(recall)) => recall,
+pub(super) async fn recall(kept: Kept, connection: Connection, tx: Sender, rx: Receiver) {
+    reply(connection, tx, rx, |Recall { turn }| Recalled {
+        capsule: kept.recall(turn),
+    })
+    .await;
+}
+
+/// Serves a stream that has one question and one answer.
+pub(super) async fn reply<Q: Wire, A: Wire>(
+    connection: Connection,
+    mut tx: Sender,
+    mut rx: Receiver,
+    answer: impl FnOnce(Q) -> A,
+) {
+    let question = match tokio::time::timeout(SUBMIT_LIMIT, rx.expect()).await {
+        Ok(Ok(question)) => question,
         Ok(Err(error)) => {
             connection.refuse_frame(&error);
             return quic::reset(&mut tx);
         }
         Err(_) => return quic::reset(&mut tx),
     };
-    if tx
-        .send(&Recalled {
-            capsule: kept.recall(turn),
-        })
-        .await
-        .is_ok()
-    {
+    if tx.send(&answer(question)).await.is_ok() {
         quic::finish(&mut tx);
     }
 }

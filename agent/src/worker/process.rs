@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use izar_common::health::Load;
 use izar_common::id::{NumericsId, WorkerId};
+use izar_common::logging;
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
@@ -27,6 +28,7 @@ use tokio::process::{Child, Command};
 use super::files::Files;
 use super::jobs::Jobs;
 use super::pulse::Pulse;
+use super::tail::Tail;
 
 /// How long a model may take to load, plus a second for each `LOAD_RATE` bytes. One core converts about
 /// 15 MB of FP4 weights to int4 in a second.
@@ -69,6 +71,7 @@ impl Process {
         name: &WorkerId,
         log_level: Option<&str>,
         card_timeout: Duration,
+        tail: &Tail,
     ) -> std::io::Result<Self> {
         let (ours, theirs) = StdStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -84,13 +87,16 @@ impl Process {
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         command.env(REPORTS, "1");
         command.env(TIMEOUT_VARIABLE, card_timeout.as_secs().to_string());
+        if logging::is_under_journald() {
+            command.env(logging::JOURNAL_VARIABLE, "1");
+        }
         if let Some(level) = log_level {
             command.arg("--log-level").arg(level);
         }
         command
             .stdin(Stdio::from(OwnedFd::from(theirs)))
             .stdout(Stdio::null())
-            .stderr(Stdio::inherit());
+            .stderr(tail.pipe()?);
         let child = command.spawn()?;
         // The command still holds the child's end of the socket. As long as this process has it
         // open, the child's death would go unnoticed.
@@ -229,8 +235,8 @@ impl Process {
     }
 
     /// Closes the socket, waits for the process, and kills it if necessary. Returns its exit status
-    /// in words.
-    pub async fn end(self) -> String {
+    /// in words, unless that is 0 and explains nothing.
+    pub async fn end(self) -> Option<String> {
         let Self {
             mut child, rx, tx, ..
         } = self;
@@ -243,7 +249,10 @@ impl Process {
                 child.wait().await
             }
         };
-        ended.map_or_else(|error| error.to_string(), |status| status.to_string())
+        match ended {
+            Ok(status) => (!status.success()).then(|| status.to_string()),
+            Err(error) => Some(error.to_string()),
+        }
     }
 }
 

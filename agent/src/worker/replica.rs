@@ -19,6 +19,7 @@ use super::Options;
 use super::files::{Files, Sources, damaged};
 use super::jobs::{Jobs, RunningJob};
 use super::process::{Process, Ready};
+use super::tail::Tail;
 use crate::backoff::Backoff;
 use crate::gpu::Fit;
 
@@ -47,6 +48,7 @@ pub struct Replica {
     pub cpus: Vec<u32>,
     /// The key of an encrypted model. It is kept, so that a restart does not depend on the KMS.
     key: OnceLock<DataKey>,
+    pub tail: Tail,
     seen: Mutex<Seen>,
     /// Notified whenever a new report would differ.
     changed: watch::Sender<()>,
@@ -106,6 +108,7 @@ impl Replica {
             threads,
             cpus,
             key: OnceLock::new(),
+            tail: Tail::default(),
             seen: Mutex::new(Seen {
                 status,
                 jobs: None,
@@ -242,6 +245,7 @@ impl Replica {
             if failures == FAILURES_REPORTED {
                 log::error!(message_id = events::WORKER_FAILS, worker:%, failures, reason; "worker fails again and again");
             }
+            self.tail.note(&reason);
             let wait = backoff.wait();
             log::warn!(worker:%, reason, wait_ms = wait.as_millis() as u64; "worker failed and will be started again");
             self.note(|status| {
@@ -302,6 +306,7 @@ impl Replica {
             &self.spec.worker,
             options.log_level.as_deref(),
             options.card_timeout,
+            &self.tail,
         );
         let mut process = match spawned {
             Ok(process) => process,
@@ -338,7 +343,10 @@ impl Replica {
         match served {
             None => End::Stopped,
             Some((reason, ready)) => End::Failed {
-                reason: format!("{reason} ({status})"),
+                reason: match status {
+                    Some(status) => format!("{reason} ({status})"),
+                    None => reason,
+                },
                 ready,
             },
         }
@@ -363,7 +371,10 @@ impl Replica {
                 self.key.get().cloned(),
                 engine,
                 self.cpus.clone(),
-                |step| self.note(|status| status.detail = step),
+                |step| {
+                    self.tail.note(&step);
+                    self.note(|status| status.detail = step);
+                },
             )
             .await
         {
@@ -373,6 +384,7 @@ impl Replica {
         for reason in &fall_backs {
             self.note_fall_back(reason);
         }
+        self.tail.note("the worker is ready");
         let ready = Instant::now();
         log::info!(worker:%, pid = process.pid(), load_ms = begun.elapsed().as_millis() as u64, numerics:%; "worker ready");
         let jobs = Arc::new(Jobs::new(self.spec.engine.max_batch));

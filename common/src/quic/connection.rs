@@ -299,7 +299,7 @@ fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
     use Role::{Agent, Controller};
     match (opener, other, open) {
         (Agent, Controller, Open::Session | Open::Blob | Open::ModelKey) => Some(Direction::Both),
-        (Controller, Agent, Open::Job | Open::Resume | Open::Recall)
+        (Controller, Agent, Open::Job | Open::Resume | Open::Recall | Open::Logs)
         | (
             Controller,
             Controller,

@@ -73,6 +73,8 @@ pub enum Open {
     Reading,
     /// Agent to controller, bidirectional: the key of an encrypted model (`wire::agent`).
     ModelKey,
+    /// Controller to agent, bidirectional: a worker's last lines (`wire::logs`).
+    Logs,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;

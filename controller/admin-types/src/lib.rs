@@ -14,6 +14,7 @@ pub mod audit;
 mod deployments;
 pub mod filters;
 pub mod gpus;
+pub mod logs;
 mod old_names;
 pub mod overview;
 mod requests;

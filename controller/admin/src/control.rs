@@ -24,6 +24,7 @@ mod identity;
 mod keys;
 pub mod level;
 mod listings;
+mod logs;
 mod models;
 pub mod oidc;
 mod options;

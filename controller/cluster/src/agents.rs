@@ -29,6 +29,7 @@ mod assignment;
 mod job;
 mod keys;
 mod lead;
+mod logs;
 mod roster;
 mod session;
 #[cfg(test)]

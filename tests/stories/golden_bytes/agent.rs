@@ -17,6 +17,7 @@ use izar_common::wire::agent::{
     Activations, Assignment, CacheType, Device, Down, EngineOptions, FellBack, Kernels, KeyReply,
     KeyRequest, Quant, Recall, Recalled, Resume, Resumed, Submit, Up, WorkerSpec,
 };
+use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
 use izar_common::wire::worker::{FromWorker, ToWorker};
 
 use super::Frames;
@@ -156,6 +157,13 @@ pub fn agent(frames: &mut Frames) {
     for message in [found, Resumed::Missing] {
         frames.check("resumed", resumed(&message), &message);
     }
+    let worker = name("echo.1");
+    frames.check(
+        "log-request",
+        "plain",
+        &LogRequest(Tagged(Wanted { worker })),
+    );
+    frames.check("log-lines", "plain", &LogLines(vec!["ready".into()]));
     frames.check("recall", "plain", &Recall { turn: job().turn });
     for (variant, capsule) in [("found", Some(b"sealed".to_vec())), ("missing", None)] {
         frames.check("recalled", variant, &Recalled { capsule });

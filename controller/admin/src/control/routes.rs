@@ -12,7 +12,7 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, drain, explain, filters,
-    gpus, keys, level, listings, models, options, overview, reader, redeploy, revocations,
+    gpus, keys, level, listings, logs, models, options, overview, reader, redeploy, revocations,
     separation, sites, storage, tenants, usage,
 };
 
@@ -89,6 +89,7 @@ fn system() -> Routes {
             "/v1/aliases/{name}",
             put(deploy::set_alias).delete(deploy::remove_alias),
         )
+        .route("/v1/deployments/{name}/logs", get(logs::show))
         .route("/v1/agents/{name}", delete(agents::forget_agent))
         .route("/v1/agents/{name}/standing", put(agents::set_standing))
         .route("/v1/gpus/release", post(gpus::release))

@@ -263,6 +263,10 @@ impl Roster {
         }
     }
 
+    pub fn connection(&self, agent: &NodeId) -> Option<Connection> {
+        self.soft().sessions.get(agent).cloned()
+    }
+
     /// Number of this controller's jobs on an agent.
     pub fn jobs(&self, agent: &NodeId) -> u32 {
         self.soft()
@@ -437,7 +441,7 @@ impl Roster {
             worker,
             numerics,
         } = seat.clone();
-        let connection = self.soft().sessions.get(&agent).cloned();
+        let connection = self.connection(&agent);
         self.soft().fleet.begin(&agent, &worker);
         let (roster, sent) = (self.clone(), Instant::now());
         let counted = Counted {

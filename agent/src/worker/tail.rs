@@ -1,0 +1,103 @@
+//! The last lines of a worker, over all its restarts, for `izar models logs`. They are kept only in memory;
+//! the agent's own log gets them too.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader, PipeWriter, Read, Write};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use izar_common::clock::wall_ms;
+use izar_common::logging;
+use izar_common::wire::logs::{LINE_BYTES, LINES};
+
+/// A line that is longer still is read in pieces.
+const READ_BYTES: u64 = 64 << 10;
+
+#[derive(Clone, Default)]
+pub struct Tail(Arc<Mutex<VecDeque<String>>>);
+
+impl Tail {
+    /// Returns a standard error for a process. A thread reads it until the process and its children end.
+    pub fn pipe(&self) -> io::Result<PipeWriter> {
+        let (reader, writer) = io::pipe()?;
+        let tail = self.clone();
+        std::thread::Builder::new()
+            .name("worker-log".into())
+            .spawn(move || {
+                tail.follow(
+                    BufReader::new(reader),
+                    io::stderr(),
+                    logging::is_under_journald(),
+                )
+            })?;
+        Ok(writer)
+    }
+
+    /// Adds what the agent has seen of the worker.
+    pub fn note(&self, text: &str) {
+        self.push(&format!("{} agent: {text}", logging::timestamp(wall_ms())));
+    }
+
+    pub fn lines(&self) -> Vec<String> {
+        self.kept().iter().cloned().collect()
+    }
+
+    fn follow(&self, mut input: impl BufRead, mut output: impl Write, is_under_journald: bool) {
+        let mut bytes = Vec::new();
+        while let Ok(1..) = input
+            .by_ref()
+            .take(READ_BYTES)
+            .read_until(b'\n', &mut bytes)
+        {
+            let line = String::from_utf8_lossy(&bytes);
+            // The worker has sent its records to the journal itself, with their fields.
+            if !(is_under_journald && logging::is_record(&line)) {
+                let _ = output.write_all(&bytes);
+            }
+            self.push(line.trim_end());
+            bytes.clear();
+        }
+    }
+
+    fn push(&self, line: &str) {
+        let mut kept = self.kept();
+        if kept.len() == LINES {
+            kept.pop_front();
+        }
+        kept.push_back(line[..line.floor_char_boundary(LINE_BYTES)].to_owned());
+    }
+
+    fn kept(&self) -> MutexGuard<'_, VecDeque<String>> {
+        self.0.lock().expect("no panic while the lines are held")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn everything_is_passed_on_and_only_the_end_is_kept() {
+        let input = [
+            "old\n".repeat(LINES).as_bytes(),
+            "显".repeat(1000).as_bytes(),
+            b"\n\xffend",
+        ]
+        .concat();
+        let (tail, mut output) = (Tail::default(), Vec::new());
+        tail.follow(&input[..], &mut output, false);
+        assert_eq!(output, input);
+        assert_eq!(
+            tail.lines()[LINES - 2..],
+            ["显".repeat(LINE_BYTES / 3), "\u{fffd}end".into()]
+        );
+    }
+
+    #[test]
+    fn the_journal_gets_no_record_twice() {
+        let input = b"2026-11-24T12:00:00.000Z INFO  izar_engine loaded\nNCCL WARN no route\n";
+        let (tail, mut output) = (Tail::default(), Vec::new());
+        tail.follow(&input[..], &mut output, true);
+        assert_eq!(output, b"NCCL WARN no route\n");
+        assert_eq!(tail.lines().len(), 2);
+    }
+}
