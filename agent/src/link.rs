@@ -215,7 +215,8 @@ async fn keep(parts: Arc<Parts>, controller: SocketAddr) {
         match parts.stop.run_until_cancelled(dialled).await {
             None => return,
             Some(Ok(connection)) => {
-                (logged_down, _) = (false, backoff.reset());
+                logged_down = false;
+                let opened = Instant::now();
                 let node = connection.peer().node.clone();
                 log::info!(controller:% = node, address:% = controller; "session opened");
                 parts.sources.add(controller, connection.clone());
@@ -223,6 +224,10 @@ async fn keep(parts: Arc<Parts>, controller: SocketAddr) {
                 let ended = session(&parts, &connection).await;
                 parts.sessions.send_modify(|sessions| *sessions -= 1);
                 parts.sources.remove(controller);
+                // A controller that refuses this agent ends each session at once.
+                if opened.elapsed() >= REPORT_EVERY {
+                    backoff.reset();
+                }
                 let reason = ended
                     .err()
                     .map_or("closed".to_owned(), |error| error.to_string());

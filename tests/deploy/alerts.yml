@@ -457,3 +457,15 @@ tests:
         exp_alerts:
           - exp_labels: {deployment: m, severity: warning}
             exp_annotations: {summary: "m has fewer replicas than it should"}
+
+  - interval: 1m
+    input_series:
+      - series: 'izar_agents_cloned{cluster="b",site="e",node="c1"}'
+        values: '0 0 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarAgentCloned, exp_alerts: []}
+      - eval_time: 2m
+        alertname: IzarAgentCloned
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: b, site: e}
+            exp_annotations: {summary: "two agents of site e have the same name"}

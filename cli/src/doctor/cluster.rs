@@ -355,6 +355,11 @@ fn judge_agents(agents: &[AgentDetail], gpus: &Gpus, now_ms: u64) -> Vec<Finding
                     "see its journal, and check whether it can reach this controller over UDP",
                 )
             }
+            _ if agent.cloned => Finding::failure(
+                "agent",
+                format!("two agents have the name {name}"),
+                "the controller's log has their addresses; stop one, and give it its own certificate (izar pki issue)",
+            ),
             Some(version) if version != own => Finding::warning(
                 "agent",
                 format!("{name} is running version {version}, not {own}"),

@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 pub struct AgentDetail {
     pub agent: NodeId,
     pub connected: bool,
+    /// A second agent keeps connecting under its name, and is refused.
+    #[serde(default)]
+    pub cloned: bool,
     /// When it last reported or connected.
     pub last_report_ms: u64,
     pub pid: Option<u32>,
@@ -56,6 +59,7 @@ pub struct AgentSummary {
 pub fn agent(id: &NodeId, view: &AgentView, config: &Config) -> AgentDetail {
     let report = view.report.as_ref();
     AgentDetail {
+        cloned: view.is_cloned(),
         agent: id.clone(),
         connected: view.connected,
         last_report_ms: view.last_report_ms,

@@ -59,6 +59,16 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
         Kind::Counter,
         move || counted.given_up() as f64,
     );
+    let known = agents.clone();
+    let help = "Agents under whose name a second one keeps connecting.";
+    metrics.number("izar_agents_cloned", help, Kind::Gauge, move || {
+        known
+            .fleet()
+            .agents
+            .values()
+            .filter(|view| view.is_cloned())
+            .count() as f64
+    });
     crate::gpu_metrics::measure(metrics, agents);
     let (known, config) = (agents.clone(), raft.config());
     let help = "1 for an agent that is disconnected, unless it was cordoned or drained.";

@@ -10,6 +10,8 @@ use izar_common::health::{Machine, Report, WorkerReport};
 use izar_common::id::{NodeId, WorkerId};
 use serde::Serialize;
 
+use crate::takeovers::Takeovers;
+
 /// Agents that are remembered. Certificates already limit their number; this limits the memory that
 /// many short-lived names can take.
 pub const MAX_AGENTS: usize = 1024;
@@ -46,6 +48,8 @@ pub struct AgentView {
     /// Jobs of other controllers on each worker, according to the last two reports.
     #[serde(skip)]
     pub others: HashMap<WorkerId, [u32; 2]>,
+    #[serde(skip)]
+    pub takeovers: Takeovers,
 }
 
 impl AgentView {
@@ -61,6 +65,11 @@ impl AgentView {
             .get(worker)
             .map_or(0, |[last, before]| *last.min(before))
     }
+    /// Whether a second agent keeps connecting under its name.
+    pub fn is_cloned(&self) -> bool {
+        self.connected && self.takeovers.is_cloned(self.last_report_ms)
+    }
+
     /// Number of this controller's jobs on this agent.
     pub fn jobs(&self) -> u32 {
         self.in_flight.values().sum()

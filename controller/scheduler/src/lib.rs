@@ -13,3 +13,4 @@ pub mod prefixes;
 pub mod queue;
 pub mod room;
 pub mod routing;
+pub mod takeovers;

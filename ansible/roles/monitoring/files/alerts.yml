@@ -70,6 +70,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "an agent of site {{ $labels.site }} stopped responding to {{ $labels.node }}; its answers resumed elsewhere"
+      - alert: IzarAgentCloned
+        expr: max by (cluster, site) (izar_agents_cloned) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "two agents of site {{ $labels.site }} have the same name"
       - alert: IzarWorkersFail
         expr: sum by (cluster, site, node, deployment) (izar_workers{state="backoff"}) > 0
         for: 5m

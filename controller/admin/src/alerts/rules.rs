@@ -234,6 +234,12 @@ fn failing_workers(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
 }
 
+fn cloned_agent(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    for (agent, _) in facts.connected().filter(|(_, view)| view.is_cloned()) {
+        found.add(agent, "");
+    }
+}
+
 fn slow_worker(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     for (worker, reason) in facts.connected().flat_map(|(_, view)| &view.slow) {
         found.add(worker, reason);

@@ -137,6 +137,23 @@ impl Roster {
         room::elsewhere(&soft.fleet, &config, &required, slow).then_some(reason)
     }
 
+    /// Counts a new connection. Returns whether it must be refused, because it comes from a clone of an agent
+    /// that has a session.
+    pub fn is_clone(&self, agent: &NodeId, connection: &Connection) -> bool {
+        let soft = &mut *self.soft();
+        let (Some(session), Some(view)) =
+            (soft.sessions.get(agent), soft.fleet.agents.get_mut(agent))
+        else {
+            return false;
+        };
+        let was_known = view.is_cloned();
+        view.takeovers.count(wall_ms());
+        if view.is_cloned() && !was_known {
+            log::error!(agent:%, kept:% = session.remote_addr(), refused:% = connection.remote_addr(); "two agents have the same name; give one its own certificate");
+        }
+        view.is_cloned()
+    }
+
     /// Registers an agent's session and closes its older one, if any. Returns false if the fleet is
     /// full.
     pub fn join(&self, agent: &NodeId, connection: &Connection) -> bool {

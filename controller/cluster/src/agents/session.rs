@@ -84,6 +84,9 @@ pub(super) async fn serve(agents: &Agents, connection: Connection) {
 }
 
 async fn session(inner: &Inner, agent: &NodeId, connection: &Connection, tx: Sender, rx: Receiver) {
+    if inner.roster.is_clone(agent, connection) {
+        return connection.close("another agent with this name is connected");
+    }
     if !inner.roster.join(agent, connection) {
         log::error!(agent:%; "refused an agent: too many are connected");
         return connection.close("too many agents");

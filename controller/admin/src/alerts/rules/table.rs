@@ -88,6 +88,18 @@ pub static RULES: &[Rule] = &[
         check: disconnected_agent,
     },
     Rule {
+        name: "IzarAgentCloned",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: ["Two agents have the same name", "两个节点代理同名"],
+        advice: [
+            "The controller's log has their addresses. Stop one, and give it its own certificate.",
+            "控制器日志中有两者的地址；停止其中一个，并为它单独签发证书。",
+        ],
+        check: cloned_agent,
+    },
+    Rule {
         name: "IzarWorkersFail",
         severity: Severity::Critical,
         for_s: 300,
