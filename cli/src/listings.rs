@@ -1,9 +1,8 @@
 //! `izar agents`, `izar requests`, `izar turns` and `izar explain`: agents, running requests, and
 //! the record of requests.
 
-use std::time::Duration;
+mod drain;
 
-use anyhow::Context;
 use clap::Subcommand;
 use izar_admin_types::{self as view, WithOldNames};
 use izar_client::admin::{Admin, escape};
@@ -26,20 +25,8 @@ pub enum Agents {
     /// Remove an agent that is gone for good from this controller's list; run it on each controller
     Forget { agent: String },
     /// Cordon an agent and move its workers and running answers to other agents
-    Drain {
-        agent: String,
-        /// Seconds that running answers may take to finish once replacements are ready; after that,
-        /// they move
-        #[arg(long, default_value_t = 30)]
-        within: u64,
-        /// Return at once, without waiting until the agent is empty
-        #[arg(long)]
-        no_wait: bool,
-    },
+    Drain(drain::Options),
 }
-
-/// How often the progress of a drain is checked.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub enum Requests {
@@ -79,19 +66,7 @@ pub async fn agents(command: Agents, common: &Common) -> anyhow::Result<()> {
         }
         Agents::Cordon { agent } => (agent, Some(Standing::Cordoned), "is cordoned"),
         Agents::Uncordon { agent } => (agent, None, "is back in normal service"),
-        Agents::Drain {
-            agent,
-            within,
-            no_wait,
-        } => {
-            let standing = Standing::Draining {
-                within_ms: within.saturating_mul(1_000),
-            };
-            if !no_wait {
-                return drain(&agent, standing, common).await;
-            }
-            (agent, Some(standing), "is being drained")
-        }
+        Agents::Drain(options) => return drain::run(options, common).await,
     };
     let detail = set_standing(&agent, standing, &common.admin()).await?;
     show::print(common.json, &WithOldNames(&detail), |_| {
@@ -106,56 +81,6 @@ pub async fn set_standing(
 ) -> anyhow::Result<view::AgentDetail> {
     let path = format!("/v1/agents/{}/standing", escape(agent));
     admin.put(&path, &json!({ "standing": standing })).await
-}
-
-/// Drains an agent, and reports progress until nothing is left on it.
-async fn drain(agent: &str, standing: Standing, common: &Common) -> anyhow::Result<()> {
-    let mut detail = set_standing(agent, Some(standing), &common.admin()).await?;
-    let mut reported = String::new();
-    while detail.planned > 0 {
-        let deployments: view::Deployments = common
-            .admin()
-            .get(&common.listing("/v1/deployments"))
-            .await?;
-        let mut remaining: Vec<String> = Vec::new();
-        for deployment in &deployments.deployments {
-            let here = deployment
-                .workers
-                .iter()
-                .filter(|worker| worker.agent.as_str() == agent);
-            remaining.extend(here.map(|worker| {
-                match (worker.retiring, deployment.unmet.is_empty()) {
-                    (true, _) => format!("{} is finishing its answers", worker.worker),
-                    (false, true) => format!("{} is waiting for its replacement", worker.worker),
-                    (false, false) => format!(
-                        "{} cannot be replaced ({})",
-                        worker.worker, deployment.unmet
-                    ),
-                }
-            }));
-        }
-        let line = remaining.join("; ");
-        if line != reported && !line.is_empty() && !common.json {
-            eprintln!("agent {agent}: {line}");
-        }
-        reported = line;
-        tokio::time::sleep(LOOK_EVERY).await;
-        let agents: view::Agents = common.admin().get("/v1/agents").await?;
-        let found = agents
-            .agents
-            .into_iter()
-            .find(|detail| detail.agent.as_str() == agent);
-        detail = found.with_context(|| format!("agent {agent} is no longer known"))?;
-        anyhow::ensure!(
-            detail.standing == Some(standing),
-            "the drain of agent {agent} was cancelled"
-        );
-    }
-    show::print(common.json, &WithOldNames(&detail), |_| {
-        format!(
-            "agent {agent} is empty. Stop it, or return it to service with izar agents uncordon {agent}.\n"
-        )
-    })
 }
 
 fn human_agents(agents: &view::Agents) -> String {
@@ -192,10 +117,10 @@ fn human_agents(agents: &view::Agents) -> String {
         ]);
         for w in &a.workers {
             let state = view::ReplicaState::from(w.state).to_string();
-            let restarts = if w.restarts > 0 {
-                format!(" ({} restarts)", w.restarts)
-            } else {
-                String::new()
+            let restarts = match w.restarts {
+                0 => String::new(),
+                1 => " (1 restart)".to_owned(),
+                count => format!(" ({count} restarts)"),
             };
             let jobs = format!("{} + {} waiting", w.load.running, w.load.waiting);
             rows.push(vec![

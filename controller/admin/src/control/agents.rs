@@ -66,6 +66,31 @@ pub async fn set_standing(
     Ok(Json(view::agent(&agent, &view, &config)))
 }
 
+/// Stops the workers of a draining agent, without waiting for their replacements.
+pub async fn evict(
+    Extract(control): Shared,
+    Path(name): Path<String>,
+) -> Result<Json<Value>, Error> {
+    let config = control.current().await?;
+    let Some(Standing::Draining { .. }) = config.standings.get(name.as_str()) else {
+        return Err(Error::Conflict(format!(
+            "agent {name} is not being drained"
+        )));
+    };
+    let mut plan = config.plan.clone();
+    let on_agent = plan
+        .workers
+        .extract_if(.., |_, place| place.agent.as_str() == name);
+    let stopped: Vec<_> = on_agent.map(|(worker, _)| worker).collect();
+    control
+        .order(Command::SetPlan {
+            based_on: plan.version,
+            plan,
+        })
+        .await?;
+    Ok(Json(json!({ "stopped": stopped })))
+}
+
 /// Removes an agent from this controller's list. Each controller has its own list.
 pub async fn forget_agent(
     Extract(control): Shared,

@@ -92,6 +92,7 @@ fn system() -> Routes {
         .route("/v1/deployments/{name}/logs", get(logs::show))
         .route("/v1/agents/{name}", delete(agents::forget_agent))
         .route("/v1/agents/{name}/standing", put(agents::set_standing))
+        .route("/v1/agents/{name}/workers", delete(agents::evict))
         .route("/v1/gpus/release", post(gpus::release))
         .route("/v1/sites/{name}/lost", post(sites::declare_lost))
         .route("/v1/sites/drill", post(sites::drill))
