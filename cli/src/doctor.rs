@@ -141,7 +141,13 @@ pub async fn examine(doctor: &Doctor, common: &Common) -> Vec<Finding> {
                     "configuration",
                     format!("{} is valid", doctor.config.display()),
                 ));
-                let (seen, daemon) = cluster::examine(&common.admin_of(&config.admin.socket)).await;
+                let (mut seen, daemon) =
+                    cluster::examine(&common.admin_of(&config.admin.socket)).await;
+                // Operators also check a server before its first start.
+                if daemon == Daemon::Stopped && is_unused(&config.data_dir) {
+                    seen.iter_mut()
+                        .for_each(|finding| finding.verdict = Verdict::Warning);
+                }
                 findings.extend(machine::controller(&config, daemon));
                 findings.extend(seen);
             }
@@ -179,6 +185,15 @@ async fn without_configuration(doctor: &Doctor, common: &Common, agent: bool) ->
     );
     let fix = "use --config and --agent-config for the files, or --socket or IZAR_SOCKET for a running controller";
     vec![Finding::failure("configuration", found, fix)]
+}
+
+fn is_unused(data_dir: &Path) -> bool {
+    match data_dir.read_dir() {
+        Ok(entries) => entries
+            .flatten()
+            .all(|entry| entry.file_name() == "lost+found"),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    }
 }
 
 /// Warns if the user may not read a file, which does not mean that the file is wrong.

@@ -1,6 +1,8 @@
 //! `izar status`: the state of the cluster, as one controller sees it.
 
 use izar_admin_types::{CacheUse, Status};
+use izar_consensus::raft::terms::TERMS;
+use izar_state::rebirth::ENTRIES;
 
 use crate::{Common, show};
 
@@ -20,8 +22,9 @@ fn human(status: &Status) -> String {
         "{} {leader}; life {}, term {}, applied {}; members {}; version {}, {}\napi {}",
         status.node,
         status.incarnation,
-        status.term,
-        status.applied,
+        // Each life has its own range of numbers.
+        status.term % TERMS,
+        status.applied % ENTRIES,
         members.join(" "),
         status.version,
         level(status),

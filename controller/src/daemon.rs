@@ -34,7 +34,7 @@ use izar_common::seal::MasterKey;
 use izar_common::wire::handshake::Open;
 use izar_common::{blob, disk, quic, service, tls};
 use izar_config::Config;
-use izar_consensus::backup::erasures;
+use izar_consensus::backup::{erasures, receipt};
 use izar_consensus::mend::Mender;
 use izar_consensus::raft::{self, Raft};
 use izar_consensus::rejoin::{self, Giver};
@@ -343,6 +343,12 @@ impl Daemon {
             shutdown.clone(),
         );
         serving.spawn(control.serve(admin, shutdown.clone()));
+        let recorded = receipt::record(raft.clone(), config.data_dir.clone());
+        serving.spawn(shutdown.clone().run_until_cancelled_owned(async {
+            if let Err(error) = recorded.await {
+                log::warn!(error = format!("{error:#}"); "cannot record who restored this controller");
+            }
+        }));
         // After a restore, no client may read what was erased since the backup.
         let erased = shutdown
             .clone()

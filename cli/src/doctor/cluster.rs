@@ -11,6 +11,7 @@ use izar_common::clock::wall_ms;
 use izar_common::health::gpu::State;
 use izar_common::id::NodeId;
 use izar_common::seal::Under;
+use izar_consensus::raft::terms::TERMS;
 use izar_state::{KeyStatus, Standing};
 use tokio::net::UnixStream;
 
@@ -40,10 +41,10 @@ pub async fn is_there(admin: &Admin) -> bool {
 pub async fn examine(admin: &Admin) -> (Vec<Finding>, Daemon) {
     let unit = Unit::behind(admin.socket());
     if unit.stopped {
-        let fix = "unless a backup is being restored here, start it: systemctl start izar-controller.socket izar-controller.service. journalctl -u izar-controller shows why it stopped";
+        let fix = "unless a backup is being restored here, start it: systemctl start izar-controller.socket izar-controller.service. journalctl --namespace=+izar -u izar-controller shows why it stopped";
         let found = "stopped; the cluster was not checked, because that would start it";
         return (
-            vec![Finding::warning("controller", found, fix)],
+            vec![Finding::failure("controller", found, fix)],
             Daemon::Stopped,
         );
     }
@@ -60,9 +61,9 @@ pub async fn examine(admin: &Admin) -> (Vec<Finding>, Daemon) {
     let status: Status = match admin.get("/v1/status").await {
         Ok(status) => status,
         Err(error) => {
-            let fix = "start it (systemctl start izar-controller), or see why it stopped (journalctl -u izar-controller)";
+            let fix = "start it (systemctl start izar-controller), or see why it stopped (journalctl --namespace=+izar -u izar-controller)";
             return (
-                vec![Finding::warning(
+                vec![Finding::failure(
                     "controller",
                     format!("does not answer: {error:#}"),
                     fix,
@@ -89,6 +90,7 @@ pub async fn examine(admin: &Admin) -> (Vec<Finding>, Daemon) {
     findings.push(super::separation::examine(admin).await);
     findings.extend(super::damage::controller(admin).await);
     // From here on, this node's own view is enough. The quorum was checked above.
+    findings.extend(super::damage::missing_weights(admin).await);
     findings.extend(super::word_lists::examine(admin).await);
     let gpus = match admin.get::<Gpus>("/v1/gpus").await {
         Ok(gpus) => gpus,
@@ -155,7 +157,7 @@ fn judge(status: &Status, now_ms: u64) -> Vec<Finding> {
         )
     }];
     findings.push(match &status.leader {
-        Some(leader) => Finding::ok("quorum", format!("{leader} is the leader in term {}", status.term)),
+        Some(leader) => Finding::ok("quorum", format!("{leader} is the leader in term {}", status.term % TERMS)),
         None => {
             let fix = "a majority of the members must be running and connected to each other. Start those that are down; if they are lost for good, see docs/backup.md";
             Finding::failure("quorum", "no leader: nothing can be changed or recorded", fix)
@@ -204,7 +206,7 @@ fn judge(status: &Status, now_ms: u64) -> Vec<Finding> {
         findings.push(Finding::warning(
             "deployment",
             found,
-            "izar agents list shows failed workers and the reason",
+            format!("izar models list shows the reason, and izar models logs {} the workers' last lines", deployment.name),
         ));
     }
     findings

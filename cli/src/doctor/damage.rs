@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use izar_admin_types::Models;
 use izar_client::admin::Admin;
 use izar_common::blob;
 use izar_common::scrub::Report;
@@ -21,6 +22,36 @@ pub async fn controller(admin: &Admin) -> Vec<Finding> {
         Ok(damage) => damage.map_or_else(Vec::new, |damage| judge(CHECK, damage)),
         Err(error) => vec![Finding::warning(CHECK, format!("{error:#}"), FIX)],
     }
+}
+
+/// Finds models whose files this controller lacks, as after a restore without them.
+pub async fn missing_weights(admin: &Admin) -> Vec<Finding> {
+    const CHECK: &str = "model files";
+    let models = match admin.get::<Models>("/v1/models?stale=true").await {
+        Ok(listing) => listing.models,
+        Err(error) => {
+            return vec![Finding::warning(
+                CHECK,
+                format!("{error:#}"),
+                "try again: izar models list",
+            )];
+        }
+    };
+    let mut findings = Vec::new();
+    for model in models.iter().filter(|model| !model.here) {
+        let missing = show::bytes(model.bytes.saturating_sub(model.bytes_here));
+        let found = format!(
+            "this controller lacks {missing} of the weights of {} ({})",
+            model.name,
+            show::short(&model.revision)
+        );
+        let fix = format!(
+            "if no other controller has them, as after a restore without weights, import the same files again: izar models import PATH --name {}",
+            model.name
+        );
+        findings.push(Finding::warning(CHECK, found, fix));
+    }
+    findings
 }
 
 /// Looks into an agent's folders.

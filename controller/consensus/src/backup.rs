@@ -24,6 +24,7 @@ pub mod coverage;
 pub mod erasures;
 mod list;
 pub mod load;
+pub mod receipt;
 pub mod restore;
 pub mod segment;
 pub mod take;

@@ -18,7 +18,7 @@ const STARTS: u64 = 1 << 20;
 /// lives before it, because a member that was left over from one is responsible for whatever it
 /// committed, up to that index (`raft/rebuild`). One backup can begin several lives, so their
 /// indices depend on the number of the life and not only on the backup.
-const ENTRIES: u64 = 1 << 40;
+pub const ENTRIES: u64 = 1 << 40;
 /// The highest number of a life, so that indices, starts and terms stay far from overflowing.
 pub const LAST_LIFE: u64 = 1 << 23;
 

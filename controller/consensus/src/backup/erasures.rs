@@ -91,13 +91,7 @@ pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output 
         serde_json::from_slice(&json).with_context(|| format!("read {}", path.display()))?;
     Ok(async move {
         for some in pending.chunks(AT_ONCE) {
-            while raft
-                .propose(Command::RepeatErasures(some.to_vec()))
-                .await
-                .is_err()
-            {
-                tokio::time::sleep(AGAIN).await;
-            }
+            insist(&raft, Command::RepeatErasures(some.to_vec())).await;
         }
         // If the file stays, the next start proposes it again, which changes nothing.
         let _ = std::fs::remove_file(hash_path);
@@ -105,7 +99,14 @@ pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output 
     })
 }
 
-fn read_if_present(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
+/// Proposes a command until it is applied.
+pub(super) async fn insist(raft: &Raft, command: Command) {
+    while raft.propose(command.clone()).await.is_err() {
+        tokio::time::sleep(AGAIN).await;
+    }
+}
+
+pub(super) fn read_if_present(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
     match std::fs::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         read => read

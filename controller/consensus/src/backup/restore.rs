@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::archive::{Item, Reader};
 use super::coverage::Coverage;
 use super::load::{Loaded, NeededModel, load};
+use super::receipt::{self, Receipt};
 use super::{erasures, segment};
 use crate::raft::{self, rebuild};
 use crate::texts;
@@ -91,6 +92,8 @@ pub fn restore<R: Read, S: Read>(
             hash.as_bytes(),
         )?;
     }
+    let receipt = serde_json::to_vec(&Receipt::new(&loaded.header))?;
+    write_synced(&options.data_dir.join(receipt::FILE), &receipt)?;
     if let Some(partner) = &options.partner {
         loaded.state.expect_partner(partner);
     }
