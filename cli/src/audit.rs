@@ -15,7 +15,7 @@ use izar_cluster::audit::search::{Entry, Page};
 use izar_cluster::audit::texts::Texts;
 use izar_common::blob;
 use izar_common::id::{Hash, HoldId, TenantId};
-use izar_state::audit::{LegalHold, Position};
+use izar_state::audit::{Event, LegalHold, Position};
 use serde_json::{Value, json};
 
 use crate::{Common, show};
@@ -88,7 +88,7 @@ pub enum Command {
 pub struct Filter {
     #[command(flatten)]
     period: Period,
-    /// Id of an API key
+    /// Key id or access key
     #[arg(long)]
     key: Option<String>,
     #[arg(long)]
@@ -108,7 +108,7 @@ pub struct Filter {
 
 #[derive(Debug, Args)]
 struct Period {
-    /// From this date (UTC) or time, such as 2026-12-24 or 2026-12-24T09:30:00+08:00
+    /// From this date (UTC) or time, such as 2026-12-24 or 2026-12-24T09:30:00+08:00; 1h and 7d count back from now
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Before this date or time
@@ -187,6 +187,9 @@ async fn search(filter: &Filter, limit: usize, common: &Common) -> anyhow::Resul
         next = page.next();
         records.extend(page.records);
     }
+    if records.is_empty() {
+        filter.warn_of_unknown_names(common).await;
+    }
     const HEADERS: [&str; 7] = [
         "TIME (UTC)",
         "EVENT",
@@ -204,6 +207,9 @@ async fn search(filter: &Filter, limit: usize, common: &Common) -> anyhow::Resul
 async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<()> {
     use std::io::Write;
     let mut page = filter.page(&format!("limit={TAIL}"), common).await?;
+    if page.records.is_empty() {
+        filter.warn_of_unknown_names(common).await;
+    }
     page.records.reverse();
     let mut after = page.end;
     loop {
@@ -229,6 +235,31 @@ async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<
 }
 
 impl Filter {
+    /// A mistyped name must not pass for proof that nothing happened.
+    async fn warn_of_unknown_names(&self, common: &Common) {
+        // Serde's error lists all events.
+        if let Some(event) = &self.event
+            && let Err(error) = serde_json::from_value::<Event>(json!({"event": event}))
+            && let Some(choices) = error.to_string().strip_prefix("unknown variant ")
+        {
+            eprintln!("warning: there is no event {choices}");
+        }
+        for (kind, name) in [("key", &self.key), ("project", &self.project)] {
+            if let Some(name) = name
+                && let Ok(listing) = common
+                    .admin()
+                    .get::<Value>(&format!("/v1/{kind}s?stale=true"))
+                    .await
+                && let Some(all) = listing[format!("{kind}s")].as_array()
+                && !all
+                    .iter()
+                    .any(|one| one["id"] == *name || one["access_key"] == *name)
+            {
+                eprintln!("warning: there is no such {kind}; see izar {kind}s list");
+            }
+        }
+    }
+
     async fn page(&self, place: &str, common: &Common) -> anyhow::Result<Page> {
         let fields = parameters(&[
             ("key", &self.key),

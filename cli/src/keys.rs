@@ -4,8 +4,7 @@ use anyhow::{Context, ensure};
 use clap::Subcommand;
 use izar_admin_types::access::Separation;
 use izar_admin_types::{CreatedKey, KeyView, Keys};
-use izar_client::admin::escape;
-use izar_common::clock::wall_ms;
+use izar_client::admin::{Admin, escape};
 use izar_common::seal::Under;
 use izar_state::KeyStatus;
 use serde_json::json;
@@ -50,10 +49,13 @@ pub enum Command {
         #[arg(value_parser = ["on", "off"])]
         state: Option<String>,
     },
-    /// Change the scopes and quotas of a key; options that are not given stay unchanged
+    /// Change the note, scopes and quotas of a key; options that are not given stay unchanged
     Set {
         /// Key id or access key
         id: String,
+        /// Note about its purpose
+        #[arg(long)]
+        note: Option<String>,
         #[command(flatten)]
         policy: Box<policy::Options>,
     },
@@ -67,7 +69,13 @@ pub enum Command {
     /// List keys, without their secrets
     List,
     /// Revoke a key permanently
-    Revoke(Target),
+    Revoke {
+        #[command(flatten)]
+        target: Target,
+        /// Exit with 1 if the other site has not confirmed it; the key is revoked here in any case
+        #[arg(long)]
+        strict: bool,
+    },
     /// Delete a revoked key from the list; the records of its requests remain
     Delete(Target),
 }
@@ -104,7 +112,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 body["pending"] = true.into();
             }
             let created: CreatedKey = admin.post("/v1/keys", &body).await?;
-            warn_if_unusable(&created.view);
+            warn_if_unusable(&created.view, &admin).await;
             show::print(common.json, &created, secret)
         }
         Command::Approve { id, operations } => {
@@ -128,21 +136,28 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 format!("separation is {}\n", separation(view))
             })
         }
-        Command::Set { id, policy } => {
+        Command::Set { id, note, policy } => {
+            let mut view: Option<KeyView> = None;
+            if let Some(note) = note {
+                view = Some(
+                    admin
+                        .put(&path(&id, "note"), &json!({"note": note}))
+                        .await?,
+                );
+            }
             let changes = policy.changes();
-            ensure!(
-                changes != json!({}),
-                "nothing to change; see: izar keys set --help"
-            );
-            let view: KeyView = admin.put(&path(&id, "policy"), &changes).await?;
-            warn_if_unusable(&view);
+            if changes != json!({}) {
+                view = Some(admin.put(&path(&id, "policy"), &changes).await?);
+            }
+            let view = view.context("nothing to change; see: izar keys set --help")?;
+            warn_if_unusable(&view, &admin).await;
             show::print(common.json, &view, describe)
         }
         Command::Rotate { id } => {
             let rotated = admin.post(&path(&id, "rotate"), &json!({})).await?;
             show::print(common.json, &rotated, secret)
         }
-        Command::Retire(target) | Command::Revoke(target) | Command::Delete(target)
+        Command::Retire(target) | Command::Revoke { target, .. } | Command::Delete(target)
             if target.dry_run =>
         {
             let Keys { keys, .. } = admin.get("/v1/keys").await?;
@@ -172,11 +187,19 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             &admin.get::<Keys>(&common.listing("/v1/keys")).await?,
             |all| table(&all.keys),
         ),
-        Command::Revoke(Target { id, .. }) => {
+        Command::Revoke {
+            target: Target { id, .. },
+            strict,
+        } => {
             let view: KeyView = admin.post(&path(&id, "revoke"), &json!({})).await?;
             show::print(common.json, &view, |v| {
                 format!("key {} is revoked{}\n", v.id, pending(v))
-            })
+            })?;
+            ensure!(
+                !strict || view.pending_at.is_none(),
+                "the other site has not confirmed the revocation"
+            );
+            Ok(())
         }
         Command::Delete(Target { id, .. }) => {
             let view: KeyView = admin.delete(&format!("/v1/keys/{}", escape(&id))).await?;
@@ -218,17 +241,9 @@ fn secret(CreatedKey { key, view }: &CreatedKey) -> String {
     }
 }
 
-fn is_expired(key: &KeyView) -> bool {
-    key.policy
-        .expires_ms
-        .is_some_and(|end_ms| end_ms <= wall_ms())
-}
-
-fn warn_if_unusable(key: &KeyView) {
+async fn warn_if_unusable(key: &KeyView, admin: &Admin) {
     let id = &key.id;
-    if is_expired(key) {
-        eprintln!("warning: key {id} has already expired");
-    }
+    policy::warn(&key.policy, &format!("key {id}"), admin).await;
     if key.policy.is_pending() {
         eprintln!("key {id} can do nothing until an auditor runs: izar keys approve {id}");
     }
@@ -252,7 +267,7 @@ fn table(keys: &[KeyView]) -> String {
         .iter()
         .map(|k| {
             let status = match k.status {
-                KeyStatus::Active if is_expired(k) => "expired",
+                KeyStatus::Active if policy::is_expired(&k.policy) => "expired",
                 KeyStatus::Active if k.policy.is_pending() => "pending",
                 KeyStatus::Active if k.secrets > 1 => "rotating",
                 KeyStatus::Active => "active",

@@ -3,6 +3,9 @@
 use std::net::IpAddr;
 
 use clap::Args;
+use izar_admin_types::Deployments;
+use izar_client::admin::Admin;
+use izar_common::clock::wall_ms;
 use izar_state::calendar;
 use izar_state::policy::Policy;
 use serde_json::{Value, json};
@@ -23,7 +26,7 @@ pub struct Options {
     /// Allowed client addresses or networks, such as 192.0.2.0/24, separated by commas, or `any`
     #[arg(long, value_name = "LIST", value_parser = networks)]
     networks: Option<Value>,
-    /// When access ends, such as 2027-06-30T18:00:00+08:00, or `never`
+    /// When access ends: after 90d or 12h, as 2027-06-30 begins in UTC, at 2027-06-30T18:00:00+08:00, or `never`
     #[arg(long, value_name = "TIME", value_parser = time)]
     expires: Option<Value>,
     /// Calls per day in the tenant's time zone, or `unlimited` [new key pairs: 100000]
@@ -64,6 +67,31 @@ impl Options {
             .filter_map(|(name, value)| Some((name, value?)))
             .collect()
     }
+}
+
+/// Warns of scopes that allow nothing now. They are accepted, because a model may be deployed later.
+pub async fn warn(policy: &Policy, holder: &str, admin: &Admin) {
+    if is_expired(policy) {
+        eprintln!("warning: {holder} has already expired");
+    }
+    let Some(models) = &policy.models else { return };
+    let Ok(Deployments { deployments, .. }) = admin.get("/v1/deployments?stale=true").await else {
+        return;
+    };
+    for model in models {
+        if !deployments
+            .iter()
+            .any(|known| known.name == *model || known.aliases.contains(model))
+        {
+            eprintln!(
+                "warning: {holder} allows {model}, which is not deployed; see izar models list"
+            );
+        }
+    }
+}
+
+pub fn is_expired(policy: &Policy) -> bool {
+    policy.expires_ms.is_some_and(|end_ms| end_ms <= wall_ms())
 }
 
 /// A policy in one line; a dash if it allows everything.
@@ -135,9 +163,9 @@ fn entries(text: &str, read: fn(&str) -> String) -> Value {
 fn time(text: &str) -> Result<Value, &'static str> {
     match text {
         "never" => Ok(Value::Null),
-        _ => calendar::parse_time(text)
+        _ => calendar::parse_moment(text, |ms| wall_ms().checked_add(ms))
             .map(Value::from)
-            .ok_or("use a time with its offset, such as 2027-06-30T18:00:00+08:00, or `never`"),
+            .ok_or("use 90d, 2027-06-30, a time with its offset such as 2027-06-30T18:00:00+08:00, or `never`"),
     }
 }
 

@@ -12,7 +12,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::TenantId;
 use izar_consensus::backup::tenant;
 use izar_state::{Project, Tenant};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::backup::download;
 use crate::backup::place::Place;
@@ -52,6 +52,11 @@ pub enum Tenants {
         /// master key [default: none]
         #[arg(long, value_name = "LABEL")]
         kms_key: Option<String>,
+    },
+    /// Remove a tenant that has no projects; its usage and audit records stay, and `set` brings it back
+    Remove {
+        /// Name of the tenant
+        name: String,
     },
     /// List tenants
     List,
@@ -108,6 +113,11 @@ pub enum Projects {
         #[command(flatten)]
         policy: Box<policy::Options>,
     },
+    /// Remove a project that has no data and no active keys; its usage and audit records stay, and `set` brings it back
+    Remove {
+        /// Name of the project
+        name: String,
+    },
     /// List projects
     List,
 }
@@ -163,6 +173,7 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
             let path = |dry_run| format!("/v1/tenants/{name}/contexts?dry_run={dry_run}");
             erase::run(path, dry_run, consent, common).await
         }
+        Tenants::Remove { name } => remove("tenant", &name, common).await,
         Tenants::List => {
             let tenants: view::Tenants = common.admin().get(&common.listing("/v1/tenants")).await?;
             show::print(common.json, &tenants, |tenants| {
@@ -173,6 +184,16 @@ pub async fn tenants(command: Tenants, common: &Common) -> anyhow::Result<()> {
             })
         }
     }
+}
+
+async fn remove(kind: &str, name: &str, common: &Common) -> anyhow::Result<()> {
+    let removed: Value = common
+        .admin()
+        .delete(&format!("/v1/{kind}s/{}", escape(name)))
+        .await?;
+    show::print(common.json, &removed, |_| {
+        format!("{kind} {name} is removed\n")
+    })
 }
 
 async fn backup(name: &TenantId, to: &str, common: &Common) -> anyhow::Result<()> {
@@ -277,10 +298,12 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
             });
             let path = format!("/v1/projects/{}", escape(&name));
             let project: Project = common.admin().put(&path, &body).await?;
+            policy::warn(&project.policy, &format!("project {name}"), &common.admin()).await;
             show::print(common.json, &project, |project| {
                 show::table(&HEADERS, &[row(project)])
             })
         }
+        Projects::Remove { name } => remove("project", &name, common).await,
         Projects::List => {
             let projects: view::Projects =
                 common.admin().get(&common.listing("/v1/projects")).await?;

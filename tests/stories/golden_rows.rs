@@ -15,13 +15,13 @@ use izar_state::{State, alerts, audit, items};
 use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{
-    all_commands, audit_commands, batch, item_commands, set_options, set_safeguards,
+    all_commands, audit_commands, batch, item_commands, remove, set_options, set_safeguards,
 };
 use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 37] = [
+const KINDS: [&str; 38] = [
     "head",
     "tenant",
     "project",
@@ -59,6 +59,7 @@ const KINDS: [&str; 37] = [
     "part",
     "options",
     "safeguards",
+    "removal",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -157,7 +158,7 @@ fn rows_of_level_2() -> Vec<Row> {
         incarnation: 5,
         ..origin
     };
-    state.apply(3, &batch(&origin, vec![set_safeguards()]));
+    state.apply(3, &batch(&origin, vec![set_safeguards(), remove()]));
     state
         .rows()
         .filter(|row| !released.contains(&row.key))

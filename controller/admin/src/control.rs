@@ -34,6 +34,7 @@ pub mod peer;
 mod policy;
 mod reader;
 mod redeploy;
+mod removals;
 pub mod revocations;
 pub mod roles;
 mod routes;

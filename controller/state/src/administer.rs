@@ -64,7 +64,9 @@ impl State {
             | Command::DeleteKey(key)
             | Command::RetireSecret(key)
             | Command::SetPolicy { key, .. }
+            | Command::SetNote { key, .. }
             | Command::AddSecret { key, .. } => self.describe_key(key),
+            Command::Remove(removal) => json!({"removed": config.removals.contains(removal)}),
             Command::PutTenant(tenant) => json!(config.tenants.get(&tenant.id)),
             Command::PutProject(project) => json!(config.projects.get(&project.id)),
             Command::PutFilter(Filter { project, .. }) | Command::RemoveFilter(project) => {

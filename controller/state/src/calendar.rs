@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Mutex;
 
-use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
+use jiff::{Span, SpanRelativeTo, Timestamp};
 
 use crate::usage::Day;
 
@@ -51,6 +51,21 @@ pub fn parse_time(text: &str) -> Option<u64> {
     time.as_millisecond().try_into().ok()
 }
 
+/// Reads a time as an operator types it: in RFC 3339, as a date, which begins in UTC, or as a duration such
+/// as `90d`. `from_now` makes a time of that duration's milliseconds.
+pub fn parse_moment(text: &str, from_now: impl FnOnce(u64) -> Option<u64>) -> Option<u64> {
+    parse_time(text)
+        .or_else(|| parse_time(&format!("{text}T00:00:00Z")))
+        .or_else(|| from_now(parse_duration(text)?))
+}
+
+/// Reads a duration such as `45s`, `1h30m`, `90d` or `2w` as milliseconds.
+pub fn parse_duration(text: &str) -> Option<u64> {
+    let span: Span = text.parse().ok()?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    duration.as_millis().try_into().ok()
+}
+
 /// Writes Unix milliseconds in RFC 3339, in UTC and to the second.
 pub fn format_time(ms: u64) -> String {
     Timestamp::from_second((ms / 1000) as i64)
@@ -81,6 +96,31 @@ fn day(date: Date) -> Day {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_moment_is_a_time_a_date_or_a_duration() {
+        let read = |text| parse_moment(text, Some);
+        for text in [
+            "1970-01-15",
+            "1970-01-15T08:00:00+08:00",
+            "2w",
+            "14d",
+            "335h60m",
+        ] {
+            assert_eq!(read(text), Some(14 * 86_400_000), "{text}");
+        }
+        for text in [
+            "",
+            "90",
+            "-1h",
+            "3mo",
+            "2027-02-30",
+            "2027-06-30T18:00",
+            "99999999999999999999d",
+        ] {
+            assert_eq!(read(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn a_day_ends_at_local_midnight_however_long_it_is() {

@@ -26,6 +26,7 @@ use crate::partner::Subject;
 use crate::policy::Policy;
 use crate::quota::{self, Exceeded};
 pub use crate::rejection::Rejection;
+use crate::removals::Removal;
 use crate::repairs::Target;
 use crate::safeguards::Safeguards;
 use crate::sites::merge::SharedRow;
@@ -226,6 +227,11 @@ pub enum Command {
     /// Makes this site's cached answers unreachable: those of one tenant, or all.
     ClearCache(Option<TenantId>),
     SetSafeguards(Tagged<Safeguards>),
+    SetNote {
+        key: KeyId,
+        note: String,
+    },
+    Remove(Removal),
 }
 
 /// What a call does.
@@ -330,7 +336,9 @@ impl Command {
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
             },
             Command::SetOptions { was, new } => was.level().max(new.options.level()),
-            Command::ClearCache(_) => izar_common::wire::level::SECOND,
+            Command::ClearCache(_) | Command::SetNote { .. } | Command::Remove(_) => {
+                izar_common::wire::level::SECOND
+            }
             Command::SetSafeguards(new) => new.level(),
         }
     }
@@ -480,6 +488,8 @@ impl Subject {
             Command::Audit(audit::Order::AddTextKey(key)) => Self::TextKey(key.id),
             Command::SetOptions { new, .. } => Self::Options(new.deployment.clone()),
             Command::SetSafeguards(_) => Self::Safeguards,
+            Command::SetNote { key, .. } => Self::Key(key.clone()),
+            Command::Remove(removal) => Self::Removal(removal.clone()),
             _ => return None,
         })
     }

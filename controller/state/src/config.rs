@@ -10,6 +10,7 @@ use crate::audit::{LegalHold, TextKey};
 use crate::filters::Filter;
 use crate::keys::Credential;
 use crate::options::DeploymentOptions;
+use crate::removals::Removal;
 use crate::repairs::OpenRepair;
 use crate::safeguards::Safeguards;
 use crate::{Deployment, GpuRecord, Key, Model, Placement, Plan, Project, Standing, State, Tenant};
@@ -20,6 +21,7 @@ use crate::{Deployment, GpuRecord, Key, Model, Placement, Plan, Project, Standin
 pub struct Config {
     pub tenants: BTreeMap<TenantId, Tenant>,
     pub projects: BTreeMap<ProjectId, Project>,
+    pub removals: BTreeSet<Removal>,
     pub filters: BTreeMap<ProjectId, Filter>,
     pub holds: BTreeMap<HoldId, LegalHold>,
     pub text_keys: BTreeMap<Hash, TextKey>,

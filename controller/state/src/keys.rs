@@ -92,7 +92,7 @@ impl Replicated for Key {
 
 impl State {
     pub(super) fn create_key(&mut self, step: &mut Step, key: &Key) -> Result<(), Rejection> {
-        if self.config.project_of(key).is_none() {
+        if self.config.project_of(key).is_none() || self.config.is_project_removed(&key.project) {
             return Err(Rejection::UnknownProject(key.project.to_string()));
         }
         if self.config.keys.contains_key(&key.id) {
@@ -171,6 +171,18 @@ impl State {
             after: policy.clone().into(),
         };
         self.audit(step, event);
+        Ok(())
+    }
+
+    pub(super) fn set_note(
+        &mut self,
+        step: &mut Step,
+        id: &KeyId,
+        note: &str,
+    ) -> Result<(), Rejection> {
+        let key = self.key_mut(id)?;
+        key.note = note.to_owned();
+        step.save(key);
         Ok(())
     }
 

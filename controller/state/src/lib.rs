@@ -54,6 +54,7 @@ pub mod policy;
 pub mod quota;
 pub mod rebirth;
 mod rejection;
+pub mod removals;
 pub mod repairs;
 pub mod reports;
 mod revoked;
@@ -351,6 +352,11 @@ impl State {
                 Ok(())
             }
             Command::SetOptions { was, new } => self.set_options(step, was, new),
+            Command::SetNote { key, note } => self.set_note(step, key, note),
+            Command::Remove(removal) => {
+                self.store_removal(step, removal.clone(), true);
+                Ok(())
+            }
             Command::ClearCache(tenant) => self.clear_cache(step, tenant.as_ref()),
             Command::SetSafeguards(new) => {
                 self.store_safeguards(step, new.clone());

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::erasures;
 use crate::nonces::Nonce;
+use crate::removals::Removal;
 use crate::usage::{Account, Day, Line};
 
 /// A random id for a site's history from its creation, or from a restore. Positions in feeds and
@@ -81,6 +82,7 @@ pub enum Subject {
     TextKey(Hash),
     Options(DeploymentId),
     Safeguards,
+    Removal(Removal),
 }
 
 /// Two sites changed a field, and neither had seen the other's change.

@@ -22,6 +22,7 @@ use crate::nonces::Nonce;
 use crate::options::DeploymentOptions;
 use crate::plan::{AgentStanding, Plan};
 use crate::quota::Bucket;
+use crate::removals::Removal;
 use crate::repairs::OpenRepair;
 use crate::revoked::Revocations;
 use crate::rows::{Error, FIRST_TYPE, Head, Replicated, Row};
@@ -31,7 +32,7 @@ use crate::usage::Tally;
 use crate::{Digest, State, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 37] = [
+static KINDS: [Kind; 38] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -69,6 +70,7 @@ static KINDS: [Kind; 37] = [
     Kind::of::<Part>(),
     Kind::of::<DeploymentOptions>(),
     Kind::of::<crate::safeguards::Stored>(),
+    Kind::of::<Removal>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.

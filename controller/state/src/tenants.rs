@@ -9,6 +9,7 @@ use crate::caching::Caching;
 use crate::partner::Replication;
 use crate::policy::Policy;
 use crate::rejection::Rejection;
+use crate::removals::Removal;
 use crate::rows::{self, Replicated};
 use crate::{State, Step, audit, check_room};
 
@@ -135,6 +136,7 @@ impl Replicated for Project {
 impl State {
     /// Creates a tenant, or changes it.
     pub(super) fn put_tenant(&mut self, step: &mut Step, tenant: &Tenant) -> Result<(), Rejection> {
+        self.reinstate(step, Removal::Tenant(tenant.id.clone()));
         let tenants = &mut self.config.tenants;
         match tenants.get(&tenant.id) {
             Some(same) if same == tenant => return Ok(()),
@@ -154,8 +156,18 @@ impl State {
         step: &mut Step,
         project: &Project,
     ) -> Result<(), Rejection> {
-        if !self.config.tenants.contains_key(&project.tenant) {
+        if !self.config.tenants.contains_key(&project.tenant)
+            || self.config.is_tenant_removed(&project.tenant)
+        {
             return Err(Rejection::UnknownTenant(project.tenant.clone()));
+        }
+        if self
+            .config
+            .projects
+            .get(&project.id)
+            .is_some_and(|old| old.tenant == project.tenant)
+        {
+            self.reinstate(step, Removal::Project(project.id.clone()));
         }
         let projects = &mut self.config.projects;
         match projects.get(&project.id) {

@@ -25,6 +25,7 @@ use izar_state::merkle::Tree;
 use izar_state::nonces::Nonce;
 use izar_state::options::{DeploymentOptions, Options};
 use izar_state::policy::{Operation, Policy};
+use izar_state::removals::Removal;
 use izar_state::repairs::Target;
 use izar_state::safeguards::Safeguards;
 use izar_state::sites::Replication;
@@ -83,6 +84,8 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::SetOptions { .. } => "set-options",
         Command::ClearCache(_) => "clear-cache",
         Command::SetSafeguards(_) => "set-safeguards",
+        Command::SetNote { .. } => "set-note",
+        Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
@@ -115,7 +118,14 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(item_commands())
         .chain([set_options(name("echo"))])
         .chain([Command::ClearCache(Some(name("bank")))])
-        .chain([set_safeguards()])
+        .chain([
+            set_safeguards(),
+            remove(),
+            Command::SetNote {
+                key: name("key-1"),
+                note: "ward 7".into(),
+            },
+        ])
     {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);
@@ -636,4 +646,8 @@ pub fn set_options(deployment: DeploymentId) -> Command {
             options,
         },
     }
+}
+
+pub fn remove() -> Command {
+    Command::Remove(Removal::Project(name("old")))
 }

@@ -11,11 +11,13 @@ use izar_cluster::audit::export;
 use izar_cluster::audit::proof::{Proof, Proofs};
 use izar_cluster::audit::search::{self, Entry, Page, Query, Start};
 use izar_cluster::audit::texts::Texts;
+use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, HoldId, TenantId, TurnId};
 use izar_consensus::backup::take;
 use izar_state::audit::{Event, LegalHold, Order, Position, Record};
 use izar_state::calendar;
 use izar_state::command::{Command, Effect};
+use izar_state::keys;
 use izar_state::store::Reader;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -87,7 +89,10 @@ pub(super) async fn search(
         site: asked.site,
         event: asked.event,
         project: asked.project,
-        key: asked.key,
+        // Records name a key pair by its id, not by its access key.
+        key: asked
+            .key
+            .map(|key| keys::id_of(&key).map_or(key, |id| id.to_string())),
         status: asked
             .status
             .map(|text| parse("status", &text))
@@ -297,14 +302,13 @@ fn parse<T: FromStr<Err: std::fmt::Display>>(field: &str, text: &str) -> Result<
         .map_err(|error| Error::Invalid(format!("{field}: {error}")))
 }
 
-/// Reads a date, which begins in UTC, or a time in RFC 3339.
+/// Reads a time; a duration counts back from now.
 fn time(field: &str, text: Option<String>) -> Result<Option<u64>, Error> {
     let read = |text: String| {
-        let time = calendar::parse_time(&text)
-            .or_else(|| calendar::parse_time(&format!("{text}T00:00:00Z")));
+        let time = calendar::parse_moment(&text, |ms| Some(wall_ms().saturating_sub(ms)));
         time.ok_or_else(|| {
             Error::Invalid(format!(
-                "{field}: `{text}` is not a time; use 2026-12-24 or 2026-12-24T09:30:00+08:00"
+                "{field}: `{text}` is not a time; use 1h, 7d, 2026-12-24 or 2026-12-24T09:30:00+08:00"
             ))
         })
     };

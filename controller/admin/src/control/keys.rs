@@ -185,6 +185,28 @@ pub async fn set_policy(
     store_policy(&control, key, policy).await
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SetNote {
+    note: String,
+}
+
+pub async fn set_note(
+    Extract(control): Shared,
+    Path(id): Path<String>,
+    body: Body,
+) -> Result<Json<KeyView>, Error> {
+    let note = check_note(read::<SetNote>(body).await?.note)?;
+    let key = find(&control, &id).await?;
+    control
+        .order(Command::SetNote {
+            key: key.id.clone(),
+            note: note.clone(),
+        })
+        .await?;
+    Ok(Json(KeyView { note, ..key }))
+}
+
 async fn store_policy(
     control: &Control,
     key: KeyView,

@@ -218,7 +218,12 @@ pub async fn tenants(
 ) -> Result<Json<view::Tenants>, Error> {
     let config = control.config(query(asked)?.stale).await?;
     Ok(Json(view::Tenants {
-        tenants: config.tenants.values().cloned().collect(),
+        tenants: config
+            .tenants
+            .values()
+            .filter(|tenant| !config.is_tenant_removed(&tenant.id))
+            .cloned()
+            .collect(),
     }))
 }
 
@@ -228,7 +233,12 @@ pub async fn projects(
 ) -> Result<Json<view::Projects>, Error> {
     let config = control.config(query(asked)?.stale).await?;
     Ok(Json(view::Projects {
-        projects: config.projects.values().cloned().collect(),
+        projects: config
+            .projects
+            .values()
+            .filter(|project| !config.is_project_removed(&project.id))
+            .cloned()
+            .collect(),
     }))
 }
 

@@ -12,8 +12,8 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, drain, explain, filters,
-    gpus, keys, level, listings, logs, models, options, overview, reader, redeploy, revocations,
-    separation, sites, storage, tenants, usage,
+    gpus, keys, level, listings, logs, models, options, overview, reader, redeploy, removals,
+    revocations, separation, sites, storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -111,6 +111,7 @@ fn security() -> Routes {
         .route("/v1/keys", post(keys::create_key))
         .route("/v1/keys/{id}", delete(keys::delete_key))
         .route("/v1/keys/{id}/policy", put(keys::set_policy))
+        .route("/v1/keys/{id}/note", put(keys::set_note))
         .route("/v1/keys/{id}/rotate", post(keys::rotate))
         .route("/v1/keys/{id}/retire", post(keys::retire))
         .route("/v1/keys/{id}/revoke", post(keys::revoke_key))
@@ -120,9 +121,15 @@ fn security() -> Routes {
         )
         .route("/v1/separation", put(separation::set))
         .route("/v1/revocations", post(revocations::revoke))
-        .route("/v1/tenants/{name}", put(tenants::put_tenant))
+        .route(
+            "/v1/tenants/{name}",
+            put(tenants::put_tenant).delete(removals::tenant),
+        )
         .route("/v1/tenants/{name}/contexts", delete(usage::erase_tenant))
-        .route("/v1/projects/{name}", put(tenants::put_project))
+        .route(
+            "/v1/projects/{name}",
+            put(tenants::put_project).delete(removals::project),
+        )
         .route(
             "/v1/projects/{name}/contexts",
             delete(usage::delete_contexts),

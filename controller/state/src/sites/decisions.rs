@@ -21,6 +21,7 @@ use crate::deployments::Alias;
 use crate::filters::Filter;
 use crate::options::{DeploymentOptions, Options};
 pub use crate::partner::Subject;
+use crate::removals::Removal;
 use crate::rows::{self, Replicated};
 use crate::safeguards::Safeguards;
 use crate::{Credential, Deployment, Key, Model, Project, State, Step, Tenant};
@@ -55,6 +56,7 @@ enum Setting {
     TextKey(Hash, Option<Box<TextKey>>),
     Options(DeploymentId, Tagged<Options>),
     Safeguards(Tagged<Safeguards>),
+    Removal(Removal, bool),
 }
 
 /// The greater one wins.
@@ -77,7 +79,7 @@ impl Subject {
             | Self::Filter(_)
             | Self::Hold(_)
             | Self::TextKey(_) => level::FIRST,
-            Self::Options(_) | Self::Safeguards => level::SECOND,
+            Self::Options(_) | Self::Safeguards | Self::Removal(_) => level::SECOND,
         }
     }
 }
@@ -111,6 +113,7 @@ impl Decision {
             Setting::Hold(id, _) => Setting::Hold(id.clone(), None),
             Setting::Options(id, _) => Setting::Options(id.clone(), Tagged::default()),
             Setting::Safeguards(_) => Setting::Safeguards(Tagged::default()),
+            Setting::Removal(removal, _) => Setting::Removal(removal.clone(), false),
         };
         Self {
             setting,
@@ -132,6 +135,7 @@ impl Decision {
             Setting::TextKey(id, _) => Subject::TextKey(*id),
             Setting::Options(id, _) => Subject::Options(id.clone()),
             Setting::Safeguards(_) => Subject::Safeguards,
+            Setting::Removal(removal, _) => Subject::Removal(removal.clone()),
         }
     }
 
@@ -356,6 +360,9 @@ impl State {
             ),
             Subject::Options(id) => Setting::Options(id.clone(), config.options_of(id)),
             Subject::Safeguards => Setting::Safeguards(config.safeguards.clone()?),
+            Subject::Removal(removal) => {
+                Setting::Removal(removal.clone(), config.removals.contains(removal))
+            }
             Subject::Alias(id) => Setting::Alias(id.clone(), config.aliases.get(id).cloned()),
             Subject::Filter(id) => {
                 Setting::Filter(id.clone(), config.filters.get(id).cloned().map(Box::new))
@@ -405,6 +412,7 @@ impl State {
             Setting::TextKey(id, key) => set(step, &mut config.text_keys, id, key),
             Setting::Model { model, .. } => self.enact_model(step, model.revision),
             Setting::Safeguards(safeguards) => self.store_safeguards(step, safeguards),
+            Setting::Removal(removal, is_removed) => self.store_removal(step, removal, is_removed),
             Setting::Deployment(id, deployment) => {
                 set(step, &mut config.deployments, id, deployment.clone());
                 if let Some(Setting::Deployment(_, Some(old))) = old.map(|old| old.setting) {

@@ -199,6 +199,9 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
         (Setting::Filter(_, ours), Setting::Filter(_, theirs)) => {
             visit("list", &mut Lists(ours, theirs))
         }
+        (Setting::Removal(_, ours), Setting::Removal(_, theirs)) => {
+            visit("removed", &mut (ours, theirs))
+        }
         (Setting::Hold(_, ours), Setting::Hold(_, theirs)) => visit("hold", &mut (ours, theirs)),
         _ => {}
     }
