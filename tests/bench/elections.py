@@ -40,7 +40,7 @@ class Site:
 
     def fail_over(self) -> float:
         until("all controllers", self.is_whole)
-        # `izar dev` gives up on a process that keeps dying at once.
+        # The restarted member catches up.
         time.sleep(1)
         leader = self.admin("c1", "status")["leader"]
         survivor = next(node for node in NODES if node != leader)

@@ -319,8 +319,14 @@ mod tests {
         // It never answers.
         std::fs::write(&exe, "#!/bin/sh\nexec sleep 600\n").unwrap();
         std::fs::set_permissions(&exe, Permissions::from_mode(0o700)).unwrap();
-        let mut process =
-            Process::spawn(&exe, &WorkerId::new("w.0").unwrap(), None, LOAD_LIMIT).unwrap();
+        let mut process = Process::spawn(
+            &exe,
+            &WorkerId::new("w.0").unwrap(),
+            None,
+            LOAD_LIMIT,
+            &Tail::default(),
+        )
+        .unwrap();
         let pid = process.pid().unwrap();
         kill(Pid::from_raw(pid as i32), Signal::SIGSTOP).unwrap();
         let text = File {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use izar_state::Config;
 use izar_state::policy::Operation;
 use serde::{Deserialize, Serialize};
 
@@ -178,6 +179,13 @@ impl Limits {
             body_ms: self.body_ms.max(600_000),
             ..self.clone()
         }
+    }
+
+    /// `index_bytes`, or its default, with which whatever a tenant may store can be searched.
+    pub fn index_budget(&self, config: &Config) -> u64 {
+        let quotas = config.tenants.values().map(|tenant| tenant.context_mib);
+        let largest = u64::from(quotas.fold(1024, u32::max)) << 20;
+        self.index_bytes.unwrap_or(3 * largest)
     }
 
     pub fn handshake(&self) -> Duration {

@@ -8,7 +8,6 @@ use std::collections::HashMap;
 
 use izar_common::id::{ItemId, TenantId};
 use izar_inference::error::Error;
-use izar_state::Config;
 
 /// An index takes about this many times the bytes of its stored passages.
 pub const EXPANSION: u64 = 2;
@@ -20,12 +19,6 @@ pub struct Resident<'a> {
     pub bytes: u64,
     /// Nothing searches or updates it, so dropping it frees its memory.
     pub is_idle: bool,
-}
-
-/// The default of `limits.index_bytes`, with which whatever a tenant may store can be searched.
-pub fn default_limit(config: &Config) -> u64 {
-    let quotas = config.tenants.values().map(|tenant| tenant.context_mib);
-    3 * (u64::from(quotas.fold(1024, u32::max)) << 20)
 }
 
 /// Chooses the indexes to drop, so that one of `bytes` fits. `others` begins with the least recently used.

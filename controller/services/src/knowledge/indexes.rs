@@ -158,8 +158,9 @@ async fn update(
         .state()
         .read(|state| (state.items_version(), indexed(state, &store)));
     let stored: u64 = wanted.values().map(|(_, passages)| passages.bytes).sum();
-    let default = || index_budget::default_limit(&inference.raft.config().borrow());
-    let limit = inference.limits.index_bytes.unwrap_or_else(default);
+    let limit = inference
+        .limits
+        .index_budget(&inference.raft.config().borrow());
     if let Err(error) = knowledge
         .indexes
         .charge(&store, stored * index_budget::EXPANSION, limit)
