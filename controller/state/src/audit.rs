@@ -228,7 +228,7 @@ pub enum Event {
         project: ProjectId,
         key: KeyId,
         item: ItemId,
-        kind: crate::items::Kind,
+        kind: crate::item_kind::Kind,
         owners: Vec<ItemId>,
         bytes: u64,
     },

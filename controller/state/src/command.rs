@@ -5,10 +5,7 @@
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, Hold, RepairOutcome};
-use izar_common::id::{
-    ContextId, DeploymentId, GpuId, Hash, HoldId, ItemId, KeyId, NodeId, ProjectId, TenantId,
-    TurnId,
-};
+use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::manifest::Manifest;
 use izar_common::tls::Revocation;
 use izar_common::wire::{Tagged, Wire};
@@ -24,13 +21,13 @@ use crate::level::{FIRST, Program};
 use crate::options::{DeploymentOptions, Options};
 use crate::partner::Subject;
 use crate::policy::Policy;
-use crate::quota::{self, Exceeded};
+use crate::quota::{self};
 pub use crate::rejection::Rejection;
 use crate::removals::Removal;
 use crate::repairs::Target;
 use crate::safeguards::Safeguards;
+use crate::sites::Order;
 use crate::sites::merge::SharedRow;
-use crate::sites::{self, Order};
 pub use crate::turns::Origin;
 use crate::turns::{Course, Opening, Outcome};
 use crate::{Deployment, Key, Plan, Project, Standing, Tenant, alerts, audit, items};
@@ -483,7 +480,7 @@ impl Subject {
                 Self::Filter(project.clone())
             }
             Command::Audit(
-                audit::Order::Hold(LegalHold { name, .. }) | audit::Order::Release(name),
+                audit::Order::Hold(audit::LegalHold { name, .. }) | audit::Order::Release(name),
             ) => Self::Hold(name.clone()),
             Command::Audit(audit::Order::AddTextKey(key)) => Self::TextKey(key.id),
             Command::SetOptions { new, .. } => Self::Options(new.deployment.clone()),

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::id::{DeploymentId, Hash, ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId};
+use izar_common::id::{ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId};
 use izar_common::wire::peer::raw;
 use izar_common::wire::{Wire, level};
 use serde::{Deserialize, Serialize};
@@ -19,10 +19,13 @@ use serde::{Deserialize, Serialize};
 use crate::audit::Event;
 use crate::contexts::OVERHEAD_BYTES;
 use crate::erasures::Erasure;
+pub use crate::item_kind::{Kind, Training};
 use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::text::TextId;
 use crate::{State, Step};
+
+pub mod batches;
 
 /// The most bytes of content in a part.
 pub const PART_BYTES: usize = 1 << 20;
@@ -46,56 +49,6 @@ pub struct Item {
     pub parts: u16,
     /// The size of its content.
     pub bytes: u64,
-}
-
-/// What an item is, and what owns it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Kind {
-    /// An upload, with the keyed digest of its content.
-    File { digest: Hash },
-    /// A knowledge base.
-    Store,
-    /// A file in a knowledge base. Owners: the store and the file.
-    Document,
-    /// Documents that were added together. Owner: their store.
-    Batch,
-    /// The result of a document.
-    Passages,
-    /// A tuning job. Owner: its training file.
-    Job,
-    /// The losses of a job so far.
-    Progress,
-    /// What a job can continue from.
-    Checkpoint,
-    /// The result of a job, or an import.
-    Adapter {
-        name: DeploymentId,
-        base: DeploymentId,
-        training: Option<Training>,
-    },
-    /// Why a document or a job has no result.
-    Failure,
-    /// A file of requests that is to be answered (`batches`). It owns the next three, and its output files.
-    BatchJob,
-    /// The results of some of its lines.
-    BatchResults,
-    /// Why its remaining lines do not run.
-    BatchStop,
-    /// How it has ended.
-    BatchEnd,
-}
-
-/// What an adapter was trained on, for auditors.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Training {
-    /// The revision of the base model.
-    pub revision: Hash,
-    /// That of the training file.
-    pub digest: Hash,
-    pub examples: u64,
-    /// Of all epochs together.
-    pub tokens: u64,
 }
 
 /// A part of an item.

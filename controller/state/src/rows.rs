@@ -139,7 +139,7 @@ impl Replicated for Head {
             return Err(Error::Site(self.site));
         }
         // The head is loaded first: rows of a later version that follow might not even decode.
-        if let Some(reason) = Program::own().outgrown(self.level) {
+        if let Some(reason) = level::Program::own().outgrown(self.level) {
             return Err(Error::Level(reason));
         }
         state.head = self;

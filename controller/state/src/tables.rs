@@ -1,7 +1,8 @@
 //! The list of all kinds of rows, through which the whole state is stored, loaded and compared.
 
+use izar_common::blob;
 use izar_common::id::SiteId;
-use izar_common::{blob, wire};
+use izar_common::wire::{self, Wire};
 
 use crate::alerts::{Alert, Silence};
 use crate::audit::{LegalHold, TextKey};
@@ -16,7 +17,7 @@ use crate::gpus::GpuRecord;
 use crate::items::Part;
 use crate::keys::Key;
 use crate::last_backup::LastBackup;
-use crate::level::{Program, Running};
+use crate::level::Running;
 use crate::models::Model;
 use crate::nonces::Nonce;
 use crate::options::DeploymentOptions;
@@ -25,7 +26,7 @@ use crate::quota::Bucket;
 use crate::removals::Removal;
 use crate::repairs::OpenRepair;
 use crate::revoked::Revocations;
-use crate::rows::{Error, FIRST_TYPE, Head, Replicated, Row};
+use crate::rows::{Error, Head, Replicated, Row};
 use crate::tenants::{Project, Tenant};
 use crate::turns::Remembered;
 use crate::usage::Tally;
@@ -149,6 +150,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rows::FIRST_TYPE;
 
     #[test]
     fn the_type_of_a_row_is_its_place_among_the_kinds() {

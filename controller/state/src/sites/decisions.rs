@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 
 use izar_common::blob;
 use izar_common::clock::Hlc;
-use izar_common::id::{DeploymentId, Hash, HoldId, KeyId, ProjectId, SiteId, TenantId};
+use izar_common::id::{DeploymentId, Hash, HoldId, KeyId, ProjectId, SiteId};
 use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
 use super::bugs::Bug;
 use super::feed::Name;
-use crate::audit::{Event, LegalHold, Order, TextKey};
+use crate::audit::{Event, LegalHold, TextKey};
 use crate::deployments::Alias;
 use crate::filters::Filter;
 use crate::options::{DeploymentOptions, Options};

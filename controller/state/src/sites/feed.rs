@@ -8,24 +8,20 @@
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 
-use izar_common::id::{ContextId, ItemId, ProjectId, SiteId, TurnId};
 use izar_common::wire::Wire;
 use izar_common::wire::peer::raw;
 use serde::{Deserialize, Serialize};
 
 use super::bugs::Bug;
-use super::decisions::Subject;
 use super::merge::SharedRow;
-use super::rights::Grant;
 use super::{Lives, PATIENCE_MS, Refusal};
 use crate::audit::Event;
 use crate::contexts::{Exchange, head_branch_first};
-use crate::erasures::{self, Erasure};
+use crate::erasures::Erasure;
 use crate::items::Part;
-use crate::nonces::Nonce;
 pub use crate::partner::Name;
 use crate::rows::{self, Replicated};
-use crate::usage::{Day, Line, Tally};
+use crate::usage::Tally;
 use crate::{State, Step};
 
 /// The backfill keeps this many names in the feed: a few shipments. Tests need many rounds of it.

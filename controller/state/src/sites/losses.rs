@@ -5,7 +5,6 @@
 
 use izar_common::id::SiteId;
 use izar_common::wire::Wire;
-use serde::{Deserialize, Serialize};
 
 use super::Refusal;
 use super::bugs::Bug;

@@ -6,7 +6,6 @@
 //! Invariants" (bounded counters).
 
 use izar_common::wire::Wire;
-use serde::{Deserialize, Serialize};
 
 use super::bugs::Bug;
 use super::feed::Name;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{ItemId, ProjectId};
 
-use crate::items::{FIRST, Item, Items, Kind, LAST, Name};
+use super::{FIRST, Item, Items, Kind, LAST, Name};
 use crate::rejection::Rejection;
 use crate::{State, Step};
 

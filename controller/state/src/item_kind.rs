@@ -1,0 +1,54 @@
+//! The kinds of things that a project stores. Both items and audit records name them.
+
+use izar_common::id::{DeploymentId, Hash};
+use serde::{Deserialize, Serialize};
+
+/// What an item is, and what owns it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// An upload, with the keyed digest of its content.
+    File { digest: Hash },
+    /// A knowledge base.
+    Store,
+    /// A file in a knowledge base. Owners: the store and the file.
+    Document,
+    /// Documents that were added together. Owner: their store.
+    Batch,
+    /// The result of a document.
+    Passages,
+    /// A tuning job. Owner: its training file.
+    Job,
+    /// The losses of a job so far.
+    Progress,
+    /// What a job can continue from.
+    Checkpoint,
+    /// The result of a job, or an import.
+    Adapter {
+        name: DeploymentId,
+        base: DeploymentId,
+        training: Option<Training>,
+    },
+    /// Why a document or a job has no result.
+    Failure,
+    /// A file of requests that is to be answered (`batches`). It owns the next three, and its output files.
+    BatchJob,
+    /// The results of some of its lines.
+    BatchResults,
+    /// Why its remaining lines do not run.
+    BatchStop,
+    /// How it has ended.
+    BatchEnd,
+}
+
+/// What an adapter was trained on, for auditors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Training {
+    /// The revision of the base model.
+    pub revision: Hash,
+    /// That of the training file.
+    pub digest: Hash,
+    pub examples: u64,
+    /// Of all epochs together.
+    pub tokens: u64,
+}
