@@ -49,20 +49,21 @@ RUN containers/compile --features izar-agent/cuda
 
 # The agent compiles its kernels when a worker starts, so it needs NVRTC and the headers (docs/gpu-setup.md).
 FROM ${BASE} AS cuda-libraries
+# 12.9 needs driver 575; 12.2 works from 535 on.
+ARG CUDA=12.9
+COPY ansible/roles/gpu/files/ /pins/
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates python3-pip \
-    && pip install --no-cache-dir --target /wheels nvidia-cuda-nvrtc-cu12==12.9.86 nvidia-cuda-runtime-cu12==12.9.79 \
-        nvidia-cuda-nvcc-cu12==12.9.86 nvidia-cuda-cccl-cu12==12.9.27 nvidia-nccl-cu12==2.27.3 \
-    && cp -r /wheels/nvidia/cuda_nvcc/include /wheels/nvidia/cuda_cccl/include /wheels/nvidia/cuda_runtime/ \
-    && ln -s libnccl.so.2 /wheels/nvidia/nccl/lib/libnccl.so \
-    && rm -r /wheels/nvidia/cuda_nvcc /wheels/nvidia/cuda_cccl
+    && pip download --no-cache-dir -r "/pins/cuda-$CUDA.txt" -d /wheels \
+    && python3 /pins/wheels.py unpack /opt/cuda /wheels/*.whl \
+    && rm -r /wheels
 
 # NVIDIA's container toolkit adds the driver and NVML when the container starts.
 FROM runtime AS cuda
-COPY --from=cuda-libraries /wheels/nvidia/ /opt/nvidia/
+COPY --from=cuda-libraries /opt/cuda/ /opt/cuda/
 COPY --from=cuda-programs /src/bin/ /usr/local/bin/
-ENV CUDA_PATH=/opt/nvidia/cuda_runtime \
-    LD_LIBRARY_PATH=/opt/nvidia/cuda_nvrtc/lib:/opt/nvidia/nccl/lib \
+ENV CUDA_PATH=/opt/cuda \
+    LD_LIBRARY_PATH=/opt/cuda/lib \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility
 
 # The default target.

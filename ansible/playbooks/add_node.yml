@@ -112,3 +112,14 @@
             msg: "{{ node }} was still marked as drained, and gets work again"
           when: node_drained
           vars: *drained
+
+- name: Check the GPUs' kernels
+  hosts: added_agent
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Compare each card with the CPU
+      ansible.builtin.include_role:
+        name: gpu
+        tasks_from: kernels

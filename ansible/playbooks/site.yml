@@ -174,3 +174,14 @@
   any_errors_fatal: true
   roles:
     - role: monitoring
+
+- name: Check the GPUs' kernels
+  hosts: agents
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Compare each card with the CPU
+      ansible.builtin.include_role:
+        name: gpu
+        tasks_from: kernels

@@ -125,3 +125,14 @@
       ansible.builtin.include_role:
         name: agent
         tasks_from: renew
+
+- name: Check the GPUs' kernels
+  hosts: agents
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Compare each card with the CPU
+      ansible.builtin.include_role:
+        name: gpu
+        tasks_from: kernels

@@ -35,8 +35,8 @@ Architecture: {architecture}
 Maintainer: The Izar authors <izar@localhost>
 Installed-Size: {size_kib}
 Depends: {depends}
-Recommends: ca-certificates, systemd (>= 252)
-Suggests: python3-pip, libreoffice-writer, libreoffice-calc, libreoffice-impress, libreoffice-math
+Recommends: ca-certificates, systemd (>= 239)
+Suggests: libreoffice-writer, libreoffice-calc, libreoffice-impress, libreoffice-math
 Section: net
 Priority: optional
 Description: serves open language models from a cluster of servers
@@ -66,8 +66,8 @@ def pack(files, version, when, out):
                 path.chmod(0o755)
             os.utime(path, (when, when))
         package = out / f"izar_{version}_{architecture}.deb"
-        # xz would take a minute; zstd takes a second, and Debian 12 reads it.
-        build = ("dpkg-deb", "--build", "--root-owner-group", "-Zzstd", "-z3", root, package)
+        # xz would take a minute, and Debian 11 cannot read zstd.
+        build = ("dpkg-deb", "--build", "--root-owner-group", "-Zgzip", "-z3", root, package)
         output(*build, env={**os.environ, "SOURCE_DATE_EPOCH": str(when)})
     return package
 

@@ -170,6 +170,19 @@ class Release(unittest.TestCase):
         with self.assertRaisesRegex(build.Refused, "izar does not exist; build everything first"):
             build.release(empty, self.folder / "three", self.key)
 
+    def test_programs_that_do_not_serve_all_servers_are_recorded_or_refused(self):
+        self.assertFalse(json.loads(self.member("programs.json"))["cuda"])
+        with self.assertRaisesRegex(build.Refused, "the agent has no CUDA"):
+            build.release(self.programs, self.folder / "five", self.key, strict=True)
+
+        # gettid came with glibc 2.30.
+        source = '#define _GNU_SOURCE\n#include <unistd.h>\nint id(void) { return gettid() + getpid(); }'
+        compiler = ["cc", "-shared", "-x", "c", "-", "-o", self.programs / "newer"]
+        subprocess.run(compiler, input=source, text=True, check=True)
+        newer = build.requirements.read(self.programs, ("izar", "newer"))
+        self.assertIn("need glibc 2.30", newer.shortcomings()[0])
+        self.assertEqual(build.requirements.Programs("2.9", cuda=True).shortcomings(), [])
+
     def test_a_missing_key_says_how_to_make_one(self):
         with self.assertRaisesRegex(build.Refused, "ssh-keygen -t ed25519"):
             build.release(self.programs, self.folder / "four", self.folder / "nowhere")

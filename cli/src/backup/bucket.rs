@@ -43,12 +43,6 @@ const PIECES: usize = 16;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRIES: usize = 5;
 
-/// Files with the system's trusted CAs, on Debian and on Red Hat.
-const SYSTEM_CAS: [&str; 2] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-];
-
 /// The address of the store, and the credentials for it.
 struct Access {
     endpoint: String,
@@ -165,12 +159,7 @@ impl Bucket {
         } else {
             endpoint
         };
-        let ca = ca.or_else(|| {
-            SYSTEM_CAS
-                .map(PathBuf::from)
-                .into_iter()
-                .find(|path| path.exists())
-        });
+        let ca = ca.or_else(|| Some(izar_cluster::outbound::system_ca()).filter(|ca| ca.exists()));
         let route = Endpoint::with_min_tls(&endpoint, ca.as_deref(), min_tls)
             .context("see AWS_ENDPOINT_URL, and SSL_CERT_FILE for its CA")?;
         let backoff = BackoffConfig {

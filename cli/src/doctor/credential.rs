@@ -76,12 +76,6 @@ fn judge(
     open: impl Fn(&Path) -> Opened,
 ) -> Finding {
     let unseen = |why: &str| Finding::ok(check, format!("credential {name}, not checked: {why}"));
-    let again = |place: &Path| {
-        format!(
-            "systemd-creds encrypt --name={name} KEY {} (docs/systemd.md)",
-            place.display()
-        )
-    };
     let Some(text) = text else {
         return unseen(&format!("this machine has no unit {unit}"));
     };
@@ -97,12 +91,19 @@ fn judge(
             fix,
         );
     };
+    let again = |place: &Path| {
+        let place = place.display();
+        match encrypted {
+            true => format!("systemd-creds encrypt --name={name} KEY {place} (docs/systemd.md)"),
+            false => format!("run site.yml again, or put the secret at {place} (docs/systemd.md)"),
+        }
+    };
     let sealed = STORES
         .iter()
         .filter(|_| encrypted)
         .map(|store| format!("{store}.encrypted"));
     let stores = sealed.chain(STORES.map(str::to_owned));
-    let places: Vec<PathBuf> = stores.map(|store| Path::new(&store).join(file)).collect();
+    let places: Vec<PathBuf> = stores.map(|store| Path::new(&store).join(&file)).collect();
     let mut unreadable = None;
     for place in &places {
         match look(place) {
@@ -123,7 +124,7 @@ fn judge(
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
             Err(error) => unreadable = Some(format!("{}: {error}", place.display())),
         }
-        if Path::new(file).is_absolute() {
+        if file.is_absolute() {
             break;
         }
     }
@@ -138,20 +139,32 @@ fn judge(
 }
 
 /// Where a unit gets a credential from.
-struct Source<'a> {
-    file: &'a str,
+struct Source {
+    file: PathBuf,
     encrypted: bool,
 }
 
 /// Finds the last line about a credential, which is the one that counts.
-fn source<'a>(text: &'a str, name: &str) -> Option<Source<'a>> {
-    let source = |line: &'a str| {
-        let (key, value) = line.trim().split_once('=')?;
-        let (id, file) = value.split_once(':').unwrap_or((value, value));
+fn source(text: &str, name: &str) -> Option<Source> {
+    let mut loaded = None;
+    // Before systemd 247, the unit names a folder of plain files itself.
+    let mut in_folder = None;
+    for (key, value) in text.lines().filter_map(|line| line.trim().split_once('=')) {
         let encrypted = key == "LoadCredentialEncrypted";
-        ((encrypted || key == "LoadCredential") && id == name).then_some(Source { file, encrypted })
-    };
-    text.lines().filter_map(source).next_back()
+        let source = |file| Some(Source { file, encrypted });
+        if encrypted || key == "LoadCredential" {
+            match value.split_once(':').unwrap_or((value, value)) {
+                ("", _) => loaded = None,
+                (id, file) if id == name => loaded = source(file.into()),
+                _ => {}
+            }
+        } else if key == "Environment"
+            && let Some(folder) = value.strip_prefix("CREDENTIALS_DIRECTORY=")
+        {
+            in_folder = source(Path::new(folder).join(name));
+        }
+    }
+    in_folder.or(loaded)
 }
 
 #[cfg(test)]
@@ -256,6 +269,22 @@ mod tests {
             (verdict, &*found),
             (Verdict::Failure, "u does not load the credential api.key")
         );
+    }
+
+    #[test]
+    fn the_drop_ins_for_an_older_systemd_replace_the_units_credentials() {
+        let missing = ErrorKind::NotFound;
+        for line in [
+            "LoadCredential=master-key:/srv/master-key",
+            "Environment=CREDENTIALS_DIRECTORY=/srv",
+        ] {
+            let unit = format!("{UNIT}LoadCredential=\n{line}\n");
+            let at = |name, file| finding(name, Some(&unit), &[file], missing, None);
+            assert_eq!(at("master-key", "/srv/master-key").verdict, Verdict::Ok);
+            assert!(at("pepper", "/etc/credstore/pepper").is_failure());
+            let fix = at("master-key", "/elsewhere").fix.unwrap();
+            assert!(fix.contains("put the secret at /srv/master-key"), "{fix}");
+        }
     }
 
     #[test]

@@ -61,7 +61,7 @@ spec:
             - name: MODEL_REPLICAS
               value: {{ quote .Values.agent.replicas }}
             - name: MODEL_OPTIONS
-              value: "{{ if and .Values.agent.gpus $model.path }}--device cuda:0 {{ end }}{{ $model.options }}"
+              value: "{{ if and .Values.agent.gpus $model.path (not (contains "--device" (toString $model.options))) }}--device cuda:0 {{ end }}{{ $model.options }}"
             - name: IZAR_NOTICE_S
               value: {{ quote $controller.noticeSeconds }}
             - name: IZAR_DRAIN_S

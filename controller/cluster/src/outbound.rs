@@ -25,9 +25,14 @@ pub struct Answer {
     pub body: Vec<u8>,
 }
 
-/// Debian's bundle of CAs, the default of every `ca` setting.
+/// The system's bundle of CAs, the default of every `ca` setting. Without one, errors name Debian's.
 pub fn system_ca() -> PathBuf {
-    "/etc/ssl/certs/ca-certificates.crt".into()
+    const DEBIAN: &str = "/etc/ssl/certs/ca-certificates.crt";
+    const RED_HAT: &str = "/etc/pki/tls/certs/ca-bundle.crt";
+    let found = [DEBIAN, RED_HAT]
+        .into_iter()
+        .find(|path| Path::new(path).exists());
+    found.unwrap_or(DEBIAN).into()
 }
 
 impl Client {

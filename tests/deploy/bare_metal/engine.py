@@ -40,7 +40,8 @@ def install(*packages):
     """Installs Debian packages."""
     quiet = {"check": True, "stdout": subprocess.DEVNULL, "env": {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}}
     subprocess.run(["apt-get", "update", "-q"], **quiet)
-    subprocess.run(["apt-get", "install", "-q", "-y", "--no-install-recommends", *packages], **quiet)
+    options = ("-q", "-y", "--no-install-recommends", "-o", "DPkg::Lock::Timeout=600")
+    subprocess.run(["apt-get", "install", *options, *packages], **quiet)
 
 
 def ensure():

@@ -15,9 +15,11 @@ import tempfile
 from engine import docker, install
 
 SUITE = "bookworm"
+# The oldest that Debian's mirrors have: systemd 247, glibc 2.31 and Python 3.9.
+OLD_SUITE = "bullseye"
 PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,iproute2,ca-certificates"
 # Installed by apt, since debootstrap does not resolve their dependencies.
-CONTROL = ("ansible-core", "openssh-client")
+EXTRAS = {SUITE: ("ansible-core", "openssh-client"), OLD_SUITE: ("curl",)}
 # Units that need hardware, a console or a login, which containers do not have.
 MASKED = ("getty.target", "console-getty.service", "systemd-logind.service", "systemd-udevd.service")
 
@@ -29,31 +31,31 @@ def cache():
     return folder
 
 
-def name():
-    recipe = "\n".join((SUITE, PACKAGES, *CONTROL, *MASKED))
+def name(suite):
+    recipe = "\n".join((suite, PACKAGES, *EXTRAS[suite], *MASKED))
     return "izar/host:" + hashlib.sha256(recipe.encode()).hexdigest()[:12]
 
 
-def ensure():
+def ensure(suite=SUITE):
     """Returns the image's name; builds the image if it is missing."""
-    image = name()
+    image = name(suite)
     if docker("images", "--quiet", image):
         return image
     tarball = cache() / f"host-{image.rpartition(':')[2]}.tar"
     if not tarball.exists():
-        build(tarball)
+        build(tarball, suite)
     docker("import", "-c", "ENV container=docker", "-c", 'CMD ["/lib/systemd/systemd"]', tarball, image)
     return image
 
 
-def build(tarball):
+def build(tarball, suite):
     if not shutil.which("debootstrap"):
         install("debootstrap")
     with tempfile.TemporaryDirectory(prefix="izar-host-") as folder:
         root = pathlib.Path(folder) / "root"
         quiet = {"check": True, "stdout": subprocess.DEVNULL}
-        subprocess.run(["debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, root], **quiet)
-        apt = ["chroot", root, "apt-get", "install", "-q", "-y", "--no-install-recommends", *CONTROL]
+        subprocess.run(["debootstrap", "--variant=minbase", f"--include={PACKAGES}", suite, root], **quiet)
+        apt = ["chroot", root, "apt-get", "install", "-q", "-y", "--no-install-recommends", *EXTRAS[suite]]
         subprocess.run(apt, env={**os.environ, "DEBIAN_FRONTEND": "noninteractive"}, stderr=subprocess.DEVNULL, **quiet)
         subprocess.run(["chroot", root, "systemctl", "mask", *MASKED], stderr=subprocess.DEVNULL, **quiet)
         # Each server generates its own.

@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 import threading
 
 from servers import AGENTS, CLIENTS, CONTROL, CONTROLLERS, SUBNETS, Failed, address, until
@@ -48,6 +49,15 @@ def inventory(change=lambda hosts: None):
     return json.dumps({"all": {"vars": variables, "children": {**groups, "monitoring": monitoring}}}, indent=1)
 
 
+def release_key(shared):
+    """Creates a key for signing releases, which the site in that folder trusts."""
+    key = shared / "release-key"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "release", "-f", key], check=True)
+    public = key.with_suffix(".pub").read_text()
+    (shared / "allowed_signers").write_text(f'izar-release namespaces="izar-release" {public}')
+    return key
+
+
 class Run:
     """The result of a playbook."""
 
@@ -70,8 +80,9 @@ class Run:
 class Operator:
     """Runs playbooks on the control node. `release`: the folder of an unpacked tarball."""
 
-    def __init__(self, servers, release):
+    def __init__(self, servers, release, limit_s=PLAYBOOK_S):
         self.servers, self.release = servers, release
+        self.limit_s = limit_s
 
     def unpack(self, tarball):
         self.servers.sh(CONTROL, f"tar -C /srv -xzf /srv/site/{tarball}")
@@ -85,7 +96,7 @@ class Operator:
     def play(self, playbook, *arguments, environment="", **options):
         command = self.command(playbook, *arguments, **options)
         command = f"export {environment}; {command}" if environment else command
-        return Run(self.servers.sh(CONTROL, command, limit_s=PLAYBOOK_S))
+        return Run(self.servers.sh(CONTROL, command, limit_s=self.limit_s))
 
     def refused(self, playbook, *arguments, **options):
         """The output of a playbook that must fail."""

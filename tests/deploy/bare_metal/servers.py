@@ -54,8 +54,9 @@ def until(what, look, limit_s=BOOT_S):
 class Servers:
     """The containers of one run. `shared`: a folder of this machine that is mounted on the control node as /srv/site."""
 
-    def __init__(self, image, shared):
+    def __init__(self, image, shared, control_image=None):
         self.image, self.shared = image, shared
+        self.control_image = control_image or image
 
     def __enter__(self):
         self.clear()
@@ -73,13 +74,13 @@ class Servers:
         for network in SUBNETS:
             docker("network", "rm", network, check=False)
 
-    def start(self):
-        """Starts all servers, installs the operator's SSH key, and waits until they accept it."""
-        for node in (CONTROL, *CONTROLLERS, *AGENTS):
+    def start(self, nodes=(*CONTROLLERS, *AGENTS)):
+        """Starts the servers, installs the operator's SSH key, and waits until they accept it."""
+        for node in (CONTROL, *nodes):
             self.create(node)
         key = pathlib.Path(self.shared) / "ssh-key"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
-        for node in (*CONTROLLERS, *AGENTS):
+        for node in nodes:
             self.admit(node)
 
     def create(self, node):
@@ -90,7 +91,7 @@ class Servers:
             *("--cap-add", "SYS_ADMIN", "--cap-add", "SYS_PTRACE", "--security-opt", "seccomp=unconfined"),
             *("--security-opt", "apparmor=unconfined", "--tmpfs", "/run:exec", "--tmpfs", "/run/lock"),
             *("--cgroupns=host", "--volume", "/sys/fs/cgroup:/sys/fs/cgroup:rw", *mounts),
-            *("--network", CLUSTER, "--ip", address(node), self.image),
+            *("--network", CLUSTER, "--ip", address(node), self.control_image if node == CONTROL else self.image),
             *("/bin/sh", "-c", "mount --make-rshared / && exec /lib/systemd/systemd"),
         )
         if node not in AGENTS:

@@ -180,7 +180,7 @@ class Playbooks(unittest.TestCase):
         look = {"ansible.builtin.include_role": {"name": "base", "tasks_from": "preflight"}}
 
         def taken(state):
-            lines = ["clock 0", "machine x86_64 systemd", "systemd 252", f"unit izar-controller {state}"]
+            lines = ["clock 0", "machine x86_64 systemd", "systemd 252", "glibc 2.36", f"unit izar-controller {state}"]
             lines += ["api LISTEN 0 5 0.0.0.0:8443 0.0.0.0:*", "version "]
             # Only these variables override those of the host itself.
             found = json.dumps({"base_host": {"stdout": "\n".join(lines), "stdout_lines": lines}})
@@ -190,6 +190,21 @@ class Playbooks(unittest.TestCase):
             return named
 
         self.assertEqual([taken(state) for state in ("inactive", "failed", "active", "activating")], [True, True, False, False])
+
+    def test_systemd_239_and_the_release_s_glibc_are_enough(self):
+        hosts = inventory({"c1": {}}, {}, **self.release())
+        look = {"ansible.builtin.include_role": {"name": "base", "tasks_from": "preflight"}}
+        for has, refusal in (
+            (["systemd 239", "glibc 2.28"], ""),
+            (["systemd 238", "glibc 2.28"], "it has systemd 238 and glibc 2.28, but this release needs 239 and 2.28"),
+            (["systemd 243", "glibc 2.9"], "it has systemd 243 and glibc 2.9"),
+            (["systemd 249", "glibc 2.34", "lacks tar"], "it lacks tar; install"),
+        ):
+            lines = ["clock 0", "machine x86_64 systemd", *has, "version 0.0.1"]
+            found = json.dumps({"base_host": {"stdout": "\n".join(lines), "stdout_lines": lines}})
+            status, said = self.role(hosts, "c1", look, words=["-e", found])
+            self.assertEqual(status != 0, bool(refusal), said)
+            self.assertIn(refusal, said)
 
     def izar(self, script, name="izar"):
         """Puts a replacement for a program into the path."""
@@ -391,10 +406,11 @@ class Playbooks(unittest.TestCase):
         self.assertFalse(ended, said)
 
     def test_a_new_server_without_its_gpus_is_refused_with_all_problems(self):
-        hosts = inventory({"c1": {}}, {"a1": {"gpu_expected": 99}})
+        hosts = inventory({"c1": {}}, {"a1": {"gpu_expected": 99}}, **self.release())
         status, said = self.role(hosts, "a1", {"ansible.builtin.include_role": {"name": "gpu"}})
         self.assertNotEqual(status, 0, said)
         self.assertIn("99 GPUs are expected; the driver and /dev have cards", said)
+        self.assertIn("the release has no CUDA", said)
 
     def test_missing_certificates_of_a_new_ca_are_reported(self):
         look = {"ansible.builtin.include_role": {"name": "pki", "tasks_from": "preflight"}}
@@ -499,7 +515,8 @@ class Playbooks(unittest.TestCase):
             public = key.with_suffix(".pub").read_text()
             (self.folder / "allowed_signers").write_text(f'izar-release namespaces="izar-release" {public}')
         verify = ("ansible/release/verify", (ANSIBLE / "release/verify").read_bytes(), True)
-        tarball.write_bytes(build.pack(name, [verify, ("systemd/izar-agent.service", unit.encode(), False)], 0))
+        programs = ("programs.json", b'{"glibc": "2.28", "cuda": false}', False)
+        tarball.write_bytes(build.pack(name, [verify, programs, ("systemd/izar-agent.service", unit.encode(), False)], 0))
         build.sign(tarball, key)
         subprocess.run(["tar", "-C", self.folder, "-xzf", tarball], check=True)
         return {"cluster_files": str(self.folder / name), "cluster_address": "192.0.2.1", "controller_member": 1}

@@ -4,11 +4,11 @@
 - name: Compare what runs with what is installed
   ansible.builtin.shell:
     cmd: |
-      pid=$(systemctl show -P MainPID izar-agent)
-      began=$(systemctl show -P ActiveEnterTimestamp --timestamp=unix izar-agent)
+      pid=$(systemctl show -p MainPID --value izar-agent)
+      began=$({{ cluster_started }} izar-agent)
       readlink "/proc/$pid/exe" || echo none
       find /etc/izar/agent.toml /etc/izar/pki /etc/systemd/system/izar-agent.* /etc/credstore.encrypted/izar-agent.* \
-        -type f -newermt "${began:-@0}" 2>/dev/null
+        /etc/izar/credentials/agent -type f -newermt "${began:-@0}" 2>/dev/null
       ls /opt/izar/.emptied 2>/dev/null
   register: agent_runs
   changed_when: false

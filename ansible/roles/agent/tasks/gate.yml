@@ -24,4 +24,4 @@
         msg: >-
           {{ inventory_hostname }}: after {{ agent_ready_s }} s the agent is not connected, or fewer than
           {{ agent_replicas | default(0) }} replicas are ready: {{ agent_status.stdout | default('', true) }}{{ agent_status.stderr | default('', true) }}.
-          `journalctl --namespace=izar -u izar-agent -e` on that host says why. Fix it, then run this again
+          `{{ cluster_journal }} -u izar-agent -e` on that host says why. Fix it, then run this again

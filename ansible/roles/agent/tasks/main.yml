@@ -12,6 +12,7 @@
     - izar-agent.service
     - izar-gpu.socket
     - izar-gpu@.service
+    - izar-nvidia.service
 
 - name: Create the folder for changes to the unit
   ansible.builtin.file:
@@ -35,6 +36,11 @@
     path: /etc/systemd/system/izar-agent.service.d/networks.conf
     state: absent
   when: agent_networks | length == 0
+
+- name: Install the CUDA libraries
+  ansible.builtin.include_role:
+    name: gpu
+    tasks_from: libraries
 
 - name: Prepare the directory for model files
   ansible.builtin.include_role:
@@ -72,7 +78,7 @@
   ansible.builtin.shell:
     cmd: >-
       for unit in izar-agent.service izar-gpu.socket; do
-      systemctl show -P NeedDaemonReload $unit; done
+      systemctl show -p NeedDaemonReload --value $unit; done
   register: agent_units
   changed_when: false
   check_mode: false

@@ -23,9 +23,11 @@
     - /etc/systemd/system/izar-agent.service.d
     - /etc/systemd/system/izar-gpu.socket
     - /etc/systemd/system/izar-gpu@.service
+    - /etc/systemd/system/izar-nvidia.service
     - /etc/izar/agent.toml
     - /etc/izar/pki/{{ agent_certificate }}
     - /etc/credstore.encrypted/izar-agent.node.key
+    - /etc/izar/credentials/agent
     - /var/lib/izar/agent
     - /opt/izar/.emptied
 
@@ -37,7 +39,7 @@
 
 - name: Check whether systemd still has the units
   ansible.builtin.shell:
-    cmd: for unit in izar-agent.service izar-gpu.socket; do systemctl show -P LoadState $unit; done
+    cmd: for unit in izar-agent.service izar-gpu.socket; do systemctl show -p LoadState --value $unit; done
   register: agent_units
   changed_when: false
   check_mode: false

@@ -17,7 +17,7 @@
     that: agent_speakers | length > 0
     fail_msg: >-
       {{ inventory_hostname }}: no controller of site {{ cluster_site }} answers and knows a leader
-      ({{ cluster_controllers | join(', ') }}). `izar status` and `journalctl --namespace=izar -u izar-controller -e` on
+      ({{ cluster_controllers | join(', ') }}). `izar status` and `{{ cluster_journal }} -u izar-controller -e` on
       these hosts say why. Fix it, then run this again
     quiet: true
   vars: &answers

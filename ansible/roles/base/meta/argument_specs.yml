@@ -13,4 +13,7 @@ argument_specs:
       base_same_version:
         type: bool
         description: Whether to refuse hosts that run another version.
+      base_check_firewall:
+        type: bool
+        description: Whether to check that the other hosts reach a new controller's ports.
   preflight: *base

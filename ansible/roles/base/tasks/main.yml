@@ -88,14 +88,18 @@
   # Early releases have no catalog.
   with_fileglob: "{{ cluster_files }}/systemd/izar.catalog"
 
+# On the Red Hat family, the path of sudo lacks /usr/local/bin.
 - name: Put izar into the path
   ansible.builtin.file:
     src: /opt/izar/current/bin/izar
-    dest: /usr/local/bin/izar
+    dest: "{{ item }}/izar"
     state: link
     # The link's target does not exist until a daemon is installed.
     force: true
     follow: false
+  loop:
+    - /usr/local/bin
+    - /usr/sbin
 
 # From here on, the host's own state decides, not what this run has copied, because an interrupted run may have copied the
 # files and stopped. Users come before folders, which need owners.
@@ -111,6 +115,8 @@
       before=$(shown)
       systemd-sysusers
       systemd-tmpfiles --create /etc/tmpfiles.d/izar.conf
+      # Unpacked programs inherit their folder's SELinux type instead of getting that of programs.
+      if selinuxenabled 2>/dev/null; then restorecon -R /opt/izar; fi
       [ "$before" = "$(shown)" ] || echo made
   register: base_made
   changed_when: "'made' in base_made.stdout_lines | default([])"
@@ -118,7 +124,7 @@
 - name: Check what the journal has not read yet
   ansible.builtin.shell:
     cmd: |
-      began=$(systemctl show -P ActiveEnterTimestamp --timestamp=unix systemd-journald@izar.service)
+      began=$({{ cluster_started }} systemd-journald@izar.service)
       systemctl is-active --quiet systemd-journald@izar.service &&
         find /etc/systemd/journald@izar.conf -newermt "$began" -printf 'namespace\n'
       read=/var/lib/systemd/catalog/database

@@ -1,7 +1,8 @@
 # Checks every host for known problems before any host is changed. Changes nothing.
 ---
-- name: Note the address for clients
+- name: Note the addresses for nodes and clients
   ansible.builtin.set_fact:
+    base_address: "{{ cluster_address }}"
     base_reached: "{{ pki_api_hosts | default([cluster_address]) | first }}"
 
 # Compares with all hosts in the inventory, including those outside this run.
@@ -93,6 +94,10 @@
       echo "clock $(( $(date +%s) - {{ now().timestamp() | int }} ))"
       echo "machine $(uname -m) $(test -d /run/systemd/system && echo systemd || echo other)"
       echo "systemd $(systemctl --version | head -n 1 | cut -d ' ' -f 2)"
+      getconf GNU_LIBC_VERSION || echo "glibc 0"
+      for tool in tar gzip ss find; do
+        command -v $tool >/dev/null || echo "lacks $tool"
+      done
       df --output=avail,target -BM /opt /var/lib /var/lib/izar /var/lib/izar/controller /var/lib/izar/agent 2>/dev/null |
         awk -v need={{ base_free_mib }} 'NR > 1 && $1 + 0 < need { print "full " $2 }'
       for unit in izar-controller izar-agent; do
@@ -115,7 +120,7 @@
       - ('-' ~ base_machine[0] ~ '-') in (cluster_release | basename)
     fail_msg: >-
       {{ inventory_hostname }}: {{ base_machine[0] }} under {{ base_machine[1] }} init does not fit
-      {{ cluster_release | basename }}, which needs systemd 250 or newer
+      {{ cluster_release | basename }}, which needs systemd 239 or newer
     quiet: true
   vars:
     base_machine: "{{ base_host.stdout | regex_search('machine (\\S+) (\\S+)', '\\1', '\\2') }}"
@@ -130,13 +135,30 @@
   vars:
     base_apart: "{{ base_host.stdout | regex_search('clock (-?\\d+)', '\\1') | first | int }}"
 
-- name: Check that systemd supports encrypted credentials
+- name: Note what the host has
+  ansible.builtin.set_fact:
+    base_systemd: "{{ base_host.stdout | regex_search('systemd (\\d+)', '\\1') | first }}"
+    base_is_new: "{{ base_host.stdout is search('unit izar-controller (inactive|unknown)') and base_host.stdout is search('version ?$') }}"
+
+- name: Check the versions of systemd and glibc
   ansible.builtin.assert:
-    that: base_systemd | int >= 250
-    fail_msg: "{{ inventory_hostname }}: systemd {{ base_systemd }} is older than 250; Debian 12 has 252"
+    that:
+      - base_systemd | int >= 239
+      - base_glibc is version(cluster_programs.glibc, '>=')
+    fail_msg: >-
+      {{ inventory_hostname }}: it has systemd {{ base_systemd }} and glibc {{ base_glibc }}, but this release needs 239 and
+      {{ cluster_programs.glibc }}. Upgrade the system. A release that is built without --bin needs glibc 2.28, as in RHEL 8
     quiet: true
   vars:
-    base_systemd: "{{ base_host.stdout | regex_search('systemd (\\d+)', '\\1') | first }}"
+    base_glibc: "{{ base_host.stdout | regex_search('glibc (\\S+)', '\\1') | first }}"
+
+- name: Check for tools that minimal systems lack
+  ansible.builtin.assert:
+    that: base_lacking | length == 0
+    fail_msg: "{{ inventory_hostname }}: it lacks {{ base_lacking | join(', ') }}; install tar, gzip, findutils and iproute (or iproute2)"
+    quiet: true
+  vars:
+    base_lacking: "{{ base_host.stdout | regex_findall('lacks (\\S+)') }}"
 
 - name: Check free disk space
   ansible.builtin.assert:
@@ -172,3 +194,11 @@
   vars:
     base_version: "{{ base_host.stdout_lines | last | regex_replace('^version ?', '') }}"
   when: base_same_version
+
+- name: Check the firewalls of new controllers
+  ansible.builtin.include_tasks: firewall.yml
+  when: base_check_firewall | bool and base_new_controllers | length > 0
+  vars:
+    base_new_controllers: >-
+      {{ ansible_play_hosts | select('in', groups['controllers']) | map('extract', hostvars) | selectattr('base_is_new')
+      | map(attribute='inventory_hostname') | list }}

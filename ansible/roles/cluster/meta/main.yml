@@ -8,5 +8,6 @@ galaxy_info:
   platforms:
     - name: Debian
       versions:
+        - bullseye
         - bookworm
 dependencies: []

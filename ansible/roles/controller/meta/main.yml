@@ -8,6 +8,7 @@ galaxy_info:
   platforms:
     - name: Debian
       versions:
+        - bullseye
         - bookworm
 dependencies:
   - role: cluster

@@ -4,11 +4,11 @@
 - name: Compare what runs with what is installed
   ansible.builtin.shell:
     cmd: |
-      pid=$(systemctl show -P MainPID izar-controller)
-      began=$(systemctl show -P ActiveEnterTimestamp --timestamp=unix izar-controller)
+      pid=$(systemctl show -p MainPID --value izar-controller)
+      began=$({{ cluster_started }} izar-controller)
       readlink "/proc/$pid/exe" || echo none
       find /etc/izar/controller.toml /etc/izar/pki /etc/systemd/system/izar-controller.* /etc/credstore.encrypted \
-        -type f ! -name 'izar-agent*' ! -name agent.pem -newermt "${began:-@0}"
+        /etc/izar/credentials/controller -type f ! -name 'izar-agent*' ! -name agent.pem -newermt "${began:-@0}"
   register: controller_runs
   changed_when: false
   # In check mode, a new host has none of this.

@@ -44,4 +44,4 @@
           {{ inventory_hostname }}: the controller is not ready after {{ controller_ready_s }} s. It should know a leader,
           have applied entry {{ controller_applied }}, and see {{ controller_agents }} agents and {{ controller_replicas }}
           replicas. Its status: {{ controller_status.stdout | default('', true) }}{{ controller_status.stderr | default('', true) }}.
-          `journalctl --namespace=izar -u izar-controller -e` on that host says why. Fix it, then run this again
+          `{{ cluster_journal }} -u izar-controller -e` on that host says why. Fix it, then run this again

@@ -116,7 +116,7 @@
   ansible.builtin.shell:
     cmd: >-
       for unit in izar-controller.service izar-controller.socket izar-backup.service izar-backup.timer; do
-      systemctl show -P NeedDaemonReload $unit; done
+      systemctl show -p NeedDaemonReload --value $unit; done
   register: controller_units
   changed_when: false
   check_mode: false

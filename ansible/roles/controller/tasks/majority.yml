@@ -38,7 +38,7 @@
           answers. {{ controller_needed }} other controllers must know a leader. These do:
           {{ controller_well | join(', ') | default('none', true) }}. These do not:
           {{ cluster_controllers | difference(controller_well + [inventory_hostname]) | join(', ') }}. Fix them first
-          (`journalctl --namespace=izar -u izar-controller -e` there says why; add_node.yml replaces a lost server), then run this
+          (`{{ cluster_journal }} -u izar-controller -e` there says why; add_node.yml replaces a lost server), then run this
           again. To accept the interruption, add -e controller_without_majority=true
         quiet: true
       vars:

@@ -47,6 +47,11 @@
     - not controller_restore_file.startswith('s3://')
     - inventory_hostname == ansible_play_hosts_all[0]
 
+- name: Check whether the host keeps its secrets unencrypted
+  ansible.builtin.stat:
+    path: /etc/izar/credentials/controller
+  register: controller_plain
+
 - name: Restore the backup
   when: not ansible_check_mode
   vars:

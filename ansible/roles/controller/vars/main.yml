@@ -15,4 +15,6 @@ controller_run_as_daemon:
   - --property=User=izar-controller
   - --property=SupplementaryGroups=izar-admin
 controller_run_with_key:
-  - --property=LoadCredentialEncrypted=master-key:izar.master-key
+  - >-
+    {{ '--setenv=CREDENTIALS_DIRECTORY=' ~ controller_plain.stat.path if controller_plain.stat.exists
+    else '--property=LoadCredentialEncrypted=master-key:/etc/credstore.encrypted/izar.master-key' }}

@@ -10,3 +10,6 @@ argument_specs:
       gpu_driver_at_least:
         type: str
         description: The oldest accepted driver version.
+      gpu_cuda_dir:
+        type: str
+        description: NVIDIA's wheels on the control node. If empty, the site installs NVRTC, the headers and NCCL itself.

@@ -2,12 +2,13 @@
 ---
 galaxy_info:
   author: The Izar authors
-  description: Checks a server's GPUs for Izar
+  description: Checks a server's GPUs for Izar, and installs the CUDA libraries
   license: Apache-2.0
   min_ansible_version: "2.14"
   platforms:
     - name: Debian
       versions:
+        - bullseye
         - bookworm
 dependencies:
   - role: cluster

@@ -30,3 +30,8 @@ pki_renew: false
 
 # How systemd-creds encrypts keys on the host. auto: with the TPM, if there is one, and the host's own key.
 pki_seal_with: auto
+# How daemons get their secrets. auto: the first of these that the host's systemd supports.
+#   encrypted (250): systemd decrypts them.
+#   loaded (247): systemd copies them from files that only root can read.
+#   files: the daemon reads them from a folder that only it and root can open.
+pki_credentials: auto

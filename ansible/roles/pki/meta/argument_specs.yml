@@ -54,5 +54,13 @@ argument_specs:
           - tpm2
           - host+tpm2
         description: How systemd-creds encrypts keys.
+      pki_credentials:
+        type: str
+        choices:
+          - auto
+          - encrypted
+          - loaded
+          - files
+        description: How daemons get their secrets. By default, in the safest way that the host's systemd supports.
   authority: *pki
   preflight: *pki

@@ -72,7 +72,7 @@
   ansible.builtin.shell:
     cmd: |
       for unit in izar-controller:node.pem izar-agent:{{ pki_of_agent }}; do
-        began=$(systemctl show -P ActiveEnterTimestamp --timestamp=unix ${unit%:*})
+        began=$({{ cluster_started }} ${unit%:*})
         systemctl is-active --quiet ${unit%:*} && find /etc/izar/pki/${unit#*:} -newermt "$began" -printf "${unit%:*}\n"
       done
   register: pki_showing

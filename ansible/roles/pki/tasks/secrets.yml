@@ -7,9 +7,9 @@
     cmd: |
       set -o pipefail
       for name in pepper master-key next-pepper; do
-        sealed={{ pki_credstore }}/izar.$name
-        [ -e $sealed ] || continue
-        digits=$(systemd-creds decrypt --name=$name $sealed - 2>/dev/null | tr -d '[:space:]' | tr A-F a-f)
+        sealed={{ pki_credstore }}/izar.$name plain={{ pki_plain }}/$name
+        [ -e $plain ] || [ -e $sealed ] || continue
+        digits=$({ cat $plain || systemd-creds decrypt --name=$name $sealed -; } 2>/dev/null | tr -d '[:space:]' | tr A-F a-f)
         echo "$name $([ -z "$digits" ] && echo shut || printf %s "$digits" | sha256sum)"
       done
     executable: /bin/bash
@@ -61,7 +61,7 @@
       {{ inventory_hostname }}: {{ pki_absent | join(' and ') }} would be created, although already in use on
       {{ pki_owners | join(', ') }}. Set pki_pepper or pki_master_key to the existing secret, or put its file back into
       {{ cluster_pki_dir }}, from your backup or from one of these hosts, where root can read it with
-      `systemd-creds decrypt --name={{ pki_absent[0] }} /etc/credstore.encrypted/izar.{{ pki_absent[0] }} -`
+      `systemd-creds decrypt --name={{ pki_absent[0] }} /etc/credstore.encrypted/izar.{{ pki_absent[0] }} -`, or in {{ pki_plain }}
     quiet: true
   when: pki_absent | length > 0
   vars:

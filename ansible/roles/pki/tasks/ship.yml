@@ -1,4 +1,4 @@
-# Installs certificates as files that the daemons' group can read, and secrets as credentials that only systemd can decrypt.
+# Installs certificates as files that the daemons' group can read, and secrets as credentials (see pki_credentials).
 #
 # A certificate must always match its key. So new files are first written beside the old ones, and then one command moves them all
 # into place. A daemon that starts in between, or after an interrupted run, finds a matching pair.
@@ -10,6 +10,29 @@
     owner: root
     group: izar
     mode: "0750"
+
+- name: Get the version of systemd
+  ansible.builtin.command: systemctl --version # noqa: command-instead-of-module
+  register: pki_systemd
+  changed_when: false
+  check_mode: false
+
+# The files inherit the daemon's group, so the folder's mode alone decides whether the daemon can read them.
+- name: Create the folder for secrets that cannot be encrypted
+  ansible.builtin.file:
+    path: "{{ item.path }}"
+    state: directory
+    owner: root
+    group: "{{ item.group }}"
+    mode: "{{ item.mode }}"
+  loop:
+    - path: "{{ pki_plain | dirname }}"
+      group: root
+      mode: "0755"
+    - path: "{{ pki_plain }}"
+      group: izar-{{ pki_role }}
+      mode: "{{ '2750' if pki_delivery == 'files' else '2700' }}"
+  when: not pki_encrypts
 
 - name: Install new certificates and secrets
   vars:
@@ -69,7 +92,11 @@
           echo "{{ file }} $(stat --format='%U:%G:%a' /etc/izar/pki/{{ file }}) $(sha256sum < /etc/izar/pki/{{ file }})"
           {% endfor %}
           {% for secret in pki_secrets[pki_role] %}
+          {% if pki_encrypts %}
           echo "{{ secret.file }} $(systemd-creds decrypt --name={{ secret.name }} {{ pki_credstore }}/{{ secret.file }} - | sha256sum)"
+          {% else %}
+          echo "{{ secret.file }} $(sha256sum < {{ pki_plain }}/{{ secret.name }})"
+          {% endif %}
           {% endfor %}
         executable: /bin/bash
       register: pki_there
@@ -94,11 +121,15 @@
       vars:
         pki_sum: "{{ lookup('ansible.builtin.file', item.from, rstrip=false) | hash('sha256') }}"
 
-    - name: Encrypt new secrets beside the old ones
+    - name: Write new secrets beside the old ones
       ansible.builtin.shell:
         cmd: >-
+          {% if pki_encrypts %}
           umask 077 && mkdir -p {{ pki_credstore }} && cd {{ pki_credstore }} &&
           systemd-creds encrypt --with-key={{ pki_seal_with }} --name={{ item.name }} - {{ item.file }}.new
+          {% else %}
+          umask 027 && cat > {{ pki_plain }}/{{ item.name }}.new
+          {% endif %}
         stdin: "{{ pki_secret }}"
       register: pki_laid
       when: (item.file ~ ' ' ~ ((pki_secret ~ '\n') | hash('sha256')) ~ '  -') not in pki_there.stdout_lines
@@ -124,13 +155,37 @@
         pki_new: >-
           {{ (pki_shipped.results | rejectattr('skipped', 'defined') | map(attribute='item.to')
           | map('regex_replace', '^', '/etc/izar/pki/') | list)
-          + (pki_laid.results | rejectattr('skipped', 'defined') | map(attribute='item.file')
-          | map('regex_replace', '^', pki_credstore ~ '/') | list) }}
+          + (pki_laid.results | rejectattr('skipped', 'defined') | map(attribute='item.' ~ pki_named_by)
+          | map('regex_replace', '^', pki_store ~ '/') | list) }}
+
+    - name: Tell an older systemd where the secrets are
+      when: pki_needs_drop_in
+      block:
+        - name: Create the folder for changes to the unit
+          ansible.builtin.file:
+            path: "{{ pki_drop_in | dirname }}"
+            state: directory
+            owner: root
+            group: root
+            mode: "0755"
+        - name: Name the secrets in the unit
+          ansible.builtin.template:
+            src: credentials.conf.j2
+            dest: "{{ pki_drop_in }}"
+            owner: root
+            group: root
+            mode: "0644"
+
+    - name: Delete what an older systemd needed
+      ansible.builtin.file:
+        path: "{{ item }}"
+        state: absent
+      loop: "{{ ([] if pki_needs_drop_in else [pki_drop_in]) + ([pki_plain] if pki_encrypts else []) }}"
 
     # The configuration no longer refers to them.
     - name: Delete peppers that are no longer accepted
       ansible.builtin.file:
-        path: "{{ pki_credstore }}/{{ item.file }}"
+        path: "{{ pki_store }}/{{ item[pki_named_by] }}"
         state: absent
       when:
         - pki_role == 'controller'

@@ -1,0 +1,70 @@
+"""Tests the scripts of the role `gpu` with stand-ins for NVIDIA's tools and wheels."""
+
+import hashlib
+import os
+import pathlib
+import subprocess
+import sys
+import tempfile
+import unittest
+import zipfile
+
+SCRIPTS = pathlib.Path(__file__).resolve().parents[3] / "ansible/roles/gpu/files"
+
+
+class Scripts(unittest.TestCase):
+    def setUp(self):
+        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def program(self, name, script):
+        (self.folder / name).write_text(f"#!/bin/sh\n{script}\n")
+        (self.folder / name).chmod(0o755)
+
+    def call(self, *command):
+        environment = os.environ | {"PATH": f"{self.folder}:{os.environ['PATH']}"}
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, umask=0o077)
+        return done.returncode, (done.stdout + done.stderr).splitlines()
+
+    def check(self, names, used="", broken="none"):
+        cards = "\n".join(f"{index}, GPU-{index}, {name}, 535.1" for index, name in enumerate(names))
+        self.program("nvidia-smi", f"case $1 in --query-gpu*) echo '{cards}';; *) echo {used};; esac")
+        self.program("systemctl", f"""echo 'BROKEN={broken} "WHY=wrong sums"'""")
+        self.program("runuser", 'shift 3; exec "$@"')
+        self.program("agent", '[ $4 != $BROKEN ] || { echo "   FAILED  $WHY"; exit 1; }')
+        return self.call(SCRIPTS / "check-kernels", self.folder / "agent", self.folder / "report")
+
+    def test_cards_of_one_type_are_checked_together_until_they_pass(self):
+        failure = (1, ["--device cuda:0 --split 8: failed", "   FAILED  wrong sums"])
+        for _ in range(2):
+            self.assertEqual(self.check(["A100"] * 8, broken="cuda:0"), failure)
+        success = (0, ["--device cuda:0 --split 8: all checks passed"])
+        self.assertEqual(self.check(["A100"] * 8), success)
+        self.assertEqual(self.check(["A100"] * 8), (0, []))
+        self.assertEqual(self.check(["H100"] * 8), success)
+
+    def test_a_card_that_fails_does_not_hide_the_others(self):
+        status, said = self.check(["A100", "L40"], broken="cuda:0")
+        self.assertEqual((status, said[:2]), (1, ["--device cuda:0: failed", "--device cuda:1: all checks passed"]))
+
+    def test_a_card_in_use_is_checked_by_a_later_run(self):
+        said = ["cuda:0 is in use, and was not checked", "--device cuda:1: all checks passed"]
+        self.assertEqual(self.check(["A100"] * 2, used="GPU-0"), (0, said))
+        self.assertEqual(self.check(["A100"] * 2), (0, ["--device cuda:0 --split 2: all checks passed"]))
+
+    def test_only_whole_wheels_for_the_server_s_processor_are_installed(self):
+        wheel = self.folder / "nvidia_nccl_cu12-2.0-py3-none-manylinux1_x86_64.whl"
+        with zipfile.ZipFile(wheel, "w") as archive:
+            archive.writestr("nvidia/nccl/lib/libnccl.so.2", "library")
+        pins = self.folder / "pins.txt"
+        pins.write_text(f"nvidia-nccl-cu12==2.0 --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}")
+        script = (sys.executable, SCRIPTS / "wheels.py")
+        find = (*script, "find", pins, self.folder)
+        self.assertEqual(self.call(*find, "x86_64"), (0, [str(wheel)]))
+        self.assertIn("lacks nvidia-nccl-cu12 2.0: run `pip download", self.call(*find, "aarch64")[1][0])
+        self.assertEqual(self.call(*script, "unpack", self.folder / "whole", wheel), (0, []))
+        self.assertEqual((self.folder / "whole/lib/libnccl.so").stat().st_mode & 0o777, 0o644)
+
+        wheel.write_bytes(wheel.read_bytes()[:-30])
+        self.assertIn("is damaged or was changed", self.call(*find, "x86_64")[1][0])
+        self.assertEqual(self.call(*script, "unpack", self.folder / "cut", wheel)[0], 1)
+        self.assertFalse((self.folder / "cut").exists())
