@@ -43,7 +43,7 @@ services:
       context: ..
       dockerfile: containers/Dockerfile
       target: ${IZAR_TARGET:-cpu}
-      args: [BASE, BUILDER]
+      args: [BASE, BUILDER, CUDA]
     command: [secrets]
     network_mode: none
     environment:

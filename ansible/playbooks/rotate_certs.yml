@@ -20,12 +20,12 @@
       ansible.builtin.include_role:
         name: pki
         tasks_from: preflight
-      vars:
-        pki_role: "{{ item }}"
       loop:
         - controller
         - agent
-      when: inventory_hostname in groups[item ~ 's'] | default([])
+      loop_control:
+        loop_var: pki_role
+      when: inventory_hostname in groups[pki_role ~ 's'] | default([])
 
 - name: Install new certificates on controllers
   hosts: controllers

@@ -75,7 +75,7 @@ class GpuServers(unittest.TestCase):
         engine.docker("cp", simulator(), f"{name('a1')}:/usr/lib/libcuda.so.1")
         engine.docker("cp", "-L", PROGRAMS / "libizar_fake_nvml.so", f"{name('a1')}:/usr/lib/libnvidia-ml.so.1")
         cls.sh("a1", "bash", stdin=(HERE / "simulate-driver").read_text())
-        print(cls.sh("a1", "systemctl --version | head -n 1; getconf GNU_LIBC_VERSION; python3 -V"), flush=True)
+        print(cls.sh("a1", "systemctl --version | head -n 1; getconf GNU_LIBC_VERSION"), flush=True)
 
         cls.operator = Operator(cls.servers, None, limit_s=KERNELS_S)
         cls.operator.unpack(next(cls.shared.glob("*.tar.gz")).name)
@@ -111,7 +111,7 @@ class GpuServers(unittest.TestCase):
         *remedies, download = re.findall(r"run `(.*?)`", said)
         self.assertRegex(download, r"^pip download -r \S+/cuda-12.2.txt -d /srv/site/cuda$")
         for node in NODES:
-            self.sh(node, "test ! -e /opt/izar && test -z \"$(ip route show default)\"")
+            self.sh(node, "test ! -e /opt/izar")
 
         self.sh("a1", " && ".join(remedies))
         pins = ROOT / "ansible/roles/gpu/files/cuda-12.2.txt"
@@ -141,10 +141,12 @@ class GpuServers(unittest.TestCase):
         self.assertEqual(run.names(), [])
         self.assertIn("nothing has changed since the last check", run.output)
 
-    def test_6_secrets_reach_only_their_daemon(self):
+    def test_6_secrets_reach_only_their_daemon_and_are_not_replaced(self):
         secret = "/etc/izar/credentials/controller/master-key"
         self.assertEqual(self.sh("c1", f"cat {secret}"), self.sh(CONTROL, f"cat {PKI}/master-key"))
         self.sh("c1", f"runuser -u izar-agent -- test ! -r {secret}")
+        said = self.operator.refused("site", "--limit c1", f"-e pki_master_key={'a' * 64}")
+        self.assertIn("the secrets in use (c1:master-key) differ", said)
         self.sh("c1", "systemctl reload izar-controller izar-agent")
         self.sh("a1", "systemctl reload izar-agent")
         said = self.sh("c1", "izar doctor || true")

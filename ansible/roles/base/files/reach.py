@@ -26,7 +26,8 @@ class Port:
         host, port = text.split()
         number, protocol = port.split("/")
         kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
-        family, _, _, _, self.address = socket.getaddrinfo(host, number, type=kind)[0]
+        family, _, _, _, address = socket.getaddrinfo(host, number, type=kind)[0]
+        self.address = address
         self.is_tcp = protocol == "tcp"
         self.socket = socket.socket(family, kind)
 
