@@ -50,7 +50,7 @@ pub struct Access {
 pub struct Target {
     #[command(flatten)]
     access: Access,
-    /// Model to talk to [default: the first in the list of models]
+    /// Model to talk to [default: the first that is ready]
     #[arg(long)]
     model: Option<String>,
 }
@@ -230,7 +230,9 @@ async fn first_model(endpoint: &Endpoint, key: &str) -> anyhow::Result<String> {
         bail!(error_text(status.as_u16(), &body));
     }
     let list: Value = serde_json::from_slice(&body).context("parse the list of models")?;
-    let first = list["data"][0]["id"]
+    let mut models = list["data"].as_array().into_iter().flatten();
+    let ready = models.find(|model| model["ready"] == true);
+    let first = ready.unwrap_or(&list["data"][0])["id"]
         .as_str()
         .context("no model is deployed yet")?;
     Ok(first.to_owned())

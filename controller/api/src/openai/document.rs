@@ -324,6 +324,8 @@ pub fn routes() -> Vec<Route> {
     let model = json!({
         "id": "smollm2-135m", "object": "model", "created": 1_766_000_000, "owned_by": "izar", "max_model_len": 2048,
     });
+    let mut language_model = model.clone();
+    language_model["ready"] = true.into();
     let usage = json!({
         "day": "2026-12-24", "project": "default", "key": "key-5f0c2a9e41d7b386", "model": "smollm2-135m",
         "calls": 2, "prompt_tokens": 62, "completion_tokens": 40, "reserved_tokens": 0,
@@ -373,9 +375,9 @@ pub fn routes() -> Vec<Route> {
         )
         .answers(vec![json!({"object": "list", "data": [usage]})], &[]),
         Route::get("/v1/models", "Lists the models", Errors::Key, refuse)
-            .answers(vec![json!({"object": "list", "data": [model]})], &[]),
+            .answers(vec![json!({"object": "list", "data": [language_model, model]})], &[]),
         Route::get("/v1/models/{id}", "Shows a model", Errors::Model, refuse)
-            .answers(vec![model], &[]),
+            .answers(vec![language_model, model], &[]),
     ];
     routes.extend(objects::routes());
     routes

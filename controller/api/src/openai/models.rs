@@ -30,6 +30,9 @@ pub struct Model {
     /// How many examples an adapter was trained on, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     examples: Option<u64>,
+    /// Whether a language model has a replica that can answer now.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ready: Option<bool>,
 }
 
 fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Option<Model> {
@@ -42,6 +45,22 @@ fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Optio
         max_model_len: models::context(revision, deployment),
         parent: None,
         examples: None,
+        ready: None,
+    })
+}
+
+/// Like [`model`], given the deployments that are ready.
+fn with_readiness(
+    config: &Config,
+    ready: &[String],
+    name: &DeploymentId,
+    deployment: &Deployment,
+) -> Option<Model> {
+    let manifest = &config.models.get(&deployment.revision)?.manifest;
+    let is_ready = ready.iter().any(|id| id == deployment.id.as_str());
+    Some(Model {
+        ready: manifest.is_language_model().then_some(is_ready),
+        ..model(config, name, deployment)?
     })
 }
 
@@ -78,9 +97,10 @@ pub fn list(gateway: &Gateway, caller: &Caller) -> Vec<u8> {
             .iter()
             .all(|base| models::check_scope(config, caller, base.as_str()).is_ok())
     });
+    let ready = gateway.inference.readiness().deployments;
     let data = models::listed(config, caller)
         .into_iter()
-        .filter_map(|(name, deployment)| model(config, name, deployment))
+        .filter_map(|(name, deployment)| with_readiness(config, &ready, name, deployment))
         .chain(adapters)
         .collect();
     serde_json::to_vec(&List {
@@ -97,8 +117,10 @@ pub fn one(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Vec<u8>, Er
         models::adapter(&gateway.inference, caller, name).and_then(|item| adapter(config, &item));
     let base = adapter.as_ref().and_then(|model| model.parent.as_ref());
     models::check_scope(config, caller, base.map_or(name, DeploymentId::as_str))?;
+    let ready = gateway.inference.readiness().deployments;
     let named = name.parse().ok().zip(models::look_up(config, name));
-    let found = named.and_then(|(name, deployment)| model(config, &name, deployment));
+    let found =
+        named.and_then(|(name, deployment)| with_readiness(config, &ready, &name, deployment));
     let model = adapter
         .or(found)
         .ok_or_else(|| models::unknown(config, caller, name))?;
