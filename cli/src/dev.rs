@@ -11,8 +11,8 @@ mod extras;
 mod faults;
 mod layout;
 pub mod model;
-pub mod package;
 mod ports;
+mod published;
 mod roster;
 
 use std::path::PathBuf;
@@ -46,8 +46,8 @@ pub struct Options {
     /// Number of sites: 1, or 2 named a and b (see docs/sites.md)
     #[arg(long, default_value_t = 1)]
     sites: usize,
-    /// Model to serve: smollm2-135m, echo (returns fixed words, needs no download), or the path of
-    /// a .gguf file or a model folder
+    /// Model to serve: smollm2-135m, echo (returns fixed words, needs no download), the path of
+    /// a .gguf file or a model folder, or OWNER/NAME[:QUANTIZATION] on Hugging Face or $HF_ENDPOINT
     #[arg(long, default_value = model::SMOLLM2)]
     model: String,
     /// Echo model: milliseconds until the first token
@@ -74,9 +74,9 @@ pub struct Options {
     #[arg(long)]
     max_context: Option<u32>,
     /// Weight format in memory: f32, f16, int16, int8, int4, or on a GPU native (as in the
-    /// checkpoint)
-    #[arg(long, default_value = "int4")]
-    quant: Quant,
+    /// checkpoint) [default: as for `izar models deploy`]
+    #[arg(long)]
+    quant: Option<Quant>,
     /// Device that runs the model: cpu, cuda:0, or wgpu; the last two need an izar-agent that is built
     /// with the feature cuda or wgpu
     #[arg(long, default_value = "cpu")]
@@ -121,7 +121,7 @@ impl Options {
         ensure!(self.replicas != Some(0), "--replicas 0: use at least 1");
         let engine = EngineOptions {
             device: self.device,
-            quant: self.quant,
+            quant: self.quant.unwrap_or(EngineOptions::default().quant),
             ..EngineOptions::default()
         };
         // The controller would refuse this too, but only after the download and the import.

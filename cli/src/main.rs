@@ -20,6 +20,7 @@ mod drain;
 mod erase;
 mod filters;
 mod gpus;
+mod hub;
 mod keys;
 mod knowledge;
 mod level;
@@ -138,7 +139,7 @@ enum Command {
     /// Search, export and verify the audit trail; needs the audit role
     #[command(subcommand)]
     Audit(audit::Command),
-    /// Import and deploy models
+    /// Download, import and deploy models
     #[command(subcommand)]
     Models(models::Command),
     /// List, cordon and drain agents

@@ -1,30 +1,28 @@
 //! `izar models`: registered models and their deployments.
 
 mod deploy;
+pub mod import;
 mod logs;
+mod pull;
 
-use std::cell::Cell;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::Context;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use izar_admin_types::{Deployments, ModelView, Models};
-use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
-use izar_common::blob::Progress;
+use izar_client::admin::{Admin, escape};
 use izar_scheduler::planner::MEMORY_SHARE;
 use izar_text::Defaults;
 use serde_json::{Value, json};
 
 use crate::{Common, programs, show};
 
-/// How often an import's progress is polled.
-const PROGRESS_EVERY: Duration = Duration::from_secs(2);
-
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Download a model from Hugging Face or ModelScope and register it; run it again to resume
+    Pull(pull::Pull),
     /// Check a model's files, copy them to the controller and register them
-    Import(Import),
+    Import(import::Import),
     /// Deploy a model, or change a deployment; options that are not given stay unchanged
     Deploy(deploy::Deploy),
     /// Change only the number of replicas of a deployment
@@ -76,61 +74,11 @@ pub enum Command {
     },
 }
 
-#[derive(Debug, Args)]
-pub struct Import {
-    /// A .gguf file (any part of a split one) or a folder in Hugging Face format, readable by the
-    /// controller
-    #[arg(required_unless_present = "echo", conflicts_with = "echo")]
-    path: Option<PathBuf>,
-    /// Register an echo model, which has no weights and returns fixed words, for tests and
-    /// benchmarks
-    #[arg(long)]
-    echo: bool,
-    /// Echo model: milliseconds until the first token
-    #[arg(
-        long,
-        default_value_t = 5.0,
-        requires = "echo",
-        conflicts_with = "path"
-    )]
-    first_ms: f64,
-    /// Echo model: milliseconds between tokens
-    #[arg(
-        long,
-        default_value_t = 0.0,
-        requires = "echo",
-        conflicts_with = "path"
-    )]
-    next_ms: f64,
-    /// Name of the model
-    #[arg(long)]
-    name: String,
-    /// Expected SHA-256 of the file; a file that does not match is refused
-    #[arg(long, conflicts_with = "echo")]
-    sha256: Option<String>,
-    /// Pre-tokenizer that the model was trained with, if a GGUF file does not state it: gpt-2,
-    /// smollm, llama-bpe, qwen2, deepseek-llm, deepseek-coder or deepseek-v3
-    #[arg(long, value_name = "NAME", conflicts_with = "echo")]
-    pre_tokenizer: Option<String>,
-    /// Store the files encrypted, under a key that the KMS wraps, or the master key if there is no KMS
-    #[arg(long, conflicts_with = "echo")]
-    encrypt: bool,
-}
-
 pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
     let admin = common.admin();
     match command {
-        Command::Import(import) => {
-            let body = import_body(&import)?;
-            let shown = Cell::new(0);
-            let model: ModelView = tokio::select! {
-                model = admin.post_within("/v1/models", &body, IMPORT_TIMEOUT) => model.inspect_err(|_| if shown.get() > 0 { eprintln!("to continue the import, run this command again") })?,
-                never = show_progress(&admin, &shown), if !common.json => match never {},
-            };
-            show::print(common.json, &model, |m| {
-                format!("{} is registered as revision {}\n", m.name, m.revision)
-            })
-        }
+        Command::Pull(options) => pull::run(options, common).await,
+        Command::Import(options) => import::run(&options, common).await,
         Command::Deploy(order) => deploy::run(&order, common).await,
         Command::Scale { name, replicas } => deploy::scale(&name, replicas, common).await,
         Command::Set {
@@ -192,49 +140,6 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
         Command::List => list(&admin, common).await,
         Command::Inspect { path } => inspect(&admin, path, common.json).await,
     }
-}
-
-/// Prints a line whenever an import has copied another percent.
-async fn show_progress(admin: &Admin, shown: &Cell<u64>) -> std::convert::Infallible {
-    loop {
-        tokio::time::sleep(PROGRESS_EVERY).await;
-        if let Ok(Progress { done, total }) = admin.get("/v1/import").await
-            && 100 * done / total.max(1) > shown.get()
-        {
-            let percent = 100 * done / total;
-            shown.set(percent);
-            eprintln!(
-                "copied {} of {} ({percent}%)",
-                show::bytes(done),
-                show::bytes(total)
-            );
-        }
-    }
-}
-
-fn import_body(import: &Import) -> anyhow::Result<Value> {
-    let name = &import.name;
-    let Some(path) = &import.path else {
-        let us = |ms: f64, flag: &str| -> anyhow::Result<u64> {
-            anyhow::ensure!(
-                (0.0..=60_000.0).contains(&ms),
-                "{flag} {ms}: use 0 to 60000 milliseconds"
-            );
-            Ok((ms * 1000.0).round() as u64)
-        };
-        let echo = json!({
-            "first_token_us": us(import.first_ms, "--first-ms")?,
-            "next_token_us": us(import.next_ms, "--next-ms")?,
-        });
-        return Ok(json!({ "name": name, "echo": echo }));
-    };
-    // The controller runs in another working directory.
-    let path = path
-        .canonicalize()
-        .with_context(|| format!("find {}", path.display()))?;
-    Ok(
-        json!({ "name": name, "path": path, "sha256": import.sha256, "pre_tokenizer": import.pre_tokenizer, "encrypt": import.encrypt }),
-    )
 }
 
 async fn list(admin: &Admin, common: &Common) -> anyhow::Result<()> {
@@ -393,54 +298,4 @@ async fn inspect(admin: &Admin, path: PathBuf, json: bool) -> anyhow::Result<()>
         command.arg("--json");
     }
     Err(command.exec()).with_context(|| format!("run {}", program.display()))
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    #[derive(Debug, Parser)]
-    struct Line {
-        #[command(subcommand)]
-        command: Command,
-    }
-
-    fn import(arguments: &[&str]) -> Result<Import, String> {
-        let line = ["izar", "import"].iter().chain(arguments);
-        match Line::try_parse_from(line)
-            .map_err(|e| e.to_string())?
-            .command
-        {
-            Command::Import(import) => Ok(import),
-            _ => unreachable!("the line says import"),
-        }
-    }
-
-    #[test]
-    fn an_import_needs_a_path_or_echo() {
-        assert!(import(&["--name", "m"]).is_err());
-        assert!(import(&["/p", "--echo", "--name", "m"]).is_err());
-        assert!(import(&["/p", "--first-ms", "1", "--name", "m"]).is_err());
-        let echo = import(&["--echo", "--first-ms", "2.5", "--name", "m"]).unwrap();
-        assert_eq!(
-            import_body(&echo).unwrap(),
-            json!({ "name": "m", "echo": { "first_token_us": 2500, "next_token_us": 0 } })
-        );
-        let slow = import(&["--echo", "--first-ms", "1e9", "--name", "m"]).unwrap();
-        assert!(
-            import_body(&slow)
-                .unwrap_err()
-                .to_string()
-                .contains("--first-ms")
-        );
-        let missing = import(&["/no/such/file", "--name", "m"]).unwrap();
-        assert!(
-            import_body(&missing)
-                .unwrap_err()
-                .to_string()
-                .contains("/no/such/file")
-        );
-    }
 }

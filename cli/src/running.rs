@@ -10,8 +10,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use crate::dev::package::cache_folder;
 use crate::ready::{Process, Ready};
+
+/// The folder where `izar` keeps files for this user.
+pub fn cache_folder() -> anyhow::Result<PathBuf> {
+    let folder = std::env::var_os("XDG_CACHE_HOME")
+        .map(PathBuf::from)
+        .filter(|p| p.is_absolute());
+    let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
+    Ok(folder
+        .or_else(home)
+        .context("no cache folder: set HOME or XDG_CACHE_HOME")?
+        .join("izar"))
+}
 
 fn link() -> anyhow::Result<PathBuf> {
     let runtime = std::env::var_os("XDG_RUNTIME_DIR")

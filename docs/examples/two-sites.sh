@@ -3,7 +3,7 @@
 # Run it from a checkout, with izar, jq, python3 and curl 7.82 or newer on the PATH. Some commands fail on purpose.
 set -u
 ROOT=$(realpath "$(dirname "$0")/../..")
-MODEL=${MODEL:-$HOME/.cache/izar/models/SmolLM2-135M-Instruct.Q4_1.gguf}
+MODEL=${MODEL:-$HOME/.cache/izar/models/HuggingFaceTB/SmolLM2-135M-Instruct}
 DEMO=$(mktemp -d) && cd "$DEMO" || exit
 export IZAR_READY_FILE=$DEMO/ready.json
 
@@ -49,7 +49,7 @@ b audit export --to export; izar audit verify export --key "$(a audit key)"
 
 step "You deploy once"
 # Site b fetches the weights when it first needs them, here at 50 Mbit/s. `models list` shows the progress, and the
-# transfer resumes after a cut. The file is the one that the README's `izar dev` downloads.
+# transfer resumes after a cut. The model is the one that the README's `izar dev` downloads.
 a models import "$MODEL" --name small
 a models deploy small --sites a; sleep 3; b models list
 a models deploy small --all-sites; sleep 6; fault '{"cut": true}'; b models list

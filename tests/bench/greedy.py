@@ -54,7 +54,7 @@ def answer(context, prompt, tokens):
 def main():
     llamacpp.enter()
     options = arguments()
-    path = options.model or llamacpp.small_model()
+    path = options.model or llamacpp.quantize(llamacpp.small_model(), "Q4_1")
     model = llamacpp.Model(path)
     prompts = [line for line in options.prompts.read_text().splitlines() if line.strip()]
     context = llamacpp.Context(model, 1, 1024, options.threads, flash=False, unified=True)

@@ -22,7 +22,7 @@ PACKAGES = ["llama-cpp-python==0.3.36", "gguf==0.19.0"]
 # quantized weights.
 CMAKE_ARGS = "-DGGML_NATIVE=ON -DGGML_BLAS=OFF -DGGML_OPENMP=ON -DLLAVA_BUILD=OFF"
 
-MODEL = "SmolLM2-135M-Instruct.Q4_1.gguf"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 def cache():
@@ -67,11 +67,16 @@ def enter():
 
 
 def small_model():
-    """The small model, where `izar dev` and `izar bench engine` keep it."""
+    """The small model of `izar dev` and `izar bench engine`, converted to a GGUF file in f16."""
     path = cache() / "models" / MODEL
     if not path.exists():
         sys.exit(f"{path} is not there; `izar bench engine` or `izar dev` fetches it")
-    return path
+    target = cache() / "compare" / f"{path.name}.F16.gguf"
+    if not target.exists():
+        import smollm2_gguf
+
+        smollm2_gguf.convert(path, target)
+    return target
 
 
 _low = None

@@ -2,9 +2,7 @@
 
 import unittest
 
-from cards import WORK
 from cluster import dev
-from huggingface_hub import snapshot_download
 
 # The weights of SmolLM2-135M's 30 layers. The last feed-forward block computes only the prompt's last token.
 PROMPT_WEIGHTS = 30 * 576 * (960 + 576) + 29 * 3 * 576 * 1536
@@ -21,11 +19,7 @@ def ask(cluster):
 
 class RealModel(unittest.TestCase):
     def test_the_answer_is_the_cpus_and_tensor_cores_compute_its_prompt(self):
-        files = ["*.json", "model.safetensors"]
-        folder = snapshot_download(
-            "HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=files, local_dir=WORK / "smollm2"
-        )
-        options = ("--model", folder, "--max-batch", "1", "--max-context", "48")
+        options = ("--model", "smollm2-135m", "--max-batch", "1", "--max-context", "48")
         with dev(*options, "--quant", "f32") as cluster:
             expected = ask(cluster).choices[0]
         with dev(*options, "--quant", "native", "--device", "cuda:0") as cluster:

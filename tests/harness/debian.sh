@@ -16,7 +16,7 @@ need_toolchains() {
     need python3 python3
     need git git
     need openssl openssl
-    # The tests make virtual environments; izar dev fetches the small model with pip.
+    # The tests make virtual environments, and install packages with pip.
     python3 -c 'import ensurepip, pip' 2>/dev/null || install_packages python3-venv python3-pip
 }
 

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import hubs
 import limits_page
 from cluster import IZAR, ROOT, Cluster, until
 from limits_page import Row
@@ -53,6 +54,12 @@ def expanding(size: int) -> str:
     """Markdown whose paragraphs have at least this many bytes, because each repeats its heading."""
     heading = "\U00020000" * 100
     return f"# {heading}\n" + "a\n\n" * -(-size // len(heading.encode()))
+
+
+def pull(files: dict[str, bytes]) -> str:
+    with hubs.Hub(files) as hub:
+        line = [IZAR, "models", "pull", hubs.MODEL]
+        return subprocess.run(line, env=hub.environment(), capture_output=True, text=True).stderr
 
 
 def tool(name="f", **parameters):
@@ -149,6 +156,12 @@ EXACT = {
 
 # Here, {mib} and {s} are the limit in other units.
 NAMED = {
+    "files of a pulled model": ("limit is {}", lambda t, n: pull({f"m-{i}-of-{n}.gguf": b"" for i in range(n)})),
+    "path of a pulled file": ("limit is {}", lambda t, n: pull({padded(n, "@.gguf"): b""})),
+    "pulled configuration file or GGUF header": (
+        "limit is {}",
+        lambda t, n: pull({"config.json": bytes(n), "model.safetensors": b""}),
+    ),
     "JSON values in all tools": ("at most {}", lambda t, n: t.chat(tools=tool(examples=[0] * n))),
     "tokens of all inputs": (
         "at most {}",

@@ -141,7 +141,13 @@ fn each_library_has_one_home() {
             ],
         ),
         ("jsonwebtoken", &["controller/admin/src/control/oidc"]),
-        ("ureq", &["controller/cluster/src/outbound"]),
+        (
+            "ureq",
+            &[
+                "controller/cluster/src/outbound",
+                "controller/hub/src/connection",
+            ],
+        ),
         ("lettre", &["controller/admin/src/alerts/mail"]),
         ("opentelemetry", &["controller/cluster/src/traces"]),
         ("opentelemetry_sdk", &["controller/cluster/src/traces"]),
@@ -200,6 +206,7 @@ fn each_library_has_one_home() {
                 "common/src/signature",
                 "common/src/id",
                 "common/src/blob",
+                "controller/hub/src/repository",
                 "controller/admin/src/control/oidc",
                 "common/src/tls",
                 "common/src/quic",

@@ -106,6 +106,12 @@ impl Admin {
         self.call(Method::POST, path, whole(body), limit).await
     }
 
+    /// Sends bytes with PUT, and waits until a slow disk has taken them.
+    pub async fn put_bytes(&self, path: &str, bytes: Vec<u8>) -> anyhow::Result<()> {
+        self.call(Method::PUT, path, whole(bytes), IMPORT_TIMEOUT)
+            .await
+    }
+
     /// Sends a file with PUT.
     pub async fn upload<T: DeserializeOwned>(
         &self,

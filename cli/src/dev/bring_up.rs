@@ -10,6 +10,7 @@ use izar_admin_types::{
 };
 use izar_client::admin::{Admin, IMPORT_TIMEOUT};
 use izar_client::http::Endpoint;
+use izar_common::id::Hash;
 use izar_common::wire::agent::{CACHE_BYTES, Device, Quant};
 use izar_state::KeyStatus;
 use izar_state::acts::Role;
@@ -55,7 +56,7 @@ pub struct Wanted<'a> {
     pub replicas: u32,
     pub max_batch: Option<u32>,
     pub max_context: Option<u32>,
-    pub quant: Quant,
+    pub quant: Option<Quant>,
     pub device: Device,
 }
 
@@ -129,7 +130,7 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
         .context("import the model")?;
     let order = json!({
         "name": wanted.model.name(),
-        "model": model.revision,
+        "model": kept_revision(&admin, wanted.model).await?.unwrap_or(model.revision),
         "replicas": wanted.replicas,
         "max_batch": wanted.max_batch,
         "max_context": wanted.max_context,
@@ -155,6 +156,20 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
         wait_for_readiness(layout, controller, &keys.bearer.key).await?;
     }
     Ok(keys)
+}
+
+/// The revision of the default model that a kept cluster already serves. Release 0.1.0 had other
+/// weights under this name, to which the deployment's precision and its adapters belong.
+async fn kept_revision(admin: &Admin, model: &Model) -> anyhow::Result<Option<Hash>> {
+    if *model != Model::smollm2() {
+        return Ok(None);
+    }
+    let all: Deployments = admin.get("/v1/deployments").await?;
+    let kept = all
+        .deployments
+        .iter()
+        .find(|d| d.name.as_str() == model.name());
+    Ok(kept.map(|d| d.revision))
 }
 
 /// Waits until a controller knows a leader and all agents, so that replicas are spread over all

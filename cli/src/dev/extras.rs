@@ -11,79 +11,53 @@ use serde_json::json;
 
 use super::bring_up::wait_for_replicas;
 use super::layout::Layout;
-use super::package::{Package, Source};
+use super::published::Published;
 
-/// Models, each with its purpose.
-pub const ENCODERS: [(&Package, &str); 2] = [(&EMBEDDER, "embeddings"), (&RERANKER, "rankings")];
-pub const SPEECH: [(&Package, &str); 1] = [(&WHISPER, "transcriptions")];
+/// A model beside the first one.
+pub struct Extra {
+    name: &'static str,
+    purpose: &'static str,
+    repository: &'static str,
+    /// The SHA-256 of its weights.
+    weights: &'static str,
+}
 
-const EMBEDDER: Package = Package {
-    name: "all-minilm-l6-v2",
-    source: Source::Hub {
+pub const ENCODERS: [Extra; 2] = [
+    Extra {
+        name: "all-minilm-l6-v2",
+        purpose: "embeddings",
         repository: "sentence-transformers/all-MiniLM-L6-v2",
-        files: &[
-            "1_Pooling/config.json",
-            "config.json",
-            "model.safetensors",
-            "modules.json",
-            "sentence_bert_config.json",
-            "tokenizer.json",
-            "tokenizer_config.json",
-        ],
+        weights: "53aa51172d142c89d9012cce15ae4d6cc0ca6895895114379cacb4fab128d9db",
     },
-    bytes: 91_337_000,
-    kept_as: "all-minilm-l6-v2",
-    weights: Some("model.safetensors"),
-    sha256: "53aa51172d142c89d9012cce15ae4d6cc0ca6895895114379cacb4fab128d9db",
-};
-
-const RERANKER: Package = Package {
-    name: "ms-marco-reranker",
-    source: Source::Hub {
+    Extra {
+        name: "ms-marco-reranker",
+        purpose: "rankings",
         repository: "cross-encoder/ms-marco-MiniLM-L6-v2",
-        files: &[
-            "config.json",
-            "model.safetensors",
-            "tokenizer.json",
-            "tokenizer_config.json",
-        ],
+        weights: "821d1aa69520101d6e0737f78a042ae25b19e5cb9160701909d10434f4aeb0ae",
     },
-    bytes: 91_584_000,
-    kept_as: "ms-marco-reranker",
-    weights: Some("model.safetensors"),
-    sha256: "821d1aa69520101d6e0737f78a042ae25b19e5cb9160701909d10434f4aeb0ae",
-};
+];
 
-const WHISPER: Package = Package {
+pub const SPEECH: [Extra; 1] = [Extra {
     name: "whisper-base",
-    source: Source::Hub {
-        repository: "openai/whisper-base",
-        files: &[
-            "config.json",
-            "generation_config.json",
-            "model.safetensors",
-            "tokenizer.json",
-        ],
-    },
-    bytes: 292_890_000,
-    kept_as: "whisper-base",
-    weights: Some("model.safetensors"),
-    sha256: "07cadb9f25677c8d50df603e66a98fbd842cce45047139baeb16e6219a1e807b",
-};
+    purpose: "transcriptions",
+    repository: "openai/whisper-base",
+    weights: "07cadb9f25677c8d50df603e66a98fbd842cce45047139baeb16e6219a1e807b",
+}];
 
 /// Serves the models, and prints one line for each when it is ready or cannot be served.
-pub async fn serve(layout: &Layout, models: &[(&Package, &str)]) {
-    for (package, purpose) in models {
-        match deploy(layout, package).await {
-            Ok(()) => println!("{} is ready, for {purpose}.", package.name),
+pub async fn serve(layout: &Layout, models: &[Extra]) {
+    for extra @ Extra { name, purpose, .. } in models {
+        match deploy(layout, extra).await {
+            Ok(()) => println!("{name} is ready, for {purpose}."),
             Err(error) => eprintln!("izar dev: there is no model for {purpose}: {error:#}"),
         }
     }
 }
 
-async fn deploy(layout: &Layout, package: &Package) -> anyhow::Result<()> {
-    let name = package.name;
-    package
+async fn deploy(layout: &Layout, extra: &Extra) -> anyhow::Result<()> {
+    let name = extra.name;
+    let published = Published::pinned(extra.repository, extra.weights);
+    published
         .fetch(|_| ())
         .await
         .with_context(|| format!("download {name}"))?;
@@ -92,7 +66,7 @@ async fn deploy(layout: &Layout, package: &Package) -> anyhow::Result<()> {
         .first()
         .context("the cluster has no controller")?;
     let admin = Admin::new(first.socket.clone());
-    let order = json!({ "name": name, "path": package.path()? });
+    let order = json!({ "name": name, "path": published.path()? });
     let model: ModelView = admin
         .post_within("/v1/models", &order, IMPORT_TIMEOUT)
         .await

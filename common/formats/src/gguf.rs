@@ -13,7 +13,7 @@ pub mod vocabulary;
 mod write;
 
 use std::collections::HashMap;
-use std::io::Cursor;
+use std::io::{Cursor, Read};
 use std::path::{Path, PathBuf};
 
 use izar_common::seal::DataKey;
@@ -240,6 +240,11 @@ impl File {
     fn read(&self, part: usize, offset: u64, bytes: u64) -> Result<Vec<u8>, Error> {
         self.sources[part].read(offset, bytes).map_err(Error::Read)
     }
+}
+
+/// Checks the header of a file of `length` bytes, and reads nothing beyond it.
+pub fn check_header(input: &mut dyn Read, length: u64) -> Result<(), Error> {
+    parse::header(input, length).map(drop)
 }
 
 fn open(path: &Path, key: Option<&DataKey>) -> Result<(Source, parse::Header), Error> {

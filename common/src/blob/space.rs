@@ -50,7 +50,7 @@ impl Store {
     }
 
     /// Fails if writing this many bytes would take some of the reserve. Blocks on disk I/O.
-    pub(super) fn check_room(&self, bytes: u64) -> io::Result<()> {
+    pub fn check_room(&self, bytes: u64) -> io::Result<()> {
         let needed_mib = bytes.div_ceil(1 << 20);
         let reserve_mib = self.0.reserve_mib;
         // Some network file systems report no size at all.

@@ -134,6 +134,17 @@ impl Store {
 }
 
 impl Staged {
+    /// Hashes a file that is already on the store's disk. Committing it moves the file.
+    pub fn in_place(path: &Path) -> io::Result<Self> {
+        let (hash, bytes) = hash_file(path)?;
+        Ok(Self {
+            copy: path.to_owned(),
+            hash,
+            bytes,
+            original: hash,
+        })
+    }
+
     /// Removes a copy that is wrong, so that the next attempt reads the original again.
     pub fn discard(&self) -> io::Result<()> {
         std::fs::remove_file(&self.copy)

@@ -32,6 +32,7 @@ mod orders;
 pub mod overview;
 pub mod peer;
 mod policy;
+mod pulls;
 mod reader;
 mod redeploy;
 mod removals;

@@ -7,6 +7,7 @@
 //! disk: callers use `spawn_blocking`.
 
 mod checksums;
+pub mod pulls;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -93,12 +94,14 @@ pub struct Given {
     pub pre_tokenizer: Option<String>,
     /// The key that encrypts the stored files, and the form in which the manifest keeps it.
     pub key: Option<(DataKey, WrappedKey)>,
+    /// Whether the files are those of a pull, which are moved instead of copied.
+    pub is_pulled: bool,
     /// Where the import reports its progress.
     pub progress: watch::Sender<blob::Progress>,
 }
 
 /// Imports a GGUF model, or a folder in Hugging Face format, under a name. Returns the manifest to
-/// register. If a GGUF model consists of several files, `path` can be any of them.
+/// register. If a GGUF model consists of several files, `path` can be any of them, or their folder.
 pub fn import(
     path: &Path,
     name: &str,
@@ -106,6 +109,22 @@ pub fn import(
     store: &blob::Store,
 ) -> Result<Manifest, Error> {
     DeploymentId::new(name)?;
+    import_files(path, name, given, store).map_err(|error| match error {
+        Error::Store { .. } => error,
+        // Damage in a header looks like an unusable model, and would be there at every attempt.
+        _ if given.is_pulled => checksums::remove_damaged(path).unwrap_or(error),
+        _ => error,
+    })
+}
+
+fn import_files(
+    path: &Path,
+    name: &str,
+    given: &Given,
+    store: &blob::Store,
+) -> Result<Manifest, Error> {
+    let gguf = izar_hub::gguf_in(path);
+    let path = gguf.as_deref().unwrap_or(path);
     let attributes = std::fs::metadata(path).map_err(|source| Error::Read {
         path: path.to_owned(),
         source,
@@ -212,6 +231,7 @@ fn import_folder(
     given: &Given,
     store: &blob::Store,
 ) -> Result<Manifest, Error> {
+    checksums::check_configuration(folder)?;
     let mut names = vec!["config.json".to_owned()];
     if !folder.join(&names[0]).exists() {
         return Err(Error::Missing {
@@ -479,11 +499,12 @@ fn store_files(
         path: model.to_owned(),
         source,
     };
-    let copies = store
-        .stage(paths, given.key.as_ref().map(|(key, _)| key), &|now| {
-            given.progress.send_modify(|progress| *progress = now)
-        })
-        .map_err(failed)?;
+    let report = |now| given.progress.send_modify(|progress| *progress = now);
+    let copies = match given.key.as_ref().map(|(key, _)| key) {
+        None if given.is_pulled => pulls::stage(paths, report),
+        key => store.stage(paths, key, &report),
+    };
+    let copies = copies.map_err(failed)?;
     for (path, copy) in paths.iter().zip(&copies) {
         if let Some(expected) = given.sha256.or_else(|| checksums::expected(path))
             && expected != copy.original

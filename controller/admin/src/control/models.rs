@@ -7,7 +7,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::{self as view, ModelView};
-use izar_cluster::import;
+use izar_cluster::import::{self, pulls};
 use izar_common::blob::Progress;
 use izar_common::id::Hash;
 use izar_common::manifest::Manifest;
@@ -31,6 +31,8 @@ const MIN_PREFIX: usize = 6;
 struct Import {
     name: String,
     path: Option<PathBuf>,
+    /// Instead of a path: the id from `POST /v1/pulls`.
+    pull: Option<Hash>,
     sha256: Option<Hash>,
     pre_tokenizer: Option<String>,
     #[serde(default)]
@@ -54,7 +56,7 @@ pub async fn import(Extract(control): Shared, body: Body) -> Result<Json<ModelVi
         .expect("the import's own task catches its panics")
 }
 
-async fn register(control: Arc<Control>, order: Import) -> Result<Json<ModelView>, Error> {
+async fn register(control: Arc<Control>, mut order: Import) -> Result<Json<ModelView>, Error> {
     // The name must also be valid for a deployment.
     check_name(&order.name)?;
     let Ok(place) = control.importing.clone().try_acquire_owned() else {
@@ -62,6 +64,12 @@ async fn register(control: Arc<Control>, order: Import) -> Result<Json<ModelView
             "another import is running on this controller; try again when it has finished".into(),
         ));
     };
+    let pulled = order.pull.map(|id| pulls::folder(&control.parts.store, id));
+    if let Some(folder) = &pulled
+        && order.path.replace(folder.clone()).is_some()
+    {
+        return Err(Error::Invalid("set either path or pull".into()));
+    }
     let source = check_source(&order)?;
     let key = match order.encrypt {
         true => Some(control.parts.keyring.model_key().await?),
@@ -102,9 +110,20 @@ async fn register(control: Arc<Control>, order: Import) -> Result<Json<ModelView
         manifest,
         registered: control.parts.raft.clock().now(),
     };
-    control
+    let registered = control
         .order(Command::RegisterModel(model.manifest.clone()))
-        .await?;
+        .await;
+    if let Some(folder) = pulled {
+        if registered.is_err() {
+            // The store is about to delete these files, but the next attempt needs them.
+            for file in &model.manifest.files {
+                pulls::reuse(&control.parts.store, &file.hash, &folder.join(&file.name));
+            }
+        } else if let Err(error) = tokio::fs::remove_dir_all(&folder).await {
+            log::warn!(error:%, path:% = folder.display(); "cannot remove a finished pull");
+        }
+    }
+    registered?;
     log::info!(model = model.manifest.name, revision:% = model.revision; "model registered");
     let config = control.parts.raft.config().borrow().clone();
     let model = config.models.get(&model.revision).unwrap_or(&model);
@@ -127,10 +146,11 @@ enum Source {
 
 fn check_source(order: &Import) -> Result<Source, Error> {
     match (&order.path, &order.echo) {
-        (Some(path), None) if path.is_absolute() => {
+        (Some(path), None) if path.is_absolute() || order.pull.is_some() => {
             let given = import::Given {
                 sha256: order.sha256,
                 pre_tokenizer: order.pre_tokenizer.clone(),
+                is_pulled: order.pull.is_some(),
                 ..Default::default()
             };
             Ok(Source::Files {

@@ -12,8 +12,8 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, drain, explain, filters,
-    gpus, keys, level, listings, logs, models, options, overview, reader, redeploy, removals,
-    revocations, separation, sites, storage, tenants, usage,
+    gpus, keys, level, listings, logs, models, options, overview, pulls, reader, redeploy,
+    removals, revocations, separation, sites, storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -79,6 +79,8 @@ fn system() -> Routes {
             "/v1/tenants/{name}/backup",
             get(storage::backup).put(storage::restore),
         )
+        .route("/v1/pulls", post(pulls::begin).delete(pulls::discard))
+        .route("/v1/pulls/{id}/{file}/{offset}", put(pulls::append))
         .route("/v1/models", post(models::import))
         .route("/v1/models/{name}", delete(models::remove_model))
         .route("/v1/deployments", post(deploy::deploy))

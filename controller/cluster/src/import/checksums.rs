@@ -2,21 +2,19 @@
 
 use std::path::Path;
 
+use izar_common::blob;
 use izar_common::id::Hash;
+use izar_hub::sums;
+
+use super::Error;
 
 /// The SHA-256 that a file should have: from `SHA256SUMS` in its folder, from the metadata of `hf download
 /// --local-dir`, or from its name in Hugging Face's cache. The hub uses SHA-256 only for large files.
 pub fn expected(path: &Path) -> Option<Hash> {
     let (folder, name) = (path.parent()?, path.file_name()?.to_str()?);
     let read = |file: &str| String::from_utf8(super::read_file(folder, file).ok()?).ok();
-    let listed = read("SHA256SUMS").and_then(|sums| {
-        let mut lines = sums.lines().filter_map(|line| line.split_once(' '));
-        let (hash, _) = lines.find(|(_, file)| {
-            file.trim_start_matches([' ', '*']).trim_start_matches("./") == name
-        })?;
-        hash.parse().ok()
-    });
-    listed
+    sums::parse(&list(folder))
+        .find_map(|(file, hash)| (file == name).then_some(hash))
         .or_else(|| {
             read(&format!(".cache/huggingface/download/{name}.metadata"))?
                 .lines()
@@ -25,12 +23,47 @@ pub fn expected(path: &Path) -> Option<Hash> {
                 .ok()
         })
         .or_else(|| {
-            path.read_link()
-                .ok()?
-                .strip_prefix("../../blobs")
-                .ok()?
-                .to_str()?
-                .parse()
-                .ok()
+            let blob = path.read_link().ok()?;
+            let hash = blob.file_name()?.to_str()?.parse().ok()?;
+            blob.parent()?.ends_with("../../blobs").then_some(hash)
         })
+}
+
+/// Checks the tokenizer, the template and the other small files that `SHA256SUMS` lists. Weights are
+/// checked while they are stored.
+pub fn check_configuration(folder: &Path) -> Result<(), Error> {
+    sums::parse(&list(folder))
+        .filter(|(name, _)| izar_hub::is_configuration(name))
+        .try_for_each(|(name, expected)| check(folder, name, expected))
+}
+
+/// Removes the files of a pull that have a wrong hash, and returns the error of one of them.
+pub fn remove_damaged(folder: &Path) -> Option<Error> {
+    let mut damage = None;
+    for (name, expected) in sums::parse(&list(folder)) {
+        if let Err(error @ Error::Checksum { .. }) = check(folder, name, expected) {
+            // If it stays, the next attempt reports it again.
+            let _ = std::fs::remove_file(folder.join(name));
+            damage = Some(error);
+        }
+    }
+    damage
+}
+
+fn check(folder: &Path, name: &str, expected: Hash) -> Result<(), Error> {
+    let path = folder.join(name);
+    match blob::hash_file(&path) {
+        Ok((found, _)) if found == expected => Ok(()),
+        Ok((found, _)) => Err(Error::Checksum {
+            path,
+            expected,
+            found,
+        }),
+        Err(source) => Err(Error::Read { path, source }),
+    }
+}
+
+fn list(folder: &Path) -> String {
+    let bytes = super::read_file(folder, sums::NAME).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -1,0 +1,92 @@
+//! What the commands that download models share: the flags for a hub, and progress.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use clap::Args;
+use izar_common::blob::Progress;
+use izar_hub::{Hub, Outline, Reference, Settings};
+
+use crate::show;
+
+/// Progress is a line at each percent, within these intervals. Lines also suit a log.
+const SHORTEST_GAP: Duration = Duration::from_secs(2);
+const LONGEST_GAP: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+pub struct HubOptions {
+    /// Hub that has OWNER/NAME: huggingface or modelscope
+    #[arg(long, value_name = "HUB", default_value = "huggingface")]
+    from: Hub,
+    /// Address of a mirror of the hub [default: $HF_ENDPOINT or $MODELSCOPE_ENDPOINT]
+    #[arg(long, value_name = "URL")]
+    mirror: Option<String>,
+    /// Branch, tag or commit on the hub [default: main, or master on ModelScope]
+    #[arg(long)]
+    revision: Option<String>,
+    /// File with a token for private and gated models [default: the token in $HF_TOKEN or
+    /// $MODELSCOPE_API_TOKEN]
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// HTTP proxy on the way to the hub [default: $HTTPS_PROXY, except for $NO_PROXY]
+    #[arg(long, value_name = "URL")]
+    proxy: Option<String>,
+    /// CA of a mirror or proxy, trusted in addition to the system's and $SSL_CERT_FILE
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+}
+
+impl HubOptions {
+    /// Fetches and checks a model's configuration.
+    pub async fn outline(
+        &self,
+        model: &Reference,
+        pre_tokenizer: Option<String>,
+    ) -> anyhow::Result<Outline> {
+        let mut settings = Settings::from_environment(self.from);
+        settings.endpoint = self.mirror.clone().unwrap_or(settings.endpoint);
+        settings.revision = self.revision.clone().unwrap_or(settings.revision);
+        settings.proxy = self.proxy.clone();
+        settings.cas.extend(self.ca.clone());
+        if let Some(file) = &self.token_file {
+            settings.token = Some(izar_cluster::outbound::secret(file)?);
+        }
+        let model = model.clone();
+        let fetch =
+            move || Outline::fetch(&settings, &model, pre_tokenizer.as_deref()).context(model);
+        tokio::task::spawn_blocking(fetch).await?
+    }
+}
+
+/// Returns a function that prints the progress of a download.
+pub fn progress(model: &Reference) -> impl FnMut(Progress) + Send + use<> {
+    let model = model.clone();
+    let mut last_line: Option<(Instant, u64)> = None;
+    move |Progress { done, total }| {
+        let percent = |bytes: u64| bytes.saturating_mul(100) / total.max(1);
+        let amount = format!(
+            "{} of {} ({}%)",
+            show::bytes(done),
+            show::bytes(total),
+            percent(done)
+        );
+        match last_line {
+            None if done == 0 => eprintln!("downloading {model}, {}", show::bytes(total)),
+            None => eprintln!("resuming {model} at {amount}"),
+            Some((then, before)) => {
+                let gap = if percent(done) > percent(before) {
+                    SHORTEST_GAP
+                } else {
+                    LONGEST_GAP
+                };
+                if then.elapsed() < gap && done < total {
+                    return;
+                }
+                let rate = (done - before) as f64 / then.elapsed().as_secs_f64();
+                eprintln!("downloaded {amount}, {}/s", show::bytes(rate as u64));
+            }
+        }
+        last_line = Some((Instant::now(), done));
+    }
+}

@@ -1,0 +1,191 @@
+//! `izar models import`: has the controller check, store and register a model's files.
+
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use clap::Args;
+use izar_admin_types::ModelView;
+use izar_client::admin::{Admin, IMPORT_TIMEOUT};
+use izar_common::blob::Progress;
+use izar_hub::Reference;
+use serde_json::{Value, json};
+
+use crate::{Common, show};
+
+/// How often an import's progress is polled.
+const PROGRESS_EVERY: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub struct Import {
+    /// A .gguf file (any part of a split one) or a folder in Hugging Face format, readable by the
+    /// controller
+    #[arg(required_unless_present = "echo", conflicts_with = "echo")]
+    path: Option<PathBuf>,
+    /// Register an echo model, which has no weights and returns fixed words, for tests and
+    /// benchmarks
+    #[arg(long)]
+    echo: bool,
+    /// Echo model: milliseconds until the first token
+    #[arg(
+        long,
+        default_value_t = 5.0,
+        requires = "echo",
+        conflicts_with = "path"
+    )]
+    first_ms: f64,
+    /// Echo model: milliseconds between tokens
+    #[arg(
+        long,
+        default_value_t = 0.0,
+        requires = "echo",
+        conflicts_with = "path"
+    )]
+    next_ms: f64,
+    /// Name of the model
+    #[arg(long)]
+    name: String,
+    /// Expected SHA-256 of the file; a file that does not match is refused
+    #[arg(long, conflicts_with = "echo")]
+    sha256: Option<String>,
+    /// Pre-tokenizer that the model was trained with, if a GGUF file does not state it: gpt-2,
+    /// smollm, llama-bpe, qwen2, deepseek-llm, deepseek-coder or deepseek-v3
+    #[arg(long, value_name = "NAME", conflicts_with = "echo")]
+    pre_tokenizer: Option<String>,
+    /// Store the files encrypted, under a key that the KMS wraps, or the master key if there is no KMS
+    #[arg(long, conflicts_with = "echo")]
+    encrypt: bool,
+}
+
+pub async fn run(import: &Import, common: &Common) -> anyhow::Result<()> {
+    register(
+        &common.admin(),
+        &import_body(import)?,
+        "copied",
+        common.json,
+    )
+    .await
+}
+
+/// Orders an import, and prints its progress and result. `verb` says what happens to the files.
+pub async fn register(admin: &Admin, order: &Value, verb: &str, json: bool) -> anyhow::Result<()> {
+    let shown = Cell::new(0);
+    let model: anyhow::Result<ModelView> = tokio::select! {
+        model = admin.post_within("/v1/models", order, IMPORT_TIMEOUT) => model,
+        never = show_progress(admin, verb, &shown), if !json => match never {},
+    };
+    if model.is_err() && shown.get() > 0 {
+        eprintln!("to continue the import, run this command again");
+    }
+    show::print(json, &model?, |m| {
+        format!("{} is registered as revision {}\n", m.name, m.revision)
+    })
+}
+
+/// A model's path for the controller, which has another working directory and may not see the links
+/// that lead there.
+pub fn locate(path: &Path) -> anyhow::Result<PathBuf> {
+    let context = || format!("find {}", path.display());
+    if !path.exists()
+        && let Ok(model) = path.to_string_lossy().parse::<Reference>()
+    {
+        bail!(
+            "there is no file or folder {model}; if it is on a hub, run `izar models pull {model}`"
+        );
+    }
+    // In Hugging Face's cache, the link has the name that leads to the other parts, and to the hash.
+    if let Ok(blob) = path.read_link()
+        && blob
+            .parent()
+            .is_some_and(|folder| folder.ends_with("../../blobs"))
+        && let Some(name) = path.file_name()
+    {
+        let folder = path.with_file_name(".").canonicalize();
+        return Ok(folder.with_context(context)?.join(name));
+    }
+    path.canonicalize().with_context(context)
+}
+
+/// Prints a line whenever an import has done another percent.
+async fn show_progress(admin: &Admin, verb: &str, shown: &Cell<u64>) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(PROGRESS_EVERY).await;
+        if let Ok(Progress { done, total }) = admin.get("/v1/import").await
+            && 100 * done / total.max(1) > shown.get()
+        {
+            let percent = 100 * done / total;
+            shown.set(percent);
+            eprintln!(
+                "{verb} {} of {} ({percent}%)",
+                show::bytes(done),
+                show::bytes(total)
+            );
+        }
+    }
+}
+
+fn import_body(import: &Import) -> anyhow::Result<Value> {
+    let name = &import.name;
+    let Some(path) = &import.path else {
+        let us = |ms: f64, flag: &str| -> anyhow::Result<u64> {
+            anyhow::ensure!(
+                (0.0..=60_000.0).contains(&ms),
+                "{flag} {ms}: use 0 to 60000 milliseconds"
+            );
+            Ok((ms * 1000.0).round() as u64)
+        };
+        let echo = json!({
+            "first_token_us": us(import.first_ms, "--first-ms")?,
+            "next_token_us": us(import.next_ms, "--next-ms")?,
+        });
+        return Ok(json!({ "name": name, "echo": echo }));
+    };
+    let path = locate(path)?;
+    Ok(
+        json!({ "name": name, "path": path, "sha256": import.sha256, "pre_tokenizer": import.pre_tokenizer, "encrypt": import.encrypt }),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        import: Import,
+    }
+
+    fn import(arguments: &[&str]) -> Result<Import, clap::Error> {
+        Ok(Line::try_parse_from(["import"].iter().chain(arguments))?.import)
+    }
+
+    #[test]
+    fn an_import_needs_a_path_or_echo() {
+        assert!(import(&["--name", "m"]).is_err());
+        assert!(import(&["/p", "--echo", "--name", "m"]).is_err());
+        assert!(import(&["/p", "--first-ms", "1", "--name", "m"]).is_err());
+        let echo = import(&["--echo", "--first-ms", "2.5", "--name", "m"]).unwrap();
+        assert_eq!(
+            import_body(&echo).unwrap(),
+            json!({ "name": "m", "echo": { "first_token_us": 2500, "next_token_us": 0 } })
+        );
+        let slow = import(&["--echo", "--first-ms", "1e9", "--name", "m"]).unwrap();
+        assert!(
+            import_body(&slow)
+                .unwrap_err()
+                .to_string()
+                .contains("--first-ms")
+        );
+        let missing = import(&["/no/such/file", "--name", "m"]).unwrap();
+        assert!(
+            import_body(&missing)
+                .unwrap_err()
+                .to_string()
+                .contains("/no/such/file")
+        );
+    }
+}

@@ -1,0 +1,75 @@
+//! The calls with which `izar models pull` sends a model's files. `POST /v1/models` then imports them.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, State as Extract};
+use izar_cluster::import::pulls::{self, Begun};
+use izar_common::id::Hash;
+use izar_hub::{File, FilePath, PIECE_BYTES};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::Shared;
+use super::deploy::check_name;
+use super::error::Error;
+use super::orders::read_up_to;
+
+/// Enough for the most files with the longest names.
+const LIST_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Begin {
+    /// The name that the import will have. It is checked now rather than hours later.
+    name: String,
+    files: Vec<File>,
+    #[serde(default)]
+    encrypt: bool,
+}
+
+/// `POST /v1/pulls`.
+pub async fn begin(Extract(control): Shared, body: Body) -> Result<Json<Begun>, Error> {
+    let order: Begin = read_up_to(body, LIST_BYTES).await?;
+    check_name(&order.name)?;
+    let store = control.parts.store.clone();
+    for file in &order.files {
+        if store.has(&file.sha256) {
+            // This sets a damaged file aside, so that it is downloaded instead of reused.
+            let checked = store.verify(file.sha256, Duration::MAX).await;
+            checked.map_err(|error| Error::Internal(format!("check {}: {error}", file.path)))?;
+        }
+    }
+    on_disk(move || pulls::begin(&store, &order.files, order.encrypt)).await
+}
+
+/// `PUT /v1/pulls/{id}/{file}/{offset}`.
+pub async fn append(
+    Extract(control): Shared,
+    Path((id, file, offset)): Path<(Hash, FilePath, u64)>,
+    body: Body,
+) -> Result<Json<()>, Error> {
+    let piece = axum::body::to_bytes(body, PIECE_BYTES as usize)
+        .await
+        .map_err(|error| {
+            Error::Invalid(format!(
+                "cannot read a piece of at most {PIECE_BYTES} bytes: {error}"
+            ))
+        })?;
+    on_disk(move || pulls::append(&control.parts.store, id, &file, offset, &piece)).await
+}
+
+/// `DELETE /v1/pulls`.
+pub async fn discard(Extract(control): Shared) -> Result<Json<Value>, Error> {
+    on_disk(move || Ok(json!({ "discarded": pulls::discard(&control.parts.store)? }))).await
+}
+
+async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> Result<Json<T>, Error> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| Error::Internal(error.to_string()))?
+        .map(Json)
+        .map_err(|error| Error::Invalid(format!("{error:#}")))
+}

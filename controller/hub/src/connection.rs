@@ -1,0 +1,312 @@
+//! HTTP to a hub: the token, the proxy, CAs, redirects, ranges, retries, and what each refusal means.
+//!
+//! Redirects are followed here, because ureq would pass the token on to other ports of a host, and
+//! drop ModelScope's cookie. Errors name only the origin of a URL, whose query may be a credential.
+
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use ureq::http::Response;
+use ureq::tls::{PemItem, RootCerts, TlsConfig};
+use ureq::{Agent, Body, Proxy, ProxyProtocol};
+use url::Url;
+
+use crate::settings::{Hub, Settings};
+
+/// A renamed repository behind a mirror and a CDN takes three.
+const REDIRECTS: usize = 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A caching mirror may be silent while it fetches a file itself.
+const SILENCE: Duration = Duration::from_secs(300);
+/// How often a step is tried that makes no progress. The pauses double.
+const ATTEMPTS: u32 = 5;
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+/// The longest `Retry-After` that is obeyed: the window of Hugging Face's rate limits.
+const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+/// The largest page of a listing. 3,000 files take about 2 MB.
+const PAGE_BYTES: u64 = 16 << 20;
+
+/// A client of one hub.
+pub struct Connection {
+    agent: Agent,
+    endpoint: Url,
+    pub hub: Hub,
+    token: Option<String>,
+}
+
+/// An answer of a hub's API.
+pub struct Page {
+    pub json: serde_json::Value,
+    /// The query that asks for the next page.
+    pub next: Option<String>,
+}
+
+/// A failure that another attempt may not have.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct Transient {
+    reason: String,
+    retry_after: Duration,
+}
+
+impl Connection {
+    pub fn new(settings: &Settings) -> anyhow::Result<Self> {
+        let hub = settings.hub;
+        let endpoint = Url::parse(&settings.endpoint)
+            .ok()
+            .filter(|url| matches!(url.scheme(), "https" | "http"))
+            .with_context(|| {
+                format!(
+                    "--mirror or {} must be an address that begins with https:// or http://",
+                    hub.endpoint_variable()
+                )
+            })?;
+        let is_encrypted = endpoint.scheme() == "https";
+        let is_local = matches!(
+            endpoint.host_str(),
+            Some("localhost" | "127.0.0.1" | "[::1]")
+        );
+        ensure!(
+            settings.token.is_none() || is_encrypted || is_local,
+            "the token would be sent unencrypted; use https://, or no token ({})",
+            hub.token_variable()
+        );
+        let proxy = match &settings.proxy {
+            Some(address) => Some(Proxy::new(address).context("--proxy: use http://HOST:PORT")?),
+            None => Proxy::try_from_env(),
+        };
+        ensure!(
+            proxy.iter().all(|proxy| matches!(
+                proxy.protocol(),
+                ProxyProtocol::Http | ProxyProtocol::Https
+            )),
+            "SOCKS proxies are not supported; unset ALL_PROXY, or use --proxy http://HOST:PORT"
+        );
+        let config = Agent::config_builder()
+            .tls_config(tls(&settings.cas)?)
+            .https_only(is_encrypted)
+            .proxy(proxy)
+            .user_agent(concat!("izar/", env!("CARGO_PKG_VERSION")))
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .timeout_per_read(Some(SILENCE));
+        Ok(Self {
+            agent: config.build().into(),
+            endpoint,
+            hub,
+            token: settings.token.as_ref().map(|token| token.trim().to_owned()),
+        })
+    }
+
+    /// An address below the endpoint.
+    pub fn url(&self, segments: &[&str], query: &[(&str, &str)]) -> Url {
+        let mut url = self.endpoint.clone();
+        url.path_segments_mut()
+            .expect("an HTTP address has a path")
+            .pop_if_empty()
+            .extend(segments);
+        if !query.is_empty() {
+            url.query_pairs_mut().extend_pairs(query);
+        }
+        url
+    }
+
+    /// Calls the API, with retries.
+    pub fn page(&self, url: &Url) -> anyhow::Result<Page> {
+        retry(|| {
+            let response = self.get(url, 0)?;
+            let next = next_query(header(&response, "link"));
+            let mut text = Vec::new();
+            let mut body = response.into_body().into_reader().take(PAGE_BYTES);
+            body.read_to_end(&mut text).map_err(Transient::broken)?;
+            let json = serde_json::from_slice(&text).with_context(|| {
+                format!(
+                    "{} does not answer like a hub; check its address and the proxy",
+                    origin(url)
+                )
+            })?;
+            Ok(Page { json, next })
+        })
+    }
+
+    /// Reads a file from `offset` on.
+    pub fn open(&self, url: &Url, offset: u64) -> anyhow::Result<impl Read + use<>> {
+        let response = self.get(url, offset)?;
+        // ModelScope ignores ranges of small files, and may answer a range with status 200.
+        let start = match header(&response, "content-range").strip_prefix("bytes ") {
+            Some(range) => range.split('-').next().and_then(|start| start.parse().ok()),
+            None => Some(0),
+        };
+        let unwanted = start
+            .and_then(|start| offset.checked_sub(start))
+            .context("the hub sent another part of the file than was asked for")?;
+        let mut body = response.into_body().into_reader();
+        io::copy(&mut (&mut body).take(unwanted), &mut io::sink()).map_err(Transient::broken)?;
+        Ok(body)
+    }
+
+    fn get(&self, url: &Url, offset: u64) -> anyhow::Result<Response<Body>> {
+        let mut url = url.clone();
+        for _ in 0..=REDIRECTS {
+            let mut request = self
+                .agent
+                .get(url.as_str())
+                .header("accept-encoding", "identity");
+            if offset > 0 {
+                request = request.header("range", format!("bytes={offset}-"));
+            }
+            if let Some(token) = &self.token
+                && url.origin() == self.endpoint.origin()
+            {
+                request = request.header("authorization", format!("Bearer {token}"));
+                if self.hub == Hub::ModelScope {
+                    request = request.header("cookie", format!("m_session_id={token}"));
+                }
+            }
+            let response = request
+                .call()
+                .map_err(|error| self.unreachable(&url, &error))?;
+            if response.status().is_success() {
+                return Ok(response);
+            }
+            if !response.status().is_redirection() {
+                return Err(self.refusal(&url, &response));
+            }
+            url = url
+                .join(header(&response, "location"))
+                .context("follow a redirect")?;
+        }
+        bail!(
+            "{} redirects more than {REDIRECTS} times; try another mirror",
+            origin(&url)
+        )
+    }
+
+    fn unreachable(&self, url: &Url, error: &ureq::Error) -> anyhow::Error {
+        let origin = origin(url);
+        if matches!(error, ureq::Error::RequireHttpsOnly(_)) {
+            return anyhow!(
+                "the hub redirects to {origin}, which is not encrypted; try another mirror"
+            );
+        }
+        // ureq reports a failed handshake as an I/O error.
+        if error.to_string().contains("certificate") {
+            return anyhow!(
+                "{origin} is not trusted ({error}); name its CA with --ca or SSL_CERT_FILE"
+            );
+        }
+        anyhow!(Transient {
+            reason: format!(
+                "cannot reach {origin} ({error}); {} names a mirror, and HTTPS_PROXY a proxy",
+                self.hub.endpoint_variable()
+            ),
+            retry_after: Duration::ZERO,
+        })
+    }
+
+    fn refusal(&self, url: &Url, response: &Response<Body>) -> anyhow::Error {
+        let answer = format!("{} answered {}", origin(url), response.status());
+        let variable = self.hub.token_variable();
+        let token = match self.token {
+            Some(_) => format!("check that the token ({variable}) is valid and may read it"),
+            None => format!("set {variable}"),
+        };
+        match (response.status().as_u16(), header(response, "x-error-code")) {
+            (408 | 429 | 500.., _) => {
+                let seconds = header(response, "retry-after").parse().unwrap_or(0);
+                anyhow!(Transient {
+                    reason: format!("{answer}; try again later"),
+                    retry_after: Duration::from_secs(seconds).min(LONGEST_PAUSE),
+                })
+            }
+            (_, "GatedRepo") => anyhow!(
+                "the model is gated; accept its terms on its page at {}, and {token}",
+                origin(url)
+            ),
+            (_, "RevisionNotFound") => {
+                anyhow!("the model has no such revision; name a branch, tag or commit")
+            }
+            // Hubs do not tell strangers whether a private model exists.
+            (401 | 403 | 404, _) if url.origin() == self.endpoint.origin() => anyhow!(
+                "the model was not found ({answer}); check its name and revision, and if it is private or gated, {token}"
+            ),
+            _ => anyhow!("{answer}; check that the proxy and the firewall allow this host"),
+        }
+    }
+}
+
+impl Transient {
+    /// The failure of reading a body.
+    pub fn broken(error: io::Error) -> Self {
+        Self {
+            reason: format!("the download broke off ({error})"),
+            retry_after: Duration::ZERO,
+        }
+    }
+}
+
+/// Repeats a step while its failure is [`Transient`].
+pub fn retry<T>(mut step: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    for attempt in 0..ATTEMPTS - 1 {
+        let transient: Transient = match step() {
+            Ok(value) => return Ok(value),
+            Err(error) => error.downcast()?,
+        };
+        std::thread::sleep(transient.retry_after.max(FIRST_PAUSE * (1 << attempt)));
+    }
+    step()
+}
+
+fn tls(cas: &[PathBuf]) -> anyhow::Result<TlsConfig> {
+    let mut roots = Vec::new();
+    for file in cas {
+        let context = || format!("read the CAs in {}", file.display());
+        for item in ureq::tls::parse_pem(&std::fs::read(file).with_context(context)?) {
+            if let PemItem::Certificate(certificate) = item.with_context(context)? {
+                roots.push(certificate);
+            }
+        }
+    }
+    Ok(TlsConfig::builder()
+        .root_certs(RootCerts::new_with_certs(&roots))
+        .unversioned_rustls_crypto_provider(izar_common::tls::provider())
+        .build())
+}
+
+/// Takes only the query of a `Link`, because a mirror may leave the hub's own address in it.
+fn next_query(links: &str) -> Option<String> {
+    let link = links
+        .split('<')
+        .find(|link| link.contains("rel=\"next\""))?;
+    Some(link.split_once('>')?.0.split_once('?')?.1.to_owned())
+}
+
+fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
+    let value = response.headers().get(name);
+    value
+        .and_then(|value| str::from_utf8(value.as_bytes()).ok())
+        .unwrap_or_default()
+}
+
+fn origin(url: &Url) -> String {
+    url.origin().ascii_serialization()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_needs_encryption() {
+        let settings = Settings {
+            endpoint: "http://mirror.example".into(),
+            token: Some("secret".into()),
+            ..Settings::from_environment(Hub::HuggingFace)
+        };
+        let error = Connection::new(&settings).err().unwrap().to_string();
+        assert!(error.contains("unencrypted"), "{error}");
+    }
+}

@@ -1,0 +1,231 @@
+//! A model without its weights: its configuration, and the sizes and hashes of its files.
+//!
+//! The small files go into a temporary folder, where the parsers of an import read them. A GGUF file
+//! has its configuration in its header, so it is there as its header followed by a hole.
+
+use std::io::{self, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use izar_common::blob::{self, Progress};
+use izar_formats::gguf;
+use izar_formats::model::config::Config;
+use izar_formats::model::encoder::Encoder;
+use izar_formats::model::whisper::Whisper;
+use izar_formats::safetensors::INDEX;
+use izar_text::Bundle;
+use tempfile::TempDir;
+
+use crate::connection::{Transient, retry};
+use crate::download::{self, Destination, Origin};
+use crate::names::{FilePath, Reference};
+use crate::repository::{Repository, SMALL_BYTES};
+use crate::select::{self, FILE_LIMIT};
+use crate::settings::Settings;
+use crate::sums::File;
+
+const CONFIG: &str = "config.json";
+const UNSUPPORTED: &str = "Izar cannot serve this model (docs/model-formats.md lists what it can)";
+
+/// A model on a hub whose configuration Izar supports.
+pub struct Outline {
+    repository: Repository,
+    scratch: TempDir,
+    files: Vec<File>,
+    /// Where each of the files comes from.
+    origins: Vec<Origin>,
+}
+
+/// Keeps what a parser reads, and tells a broken connection from a broken file.
+struct Recorder<R> {
+    input: R,
+    seen: Vec<u8>,
+    failure: Option<io::Error>,
+}
+
+impl Outline {
+    /// Chooses a model's files, and checks its configuration and tokenizer. `pre_tokenizer` overrides
+    /// what a GGUF file says.
+    pub fn fetch(
+        settings: &Settings,
+        reference: &Reference,
+        pre_tokenizer: Option<&str>,
+    ) -> anyhow::Result<Self> {
+        let mut outline = Self {
+            repository: Repository::list(settings, reference)?,
+            scratch: TempDir::with_prefix("izar-pull-").context("create a temporary folder")?,
+            files: Vec::new(),
+            origins: Vec::new(),
+        };
+        let paths: Vec<FilePath> = outline.repository.entries.keys().cloned().collect();
+        let parts = select::gguf(&paths, reference.choice.as_ref())?;
+        let weights = match &parts {
+            Some(parts) => parts.clone(),
+            None => {
+                ensure!(pre_tokenizer.is_none(), "--pre-tokenizer is for GGUF files");
+                outline.fetch_checkpoint(&paths)?
+            }
+        };
+        let count = outline.files.len() + weights.len();
+        ensure!(
+            count <= FILE_LIMIT,
+            "the model has {count} files; the limit is {FILE_LIMIT}"
+        );
+        if let Some(parts) = &parts {
+            outline.fetch_gguf(parts, pre_tokenizer)?;
+        }
+        for path in weights {
+            outline.add_weights(path)?;
+        }
+        Ok(outline)
+    }
+
+    /// The files that a download brings.
+    pub fn files(&self) -> &[File] {
+        &self.files
+    }
+
+    /// The commit, or on ModelScope the revision that was asked for.
+    pub fn revision(&self) -> &str {
+        &self.repository.revision
+    }
+
+    /// A temporary `config.json`, or a GGUF file without the values of its tensors.
+    pub fn configuration(&self) -> PathBuf {
+        let folder = self.scratch.path();
+        select::gguf_in(folder).unwrap_or_else(|| folder.join(CONFIG))
+    }
+
+    /// Brings the bytes that the destination does not have yet.
+    pub fn download(
+        self,
+        destination: &mut impl Destination,
+        report: impl FnMut(Progress) + Send,
+    ) -> anyhow::Result<()> {
+        // Downloads are often interrupted, which would leave the folder behind.
+        drop(self.scratch);
+        download::all(
+            &self.repository,
+            &self.files,
+            &self.origins,
+            destination,
+            report,
+        )
+    }
+
+    /// Returns the files that have the weights.
+    fn fetch_checkpoint(&mut self, paths: &[FilePath]) -> anyhow::Result<Vec<FilePath>> {
+        let folder = self.scratch.path().to_owned();
+        for path in paths
+            .iter()
+            .filter(|path| select::is_configuration(path.as_str()))
+        {
+            let content = self.repository.read(path)?;
+            self.keep(path, &content, content.len() as u64)?;
+            self.add_content(path.clone(), content);
+        }
+        check_checkpoint(&folder).context(UNSUPPORTED)?;
+        select::shards(paths, std::fs::read(folder.join(INDEX)).ok().as_deref())
+    }
+
+    fn fetch_gguf(&self, parts: &[FilePath], pre_tokenizer: Option<&str>) -> anyhow::Result<()> {
+        for path in parts {
+            let bytes = self.repository.entries[path].bytes;
+            let header = retry(|| gguf_header(self.repository.open(path, 0)?, bytes))
+                .with_context(|| format!("read the header of {path}"))?;
+            self.keep(&path.name(), &header, bytes)?;
+        }
+        let first = parts[0].name();
+        let file = gguf::File::open(&self.scratch.path().join(&first)).context(UNSUPPORTED)?;
+        Config::from_gguf(first.as_str(), &file).context(UNSUPPORTED)?;
+        Bundle::from_gguf_split_as(&file, pre_tokenizer).context(UNSUPPORTED)?;
+        Ok(())
+    }
+
+    /// Writes a temporary file of `bytes` that begins with `content`.
+    fn keep(&self, path: &FilePath, content: &[u8], bytes: u64) -> anyhow::Result<()> {
+        let path = self.scratch.path().join(path);
+        let write = || {
+            std::fs::create_dir_all(path.parent().expect("it is in a folder"))?;
+            let mut file = std::fs::File::create(&path)?;
+            file.write_all(content)?;
+            file.set_len(bytes)
+        };
+        write().with_context(|| format!("write {} (TMPDIR names another folder)", path.display()))
+    }
+
+    fn add_weights(&mut self, path: FilePath) -> anyhow::Result<()> {
+        let entry = &self.repository.entries[&path];
+        let bytes = entry.bytes;
+        let Some(sha256) = entry.sha256 else {
+            // Weights outside of Git LFS are tiny. The limit is for all of them, as they stay in memory.
+            ensure!(
+                crate::sums::total_bytes(&self.files).saturating_add(bytes) <= SMALL_BYTES,
+                "the hub lists no SHA-256 for {path}; try another mirror"
+            );
+            self.add_content(path.name(), self.repository.read(&path)?);
+            return Ok(());
+        };
+        self.files.push(File {
+            path: path.name(),
+            bytes,
+            sha256,
+        });
+        self.origins.push(Origin::Hub(path));
+        Ok(())
+    }
+
+    fn add_content(&mut self, path: FilePath, content: Vec<u8>) {
+        self.files.push(File {
+            path,
+            bytes: content.len() as u64,
+            sha256: blob::hash(&content),
+        });
+        self.origins.push(Origin::Memory(content));
+    }
+}
+
+fn check_checkpoint(folder: &Path) -> anyhow::Result<()> {
+    let config = std::fs::read(folder.join(CONFIG))
+        .ok()
+        .context("it has no config.json")?;
+    if Encoder::from_json(CONFIG, &config)?.is_some() {
+        Bundle::from_encoder_folder(folder)?;
+    } else if Whisper::from_json(CONFIG, &config)?.is_some() {
+        Bundle::from_speech_folder(folder)?;
+    } else {
+        Config::from_json(CONFIG, &config)?;
+        Bundle::from_folder(folder)?;
+    }
+    Ok(())
+}
+
+/// Reads a file of `bytes` until its header has ended.
+fn gguf_header(input: impl Read, bytes: u64) -> anyhow::Result<Vec<u8>> {
+    let mut recorder = Recorder {
+        input: input.take(SMALL_BYTES),
+        seen: Vec::new(),
+        failure: None,
+    };
+    let checked = gguf::check_header(&mut BufReader::new(&mut recorder), bytes);
+    if let Some(failure) = recorder.failure {
+        return Err(Transient::broken(failure).into());
+    }
+    ensure!(
+        recorder.input.limit() > 0,
+        "it exceeds the limit of {SMALL_BYTES} bytes"
+    );
+    checked.context(UNSUPPORTED)?;
+    Ok(recorder.seen)
+}
+
+impl<R: Read> Read for Recorder<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = self
+            .input
+            .read(into)
+            .map_err(|error| self.failure.insert(error).kind())?;
+        self.seen.extend(&into[..count]);
+        Ok(count)
+    }
+}

@@ -1,0 +1,84 @@
+//! Which hub to ask and how to reach it. The environment variables are those of the hubs' own clients.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+/// Where the Debian, Red Hat and SUSE families keep their CAs.
+const SYSTEM_CAS: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+];
+
+/// The protocol that a hub or its mirror speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hub {
+    HuggingFace,
+    ModelScope,
+}
+
+/// How to reach a hub. It is not `Debug`, because it contains secrets.
+pub struct Settings {
+    pub hub: Hub,
+    pub endpoint: String,
+    /// A branch, tag or commit.
+    pub revision: String,
+    pub token: Option<String>,
+    /// Without it, `HTTPS_PROXY` and `NO_PROXY` apply.
+    pub proxy: Option<String>,
+    /// PEM files with the CAs to trust.
+    pub cas: Vec<PathBuf>,
+}
+
+impl Hub {
+    pub(crate) fn endpoint_variable(self) -> &'static str {
+        match self {
+            Self::HuggingFace => "HF_ENDPOINT",
+            Self::ModelScope => "MODELSCOPE_ENDPOINT",
+        }
+    }
+
+    pub(crate) fn token_variable(self) -> &'static str {
+        match self {
+            Self::HuggingFace => "HF_TOKEN",
+            Self::ModelScope => "MODELSCOPE_API_TOKEN",
+        }
+    }
+}
+
+impl FromStr for Hub {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "huggingface" => Ok(Self::HuggingFace),
+            "modelscope" => Ok(Self::ModelScope),
+            _ => Err("use huggingface or modelscope"),
+        }
+    }
+}
+
+impl Settings {
+    /// The defaults of a hub, and what the environment says.
+    pub fn from_environment(hub: Hub) -> Self {
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let (endpoint, revision) = match hub {
+            Hub::HuggingFace => ("https://huggingface.co", "main"),
+            Hub::ModelScope => ("https://modelscope.cn", "master"),
+        };
+        // These add to the system's CAs, because operators also set them to their cluster's CA.
+        let named = ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"].map(variable);
+        let cas = named.iter().flatten().map(String::as_str).chain(SYSTEM_CAS);
+        Self {
+            hub,
+            endpoint: variable(hub.endpoint_variable()).unwrap_or_else(|| endpoint.to_owned()),
+            revision: revision.to_owned(),
+            token: variable(hub.token_variable()),
+            proxy: None,
+            cas: cas
+                .map(PathBuf::from)
+                .filter(|file| file.is_file())
+                .collect(),
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! The files of a model, and `SHA256SUMS`, which lists them in the format of `sha256sum`. Pure.
+
+use izar_common::id::Hash;
+use serde::{Deserialize, Serialize};
+
+use crate::names::FilePath;
+
+/// The list's name in a model's folder.
+pub const NAME: &str = "SHA256SUMS";
+
+/// A file in a model's folder.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct File {
+    pub path: FilePath,
+    pub bytes: u64,
+    pub sha256: Hash,
+}
+
+/// The list of these files.
+pub fn text(files: &[File]) -> String {
+    let line = |file: &File| format!("{}  {}\n", file.sha256, file.path);
+    files.iter().map(line).collect()
+}
+
+/// The names and hashes in a list. Other lines are skipped.
+pub fn parse(text: &str) -> impl Iterator<Item = (&str, Hash)> {
+    text.lines().filter_map(|line| {
+        let (hash, name) = line.split_once(' ')?;
+        let name = name.trim_start_matches([' ', '*']).trim_start_matches("./");
+        Some((name, hash.parse().ok()?))
+    })
+}
+
+/// The size of all files.
+pub fn total_bytes(files: &[File]) -> u64 {
+    files
+        .iter()
+        .map(|file| file.bytes)
+        .fold(0, u64::saturating_add)
+}
