@@ -64,6 +64,7 @@ enum Command {
     Shard,
     /// Describe a model file or folder.
     Inspect {
+        /// A .gguf file, or a folder in Hugging Face format.
         path: PathBuf,
         /// The usable memory of an agent, in bytes; repeat it for each agent.
         #[arg(long)]

@@ -60,15 +60,21 @@ pub enum Command {
     /// Print the public key that verifies exports and proofs
     Key,
     /// Show the body and the answer of a request, if its project keeps them; this is recorded
-    Texts { request: String },
+    Texts {
+        /// Request id, from the X-Request-Id header or a record
+        request: String,
+    },
     /// Print the digest that records have for a request body or an answer; this is recorded
     Digest {
+        /// File with the request body or the answer
         file: PathBuf,
+        /// Tenant whose records have the digest
         #[arg(long, default_value = "default")]
         tenant: TenantId,
     },
     /// Keep records from expiring, and audited texts from being erased
     Hold {
+        /// Name of the legal hold
         name: HoldId,
         /// Why, such as the number of a case
         #[arg(long)]
@@ -80,7 +86,10 @@ pub enum Command {
     /// List legal holds
     Holds,
     /// End a legal hold
-    Release { name: HoldId },
+    Release {
+        /// Name of the legal hold
+        name: HoldId,
+    },
 }
 
 /// Records must match all options that are given.
@@ -91,6 +100,7 @@ pub struct Filter {
     /// Key id or access key
     #[arg(long)]
     key: Option<String>,
+    /// Only records of this project
     #[arg(long)]
     project: Option<String>,
     /// HTTP status, such as 429 or 5xx
@@ -102,6 +112,7 @@ pub struct Filter {
     /// Kind of record, such as turn_opened, turn_closed, called or administered
     #[arg(long)]
     event: Option<String>,
+    /// Only records of this site
     #[arg(long)]
     site: Option<String>,
 }

@@ -17,15 +17,31 @@ use crate::{Common, show};
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Give a project a word list, or replace its list; running answers keep the old one
-    Set { project: String, file: PathBuf },
+    Set {
+        /// Name of the project
+        project: String,
+        /// File with the word list
+        file: PathBuf,
+    },
     /// List the projects that have a word list
     List,
     /// Print a project's word list
-    Show { project: String },
+    Show {
+        /// Name of the project
+        project: String,
+    },
     /// Remove a project's word list
-    Remove { project: String },
+    Remove {
+        /// Name of the project
+        project: String,
+    },
     /// Check a word list and show what it does to a text; needs no cluster
-    Test { file: PathBuf, text: Option<String> },
+    Test {
+        /// File with the word list
+        file: PathBuf,
+        /// Text to filter; without it, only the list is checked
+        text: Option<String>,
+    },
 }
 
 pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {

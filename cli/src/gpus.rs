@@ -21,6 +21,7 @@ enum What {
     List,
     /// Return a cordoned or quarantined GPU to service, on probation
     Release {
+        /// Agent that has the GPU
         agent: String,
         /// Index of the GPU on that agent, or its UUID
         gpu: String,

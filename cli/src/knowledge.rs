@@ -33,6 +33,7 @@ pub struct Options {
 enum Command {
     /// Create a knowledge base
     Create {
+        /// Name of the knowledge base
         name: String,
         /// Embedding model [default: the first one]
         #[arg(long)]
@@ -45,9 +46,13 @@ enum Command {
         passage_prefix: Option<String>,
     },
     /// List the knowledge bases, or the documents in one
-    List { name: Option<String> },
+    List {
+        /// Knowledge base whose documents to list
+        name: Option<String>,
+    },
     /// Add documents, and wait until they can be found
     Add {
+        /// Name of the knowledge base
         name: String,
         /// Files, or folders with all the files below them; a file that is there already is skipped
         #[arg(required = true)]
@@ -57,7 +62,10 @@ enum Command {
         attributes: Vec<(String, String)>,
     },
     /// Read the files that an earlier version has indexed again, with the current readers
-    Reindex { name: String },
+    Reindex {
+        /// Name of the knowledge base
+        name: String,
+    },
     /// Print the text that a knowledge base would store of a document; needs no cluster
     Read {
         /// PDF, Word, Excel, PowerPoint, CSV, HTML, Markdown or text
@@ -65,7 +73,9 @@ enum Command {
     },
     /// Show the passages that fit a query best
     Search {
+        /// Name of the knowledge base
         name: String,
+        /// Text to search for
         query: String,
         /// Number of passages
         #[arg(long, default_value_t = 5)]
@@ -78,7 +88,9 @@ enum Command {
     },
     /// Have a model answer from the documents, and show its sources
     Ask {
+        /// Name of the knowledge base
         name: String,
+        /// Question to answer from the documents
         question: String,
         /// Model that answers [default: the first one]
         #[arg(long)]
@@ -92,6 +104,7 @@ enum Command {
     /// Erase documents and their files from every knowledge base; old backups keep them, encrypted
     #[command(group = clap::ArgGroup::new("which").required(true).args(["files", "conditions", "all"]))]
     Remove {
+        /// Name of the knowledge base
         name: String,
         /// Names or ids of files
         files: Vec<String>,

@@ -19,11 +19,20 @@ pub enum Agents {
     /// List agents and their workers
     List,
     /// Stop placing workers on an agent, and send it requests only if no other agent can take them
-    Cordon { agent: String },
+    Cordon {
+        /// Name of the agent
+        agent: String,
+    },
     /// Return a cordoned or draining agent to normal service
-    Uncordon { agent: String },
+    Uncordon {
+        /// Name of the agent
+        agent: String,
+    },
     /// Remove an agent that is gone for good from this controller's list; run it on each controller
-    Forget { agent: String },
+    Forget {
+        /// Name of the agent
+        agent: String,
+    },
     /// Cordon an agent and move its workers and running answers to other agents
     Drain(drain::Options),
 }

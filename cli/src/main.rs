@@ -286,6 +286,26 @@ mod tests {
     }
 
     #[test]
+    fn every_command_and_argument_has_help() {
+        let mut commands = vec![Arguments::command()];
+        let mut missing = Vec::new();
+        while let Some(command) = commands.pop() {
+            assert!(command.get_about().is_some(), "{command}");
+            let bare = command
+                .get_arguments()
+                .filter(|arg| arg.get_help().is_none() && !arg.is_hide_set());
+            missing.extend(bare.map(|arg| format!("{command} {}", arg.get_id())));
+            commands.extend(
+                command
+                    .get_subcommands()
+                    .filter(|sub| !sub.is_hide_set())
+                    .cloned(),
+            );
+        }
+        assert!(missing.is_empty(), "{missing:#?}");
+    }
+
+    #[test]
     fn global_flags_work_in_any_position() {
         let arguments =
             Arguments::try_parse_from(["izar", "keys", "list", "--json", "--socket", "/s"])

@@ -59,7 +59,10 @@ pub enum Command {
         deployment: String,
     },
     /// Remove an alias
-    Unalias { alias: String },
+    Unalias {
+        /// Alias to remove; its deployment stays
+        alias: String,
+    },
     /// Remove an unused model revision, and its files from every controller and agent
     Remove {
         /// Name of a model with a single revision, or the first digits of a revision

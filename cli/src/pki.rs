@@ -20,6 +20,7 @@ pub enum Command {
         /// Folder for the CA's files; existing files are not overwritten
         #[arg(long, default_value = "pki")]
         dir: PathBuf,
+        /// Name of the cluster, as in the nodes' configurations
         #[arg(long)]
         cluster: String,
     },
@@ -39,10 +40,13 @@ pub struct Issue {
     /// Folder with the CA's files
     #[arg(long, default_value = "pki")]
     dir: PathBuf,
+    /// Name of the cluster, as in the nodes' configurations
     #[arg(long)]
     cluster: String,
+    /// Site of the controller or agent
     #[arg(long, required_if_eq_any([("role", "controller"), ("role", "agent")]))]
     site: Option<String>,
+    /// What the certificate is for
     #[arg(long, value_enum)]
     role: Kind,
     /// Name of the node, and of the files

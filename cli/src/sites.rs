@@ -27,7 +27,10 @@ enum Action {
     /// Verify the audit trails of both sites as stored here, and list conflicts; needs the audit role
     Audit(audit::Options),
     /// Declare that the other site is switched off, so that nothing waits for it any more
-    DeclareLost { site: SiteId },
+    DeclareLost {
+        /// Name of the other site
+        site: SiteId,
+    },
     /// Disconnect or stop the other site of a dev or staging cluster, and report recovery and loss
     Drill(Box<drill::Options>),
 }

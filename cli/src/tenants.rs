@@ -27,6 +27,7 @@ const CACHE: [&str; 3] = ["off", "repeatable", "all"];
 pub enum Tenants {
     /// Create a tenant, or change it; options that are not given stay unchanged
     Set {
+        /// Name of the tenant
         name: String,
         /// Share of scarce capacity, relative to other tenants: 1 to 1000 [default: unchanged, or 1
         /// for a new tenant]
@@ -62,15 +63,22 @@ pub enum Tenants {
     List,
     /// Create an encrypted backup of a tenant's conversations
     Backup {
+        /// Name of the tenant
         name: TenantId,
         /// Where to store it: a folder, or s3://BUCKET/PREFIX
         #[arg(long, value_name = "PLACE")]
         to: String,
     },
     /// Add the conversations in a tenant's backup to the running cluster, except for erased ones
-    Restore { name: TenantId, file: PathBuf },
+    Restore {
+        /// Name of the tenant
+        name: TenantId,
+        /// File that `izar tenants backup` wrote
+        file: PathBuf,
+    },
     /// Erase a tenant's conversations, files, knowledge bases, tuning jobs, adapters and audited texts
     Erase {
+        /// Name of the tenant
         name: TenantId,
         /// Only count what would be erased
         #[arg(long)]
@@ -84,6 +92,7 @@ pub enum Tenants {
 pub enum Projects {
     /// Create a project, or change it; options that are not given stay unchanged
     Set {
+        /// Name of the project
         name: String,
         /// Tenant of a new project [default: default]
         #[arg(long)]

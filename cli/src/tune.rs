@@ -39,11 +39,18 @@ enum Command {
     /// List the jobs
     List,
     /// Show the loss of a job until it ends
-    Follow { job: String },
+    Follow {
+        /// Id of the job, from `izar tune list`
+        job: String,
+    },
     /// Stop a job
-    Cancel { job: String },
+    Cancel {
+        /// Id of the job, from `izar tune list`
+        job: String,
+    },
     /// Erase an adapter for good, together with its job and its training file
     Remove {
+        /// Name of the adapter
         adapter: String,
         /// Keep the training file
         #[arg(long)]
@@ -52,9 +59,15 @@ enum Command {
         consent: erase::Consent,
     },
     /// Write an adapter to a new folder, in the format of PEFT
-    Export { adapter: String, folder: PathBuf },
+    Export {
+        /// Name of the adapter
+        adapter: String,
+        /// Folder to create
+        folder: PathBuf,
+    },
     /// Serve an adapter from a folder in the format of PEFT
     Import {
+        /// Folder with adapter_config.json and the adapter's weights
         folder: PathBuf,
         /// Its base model
         #[arg(long)]

@@ -25,6 +25,7 @@ pub struct Options {
 pub enum Contexts {
     /// List a project's conversations, oldest first, without their texts
     List {
+        /// Name of the project
         project: String,
         /// Continue a list after this context
         #[arg(long, value_name = "CONTEXT")]
@@ -32,7 +33,9 @@ pub enum Contexts {
     },
     /// Delete one of a project's conversations, or all of them
     Delete {
+        /// Name of the project
         project: String,
+        /// Id of the conversation, from `izar contexts list`
         #[arg(required_unless_present = "all")]
         context: Option<String>,
         /// Delete all conversations of the project, and its texts in the audit trail
