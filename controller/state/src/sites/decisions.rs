@@ -15,11 +15,11 @@ use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
 use super::bugs::Bug;
-use super::feed::Name;
 use crate::audit::{Event, LegalHold, TextKey};
 use crate::deployments::Alias;
 use crate::filters::Filter;
 use crate::options::{DeploymentOptions, Options};
+use crate::partner::Name;
 pub use crate::partner::Subject;
 use crate::removals::Removal;
 use crate::rows::{self, Replicated};
