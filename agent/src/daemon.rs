@@ -91,7 +91,7 @@ impl Daemon {
         workers.follow_health(gpus.clone());
 
         // Repair GPUs when the leader orders it, and test those that come back.
-        let prober = config.gpu.probe.clone().unwrap_or(exe);
+        let prober = config.gpu.probe.clone().unwrap_or_else(|| exe.clone());
         let orders = Repairs::new(
             gpus.clone(),
             workers.clone(),
@@ -108,6 +108,7 @@ impl Daemon {
         // Connect to the controllers.
         let certificates = Arc::new(tls::Certificates::new(node_tls, None));
         let disk_space = Arc::new(disk::Seen::default());
+        let cards = tokio::sync::watch::Sender::new(None);
         let link = Link::start(
             endpoint.clone(),
             &config.controllers,
@@ -117,6 +118,7 @@ impl Daemon {
             Watched {
                 certificates: certificates.clone(),
                 disk: disk_space.clone(),
+                cards: cards.subscribe(),
             },
             gpus.clone(),
         );
@@ -132,6 +134,12 @@ impl Daemon {
                     Vec::new()
                 }),
         );
+        watches.spawn(crate::cards::watch(
+            exe,
+            gpus.clone(),
+            workers.clone(),
+            cards,
+        ));
         watches.spawn(sweep::run(workers.assignments(), store));
         if service::is_managed() {
             let controllers = config.controllers.len();

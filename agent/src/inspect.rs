@@ -7,12 +7,9 @@ use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
 use anyhow::Context;
-use izar_common::wire::agent::{CACHE_BYTES, Quant};
-use izar_formats::model::config::Config;
+use izar_common::wire::agent::{CACHE_BYTES, EngineOptions, Quant};
 use izar_formats::model::weights::Source;
-use izar_kernels::{CacheFormat, TOKENS};
-use izar_models::attention::block_bytes;
-use izar_models::memory::{FORMATS, weight_bytes};
+use izar_sizing::{Cache, FORMATS, Footprint};
 use izar_text::{Bundle, Text};
 use serde::Serialize;
 
@@ -172,10 +169,11 @@ fn shape(source: &Source, path: &Path) -> Result<Summary, izar_models::Error> {
         hidden: config.hidden,
         heads: config.layers[0].heads,
         kv_heads: config.layers[0].kv_heads(),
-        cache_bytes_per_token: block_bytes(&config, CacheFormat::F16) / TOKENS,
+        cache_bytes_per_token: Cache::new(&config, &EngineOptions::default()).token_bytes()
+            as usize,
         window_bytes: config.state_bytes().unwrap_or(0),
         table_bytes: 0,
-        memory: memory(&config),
+        memory: memory(&Footprint::new(&config, source)),
         experts: config.mixture().map_or(0, |experts| experts.count),
         experts_per_token: config.mixture().map_or(0, |experts| experts.per_token),
         parameters,
@@ -186,10 +184,13 @@ fn shape(source: &Source, path: &Path) -> Result<Summary, izar_models::Error> {
     })
 }
 
-fn memory(config: &Config) -> Vec<Memory> {
-    Vec::from(FORMATS.map(|(quant, format)| Memory {
+fn memory(footprint: &Footprint) -> Vec<Memory> {
+    Vec::from(FORMATS.map(|quant| Memory {
         quant,
-        bytes: weight_bytes(config, format),
+        bytes: footprint.weight_bytes(&EngineOptions {
+            quant,
+            ..EngineOptions::default()
+        }),
         fitting_agents: None,
     }))
 }

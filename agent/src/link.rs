@@ -16,7 +16,7 @@ use izar_common::prefix::Sketch;
 use izar_common::quic::{Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::tls::Certificates;
 use izar_common::vitals::Vital;
-use izar_common::wire::agent::{Down, FellBack, Up};
+use izar_common::wire::agent::{Cards, Down, FellBack, Up, Used};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::logs::{LogLines, LogRequest};
 use izar_common::wire::{self, Tagged};
@@ -78,11 +78,21 @@ impl Facts {
             memory_bytes: std::fs::read_to_string("/proc/meminfo")
                 .ok()
                 .and_then(|text| total_memory(&text))
+                .map(|bytes| bytes.min(container_memory().unwrap_or(u64::MAX)))
                 .unwrap_or(0),
             gpus: std::fs::read_dir(GPUS).map_or(0, |gpus| gpus.count() as u32),
             labels,
         }
     }
+}
+
+/// The memory limit of the container that the agent runs in, if there is one.
+fn container_memory() -> Option<u64> {
+    std::fs::read_to_string("/sys/fs/cgroup/memory.max")
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
 }
 
 /// Finds the machine's memory in the text of `/proc/meminfo`.
@@ -94,11 +104,13 @@ fn total_memory(meminfo: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// The sources of [`Machine`]: certificates and free disk space.
+/// What the agent reports about its machine.
 #[derive(Debug, Clone)]
 pub struct Watched {
     pub certificates: Arc<Certificates>,
     pub disk: Arc<disk::Seen>,
+    /// `None` until CUDA has answered.
+    pub cards: watch::Receiver<Option<Cards>>,
 }
 
 impl Watched {
@@ -270,6 +282,8 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
     let mut changes = parts.workers.changes();
     let mut held: HashMap<WorkerId, Arc<Sketch>> = HashMap::new();
     let mut last_machine = None;
+    let mut sent_cards = None;
+    let mut last_sent = Instant::now();
     let mut sent_fall_backs = BTreeMap::new();
     let vital = Vital::new("link");
     loop {
@@ -296,7 +310,17 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
             }
         }
         held = sketches.into_iter().collect();
-        for message in changed_fall_backs(&sent_fall_backs, &fall_backs) {
+        let mut news = changed_fall_backs(&sent_fall_backs, &fall_backs);
+        if *parts.watched.cards.borrow() != sent_cards {
+            sent_cards.clone_from(&parts.watched.cards.borrow());
+            news.extend(sent_cards.clone().map(|cards| Up::Cards(Tagged(cards))));
+        }
+        let workers = parts.workers.used_since(last_sent);
+        last_sent = sent;
+        if !workers.is_empty() {
+            news.push(Up::Used(Tagged(Used { workers })));
+        }
+        for message in news {
             if message.level() <= level {
                 tx.send(&message).await?;
             }

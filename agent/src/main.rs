@@ -79,6 +79,8 @@ enum Command {
     RepairHelper(izar_agent::repair_helper::Arguments),
     /// Test a device with questions whose answers are known.
     Probe(izar_agent::probe::Arguments),
+    /// Print the NVIDIA cards that workers can use, or why they cannot, as JSON.
+    Cards,
     /// Measure the engine.
     #[command(subcommand)]
     Bench(izar_agent::bench::Command),
@@ -110,6 +112,7 @@ fn run(mut arguments: Arguments) -> anyhow::Result<()> {
         }) => izar_agent::inspect::run(&path, &agent_memory, json),
         Some(Command::RepairHelper(arguments)) => izar_agent::repair_helper::run(&arguments),
         Some(Command::Probe(arguments)) => izar_agent::probe::run(&arguments),
+        Some(Command::Cards) => izar_agent::cards::print(),
         Some(Command::Bench(command)) => izar_agent::bench::run(command),
         None => match &arguments.config {
             Some(config) => daemon(config, &arguments),

@@ -43,6 +43,9 @@ const LEAVING: &str = "the agent is stopping";
 /// How often to check whether workers have ended.
 const POLL: Duration = Duration::from_millis(20);
 
+/// How long a worker for a card waits for stopped ones, which may hang in the driver.
+const ENDING_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How workers are started.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -93,6 +96,8 @@ struct Slot {
     replica: Arc<Replica>,
     stop: CancellationToken,
     task: JoinHandle<()>,
+    /// When the worker was last given a job.
+    used: Option<Instant>,
 }
 
 impl Workers {
@@ -170,7 +175,6 @@ impl Workers {
     /// with the workers that do not end within `limit`: a process that hangs inside a driver cannot
     /// be killed. Call [`Workers::resume`] afterwards in either case.
     pub async fn pause(&self, limit: Duration) -> Result<(), Vec<WorkerId>> {
-        let until = Instant::now() + limit;
         self.inner.paused.send_replace(true);
         {
             let mut slots = self.inner.slots();
@@ -178,20 +182,7 @@ impl Workers {
             running.iter().for_each(|id| slots.retire(id));
         }
         self.report_now();
-        loop {
-            let left: Vec<WorkerId> = {
-                let mut slots = self.inner.slots();
-                slots.ending.retain(|_, task| !task.is_finished());
-                slots.ending.keys().cloned().collect()
-            };
-            if left.is_empty() {
-                return Ok(());
-            }
-            if Instant::now() >= until {
-                return Err(left);
-            }
-            sleep(POLL).await;
-        }
+        self.inner.until_ended(limit).await
     }
 
     /// Starts the assigned workers again.
@@ -255,6 +246,16 @@ impl Workers {
             .collect()
     }
 
+    /// The workers that were given a job at or after a time.
+    pub fn used_since(&self, time: Instant) -> Vec<WorkerId> {
+        let slots = self.inner.slots();
+        let used = slots
+            .running
+            .iter()
+            .filter(|(_, slot)| slot.used >= Some(time));
+        used.map(|(id, _)| id.clone()).collect()
+    }
+
     /// Changes whenever a new report would differ.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.inner.changed.subscribe()
@@ -265,12 +266,10 @@ impl Workers {
         if self.inner.leaving.load(Relaxed) {
             return Err(LEAVING.to_owned());
         }
-        let replica = self
-            .inner
-            .slots()
-            .running
-            .get(worker)
-            .map(|slot| slot.replica.clone());
+        let replica = self.inner.slots().running.get_mut(worker).map(|slot| {
+            slot.used = Some(Instant::now());
+            slot.replica.clone()
+        });
         let running = replica
             .ok_or("the worker is not on this agent")?
             .submit(job);
@@ -361,6 +360,25 @@ impl Inner {
         self.slots.lock().expect("no panic while the lock is held")
     }
 
+    /// Waits for the processes of stopped workers. Fails with those that outlast `limit`.
+    async fn until_ended(&self, limit: Duration) -> Result<(), Vec<WorkerId>> {
+        let until = Instant::now() + limit;
+        loop {
+            let left: Vec<WorkerId> = {
+                let mut slots = self.slots();
+                slots.ending.retain(|_, task| !task.is_finished());
+                slots.ending.keys().cloned().collect()
+            };
+            if left.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() >= until {
+                return Err(left);
+            }
+            sleep(POLL).await;
+        }
+    }
+
     /// Applies the health of the GPUs to every worker, and reports the result.
     fn apply_health(&self) {
         if let Some(gpus) = self.gpus.get() {
@@ -437,6 +455,12 @@ impl Inner {
             if let Some(before) = before {
                 let _ = before.await;
             }
+            if own.spec.engine.device.is_cuda() {
+                // It sizes its cache by the card's free memory, which a stopped worker may still hold.
+                token
+                    .run_until_cancelled(inner.until_ended(ENDING_TIMEOUT))
+                    .await;
+            }
             own.run(&inner.options, &inner.store, &inner.sources, &token)
                 .await;
         });
@@ -446,6 +470,7 @@ impl Inner {
                 replica,
                 stop,
                 task,
+                used: None,
             },
         );
     }

@@ -163,7 +163,7 @@ fn describe(name: &Name) -> String {
 }
 
 /// Reads a time such as `30m`.
-fn seconds(text: &str) -> Result<u32, &'static str> {
+pub fn seconds(text: &str) -> Result<u32, &'static str> {
     let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
     let read = |(unit, seconds)| {
         text.strip_suffix(unit)?

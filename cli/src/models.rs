@@ -3,7 +3,9 @@
 mod deploy;
 pub mod import;
 mod logs;
+mod plan;
 mod pull;
+mod wait;
 
 use std::path::PathBuf;
 
@@ -23,6 +25,8 @@ pub enum Command {
     Pull(pull::Pull),
     /// Check a model's files, copy them to the controller and register them
     Import(import::Import),
+    /// Calculate what fits on which GPUs, with how much context and how many requests
+    Plan(plan::Plan),
     /// Deploy a model, or change a deployment; options that are not given stay unchanged
     Deploy(deploy::Deploy),
     /// Change only the number of replicas of a deployment
@@ -43,6 +47,9 @@ pub enum Command {
         /// Build prompts exactly as the model's vendor does, even if a late system message then begins the answer or defeats the prefix cache
         #[arg(long, value_name = "BOOL", group = "option")]
         exact_prompt: Option<bool>,
+        /// Unload the model after this long without requests, such as 10m; 0 keeps it loaded
+        #[arg(long, value_name = "TIME", group = "option", value_parser = deploy::idle_seconds)]
+        idle_after: Option<u32>,
     },
     /// Show the last lines that a deployment's workers have logged, and why they restarted
     Logs(logs::Options),
@@ -82,16 +89,17 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
     match command {
         Command::Pull(options) => pull::run(options, common).await,
         Command::Import(options) => import::run(&options, common).await,
+        Command::Plan(asked) => plan::run(&asked, common).await,
         Command::Deploy(order) => deploy::run(&order, common).await,
         Command::Scale { name, replicas } => deploy::scale(&name, replicas, common).await,
         Command::Set {
             name,
             max_answer_tokens,
             exact_prompt,
+            idle_after,
         } => {
             let path = format!("/v1/deployments/{}/options", escape(&name));
-            let body =
-                json!({ "max_answer_tokens": max_answer_tokens, "exact_prompt": exact_prompt });
+            let body = json!({ "max_answer_tokens": max_answer_tokens, "exact_prompt": exact_prompt, "idle_after_s": idle_after });
             let set: Value = admin.put(&path, &body).await?;
             let limit = max_answer_tokens.map(|tokens| match tokens {
                 0 => format!("answers of {name} are limited only by its context\n"),
@@ -101,7 +109,8 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 true => format!("prompts of {name} are exactly the vendor's\n"),
                 false => format!("prompts of {name} are adapted to agents\n"),
             });
-            let changes: String = limit.into_iter().chain(prompt).collect();
+            let idle = idle_after.map(|seconds| format!("{name} {}\n", deploy::idling(seconds)));
+            let changes: String = limit.into_iter().chain(prompt).chain(idle).collect();
             show::print(common.json, &set, |_| changes.clone())
         }
         Command::Logs(options) => logs::run(options, common).await,
@@ -215,13 +224,17 @@ fn human_deployments(deployments: &Deployments) -> String {
         rows.push(vec![
             d.name.to_string(),
             show::short(&d.revision),
-            reached,
+            if d.asleep {
+                "asleep".to_owned()
+            } else {
+                reached
+            },
             how,
         ]);
         for w in &d.workers {
             let place = format!(
                 "on {}: {}{}",
-                w.agent,
+                w.place(),
                 w.state,
                 match (w.outdated, w.retiring) {
                     (true, _) => ", outdated",
@@ -260,6 +273,14 @@ fn human_deployments(deployments: &Deployments) -> String {
         if d.options.exact_prompt == Some(true) {
             let exact = "prompts are exactly the vendor's".to_owned();
             rows.push(vec![String::new(), String::new(), String::new(), exact]);
+        }
+        if let Some(seconds) = d.options.idle_after_s {
+            rows.push(vec![
+                String::new(),
+                String::new(),
+                String::new(),
+                deploy::idling(seconds),
+            ]);
         }
         if d.unplaced > 0 {
             let why = if d.unmet.is_empty() {

@@ -187,6 +187,12 @@ NAMED = {
         "than {} bytes",
         lambda t, n: t.ask(f"vector_stores/{t.store().json()['id']}/files", attributes={"a": "x" * (n - 8)}),
     ),
+    "size of a planned config.json": ("than {} bytes", lambda t, n: t.plan(_name_or_path="x" * n)),
+    "experts of a planned model": ("than {} experts", lambda t, n: t.plan(n_routed_experts=n, n_group=1, topk_group=1)),
+    "parameters of a planned model": (
+        "than {} parameters",
+        lambda t, n: t.plan(hidden_size=1 << 20, moe_intermediate_size=1 << 20, n_routed_experts=8 * (n >> 40)),
+    ),
     "examples of a tuning job": ("limit is {}", lambda t, n: t.tune(examples=n)),
     "unfinished tuning jobs of a tenant": ("limit of {}", lambda t, n: t.queue_jobs(n)),
 }
@@ -348,6 +354,11 @@ class Calls(Cluster):
         error = self.command(f"models deploy echo --name unplaced --label nowhere=a {options}")
         self.admin.delete("/deployments/unplaced")
         return error
+
+    def plan(self, **changes: object) -> str:
+        config = json.loads((ROOT / "tests/golden/deepseek-v3/config.json").read_text())
+        (self.folder / "config.json").write_text(json.dumps(config | changes))
+        return str(self.command(f"models plan {self.folder}/config.json --gpus 1x80GB"))
 
     def word_list(self, text, project="listed"):
         self.admin.put(f"/projects/{project}", json={}).raise_for_status()

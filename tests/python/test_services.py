@@ -89,7 +89,7 @@ class Mail(Configured):
         self.assertRegex(relay.greetings[0], r"^[\w-]+(\.[\w-]+)+$")
 
         self.izar(f"models import {MODEL} --name broken")
-        self.izar("models deploy broken --device cuda:99")
+        self.izar("models deploy broken --device wgpu")
         until(lambda: "refused the login" in self.problems())
         self.assertEqual(relay.logins, ["wrong"])
         (self.folder / "password").write_text("right")

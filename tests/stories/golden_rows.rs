@@ -9,19 +9,21 @@ use std::path::PathBuf;
 
 use izar_common::id::SiteId;
 use izar_state::command::{Command, Origin, Reply};
+use izar_state::options::DeploymentOptions;
 use izar_state::rows::Row;
 use izar_state::tenants::DEFAULT;
 use izar_state::{State, alerts, audit, items};
 use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{
-    all_commands, audit_commands, batch, item_commands, remove, set_options, set_safeguards,
+    all_commands, audit_commands, batch, item_commands, remove, set_asleep, set_options,
+    set_safeguards,
 };
 use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 38] = [
+const KINDS: [&str; 39] = [
     "head",
     "tenant",
     "project",
@@ -60,6 +62,7 @@ const KINDS: [&str; 38] = [
     "options",
     "safeguards",
     "removal",
+    "asleep",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -148,7 +151,8 @@ fn rows_of_level_2() -> Vec<Row> {
         .deployments
         .into_keys()
         .chain(config.elsewhere.into_keys());
-    let commands = vec![set_options(deployments.next().expect("one is deployed"))];
+    let deployment = deployments.next().expect("one is deployed");
+    let commands = vec![set_options(deployment.clone())];
     let origin = Origin {
         node: name("c1"),
         incarnation: 4,
@@ -159,10 +163,35 @@ fn rows_of_level_2() -> Vec<Row> {
         ..origin
     };
     state.apply(3, &batch(&origin, vec![set_safeguards(), remove()]));
-    state
+    let mut rows: Vec<Row> = state
         .rows()
         .filter(|row| !released.contains(&row.key))
-        .collect()
+        .collect();
+
+    // Sleeping needs an option, which would change the golden row of options.
+    let was = state.config_snapshot().options_of(&deployment);
+    let mut new = DeploymentOptions {
+        deployment: deployment.clone(),
+        options: was.clone(),
+    };
+    new.options.0.idle_after_s = Some(600);
+    let origin = Origin {
+        incarnation: 6,
+        ..origin
+    };
+    state.apply(
+        4,
+        &batch(
+            &origin,
+            vec![Command::SetOptions { was, new }, set_asleep(deployment)],
+        ),
+    );
+    rows.extend(
+        state
+            .rows()
+            .filter(|row| KINDS[usize::from(row.key[0])] == "asleep"),
+    );
+    rows
 }
 
 #[test]

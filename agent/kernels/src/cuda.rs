@@ -58,7 +58,7 @@ mod tests;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use izar_common::wire::agent::Device;
+use izar_common::wire::agent::{Cards, Device};
 
 #[cfg(feature = "gpu")]
 pub use {
@@ -72,6 +72,9 @@ pub use {
     sampler::{Draw, Edit},
     step::{Plan, Steps, bucket},
 };
+
+/// Whether this build can use NVIDIA cards.
+pub const IS_BUILT: bool = cfg!(feature = "cuda");
 
 /// Why a card cannot be used. Each message says what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,6 +92,8 @@ pub enum Error {
          CUDA_VISIBLE_DEVICES), or deploy with the device cpu"
     )]
     NoDriver(u16),
+    #[error("device cuda: only a deployment chooses its cards; name one, such as cuda:0")]
+    Unnamed,
     #[error("device cuda:{index}: the driver does not start, with {error}: {remedy}")]
     Init {
         index: u16,
@@ -159,6 +164,7 @@ pub enum Error {
 pub fn open(device: Device) -> Result<burn::tensor::Device, Error> {
     match device {
         Device::Cpu => Ok(burn::tensor::Device::flex()),
+        Device::AnyCuda => Err(Error::Unnamed),
         #[cfg(feature = "cuda")]
         Device::Cuda(index) => driver::open(index),
         #[cfg(feature = "wgpu")]
@@ -174,6 +180,14 @@ pub fn open(device: Device) -> Result<burn::tensor::Device, Error> {
             feature: "wgpu",
         }),
     }
+}
+
+/// Checks every NVIDIA card as [`open`] does, without taking any of its memory.
+pub fn cards() -> Cards {
+    #[cfg(feature = "cuda")]
+    return driver::cards();
+    #[cfg(not(feature = "cuda"))]
+    Cards::unusable("its izar-agent is built without CUDA; install a release, or build with `--features izar-agent/cuda`".into())
 }
 
 /// Returns a card's name and the architecture that its kernels are compiled for.

@@ -99,7 +99,7 @@ fn begin(device: Device, action: &str, timeouts: u32, progress: fn() -> u64) -> 
     let limit = match device {
         Device::Cpu => return None,
         // `main` has refused a variable that is not valid.
-        Device::Cuda(_) => timeout().unwrap_or(TIMEOUT) * timeouts,
+        Device::Cuda(_) | Device::AnyCuda => timeout().unwrap_or(TIMEOUT) * timeouts,
         // Lavapipe can take minutes for anything.
         Device::Wgpu => Duration::MAX,
     };

@@ -6,8 +6,7 @@ use burn::tensor::Tensor;
 use izar_formats::model::config::{self, Config, LayerSpec};
 use izar_kernels::sparse::SparseLatent;
 use izar_kernels::{
-    Cache, CacheFormat, Grouped, HeadNorms, Heads, Input, Latent, LatentParts, Linear, Ops, Plan,
-    TOKENS,
+    Cache, Grouped, HeadNorms, Heads, Input, Latent, LatentParts, Linear, Ops, Plan,
 };
 
 use super::adapter::{Adapted, Site};
@@ -73,23 +72,6 @@ impl Attention {
             Self::Latent(attention) => attention.bytes(),
         }
     }
-}
-
-/// The memory of one block in the caches of all layers, in bytes.
-pub fn block_bytes(config: &Config, format: CacheFormat) -> usize {
-    let numbers = config.layers.iter().map(|spec| match spec.attention {
-        config::Attention::Grouped { .. } => {
-            let (keys, values) = grouped(config, spec).block();
-            keys + values
-        }
-        config::Attention::Latent(latent) if spec.indexer.is_none() => {
-            shape(config, spec, latent).block()
-        }
-        _ => spec.block_values(),
-    });
-    // Even a model with nothing but windows needs a bounded number of blocks.
-    let least = config.layers[0].entry_width() * TOKENS / 4;
-    numbers.sum::<usize>().max(least) * format.bytes()
 }
 
 fn grouped(config: &Config, spec: &LayerSpec) -> Grouped {

@@ -36,7 +36,7 @@ impl WarmUp {
         let (decoding, chunks): (&[usize], &[usize]) = match options.device {
             Device::Cpu => (&[2], &[]),
             Device::Wgpu => (&[1, 2], &[]),
-            Device::Cuda(_) => (&GRAPHS[..graphs.min(GRAPHS.len())], &CHUNKS),
+            Device::Cuda(_) | Device::AnyCuda => (&GRAPHS[..graphs.min(GRAPHS.len())], &CHUNKS),
         };
         let decoding = decoding.iter().map(|rows| (context.min(*rows), Wants::All));
         let chunks = chunks.iter().map(|rows| (context.min(*rows), Wants::Last));

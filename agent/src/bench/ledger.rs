@@ -2,8 +2,7 @@
 
 use izar_formats::model::config::Config;
 use izar_kernels::ledger::Ledger;
-use izar_kernels::{CacheFormat, TOKENS};
-use izar_models::attention::block_bytes;
+use izar_sizing::Cache;
 use serde::Serialize;
 
 use super::engine::Options;
@@ -32,12 +31,12 @@ impl Account {
         bytes_per_s: f64,
     ) -> Self {
         let token_bytes =
-            block_bytes(config, CacheFormat::from(options.engine.cache_type)) / TOKENS;
+            Cache::new(config, &options.engine.options(options.quant, 1)).token_bytes();
         Self {
             streams,
             counts,
             kernels_per_layer: counts.kernels as f64 / config.layers.len() as f64,
-            needed_bytes: weight_bytes + counts.positions * token_bytes as u64,
+            needed_bytes: weight_bytes + counts.positions * token_bytes,
             least_ms: 1e3 * (counts.read_bytes + counts.written_bytes) as f64 / bytes_per_s,
         }
     }

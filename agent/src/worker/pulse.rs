@@ -41,7 +41,7 @@ impl Pulse {
         let (least, most) = match device {
             Device::Cpu => (LEAST, MOST),
             // Earlier steps say little about one that compiles a kernel.
-            Device::Cuda(_) => (card_timeout, card_timeout),
+            Device::Cuda(_) | Device::AnyCuda => (card_timeout, card_timeout),
             // Lavapipe can take minutes for a prompt, without a sign of progress.
             Device::Wgpu => (MOST, MOST),
         };

@@ -67,6 +67,7 @@ impl Agent {
         let watched = Watched {
             certificates: Arc::new(Certificates::new(tls, None)),
             disk: Arc::default(),
+            cards: tokio::sync::watch::channel(None).1,
         };
         let store = Store::open(dir.join("agent-blobs")).unwrap();
         let exe = env!("CARGO_BIN_EXE_izar-agent").into();

@@ -1,12 +1,13 @@
 //! `izar models deploy` and `scale`: sends the settings that were given, and says what has changed.
 
 use clap::Args;
-use izar_admin_types::{Change, Deployed};
+use izar_admin_types::{Change, Deployed, DeploymentView, Split};
 use izar_client::admin::escape;
 use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant};
 use izar_text::Defaults;
 use serde_json::{Value, json};
 
+use super::wait;
 use crate::{Common, show};
 
 #[derive(Debug, Args)]
@@ -27,11 +28,13 @@ pub struct Deploy {
     /// 0]
     #[arg(long)]
     max_context: Option<u32>,
-    /// Device that runs the model: cpu, cuda:0 for the first GPU, or wgpu [default: cpu]
+    /// Device that runs the model: cpu, cuda (Izar chooses the GPUs), cuda:N for one GPU of
+    /// each server, or wgpu [default: cpu]
     #[arg(long)]
     device: Option<Device>,
     /// Weight format in memory: f32, f16, int16, int8, int4, or on a GPU native (as in the
-    /// checkpoint) [default: int4; int16 for embedding models]
+    /// checkpoint) [default: native on a GPU, int8 on a CPU, less only if nothing else fits; int16 for
+    /// embedding models]
     #[arg(long)]
     quant: Option<Quant>,
     /// Precision of activations with int4 weights: int8 or int16 [default: int8]
@@ -44,14 +47,14 @@ pub struct Deploy {
     /// Format of the key-value cache: f16, f32, or on a GPU bf16 [default: f16]
     #[arg(long)]
     cache_type: Option<CacheType>,
-    /// Size of the key-value cache of each replica, or of each part of a split one, in MiB [default: 512, or what is left of a GPU]
+    /// Size of the key-value cache of each replica, or of each part of a split one, in MiB [default: what is left of a GPU; on a CPU one full context, and at least 512]
     #[arg(long)]
     cache_mib: Option<u64>,
     /// Split each replica over this many processes, or GPUs from --device on, of one agent; each
-    /// has its own cache [default: 1]
+    /// has its own cache; auto takes the fewest GPUs that fit [default: auto with --device cuda, else 1]
     #[arg(long)]
-    split: Option<u32>,
-    /// Memory to reserve for each worker, in MiB; 0 means the size of its files and its cache
+    split: Option<Split>,
+    /// Memory to reserve for each worker, in MiB; 0 means the size of its weights and its cache
     /// [default: 0]
     #[arg(long)]
     memory_mib: Option<u64>,
@@ -77,6 +80,13 @@ pub struct Deploy {
     /// min_p and repetition_penalty); `model` uses the recommendation in the model's files
     #[arg(long, value_name = "KEY=VALUE,…", value_parser = sampling)]
     sampling: Option<Defaults>,
+    /// Unload the model after this long without requests, such as 10m; the next request loads it
+    /// again; 0 keeps it loaded [default: 0]
+    #[arg(long, value_name = "TIME", value_parser = idle_seconds)]
+    idle_after: Option<u32>,
+    /// Show progress until all replicas are ready; fail if one has no place or cannot load
+    #[arg(long)]
+    wait: bool,
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
@@ -103,12 +113,28 @@ fn sampling(text: &str) -> Result<Defaults, String> {
     serde_json::from_value(Value::Object(values)).map_err(|e| e.to_string())
 }
 
+pub fn idle_seconds(text: &str) -> Result<u32, &'static str> {
+    match text {
+        "0" | "never" => Ok(0),
+        _ => crate::alerts::seconds(text),
+    }
+}
+
 pub async fn run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
-    let deployed: Deployed = common
-        .admin()
-        .post("/v1/deployments", &deploy_body(deploy))
-        .await?;
-    show::print(common.json, &deployed, human_deployed)
+    let admin = common.admin();
+    let mut deployed: Deployed = admin.post("/v1/deployments", &deploy_body(deploy)).await?;
+    if !common.json {
+        show::print(false, &deployed, human_deployed)?;
+    }
+    if deploy.wait {
+        deployed.deployment = wait::until_ready(&admin, &deployed.deployment.name).await?;
+    }
+    if deploy.wait || common.json {
+        show::print(common.json, &deployed, |deployed| {
+            human_state(&deployed.deployment)
+        })?;
+    }
+    Ok(())
 }
 
 pub async fn scale(name: &str, replicas: u32, common: &Common) -> anyhow::Result<()> {
@@ -129,7 +155,7 @@ fn deploy_body(deploy: &Deploy) -> Value {
             .cloned()
             .collect::<std::collections::BTreeMap<_, _>>()
     });
-    json!({
+    let mut body = json!({
         "name": deploy.name,
         "model": deploy.model,
         "replicas": deploy.replicas,
@@ -150,36 +176,75 @@ fn deploy_body(deploy: &Deploy) -> Value {
             "sites": (deploy.all_sites || !deploy.sites.is_empty()).then_some(&deploy.sites),
         },
         "sampling": deploy.sampling,
-    })
+    });
+    // A controller of the first release refuses the field, even if it is null.
+    if let Some(seconds) = deploy.idle_after {
+        body["idle_after_s"] = seconds.into();
+    }
+    body
 }
 
-/// Describes a new deployment, or each setting that changed.
+/// Describes each setting that changed, and how far the deployment is.
 fn human_deployed(deployed: &Deployed) -> String {
-    let d = &deployed.deployment;
-    let (revision, replicas) = (show::short(&d.revision), d.wanted);
-    let now = format!(
-        "{} (revision {revision}) with {replicas} replicas{}; see izar models list\n",
-        d.model,
-        limited_to(&d.constraints.sites)
+    let view = &deployed.deployment;
+    let mut text = match &deployed.changes[..] {
+        _ if deployed.created => String::new(),
+        [] => "nothing changed: ".to_owned(),
+        _ => format!("{} changed:\n", view.name),
+    };
+    for Change { setting, from, to } in &deployed.changes {
+        let [from, to] = [from, to].map(|value| setting_value(setting, value));
+        text += &format!("  {setting}: {from} -> {to}\n");
+    }
+    text += &human_state(view);
+    if !view.blocked.is_empty() {
+        text += &format!("  {}\n", view.blocked);
+    }
+    for note in &deployed.notes {
+        text += &format!("note: {note}\n");
+    }
+    text
+}
+
+fn human_state(view: &DeploymentView) -> String {
+    let DeploymentView {
+        name,
+        model,
+        wanted,
+        ready,
+        ..
+    } = view;
+    let replicas = if *wanted == 1 { "replica" } else { "replicas" };
+    let device = match view.split {
+        1 => view.device.to_string(),
+        parts => format!("{} in {parts} parts", view.device),
+    };
+    let what = format!(
+        "{model} (revision {}, {} on {device}) with {wanted} {replicas}{}",
+        show::short(&view.revision),
+        view.quant,
+        limited_to(&view.constraints.sites)
     );
-    if deployed.created {
-        return format!("{} serves {now}", d.name);
+    if view.asleep {
+        format!("{name} is asleep; the next request loads {what}\n")
+    } else if ready >= wanted {
+        format!("{name} serves {what}\n")
+    } else if view.blocked.is_empty() {
+        format!("{name} is starting {what}; see izar models list\n")
+    } else {
+        format!("{name} is saved, but cannot run {what} until there is room:\n")
     }
-    if deployed.changes.is_empty() {
-        return format!("nothing changed: {} serves {now}", d.name);
+}
+
+/// What `--idle-after` means for a deployment.
+pub fn idling(seconds: u32) -> String {
+    match u64::from(seconds) {
+        0 => "stays loaded".to_owned(),
+        seconds => format!(
+            "sleeps after {} without requests",
+            show::duration(1000 * seconds)
+        ),
     }
-    let changes = deployed.changes.iter().map(|Change { setting, from, to }| {
-        format!(
-            "  {setting}: {} -> {}\n",
-            setting_value(setting, from),
-            setting_value(setting, to)
-        )
-    });
-    format!(
-        "{} changed:\n{}it serves {now}",
-        d.name,
-        changes.collect::<String>()
-    )
 }
 
 pub fn limited_to(sites: &std::collections::BTreeSet<izar_common::id::SiteId>) -> String {

@@ -29,6 +29,10 @@ pub enum Up {
     Machine(Machine),
     /// Sent after a report that names the worker, and again when it changes.
     FellBack(Tagged<FellBack>),
+    /// Sent once it is known, and again when it changes.
+    Cards(Tagged<Cards>),
+    /// Sent after a report. Reports alone miss the jobs that begin and end between two of them.
+    Used(Tagged<Used>),
 }
 impl Wire for Up {
     const TYPE: u16 = 16;
@@ -40,7 +44,7 @@ impl Up {
     pub fn level(&self) -> u16 {
         match self {
             Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FIRST,
-            Self::FellBack(_) => level::SECOND,
+            Self::FellBack(_) | Self::Cards(_) | Self::Used(_) => level::SECOND,
         }
     }
 }
@@ -51,6 +55,41 @@ pub struct FellBack {
     pub worker: WorkerId,
     /// One for each fall-back of its current process; none after that has ended.
     pub reasons: Vec<String>,
+}
+
+/// The NVIDIA cards that an agent's workers can use. NVML may show more, or be missing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cards {
+    /// Whether the program has found CUDA's driver. If not, the server may simply have no GPU.
+    pub has_driver: bool,
+    /// Each card by CUDA's number, or why it is unusable. A single error may apply to all.
+    pub cards: Vec<Result<Card, String>>,
+    /// Why a model cannot be split over them.
+    pub split_problem: Option<String>,
+}
+
+/// A card as CUDA describes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Card {
+    pub name: String,
+    pub memory_bytes: u64,
+}
+
+impl Cards {
+    /// No card can be used.
+    pub fn unusable(reason: String) -> Self {
+        Self {
+            has_driver: false,
+            cards: vec![Err(reason)],
+            split_problem: None,
+        }
+    }
+}
+
+/// The workers that were given a job since the last such message.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Used {
+    pub workers: Vec<WorkerId>,
 }
 
 /// From a controller, on an agent's session stream.
@@ -123,7 +162,7 @@ pub struct EngineOptions {
     pub threads: u32,
     /// The device that stores the model and computes it. Default: the CPU.
     pub device: Device,
-    /// Format of the weights in memory. Default int4, or int16 for embedding models.
+    /// Format of the weights in memory. A new deployment gets the best that fits.
     pub quant: Quant,
     /// Precision of activations that are multiplied with integer weights. Default auto.
     pub activations: Activations,
@@ -170,7 +209,24 @@ impl EngineOptions {
     pub fn cards(&self) -> std::ops::Range<u16> {
         match self.device {
             Device::Cuda(first) => first..first.saturating_add(self.split.max(1) as u16),
-            Device::Cpu | Device::Wgpu => 0..0,
+            Device::Cpu | Device::Wgpu | Device::AnyCuda => 0..0,
+        }
+    }
+
+    /// Whether two workers run a model in the same way, if perhaps on different cards.
+    pub fn is_like(&self, other: &Self) -> bool {
+        let device = match self.device.is_cuda() && other.device.is_cuda() {
+            true => other.device,
+            false => self.device,
+        };
+        *other == Self { device, ..*self }
+    }
+
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        match self.device {
+            Device::AnyCuda => level::SECOND,
+            Device::Cpu | Device::Cuda(_) | Device::Wgpu => level::FIRST,
         }
     }
 
@@ -232,6 +288,14 @@ pub enum Device {
     Cuda(u16),
     /// The kernels for cards, through Vulkan. For trying and testing them without a card.
     Wgpu,
+    /// `cuda`: the planner chooses the cards. Only deployments have it, never a plan or a worker.
+    AnyCuda,
+}
+
+impl Device {
+    pub fn is_cuda(self) -> bool {
+        matches!(self, Self::Cuda(_) | Self::AnyCuda)
+    }
 }
 
 impl fmt::Display for Device {
@@ -240,6 +304,7 @@ impl fmt::Display for Device {
             Self::Cpu => f.write_str("cpu"),
             Self::Cuda(index) => write!(f, "cuda:{index}"),
             Self::Wgpu => f.write_str("wgpu"),
+            Self::AnyCuda => f.write_str("cuda"),
         }
     }
 }
@@ -251,11 +316,12 @@ impl FromStr for Device {
         match word {
             "cpu" => Some(Self::Cpu),
             "wgpu" => Some(Self::Wgpu),
+            "cuda" => Some(Self::AnyCuda),
             _ => cuda(),
         }
         .ok_or_else(|| UnknownWord {
             word: word.to_owned(),
-            known: "cpu, wgpu, cuda:0, cuda:1, …".to_owned(),
+            known: "cpu, wgpu, cuda, cuda:0, cuda:1, …".to_owned(),
         })
     }
 }
@@ -426,6 +492,7 @@ mod tests {
             ("cuda:0", Device::Cuda(0)),
             ("cuda:11", Device::Cuda(11)),
             ("wgpu", Device::Wgpu),
+            ("cuda", Device::AnyCuda),
         ] {
             assert_eq!(
                 (word.parse(), device.to_string()),
@@ -439,9 +506,9 @@ mod tests {
         let unknown = |word: &str| word.parse::<Device>().unwrap_err().to_string();
         assert_eq!(
             unknown("gpu"),
-            "`gpu` is not one of cpu, wgpu, cuda:0, cuda:1, …"
+            "`gpu` is not one of cpu, wgpu, cuda, cuda:0, cuda:1, …"
         );
-        assert!(unknown("cuda:-1").contains("cuda:-1") && unknown("cuda").contains("`cuda`"));
+        assert!(unknown("cuda:-1").contains("cuda:-1") && unknown("cuda:").contains("`cuda:`"));
     }
 
     #[test]

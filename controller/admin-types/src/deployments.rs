@@ -76,6 +76,12 @@ pub struct DeploymentView {
     pub unplaced: u32,
     /// Why they are not placed. Empty if they will be soon.
     pub unmet: String,
+    /// Why some replicas will find no place until something changes. Empty if waiting may be enough.
+    #[serde(default)]
+    pub blocked: String,
+    /// It was unloaded because nobody used it. The next request loads it.
+    #[serde(default)]
+    pub asleep: bool,
     pub workers: Vec<ReplicaView>,
 }
 
@@ -88,6 +94,32 @@ pub struct Deployed {
     pub created: bool,
     /// The changed settings.
     pub changes: Vec<Change>,
+    /// What the settings cost, such as precision or context.
+    #[serde(default)]
+    pub notes: Vec<String>,
+}
+
+/// The parts of a replica, in an order to deploy: a number, or `auto` for the fewest cards that fit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", expecting = "expected a number or auto")]
+pub enum Split {
+    Auto,
+    #[serde(untagged)]
+    Parts(u32),
+}
+
+impl std::str::FromStr for Split {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            _ => text
+                .parse()
+                .map(Self::Parts)
+                .map_err(|_| "expected a number or auto"),
+        }
+    }
 }
 
 /// A changed setting.
@@ -108,6 +140,9 @@ pub struct Deployments {
 pub struct ReplicaView {
     pub worker: WorkerId,
     pub agent: NodeId,
+    /// The GPUs that it uses, by their numbers in `cuda:N`.
+    #[serde(default)]
+    pub cards: Vec<u16>,
     pub state: ReplicaState,
     pub pid: Option<u32>,
     pub restarts: u32,
@@ -152,6 +187,15 @@ impl From<WorkerState> for ReplicaState {
 }
 
 impl ReplicaView {
+    /// Its agent and its cards, for people.
+    pub fn place(&self) -> String {
+        match self.cards[..] {
+            [] => self.agent.to_string(),
+            [card] => format!("{} cuda:{card}", self.agent),
+            [first, .., last] => format!("{} cuda:{first}-{last}", self.agent),
+        }
+    }
+
     /// Whether it counts toward the deployment's number of replicas.
     pub fn is_current(&self) -> bool {
         !self.outdated && !self.retiring
@@ -259,7 +303,11 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
         constraints: wanted.constraints.clone(),
         sampling: sampling::over(&wanted.sampling, &Defaults::default()),
         aliases,
-        unplaced: replicas.saturating_sub(placed),
+        unplaced: replicas.min(config.replicas(wanted)).saturating_sub(placed),
+        asleep: config.asleep.contains(&wanted.id),
+        blocked: planner::blocked(config, fleet, wanted)
+            .filter(|_| !is_elsewhere)
+            .unwrap_or_default(),
         unmet: planner::unmet(config, fleet, wanted)
             .filter(|_| !is_elsewhere)
             .unwrap_or_default(),
@@ -290,6 +338,7 @@ pub fn replica(
     ReplicaView {
         worker: worker.clone(),
         agent: place.agent.clone(),
+        cards: place.engine.cards().collect(),
         state,
         revision: place.revision,
         outdated: place.retiring_ms.is_none() && !planner::is_twin(place, wanted),
@@ -344,8 +393,8 @@ mod tests {
             .map(|(id, view)| (NodeId::new(id).unwrap(), view))
             .collect();
         Fleet {
-            since_ms: 0,
             agents,
+            ..Fleet::default()
         }
     }
 

@@ -40,7 +40,7 @@ use serde::{Deserialize, Serialize};
 pub use agents::{AgentDetail, AgentSummary, Agents, agent, agent_state, agent_summary};
 pub use deployments::{
     Change, Deployed, DeploymentView, Deployments, ModelView, Models, ReplicaState, ReplicaView,
-    deployment, model, replica,
+    Split, deployment, model, replica,
 };
 pub use old_names::WithOldNames;
 pub use requests::{Explained, Requests, Story, TurnView, Turns};

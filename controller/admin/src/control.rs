@@ -41,6 +41,7 @@ pub mod roles;
 mod routes;
 pub mod separation;
 pub mod sites;
+mod sizing;
 pub mod storage;
 mod tenants;
 mod usage;

@@ -15,10 +15,11 @@ use izar_common::health::gpu::{Action, RepairOutcome};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::quic::Connection;
 use izar_consensus::raft::Raft;
-use izar_scheduler::fleet::Fleet;
+use izar_scheduler::fleet::{Fleet, Unsized};
 use izar_scheduler::queue::Room;
+use izar_sizing::Footprint;
 use izar_state::repairs::OpenRepair;
-use izar_state::{Config, Deployment};
+use izar_state::{Config, Deployment, Model};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -26,12 +27,14 @@ use tokio_util::task::TaskTracker;
 use crate::kms::Keyring;
 
 mod assignment;
+mod footprints;
 mod job;
 mod keys;
 mod lead;
 mod logs;
 mod roster;
 mod session;
+mod sleep;
 #[cfg(test)]
 mod tests;
 mod tripwire;
@@ -96,6 +99,7 @@ impl Agents {
         agents.inner.tasks.spawn(async move {
             tokio::select! {
                 () = lead::run(&inner) => {}
+                () = footprints::run(&inner) => {}
                 () = inner.stop.cancelled() => {}
             }
         });
@@ -192,6 +196,11 @@ impl Agents {
     /// The revision of a deployment that new requests are tokenized for.
     pub fn revision(&self, config: &Config, deployment: &Deployment) -> Hash {
         self.inner.roster.revision(config, deployment)
+    }
+
+    /// Returns the memory that a language model needs. The fleet knows it from then on.
+    pub async fn footprint(&self, model: &Model) -> Result<Arc<Footprint>, Unsized> {
+        footprints::get(&self.inner, model).await
     }
 
     /// Returns a copy of what is known about all agents.

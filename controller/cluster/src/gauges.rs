@@ -84,7 +84,7 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
     metrics.numbers("izar_replicas_missing", help, Kind::Gauge, move |samples| {
         let config = config.borrow().clone();
         for (deployment, ready) in izar_scheduler::planner::ready(&config, &known.fleet()) {
-            let missing = deployment.replicas.saturating_sub(ready);
+            let missing = config.replicas(deployment).saturating_sub(ready);
             samples(&[("deployment", deployment.id.as_str())], missing.into());
         }
     });

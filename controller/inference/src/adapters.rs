@@ -49,6 +49,12 @@ impl<'a> Visit<'a> {
             capsule: Vec::new(),
         };
         let agents = &self.inference.agents;
+        if self.seat.is_none() && agents.needs_waking(&job.deployment) {
+            agents
+                .wake(&job.deployment, None)
+                .await
+                .map_err(|reason| Error::NoReplica { reason })?;
+        }
         let mut stream = match &self.seat {
             Some(seat) => agents.submit_to(seat, job).await,
             None => agents.submit_avoiding(job, &self.avoid).await?,

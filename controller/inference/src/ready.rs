@@ -4,7 +4,7 @@ use izar_cluster::catalog::Catalog;
 use izar_consensus::raft::Leadership;
 use izar_scheduler::fleet::Fleet;
 use izar_scheduler::prefixes::Prefixes;
-use izar_scheduler::routing;
+use izar_scheduler::{idle, routing};
 use izar_state::Config;
 use izar_state::sites::Refusal;
 use serde::Serialize;
@@ -86,6 +86,10 @@ pub fn readiness(
         match routing::place(fleet, &Prefixes::default(), config, &required) {
             // Full replicas are busy, not broken.
             Ok(_) | Err(routing::NoPlace::AllFull { .. }) => {
+                deployments.push(deployment.id.to_string())
+            }
+            // A load balancer must keep sending the requests that wake it.
+            Err(_) if idle::loads_on_demand(config, fleet, &deployment.id) => {
                 deployments.push(deployment.id.to_string())
             }
             Err(no_place) => reasons.push(no_place.to_string()),

@@ -5,9 +5,12 @@
 //! state.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
-use izar_common::health::{Machine, Report, WorkerReport};
-use izar_common::id::{NodeId, WorkerId};
+use izar_common::health::{Machine, Report, WorkerReport, WorkerState};
+use izar_common::id::{Hash, NodeId, WorkerId};
+use izar_common::wire::agent::Cards;
+use izar_sizing::Footprint;
 use serde::Serialize;
 
 use crate::takeovers::Takeovers;
@@ -23,6 +26,20 @@ pub struct Fleet {
     /// agent.
     pub since_ms: u64,
     pub agents: BTreeMap<NodeId, AgentView>,
+    /// The memory that language models need, by revision, from this controller's copies of their files.
+    #[serde(skip)]
+    pub footprints: BTreeMap<Hash, Result<Arc<Footprint>, Unsized>>,
+}
+
+/// Why a model's memory is unknown.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unsized {
+    #[error("the controller is still reading the model's sizes")]
+    Unread,
+    #[error("the controller does not have all of the model's files yet")]
+    Absent,
+    #[error("the controller cannot read the model's files ({0})")]
+    Unreadable(String),
 }
 
 /// One agent as this controller sees it.
@@ -38,6 +55,11 @@ pub struct AgentView {
     pub report: Option<Report>,
     /// The last description of its machine.
     pub machine: Option<Machine>,
+    /// What CUDA offers its workers, once it has said so.
+    pub cards: Option<Cards>,
+    /// When each worker in its report was last seen to load or to have a job, in Unix milliseconds.
+    #[serde(skip)]
+    pub used_ms: BTreeMap<WorkerId, u64>,
     /// Why workers in its report use slower kernels.
     pub fall_backs: BTreeMap<WorkerId, Vec<String>>,
     /// Jobs of this controller that have not ended, by worker. Workers without any have no entry.
@@ -70,6 +92,16 @@ impl AgentView {
         self.connected && self.takeovers.is_cloned(self.last_report_ms)
     }
 
+    /// Notes that workers in its report were given a job.
+    pub fn note_use(&mut self, workers: &[WorkerId], now_ms: u64) {
+        for (_, used_ms) in self
+            .used_ms
+            .iter_mut()
+            .filter(|(id, _)| workers.contains(id))
+        {
+            *used_ms = now_ms;
+        }
+    }
     /// Number of this controller's jobs on this agent.
     pub fn jobs(&self) -> u32 {
         self.in_flight.values().sum()
@@ -80,8 +112,12 @@ impl Fleet {
     pub fn new(now_ms: u64) -> Self {
         Self {
             since_ms: now_ms,
-            agents: BTreeMap::new(),
+            ..Self::default()
         }
+    }
+
+    pub fn footprint(&self, revision: &Hash) -> Option<&Footprint> {
+        self.footprints.get(revision)?.as_deref().ok()
     }
 
     /// Records that an agent has connected. If the fleet is full, the agent that has been away the
@@ -102,6 +138,8 @@ impl Fleet {
         view.last_report_ms = now_ms;
         // The agent may have restarted, so its old report no longer counts.
         view.report = None;
+        view.cards = None;
+        view.used_ms.clear();
         view.others.clear();
         view.fall_backs.clear();
         true
@@ -134,6 +172,18 @@ impl Fleet {
             view.others = report.workers.iter().map(excess).collect();
             view.fall_backs
                 .retain(|id, _| report.workers.iter().any(|known| known.worker == *id));
+            let used = |worker: &WorkerReport| {
+                let was_at_rest = view
+                    .workers()
+                    .iter()
+                    .any(|old| old.worker == worker.worker && is_at_rest(old));
+                let since_ms = view
+                    .used_ms
+                    .get(&worker.worker)
+                    .filter(|_| was_at_rest && is_at_rest(worker));
+                (worker.worker.clone(), since_ms.copied().unwrap_or(now_ms))
+            };
+            view.used_ms = report.workers.iter().map(used).collect();
             view.report = Some(report);
         }
     }
@@ -157,6 +207,11 @@ impl Fleet {
             }
         }
     }
+}
+
+/// Whether a worker is ready, and has nothing to do.
+pub fn is_at_rest(worker: &WorkerReport) -> bool {
+    worker.state == WorkerState::Ready && worker.load.jobs() == 0
 }
 
 #[cfg(test)]

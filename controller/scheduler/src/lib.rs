@@ -1,16 +1,20 @@
 //! Decides which worker runs where (`planner`), which request is next (`queue`), which worker gets it
 //! (`routing`), and what to do about faulty GPUs (`gpus`), from the state and the agents' reports (`fleet`).
+//! `sizing` chooses a deployment's precision, split and cache, and `idle` when it is unloaded.
 //!
-//! Uses `izar-state`. Pure: no I/O and no threads; the time and seeds are arguments.
+//! Uses `izar-state` and `izar-sizing`. Pure: no I/O and no threads; the time and seeds are arguments.
 #![forbid(unsafe_code)]
 
+pub mod cards;
 pub mod fixture;
 pub mod fleet;
 pub mod gpus;
+pub mod idle;
 pub mod paces;
 pub mod planner;
 pub mod prefixes;
 pub mod queue;
 pub mod room;
 pub mod routing;
+pub mod sizing;
 pub mod takeovers;

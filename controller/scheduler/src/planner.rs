@@ -3,8 +3,10 @@
 //! state.
 //!
 //! Pure. Where a new worker goes: to an agent that satisfies the deployment's constraints and has
-//! room; among those, first to one without a worker of this deployment, then to the one with the
-//! fewest workers, then by name. Workers that are right stay. Others are replaced before they go:
+//! room; among those, first to one without a worker of this deployment, then by its cards, then
+//! by its number of workers (`fit::Rank`), then by name.
+//!
+//! Workers that are right stay. Others are replaced before they go:
 //! those with another revision or other options, on a draining agent or one whose GPUs are being
 //! repaired, on an unhealthy GPU, or next to another replica while another agent has none. The new
 //! worker comes first; when it is ready, the old one retires, which means that it finishes its
@@ -12,19 +14,23 @@
 //! wants, unless no agent has room for both. An agent that stays away loses its workers if others
 //! can take them. Planning again with the result changes nothing.
 
+mod fit;
+mod outlook;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+use izar_common::engines::EngineKind;
 use izar_common::health::WorkerState;
-use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
-use izar_common::manifest::Kind;
+use izar_common::id::{DeploymentId, NodeId, WorkerId};
 use izar_common::wire::agent::{Device, EngineOptions};
 use izar_state::plan::WORKER_LIMIT;
 use izar_state::{Config, Deployment, Placement, Plan, REPLICA_LIMIT, Standing};
 
-use crate::fleet::{AgentView, Fleet};
-use crate::gpus;
+use crate::cards;
+use crate::fleet::{AgentView, Fleet, Unsized};
+use fit::Spot;
+pub use outlook::{Beside, blocked, room, unmet};
 
 /// How long an agent may be away before others get its workers. This is longer than a restart of
 /// the server's daemon, because moving a worker means loading its model again.
@@ -50,6 +56,9 @@ pub const RETIRE_LIMIT_MS: u64 = 900_000;
 /// agent itself.
 pub const MEMORY_SHARE: u64 = 90;
 
+/// After this many restarts, a worker leaves cards that look healthy, if its twins work on theirs.
+const RESTARTS_ON_A_CARD: u32 = 3;
+
 /// The times that a plan depends on, in Unix milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Times {
@@ -69,6 +78,10 @@ pub fn plan(config: &Config, fleet: &Fleet, times: Times) -> Option<Plan> {
     draft.retire_undeployed();
     draft.remove_retired();
     for deployment in config.deployments.values() {
+        let deployment = &Deployment {
+            replicas: config.replicas(deployment),
+            ..deployment.clone()
+        };
         draft.leave_lost(deployment);
         draft.retire_surplus(deployment);
         draft.place_missing(deployment);
@@ -84,36 +97,6 @@ pub fn plan(config: &Config, fleet: &Fleet, times: Times) -> Option<Plan> {
             workers,
         })
     }
-}
-
-/// Returns why a deployment has fewer workers than it wants; `None` if it has enough.
-pub fn unmet(config: &Config, fleet: &Fleet, deployment: &Deployment) -> Option<String> {
-    let times = Times {
-        now_ms: 0,
-        leader_since_ms: 0,
-    };
-    let draft = Draft {
-        config,
-        fleet,
-        times,
-        workers: Cow::Borrowed(&config.plan.workers),
-    };
-    let missing = (deployment.replicas as usize).saturating_sub(draft.right(deployment).len());
-    if missing == 0 || draft.best(deployment).is_some() {
-        return None;
-    }
-    let mut reasons: Vec<String> = Vec::new();
-    let mut placed = draft.by_agent();
-    for agent in draft.here() {
-        let placed = placed.remove(agent).unwrap_or_default();
-        if let Err(misfit) = draft.fits(agent, &placed, deployment) {
-            reasons.push(format!("{agent}: {misfit}"));
-        }
-    }
-    if reasons.is_empty() {
-        reasons.push("no agent is connected".into());
-    }
-    Some(format!("{missing} without a place: {}", reasons.join("; ")))
 }
 
 /// Returns every deployment with the number of its workers that are ready and not retiring.
@@ -135,19 +118,7 @@ pub fn can_be_emptied(config: &Config, fleet: &Fleet, agent: &NodeId) -> bool {
     without
         .standings
         .insert(agent.clone(), Standing::Draining { within_ms: 0 });
-    let (times, workers) = (
-        Times {
-            now_ms: 0,
-            leader_since_ms: 0,
-        },
-        Cow::Borrowed(&config.plan.workers),
-    );
-    let mut draft = Draft {
-        config: &without,
-        fleet,
-        times,
-        workers,
-    };
+    let mut draft = Draft::timeless(&without, fleet);
     let serves = |(id, place): &(&WorkerId, &Placement)| {
         place.agent == *agent && place.retiring_ms.is_none() && draft.ready(id)
     };
@@ -192,63 +163,6 @@ pub fn can_be_named(deployment: &DeploymentId) -> bool {
     worker_id(deployment, 2 * REPLICA_LIMIT - 1).is_some()
 }
 
-/// Why a worker cannot go to an agent.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Misfit {
-    Standing(Standing),
-    /// Its GPUs are being repaired.
-    Repair,
-    Label {
-        key: String,
-        value: String,
-    },
-    Gpus {
-        free: u32,
-        needed: u32,
-    },
-    Memory {
-        free: u64,
-        needed: u64,
-    },
-    /// Another worker is on one of its cards, and the cache of either would take all that is left.
-    Card {
-        card: u16,
-        by: DeploymentId,
-    },
-    Occupied,
-    Full,
-    /// Its GPUs, or the one that the worker would use, are unhealthy.
-    Unsound(String),
-}
-
-impl fmt::Display for Misfit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mib = |bytes: u64| bytes >> 20;
-        match self {
-            Misfit::Standing(Standing::Cordoned) => f.write_str("is cordoned"),
-            Misfit::Standing(Standing::Draining { .. }) => f.write_str("is being drained"),
-            Misfit::Repair => f.write_str("is having its GPUs repaired"),
-            Misfit::Label { key, value } => write!(f, "has no label {key}={value}"),
-            Misfit::Gpus { free, needed } => write!(f, "has {free} free GPUs of {needed} needed"),
-            Misfit::Memory { free, needed } => {
-                write!(
-                    f,
-                    "has {} MiB of free memory of {} MiB needed",
-                    mib(*free),
-                    mib(*needed)
-                )
-            }
-            Misfit::Unsound(why) => write!(f, "is unhealthy ({why})"),
-            Misfit::Card { card, by } => write!(
-                f,
-                "has given cuda:{card} to {by} (deployments share a card if both set --cache-mib)"
-            ),
-            Misfit::Occupied => f.write_str("has one already"),
-            Misfit::Full => write!(f, "has {WORKERS_PER_AGENT} workers already"),
-        }
-    }
-}
-
 /// A plan that is being changed.
 struct Draft<'a> {
     config: &'a Config,
@@ -258,6 +172,20 @@ struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
+    /// The current plan, for questions that do not depend on the time.
+    fn timeless(config: &'a Config, fleet: &'a Fleet) -> Self {
+        let times = Times {
+            now_ms: 0,
+            leader_since_ms: 0,
+        };
+        Self {
+            config,
+            fleet,
+            times,
+            workers: Cow::Borrowed(&config.plan.workers),
+        }
+    }
+
     /// Retires the workers of removed deployments.
     fn retire_undeployed(&mut self) {
         for placement in self.workers.to_mut().values_mut() {
@@ -287,7 +215,8 @@ impl<'a> Draft<'a> {
             let ready = |(other, place): (&WorkerId, &Placement)| {
                 place.retiring_ms.is_none()
                     && place.deployment == placement.deployment
-                    && (place.revision, &place.engine) == (placement.revision, &placement.engine)
+                    && place.revision == placement.revision
+                    && place.engine.is_like(&placement.engine)
                     && fleet
                         .agents
                         .get(&place.agent)
@@ -314,7 +243,7 @@ impl<'a> Draft<'a> {
     fn right(&self, deployment: &Deployment) -> Vec<WorkerId> {
         let right = |(id, place): &(&WorkerId, &Placement)| {
             is_twin(place, deployment)
-                && !self.fenced(place, id)
+                && !self.fenced(deployment, place, id)
                 && !matches!(
                     self.config.standing(&place.agent),
                     Some(Standing::Draining { .. })
@@ -330,10 +259,10 @@ impl<'a> Draft<'a> {
         right
     }
 
-    /// Whether a worker's agent reports that its GPU is unhealthy. It is then replaced if any agent
-    /// has room. This includes a worker that failed because of its GPU, but not one that is
-    /// fetching or loading its model, which may still recover.
-    fn fenced(&self, place: &Placement, id: &WorkerId) -> bool {
+    /// Whether a worker's GPU is at fault. The worker is then replaced if any agent has room. This
+    /// includes one that failed because of its GPU, but not one that is fetching or loading its model,
+    /// which may still recover.
+    fn fenced(&self, deployment: &Deployment, place: &Placement, id: &WorkerId) -> bool {
         let view = self
             .fleet
             .agents
@@ -341,9 +270,24 @@ impl<'a> Draft<'a> {
             .filter(|view| view.connected);
         let reported =
             view.and_then(|view| view.workers().iter().find(|worker| worker.worker == *id));
+        let lacks_cards = |view: &AgentView| {
+            place.engine.device.is_cuda()
+                && !cards::is_unchecked(view)
+                && self.cards(view, &place.revision, &place.engine).is_err()
+        };
+        let works_elsewhere = || {
+            deployment.engine.device == Device::AnyCuda
+                && self
+                    .own(deployment)
+                    .any(|(id, twin)| is_twin(twin, deployment) && self.ready(id))
+        };
         reported.is_some_and(|worker| match worker.state {
             WorkerState::Fenced => true,
-            WorkerState::Backoff => worker.share == 0,
+            WorkerState::Backoff => {
+                worker.share == 0
+                    || view.is_some_and(lacks_cards)
+                    || (worker.restarts >= RESTARTS_ON_A_CARD && works_elsewhere())
+            }
             WorkerState::Fetching | WorkerState::Loading | WorkerState::Ready => false,
         })
     }
@@ -366,8 +310,8 @@ impl<'a> Draft<'a> {
             .map(|(id, _)| id.clone())
             .collect();
         for id in lost {
-            if let Some(agent) = self.best(deployment) {
-                self.put(id, deployment, agent);
+            if let Some(spot) = self.best(deployment) {
+                self.put(id, deployment, spot);
             }
         }
     }
@@ -426,13 +370,13 @@ impl<'a> Draft<'a> {
             missing = missing.min(step.saturating_sub(coming).max(gone));
         }
         for _ in 0..missing {
-            let Some(agent) = self.best(deployment) else {
+            let Some(spot) = self.best(deployment) else {
                 return;
             };
             let Some(id) = self.free_id(deployment) else {
                 return;
             };
-            self.put(id, deployment, agent);
+            self.put(id, deployment, spot);
         }
     }
 
@@ -455,7 +399,7 @@ impl<'a> Draft<'a> {
             if doubled.is_empty() {
                 return;
             }
-            let Some(to) = self.best(deployment).filter(|agent| on(agent) == 0) else {
+            let Some(to) = self.best(deployment).filter(|spot| on(&spot.agent) == 0) else {
                 return;
             };
             if let Some(id) = doubled.iter().rev().find(|id| !self.ready(id)) {
@@ -509,27 +453,31 @@ impl<'a> Draft<'a> {
         right: &[WorkerId],
     ) -> bool {
         let place = &self.workers[id];
-        let outdated = place.revision != deployment.revision || place.engine != deployment.engine;
+        let outdated = !is_twin(place, deployment);
         let retiring = self
             .workers
             .values()
             .any(|p| p.deployment == deployment.id && p.retiring_ms.is_some());
         if !outdated
             || retiring
+            || self.awaited_size(deployment).is_some()
             || self.best(deployment).is_some()
             || right.iter().any(|id| !self.ready(id))
         {
             return false;
         }
+        // A successor with more cards may need the room of several outdated workers.
+        let stays =
+            |there: &Placement| there.deployment != deployment.id || is_twin(there, deployment);
         let others = self
             .workers
-            .iter()
-            .filter(|(other, there)| *other != id && there.agent == place.agent);
-        let others: Vec<_> = others.map(|(_, there)| there).collect();
+            .values()
+            .filter(|there| there.agent == place.agent && stays(there));
+        let others: Vec<_> = others.collect();
         self.fits(&place.agent, &others, deployment).is_ok()
     }
 
-    fn put(&mut self, id: WorkerId, deployment: &Deployment, agent: NodeId) {
+    fn put(&mut self, id: WorkerId, deployment: &Deployment, spot: Spot) {
         let Deployment {
             id: of,
             revision,
@@ -540,9 +488,12 @@ impl<'a> Draft<'a> {
             id,
             Placement {
                 deployment: of,
-                agent,
+                agent: spot.agent,
                 revision,
-                engine,
+                engine: EngineOptions {
+                    device: spot.device,
+                    ..engine
+                },
                 retiring_ms: None,
             },
         );
@@ -578,28 +529,33 @@ impl<'a> Draft<'a> {
         self.fleet.agents.iter().filter(known).map(|(id, _)| id)
     }
 
-    /// Returns the agent that should get the next worker of a deployment; `None` if no agent has
-    /// room.
-    fn best(&self, deployment: &Deployment) -> Option<NodeId> {
+    /// Returns the place for the next worker of a deployment; `None` if no agent has room.
+    fn best(&self, deployment: &Deployment) -> Option<Spot> {
+        if self.awaited_size(deployment).is_some() {
+            return None;
+        }
         let placed = self.by_agent();
         let on = |agent: &NodeId| placed.get(agent).map_or(&[][..], Vec::as_slice);
-        let rank = |agent: &NodeId| {
-            let twins = on(agent).iter().filter(|place| is_twin(place, deployment));
-            let report = self
-                .fleet
-                .agents
-                .get(agent)
-                .and_then(|view| view.report.as_ref());
-            // A split model sums over its cards twice in every layer.
-            let is_linked =
-                report.is_some_and(|report| report.health.are_linked(deployment.engine.cards()));
-            (twins.count(), !is_linked, on(agent).len())
-        };
         // The first of equals wins, and agents are sorted by name.
-        let fitting = self
+        let spots = self
             .here()
-            .filter(|agent| self.fits(agent, on(agent), deployment).is_ok());
-        fitting.min_by_key(|agent| rank(agent)).cloned()
+            .filter_map(|agent| self.fits(agent, on(agent), deployment).ok());
+        spots.min_by_key(|spot| spot.rank)
+    }
+
+    /// Why the first worker of a language model must wait until its memory is known. Later ones never
+    /// wait, because they may replace a failed one.
+    fn awaited_size(&self, deployment: &Deployment) -> Option<Unsized> {
+        let revision = &deployment.revision;
+        let why = match self.fleet.footprints.get(revision) {
+            None if self.kind(revision) == Some(EngineKind::Decoder) => Unsized::Unread,
+            Some(Err(why)) if deployment.engine.device == Device::AnyCuda => why.clone(),
+            _ => return None,
+        };
+        let mut planned = self.config.plan.workers.values();
+        planned
+            .all(|place| place.revision != *revision)
+            .then_some(why)
     }
 
     /// The workers of each agent that has any.
@@ -610,148 +566,15 @@ impl<'a> Draft<'a> {
         }
         placed
     }
-
-    /// Whether an agent satisfies the constraints of a deployment.
-    fn allows(&self, agent: &NodeId, deployment: &Deployment) -> Result<(), Misfit> {
-        // Without a report, assume that it does.
-        let Some(report) = self
-            .fleet
-            .agents
-            .get(agent)
-            .and_then(|view| view.report.as_ref())
-        else {
-            return Ok(());
-        };
-        match deployment
-            .constraints
-            .labels
-            .iter()
-            .find(|(key, value)| report.labels.get(*key) != Some(value))
-        {
-            Some((key, value)) => Err(Misfit::Label {
-                key: key.clone(),
-                value: value.clone(),
-            }),
-            None => Ok(()),
-        }
-    }
-
-    /// Whether an agent with the workers `placed` can take one more of a deployment.
-    fn fits(
-        &self,
-        agent: &NodeId,
-        placed: &[&Placement],
-        deployment: &Deployment,
-    ) -> Result<(), Misfit> {
-        if self.config.repair_of(agent).is_some() {
-            return Err(Misfit::Repair);
-        }
-        if let Some(standing) = self.config.standings.get(agent) {
-            return Err(Misfit::Standing(*standing));
-        }
-        self.allows(agent, deployment)?;
-        let report = self
-            .fleet
-            .agents
-            .get(agent)
-            .and_then(|view| view.report.as_ref());
-        let cards = deployment.engine.cards();
-        if let Some(why) = report.and_then(|report| gpus::stops(report, cards.clone())) {
-            return Err(Misfit::Unsound(why));
-        }
-        let is_greedy = self.fills_cards(deployment.revision, &deployment.engine);
-        for place in placed {
-            let shared = cards
-                .clone()
-                .find(|card| place.engine.cards().contains(card));
-            if let Some(card) =
-                shared.filter(|_| is_greedy || self.fills_cards(place.revision, &place.engine))
-            {
-                let by = place.deployment.clone();
-                return Err(Misfit::Card { card, by });
-            }
-        }
-        if placed.len() >= WORKERS_PER_AGENT {
-            return Err(Misfit::Full);
-        }
-        if deployment.constraints.apart && placed.iter().any(|place| is_twin(place, deployment)) {
-            return Err(Misfit::Occupied);
-        }
-        let (memory, gpus) =
-            report.map_or((0, 0), |report| (report.memory_bytes, gpus::usable(report)));
-        let taken: Vec<(u64, u32)> = placed.iter().map(|place| self.needs(place)).collect();
-        let candidate = Placement {
-            deployment: deployment.id.clone(),
-            agent: agent.clone(),
-            revision: deployment.revision,
-            engine: deployment.engine.clone(),
-            retiring_ms: None,
-        };
-        let (needed_bytes, needed_gpus) = self.needs(&candidate);
-        let free_gpus = gpus.saturating_sub(taken.iter().map(|(_, gpus)| gpus).sum());
-        if needed_gpus > free_gpus {
-            return Err(Misfit::Gpus {
-                free: free_gpus,
-                needed: needed_gpus,
-            });
-        }
-        let free_bytes = (memory / 100 * MEMORY_SHARE)
-            .saturating_sub(taken.iter().map(|(bytes, _)| bytes).sum());
-        if needed_bytes > free_bytes {
-            return Err(Misfit::Memory {
-                free: free_bytes,
-                needed: needed_bytes,
-            });
-        }
-        Ok(())
-    }
-
-    /// Whether a worker's cache takes all that is left of its cards.
-    fn fills_cards(&self, revision: Hash, engine: &EngineOptions) -> bool {
-        let model = self.config.models.get(&revision);
-        engine.cache_budget() == 0
-            && model.is_some_and(|model| {
-                model.manifest.is_language_model() && !model.manifest.files.is_empty()
-            })
-    }
-
-    /// Returns the memory in bytes and the number of GPUs that a worker needs on its agent.
-    fn needs(&self, place: &Placement) -> (u64, u32) {
-        let constraints = self
-            .config
-            .deployments
-            .get(&place.deployment)
-            .map(|deployment| &deployment.constraints);
-        let (stated, gpus) = constraints.map_or((0, 0), |constraints| {
-            (constraints.memory_bytes, constraints.gpus)
-        });
-        let estimated = || match self
-            .config
-            .models
-            .get(&place.revision)
-            .map(|model| &model.manifest)
-        {
-            Some(manifest)
-                if place.engine.device == Device::Cpu
-                    && !matches!(manifest.kind, Kind::Echo { .. }) =>
-            {
-                let cache = match manifest.is_language_model() {
-                    false => 0,
-                    true => place.engine.cache_budget() * u64::from(place.engine.split),
-                };
-                manifest.files.iter().map(|file| file.bytes).sum::<u64>() + cache
-            }
-            _ => 0,
-        };
-        (if stated > 0 { stated } else { estimated() }, gpus)
-    }
 }
 
 /// Whether a worker is what its deployment wants and is not retiring.
 pub fn is_twin(place: &Placement, deployment: &Deployment) -> bool {
     place.deployment == deployment.id
         && place.retiring_ms.is_none()
-        && (place.revision, &place.engine) == (deployment.revision, &deployment.engine)
+        && place.revision == deployment.revision
+        && place.engine.is_like(&deployment.engine)
+        && [place.engine.device, Device::AnyCuda].contains(&deployment.engine.device)
 }
 
 fn is_lost(fleet: &Fleet, times: Times, agent: &NodeId) -> bool {

@@ -447,7 +447,7 @@ fn not_ready(fleet: &Fleet, config: &Config, required: &Requirements<'_>) -> NoP
     let wanted = config
         .deployments
         .get(required.deployment)
-        .map_or(0, |deployment| deployment.replicas);
+        .map_or(0, |deployment| config.replicas(deployment));
     let placed = config
         .plan
         .workers

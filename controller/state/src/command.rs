@@ -229,6 +229,11 @@ pub enum Command {
         note: String,
     },
     Remove(Removal),
+    /// Unloads an idle deployment at this site, or loads it again.
+    SetAsleep {
+        deployment: DeploymentId,
+        asleep: bool,
+    },
 }
 
 /// What a call does.
@@ -252,7 +257,6 @@ impl Command {
             Command::CreateKey(..)
             | Command::RevokeKey(..)
             | Command::RegisterModel(..)
-            | Command::Deploy(..)
             | Command::Undeploy(..)
             | Command::SetPlan { .. }
             | Command::OpenTurn(..)
@@ -270,7 +274,6 @@ impl Command {
             | Command::NoteBackup(..)
             | Command::OrderRepair { .. }
             | Command::EndRepair { .. }
-            | Command::Redeploy { .. }
             | Command::ReportProgram { .. }
             | Command::DeleteKey(..)
             | Command::RevokeCertificates(..)
@@ -333,9 +336,14 @@ impl Command {
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
             },
             Command::SetOptions { was, new } => was.level().max(new.options.level()),
-            Command::ClearCache(_) | Command::SetNote { .. } | Command::Remove(_) => {
-                izar_common::wire::level::SECOND
+            Command::Deploy(deployment) => deployment.engine.level(),
+            Command::Redeploy { was, deployment } => {
+                was.engine.level().max(deployment.engine.level())
             }
+            Command::ClearCache(_)
+            | Command::SetNote { .. }
+            | Command::Remove(_)
+            | Command::SetAsleep { .. } => izar_common::wire::level::SECOND,
             Command::SetSafeguards(new) => new.level(),
         }
     }

@@ -29,6 +29,8 @@ pub struct Config {
     pub models: BTreeMap<Hash, Model>,
     pub deployments: BTreeMap<DeploymentId, Deployment>,
     pub options: BTreeMap<DeploymentId, DeploymentOptions>,
+    /// Deployments that are unloaded until their next request.
+    pub asleep: BTreeSet<DeploymentId>,
     pub aliases: BTreeMap<DeploymentId, DeploymentId>,
     pub standings: BTreeMap<NodeId, Standing>,
     pub gpus: BTreeMap<GpuId, GpuRecord>,

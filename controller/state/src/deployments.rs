@@ -45,7 +45,7 @@ pub struct Deployment {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Constraints {
-    /// Memory that a worker needs on its agent. 0: the size of the model's files and of the cache,
+    /// Memory that a worker needs on its agent. 0: the size of the weights and of the cache,
     /// if it computes on a CPU.
     pub memory_bytes: u64,
     /// GPUs that a worker needs for itself alone.
@@ -134,6 +134,8 @@ impl State {
         }
         step.save(deployment);
         deployments.insert(deployment.id.clone(), deployment.clone());
+        // New settings are tried at once, not by the next request.
+        self.set_asleep(step, &deployment.id, false);
         if is_new {
             // The other site may have set options while an earlier deployment was being removed.
             self.forget_options(step, &deployment.id);

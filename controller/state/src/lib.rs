@@ -357,6 +357,10 @@ impl State {
                 self.store_removal(step, removal.clone(), true);
                 Ok(())
             }
+            Command::SetAsleep { deployment, asleep } => {
+                self.set_asleep(step, deployment, *asleep);
+                Ok(())
+            }
             Command::ClearCache(tenant) => self.clear_cache(step, tenant.as_ref()),
             Command::SetSafeguards(new) => {
                 self.store_safeguards(step, new.clone());

@@ -1,4 +1,4 @@
-//! The options of a deployment that came after [`Deployment`](crate::Deployment) was frozen.
+//! The options of a deployment that came after [`Deployment`] was frozen.
 //!
 //! They are a row of their own, which exists only while an option is set. So a state without any
 //! has the same bytes as in the first release.
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::partner::Subject;
 use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
-use crate::{Config, State, Step};
+use crate::{Config, Deployment, State, Step};
 
 /// What `izar models set` changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +20,9 @@ pub struct Options {
     /// Conversations reach the model's template or encoder as the client sent them. Never `false`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exact_prompt: Option<bool>,
+    /// Its workers are stopped after this long without a request. Never 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_after_s: Option<u32>,
 }
 
 /// The options of one deployment.
@@ -29,18 +32,31 @@ pub struct DeploymentOptions {
     pub options: Tagged<Options>,
 }
 
+/// A deployment whose workers are stopped until the next request. Each site has its own such rows.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Asleep(DeploymentId);
+
 impl Options {
     /// The feature level that a reader needs. A field of a later release raises it when it is set.
     pub fn level(&self) -> u16 {
         let Self {
             max_answer_tokens: _,
             exact_prompt: _,
+            idle_after_s: _,
         } = self;
         level::SECOND
     }
 }
 
 impl Config {
+    /// The number of workers that a deployment should have now.
+    pub fn replicas(&self, deployment: &Deployment) -> u32 {
+        match self.asleep.contains(&deployment.id) {
+            true => 0,
+            false => deployment.replicas,
+        }
+    }
+
     /// The options of a deployment; the defaults if none are set.
     pub fn options_of(&self, deployment: &DeploymentId) -> Tagged<Options> {
         let row = self.options.get(deployment);
@@ -67,8 +83,19 @@ impl State {
         Ok(())
     }
 
+    /// Wakes a deployment, or puts it to sleep if its options still allow that.
+    pub(crate) fn set_asleep(&mut self, step: &mut Step, id: &DeploymentId, asleep: bool) {
+        if asleep && self.config.options_of(id).idle_after_s.is_some() {
+            self.config.asleep.insert(id.clone());
+            step.save(&Asleep(id.clone()));
+        } else if self.config.asleep.remove(id) {
+            step.delete(&Asleep(id.clone()));
+        }
+    }
+
     /// Removes a deployment's options at both sites, so that no later deployment inherits them.
     pub(super) fn forget_options(&mut self, step: &mut Step, id: &DeploymentId) {
+        self.set_asleep(step, id, false);
         if let Some(old) = self.config.options.remove(id) {
             step.delete(&old);
             self.decide(step, Subject::Options(id.clone()));
@@ -76,6 +103,9 @@ impl State {
     }
 
     pub(super) fn store_options(&mut self, step: &mut Step, new: DeploymentOptions) {
+        if new.options.idle_after_s.is_none() {
+            self.set_asleep(step, &new.deployment, false);
+        }
         if *new.options != Options::default() {
             step.save(&new);
             self.config.options.insert(new.deployment.clone(), new);
@@ -101,6 +131,30 @@ impl Replicated for DeploymentOptions {
 
     fn load(self, state: &mut State) -> Result<(), rows::Error> {
         state.config.options.insert(self.deployment.clone(), self);
+        Ok(())
+    }
+}
+
+impl Wire for Asleep {
+    const TYPE: u16 = rows::FIRST_TYPE + 38;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Asleep {
+    fn id(&self) -> impl AsRef<[u8]> {
+        self.0.as_str()
+    }
+
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state
+            .config
+            .asleep
+            .iter()
+            .for_each(|id| visit(&Self(id.clone())));
+    }
+
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.config.asleep.insert(self.0);
         Ok(())
     }
 }

@@ -20,7 +20,7 @@ use crate::last_backup::LastBackup;
 use crate::level::Running;
 use crate::models::Model;
 use crate::nonces::Nonce;
-use crate::options::DeploymentOptions;
+use crate::options::{Asleep, DeploymentOptions};
 use crate::plan::{AgentStanding, Plan};
 use crate::quota::Bucket;
 use crate::removals::Removal;
@@ -33,7 +33,7 @@ use crate::usage::Tally;
 use crate::{Digest, State, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 38] = [
+static KINDS: [Kind; 39] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -72,6 +72,7 @@ static KINDS: [Kind; 38] = [
     Kind::of::<DeploymentOptions>(),
     Kind::of::<crate::safeguards::Stored>(),
     Kind::of::<Removal>(),
+    Kind::of::<Asleep>(),
 ];
 
 /// What can be done with the rows of one kind without knowing their type.

@@ -200,7 +200,7 @@ class Pods(unittest.TestCase):
     def an_agent_whose_worker_does_not_start_is_not_ready(self):
         self.wait_until_ready(self.agents)
         self.izar("models", "import", "/models", "--name", "broken")
-        self.izar("models", "deploy", "broken", "--device", "cuda:0", "--replicas", "2")
+        self.izar("models", "deploy", "broken", "--device", "wgpu", "--replicas", "2")
         until("the agent is not ready", lambda: not self.agents[0].passes("readiness"))
         self.assertTrue(self.agents[0].passes("liveness"))
         self.izar("models", "undeploy", "broken")

@@ -88,7 +88,7 @@ class Failover(Receivers):
         # One alert of each kind fires.
         self.gpu("gpu0 utilization 97")
         self.izar(f"models import {HERE.parents[1] / 'golden/llama'} --name broken")
-        self.izar("models deploy broken --device cuda:0")
+        self.izar("models deploy broken --device wgpu")
         with self.paused(self.pid("a2")), self.traffic("slow"), self.traffic("broken", headers={"X-Izar-Deadline-Ms": "200"}):
             self.wait(KINDS, "firing", notified=2)
             self.kill_leader()

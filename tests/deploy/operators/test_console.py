@@ -26,7 +26,7 @@ class Tasks(Browser):
         cls.gpu("gpu0 utilization 97")
         cls.configure("[alerts.rules]\nIzarGpuBusy = { for_s = 0 }\n")
         cls.izar(f"models import {ROOT}/tests/golden/llama --name broken")
-        cls.izar("models deploy broken --device cuda:0")
+        cls.izar("models deploy broken --device wgpu")
         cls.izar("models import --echo --name quick --next-ms 0")
         cls.izar("models deploy quick --max-context 64")
         cls.izar("projects set research")
@@ -37,7 +37,7 @@ class Tasks(Browser):
         with self.traffic("echo", key=key, messages=essay):
             expect(page.locator(".legend", has_text="generated")).to_have_text(re.compile(r"generated [1-9]"))
             page.get_by_text("Workers ready").click()
-            expect(row(page, "broken.")).to_contain_text("cuda")
+            expect(row(page, "broken.")).to_contain_text("wgpu")
             self.visit(page, "usage")
             expect(page.locator("tbody tr").first).to_contain_text("research")
         self.visit(page, "agents")

@@ -14,8 +14,9 @@ use izar_common::seal::DataKey;
 use izar_common::tune::{Content, Example, Order, Reply, Step};
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::{
-    Activations, Assignment, CacheType, Device, Down, EngineOptions, FellBack, Kernels, KeyReply,
-    KeyRequest, Quant, Recall, Recalled, Resume, Resumed, Submit, Up, WorkerSpec,
+    Activations, Assignment, CacheType, Card, Cards, Device, Down, EngineOptions, FellBack,
+    Kernels, KeyReply, KeyRequest, Quant, Recall, Recalled, Resume, Resumed, Submit, Up, Used,
+    WorkerSpec,
 };
 use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
 use izar_common::wire::worker::{FromWorker, ToWorker};
@@ -80,6 +81,8 @@ pub fn agent(frames: &mut Frames) {
         Up::Sketch { .. } => "sketch",
         Up::Machine(_) => "machine",
         Up::FellBack(_) => "fell-back",
+        Up::Cards(_) => "cards",
+        Up::Used(_) => "used",
     };
     let machine = Machine {
         certificate_expires: 1_800_000_000,
@@ -92,6 +95,20 @@ pub fn agent(frames: &mut Frames) {
             sketch: sketch(),
         },
         Up::Machine(machine),
+        Up::Cards(Tagged(Cards {
+            has_driver: true,
+            cards: vec![
+                Ok(Card {
+                    name: "A100".into(),
+                    memory_bytes: 80 << 30,
+                }),
+                Err("too old".into()),
+            ],
+            split_problem: Some("no NCCL".into()),
+        })),
+        Up::Used(Tagged(Used {
+            workers: vec![name("echo.1")],
+        })),
         Up::FellBack(Tagged(FellBack {
             worker: name("echo.1"),
             reasons: vec!["tensor cores are off".into()],

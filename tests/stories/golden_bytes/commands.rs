@@ -82,6 +82,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Administer { .. } => "administer",
         Command::Expire => "expire",
         Command::SetOptions { .. } => "set-options",
+        Command::SetAsleep { .. } => "set-asleep",
         Command::ClearCache(_) => "clear-cache",
         Command::SetSafeguards(_) => "set-safeguards",
         Command::SetNote { .. } => "set-note",
@@ -121,6 +122,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain([
             set_safeguards(),
             remove(),
+            set_asleep(name("echo")),
             Command::SetNote {
                 key: name("key-1"),
                 note: "ward 7".into(),
@@ -626,6 +628,13 @@ pub fn item_commands() -> [Command; 4] {
         },
     ]
     .map(Command::Items)
+}
+
+pub fn set_asleep(deployment: DeploymentId) -> Command {
+    Command::SetAsleep {
+        deployment,
+        asleep: true,
+    }
 }
 
 /// Turns separation on.

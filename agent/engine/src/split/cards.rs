@@ -40,10 +40,6 @@ pub fn load(load: &Load) -> Result<Loaded, Error> {
         izar_models::check_device(&config, &source, part)?;
         cache_bytes = cache_bytes.min(memory::budget(&config, &source, part)?);
     }
-    if whole.cache_bytes == 0 {
-        // Each card checks again, when a little less may be free.
-        cache_bytes -= cache_bytes / 100;
-    }
     parts
         .iter_mut()
         .for_each(|part| part.cache_bytes = cache_bytes);

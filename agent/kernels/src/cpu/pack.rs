@@ -33,11 +33,6 @@ pub enum Format {
 }
 
 impl Format {
-    /// An upper bound on a matrix's memory, in bytes.
-    pub fn bytes(self, outputs: usize, inputs: usize) -> usize {
-        outputs.div_ceil(LANES) * self.group_bytes(inputs, false)
-    }
-
     /// The size of a group of outputs, in bytes.
     fn group_bytes(self, inputs: usize, symmetric: bool) -> usize {
         let blocks = inputs.div_ceil(BLOCK);

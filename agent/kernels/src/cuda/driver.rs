@@ -62,6 +62,35 @@ pub fn open(index: u16) -> Result<Device, Error> {
     Ok(Device::cuda(usize::from(index)))
 }
 
+pub fn cards() -> agent::Cards {
+    if let Err(error) = initialize(0) {
+        return agent::Cards {
+            has_driver: error != Error::NoDriver(0),
+            ..agent::Cards::unusable(error.to_string())
+        };
+    }
+    let describe = |index: u16| {
+        let card = device::get(index.into()).ok()?;
+        Some(agent::Card {
+            name: device::get_name(card).ok()?,
+            // SAFETY: the driver has just returned this card.
+            memory_bytes: unsafe { device::total_mem(card) }.ok()? as u64,
+        })
+    };
+    let check = |index: u16| {
+        let card = open(index).and_then(|_| describe(index).ok_or(Error::NoDriver(index)));
+        card.map_err(|error| error.to_string())
+    };
+    let count = device::get_count().unwrap_or(0).max(1) as u16;
+    // SAFETY: loading NCCL's library has no preconditions.
+    let has_nccl = unsafe { cudarc::nccl::sys::is_culib_present() };
+    agent::Cards {
+        has_driver: true,
+        cards: (0..count).map(check).collect(),
+        split_problem: (!has_nccl).then(|| Error::NoNccl.to_string()),
+    }
+}
+
 pub fn memory(index: u16) -> Option<Memory> {
     let context = CudaContext::new(index.into()).ok()?;
     let (free, _) = cudarc::driver::result::mem_get_info().ok()?;

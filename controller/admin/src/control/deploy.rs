@@ -5,12 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::Deployed;
+use izar_admin_types::{Change, Deployed, Split};
+use izar_common::engines::EngineKind;
 use izar_common::id::{DeploymentId, NAME_LIMIT, SERVED_LIMIT, SiteId};
 use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
+use izar_common::wire::level;
 use izar_inference::sampling;
+use izar_scheduler::fleet::Fleet;
 use izar_scheduler::planner;
-use izar_state::command::Command;
+use izar_scheduler::sizing::{MAX_SPLIT, Open, best_precision};
+use izar_state::command::{Command, Rejection};
 use izar_state::deployments::Sampling;
 use izar_state::{Config, Constraints, Deployment, Model, REPLICA_LIMIT};
 use izar_text::Defaults;
@@ -20,12 +24,10 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::models::find_model;
 use super::orders::{in_range, read};
-use super::{Shared, redeploy};
+use super::{Shared, options, redeploy, sizing};
 
 /// Most sequences in a batch. With more, a step would take seconds on any processor.
 const MAX_BATCH: u32 = 4096;
-/// The maximum processes per worker: twice the device count of the largest common servers.
-const MAX_SPLIT: u32 = 16;
 
 /// Limits for the size of the key-value cache. A smaller one holds no sequence, and a larger number
 /// was probably meant in another unit.
@@ -51,7 +53,9 @@ struct Deploy {
     kernels: Option<Kernels>,
     cache_type: Option<CacheType>,
     cache_bytes: Option<u64>,
-    split: Option<u32>,
+    split: Option<Split>,
+    /// 0 keeps the model loaded.
+    idle_after_s: Option<u32>,
     #[serde(default)]
     constraints: SomeConstraints,
     /// Sampling defaults, for requests that set none.
@@ -82,9 +86,49 @@ pub async fn deploy(Extract(control): Shared, body: Body) -> Result<Json<Deploye
     for site in order.constraints.sites.iter().flatten() {
         control.check_site(site)?;
     }
-    control
-        .redeploy(|config| check_deployment(&order, config))
-        .await
+    let (level, site) = control
+        .parts
+        .raft
+        .state()
+        .read(|state| (state.usable_level(), state.site().clone()));
+    // The option is a second command, which must not be refused after the first.
+    if order.idle_after_s > Some(0) && level < level::SECOND {
+        return Err(Rejection::Level {
+            needed: level::SECOND,
+            level,
+        }
+        .into());
+    }
+    let config = control.current().await?;
+    let mut fleet = control.survey(find_model(&order.model, &config)?).await;
+    if order
+        .constraints
+        .sites
+        .as_ref()
+        .is_some_and(|sites| !sites.is_empty() && !sites.contains(&site))
+    {
+        // The servers here say nothing about those of the other site.
+        fleet.agents.clear();
+    }
+    let Json(mut deployed) = control
+        .redeploy(|config| check_deployment(&order, config, &fleet))
+        .await?;
+
+    let view = &mut deployed.deployment;
+    let was = view.options.idle_after_s.unwrap_or(0);
+    if let Some(seconds) = order.idle_after_s.filter(|seconds| *seconds != was) {
+        view.options = options::set_idle_after(&control, view.name.clone(), seconds).await?;
+        view.asleep &= seconds > 0;
+        let change = Change {
+            setting: "idle_after_s".into(),
+            from: was.into(),
+            to: seconds.into(),
+        };
+        deployed
+            .changes
+            .extend((!deployed.created).then_some(change));
+    }
+    Ok(Json(deployed))
 }
 
 pub async fn undeploy(
@@ -146,8 +190,12 @@ pub(super) fn check_name(name: &str) -> Result<DeploymentId, Error> {
 }
 
 /// The deployment after the change: the existing one, or the defaults, with the fields that `order`
-/// sets.
-fn check_deployment(order: &Deploy, config: &Config) -> Result<Deployment, Error> {
+/// sets. Also returns what its operator should know.
+fn check_deployment(
+    order: &Deploy,
+    config: &Config,
+    fleet: &Fleet,
+) -> Result<(Deployment, Vec<String>), Error> {
     let model = find_model(&order.model, config)?;
     let name = order.name.as_deref().unwrap_or(&model.manifest.name);
     let id = check_name(name)?;
@@ -156,11 +204,24 @@ fn check_deployment(order: &Deploy, config: &Config) -> Result<Deployment, Error
         id,
         revision: model.revision,
         replicas: 1,
-        engine: default_engine(model),
+        engine: EngineOptions::default(),
         constraints: Constraints::default(),
         sampling: Sampling::default(),
     });
-    let engine = check_engine(order, &base.engine, model)?;
+    let mut engine = check_engine(order, &base.engine, model)?;
+    let is_auto = order.split == Some(Split::Auto) && engine.device.is_cuda();
+    // `native` cannot follow a deployment that leaves a card's kernels.
+    let loses_quant = engine.quant == Quant::Native && engine.check().is_err();
+    let open = Open {
+        quant: order.quant.is_none() && (was.is_none() || loses_quant),
+        split: is_auto
+            || (was.is_none() && order.split.is_none() && engine.device == Device::AnyCuda),
+        cache: was.is_none() && order.cache_bytes.is_none(),
+    };
+    if open.quant {
+        engine.quant = default_quant(model, &engine, fleet);
+    }
+    engine.check().map_err(Error::Invalid)?;
     let replicas = in_range(
         "replicas",
         order.replicas.unwrap_or(base.replicas),
@@ -174,7 +235,7 @@ fn check_deployment(order: &Deploy, config: &Config) -> Result<Deployment, Error
         }
         None => base.sampling,
     };
-    let deployment = Deployment {
+    let mut deployment = Deployment {
         revision: model.revision,
         replicas,
         engine,
@@ -182,21 +243,24 @@ fn check_deployment(order: &Deploy, config: &Config) -> Result<Deployment, Error
         sampling,
         ..base
     };
+    let mut notes = Vec::new();
+    if model.manifest.engine() == EngineKind::Decoder {
+        (deployment.engine, notes) = sizing::complete(config, fleet, &deployment, open, is_auto)?;
+    }
     if let Some(was) = was {
         redeploy::check_intention(&order.model, was, &deployment, config)?;
     }
-    Ok(deployment)
+    Ok((deployment, notes))
 }
 
-/// The options of a new deployment. Encoders are small, and their vectors are compared with stored
-/// ones, so their weights stay nearly exact. So do those of speech models, where one wrong word matters.
-fn default_engine(model: &Model) -> EngineOptions {
-    let ours = EngineOptions::default();
-    let quant = match model.manifest.is_language_model() {
-        true => ours.quant,
-        false => Quant::Int16,
-    };
-    EngineOptions { quant, ..ours }
+/// The precision of a new deployment, if it fits. Encoders are small, and their vectors are compared with
+/// stored ones, so their weights stay nearly exact. So do those of speech models, where one wrong word matters.
+fn default_quant(model: &Model, engine: &EngineOptions, fleet: &Fleet) -> Quant {
+    match model.manifest.engine() {
+        EngineKind::Decoder => best_precision(fleet.footprint(&model.revision), engine),
+        EngineKind::Encoder | EngineKind::Speech => Quant::Int16,
+        EngineKind::Echo => EngineOptions::default().quant,
+    }
 }
 
 fn check_engine(
@@ -217,7 +281,11 @@ fn check_engine(
             tokens => in_range("max_context", tokens, 1, context)?,
         },
         threads: base.threads,
-        split: in_range("split", order.split.unwrap_or(base.split), 1, MAX_SPLIT)?,
+        split: match order.split {
+            None => base.split,
+            Some(Split::Auto) => 1,
+            Some(Split::Parts(parts)) => in_range("split", parts, 1, MAX_SPLIT)?,
+        },
         device: order.device.unwrap_or(base.device),
         quant: order.quant.unwrap_or(base.quant),
         activations: order.activations.unwrap_or(base.activations),
@@ -238,7 +306,13 @@ fn check_engine(
             "split: only language models can be split; use 1".into(),
         ));
     }
-    engine.check().map_err(Error::Invalid)?;
+    let capabilities = model.manifest.engine().capabilities();
+    if engine.device == Device::AnyCuda && !capabilities.runs_on_cards {
+        return Err(Error::Invalid(format!(
+            "device: {} run only on a CPU; use cpu",
+            capabilities.models
+        )));
+    }
     Ok(engine)
 }
 
@@ -301,7 +375,9 @@ mod tests {
 
     fn deploy(json: &str, config: &Config) -> Result<Deployment, String> {
         let order = parse::<Deploy>(json.as_bytes()).map_err(|e| e.to_string())?;
-        check_deployment(&order, config).map_err(|e| e.to_string())
+        check_deployment(&order, config, &Fleet::default())
+            .map(|(deployment, _)| deployment)
+            .map_err(|e| e.to_string())
     }
 
     #[test]
@@ -348,6 +424,10 @@ mod tests {
                 r#"{"model":"echo","constraints":{"memory":1}}"#,
                 "unknown field `memory`",
             ),
+            (
+                r#"{"model":"echo","split":"all"}"#,
+                "split: expected a number or auto",
+            ),
             (r#"{"model":"echo","max_batch":5000}"#, "max_batch: 5000"),
             (
                 r#"{"model":"echo","max_context":4096}"#,
@@ -367,7 +447,7 @@ mod tests {
             ),
             (
                 r#"{"model":"echo","device":"gpu"}"#,
-                "device: `gpu` is not one of cpu, wgpu, cuda:0",
+                "device: `gpu` is not one of cpu, wgpu, cuda, cuda:0",
             ),
             (
                 r#"{"model":"echo","device":"cuda:0","kernels":"avx2"}"#,

@@ -96,7 +96,7 @@ impl Control {
             DeploymentSummary {
                 name: seen.name,
                 revision: seen.revision,
-                wanted: seen.wanted,
+                wanted: config.replicas(d),
                 ready: seen.ready,
             }
         };

@@ -3,23 +3,26 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
+use izar_common::id::DeploymentId;
 use izar_common::wire::Tagged;
 use izar_state::command::Command;
 use izar_state::options::{DeploymentOptions, Options};
 use serde::Deserialize;
 
-use super::Shared;
 use super::deploy::check_name;
 use super::error::Error;
 use super::orders::read;
+use super::{Control, Shared};
 
 /// Missing fields stay unchanged.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SetOptions {
     /// 0 removes the limit.
     max_answer_tokens: Option<u32>,
     exact_prompt: Option<bool>,
+    /// 0 keeps the model loaded.
+    idle_after_s: Option<u32>,
 }
 
 /// `PUT /v1/deployments/{name}/options`. The name may be an alias.
@@ -29,7 +32,27 @@ pub async fn set(
     body: Body,
 ) -> Result<Json<DeploymentOptions>, Error> {
     let name = check_name(&name)?;
-    let order: SetOptions = read(body).await?;
+    change(&control, name, read(body).await?).await.map(Json)
+}
+
+/// Changes only after how long a deployment is unloaded.
+pub(super) async fn set_idle_after(
+    control: &Control,
+    name: DeploymentId,
+    seconds: u32,
+) -> Result<Options, Error> {
+    let order = SetOptions {
+        idle_after_s: Some(seconds),
+        ..SetOptions::default()
+    };
+    Ok(change(control, name, order).await?.options.0)
+}
+
+async fn change(
+    control: &Control,
+    name: DeploymentId,
+    order: SetOptions,
+) -> Result<DeploymentOptions, Error> {
     let config = control.current().await?;
     let deployment = config.aliases.get(&name).cloned().unwrap_or(name);
 
@@ -41,6 +64,10 @@ pub async fn set(
             .exact_prompt
             .or(was.exact_prompt)
             .filter(|exact| *exact),
+        idle_after_s: order
+            .idle_after_s
+            .or(was.idle_after_s)
+            .filter(|seconds| *seconds > 0),
     });
     let new = DeploymentOptions {
         deployment,
@@ -53,5 +80,5 @@ pub async fn set(
         })
         .await?;
     log::info!(deployment:% = new.deployment; "deployment options changed");
-    Ok(Json(new))
+    Ok(new)
 }

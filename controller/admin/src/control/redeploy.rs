@@ -37,20 +37,22 @@ pub async fn scale(
 ) -> Result<Json<Deployed>, Error> {
     let id = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let order: Scale = read(body).await?;
-    control.redeploy(|config| scaled(&id, &order, config)).await
+    control
+        .redeploy(|config| Ok((scaled(&id, &order, config)?, Vec::new())))
+        .await
 }
 
 impl Control {
     /// Proposes the deployment that `wanted` makes from the current configuration. If another
-    /// change comes first, `wanted` runs again.
+    /// change comes first, `wanted` runs again. It also returns notes for the operator.
     pub(super) async fn redeploy(
         &self,
-        wanted: impl Fn(&Config) -> Result<Deployment, Error>,
+        wanted: impl Fn(&Config) -> Result<(Deployment, Vec<String>), Error>,
     ) -> Result<Json<Deployed>, Error> {
         let mut attempt = 1;
-        let (was, deployment) = loop {
+        let (was, deployment, notes) = loop {
             let config = self.current().await?;
-            let deployment = wanted(&config)?;
+            let (deployment, notes) = wanted(&config)?;
             let was = config.any_deployment(&deployment.id).cloned();
             let command = match was.clone() {
                 Some(was) => Command::Redeploy {
@@ -60,7 +62,7 @@ impl Control {
                 None => Command::Deploy(deployment.clone()),
             };
             match self.administer(Effect::Change(command.into())).await? {
-                Reply::Done => break (was, deployment),
+                Reply::Done => break (was, deployment, notes),
                 Reply::Rejected(Rejection::ChangedMeanwhile(_)) if attempt < ATTEMPTS => {
                     attempt += 1
                 }
@@ -76,6 +78,7 @@ impl Control {
         Ok(Json(Deployed {
             created: was.is_none(),
             changes,
+            notes,
             deployment: view,
         }))
     }

@@ -13,7 +13,7 @@ use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, drain, explain, filters,
     gpus, keys, level, listings, logs, models, options, overview, pulls, reader, redeploy,
-    removals, revocations, separation, sites, storage, tenants, usage,
+    removals, revocations, separation, sites, sizing, storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -48,6 +48,8 @@ fn reading() -> Routes {
         .route("/v1/separation", get(separation::show))
         .route("/v1/revocations", get(listings::revocations))
         .route("/v1/models", get(listings::models))
+        .route("/v1/models/{name}/plan", get(sizing::plan))
+        .route("/v1/hardware", get(sizing::hardware))
         .route("/v1/import", get(models::progress))
         .route("/v1/deployments", get(listings::deployments))
         .route("/v1/agents", get(listings::agents))

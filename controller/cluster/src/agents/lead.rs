@@ -54,6 +54,7 @@ pub(super) async fn run(inner: &Inner) {
             if let Some(plan) = wanted {
                 propose(inner, plan).await;
             }
+            super::sleep::unload_unused(inner).await;
             close_abandoned(inner).await;
             note_gpus(inner).await;
             repair_gpus(inner, &mut orders).await;

@@ -10,14 +10,14 @@ use futures_util::stream::FuturesUnordered;
 use izar_common::chat::Job;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::Health;
-use izar_common::health::{Machine, Report, WorkerReport};
+use izar_common::health::{Report, WorkerReport};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::manifest::Kind;
 use izar_common::prefix::{BLOCK, Name, Namer, Sketch};
 use izar_common::quic::{self, Connection};
 use izar_common::wire::agent::{FellBack, Recall, Recalled, Resume, Resumed, Submit};
 use izar_common::wire::handshake::Open;
-use izar_scheduler::fleet::Fleet;
+use izar_scheduler::fleet::{AgentView, Fleet};
 use izar_scheduler::paces::Paces;
 use izar_scheduler::prefixes::Prefixes;
 use izar_scheduler::queue::Room;
@@ -76,6 +76,11 @@ impl Roster {
         self.soft.lock().expect("no panic while the fleet is held")
     }
 
+    /// Uses the fleet without copying it. Every job waits meanwhile.
+    pub fn with_fleet<T>(&self, visit: impl FnOnce(&mut Fleet) -> T) -> T {
+        visit(&mut self.soft().fleet)
+    }
+
     /// Returns a copy of what is known now.
     pub fn fleet(&self) -> Fleet {
         let soft = self.soft();
@@ -111,8 +116,8 @@ impl Roster {
         let place = config.plan.workers.get(worker)?;
         let peer = |(id, other): &(&WorkerId, &Placement)| {
             *id != worker
-                && (&other.deployment, other.revision, &other.engine)
-                    == (&place.deployment, place.revision, &place.engine)
+                && (&other.deployment, other.revision) == (&place.deployment, place.revision)
+                && other.engine.is_like(&place.engine)
         };
         let peers = config.plan.workers.iter().filter(peer).map(|(id, _)| id);
         let now_ms = wall_ms();
@@ -256,13 +261,18 @@ impl Roster {
         }
     }
 
-    /// Stores an agent's description of its machine, unless a newer session has replaced this one.
-    pub fn machine(&self, agent: &NodeId, connection: &Connection, machine: Machine) {
+    /// Stores what an agent says beside its reports, unless a newer session has replaced this one.
+    pub fn update(
+        &self,
+        agent: &NodeId,
+        connection: &Connection,
+        change: impl FnOnce(&mut AgentView),
+    ) {
         let mut soft = self.soft();
         if soft.sessions.get(agent).map(Connection::stable_id) == Some(connection.stable_id())
             && let Some(view) = soft.fleet.agents.get_mut(agent)
         {
-            view.machine = Some(machine);
+            change(view);
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use izar_common::clock::wall_ms;
 use izar_common::id::NodeId;
 use izar_common::quic::{self, Connection, Receiver, Sender};
 use izar_common::wire::agent::{Assignment, Down, Up};
@@ -126,7 +127,18 @@ async fn read_reports(
         heard.fetch_add(1, Relaxed);
         match up {
             Up::Report(report) => inner.roster.report(agent, connection, *report),
-            Up::Machine(machine) => inner.roster.machine(agent, connection, machine),
+            Up::Machine(machine) => inner
+                .roster
+                .update(agent, connection, |view| view.machine = Some(machine)),
+            Up::Cards(cards) => {
+                inner
+                    .roster
+                    .update(agent, connection, |view| view.cards = Some(cards.0));
+                inner.roster.moved.notify_one();
+            }
+            Up::Used(used) => inner.roster.update(agent, connection, |view| {
+                view.note_use(&used.workers, wall_ms())
+            }),
             Up::FellBack(message) => inner.roster.fell_back(agent, connection, message.0),
             Up::Sketch { worker, sketch } => {
                 inner.roster.sketch(agent, connection, &worker, sketch)

@@ -38,8 +38,7 @@ pub(super) async fn wait(
         .await
         .map_err(Ended::Failed)?;
     let waited = wait_for_key(inference, request, listed, client).await?;
-    let place = inference.running_total.clone().try_acquire_owned();
-    request.place = Some(place.map_err(|_| Ended::Failed(Error::Overloaded))?);
+    take_place(inference, request)?;
     if request.stop().is_some() {
         return Ok(Supply::Tape(Player::empty()));
     }
@@ -62,11 +61,41 @@ pub(super) async fn wait(
         }
     }
 
+    if inference.agents.needs_waking(&request.served.deployment) {
+        Box::pin(wake(inference, request, listed, client)).await?;
+    }
     let done = wait_for_workers(inference, request, listed, client).await;
     if let Some(wait) = &mut request.wait {
         wait.waited_ms += waited.as_millis() as u64;
     }
     done.map(|()| supply)
+}
+
+/// Counts a request among those that this controller runs.
+fn take_place(inference: &Inference, request: &mut Admitted) -> Result<(), Ended> {
+    let place = inference.running_total.clone().try_acquire_owned();
+    request.place = Some(place.map_err(|_| Ended::Failed(Error::Overloaded))?);
+    Ok(())
+}
+
+/// Waits until a deployment that was idle has loaded its model.
+async fn wake(
+    inference: &Inference,
+    request: &mut Admitted,
+    listed: &Listed,
+    client: &mut Client,
+) -> Result<(), Ended> {
+    // That can take minutes, in which requests for other models must find a place. The limits of the
+    // key and of the tenant's memory still bound those that wait.
+    request.place = None;
+    listed.enter(Stage::Queued);
+    let awake = inference
+        .agents
+        .wake(&request.served.deployment, request.ctx.urgency.deadline);
+    let awake = while_client_stays(inference, client, awake).await?;
+    awake.map_err(|reason| Ended::Failed(Error::NoReplica { reason }))?;
+    listed.enter(Stage::Opening);
+    take_place(inference, request)
 }
 
 /// Looks in the cache. If an equal request is waiting for a worker, this one waits for its first token.

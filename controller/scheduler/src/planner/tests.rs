@@ -1,6 +1,10 @@
 //! Tests the planner's decisions with clusters that are written as words, and checks that no
 //! rollout removes a ready worker before its replacement is ready.
 
+mod cards;
+
+use izar_common::id::Hash;
+
 use super::*;
 use crate::fixture::{config, empty_report, fleet, gpu};
 
@@ -503,17 +507,6 @@ fn a_split_model_goes_where_its_cards_are_healthy_and_share_nvlink() {
         fleet.report(&agent.parse().unwrap(), report, NOW);
     }
     assert_eq!(next(&config, &fleet, TIMES), "m.0@a3");
-}
-
-#[test]
-fn a_card_is_shared_only_by_workers_whose_caches_have_a_stated_size() {
-    let mut config = config("m 2", "");
-    let manifest = &mut config.models.values_mut().next().unwrap().manifest;
-    manifest.files.push(manifest.text.clone());
-    config.deployments.get_mut("m").unwrap().engine.device = Device::Cuda(0);
-    assert_eq!(next(&config, &agents("a1"), TIMES), "m.0@a1");
-    config.deployments.get_mut("m").unwrap().engine.cache_bytes = 1 << 30;
-    assert_eq!(next(&config, &agents("a1"), TIMES), "m.0@a1 m.1@a1");
 }
 
 #[test]

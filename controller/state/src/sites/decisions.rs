@@ -88,6 +88,7 @@ impl Decision {
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match &self.setting {
+            Setting::Deployment(_, Some(deployment)) => deployment.engine.level(),
             Setting::Options(_, options) => options.level(),
             Setting::Safeguards(safeguards) => safeguards.level(),
             _ => self.subject().level(),

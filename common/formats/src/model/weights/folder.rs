@@ -113,6 +113,11 @@ impl Folder {
         Ok(eos)
     }
 
+    /// The rows and columns of FP8 weights that share a scale.
+    pub fn tile(&self) -> Option<[usize; 2]> {
+        self.tile
+    }
+
     pub fn has(&self, name: &str) -> bool {
         self.tensors.tensor(name).is_some()
     }

@@ -44,7 +44,7 @@ pub(super) fn counts(config: &Config, fleet: &Fleet, replicas: &Replicas<'_>) ->
         agents: [connected.count(), fleet.agents.len()],
         workers: [
             deployments().map(|one| ready(one, replicas) as usize).sum(),
-            deployments().map(|one| one.replicas as usize).sum(),
+            deployments().map(|one| config.replicas(one) as usize).sum(),
         ],
         gpus: [healthy.count(), all_gpus(fleet).count()],
     }
@@ -97,10 +97,10 @@ pub(super) fn deployments(
                 .get(&wanted.revision)
                 .map(|model| model.manifest.architecture.clone()),
             ready,
-            wanted: wanted.replicas,
+            wanted: config.replicas(wanted),
             queued: queued(name),
             p95_ms: p95.map(|seconds| (seconds * 1000.0).round() as u64),
-            detail: if ready < wanted.replicas {
+            detail: if ready < config.replicas(wanted) {
                 why(wanted)
             } else {
                 String::new()
@@ -112,7 +112,7 @@ pub(super) fn deployments(
         all.filter(|one| filter.matches(&[one.id.as_str()])),
         |one| {
             (
-                ready(one, replicas) >= one.replicas,
+                ready(one, replicas) >= config.replicas(one),
                 Reverse(queued(one.id.as_str())),
             )
         },

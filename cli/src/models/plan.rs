@@ -1,0 +1,164 @@
+//! `izar models plan`: what fits where, from a model's configuration alone.
+
+use std::io::Read;
+use std::path::Path;
+
+use anyhow::{Context, anyhow, ensure};
+use clap::Args;
+use izar_client::admin::escape;
+use izar_common::wire::agent::Quant;
+use izar_formats::model::weights::Source;
+use izar_scheduler::sizing::hardware::Hardware;
+use izar_scheduler::sizing::report::{Given, Layout, Report, Server};
+use izar_sizing::Footprint;
+use serde_json::Value;
+
+use crate::{Common, show};
+
+/// Configurations have a few kilobytes.
+const CONFIG_LIMIT: u64 = 1 << 20;
+
+const NAME_GPUS: &str = "name the GPUs to plan for, as in --gpus 8xA100-80GB";
+
+#[derive(Debug, Args)]
+pub struct Plan {
+    /// An imported model, or on this machine a folder, a .gguf file or a config.json
+    model: String,
+    /// The GPUs of one server, such as 8xA100-80GB; files then need no cluster [default: the connected servers]
+    #[arg(long)]
+    gpus: Option<Hardware>,
+    /// Show only this weight format [default: the best, and each smaller one]
+    #[arg(long)]
+    quant: Option<Quant>,
+    /// Require this context, and count requests of this length [default: count those of 4096 tokens]
+    #[arg(long, value_name = "TOKENS")]
+    max_context: Option<u32>,
+    /// Maximum number of requests that one replica processes concurrently [default: 32]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4096))]
+    max_batch: Option<u32>,
+}
+
+pub async fn run(plan: &Plan, common: &Common) -> anyhow::Result<()> {
+    let path = Path::new(&plan.model);
+    let report = if path.exists() {
+        let footprint = read(path).with_context(|| format!("read {}", path.display()))?;
+        compute(plan, &footprint, common).await?
+    } else {
+        let asked = common.admin().get(&question(plan)).await;
+        asked
+            .with_context(|| format!("there is no file {}, so the cluster was asked", plan.model))?
+    };
+    ensure!(
+        !report.servers.is_empty(),
+        "no agent is connected; {NAME_GPUS}"
+    );
+    show::print(common.json, &report, human)
+}
+
+fn read(path: &Path) -> anyhow::Result<Footprint> {
+    let has_extension =
+        |path: &Path, wanted: &str| path.extension().is_some_and(|found| found == wanted);
+    let config = if path.is_dir() {
+        // The weights may be missing, or still on their way.
+        match Source::open(path).and_then(|source| Footprint::read(&source)) {
+            Ok(footprint) => return Ok(footprint),
+            Err(_) => path.join("config.json"),
+        }
+    } else if has_extension(path, "json") {
+        path.to_owned()
+    } else {
+        return Ok(Footprint::read(&Source::open(path)?)?);
+    };
+    let file = std::fs::File::open(&config)
+        .context("open config.json (for GGUF, name the file itself)")?;
+    let mut text = Vec::new();
+    file.take(CONFIG_LIMIT + 1).read_to_end(&mut text)?;
+    ensure!(
+        text.len() as u64 <= CONFIG_LIMIT,
+        "it has more than {CONFIG_LIMIT} bytes; name the model's config.json"
+    );
+    Ok(Footprint::from_json("config.json", &text)?)
+}
+
+/// Plans a model that is not imported.
+async fn compute(plan: &Plan, footprint: &Footprint, common: &Common) -> anyhow::Result<Report> {
+    let hardware = match &plan.gpus {
+        Some(gpus) => vec![gpus.clone()],
+        None => {
+            let known = common.admin().get("/v1/hardware").await;
+            let mut known: Value =
+                known.with_context(|| format!("without a cluster, {NAME_GPUS}"))?;
+            serde_json::from_value(known["servers"].take())?
+        }
+    };
+    let given = Given {
+        quant: plan.quant,
+        max_context: plan.max_context,
+        max_batch: plan.max_batch,
+    };
+    Report::new(footprint, hardware, given).map_err(|why| anyhow!(why))
+}
+
+fn question(plan: &Plan) -> String {
+    let pairs = [
+        plan.gpus
+            .as_ref()
+            .map(|server| format!("gpus={}x{}", server.gpus, escape(&server.name))),
+        plan.quant.map(|quant| format!("quant={quant}")),
+        plan.max_context
+            .map(|tokens| format!("max_context={tokens}")),
+        plan.max_batch
+            .map(|requests| format!("max_batch={requests}")),
+    ];
+    let pairs: Vec<String> = pairs.into_iter().flatten().collect();
+    format!(
+        "/v1/models/{}/plan?{}",
+        escape(&plan.model),
+        pairs.join("&")
+    )
+}
+
+fn human(report: &Report) -> String {
+    let tables: String = report.servers.iter().map(human_server).collect();
+    format!(
+        "{tables}Memory is for each GPU or host, with nothing else on it. The full context has {} tokens.\n\
+         REQUESTS of {} tokens fit the cache together; a replica runs up to {} at once (--max-batch).\n",
+        report.context, report.request_tokens, report.max_batch
+    )
+}
+
+fn human_server(Server { hardware, layouts }: &Server) -> String {
+    let gib = |bytes: u64| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30));
+    let row = |layout: &Layout| {
+        let if_fits = |text: String| show::or_dash(layout.fits.then_some(text));
+        vec![
+            layout.split.min(hardware.gpus).to_string(),
+            layout.quant.to_string(),
+            gib(layout.weight_bytes),
+            if layout.fits { "yes" } else { "no" }.to_owned(),
+            if_fits(gib(layout.cache_bytes)),
+            if_fits(layout.context.to_string()),
+            if_fits(layout.requests.to_string()),
+        ]
+    };
+    let rows: Vec<_> = layouts.iter().map(row).collect();
+    let table = show::table(
+        &[
+            "GPUS", "QUANT", "WEIGHTS", "FITS", "CACHE", "CONTEXT", "REQUESTS",
+        ],
+        &rows,
+    );
+    let (title, device) = match hardware.gpus {
+        0 => (format!("CPU with {}", gib(hardware.memory_bytes)), "cpu"),
+        gpus => (format!("{gpus} x {}", hardware.name), "cuda"),
+    };
+    let verdict = match layouts.iter().find(|layout| layout.default) {
+        Some(Layout { quant, split, .. }) => {
+            format!("deploy chooses: --device {device} --quant {quant} --split {split}")
+        }
+        None => {
+            "the model does not fit; it needs more memory, or a smaller --max-context".to_owned()
+        }
+    };
+    format!("{title}\n{table}{verdict}\n\n")
+}

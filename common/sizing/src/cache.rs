@@ -1,0 +1,106 @@
+//! How many tokens a key-value cache of some size holds, and the reverse.
+
+use izar_common::prefix::BLOCK;
+use izar_common::wire::agent::{CacheType, Device, EngineOptions, Kernels};
+use izar_formats::model::config::{Attention, Config, LayerSpec};
+
+/// The maximum number of checkpoints of sequences' states. They take at most a quarter of the cache.
+const CHECKPOINT_LIMIT: u64 = 1024;
+
+/// States are in host memory, even if the cache is on a card. This is for all cards of a worker.
+const HOST_CHECKPOINT_BYTES: u64 = 4 << 30;
+
+/// The CPU's kernels store values in whole vectors of this many numbers.
+const LANES: usize = 16;
+
+/// A card's kernels index a layer's cache with 32-bit integers.
+const CARD_BUFFER_NUMBERS: usize = 1 << 31;
+
+/// The shape of the cache in one process or card.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cache {
+    /// The memory of one block of tokens in all layers.
+    pub block_bytes: u64,
+    /// The most numbers that one buffer has for a token.
+    pub width: usize,
+    state_bytes: u64,
+    is_on_card: bool,
+    split: u64,
+}
+
+impl Cache {
+    pub fn new(config: &Config, engine: &EngineOptions) -> Self {
+        let is_on_card = engine.device != Device::Cpu && engine.kernels != Kernels::Reference;
+        let split = engine.split.max(1) as usize;
+        let mut layers = config.layers.clone();
+        for layer in layers.iter_mut().filter(|_| is_on_card) {
+            // A card has only its own keys and values.
+            if let Attention::Grouped { kv_heads, .. } = &mut layer.attention {
+                *kv_heads = kv_heads.div_ceil(split);
+            }
+        }
+        // Even a model with nothing but windows needs a bounded number of blocks.
+        let least = layers[0].entry_width() * BLOCK / 4;
+        let numbers = layers.iter().map(block_numbers).sum::<usize>().max(least);
+        let number_bytes = match engine.cache {
+            CacheType::F16 | CacheType::Bf16 => 2,
+            CacheType::F32 => 4,
+        };
+        let width = |layer: &LayerSpec| layer.entry_width().max(layer.index_width());
+        Self {
+            block_bytes: numbers as u64 * number_bytes,
+            width: layers.iter().map(width).max().unwrap_or(1),
+            state_bytes: config.state_bytes().unwrap_or(0) as u64,
+            is_on_card,
+            split: split as u64,
+        }
+    }
+
+    pub fn token_bytes(&self) -> u64 {
+        self.block_bytes / BLOCK as u64
+    }
+
+    /// The number of checkpoints that a cache of `budget` bytes has, if the model has state.
+    pub fn checkpoints(&self, budget: u64) -> u64 {
+        let bytes = match self.is_on_card {
+            true => (budget / 4).min(HOST_CHECKPOINT_BYTES / self.split),
+            false => budget / 4,
+        };
+        (bytes / self.state_bytes.max(1)).min(CHECKPOINT_LIMIT)
+    }
+
+    pub fn blocks(&self, budget: u64) -> u64 {
+        if self.is_on_card {
+            let limit = CARD_BUFFER_NUMBERS / (BLOCK * self.width);
+            return (budget / self.block_bytes).min(limit as u64);
+        }
+        (budget - self.checkpoints(budget) * self.state_bytes) / self.block_bytes
+    }
+
+    pub fn tokens(&self, budget: u64) -> u64 {
+        self.blocks(budget) * BLOCK as u64
+    }
+
+    /// A budget that holds this many tokens.
+    pub fn bytes_for(&self, tokens: u64) -> u64 {
+        let bytes = tokens
+            .div_ceil(BLOCK as u64)
+            .saturating_mul(self.block_bytes);
+        match self.state_bytes > 0 && !self.is_on_card {
+            true => bytes.div_ceil(3).saturating_mul(4),
+            false => bytes,
+        }
+    }
+}
+
+fn block_numbers(layer: &LayerSpec) -> usize {
+    match layer.attention {
+        Attention::Grouped { kv_heads, head_dim } => {
+            BLOCK * kv_heads * (head_dim + head_dim.next_multiple_of(LANES))
+        }
+        Attention::Latent(_) if layer.indexer.is_none() => {
+            BLOCK * layer.entry_width().next_multiple_of(LANES)
+        }
+        _ => layer.block_values(),
+    }
+}

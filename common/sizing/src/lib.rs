@@ -1,0 +1,175 @@
+//! How much memory a language model needs, computed before any weight is read.
+//!
+//! Workers size their caches with this arithmetic, the planner places them by it, and `izar models
+//! plan` prints it. Figures are for one process or card, the fullest if the model is split. The agent's
+//! golden tests compare them with what is loaded. This crate may use `izar-common` and `izar-formats`.
+#![forbid(unsafe_code)]
+
+mod cache;
+mod weights;
+
+use izar_common::wire::agent::{CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
+use izar_formats::model::Error;
+use izar_formats::model::config::{Attention, Config, LayerSpec};
+use izar_formats::model::encoder::Encoder;
+use izar_formats::model::weights::Source;
+use izar_formats::model::whisper::Whisper;
+
+pub use cache::Cache;
+use weights::{Checkpoint, Weights};
+
+/// The formats that any device has, from the smallest to the largest.
+pub const FORMATS: [Quant; 4] = [Quant::Int4, Quant::Int8, Quant::F16, Quant::F32];
+
+/// Limits for a configuration without weights, which can claim any size. The largest published models
+/// have a tenth of the experts, counted over all layers, and a sixtieth of the parameters.
+pub const EXPERT_LIMIT: usize = 250_000;
+pub const PARAMETER_LIMIT: u64 = 100_000_000_000_000;
+
+/// Kept free on a card for any model: compiled kernels, NCCL's buffers, and the allocator's pages.
+const SPARE_BYTES: u64 = 2 << 30;
+
+/// The rows of a step's prompts and of all graphs together, which keep their memory.
+const STEP_ROWS: usize = 2048;
+
+/// Everything about a language model that decides its memory.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Footprint {
+    config: Config,
+    weights: Weights,
+    is_int4: bool,
+}
+
+// The floats of a configuration come from JSON, or were checked to be finite.
+impl Eq for Footprint {}
+
+impl Footprint {
+    /// Reads the headers of a checkpoint.
+    pub fn read(source: &Source) -> Result<Self, Error> {
+        Ok(Self::new(&source.check()?, source))
+    }
+
+    /// Like `read`, for a checkpoint that has been checked.
+    pub fn new(config: &Config, source: &Source) -> Self {
+        Self::of(config.clone(), &Checkpoint::read(source))
+    }
+
+    /// Reads `config.json` alone, and assumes that tensors have the formats that it declares.
+    pub fn from_json(file: &str, text: &[u8]) -> Result<Self, Error> {
+        if matches!(Encoder::from_json(file, text), Ok(Some(_)))
+            || matches!(Whisper::from_json(file, text), Ok(Some(_)))
+        {
+            return Err(Error::Format { file: file.to_owned(), reason: "not a language model; encoders and speech models take about the size of their files".into() });
+        }
+        let config = Config::from_json(file, text)?;
+        let too_large = |limit: u64, what| Error::Format {
+            file: file.to_owned(),
+            reason: format!("the model has more than {limit} {what}; check its sizes"),
+        };
+        let experts = config.layers.iter().filter_map(LayerSpec::experts);
+        if experts.map(|experts| experts.count).sum::<usize>() > EXPERT_LIMIT {
+            return Err(too_large(EXPERT_LIMIT as u64, "experts"));
+        }
+        let elements = |shape: &[usize]| shape.iter().map(|size| *size as f64).product::<f64>();
+        let parameters: f64 = config
+            .tensors()
+            .iter()
+            .map(|one| elements(&one.shape))
+            .sum();
+        if parameters > PARAMETER_LIMIT as f64 {
+            return Err(too_large(PARAMETER_LIMIT, "parameters"));
+        }
+        Ok(Self::of(config, &Checkpoint::declared(text)))
+    }
+
+    fn of(config: Config, checkpoint: &Checkpoint) -> Self {
+        Self {
+            weights: Weights::new(&config, checkpoint),
+            is_int4: matches!(checkpoint, Checkpoint::Gguf { is_int4: true, .. }),
+            config,
+        }
+    }
+
+    /// Whether int4 holds the checkpoint's layers without rounding them.
+    pub fn is_int4(&self) -> bool {
+        self.is_int4
+    }
+
+    /// The most parts of a split: each needs a head.
+    pub fn max_split(&self) -> u32 {
+        let heads = self.config.layers.iter().map(|layer| layer.heads);
+        heads.min().unwrap_or(1) as u32
+    }
+
+    /// The most tokens of a sequence, if the cache is large enough.
+    pub fn context(&self, engine: &EngineOptions) -> u64 {
+        match engine.max_context {
+            0 => self.config.context as u64,
+            asked => u64::from(asked).min(self.config.context as u64),
+        }
+    }
+
+    pub fn cache(&self, engine: &EngineOptions) -> Cache {
+        Cache::new(&self.config, engine)
+    }
+
+    /// The cache of a card on which the weights and the steps leave `left_bytes`, if no size is stated.
+    pub fn rest_of_card(&self, engine: &EngineOptions, left_bytes: u64) -> u64 {
+        match engine.kernels {
+            // The reference operations keep the cache in f32, and copy it at each step.
+            Kernels::Reference => CACHE_BYTES.min(left_bytes / 4),
+            // The cards agree on a size. Then each checks again, when a little less may be free.
+            _ if engine.split > 1 => left_bytes - left_bytes / 100,
+            _ => left_bytes,
+        }
+    }
+
+    /// All memory except for the cache.
+    pub fn fixed_bytes(&self, engine: &EngineOptions) -> u64 {
+        self.weight_bytes(engine) + self.step_bytes(engine)
+    }
+
+    pub fn weight_bytes(&self, engine: &EngineOptions) -> u64 {
+        let quant = match engine.kernels {
+            Kernels::Reference => Quant::F32,
+            _ => engine.quant,
+        };
+        self.weights.bytes(quant, engine.split.max(1) as usize)
+    }
+
+    /// The memory that computing needs on an NVIDIA card. On a host it is part of the system's share.
+    pub fn step_bytes(&self, engine: &EngineOptions) -> u64 {
+        if matches!(engine.device, Device::Cpu | Device::Wgpu) {
+            return 0;
+        }
+        let config = &self.config;
+        let context = self.context(engine) as usize;
+        let widest = |width: &dyn Fn(&LayerSpec) -> usize| {
+            config.layers.iter().map(width).max().unwrap_or(0)
+        };
+        let intermediate = widest(&LayerSpec::intermediate);
+        let inner = widest(&|layer| {
+            layer
+                .experts()
+                .map_or(0, |experts| experts.per_token * config.hidden)
+        });
+        let heads = widest(&|layer| match layer.attention {
+            Attention::Latent(_) => layer.heads * 3 * layer.entry_width(),
+            _ => layer.heads * 3 * layer.head_dim(),
+        });
+        let own_heads = heads / engine.split.max(1) as usize;
+        let scores = widest(&|layer| layer.indexer.map_or(0, |_| context.next_power_of_two()));
+        let row = config.vocabulary + 3 * intermediate + inner + own_heads + scores;
+        // Tensor cores unpack half of the largest matrix at once.
+        let unpacked = config.hidden * config.vocabulary.max(2 * intermediate);
+        // An answer's logits exist three times: as sums, as a result, and in the draw.
+        let rows = STEP_ROWS + 3 * engine.max_batch as usize;
+        // A matrix that a split cuts inside of a tile is converted to f16.
+        let converted = if engine.split > 1 {
+            self.weight_bytes(engine) / 100
+        } else {
+            0
+        };
+        SPARE_BYTES + converted + (4 * rows * row + unpacked) as u64
+    }
+}

@@ -1,0 +1,162 @@
+//! Decides when a deployment with `idle_after_s` goes to sleep, and when it is awake again.
+//!
+//! Use is what the agents report, so requests through every controller count. Only a deployment whose
+//! workers are all ready sleeps: one that fails must keep its alerts.
+
+use izar_common::health::{WorkerReport, WorkerState};
+use izar_common::id::DeploymentId;
+use izar_common::wire::level;
+use izar_state::Config;
+
+use crate::fleet::{AgentView, Fleet, is_at_rest};
+use crate::planner;
+
+/// How far a deployment is from taking a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Wakefulness {
+    Asleep,
+    Loading,
+    /// It cannot load now, for this reason.
+    Stuck(&'static str),
+    /// It serves, or is not a deployment that requests wait for.
+    Awake,
+}
+
+/// The deployments that should go to sleep now.
+pub fn unused(config: &Config, fleet: &Fleet, now_ms: u64) -> Vec<DeploymentId> {
+    let is_unused = |id: &DeploymentId| {
+        let idle_ms = u64::from(config.options_of(id).idle_after_s?) * 1000;
+        let mut last_ms = None;
+        for worker in workers(config, fleet, id) {
+            // An agent of the first release does not report short jobs.
+            let (view, worker) = worker
+                .filter(|(view, worker)| view.level >= level::SECOND && is_at_rest(worker))?;
+            last_ms = last_ms.max(Some(*view.used_ms.get(&worker.worker)?));
+        }
+        Some(now_ms.saturating_sub(last_ms?) >= idle_ms)
+    };
+    let awake = config
+        .options
+        .keys()
+        .filter(|id| config.deployments.contains_key(*id) && !config.asleep.contains(*id));
+    awake
+        .filter(|id| is_unused(id) == Some(true))
+        .cloned()
+        .collect()
+}
+
+/// Whether a deployment without a ready worker would still answer, after loading its model.
+pub fn loads_on_demand(config: &Config, fleet: &Fleet, id: &DeploymentId) -> bool {
+    config.options_of(id).idle_after_s.is_some()
+        && fleet.agents.values().any(|view| view.connected)
+        && matches!(
+            wakefulness(config, fleet, id),
+            Wakefulness::Asleep | Wakefulness::Loading
+        )
+}
+
+/// What a request for a deployment with `idle_after_s` has to wait for.
+pub fn wakefulness(config: &Config, fleet: &Fleet, id: &DeploymentId) -> Wakefulness {
+    let Some(deployment) = config
+        .deployments
+        .get(id)
+        .filter(|deployment| deployment.replicas > 0)
+    else {
+        return Wakefulness::Awake;
+    };
+    if config.asleep.contains(id) {
+        return Wakefulness::Asleep;
+    }
+    let states: Vec<_> = workers(config, fleet, id)
+        .map(|worker| Some(worker?.1.state))
+        .collect();
+    let has_failed = |state: &Option<WorkerState>| {
+        matches!(state, Some(WorkerState::Backoff | WorkerState::Fenced))
+    };
+    if states.contains(&Some(WorkerState::Ready)) {
+        Wakefulness::Awake
+    } else if states.is_empty() && planner::blocked(config, fleet, deployment).is_some() {
+        Wakefulness::Stuck("no server has room for it")
+    } else if !states.is_empty() && states.iter().all(has_failed) {
+        Wakefulness::Stuck("its workers fail")
+    } else {
+        Wakefulness::Loading
+    }
+}
+
+/// Each worker of a deployment that is not retiring; `None` if no connected agent reports it.
+fn workers<'a>(
+    config: &'a Config,
+    fleet: &'a Fleet,
+    deployment: &'a DeploymentId,
+) -> impl Iterator<Item = Option<(&'a AgentView, &'a WorkerReport)>> {
+    let own =
+        config.plan.workers.iter().filter(move |(_, place)| {
+            place.deployment == *deployment && place.retiring_ms.is_none()
+        });
+    own.map(|(id, place)| {
+        let view = fleet
+            .agents
+            .get(&place.agent)
+            .filter(|view| view.connected)?;
+        Some((
+            view,
+            view.workers().iter().find(|worker| worker.worker == *id)?,
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use izar_common::wire::Tagged;
+    use izar_state::options::{DeploymentOptions, Options};
+
+    use super::*;
+    use crate::fixture;
+
+    /// Two replicas that may sleep after 10 s, reported at time 0. The first one is at rest.
+    fn cluster(second: &str) -> (Config, Fleet) {
+        let mut config = fixture::config("m 2", "m.0@a1 m.1@a2");
+        let options = Tagged(Options {
+            idle_after_s: Some(10),
+            ..Options::default()
+        });
+        let row = DeploymentOptions {
+            deployment: "m".parse().unwrap(),
+            options,
+        };
+        config.options.insert(row.deployment.clone(), row);
+        let mut fleet = fixture::fleet(&format!("a1 m.0 ready 0 0 0\na2 m.1 {second}"), 0);
+        fleet
+            .agents
+            .values_mut()
+            .for_each(|view| view.level = level::SECOND);
+        (config, fleet)
+    }
+
+    #[test]
+    fn the_time_counts_from_the_last_job_of_any_replica() {
+        let (config, mut fleet) = cluster("ready 0 0 0");
+        let sleeps = |fleet: &Fleet, times_ms: [u64; 2]| {
+            times_ms.map(|now_ms| !unused(&config, fleet, now_ms).is_empty())
+        };
+        assert_eq!(sleeps(&fleet, [9_999, 10_000]), [false, true]);
+
+        let second = fleet.agents.get_mut("a2").unwrap();
+        second.note_use(&["m.1".parse().unwrap()], 5_000);
+        let report = second.report.clone().unwrap();
+        fleet.report(&"a2".parse().unwrap(), report, 8_000);
+        assert_eq!(sleeps(&fleet, [14_999, 15_000]), [false, true]);
+
+        fleet.agents.get_mut("a2").unwrap().level = level::FIRST;
+        assert_eq!(sleeps(&fleet, [15_000, 99_000]), [false, false]);
+    }
+
+    #[test]
+    fn a_deployment_that_works_loads_or_fails_stays_awake() {
+        for second in ["ready 1 0 0", "loading 0 0 0", "backoff 0 0 0"] {
+            let (config, fleet) = cluster(second);
+            assert!(unused(&config, &fleet, 99_000).is_empty(), "{second}");
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Questions to the planner that change no plan: why replicas have no place, and how much memory a
+//! deployment would find.
+
+use izar_common::wire::agent::Device;
+use izar_state::{Config, Deployment, Placement};
+
+use super::Draft;
+use super::fit::Misfit;
+use crate::cards::Lack;
+use crate::fleet::{Fleet, Unsized};
+
+/// Which other workers count as taking room.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Beside {
+    OtherDeployments,
+    Nothing,
+}
+
+/// Returns why a deployment's next worker has no place now; `None` if it has one, or needs none.
+pub fn unmet(config: &Config, fleet: &Fleet, deployment: &Deployment) -> Option<String> {
+    let draft = Draft::timeless(config, fleet);
+    let missing = draft.missing(deployment);
+    (missing > 0 && draft.best(deployment).is_none()).then(|| draft.explain(deployment, missing).0)
+}
+
+/// Like [`unmet`], for replicas that waiting will not help: they find no place even when retiring and
+/// outdated workers are gone, and everything about the model and the agents is known.
+pub fn blocked(config: &Config, fleet: &Fleet, deployment: &Deployment) -> Option<String> {
+    let mut draft = Draft::timeless(config, fleet);
+    let missing = draft.missing(deployment);
+    if missing == 0 {
+        return None;
+    }
+    let right = draft.right(deployment);
+    draft
+        .workers
+        .to_mut()
+        .retain(|id, place| is_another(place, deployment) || right.contains(id));
+    for missing in (1..=missing).rev() {
+        let Some(spot) = draft.best(deployment) else {
+            let (why, is_passing) = draft.explain(deployment, missing);
+            return (!is_passing).then_some(why);
+        };
+        draft.put(draft.free_id(deployment)?, deployment, spot);
+    }
+    None
+}
+
+/// Returns the memory that each process or card of a replica could have, for as many replicas as are
+/// wanted and have a place. The largest comes first.
+pub fn room(config: &Config, fleet: &Fleet, deployment: &Deployment, beside: Beside) -> Vec<u64> {
+    let draft = Draft::timeless(config, fleet);
+    let replicas = u64::from(deployment.replicas.max(1));
+    let (sharing, parts) = match deployment.engine.device {
+        Device::Cpu if deployment.constraints.apart => (1, deployment.engine.split),
+        Device::Cpu => (replicas, deployment.engine.split),
+        _ => (1, 1),
+    };
+    let mut by_agent = draft.by_agent();
+    let mut room = Vec::new();
+    for agent in draft.here() {
+        let mut placed = by_agent.remove(agent).unwrap_or_default();
+        placed.retain(|place| beside == Beside::OtherDeployments && is_another(place, deployment));
+        let spots = draft.spots(agent, &placed, deployment).unwrap_or_default();
+        for free in spots.iter().filter_map(|spot| spot.free_bytes) {
+            room.extend((1..=sharing).map(|workers| free / workers / u64::from(parts)));
+        }
+    }
+    room.sort_unstable_by(|a, b| b.cmp(a));
+    room.truncate(replicas as usize);
+    room
+}
+
+/// Whether a worker belongs to another deployment, and stays.
+fn is_another(place: &Placement, deployment: &Deployment) -> bool {
+    place.deployment != deployment.id && place.retiring_ms.is_none()
+}
+
+impl Draft<'_> {
+    fn missing(&self, deployment: &Deployment) -> usize {
+        (self.config.replicas(deployment) as usize).saturating_sub(self.right(deployment).len())
+    }
+
+    /// Returns why the next worker has no place, and whether that may pass by itself.
+    fn explain(&self, deployment: &Deployment, missing: usize) -> (String, bool) {
+        let say = |why: String| format!("{missing} without a place: {why}");
+        if let Some(why) = self.awaited_size(deployment) {
+            return (say(why.to_string()), !matches!(why, Unsized::Unreadable(_)));
+        }
+        let mut reasons = Vec::new();
+        let mut is_passing = false;
+        let mut placed = self.by_agent();
+        for agent in self.here() {
+            let placed = placed.remove(agent).unwrap_or_default();
+            if let Err(misfit) = self.fits(agent, &placed, deployment) {
+                is_passing |= misfit == Misfit::Lack(Lack::Unchecked);
+                reasons.push(format!("{agent}: {misfit}"));
+            }
+        }
+        if reasons.is_empty() {
+            reasons.push("no agent is connected".into());
+        }
+        (say(reasons.join("; ")), is_passing)
+    }
+}

@@ -1,0 +1,322 @@
+//! Tests the choice of cards, precision and split, for a model with 61 GiB of weights in bf16.
+
+use std::sync::Arc;
+
+use izar_common::health::Report;
+use izar_common::health::gpu::{State, View};
+use izar_common::manifest::Kind;
+use izar_common::wire::agent::{Card, Cards, Quant};
+use izar_common::wire::level;
+use izar_sizing::Footprint;
+
+use super::*;
+use crate::sizing::{self, Open};
+
+const GIB: u64 = 1 << 30;
+const MODEL: &str = r#"{"model_type": "qwen2", "hidden_size": 5120, "intermediate_size": 27648, "num_hidden_layers": 64,
+    "num_attention_heads": 40, "num_key_value_heads": 8, "vocab_size": 152064, "max_position_embeddings": 131072}"#;
+
+/// The deployment `m` with `--device cuda`, and agents a1, a2, …
+struct Cluster {
+    config: Config,
+    fleet: Fleet,
+}
+
+impl Cluster {
+    /// `servers` has the GiB of each agent's cards.
+    fn new(replicas: u32, servers: &[&[u64]]) -> Self {
+        let mut config = config(&format!("m {replicas}"), "");
+        let mut fleet = Fleet::new(0);
+        let model = config.models.values_mut().next().unwrap();
+        model.manifest.kind = Kind::Safetensors;
+        let footprint = Footprint::from_json("config.json", MODEL.as_bytes()).unwrap();
+        fleet
+            .footprints
+            .insert(model.revision, Ok(Arc::new(footprint)));
+        for (number, sizes) in (1..).zip(servers) {
+            let mut report = empty_report();
+            report.gpus = sizes.len() as u32;
+            let view = |index| View {
+                index,
+                cuda: Some(index as u16),
+                ..gpu("gpu-1", State::Healthy)
+            };
+            report.health.gpus = (0..report.gpus).map(view).collect();
+            let card = |gib: &u64| {
+                Ok(Card {
+                    name: format!("A100-{gib}GB"),
+                    memory_bytes: gib * GIB,
+                })
+            };
+            let cards = Cards {
+                has_driver: true,
+                cards: sizes.iter().map(card).collect(),
+                split_problem: None,
+            };
+            let agent = AgentView {
+                connected: true,
+                level: level::SECOND,
+                report: Some(report),
+                cards: Some(cards),
+                ..AgentView::default()
+            };
+            fleet
+                .agents
+                .insert(format!("a{number}").parse().unwrap(), agent);
+        }
+        let mut cluster = Self { config, fleet };
+        cluster.engine().device = Device::AnyCuda;
+        cluster.engine().quant = Quant::Native;
+        cluster
+    }
+
+    fn engine(&mut self) -> &mut EngineOptions {
+        &mut self.config.deployments.get_mut("m").unwrap().engine
+    }
+
+    fn a1(&mut self) -> &mut AgentView {
+        self.fleet.agents.get_mut("a1").unwrap()
+    }
+
+    fn report(&mut self) -> &mut Report {
+        self.a1().report.as_mut().unwrap()
+    }
+
+    /// Plans once, and lets the agents start the new workers. Returns whether the plan has changed.
+    fn step(&mut self, now_ms: u64) -> bool {
+        let Some(next) = plan(&self.config, &self.fleet, Times { now_ms, ..TIMES }) else {
+            return false;
+        };
+        for (agent, view) in &mut self.fleet.agents {
+            let own = next
+                .workers
+                .iter()
+                .filter(|(_, place)| place.agent == *agent);
+            let ready = |(id, _)| {
+                fleet(&format!("a {id} ready 0 0 0"), NOW).agents["a"].workers()[0].clone()
+            };
+            view.report.as_mut().unwrap().workers = own.map(ready).collect();
+        }
+        self.config.plan = next;
+        true
+    }
+
+    /// Plans until nothing changes, and returns each worker's agent and first card.
+    fn settle(&mut self) -> String {
+        assert!(
+            (0..50).any(|round| !self.step(NOW + round * RETIRE_MS)),
+            "the plan never settles"
+        );
+        let places = self.config.plan.workers.values();
+        let mut places: Vec<_> = places
+            .map(|place| format!("{}:{}", place.agent, place.engine.cards().start))
+            .collect();
+        places.sort();
+        places.join(" ")
+    }
+
+    fn blocked(&self) -> String {
+        blocked(&self.config, &self.fleet, &self.config.deployments["m"]).unwrap_or_default()
+    }
+
+    /// The precision, the split and the stated cache in GiB that a new deployment would get.
+    fn choice(&self) -> Option<(Quant, u32, u64)> {
+        let deployment = &self.config.deployments["m"];
+        let footprint = self.fleet.footprint(&deployment.revision).unwrap();
+        let open = Open {
+            quant: true,
+            split: true,
+            cache: true,
+        };
+        let choice = sizing::choose(footprint, &deployment.engine, open, |engine| {
+            let wanted = Deployment {
+                engine: engine.clone(),
+                ..deployment.clone()
+            };
+            room(&self.config, &self.fleet, &wanted, Beside::OtherDeployments)
+        })?;
+        Some((
+            choice.engine.quant,
+            choice.engine.split,
+            choice.engine.cache_bytes / GIB,
+        ))
+    }
+}
+
+#[test]
+fn replicas_spread_over_servers_and_then_over_cards_that_are_large_enough() {
+    let mut cluster = Cluster::new(4, &[&[40, 80, 80, 80], &[], &[80, 80]]);
+    assert_eq!(cluster.settle(), "a1:1 a1:2 a3:0 a3:1");
+
+    let mut cluster = Cluster::new(3, &[&[80], &[], &[40]]);
+    let why = cluster.blocked();
+    for part in [
+        "2 without a place",
+        "a1: has no GPU left (1 in use",
+        "a2: has no GPU;",
+        "a3: has 39424 MiB free",
+    ] {
+        assert!(why.contains(part), "{why}");
+    }
+    assert_eq!(cluster.settle(), "a1:0");
+}
+
+#[test]
+fn healthy_cards_come_first_and_then_those_that_other_programs_leave_free() {
+    for (replicas, expected) in [(1, "a1:4"), (2, "a1:3 a1:4"), (5, "a1:1 a1:3 a1:4")] {
+        let mut cluster = Cluster::new(replicas, &[&[80; 5]]);
+        let gpus = &mut cluster.report().health.gpus;
+        gpus[0].state = State::Cordoned;
+        gpus[1].state = State::Degraded;
+        gpus[2].memory_used_bytes = Some(30 * GIB);
+        gpus[3].memory_used_bytes = Some(5 * GIB);
+        assert_eq!(cluster.settle(), expected);
+    }
+}
+
+#[test]
+fn a_split_gets_cards_of_one_type_and_prefers_nvlink() {
+    let mut cluster = Cluster::new(1, &[&[80; 4]]);
+    cluster.engine().split = 2;
+    cluster.report().health.gpus[2].nvlink = vec![3];
+    cluster.report().health.gpus[3].nvlink = vec![2];
+    assert_eq!(cluster.settle(), "a1:2");
+
+    let mut cluster = Cluster::new(2, &[&[40, 80, 80, 40]]);
+    cluster.engine().split = 2;
+    assert_eq!(cluster.settle(), "a1:1");
+    assert!(
+        cluster
+            .blocked()
+            .contains("lacks 2 free and healthy GPUs in a row")
+    );
+}
+
+#[test]
+fn a_card_is_shared_only_by_workers_whose_caches_have_a_stated_size_and_fit() {
+    for device in [Device::Cuda(0), Device::AnyCuda] {
+        let mut cluster = Cluster::new(4, &[&[80]]);
+        (cluster.engine().device, cluster.engine().quant) = (device, Quant::Int4);
+        assert_eq!(cluster.settle(), "a1:0");
+        cluster.engine().cache_bytes = 10 * GIB;
+        assert_eq!(cluster.settle(), "a1:0 a1:0");
+    }
+}
+
+#[test]
+fn no_worker_goes_where_cuda_does_not_work() {
+    for device in [Device::Cuda(0), Device::AnyCuda] {
+        let mut cluster = Cluster::new(1, &[&[80, 80]]);
+        (cluster.engine().device, cluster.engine().split) = (device, 2);
+        cluster.a1().cards.as_mut().unwrap().split_problem = Some("no NCCL".into());
+        assert!(cluster.blocked().contains("no NCCL"));
+        cluster.a1().cards = Some(Cards::unusable("the driver is too old".into()));
+        assert!(
+            cluster
+                .blocked()
+                .contains("a1: cannot use its GPUs (the driver is too old)")
+        );
+        assert_eq!(cluster.settle(), "");
+
+        cluster.a1().cards = None;
+        assert_eq!(
+            [cluster.settle(), cluster.blocked()],
+            ["", ""],
+            "its answer is awaited"
+        );
+        cluster.a1().level = level::FIRST;
+        assert_eq!(cluster.settle(), "a1:0", "an older agent never answers");
+    }
+}
+
+#[test]
+fn a_worker_leaves_a_card_on_which_it_alone_keeps_failing() {
+    let mut cluster = Cluster::new(2, &[&[80; 3]]);
+    cluster.settle();
+    cluster.report().workers[0].state = WorkerState::Backoff;
+    assert_eq!(cluster.settle(), "a1:0 a1:1");
+    cluster.report().workers[0].restarts = RESTARTS_ON_A_CARD;
+    assert_eq!(cluster.settle(), "a1:1 a1:2");
+}
+
+#[test]
+fn a_failing_worker_leaves_a_server_without_gpus() {
+    let mut cluster = Cluster::new(1, &[&[80], &[80]]);
+    cluster.engine().device = Device::Cuda(0);
+    assert_eq!(cluster.settle(), "a1:0");
+    cluster.a1().cards = Some(Cards::unusable("no driver".into()));
+    assert_eq!(
+        cluster.settle(),
+        "a1:0",
+        "a worker that serves is left alone"
+    );
+    cluster.report().workers[0].state = WorkerState::Backoff;
+    assert_eq!(cluster.settle(), "a2:0");
+}
+
+#[test]
+fn full_cards_are_renewed_one_at_a_time_and_can_be_joined() {
+    let mut cluster = Cluster::new(4, &[&[80; 4]]);
+    cluster.settle();
+    for gpu in &mut cluster.report().health.gpus {
+        gpu.memory_used_bytes = Some(79 * GIB);
+    }
+    cluster.engine().max_batch = 8;
+    for round in 0..20 {
+        assert_eq!(cluster.blocked(), "");
+        cluster.step(NOW + round * RETIRE_MS);
+        assert!(ready(&cluster.config, &cluster.fleet)[0].1 >= 3);
+    }
+    assert!(
+        cluster
+            .config
+            .plan
+            .workers
+            .values()
+            .all(|place| place.engine.max_batch == 8)
+    );
+
+    for gpu in &mut cluster.report().health.gpus {
+        gpu.memory_used_bytes = None;
+    }
+    cluster.engine().split = 2;
+    assert_eq!(cluster.settle(), "a1:0 a1:2");
+}
+
+#[test]
+fn only_the_first_worker_waits_for_the_models_sizes() {
+    let mut cluster = Cluster::new(1, &[&[80, 80]]);
+    let footprints = std::mem::take(&mut cluster.fleet.footprints);
+    assert_eq!([cluster.settle(), cluster.blocked()], ["", ""]);
+    cluster.fleet.footprints = footprints;
+    assert_eq!(cluster.settle(), "a1:0");
+
+    cluster.fleet.footprints.clear();
+    cluster.report().workers[0].state = WorkerState::Fenced;
+    assert_eq!(cluster.settle(), "a1:1");
+}
+
+#[test]
+fn weights_are_rounded_only_if_more_cards_do_not_help() {
+    let choice = |cards: &[u64]| Cluster::new(1, &[cards]).choice();
+    assert_eq!(choice(&[80; 8]), Some((Quant::Native, 1, 0)));
+    assert_eq!(choice(&[40; 8]), Some((Quant::Native, 2, 0)));
+    assert_eq!(choice(&[32; 8]), Some((Quant::Native, 3, 0)));
+    assert_eq!(choice(&[48]), Some((Quant::Int8, 1, 0)));
+    assert_eq!(choice(&[32]), Some((Quant::Int4, 1, 0)));
+    assert_eq!(choice(&[16]), None);
+}
+
+#[test]
+fn a_cpu_gets_int8_and_a_full_context_as_far_as_its_memory_allows() {
+    let choice = |replicas, gib| {
+        let mut cluster = Cluster::new(replicas, &[&[]]);
+        cluster.engine().device = Device::Cpu;
+        cluster.report().memory_bytes = gib * GIB;
+        cluster.choice()
+    };
+    assert_eq!(choice(1, 128), Some((Quant::Int8, 1, 32)));
+    assert_eq!(choice(2, 128), Some((Quant::Int8, 1, 12)));
+    assert_eq!(choice(1, 32), Some((Quant::Int4, 1, 4)));
+    assert_eq!(choice(1, 16), None);
+}

@@ -1,0 +1,160 @@
+//! What `izar models plan` prints: for each precision and number of cards, what remains for the cache.
+
+use izar_common::wire::agent::{Device, EngineOptions, Quant};
+use izar_sizing::Footprint;
+use serde::{Deserialize, Serialize};
+
+use super::hardware::Hardware;
+use super::{LEAST_CONTEXT, MAX_SPLIT, Open, choose, fit, precisions};
+
+/// What a model can do on some kinds of servers, if it has them to itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The model's context, or the one that was asked for.
+    pub context: u64,
+    /// The length of the requests that [`Layout::requests`] counts.
+    pub request_tokens: u64,
+    pub max_batch: u32,
+    pub servers: Vec<Server>,
+}
+
+/// The layouts on one kind of server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Server {
+    #[serde(flatten)]
+    pub hardware: Hardware,
+    /// By the number of cards, and then from the best precision down.
+    pub layouts: Vec<Layout>,
+}
+
+/// One way to run a replica. Memory is that of each card.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    pub split: u32,
+    pub quant: Quant,
+    pub fits: bool,
+    /// Whether a new deployment would get this layout.
+    pub default: bool,
+    pub weight_bytes: u64,
+    pub step_bytes: u64,
+    pub cache_bytes: u64,
+    /// The tokens of all running requests together.
+    pub cache_tokens: u64,
+    /// The most tokens of one request.
+    pub context: u64,
+    /// How many requests the cache holds at once.
+    pub requests: u64,
+}
+
+/// The options that a report takes as given.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Given {
+    pub quant: Option<Quant>,
+    pub max_context: Option<u32>,
+    pub max_batch: Option<u32>,
+}
+
+impl Report {
+    /// Fails if the model's context is shorter than the given one.
+    pub fn new(
+        footprint: &Footprint,
+        hardware: Vec<Hardware>,
+        given: Given,
+    ) -> Result<Self, String> {
+        let defaults = EngineOptions::default();
+        let engine = EngineOptions {
+            quant: given.quant.unwrap_or(defaults.quant),
+            max_context: given.max_context.unwrap_or(defaults.max_context),
+            max_batch: given.max_batch.unwrap_or(defaults.max_batch),
+            ..defaults
+        };
+        let context = footprint.context(&engine);
+        let request_tokens = match u64::from(engine.max_context) {
+            0 => context.min(LEAST_CONTEXT),
+            asked if asked == context => asked,
+            asked => return Err(format!("max_context: {asked} is not in 1..={context}")),
+        };
+        let server = |hardware| Server {
+            layouts: layouts(
+                footprint,
+                &hardware,
+                &engine,
+                given.quant.is_none(),
+                request_tokens,
+            ),
+            hardware,
+        };
+        Ok(Self {
+            context,
+            request_tokens,
+            max_batch: engine.max_batch,
+            servers: hardware.into_iter().map(server).collect(),
+        })
+    }
+}
+
+fn layouts(
+    footprint: &Footprint,
+    hardware: &Hardware,
+    engine: &EngineOptions,
+    is_quant_open: bool,
+    request_tokens: u64,
+) -> Vec<Layout> {
+    let device = if hardware.gpus == 0 {
+        Device::Cpu
+    } else {
+        Device::AnyCuda
+    };
+    let engine = EngineOptions { device, ..*engine };
+    let free = hardware.usable_bytes();
+    let most = hardware.gpus.clamp(1, MAX_SPLIT).min(footprint.max_split());
+    let open = Open {
+        quant: is_quant_open,
+        split: true,
+        cache: true,
+    };
+    let default = choose(footprint, &engine, open, |engine| {
+        Vec::from_iter((engine.split <= most).then_some(free))
+    });
+    let default = default.map(|choice| (choice.engine.split, choice.engine.quant));
+
+    let layout = |engine: EngineOptions| {
+        let choice = fit(footprint, &engine, true, free);
+        let cache_bytes = choice.as_ref().map_or(0, |choice| choice.cache_bytes);
+        let cache_tokens = footprint.cache(&engine).tokens(cache_bytes);
+        Layout {
+            split: engine.split,
+            quant: engine.quant,
+            fits: choice.is_some(),
+            default: default == Some((engine.split, engine.quant)),
+            weight_bytes: footprint.weight_bytes(&engine),
+            step_bytes: footprint.step_bytes(&engine),
+            cache_bytes,
+            cache_tokens,
+            context: cache_tokens.min(footprint.context(&engine)),
+            requests: cache_tokens / request_tokens,
+        }
+    };
+    let quants = match is_quant_open {
+        true => precisions(footprint, &engine),
+        false => vec![engine.quant],
+    };
+    let is_shown = |split: &u32| {
+        split.is_power_of_two()
+            || *split == most
+            || default.is_some_and(|(chosen, _)| chosen == *split)
+    };
+    let engine = &engine;
+    (1..=most)
+        .filter(is_shown)
+        .flat_map(|split| {
+            quants.iter().map(move |&quant| EngineOptions {
+                quant,
+                split,
+                ..*engine
+            })
+        })
+        .filter(|engine| engine.check().is_ok())
+        .map(layout)
+        .collect()
+}
