@@ -407,7 +407,8 @@ class Calls(Cluster):
 class Inputs(Calls):
     def test_both_pages_these_tests_and_the_defaults_agree(self):
         self.assertEqual([row[2:] for row in limits_page.rows("limits.zh-CN.md")], [row[2:] for row in PAGE])
-        self.assertCountEqual([row.name for row in PAGE], [*EXACT, *NAMED, *COUNTED, *TESTED, *IN_PROCESS])
+        names = [row.name for row in PAGE if row.section != limits_page.READERS]
+        self.assertCountEqual(names, [*EXACT, *NAMED, *COUNTED, *TESTED, *IN_PROCESS])
 
     def test_input_is_refused_from_just_over_its_limit(self):
         # The echo model follows no grammar and cannot be tuned.

@@ -24,6 +24,7 @@ pub(super) enum Gap {
     Unmapped,
     Undecodable,
     RightToLeft,
+    Layout,
     RaggedRows,
     Formulas,
     CellFormats,
@@ -48,6 +49,12 @@ impl Gaps {
             *total += count;
             pages.extend(self.page);
         }
+    }
+
+    /// Counts the current page, once.
+    pub fn add_page(&mut self, gap: Gap) {
+        let last = self.found.get(&gap).and_then(|(_, pages)| pages.last());
+        self.add(gap, usize::from(last != self.page.as_ref()));
     }
 
     /// Counts the characters of a text that is left out.
@@ -109,6 +116,11 @@ impl Gap {
                 "right_to_left",
                 "characters of right-to-left scripts",
                 "their order may be reversed, so upload the PDF's source instead",
+            ),
+            Self::Layout => (
+                "unclear_layout",
+                "pages whose columns or tables are unclear",
+                "their lines may be mixed, so upload the PDF's source instead",
             ),
             Self::RaggedRows => (
                 "ragged_rows",

@@ -148,7 +148,7 @@ fn write_page(
     let mut is_first = true;
     for (layer, (mut glyphs, rules)) in drawing.into_layers().into_iter().enumerate() {
         marks::apply(&mut glyphs, &rules, gaps);
-        let mut pieces = grid::take_tables(&mut glyphs, &rules);
+        let mut pieces = grid::take_tables(&mut glyphs, &rules, gaps);
         pieces.extend(spans::join(glyphs));
         for (area, part) in layout::arrange(pieces) {
             match part {

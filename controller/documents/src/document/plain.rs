@@ -6,7 +6,7 @@ use csv::StringRecord;
 
 use super::gaps::{Gap, Gaps};
 use super::outline::Block;
-use super::table::{COLUMNS, Cell, Row, Table};
+use super::table::{Cell, Row, Table};
 use super::{Error, Format, damaged};
 use crate::encoding;
 
@@ -90,9 +90,6 @@ fn table(text: &str, dialect: Dialect, gaps: &mut Gaps) -> Result<Vec<Block>, Er
     };
     let mut has_begun = false;
     for record in records(text, dialect.separator) {
-        if record.len() > COLUMNS {
-            return Err(Error::TooLarge("16,384 columns"));
-        }
         let cells = record
             .iter()
             .enumerate()

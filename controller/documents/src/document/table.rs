@@ -77,6 +77,9 @@ impl Table {
     pub fn write(mut self, blocks: &mut Vec<Block>) -> Result<Vec<Row>, Error> {
         for row in &mut self.rows {
             row.cells.retain(|cell| !cell.text.is_empty());
+            if row.cells.iter().any(|cell| cell.columns.start >= COLUMNS) {
+                return Err(Error::TooLarge("16,384 columns"));
+            }
         }
         head::widen_groups(&mut self.rows);
         let mut head = std::mem::take(&mut self.head);

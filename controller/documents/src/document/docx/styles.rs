@@ -1,15 +1,12 @@
 //! Resolves Word's styles, which build on each other, into the formatting of paragraphs and runs.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use roxmltree::Node;
 
 use crate::document::package::Xml;
 use crate::document::script::{Look, Script};
 use crate::document::symbols::SymbolFont;
-
-/// Ends a cycle of styles that are based on each other.
-const ANCESTORS: usize = 20;
 
 pub(super) struct Styles<'a>(HashMap<&'a str, Node<'a, 'a>>);
 
@@ -65,8 +62,10 @@ impl<'a> Styles<'a> {
     fn lineage(&self, id: &str) -> impl Iterator<Item = Node<'a, 'a>> {
         let styles =
             std::iter::successors(self.0.get(id), |style| self.0.get(style.value("basedOn")?));
+        // Styles may be based on each other in a cycle.
+        let mut seen = HashSet::new();
         styles
-            .take(ANCESTORS)
+            .take_while(|style| seen.insert(style.id()))
             .copied()
             .collect::<Vec<_>>()
             .into_iter()

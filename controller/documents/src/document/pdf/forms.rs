@@ -49,6 +49,9 @@ pub(super) fn fill(
         match annotation.get::<Name<'_>>("Subtype").as_deref() {
             _ if annotation.get::<i32>("F").unwrap_or(0) & NOT_SHOWN != 0 => {}
             Some(b"Widget") => {
+                if lineage(&annotation).nth(ANCESTORS).is_some() {
+                    gaps.add_page(Gap::DamagedPages);
+                }
                 if let Some(value) = value(&annotation) {
                     drawn.retain(|glyph| !area.contains(glyph.centre));
                     write(&value, area, drawing);
@@ -107,12 +110,14 @@ pub(super) fn text(object: Object<'_>) -> String {
     }
 }
 
+/// A field, and then those that it inherits from.
+fn lineage<'a>(widget: &Dict<'a>) -> impl Iterator<Item = Dict<'a>> {
+    std::iter::successors(Some(widget.clone()), |field| field.get("Parent"))
+}
+
 fn value(widget: &Dict<'_>) -> Option<String> {
     let inherited = |key: &str| {
-        let fields = std::iter::successors(Some(widget.clone()), |field| {
-            field.get::<Dict<'_>>("Parent")
-        });
-        fields
+        lineage(widget)
             .take(ANCESTORS)
             .find_map(|field| field.get::<Object<'_>>(key))
     };

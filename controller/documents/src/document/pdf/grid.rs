@@ -5,6 +5,7 @@ use std::ops::Range;
 use hayro_interpret::kurbo::Rect;
 
 use super::spans::{self, Glyph, Piece};
+use crate::document::gaps::{Gap, Gaps};
 use crate::document::table::{Cell, Row, Table};
 
 /// Lines that are closer than this touch, or are one border.
@@ -42,8 +43,9 @@ struct Field {
 }
 
 /// Returns the tables, and removes their glyphs.
-pub(super) fn take_tables(glyphs: &mut Vec<Glyph>, rules: &Rules) -> Vec<Piece> {
+pub(super) fn take_tables(glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gaps) -> Vec<Piece> {
     if rules.horizontal.len().max(rules.vertical.len()) > RULES {
+        gaps.add_page(Gap::Layout);
         return Vec::new();
     }
     let mut grids: Vec<_> = rules

@@ -1,0 +1,152 @@
+"""Exceeds each limit in the section "Reading files" of docs/limits.md. Every number comes from that page."""
+
+import io
+import json
+import shutil
+import subprocess
+import unittest
+import wave
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import limits_page
+from cluster import IZAR, Cluster, until
+
+LIMITS = {row.name: row.limit for row in limits_page.rows("limits.md") if row.section == limits_page.READERS}
+TEXT = "BT /F 10 Tf 70 700 Td (a) Tj ET "
+
+
+def docx(size: int) -> bytes:
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+        archive.writestr("word/document.xml", b"<body><p><r><t>a</t></r></p></body>".ljust(size))
+    return file.getvalue()
+
+
+def pdf(content: str, annotation: str = "", blank_pages: int = 0) -> bytes:
+    kids = " ".join(f"{4 + page} 0 R" for page in range(1 + blank_pages))
+    font = "/Resources<</Font<</F<</Subtype/Type1/BaseFont/Courier>>>>>>"
+    objects = [
+        "<</Type/Catalog/Pages 2 0 R>>",
+        f"<</Type/Pages/Kids[{kids}]/MediaBox[0 0 595 5000]{font}>>",
+        f"<</Length {len(content)}>>stream\n{content}\nendstream",
+        f"<</Type/Page/Parent 2 0 R/Contents 3 0 R/Annots[{annotation}]>>",
+        *["<</Type/Page/Parent 2 0 R>>"] * blank_pages,
+    ]
+    body = "".join(f"{number} 0 obj\n{one}\nendobj\n" for number, one in enumerate(objects, 1))
+    return f"%PDF-1.7\n{body}trailer<</Root 1 0 R>>\n%%EOF".encode()
+
+
+def field(levels: int) -> bytes:
+    parents = "/Parent<<" * (levels - 1) + "/V(inherited)" + ">>" * (levels - 1)
+    return pdf(TEXT, f"<</Subtype/Widget/FT/Tx/Rect[90 696 200 712]{parents}>>")
+
+
+class Readers(Cluster):
+    OPTIONS = ""
+
+    def test_each_row_has_a_test(self) -> None:
+        tests = [f"test_{name.lower().replace(' ', '_')}" for name in LIMITS]
+        self.assertEqual([test for test in tests if not hasattr(self, test)], [])
+
+    def test_unpacked_xml_of_an_office_file(self) -> None:
+        fits, over = (self.read("a.docx", docx(size)) for size in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0] >> 20} MiB of XML")
+
+    def test_nesting_of_html(self) -> None:
+        fits, over = (self.read("a.html", b"<html><body>" + b"<span>" * (n - 2) + b"a") for n in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
+
+    def test_columns_of_a_table(self) -> None:
+        for name, start, between in (("a.csv", b"", b","), ("a.html", b"<table><td>", b"<td>")):
+            fits, over = (self.read(name, start + between.join([b"a"] * n)) for n in self.sizes())
+            self.check_only(over, fits, f"more than {self.sizes()[0]:,} columns")
+
+    def test_characters_of_a_heading(self) -> None:
+        fits, over = (self.read("a.md", f"# {'病' * n}\na".encode()) for n in self.sizes())
+        self.check_only(fits, over, "# 病")
+
+    def test_characters_of_all_headings_of_a_passage(self) -> None:
+        pages = (f"# Q{'x' * 59}\n## {'y' * (n - 60 - len(' > '))}\nlunch" for n in self.sizes())
+        fits, over = (self.search(page, "lunch")[0].heading for page in pages)
+        self.check_only(fits, over, "Q")
+
+    def test_parallel_lines_on_a_pdf_page(self) -> None:
+        pages = ("".join(f"300 {2 * y} m 400 {2 * y} l S " for y in range(n)) for n in self.sizes())
+        fits, over = (self.read("a.pdf", pdf(TEXT + page)) for page in pages)
+        self.check_only(over, fits, "columns or tables")
+
+    def test_nesting_of_pdf_form_fields(self) -> None:
+        fits, over = (self.read("a.pdf", field(levels)) for levels in self.sizes())
+        self.check_only(fits, over, "inherited")
+        self.check_only(over, fits, "damaged content")
+
+    def test_pages_named_in_a_warning(self) -> None:
+        fits, over = (self.read("a.pdf", pdf(TEXT, blank_pages=n)) for n in self.sizes())
+        self.check_only(over, fits, "and more")
+
+    def test_file_for_izar_knowledge_read(self) -> None:
+        fits, over = (self.read("a.png", b"\x89PNG", size) for size in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0] >> 20} MiB")
+
+    @unittest.skipUnless(shutil.which("soffice"), "LibreOffice is not installed")
+    def test_scratch_file_of_libreoffice(self) -> None:
+        with self.reader() as reader:
+            limits = Path(f"/proc/{reader.pid}/limits")
+            until(lambda: f"Max file size {self.sizes()[0]} " in " ".join(limits.read_text().split()))
+        # The kernel enforces the limit, so it can be lowered there.
+        file = self.folder / "a.rtf"
+        file.write_text(r"{\rtf1 a}".ljust(4097))
+        done = subprocess.run(["prlimit", "--fsize=4096", IZAR, "knowledge", "read", file], capture_output=True)
+        self.assertIn(b"split it", done.stderr)
+
+    def test_highest_sample_rate(self) -> None:
+        fits, over = map(self.listen, self.sizes())
+        self.check_only(over, fits, "samples a second")
+
+    def test_lowest_sample_rate(self) -> None:
+        under, fits = (self.listen(rate - 1) for rate in self.sizes())
+        self.check_only(under, fits, "samples a second")
+
+    def test_words_of_a_query(self) -> None:
+        for count in self.sizes():
+            words = [f"q{chr(97 + n // 10)}{chr(97 + n % 10)}z" for n in range(count)]
+            hits = self.search("".join(f"# {word}\na\n" for word in words), " ".join(words))
+            self.assertEqual(len(hits), self.sizes()[0])
+
+    def sizes(self) -> tuple[int, int]:
+        """The limit that the running test is named after, and one more."""
+        (limit,) = (limit for name, limit in LIMITS.items() if self.id().endswith(name.lower().replace(" ", "_")))
+        return limit, limit + 1
+
+    def check_only(self, having: str, lacking: str, words: str) -> None:
+        self.assertIn(words, having)
+        self.assertNotIn(words, lacking)
+        self.assertNotIn("too complex", lacking)
+
+    def read(self, name: str, content: bytes, size: int | None = None) -> str:
+        with (self.folder / name).open("wb") as file:
+            file.write(content)
+            file.truncate(size)
+        done = subprocess.run([IZAR, "knowledge", "read", file.name], capture_output=True, text=True)
+        return done.stdout + done.stderr
+
+    def search(self, markdown: str, query: str) -> Any:
+        stores = self.openai(max_retries=5).vector_stores
+        store = stores.create().id
+        stores.files.upload_and_poll(vector_store_id=store, file=("a.md", markdown.encode()))
+        by_words = {"hybrid_search": {"embedding_weight": 0, "text_weight": 1}}
+        return stores.search(store, query=query, max_num_results=50, ranking_options=by_words).data
+
+    def reader(self) -> subprocess.Popen[bytes]:
+        """The route for recordings needs a speech model, so this starts the process behind it."""
+        command = ["izar-reader", json.dumps("Recording")]
+        return subprocess.Popen(command, executable=IZAR, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    def listen(self, rate: int) -> str:
+        file = io.BytesIO()
+        with wave.open(file, "wb") as sound:
+            sound.setparams((1, 2, rate, 0, "NONE", ""))
+            sound.writeframes(bytes(2000))
+        return self.reader().communicate(file.getvalue())[0].decode()
