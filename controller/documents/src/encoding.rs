@@ -123,6 +123,11 @@ pub fn decode_declared(file: &[u8], label: Option<&str>) -> Result<Decoded, Erro
     Ok(decoded)
 }
 
+/// Decodes a file's name. It is so short that it fits many encodings; in doubt, it is Chinese.
+pub fn decode_name(name: &[u8]) -> Cow<'_, str> {
+    str::from_utf8(name).map_or_else(|_| guess(name, Some(b"cn")).decode(name).0, Cow::from)
+}
+
 /// Recognizes UTF-16 without a byte order mark.
 fn utf16(file: &[u8]) -> Option<&'static Encoding> {
     let sample = &file[..file.len().min(SAMPLE_BYTES / 16)];
@@ -186,7 +191,7 @@ fn legacy(file: &[u8], declared: Option<&'static Encoding>) -> Decoded {
         }
     }
 
-    let guessed = guess(&sample);
+    let guessed = guess(&sample, None);
     let fits = |declared: &&'static Encoding| {
         // Every byte is valid in ISO-8859-1, which templates declare for Chinese pages too.
         let is_too_small = declared.is_single_byte() && !guessed.is_single_byte();
@@ -202,7 +207,8 @@ fn legacy(file: &[u8], declared: Option<&'static Encoding>) -> Decoded {
     decoded
 }
 
-fn guess(sample: &[u8]) -> &'static Encoding {
+/// `domain` is that of the country whose encodings win in doubt.
+fn guess(sample: &[u8], domain: Option<&[u8]>) -> &'static Encoding {
     let is_sign = |run: &[u8]| run.len() < 2 && run.iter().all(|x| WESTERN_SIGNS.contains(x));
     if sample.split(u8::is_ascii).all(is_sign) {
         return WINDOWS_1252;
@@ -221,17 +227,17 @@ fn guess(sample: &[u8]) -> &'static Encoding {
             0 => Cow::Borrowed(sample),
             _ => encoding.encode(&intact).0,
         };
-        if is_short_chinese || detect(&mended) == encoding {
+        if is_short_chinese || detect(&mended, domain) == encoding {
             return encoding;
         }
     }
-    detect(sample)
+    detect(sample, domain)
 }
 
-fn detect(sample: &[u8]) -> &'static Encoding {
+fn detect(sample: &[u8], domain: Option<&[u8]>) -> &'static Encoding {
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
     detector.feed(sample, true);
-    detector.guess(None, Utf8Detection::Deny)
+    detector.guess(domain, Utf8Detection::Deny)
 }
 
 /// Whether it is Chinese punctuation, or one of the 3,755 characters of GB 2312's first level, which

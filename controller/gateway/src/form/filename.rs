@@ -7,14 +7,14 @@ use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
 use encoding_rs::Encoding;
+use izar_documents::encoding::decode_name;
 use percent_encoding::percent_decode_str;
 
 /// Returns the name without its folders and without control characters.
 pub fn read(header: &[u8]) -> Option<String> {
     // Decode first: in GBK, the second byte of a character can be that of a backslash.
-    let header = text(header);
+    let header = decode_name(header);
     let plain = || {
         let name = parameter(&header, "filename")?;
         let words: Option<String> = name.split(' ').map(encoded_word).collect();
@@ -25,19 +25,6 @@ pub fn read(header: &[u8]) -> Option<String> {
         .or_else(plain)?;
     let name = path.rsplit(['/', '\\']).next()?;
     Some(name.replace(char::is_control, " "))
-}
-
-fn text(bytes: &[u8]) -> Cow<'_, str> {
-    if let Ok(text) = str::from_utf8(bytes) {
-        return text.into();
-    }
-    let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-    detector.feed(bytes, true);
-    // A short name fits many encodings. In doubt, it is Chinese.
-    detector
-        .guess(Some(b"cn"), Utf8Detection::Deny)
-        .decode(bytes)
-        .0
 }
 
 /// The value of a parameter, without its quotes.
