@@ -84,7 +84,16 @@ pub fn is_doubtful(term: &str) -> bool {
     if matches!(term.len() - after_digits.len(), 1 | 2) && word.starts_with(char::is_alphabetic) {
         return true;
     }
-    let is_slashed = term.matches('/').count() > 1 && !term.contains('.');
+    // `平等` is a word, but `肿瘤等` means "tumours and so on".
+    let unended = term.trim_end_matches(['.', '。', '…']);
+    if unended.chars().count() > 2
+        && ["等", "之类", " etc"]
+            .iter()
+            .any(|more| unended.ends_with(more))
+    {
+        return true;
+    }
+    let is_address = term.contains('.');
     let inside = 1..term.rfind(char::is_alphanumeric).unwrap_or(0);
     unquoted(term).any(|at| {
         let (before, rest) = term.split_at(at);
@@ -92,7 +101,10 @@ pub fn is_doubtful(term: &str) -> bool {
         match after.next() {
             Some('【' | '［' | '[') => true,
             Some('(' | '（' | '#' | '：' | '=') => inside.contains(&at),
-            Some('/') if is_slashed => true,
+            Some('/' | '／' | '\\' | '+' | '*') if !is_address => inside.contains(&at),
+            Some('或' | '及' | '和' | '与' | '等') => {
+                before.chars().nth(1).and(after.nth(1)).is_some()
+            }
             Some('-' | '–' | '—') => before.ends_with(' ') || rest.starts_with("——"),
             Some(',' | ':') => after.next() == Some(' ') || before.ends_with(is_chinese),
             Some(' ' | '\u{a0}' | '\u{3000}' | '/' | '／' | '\\' | '。') => {

@@ -48,7 +48,7 @@ fn a_typed_or_pasted_list_gives_its_terms_and_a_warning() {
 #[test]
 fn a_strict_list_keeps_its_bytes() {
     let list = "\u{feff}# a, b\r\n[a] refuse \"No, see # 5\"\r\n\r\n C#\n163.com\n3.5 mg\n1,000,000\n\
-        (010) 5550\nhttps://a.example\nstock tip,\n\"保本，高收益\"\n“1. 夜莺 # 计划”";
+        (010) 5550\nhttps://a.example\n平等\nC++\nstock tip,\n\"保本，高收益\"\n“1. 夜莺 # 计划”";
     let tidy = tidy(&decode(list.as_bytes()).unwrap());
     assert_eq!((&*tidy.text, tidy.warnings()), (list, vec![]));
 }
@@ -61,7 +61,12 @@ fn an_ambiguous_line_stays_whole_and_is_named() {
         "2.merger",
         "2 merger",
         "merger - new",
-        "bid/offer/merger",
+        "HIV/AIDS",
+        "肿瘤等",
+        "肿瘤等疾病",
+        "肿瘤或癌症",
+        "内幕*消息",
+        "tumours etc.",
         "并购 夜莺",
         "并购/夜莺",
         "夜莺（高）",
