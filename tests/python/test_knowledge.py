@@ -80,6 +80,15 @@ class Knowledge(Cluster):
             self.assertEqual((failed.status, failed.last_error.code, failed.usage_bytes), ("failed", "invalid_file", 0))
             self.assertIn(reason, failed.last_error.message)
             client.files.delete(failed.id)
+        program, archive = ("a.exe", b"\x7fELF\2\1\1" + bytes(9) + b"\3"), ("a.zip", b"PK\3\4" + bytes(26) + b"a.txt")
+        for file, reason in ((("a.png", b"\x89PNG"), "OCR"), (program, "binary"), (archive, "ZIP")):
+            self.assertRaisesRegex(openai.BadRequestError, reason, add, client, store, file)
+            self.assertEqual(client.vector_stores.files.list(store.id).data, [])
+            client.files.delete(client.files.list().data[0].id)
+        for name in ("pharmacy.pdf", "discharge-4711.docx", "ward-handbook.md"):
+            renamed = add(client, store, ("export.dat", (EXAMPLES / name).read_bytes()))
+            self.assertEqual(renamed.status, "completed")
+            client.files.delete(renamed.id)
 
         def refused(file, purpose="assistants"):
             with self.assertRaises(openai.APIStatusError) as caught:

@@ -85,6 +85,11 @@ impl Drop for Group {
     }
 }
 
+/// Refuses a document whose start shows that it cannot be read. It is quick, and starts no process.
+pub fn check_start(named: Format, start: &[u8]) -> Result<(), crate::document::Error> {
+    named.check_start(start, || office::installation().is_some())
+}
+
 /// Reads a document. `reserve` is asked before memory is taken for its paragraphs.
 pub async fn document<E: From<Error>>(
     name: &str,

@@ -32,7 +32,7 @@ use serde_json::{Map, Value};
 
 pub use ground::ground;
 pub use indexes::{Knowledge, forget_removed};
-pub use ingest::ingest;
+pub use ingest::{check_file, ingest};
 
 /// The longest query, in bytes. An embedding model reads less.
 const QUERY_BYTES: usize = 8 << 10;

@@ -6,14 +6,29 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::gaps::Gaps;
 use super::package::Package;
-use super::{Error, damaged};
+use super::{Error, damaged, plain};
 
 const COMPOUND_FILE: &[u8] = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1";
 const RTF: &[u8] = b"{\\rtf";
 const ZIP: &[u8] = b"PK\x03\x04";
 const PICTURES: [&[u8]; 5] = [b"\x89PNG", b"\xff\xd8\xff", b"GIF89a", b"II*\0", b"MM\0*"];
 const ARCHIVES: [&[u8]; 4] = [b"\x1f\x8b", b"Rar!\x1a", b"7z\xbc\xaf", b"\xfd7zXZ"];
+
+/// How much of a file a first look takes in.
+const START_BYTES: usize = 4096;
+
+/// Office files begin with one of these entries.
+const OFFICE_ENTRIES: [&str; 7] = [
+    "[Content_Types]",
+    "_rels",
+    "docProps",
+    "customXml",
+    "word",
+    "xl",
+    "ppt",
+];
 
 /// The kinds of documents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +74,36 @@ impl Format {
     /// Whether LibreOffice may have to convert a file. This parses nothing, so it needs no confinement.
     pub(crate) fn may_need_conversion(file: &[u8]) -> bool {
         file.starts_with(COMPOUND_FILE) || file.starts_with(RTF) || open_document(file).is_some()
+    }
+
+    /// Refuses a file whose start shows that it cannot be read. This parses no format either.
+    pub(crate) fn check_start(
+        self,
+        file: &[u8],
+        has_libreoffice: impl FnOnce() -> bool,
+    ) -> Result<(), Error> {
+        let start = &file[..file.len().min(START_BYTES)];
+        if Self::may_need_conversion(start) {
+            let is_text_or_slides = start.starts_with(RTF)
+                || matches!(open_document(start).unwrap_or(self), Self::Doc | Self::Ppt);
+            if is_text_or_slides && !has_libreoffice() {
+                return Err(Error::NeedsLibreOffice);
+            }
+        } else if start.starts_with(ZIP) {
+            let entry = start.get(30..).unwrap_or_default();
+            if self == Self::Text
+                && !OFFICE_ENTRIES
+                    .iter()
+                    .any(|name| entry.starts_with(name.as_bytes()))
+            {
+                return Err(Error::Unsupported("a ZIP archive"));
+            }
+        } else if Self::of_binary(start)?.is_none()
+            && !start.windows(5).any(|bytes| bytes == b"%PDF-")
+        {
+            Self::of_text(self, &plain::decode(self, start, &mut Gaps::default())?)?;
+        }
+        Ok(())
     }
 
     /// Returns `None` for what may be text.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use izar_documents::document::{Content, Paragraph};
+use izar_documents::document::{Content, Format, Paragraph};
 use izar_documents::index::Embedded;
 use izar_documents::passage::{self, Passage, Size};
 use izar_documents::reader;
@@ -33,6 +33,24 @@ const MARKERS: usize = 8;
 
 /// The tokens that a prefix must leave for a passage. Fewer would hardly hold a sentence.
 const LEAST_TOKENS: usize = 32;
+
+/// Refuses a file that plainly cannot be read, before it is added.
+pub async fn check_file(inference: &Inference, file: &Item, name: &str) -> Result<(), Error> {
+    let named = Format::of(name);
+    // Version 0.1.0 accepts every file with such a name, so one bad file does not stop a batch.
+    if let Some(Format::Text | Format::Markdown | Format::Html | Format::Pdf | Format::Docx) = named
+    {
+        return Ok(());
+    }
+    let checked = match file.parts {
+        ..=1 => Err(izar_documents::document::Error::Empty),
+        _ => reader::check_start(
+            named.unwrap_or_default(),
+            &items::part(inference, file, 1).await?,
+        ),
+    };
+    checked.map_err(|error| Error::invalid("file_id", error.to_string()))
+}
 
 /// Works on a document until it has its passages.
 pub async fn ingest(inference: &Inference, document: &Item) -> Result<(), Error> {

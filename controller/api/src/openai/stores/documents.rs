@@ -162,6 +162,7 @@ pub async fn check(
     for addition in additions {
         let file = objects::find(gateway, taken, FILE, &addition.file_id)?;
         let File { name: filename, .. } = items::label(&gateway.inference, &file).await?;
+        knowledge::check_file(&gateway.inference, &file, &filename).await?;
 
         let Attributes(attributes) = addition.attributes.unwrap_or_default();
         let (tokens, overlap) = match addition.chunking_strategy {
