@@ -209,6 +209,7 @@ pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
                     &body,
                 )
                 .await?;
+            warn_if_not_reranked(&found["data"]);
             show::print(as_json, &found["data"], |found| {
                 let one = |hit: &Value| {
                     format!(
@@ -238,20 +239,18 @@ pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
             });
             let messages = json!([{"role": "user", "content": question}]);
             let body = json!({"model": model, "messages": messages, "temperature": 0, "file_search": search});
-            show::print(
-                as_json,
-                &api.post("/v1/chat/completions", &body).await?,
-                |answer| {
-                    let sources = answer["sources"].as_array().into_iter().flatten();
-                    let sources: String = sources
-                        .map(|source| format!("[{}] {}\n", source["index"], place(source)))
-                        .collect();
-                    format!(
-                        "{}\n\n{sources}",
-                        text(&answer["choices"][0]["message"]["content"])
-                    )
-                },
-            )
+            let answer = api.post("/v1/chat/completions", &body).await?;
+            warn_if_not_reranked(&answer["sources"]);
+            show::print(as_json, &answer, |answer| {
+                let sources = answer["sources"].as_array().into_iter().flatten();
+                let sources: String = sources
+                    .map(|source| format!("[{}] {}\n", source["index"], place(source)))
+                    .collect();
+                format!(
+                    "{}\n\n{sources}",
+                    text(&answer["choices"][0]["message"]["content"])
+                )
+            })
         }
         Command::Remove {
             name,
@@ -402,4 +401,12 @@ fn place(source: &Value) -> String {
 fn pair(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("use KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
+}
+
+fn warn_if_not_reranked(hits: &Value) {
+    if hits[0]["reranked"] == false {
+        eprintln!(
+            "warning: the reranker was skipped, because it cannot read this script; deploy one that knows the language"
+        );
+    }
 }

@@ -156,6 +156,7 @@ class Hospital(Cluster):
 
         def scores(query, **options):
             hits = client.vector_stores.search(store.id, query=query, max_num_results=2, ranking_options=options)
+            self.assertEqual({hit.to_dict().get("reranked") for hit in hits}, {query.isascii() if "reranker" in options else None})
             return {hit.content[0].text: hit.score for hit in hits}
 
         def assert_same(ours, expected):

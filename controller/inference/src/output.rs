@@ -255,6 +255,9 @@ pub struct Source {
     /// Whether the text that clients get begins with the headings.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_titled: bool,
+    /// If the search named a reranker, whether that could read the passages and gave the score.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reranked: Option<bool>,
 }
 
 /// Why a background request has no answer.

@@ -299,6 +299,7 @@ impl Loaded {
                 score: hit.score,
                 passage: hit.passage.clone(),
                 is_titled: label.edition.is_some(),
+                reranked: None,
             }
         };
         Ok(hits.into_iter().map(source).collect())

@@ -85,6 +85,9 @@ pub async fn rerank(
     let examine = move || (can_read(&model, &query, &found), found);
     let examined = compute(inference, &caller.key.id, None, examine).await?;
     let (is_readable, mut found) = examined.ok_or_else(|| failed("the search failed"))?;
+    for source in &mut found {
+        source.reranked = Some(is_readable);
+    }
     if !is_readable || found.is_empty() {
         return Ok(found);
     }

@@ -173,10 +173,14 @@ fn text(source: &Source) -> String {
 }
 
 fn result(source: &Source) -> Value {
-    json!({
+    let mut result = json!({
         "file_id": format!("{FILE}{}", source.file), "filename": source.filename, "score": source.score,
         "attributes": source.attributes, "heading": source.passage.heading, "page": source.passage.page,
-    })
+    });
+    if let Some(reranked) = source.reranked {
+        result["reranked"] = reranked.into();
+    }
+    result
 }
 
 /// A `file_citation` for each mark such as `[1]` in an answer. An answer without marks cites all files
@@ -223,6 +227,7 @@ mod tests {
             attributes: Default::default(),
             score: 1.0,
             is_titled: false,
+            reranked: None,
             passage: Passage {
                 heading: String::new(),
                 page: None,
