@@ -25,6 +25,22 @@ class Unpacked(unittest.TestCase):
             found += differences(query.answer, query.ask(self.testbed, node), f"{query.line} ")
         self.assertEqual(found, [])
 
+    def restore(self, of_site, of_tenant):
+        """Starts site a from backups alone, and returns what `izar restore` printed."""
+        testbed = self.testbed
+        for name in (*CONTROLLERS["a"], "a-agent", "volume"):
+            shutil.rmtree(testbed.folder / name)
+        (testbed.folder / "volume").mkdir()
+        for node in ("a-c1", "a-c2"):
+            restored = testbed.admin(f"restore {of_site} --config {node}.toml")
+            self.assertEqual(restored["missing_segments"], 0)
+
+        testbed.start("a-c1", "a-c2", "a-agent")
+        testbed.until("site a to work alone", lambda: testbed.izar("sites declare-lost b"))
+        testbed.wait_for_models("a-c1", self.keys["desk"], "echo", "tiny")
+        testbed.izar(f"tenants restore clinic {of_tenant}")
+        return restored
+
     def check_trail(self, node, site, records=None):
         """A controller's trail of a site begins with the bytes that the release exported."""
         released = (self.testbed.folder / f"export-{site}/{site}.jsonl").read_bytes().splitlines()[:records]
@@ -94,7 +110,7 @@ class Restarted(Unpacked):
 
 
 class Reindexed(Unpacked):
-    def test_new_readings_reach_the_other_site_keep_conversations_and_go_with_their_document(self):
+    def test_new_readings_are_replicated_restored_and_erased_and_keep_conversations(self):
         testbed, key = self.testbed, self.keys["desk"]
         testbed.start(*CONTROLLERS["a"], "b-c1")
         testbed.wait_for_quorum("a-c1")
@@ -118,6 +134,13 @@ class Reindexed(Unpacked):
             (testbed.folder / name).write_text(text)
             return knowledge(f"add {store['id']} {name}")[0]["id"]
 
+        def check_fees(node):
+            self.assertEqual(found("fees", node) + found("開門", node), ["Fees\n5 yuan.", "柜台九点开门。"])
+            document = testbed.api(key, f"GET {path}/files/{fees}", node=node)
+            self.assertEqual(document["reindexing"]["status"], "completed")
+            self.assertEqual([warning["code"] for warning in document["warnings"]], ["struck_text"])
+
+        fees = add("fees.md", "# Fees\n~~2~~5 yuan.")
         loans = add("loans.md", "# Loans\nAsk first.")
         tool = {"type": "file_search", "vector_store_ids": [store["id"]], **by_words}
         body = {"model": "echo", "input": "loans", "tools": [tool], "max_output_tokens": 4}
@@ -125,19 +148,32 @@ class Reindexed(Unpacked):
         self.assertEqual((found("loans"), found("開門")), (["Ask first."], []))
 
         testbed.until("feature level 2", lambda: testbed.request(key, f"POST {path}/files/{loans}/reindex").is_success)
-        with self.assertRaisesRegex(Failure, "(?s)broken.pdf.*1 of 4 files"):
+        with self.assertRaisesRegex(Failure, "(?s)broken.pdf.*1 of 5 files"):
             knowledge(f"reindex {store['id']}")
         add("cards.md", "# Cards\nFree.")
         self.assertEqual(found("loans") + found("cards"), ["Loans\nAsk first.", "Cards\nFree."])
-        testbed.until("the other site", lambda: found("開門", "b-c1") == ["柜台九点开门。"])
-        self.assertEqual(len(knowledge(f"list {store['id']}")), 5)
+        testbed.until("the other site", lambda: found("cards", "b-c1"))
+        check_fees("b-c1")
+        self.assertEqual(len(knowledge(f"list {store['id']}")), 6)
         self.assertEqual(testbed.api(key, f"GET /v1/responses/{before['id']}"), before)
 
         after = testbed.api(key, "POST /v1/responses", body)
+        backups = testbed.folder / "later"
+        of_site = testbed.admin(f"backup --to {backups} --with-models")["kept_as"]
+        of_tenant = testbed.admin(f"tenants backup clinic --to {backups}")["kept_as"]
         testbed.api(key, f"DELETE {path}/files/{loans}")
         testbed.until("the removal", lambda: found("loans") + found("loans", "b-c1") == [])
         for response in (before, after):
             self.assertEqual(testbed.request(key, f"GET /v1/responses/{response['id']}").status_code, 404)
+
+        # This puts the removal on the list of erasures beside the older backup.
+        testbed.izar(f"backup --to {backups}")
+        testbed.stop("a-agent", "b-agent", "b-c1", *CONTROLLERS["a"])
+        self.restore(of_site, of_tenant)
+        check_fees("a-c1")
+        self.assertEqual(found("loans"), [])
+        testbed.api(key, f"DELETE /v1/files/{fees}")
+        self.assertEqual(found("fees"), [])
 
 
 class WithoutKms(Unpacked):
@@ -170,18 +206,7 @@ class Unfinished(Unpacked):
 
 class Restored(Unpacked):
     def test_the_backups_alone_give_the_released_answers(self):
-        testbed = self.testbed
-        for name in (*CONTROLLERS["a"], "a-agent", "volume"):
-            shutil.rmtree(testbed.folder / name)
-        (testbed.folder / "volume").mkdir()
-        for node in ("a-c1", "a-c2"):
-            restored = testbed.admin(f"restore backups/{self.ids['backup']} --config {node}.toml")
-            self.assertEqual(restored["missing_segments"], 0)
-
-        testbed.start("a-c1", "a-c2", "a-agent")
-        testbed.until("site a to work alone", lambda: testbed.izar("sites declare-lost b"))
-        testbed.wait_for_models("a-c1", self.keys["desk"], "echo", "tiny")
-        testbed.izar(f"tenants restore clinic backups/{self.ids['tenant backup']}")
+        restored = self.restore(f"backups/{self.ids['backup']}", f"backups/{self.ids['tenant backup']}")
         self.check_answers("a-c1", self.fixture.both_sites + self.fixture.site_a)
         # The last record is that of the restore.
         self.check_trail("a-c1", "a", restored["records"] - 1)
