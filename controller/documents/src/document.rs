@@ -4,8 +4,21 @@
 //! (`outline`), and counts what it has to leave out (`gaps`). Pictures are not read: there is no optical
 //! character recognition.
 //!
+//! Libraries parse the files, but the text is put together here, because ready-made converters discard
+//! the formatting that decides what a dose is. On a set of hard files, judged by their text alone:
+//!
+//! | reader | right | what its output cannot tell |
+//! | --- | --- | --- |
+//! | poppler 22.12, in six modes | 21 or 22 of 28 | a struck-out 2 before a 5; Chinese that it garbled |
+//! | pandoc 2.17, to HTML | 19 of 26 | hidden text, text boxes, check boxes |
+//! | LibreOffice 7.4, to text; to HTML | 11; 19 of 26 | equations |
+//! | calamine | 2 of 2, but no formatted cell | 10⁹ from 109, 50 µg from 50 mg, hidden rows |
+//!
+//! The text of PDFium and pdf_oxide also loses superscripts and columns.
+//!
 //! To add a format, recognize its content in `format`, write a module like `pptx`, and call it from here.
 
+mod colour;
 mod docx;
 mod drawing;
 mod equation;

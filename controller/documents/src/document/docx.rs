@@ -10,6 +10,7 @@ use std::collections::{HashMap, HashSet};
 
 use roxmltree::Node;
 
+use super::colour::Colour;
 use super::drawing::{self, Drawings};
 use super::gaps::{Gap, Gaps};
 use super::outline::{Block, flatten};
@@ -33,6 +34,8 @@ struct Reader<'a> {
     fields: Vec<bool>,
     /// Whether the current cell has text that is not bold.
     has_plain_text: bool,
+    /// Of the current page, cell or text box.
+    background: Colour,
     gaps: &'a mut Gaps,
 }
 
@@ -65,6 +68,7 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         notes_read: HashMap::new(),
         fields: Vec::new(),
         has_plain_text: false,
+        background: Colour::WHITE,
         gaps,
     };
 
@@ -84,7 +88,26 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
 impl Reader<'_> {
     fn part(&mut self, path: &str) -> Result<Vec<Block>, Error> {
         self.links = self.package.links(path)?;
-        self.blocks(parse(&self.package.part(path)?)?.root_element())
+        let xml = self.package.part(path)?;
+        let tree = parse(&xml)?;
+        // A floating shape can be behind any text, and that of a header on every page.
+        let is_backdrop =
+            |node: Node<'_, '_>| matches!(node.name(), "background" | "anchor" | "pict");
+        if tree.descendants().any(is_backdrop) {
+            self.background = Colour::Unknown;
+        }
+        self.blocks(tree.root_element())
+    }
+
+    fn blocks_on(&mut self, background: Colour, parent: Node<'_, '_>) -> Result<Vec<Block>, Error> {
+        let outer = std::mem::replace(&mut self.background, background);
+        let blocks = self.blocks(parent);
+        self.background = outer;
+        blocks
+    }
+
+    fn cell(&mut self, node: Node<'_, '_>) -> Result<Vec<Block>, Error> {
+        self.blocks_on(self.styles.cell(node).unwrap_or(self.background), node)
     }
 
     fn blocks(&mut self, parent: Node<'_, '_>) -> Result<Vec<Block>, Error> {
@@ -93,6 +116,7 @@ impl Reader<'_> {
             match node.name() {
                 "p" => self.paragraph(node, &mut blocks)?,
                 "tbl" => self.table(node, &mut blocks)?,
+                "tc" => blocks.extend(self.cell(node)?),
                 "oMath" | "oMathPara" => blocks.push(Block::Text(equation::office(node))),
                 "altChunk" => self.gaps.add(Gap::Objects, 1),
                 _ if is_omitted(node) => {}
@@ -103,7 +127,7 @@ impl Reader<'_> {
     }
 
     fn paragraph(&mut self, node: Node<'_, '_>, blocks: &mut Vec<Block>) -> Result<(), Error> {
-        let style = self.styles.paragraph(node.child("pPr"));
+        let style = self.styles.paragraph(node.child("pPr"), self.background);
         let mark = node
             .child("pPr")
             .and_then(|properties| properties.child("rPr"));
@@ -157,7 +181,7 @@ impl Reader<'_> {
                 _ if !look.is_shown() => self.inline(node, look, line)?,
                 "footnoteReference" => self.note("footnote", node, line)?,
                 "endnoteReference" => self.note("endnote", node, line)?,
-                "txbxContent" => line.after.extend(self.blocks(node)?),
+                "txbxContent" => line.after.extend(self.blocks_on(Colour::Unknown, node)?),
                 "textpath" => line
                     .after
                     .extend(node.attr("string").map(|text| Block::Text(text.to_owned()))),
@@ -313,7 +337,7 @@ impl Reader<'_> {
                 table.rows.push(row);
             }
         }
-        table.write(blocks).map(drop)
+        table.write(blocks, self.gaps).map(drop)
     }
 
     fn row(&mut self, node: Node<'_, '_>, above: Option<&Row>) -> Result<Row, Error> {
@@ -332,7 +356,7 @@ impl Reader<'_> {
                 .child("gridSpan")
                 .and_then(|span| span.number("val"));
             self.has_plain_text = false;
-            let mut cell = Cell::new(column, span.unwrap_or(1), &flatten(&self.blocks(node)?));
+            let mut cell = Cell::new(column, span.unwrap_or(1), &flatten(&self.cell(node)?));
             cell.is_bold = !self.has_plain_text;
             column = cell.columns.end;
 

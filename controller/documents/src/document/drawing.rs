@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use roxmltree::Node;
 
+use super::colour::Colour;
 use super::gaps::{Gap, Gaps};
 use super::outline::{Block, flatten};
 use super::package::{Links, Package, Xml, parse};
@@ -134,7 +135,16 @@ impl Drawings<'_, '_> {
 
     fn run(&mut self, text: &str, properties: Node<'_, '_>, line: &mut String) {
         let font = |kind| SymbolFont::named(properties.child(kind)?.attr("typeface")?);
+        let colour = fill(properties).unwrap_or_default();
         let look = Look {
+            colour,
+            background: match colour {
+                Colour::Rgb(_) => background(properties),
+                _ => Colour::Unknown,
+            },
+            is_tiny: properties
+                .number::<u32>("sz")
+                .is_some_and(|size| size <= 100),
             script: match properties
                 .attr("baseline")
                 .and_then(|shift| shift.trim_end_matches('%').parse().ok())
@@ -181,7 +191,7 @@ impl Drawings<'_, '_> {
             }
             table.rows.push(Row::new(cells));
         }
-        table.write(blocks).map(drop)
+        table.write(blocks, self.gaps).map(drop)
     }
 
     /// A chart's titles, and the values that it keeps a copy of.
@@ -202,6 +212,27 @@ impl Drawings<'_, '_> {
         self.gaps
             .add(Gap::Objects, usize::from(blocks.len() == before));
     }
+}
+
+/// The fill of a text's cell or shape. Without one, any shape of the slide or its master may be behind it.
+fn background(text: Node<'_, '_>) -> Colour {
+    let shape = text
+        .ancestors()
+        .find(|node| matches!(node.name(), "tc" | "sp"));
+    let own = shape.and_then(|shape| fill(shape.child("tcPr").or(shape.child("spPr"))?));
+    // `bg1` is white in most themes, but not in all.
+    own.filter(|colour| *colour != Colour::WHITE)
+        .unwrap_or_default()
+}
+
+fn fill(properties: Node<'_, '_>) -> Option<Colour> {
+    let colour = properties.child("solidFill")?.first_element_child()?;
+    Some(match colour.attr("val")? {
+        // It is darkened or translucent.
+        _ if colour.first_element_child().is_some() => Colour::Other,
+        "bg1" | "lt1" => Colour::WHITE,
+        name => Colour::named(name),
+    })
 }
 
 fn points(list: Option<Node<'_, '_>>) -> BTreeMap<usize, String> {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The most pages that a warning names.
 const PAGES: usize = 10;
 
-/// Something that a document has and its stored text lacks.
+/// Something that a document has and its stored text lacks, or may have wrong.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
     pub code: String,
@@ -25,6 +25,8 @@ pub(super) enum Gap {
     Undecodable,
     RightToLeft,
     Layout,
+    RaisedNumbers,
+    TableHeads,
     RaggedRows,
     Formulas,
     CellFormats,
@@ -33,6 +35,7 @@ pub(super) enum Gap {
     Comments,
     Struck,
     Hidden,
+    White,
 }
 
 #[derive(Default)]
@@ -57,7 +60,7 @@ impl Gaps {
         self.add(gap, usize::from(last != self.page.as_ref()));
     }
 
-    /// Counts the characters of a text that is left out.
+    /// Counts the characters of a text that is left out, or in doubt.
     pub fn omit(&mut self, gap: Gap, text: &str) {
         self.add(gap, text.chars().filter(|c| !c.is_whitespace()).count());
     }
@@ -121,6 +124,21 @@ impl Gap {
                 "unclear_layout",
                 "pages whose columns or tables are unclear",
                 "their lines may be mixed, so upload the PDF's source instead",
+            ),
+            Self::RaisedNumbers => (
+                "raised_numbers",
+                "raised numbers that may be exponents or the marks of notes",
+                "they are stored like exponents, after ^",
+            ),
+            Self::TableHeads => (
+                "table_heads",
+                "tables whose first row may or may not name the columns",
+                "check them with `izar knowledge read`, and make a head bold",
+            ),
+            Self::White => (
+                "white_text",
+                "white characters on an unknown background",
+                "they are kept, so delete them if they are meant to be hidden",
             ),
             Self::RaggedRows => (
                 "ragged_rows",

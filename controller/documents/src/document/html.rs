@@ -6,6 +6,7 @@ use scraper::{ElementRef, Html};
 
 use super::gaps::{Gap, Gaps};
 use super::outline::{Block, flatten};
+use super::script::{Look, Script};
 use super::table::{Cell, Row, Table};
 use super::{Error, equation, numerals, symbols};
 use styles::{Style, Styles};
@@ -39,7 +40,8 @@ pub(super) fn read(source: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         has_plain_text: false,
         depth: 0,
     };
-    reader.inside(page.root_element(), &Style::default())
+    let style = reader.styles.root(page.root_element());
+    reader.inside(page.root_element(), &style)
 }
 
 impl Reader<'_> {
@@ -89,6 +91,14 @@ impl Reader<'_> {
             "select" => self.select(element, style),
             "math" => self.value(&equation::mathml(element), style),
             "rt" => self.text(&format!("({})", element.text().collect::<String>()), style),
+            "a" | "sup" if is_note_mark(element) => {
+                let number: String = element.text().collect();
+                let look = Look {
+                    script: Script::Normal,
+                    ..style.look
+                };
+                look.write(&format!("[^{number}]"), &mut self.line, self.gaps);
+            }
             "table" => self.table(element, style)?,
             "ol" | "ul" => self.list(element, style)?,
             "li" => self.item(element, style)?,
@@ -215,7 +225,7 @@ impl Reader<'_> {
                 table.rows.push(row);
             }
         }
-        table.write(&mut self.blocks).map(drop)
+        table.write(&mut self.blocks, self.gaps).map(drop)
     }
 
     /// `spanning` has the cells that reach down from earlier rows, and how many rows each has left.
@@ -264,6 +274,22 @@ impl Reader<'_> {
         row.cells.sort_by_key(|cell| cell.columns.start);
         Ok(row)
     }
+}
+
+/// A raised number that links to a place on its page is the mark of a note.
+fn is_note_mark(outer: ElementRef<'_>) -> bool {
+    let named = |name| {
+        outer
+            .descendent_elements()
+            .take(2)
+            .find(|one| one.value().name() == name)
+    };
+    named("sup").zip(named("a")).is_some_and(|(raised, link)| {
+        link.attr("href")
+            .is_some_and(|target| target.starts_with('#'))
+            && raised.text().eq(link.text())
+            && raised.text().collect::<String>().parse::<u16>().is_ok()
+    })
 }
 
 /// Whether a table only arranges a page, as on older intranets.

@@ -1,16 +1,19 @@
 //! Reads PDFs. hayro interprets the file; the modules here turn what it draws back into text.
 //!
 //! A PDF has no paragraphs, tables or superscripts, only glyphs and lines at positions. `canvas` records
-//! them, `marks` applies the lines that change a text, `spans` joins glyphs, `grid` and `aligned` find
-//! tables, and `layout` finds the order of reading. Positions are in points, from the top left.
+//! them, `marks` applies the lines that change a text, `notes` finds footnotes, `spans` joins glyphs,
+//! `grid` and `aligned` find tables, and `columns` and `layout` the order of reading. Positions are in
+//! points, from the top left.
 
 mod aligned;
 mod canvas;
+mod columns;
 mod fonts;
 mod forms;
 mod grid;
 mod layout;
 mod marks;
+mod notes;
 mod spans;
 
 use hayro_interpret::InterpreterCache;
@@ -148,9 +151,10 @@ fn write_page(
     let mut is_first = true;
     for (layer, (mut glyphs, rules)) in drawing.into_layers().into_iter().enumerate() {
         marks::apply(&mut glyphs, &rules, gaps);
+        notes::link(&mut glyphs, gaps);
         let mut pieces = grid::take_tables(&mut glyphs, &rules, gaps);
         pieces.extend(spans::join(glyphs));
-        for (area, part) in layout::arrange(pieces) {
+        for (area, part) in layout::arrange(pieces, gaps) {
             match part {
                 Part::Text(text) => {
                     if layer == 0 && area.overlaps(body) && !is_page_note(&text) {
@@ -166,6 +170,7 @@ fn write_page(
                         open.take()
                             .filter(|open| is_first || area.x0 > open.area.x1),
                         blocks,
+                        gaps,
                     )?);
                     is_first = false;
                 }
@@ -180,6 +185,7 @@ fn write_table(
     area: Rect,
     previous: Option<OpenTable>,
     blocks: &mut Vec<Block>,
+    gaps: &mut Gaps,
 ) -> Result<OpenTable, Error> {
     let columns = table
         .rows
@@ -195,7 +201,7 @@ fn write_table(
         table.head = previous.head;
     }
     Ok(OpenTable {
-        head: table.write(blocks)?,
+        head: table.write(blocks, gaps)?,
         area,
         columns,
     })

@@ -117,7 +117,7 @@ fn table(text: &str, dialect: Dialect, gaps: &mut Gaps) -> Result<Vec<Block>, Er
         table.rows.push(Row::new(cells));
     }
     let mut blocks = Vec::new();
-    table.write(&mut blocks)?;
+    table.write(&mut blocks, gaps)?;
     Ok(blocks)
 }
 

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use super::colour::Colour;
 use super::gaps::{Gap, Gaps};
 use super::symbols::{self, SymbolFont};
 
@@ -27,7 +28,11 @@ pub(super) struct Look {
     pub font: Option<SymbolFont>,
     pub is_struck: bool,
     pub is_hidden: bool,
+    /// Of one point or less.
+    pub is_tiny: bool,
     pub is_bold: bool,
+    pub colour: Colour,
+    pub background: Colour,
 }
 
 impl Look {
@@ -38,10 +43,22 @@ impl Look {
     /// Appends what a person would read.
     pub fn write(self, text: &str, line: &mut String, gaps: &mut Gaps) {
         if self.is_hidden {
-            gaps.omit(Gap::Hidden, text);
-        } else if self.is_struck {
-            gaps.omit(Gap::Struck, text);
-        } else if let Some(font) = self.font {
+            return gaps.omit(Gap::Hidden, text);
+        }
+        if self.is_struck {
+            return gaps.omit(Gap::Struck, text);
+        }
+        if self.is_tiny || self.colour.looks_like(self.background) {
+            // It still keeps its neighbours apart.
+            if !line.ends_with(' ') && !text.is_empty() {
+                line.push(' ');
+            }
+            return gaps.omit(Gap::Hidden, text);
+        }
+        if self.colour.looks_like(Colour::WHITE) && self.background == Colour::Unknown {
+            gaps.omit(Gap::White, text);
+        }
+        if let Some(font) = self.font {
             let text: String = text.chars().map(|c| font.decode(c)).collect();
             gaps.add(Gap::Unmapped, text.matches(symbols::UNKNOWN).count());
             self.script.write(&text, line);

@@ -2,13 +2,14 @@
 //! may end up far from the table's head.
 //!
 //! A table without a head, such as a form, keeps the places of its empty cells instead. If the first
-//! row may be either, the others quote it without pairing its cells with theirs.
+//! row may be either, the others quote it without pairing its cells with theirs, and there is a warning.
 
 mod head;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use super::gaps::{Gap, Gaps};
 use super::outline::Block;
 use super::{Error, TEXT_BYTES};
 
@@ -74,7 +75,7 @@ impl Row {
 
 impl Table {
     /// Appends the rows to `blocks`, and returns the head.
-    pub fn write(mut self, blocks: &mut Vec<Block>) -> Result<Vec<Row>, Error> {
+    pub fn write(mut self, blocks: &mut Vec<Block>, gaps: &mut Gaps) -> Result<Vec<Row>, Error> {
         for row in &mut self.rows {
             row.cells.retain(|cell| !cell.text.is_empty());
             if row.cells.iter().any(|cell| cell.columns.start >= COLUMNS) {
@@ -95,6 +96,10 @@ impl Table {
                 let found = head::find(&rows, self.expects_head);
                 body = &rows[found.end..];
                 head = rows[found.clone()].iter().copied().cloned().collect();
+                gaps.add(
+                    Gap::TableHeads,
+                    head::is_doubtful(&head, body, self.expects_head).into(),
+                );
 
                 // A name above an empty column would be lost.
                 let is_used = |name: &Cell| {
@@ -106,13 +111,13 @@ impl Table {
                     blocks.push(Block::Text(row.texts().collect::<Vec<_>>().join("; ")));
                 }
             }
-            let is_certain = head::is_certain(&head, body);
+            let is_likely = head::is_likely(&head, body);
             for row in body {
                 let text = match &row.cells[..] {
                     _ if head.iter().any(|names| names.texts().eq(row.texts())) => continue,
                     [only] if columns.first() == Some(&only.columns.start) => only.text.clone(),
                     _ if head.is_empty() => by_place(row, &columns),
-                    _ if is_certain => by_name(row, &head),
+                    _ if is_likely => by_name(row, &head),
                     _ => format!(
                         "{} (first row: {})",
                         by_place(row, &columns),

@@ -47,7 +47,7 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         };
         gaps.add(Gap::CellFormats, 1);
         blocks.push(Block::Heading(1, sheet.name));
-        xlsx::table(cells, &merged, &BTreeSet::new()).write(&mut blocks)?;
+        xlsx::table(cells, &merged, &BTreeSet::new()).write(&mut blocks, gaps)?;
     }
     Ok(blocks)
 }

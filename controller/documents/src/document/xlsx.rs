@@ -9,6 +9,7 @@ use calamine::Dimensions;
 use roxmltree::Node;
 use ssfmt::{DateSystem, FormatOptions};
 
+use super::colour::Colour;
 use super::gaps::{Gap, Gaps};
 use super::outline::Block;
 use super::package::{Package, Xml, parse};
@@ -52,7 +53,7 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         let is_hidden = matches!(entry.attr("state"), Some("hidden" | "veryHidden"));
         let mut own = Vec::new();
         let table = workbook.sheet(parse(&package.part(path)?)?.root_element(), is_hidden, gaps)?;
-        table.write(&mut own)?;
+        table.write(&mut own, gaps)?;
 
         let links = package.links(path)?;
         for path in links.of_kind("drawing").filter(|_| !is_hidden) {
@@ -167,6 +168,13 @@ impl Workbook<'_> {
         let merged: Vec<_> = list(sheet, "mergeCells").filter_map(area).collect();
         let corners: BTreeSet<_> = merged.iter().map(|area| area.start).collect();
 
+        let has_other_colours = sheet.children().any(|node| {
+            matches!(
+                node.name(),
+                "conditionalFormatting" | "tableParts" | "picture"
+            )
+        });
+
         let mut cells = Cells::new();
         let mut hidden_rows = BTreeSet::new();
         let mut next_row = 0;
@@ -191,7 +199,7 @@ impl Workbook<'_> {
                     || hidden_columns
                         .iter()
                         .any(|columns| columns.contains(&(column + 1)));
-                let cell = self.cell(node, column, is_hidden, gaps)?;
+                let cell = self.cell(node, column, is_hidden, has_other_colours, gaps)?;
                 if !cell.text.is_empty() {
                     cells.entry(index).or_default().insert(column, cell);
                 }
@@ -206,6 +214,7 @@ impl Workbook<'_> {
         node: Node<'_, '_>,
         column: u32,
         is_hidden: bool,
+        has_other_colours: bool,
         gaps: &mut Gaps,
     ) -> Result<Cell, Error> {
         let (mut look, format) = self
@@ -214,6 +223,11 @@ impl Workbook<'_> {
             .copied()
             .unwrap_or_default();
         look.is_hidden = is_hidden || format == ";;;";
+        // A rule, a table's style or a format such as `[Red]0` may colour the cell.
+        if look.background.looks_like(Colour::WHITE) && (has_other_colours || format.contains('['))
+        {
+            look.background = Colour::Unknown;
+        }
         let mut text = String::new();
         match (
             node.attr("t").unwrap_or("n"),
@@ -265,6 +279,7 @@ fn rich_text(string: Node<'_, '_>, look: Look, text: &mut String, gaps: &mut Gap
                     node,
                     Look {
                         is_hidden: look.is_hidden,
+                        background: look.background,
                         ..own
                     },
                     text,
@@ -296,6 +311,7 @@ fn unescape(mut text: &str) -> String {
 
 fn styles<'a>(root: Node<'a, 'a>) -> Vec<(Look, &'a str)> {
     let fonts: Vec<_> = list(root, "fonts").map(font).collect();
+    let fills: Vec<_> = list(root, "fills").map(fill).collect();
     let formats: HashMap<u32, _> = list(root, "numFmts")
         .filter_map(|format| Some((format.number("numFmtId")?, format.attr("formatCode")?)))
         .collect();
@@ -303,9 +319,13 @@ fn styles<'a>(root: Node<'a, 'a>) -> Vec<(Look, &'a str)> {
         let look = fonts
             .get(node.number::<usize>("fontId").unwrap_or(0))
             .copied();
+        let fill = fills.get(node.number::<usize>("fillId").unwrap_or(0));
         let id = node.number("numFmtId").unwrap_or(0);
         (
-            look.unwrap_or_default(),
+            Look {
+                background: fill.copied().unwrap_or(Colour::WHITE),
+                ..look.unwrap_or_default()
+            },
             formats.get(&id).copied().unwrap_or_else(|| built_in(id)),
         )
     };
@@ -333,7 +353,32 @@ fn font(node: Node<'_, '_>) -> Look {
             .and_then(SymbolFont::named),
         is_struck: node.flag("strike") == Some(true),
         is_bold: node.flag("b") == Some(true),
-        is_hidden: false,
+        colour: node.child("color").map_or(Colour::Unknown, colour),
+        ..Look::default()
+    }
+}
+
+fn fill(node: Node<'_, '_>) -> Colour {
+    match node
+        .child("patternFill")
+        .map(|fill| fill.attr("patternType"))
+    {
+        Some(None | Some("none")) => Colour::WHITE,
+        Some(Some("solid")) => node.below("fgColor").map_or(Colour::Other, colour),
+        _ => Colour::Other,
+    }
+}
+
+fn colour(node: Node<'_, '_>) -> Colour {
+    match (node.attr("rgb"), node.attr("theme"), node.attr("indexed")) {
+        _ if node.number::<f64>("tint").is_some_and(|tint| tint != 0.0) => Colour::Other,
+        // Excel ignores the opacity in the first two of eight digits.
+        (Some(digits), ..) => {
+            Colour::named(digits.get(digits.len().saturating_sub(6)..).unwrap_or(""))
+        }
+        (_, Some("0"), _) | (.., Some("1" | "9")) => Colour::WHITE,
+        (_, Some("1"), _) | (.., Some("0" | "8")) => Colour::BLACK,
+        _ => Colour::Other,
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use roxmltree::Node;
 
+use crate::document::colour::Colour;
 use crate::document::package::Xml;
 use crate::document::script::{Look, Script};
 use crate::document::symbols::SymbolFont;
@@ -29,13 +30,21 @@ impl<'a> Styles<'a> {
         )
     }
 
-    pub fn paragraph(&self, properties: Option<Node<'_, '_>>) -> ParagraphStyle {
+    pub fn paragraph(
+        &self,
+        properties: Option<Node<'_, '_>>,
+        background: Colour,
+    ) -> ParagraphStyle {
         let id = properties
             .and_then(|properties| properties.value("pStyle"))
             .unwrap_or("");
         let mut resolved = ParagraphStyle {
             id: id.to_owned(),
             heading: heading(id),
+            look: Look {
+                background,
+                ..Look::default()
+            },
             ..ParagraphStyle::default()
         };
         for style in self.lineage(id) {
@@ -58,6 +67,18 @@ impl<'a> Styles<'a> {
         with(styled, properties)
     }
 
+    /// What is behind a cell's text, unless that is the table's own background.
+    pub fn cell(&self, cell: Node<'_, '_>) -> Option<Colour> {
+        cell.child("tcPr").and_then(shading).or_else(|| {
+            let table = cell.ancestors().find(|node| node.name() == "tbl")?;
+            let properties = table.first_element_child()?;
+            // A table's style may shade only some of its rows.
+            let mut styles = self.lineage(properties.value("tblStyle").unwrap_or(""));
+            let is_shaded = styles.any(|style| style.below("shd").is_some());
+            is_shaded.then_some(Colour::Unknown).or(shading(properties))
+        })
+    }
+
     /// A style's ancestors, then the style itself.
     fn lineage(&self, id: &str) -> impl Iterator<Item = Node<'a, 'a>> {
         let styles =
@@ -76,6 +97,7 @@ impl<'a> Styles<'a> {
 impl ParagraphStyle {
     fn apply(&mut self, properties: Option<Node<'_, '_>>) {
         let Some(properties) = properties else { return };
+        self.look.background = shading(properties).unwrap_or(self.look.background);
         if let Some(level) = properties
             .child("outlineLvl")
             .and_then(|level| level.number::<usize>("val"))
@@ -105,12 +127,33 @@ fn heading(name: &str) -> Option<usize> {
         .ok()
 }
 
+fn shading(properties: Node<'_, '_>) -> Option<Colour> {
+    let shading = properties.child("shd")?;
+    match shading.attr("val") {
+        Some("nil") => None,
+        Some("clear") | None => shading
+            .attr("fill")
+            .filter(|fill| *fill != "auto")
+            .map(Colour::named),
+        Some(_) => Some(Colour::Other),
+    }
+}
+
 pub(super) fn with(mut look: Look, properties: Option<Node<'_, '_>>) -> Look {
     let Some(properties) = properties else {
         return look;
     };
     look.is_bold = properties.flag("b").unwrap_or(look.is_bold);
     look.is_hidden = properties.flag("vanish").unwrap_or(look.is_hidden);
+    look.is_tiny = properties
+        .value("sz")
+        .map_or(look.is_tiny, |size| matches!(size, "1" | "2"));
+    look.colour = properties.value("color").map_or(look.colour, Colour::named);
+    let highlight = properties.value("highlight").filter(|name| *name != "none");
+    look.background = highlight
+        .map(Colour::named)
+        .or(shading(properties))
+        .unwrap_or(look.background);
     look.is_struck = properties
         .flag("strike")
         .max(properties.flag("dstrike"))

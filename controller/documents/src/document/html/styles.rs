@@ -4,17 +4,22 @@
 
 use scraper::{ElementRef, Html, Selector};
 
+use crate::document::colour::Colour;
 use crate::document::script::{Look, Script};
 use crate::document::symbols::SymbolFont;
 
 /// A rule without any of these is not worth matching.
-const RELEVANT: [&str; 8] = [
+const RELEVANT: [&str; 12] = [
     "display",
     "visibility",
-    "text-decoration",
     "vertical-align",
     "list-style",
-    "font-weight",
+    "font",
+    "color",
+    "background",
+    "opacity",
+    "position",
+    "text-",
     "symbol",
     "dings",
 ];
@@ -31,20 +36,32 @@ pub(super) struct Style {
     pub is_box: bool,
     /// Takes no space.
     pub is_removed: bool,
+    /// Fully translucent, or far outside of the page.
+    is_unseen: bool,
     has_boxes: bool,
 }
 
-/// Selectors with their declarations, the most specific last.
-pub(super) struct Styles(Vec<(Selector, String)>);
+pub(super) struct Styles {
+    /// Selectors with their declarations, the most specific last.
+    rules: Vec<(Selector, String)>,
+    /// Whether rules that are not read, or boxes that overlap, may colour a text or its background.
+    is_partial: bool,
+}
 
 impl Styles {
     pub fn of(page: &Html) -> Self {
         let mut rules = Vec::new();
+        let mut is_partial = false;
         for sheet in page.root_element().descendent_elements() {
+            is_partial |= sheet
+                .attr("rel")
+                .is_some_and(|kind| kind.eq_ignore_ascii_case("stylesheet"))
+                || sheet.attr("style").is_some_and(is_involved);
             if sheet.value().name() != "style" || sheet.attr("media") == Some("print") {
                 continue;
             }
             let sheet = without_comments(&sheet.text().collect::<String>());
+            is_partial |= is_involved(&sheet);
             for (selectors, declarations) in outer_rules(&sheet) {
                 let declarations = declarations.to_ascii_lowercase();
                 if !RELEVANT.iter().any(|word| declarations.contains(word)) {
@@ -63,14 +80,26 @@ impl Styles {
             }
         }
         rules.sort_by_key(|(specificity, _)| *specificity);
-        Self(rules.into_iter().map(|(_, rule)| rule).collect())
+        Self {
+            rules: rules.into_iter().map(|(_, rule)| rule).collect(),
+            is_partial,
+        }
+    }
+
+    /// Only its colours count: many pages are hidden until a script has run.
+    pub fn root(&self, html: ElementRef<'_>) -> Style {
+        let mut style = Style::default();
+        (style.look.colour, style.look.background) = (Colour::BLACK, Colour::WHITE);
+        let own = self.apply(html, &style).look;
+        (style.look.colour, style.look.background) = (own.colour, own.background);
+        style
     }
 
     pub fn apply(&self, element: ElementRef<'_>, parent: &Style) -> Style {
         let mut style = Style::by_default(element, parent);
         let inline = element.attr("style").unwrap_or("").to_ascii_lowercase();
         let matching = self
-            .0
+            .rules
             .iter()
             .filter(|(selector, _)| selector.matches(&element));
         for declarations in matching
@@ -87,9 +116,17 @@ impl Styles {
                 );
             }
         }
+        if self.is_partial {
+            if style.look.colour.looks_like(style.look.background) {
+                style.look.background = Colour::Unknown;
+            }
+            // Layouts give a box the size 0, and its children another.
+            style.look.is_tiny &= !parent.look.is_tiny;
+        }
         style.look.is_struck |= parent.look.is_struck;
+        style.is_unseen |= parent.is_unseen;
         style.is_removed |= parent.is_removed;
-        style.look.is_hidden |= style.is_removed;
+        style.look.is_hidden |= style.is_removed || style.is_unseen;
         style
     }
 }
@@ -112,10 +149,19 @@ impl Style {
             "pre" | "textarea" => style.keeps_spaces = true,
             "ol" => style.numbering = Some(element.attr("type").unwrap_or("decimal").to_owned()),
             "ul" => style.numbering = None,
+            "a" | "mark" | "input" | "select" | "button" => style.look.colour = Colour::Other,
             _ => {}
         }
-        if let Some(face) = element.attr("face") {
-            style.set("font-family", face);
+        for (attribute, property) in [
+            ("face", "font-family"),
+            ("color", "color"),
+            ("text", "color"),
+            ("bgcolor", "background"),
+            ("background", "background"),
+        ] {
+            if let Some(value) = element.attr(attribute) {
+                style.set(property, &value.to_ascii_lowercase());
+            }
         }
         style
     }
@@ -131,6 +177,20 @@ impl Style {
             ("visibility", _) => self.look.is_hidden = matches!(value, "hidden" | "collapse"),
             ("text-decoration" | "text-decoration-line", _) => {
                 self.look.is_struck = value.contains("line-through")
+            }
+            ("opacity", _) => self.is_unseen = amount(value) == Some(0.0),
+            ("left" | "top" | "text-indent", _) => {
+                self.is_unseen |= amount(value).is_some_and(|shift| shift <= -999.0)
+            }
+            ("font" | "font-size", _) => {
+                self.look.is_tiny = amount(value) == Some(0.0) || matches!(value, "1px" | "1pt")
+            }
+            ("color", "transparent") => self.look.colour = self.look.background,
+            ("color", _) => self.look.colour = Colour::named(value),
+            ("background" | "background-color" | "background-image" | "text-shadow", _)
+                if !matches!(value, "none" | "transparent" | "inherit") =>
+            {
+                self.look.background = Colour::named(value)
             }
             ("vertical-align", "super" | "sub") => self.look.script = Script::named(value),
             ("font-weight", _) => {
@@ -151,6 +211,28 @@ impl Style {
             _ => {}
         }
     }
+}
+
+fn is_involved(css: &str) -> bool {
+    [
+        "@media",
+        "@import",
+        "@layer",
+        "@supports",
+        "absolute",
+        "fixed",
+        "&",
+    ]
+    .iter()
+    .any(|word| css.contains(word))
+}
+
+/// A number without its unit.
+fn amount(value: &str) -> Option<f32> {
+    value
+        .trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%')
+        .parse()
+        .ok()
 }
 
 fn is_block(name: &str) -> bool {

@@ -9,7 +9,7 @@ use super::spans::{self, Piece};
 use crate::document::table::{Cell, Row, Table};
 
 /// The widest gap between rows, in multiples of the font's size.
-const ROW_GAP: f64 = 2.6;
+pub(super) const ROW_GAP: f64 = 2.6;
 
 /// If the first strips are a table, removes them and returns it.
 pub(super) fn take_table(strips: &mut Vec<Strip>) -> Option<(Rect, Table)> {

@@ -232,7 +232,7 @@ fn letter_spacing(span: &[Glyph]) -> f64 {
     }
 }
 
-fn script(glyph: &Glyph, base: &Glyph) -> Script {
+pub(super) fn script(glyph: &Glyph, base: &Glyph) -> Script {
     let rise = (base.y - glyph.y) / base.size;
     let is_smaller = glyph.size < 0.9 * base.size;
     if glyph.is_invisible {
@@ -343,6 +343,7 @@ fn is_marker(word: &str) -> bool {
             })
     };
     matches!(word, "•" | "◦" | "▪" | "·" | "➢")
+        || (word.starts_with("[^") && word.ends_with("]:"))
         || word
             .trim_start_matches(['(', '（', '['])
             .strip_suffix(['.', ')', '）', '、', ']'])

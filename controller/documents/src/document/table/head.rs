@@ -25,6 +25,10 @@ const COLUMN_NAMES: &str = "名称 姓名 内容 说明 描述 备注 答案 回
 /// Fields of forms about a person. Below each other, they are labels.
 const FIELD_NAMES: &str = "姓名 性别 年龄 民族 科室 床号 住院号 诊断 过敏史 电话 地址 name patient sex age ward bed diagnosis";
 
+/// What people write in place of a number.
+const MISSING: &str =
+    "- -- – — / ? n/a null none unknown pending negative 无 暂无 未测 未查 未知 不详 待定 阴性";
+
 /// CSV cannot merge cells, so the name of a group stands only above its first column. Where the names
 /// below repeat, they need their group's.
 pub(super) fn widen_groups(rows: &mut [Row]) {
@@ -111,25 +115,52 @@ pub(super) fn find(rows: &[&Row], expects_head: bool) -> Range<usize> {
 
 /// Whether more than its place says that a head names the columns. In a list of words, the first row may
 /// as well be the first patient.
-pub(super) fn is_certain(head: &[Row], body: &[&Row]) -> bool {
+pub(super) fn is_likely(head: &[Row], body: &[&Row]) -> bool {
     let [names] = head else { return true };
-    let is_above_numbers = |name: &Cell| {
+    is_evident(names) || above_numbers(names, body) > 0
+}
+
+/// Whether the head, or that there is none, is a guess that a person should check.
+pub(super) fn is_doubtful(head: &[Row], body: &[&Row], expects_head: bool) -> bool {
+    match head {
+        [] => {
+            let is_labelled = |row: &&Row| {
+                names_field(&row.cells[0].text) || row.cells[0].text.contains([':', '：'])
+            };
+            body.iter().filter(|row| row.cells.len() > 2).count() > 2
+                && !body.iter().any(is_labelled)
+        }
+        // One word above numbers may be a result such as "haemolysed".
+        [names] => !is_evident(names) && above_numbers(names, body) + usize::from(expects_head) < 2,
+        _ => false,
+    }
+}
+
+fn is_evident(names: &Row) -> bool {
+    names.is_head
+        || is_bold(names)
+        || names
+            .texts()
+            .any(|text| names_column(text) || names_field(text))
+}
+
+/// Counts the words that stand above numbers.
+fn above_numbers(names: &Row, body: &[&Row]) -> usize {
+    let is_above_numbers = |name: &&Cell| {
         let below = body
             .iter()
             .take(SAMPLE)
             .filter_map(|row| row.at(name.columns.start));
         let (numbers, words): (Vec<_>, Vec<_>) = below.partition(|cell| has_digit(&cell.text));
         numbers.len() > words.len()
+            && !MISSING
+                .split(' ')
+                .any(|word| name.text.eq_ignore_ascii_case(word))
             && numbers
                 .iter()
                 .all(|cell| is_number(&cell.text) || unit(&cell.text) != unit(&name.text))
     };
-    names.is_head
-        || is_bold(names)
-        || names
-            .texts()
-            .any(|text| names_column(text) || names_field(text))
-        || names.cells.iter().any(is_above_numbers)
+    names.cells.iter().filter(is_above_numbers).count()
 }
 
 /// The names that a row has above a cell.

@@ -29,14 +29,24 @@ pub fn docx(body: &str, parts: &[(&str, &str)]) -> Vec<u8> {
     package("word", "document.xml", body, parts)
 }
 
-/// The styles 1 and 2 are a percentage and a date.
+/// The styles 1 to 3 are a percentage, a date and a coloured cell.
 pub fn xlsx(sheet: &str) -> Vec<u8> {
-    let styles = "<cellXfs><xf/><xf numFmtId='10'/><xf numFmtId='14'/></cellXfs>";
+    let styles = "<cellXfs><xf/><xf numFmtId='10'/><xf numFmtId='14'/><xf fillId='1'/></cellXfs>\
+        <fills><fill><patternFill/></fill><fill><gradientFill/></fill></fills>";
     package(
         "xl",
         "workbook.xml",
         "<sheets><sheet r:id='sheet'/></sheets>",
         &[("sheet", sheet), ("styles", styles)],
+    )
+}
+
+fn pptx(slide: &str) -> Vec<u8> {
+    package(
+        "ppt",
+        "presentation.xml",
+        "<sldIdLst><sldId id='9' r:id='slide'/></sldIdLst>",
+        &[("slide", slide)],
     )
 }
 
@@ -160,13 +170,7 @@ fn a_slide_is_read_under_its_title() {
     let slide = "<sp><txBody><p><pPr><buAutoNum type='arabicPeriod' startAt='3'/></pPr>\
         <r><t>m</t></r><r><rPr baseline='30000'/><t>2</t></r></p></txBody></sp>\
         <sp><nvSpPr><ph type='title'/></nvSpPr><txBody><p><r><t>Area</t></r></p></txBody></sp>";
-    let file = package(
-        "ppt",
-        "presentation.xml",
-        "<sldIdLst><sldId id='9' r:id='slide'/></sldIdLst>",
-        &[("slide", slide)],
-    );
-    assert_eq!(lines(Format::Pptx, file), ["Area|3. m^2"]);
+    assert_eq!(lines(Format::Pptx, pptx(slide)), ["Area|3. m^2"]);
 }
 
 #[test]
@@ -182,5 +186,74 @@ fn a_number_format_never_changes_a_number() {
             crate::document::xlsx::show_number(stored, format, false),
             shown
         );
+    }
+}
+
+#[test]
+fn white_text_is_left_out_only_where_its_background_is_known_to_be_white() {
+    let (hidden, shown, doubtful) = (
+        &["a", "!hidden_text 1"][..],
+        &["ab"][..],
+        &["ab", "!white_text 1"][..],
+    );
+    let runs = run("", "a")
+        + &run(
+            "<color val='FFFFFF' rgb='00FFFFFF'/><solidFill><srgbClr val='FFFFFF'/></solidFill>",
+            "b",
+        );
+    let styles = [(
+        "styles",
+        "<style styleId='s'><basedOn val='s'/><tcPr><shd/></tcPr></style>",
+    )];
+    for (body, expected) in [
+        ("<p>@</p>", hidden),
+        ("<p><pPr><shd val='clear' fill='auto'/></pPr>@</p>", hidden),
+        ("<p><pPr><shd fill='003366'/></pPr>@</p>", shown),
+        (
+            "<tbl><tr><tc><tcPr><shd fill='003366'/></tcPr><p>@</p></tc></tr></tbl>",
+            shown,
+        ),
+        (
+            "<tbl><tblPr><tblStyle val='s'/></tblPr><tr><tc><p>@</p></tc></tr></tbl>",
+            doubtful,
+        ),
+        ("<p><anchor/>@</p>", doubtful),
+    ] {
+        assert_eq!(
+            lines(Format::Docx, docx(&body.replace('@', &runs), &styles)),
+            expected,
+            "{body}"
+        );
+    }
+    for (style, rules, expected) in [
+        (0, "", hidden),
+        (3, "", shown),
+        (0, "<conditionalFormatting/>", doubtful),
+    ] {
+        let sheet = format!(
+            "<sheetData><row><c s='{style}' t='inlineStr'><is>{runs}</is></c></row></sheetData>{rules}"
+        );
+        assert_eq!(lines(Format::Xlsx, xlsx(&sheet)), expected);
+    }
+    for (fill, expected) in [
+        ("", doubtful),
+        ("<solidFill><schemeClr val='accent1'/></solidFill>", shown),
+    ] {
+        let slide = format!("<sp><spPr>{fill}</spPr><txBody><p>{runs}</p></txBody></sp>");
+        assert_eq!(lines(Format::Pptx, pptx(&slide)), expected);
+    }
+    for (html, expected) in [
+        ("a<font color=White>b", hidden),
+        ("a<i style='background:rgb(0, 0, 0)'>b", hidden),
+        ("a<i style='font-size:0'>b", hidden),
+        ("a<i style='opacity:0'>b", hidden),
+        ("a<i style='position:absolute;left:-9999px'>b", hidden),
+        (
+            "<style>html{background:navy}i{color:#fff}</style>a<i>b",
+            shown,
+        ),
+        ("<link rel=stylesheet>a<i style='color:#fff'>b", doubtful),
+    ] {
+        assert_eq!(lines(Format::Html, html), expected, "{html}");
     }
 }

@@ -82,7 +82,10 @@ pub fn table(rows: &[Vec<String>], has_borders: bool) -> String {
 #[test]
 fn what_is_drawn_beside_and_over_a_text_keeps_its_meaning() {
     for (more, expected) in [
-        ("BT /L 7 Tf 94 704 Td (9) Tj ET".into(), &["x 25^9"][..]),
+        (
+            "BT /L 7 Tf 94 704 Td (9) Tj ET".into(),
+            &["x 25^9", "!raised_numbers 1"][..],
+        ),
         ("BT /L 10 Tf 70.3 700 Td (x 25) Tj ET".into(), &["x 25"]),
         ("82 703 m 88 703 l S".into(), &["x 5", "!struck_text 1"]),
         ("82 699 m 88 699 l S".into(), &["x 25"]),
@@ -224,4 +227,21 @@ fn neither_a_running_title_nor_short_lines_turn_columns_into_a_table() {
     }
     let read = lines(Format::Pdf, file(&[&page], ""));
     assert_eq!(read[read.len() - 30..], ["right"; 30]);
+}
+
+#[test]
+fn the_mark_of_a_footnote_is_neither_an_exponent_nor_a_digit() {
+    let two = |x: usize, y: usize| format!("BT /L 7 Tf {x} {} Td (2) Tj ET ", y + 4);
+    let marked = |y, words: &str| text(70, y, words) + &two(70 + 6 * words.len(), y);
+    let raised = two(70, 90) + &text(74, 90, "30 if late");
+    let small = "BT /L 8 Tf 70 90 Td (2) Tj 14 0 Td (30 if late) Tj ET";
+    for note in [&raised, small] {
+        let page = marked(700, "fee 50") + &marked(600, "per m") + note;
+        assert_eq!(
+            lines(Format::Pdf, file(&[&page], "")),
+            ["fee 50[^2]", "per m^2", "[^2]: 30 if late"]
+        );
+        let read = lines(Format::Pdf, file(&[&(marked(700, "fee 10") + note)], ""));
+        assert_eq!([&read[0], &read[2]], ["fee 10^2", "!raised_numbers 1"]);
+    }
 }

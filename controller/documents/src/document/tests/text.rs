@@ -57,6 +57,10 @@ fn a_page_says_what_a_browser_shows() {
             "<input type=radio>a <input type=radio checked>b<input value=7><select><option>c<option selected>d</select>",
             &["☐a ☑b 7 d"],
         ),
+        (
+            "5<sup><a href=#a>1</a></sup> 6<a href=#b><sup>2</sup></a> <a href=#c>10<sup>3</sup></a>",
+            &["5[^1] 6[^2] 10^3"],
+        ),
         ("<ol type=I start=4><li><p>a<li>b</ol>", &["IV. a", "V. b"]),
         (
             "<math><mn>1</mn><mfrac><mn>1</mn><mn>2</mn></mfrac></math>",
@@ -133,12 +137,18 @@ fn one_patient_never_becomes_the_label_of_another() {
     for (csv, last) in [
         (
             "Smith,penicillin,east\nLee,none,west\n",
-            "Lee; none; west (first row: Smith; penicillin; east)",
+            "Lee; none; west (first row: Smith; penicillin; east)|!table_heads 1",
         ),
+        (
+            "Smith,n/a\nLee,45\n",
+            "Lee; 45 (first row: Smith; n/a)|!table_heads 1",
+        ),
+        ("kg,10,20\nA,1,2\nB,3,4", "B; 3; 4|!table_heads 1"),
         ("name,allergy\nLee,none\n", "name: Lee; allergy: none"),
         ("姓名,张三,性别,男\n年龄,45,床号,12\n", "年龄; 45; 床号; 12"),
     ] {
-        assert_eq!(lines(Format::Csv, csv).last().unwrap(), last);
+        let read = lines(Format::Csv, csv).join("|");
+        assert!(read.ends_with(last), "{read}");
     }
 }
 
