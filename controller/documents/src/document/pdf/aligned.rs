@@ -15,7 +15,8 @@ pub(super) const ROW_GAP: f64 = 2.6;
 pub(super) fn take_table(strips: &mut Vec<Strip>) -> Option<(Rect, Table)> {
     split_tight_cells(strips);
     let count = extent(strips)?;
-    let strips: Vec<_> = strips.drain(..count).collect();
+    let mut strips: Vec<_> = strips.drain(..count).collect();
+    join_wrapped_rows(&mut strips);
     let area = strips
         .iter()
         .map(|strip| strip.area)
@@ -55,6 +56,59 @@ pub(super) fn take_table(strips: &mut Vec<Strip>) -> Option<(Rect, Table)> {
         }
     }
     Some((area, table))
+}
+
+/// A table is drawn cell by cell, so the later lines of a cell come before the end of its row.
+fn join_wrapped_rows(strips: &mut Vec<Strip>) {
+    let mut starts = vec![0];
+    for (index, strip) in strips.iter().enumerate().skip(1) {
+        let row = &strips[starts[starts.len() - 1]..index];
+        let is_value = |piece: &&Piece| {
+            piece
+                .text
+                .trim_start_matches(['-', '−', '+', '¥', '$'])
+                .starts_with(char::is_numeric)
+        };
+        let is_below_value = |piece: &Piece| {
+            row[0]
+                .pieces
+                .iter()
+                .filter(is_value)
+                .any(|above| above.area.x0 < piece.area.x1 && piece.area.x0 < above.area.x1)
+        };
+        if !is_drawn_within(strip, row) {
+            starts.push(index);
+        } else if strip.pieces.iter().filter(is_value).any(is_below_value) {
+            // This one is drawn column by column.
+            return;
+        }
+    }
+    // So is one whose head is followed by a single row of many lines.
+    if starts.len() < 2 || (starts.len() == 2 && strips.len() - starts[1] > 5) {
+        return;
+    }
+    let mut index = 0;
+    strips.dedup_by(|line, row| {
+        index += 1;
+        let continues = !starts.contains(&index);
+        if continues {
+            row.area = row.area.union(line.area);
+            row.pieces.append(&mut line.pieces);
+        }
+        continues
+    });
+}
+
+/// Whether a strip was begun after the first piece of some others, and before their last.
+fn is_drawn_within(strip: &Strip, others: &[Strip]) -> bool {
+    let first = strip.pieces.iter().map(|piece| piece.order).min();
+    let orders = || {
+        others
+            .iter()
+            .flat_map(|strip| &strip.pieces)
+            .map(|piece| piece.order)
+    };
+    orders().min() < first && first < orders().max()
 }
 
 /// A number at the right of its cell nearly touches a text at the left of the next one. They are parted
@@ -112,7 +166,8 @@ fn extent(strips: &[Strip]) -> Option<usize> {
             break;
         }
         rows += usize::from(own.len() > 1);
-        if own.len() > 1 || (gap < 0.8 && own[0].start > wider[0].end) {
+        let is_wrapped = gap < 0.8 && is_drawn_within(strip, &strips[..index]);
+        if own.len() > 1 || is_wrapped || (gap < 0.8 && own[0].start > wider[0].end) {
             count = index + 1;
         }
         columns = wider;

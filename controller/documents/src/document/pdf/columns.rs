@@ -43,9 +43,16 @@ pub(super) fn find(strips: &[Strip], gaps: &mut Gaps) -> Option<(usize, f64)> {
         > left.len();
     let has_sentences =
         left.iter().any(is_prose) && left.iter().chain(right).any(|line| has_stop(line));
+    let is_list = [left, right].iter().all(|side| {
+        side.iter().any(|line| {
+            line.text
+                .split_once(' ')
+                .is_some_and(|(word, _)| spans::is_marker(word))
+        })
+    });
     if is_form {
         None
-    } else if has_sentences || !has_rows {
+    } else if has_sentences || is_list || !has_rows {
         Some((count, gutter))
     } else {
         gaps.add_page(Gap::Layout);

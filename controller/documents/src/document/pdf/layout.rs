@@ -34,6 +34,11 @@ pub(super) fn arrange(pieces: Vec<Piece>, gaps: &mut Gaps) -> Vec<(Rect, Part)> 
             let (left, right) = pieces.partition(|piece| piece.area.x0 < gutter);
             parts.extend(arrange(left, gaps));
             parts.extend(arrange(right, gaps));
+        } else if prose
+            .last()
+            .is_some_and(|above| is_justified(&strips[0], above))
+        {
+            prose.extend(spans::lines(strips.remove(0).pieces));
         } else if !is_running_title(&strips)
             && let Some((area, table)) = aligned::take_table(&mut strips)
         {
@@ -104,6 +109,15 @@ fn end_prose(prose: &mut Vec<Piece>, parts: &mut Vec<(Rect, Part)>) {
             .into_iter()
             .map(|paragraph| (paragraph.area, Part::Text(paragraph.text))),
     );
+}
+
+/// In a narrow column, the spaces of a justified line can be as wide as the gaps of a table.
+fn is_justified(strip: &Strip, above: &Piece) -> bool {
+    let shift = (strip.area.x0 - above.area.x0).abs() + (strip.area.x1 - above.area.x1).abs();
+    shift < 0.1 * above.size
+        && strip.area.y1 - above.area.y1 < 2.0 * above.size
+        && above.text.ends_with(char::is_lowercase)
+        && strip.pieces.iter().all(|piece| piece.table.is_none())
 }
 
 /// A title and a page number above columns of prose look like the head of a table.

@@ -335,7 +335,7 @@ pub(super) fn append(text: &mut String, line: &str) {
 }
 
 /// Whether it is the bullet or the number of a list's item.
-fn is_marker(word: &str) -> bool {
+pub(super) fn is_marker(word: &str) -> bool {
     let is_number = |number: &str| {
         (1..=3).contains(&number.len())
             && number.chars().all(|c| {

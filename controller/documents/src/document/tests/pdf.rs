@@ -245,3 +245,52 @@ fn the_mark_of_a_footnote_is_neither_an_exponent_nor_a_digit() {
         assert_eq!([&read[0], &read[2]], ["fee 10^2", "!raised_numbers 1"]);
     }
 }
+
+#[test]
+fn the_order_of_drawing_tells_short_columns_from_the_cells_of_a_table() {
+    // Each line has its column and its row.
+    let read = |page: &[(usize, usize, &str)]| {
+        let draw = |&(column, row, line): &(usize, usize, &str)| {
+            text(70 + 170 * column, 700 - 12 * row, line)
+        };
+        lines(
+            Format::Pdf,
+            file(&[&page.iter().map(draw).collect::<String>()], ""),
+        )
+    };
+    assert_eq!(
+        read(&[
+            (0, 0, "Members may borrow up to"),
+            (0, 1, "five books."),
+            (1, 0, "Guests: none."),
+            (0, 2, "The end")
+        ]),
+        [
+            "Members may borrow up to five books.",
+            "Guests: none.",
+            "The end"
+        ]
+    );
+    assert_eq!(
+        read(&[
+            (0, 0, "name"),
+            (1, 0, "use"),
+            (0, 1, "zinc"),
+            (0, 2, "oxide"),
+            (1, 1, "on dry"),
+            (1, 2, "skin")
+        ]),
+        ["name: zinc oxide; use: on dry skin"]
+    );
+    assert_eq!(
+        read(&[
+            (0, 0, "name"),
+            (0, 1, "A"),
+            (0, 2, "B"),
+            (1, 0, "mg"),
+            (1, 1, "5"),
+            (1, 2, "7")
+        ]),
+        ["name: A; mg: 5", "name: B; mg: 7", "!unclear_layout 1"]
+    );
+}
