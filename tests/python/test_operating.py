@@ -120,7 +120,7 @@ class Clone(Site):
         until(lambda: self.agent()["cloned"])
         kept = until(lambda: self.agent()["pid"])
         self.assertIn("FAILURE  agent: two agents have the name a1", self.typed("doctor").stdout)
-        until(lambda: "IzarAgentCloned" in self.typed("alerts").stdout)
+        until(lambda: "IzarAgentCloned" in self.typed("alerts list").stdout)
         self.assertEqual(self.agent()["pid"], kept)
         clone.terminate()
         until(lambda: self.agent()["connected"] and not self.agent()["cloned"])
