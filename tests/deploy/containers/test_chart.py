@@ -66,6 +66,11 @@ class Templates(unittest.TestCase):
         self.assertEqual((environment["MODEL_PATH"], environment["MAX_BATCH_SIZE"]), ("/models/m.gguf", "64"))
         self.assertIn("--device cuda:0", environment["MODEL_OPTIONS"])
 
+    def test_the_model_s_options_may_name_the_device(self):
+        options = "--device cuda --split auto"
+        objects = render(EVERYTHING | {"model": EVERYTHING["model"] | {"options": options}})
+        self.assertIn({"name": "MODEL_OPTIONS", "value": options}, main_container(objects, "izar-controller")["env"])
+
     def test_controllers_reach_each_other_before_they_are_ready(self):
         objects = render({})
         self.assertEqual(objects["StatefulSet", "izar-controller"]["spec"]["podManagementPolicy"], "Parallel")

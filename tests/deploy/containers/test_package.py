@@ -6,7 +6,7 @@ import unittest
 import image
 from engine import docker
 from release import BASE, PACKAGE
-from servers import until
+from servers import COMMAND_S, until
 
 NAME = "izar-test-package"
 # What systemd needs in a container, as in tests/deploy/bare_metal/servers.py.
@@ -53,7 +53,7 @@ systemctl enable --now izar-controller izar-agent
 
 
 def sh(script, user="root"):
-    return docker("exec", "--user", user, NAME, "bash", "-ec", script, timeout=120)
+    return docker("exec", "--user", user, NAME, "bash", "-ec", script, timeout=COMMAND_S)
 
 
 def ready_replicas():
