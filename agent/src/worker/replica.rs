@@ -62,6 +62,8 @@ struct Status {
     restarts: u32,
     numerics: Option<NumericsId>,
     detail: String,
+    /// Why its last process ended.
+    last_failure: Option<String>,
     /// How much work the health of its GPU allows.
     fit: Fit,
 }
@@ -101,6 +103,7 @@ impl Replica {
             restarts: 0,
             numerics: None,
             detail: "starting".to_owned(),
+            last_failure: None,
             fit,
         };
         Self {
@@ -152,6 +155,12 @@ impl Replica {
         let mut status = self.seen().status.clone();
         if status.fit.share == 0 && status.state == WorkerState::Ready {
             (status.state, status.detail) = (WorkerState::Fenced, status.fit.reason);
+        }
+        // A back-off can be too short for anybody to see its reason.
+        if let (WorkerState::Fetching | WorkerState::Loading, Some(reason)) =
+            (status.state, status.last_failure)
+        {
+            status.detail += &format!("; restarted because: {reason}");
         }
         WorkerReport {
             worker: self.spec.worker.clone(),
@@ -255,6 +264,7 @@ impl Replica {
                     load: Load::default(),
                     restarts: status.restarts + 1,
                     numerics: None,
+                    last_failure: Some(reason.chars().take(DETAIL).collect()),
                     detail: reason,
                     fit: status.fit.clone(),
                 };

@@ -127,7 +127,7 @@ pub async fn run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
         show::print(false, &deployed, human_deployed)?;
     }
     if deploy.wait {
-        deployed.deployment = wait::until_ready(&admin, &deployed.deployment.name).await?;
+        deployed.deployment = wait::until_ready(&admin, &deployed.deployment).await?;
     }
     if deploy.wait || common.json {
         show::print(common.json, &deployed, |deployed| {

@@ -128,15 +128,18 @@ fn human(report: &Report) -> String {
 }
 
 fn human_server(Server { hardware, layouts }: &Server) -> String {
-    let gib = |bytes: u64| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30));
+    let size = |bytes: u64| match bytes >> 30 {
+        0 => format!("{} MiB", bytes.div_ceil(1 << 20)),
+        _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
+    };
     let row = |layout: &Layout| {
         let if_fits = |text: String| show::or_dash(layout.fits.then_some(text));
         vec![
             layout.split.min(hardware.gpus).to_string(),
             layout.quant.to_string(),
-            gib(layout.weight_bytes),
+            size(layout.weight_bytes),
             if layout.fits { "yes" } else { "no" }.to_owned(),
-            if_fits(gib(layout.cache_bytes)),
+            if_fits(size(layout.cache_bytes)),
             if_fits(layout.context.to_string()),
             if_fits(layout.requests.to_string()),
         ]
@@ -149,13 +152,14 @@ fn human_server(Server { hardware, layouts }: &Server) -> String {
         &rows,
     );
     let (title, device) = match hardware.gpus {
-        0 => (format!("CPU with {}", gib(hardware.memory_bytes)), "cpu"),
+        0 => (format!("CPU with {}", size(hardware.memory_bytes)), "cpu"),
         gpus => (format!("{gpus} x {}", hardware.name), "cuda"),
     };
     let verdict = match layouts.iter().find(|layout| layout.default) {
         Some(Layout { quant, split, .. }) => {
             format!("deploy chooses: --device {device} --quant {quant} --split {split}")
         }
+        None if layouts.is_empty() => "this --quant needs a GPU".to_owned(),
         None => {
             "the model does not fit; it needs more memory, or a smaller --max-context".to_owned()
         }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use izar_admin_types::{DeploymentView, Deployments, ReplicaState, ReplicaView};
 use izar_client::admin::Admin;
-use izar_common::id::DeploymentId;
 
 use crate::printable;
 
@@ -25,7 +24,8 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 const AWAY_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Returns the deployment once all of its replicas are ready. Progress goes to standard error.
-pub async fn until_ready(admin: &Admin, name: &DeploymentId) -> anyhow::Result<DeploymentView> {
+pub async fn until_ready(admin: &Admin, first: &DeploymentView) -> anyhow::Result<DeploymentView> {
+    let name = &first.name;
     let mut progress = Progress::default();
     // How long the present obstacle may last, and when it began.
     let mut obstructed = None;
@@ -38,7 +38,7 @@ pub async fn until_ready(admin: &Admin, name: &DeploymentId) -> anyhow::Result<D
                 if is_ready(&view) {
                     return Ok(view);
                 }
-                obstacle(&view)
+                obstacle(first, &view)
             }
             Err(error) => Some((format!("{error:#}"), AWAY_TIMEOUT)),
         };
@@ -64,13 +64,23 @@ fn is_ready(view: &DeploymentView) -> bool {
 }
 
 /// What keeps a deployment from becoming ready, and how long that may last.
-fn obstacle(view: &DeploymentView) -> Option<(String, Duration)> {
+fn obstacle(first: &DeploymentView, view: &DeploymentView) -> Option<(String, Duration)> {
     let worker = |state| {
         view.workers
             .iter()
             .find(|worker| worker.is_current() && worker.state == state)
     };
-    if let Some(failed) = worker(ReplicaState::Backoff).filter(|worker| worker.pid.is_none()) {
+    // The first back-offs are shorter than a poll, so count restarts.
+    let has_failed = |worker: &&ReplicaView| {
+        let before = first.workers.iter().find(|old| old.worker == worker.worker);
+        // A process that is still ending has no reason yet.
+        let is_ending = worker.state == ReplicaState::Backoff && worker.pid.is_some();
+        worker.is_current()
+            && worker.state != ReplicaState::Ready
+            && !is_ending
+            && worker.restarts > before.map_or(0, |old| old.restarts)
+    };
+    if let Some(failed) = view.workers.iter().find(has_failed) {
         Some((describe(failed), Duration::ZERO))
     } else if !view.blocked.is_empty() {
         Some((view.blocked.clone(), BLOCKED_TIMEOUT))

@@ -1,5 +1,6 @@
 //! What `izar models plan` prints: for each precision and number of cards, what remains for the cache.
 
+use izar_common::prefix::BLOCK;
 use izar_common::wire::agent::{Device, EngineOptions, Quant};
 use izar_sizing::Footprint;
 use serde::{Deserialize, Serialize};
@@ -132,7 +133,7 @@ fn layouts(
             cache_bytes,
             cache_tokens,
             context: cache_tokens.min(footprint.context(&engine)),
-            requests: cache_tokens / request_tokens,
+            requests: cache_tokens / request_tokens.next_multiple_of(BLOCK as u64),
         }
     };
     let quants = match is_quant_open {
