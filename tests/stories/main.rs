@@ -38,6 +38,7 @@ mod models_dir;
 mod openai_client;
 mod openai_responses;
 mod overload;
+mod placement;
 mod planned_work;
 mod proxies;
 mod quorum_lost;

@@ -8,6 +8,7 @@
 
 #[cfg(feature = "wgpu-tests")]
 mod card;
+mod memory;
 #[cfg(feature = "wgpu-tests")]
 mod pairs;
 
