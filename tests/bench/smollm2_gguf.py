@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-import gguf  # type: ignore[import-not-found]
+import gguf  # type: ignore[import-not-found, unused-ignore]
 import numpy
 from numpy.typing import NDArray
 
@@ -32,7 +32,7 @@ def convert(folder: Path, target: Path) -> None:
             # The checkpoint rotates the two halves of a head against each other; ggml rotates neighbours.
             values = values.reshape(-1, 2, half_head, values.shape[1]).swapaxes(1, 2).reshape(values.shape)
         stored = values.astype("f2" if values.ndim == 2 else "f4")
-        writer.add_tensor(names.get_name(name, try_suffixes=[".weight"]), stored)
+        writer.add_tensor(names[name.removesuffix(".weight")] + ".weight", stored)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()

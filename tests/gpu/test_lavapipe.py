@@ -68,7 +68,8 @@ class Serving(unittest.TestCase):
         with tempfile.TemporaryDirectory() as folder:
             folder = pathlib.Path(folder)
             line = [PROGRAMS / "izar", "dev", "--device", device, "--embeddings", "false", "--api-port", "0", "--dir", folder]
-            with subprocess.Popen(line, stdout=subprocess.DEVNULL) as dev:
+            # Each device has another default.
+            with subprocess.Popen([*line, "--quant", "int4"], stdout=subprocess.DEVNULL) as dev:
                 try:
                     while not (folder / "ready.json").exists():
                         self.assertIsNone(dev.poll())

@@ -54,7 +54,7 @@ class Hospital(Cluster):
 
         (store,) = client.vector_stores.list()
         tool = {"type": "file_search", "vector_store_ids": [store.id], "max_num_results": 1}
-        request = {"model": CHAT, "input": "What is the daily dose of Velotrin?", "tools": [tool], "temperature": 0, "max_output_tokens": 40}
+        request = {"model": CHAT, "input": "What is the daily dose of Velotrin? Answer in one sentence.", "tools": [tool], "temperature": 0, "max_output_tokens": 40}
         with client.responses.stream(**request) as stream:
             streamed = stream.get_final_response()
         for response in (client.responses.create(**request), streamed, client.responses.retrieve(streamed.id)):
