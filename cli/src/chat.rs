@@ -230,6 +230,11 @@ async fn first_model(endpoint: &Endpoint, key: &str) -> anyhow::Result<String> {
         bail!(error_text(status.as_u16(), &body));
     }
     let list: Value = serde_json::from_slice(&body).context("parse the list of models")?;
+    default_model(&list)
+}
+
+/// The first language model in `/v1/models` that is ready, or else the first.
+pub fn default_model(list: &Value) -> anyhow::Result<String> {
     let mut models = list["data"].as_array().into_iter().flatten();
     let ready = models.find(|model| model["ready"] == true);
     let first = ready.unwrap_or(&list["data"][0])["id"]

@@ -92,7 +92,7 @@ enum Command {
         name: String,
         /// Question to answer from the documents
         question: String,
-        /// Model that answers [default: the first one]
+        /// Model that answers [default: the first that is ready]
         #[arg(long)]
         model: Option<String>,
         /// Deployed cross-encoder that sorts the best passages
@@ -231,7 +231,7 @@ pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
         } => {
             let model = match model {
                 Some(model) => model,
-                None => text(&api.get("/v1/models").await?["data"][0]["id"]),
+                None => crate::chat::default_model(&api.get("/v1/models").await?)?,
             };
             let search = json!({
                 "vector_store_ids": [find(&api, &name).await?], "filters": only.filter(),
