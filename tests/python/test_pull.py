@@ -226,6 +226,26 @@ class Pull(Cluster):
             self.assertRegex(self.refusal(f"{MODEL} --to {self.to}"), expected)
         self.assertEqual(self.hub.offsets(), [])
 
+    def test_a_model_that_fits_nowhere_is_refused_before_its_weights(self):
+        huge = {"hidden_size": 32768, "intermediate_size": 1 << 19, "num_hidden_layers": 200}
+        self.hub.files["config.json"] = json.dumps(json.loads(self.hub.files["config.json"]) | huge).encode()
+        self.assertRegex(self.refusal(), "fits on no connected agent.*izar models plan.*--force")
+        self.assertEqual(self.hub.offsets(), [])
+        self.assertIn("has shape", self.refusal(f"{MODEL} --force"))
+
+    def test_a_plan_from_the_hub_is_that_of_the_imported_model(self):
+        def plan(model):
+            output, error = self.spawn(f"models plan {model} --gpus 2xA100-80GB --json").communicate()
+            self.assertEqual(error, "")
+            return json.loads(output)
+
+        for self.hub.files, headers in ((checkpoint(), []), (split_gguf(), [0, 0])):
+            self.hub.downloads = []
+            planned = plan(MODEL)
+            self.assertEqual(self.hub.offsets(), headers)
+            self.pull(f"{MODEL} --name ours/planned")
+            self.assertEqual(planned, plan("ours/planned"))
+
     def test_the_controller_writes_only_to_the_end_of_a_pulls_own_files(self):
         self.pull()
         admin = self.enterContext(

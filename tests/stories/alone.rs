@@ -20,6 +20,7 @@ alone! {
     idle::an_idle_cluster_uses_almost_no_cpu_time_and_ends_on_ctrl_c,
     openai_client::the_real_openai_client_gets_answers_and_its_own_exceptions,
     overload::requests_that_cannot_finish_in_time_are_refused_and_abandoned_ones_make_room,
+    real_model::a_pulled_model_is_served_within_one_percent_of_its_quality,
     real_model::the_small_model_knows_the_capital_of_france,
     sampling::answers_have_the_requested_form_number_and_probabilities,
     shared_prefixes::a_computed_prefix_is_reused_on_either_of_two_agents,

@@ -55,6 +55,45 @@ pub fn the_small_model_knows_the_capital_of_france() {
     cluster.finish(&[]);
 }
 
+pub fn a_pulled_model_is_served_within_one_percent_of_its_quality() {
+    const MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+    let cluster = Options::echo(1, 1).start();
+    let izar = |arguments: &[&str]| cluster.admin().json(arguments).unwrap();
+    izar(&["models", "pull", MODEL, "--name", "smol"]);
+    let deployed = izar(&["models", "deploy", "smol", "--wait"]);
+    let mut question = ask("What is the capital of France?", false);
+    question["model"] = "smol".into();
+    let answer = cluster.client().post(CHAT, &question).unwrap();
+    assert!(answer.content().contains("Paris"), "{}", answer.text());
+
+    // The API does not score prompts, so the model is loaded again with the deployment's formats.
+    let folder = cluster.dir().join("smol").display().to_string();
+    izar(&["models", "pull", MODEL, "--to", &folder]);
+    let option = |name: &str| {
+        format!(
+            "--{}={}",
+            name.replace('_', "-"),
+            deployed[name].as_str().unwrap()
+        )
+    };
+    let formats = ["quant", "activations", "cache_type"].map(option);
+    let mut line = vec![
+        "quality",
+        "--json",
+        "--model",
+        &folder,
+        "--batch=0",
+        "--quant=f16",
+    ];
+    line.extend(formats.iter().map(String::as_str));
+    let measured = cli::run("acceptance", &line);
+    assert!(measured.success, "{measured:?}");
+    let report: Value = serde_json::from_str(&measured.stdout).unwrap();
+    let [f16, served] = [0, 1].map(|at| report["formats"][at]["perplexity"].as_f64().unwrap());
+    assert!((served / f16 - 1.0).abs() < 0.01, "{report}");
+    cluster.finish(&[]);
+}
+
 /// `izar dev` sets sampling defaults, because such a small model sometimes rambles even at a
 /// temperature of 0.2.
 fn a_first_question_needs_no_settings(client: &Client) {

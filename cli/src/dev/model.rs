@@ -45,10 +45,7 @@ impl Model {
                 Ok(Self::Path { path, name })
             }
             _ => {
-                let reference = text.parse::<Reference>().ok()
-                    // That is a mistyped path, which the hub need not hear of.
-                    .filter(|reference| !reference.name().ends_with(".gguf"))
-                    .with_context(|| format!("--model {text}: use {SMOLLM2}, echo, OWNER/NAME, or the path of an existing model"))?;
+                let reference = Reference::unless_file(text).with_context(|| format!("--model {text}: use {SMOLLM2}, echo, OWNER/NAME, or the path of an existing model"))?;
                 Ok(Self::Hub {
                     name: deployment_name(reference.name()),
                     source: Published {

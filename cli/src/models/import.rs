@@ -88,7 +88,7 @@ pub async fn register(admin: &Admin, order: &Value, verb: &str, json: bool) -> a
 pub fn locate(path: &Path) -> anyhow::Result<PathBuf> {
     let context = || format!("find {}", path.display());
     if !path.exists()
-        && let Ok(model) = path.to_string_lossy().parse::<Reference>()
+        && let Some(model) = Reference::unless_file(&path.to_string_lossy())
     {
         bail!(
             "there is no file or folder {model}; if it is on a hub, run `izar models pull {model}`"

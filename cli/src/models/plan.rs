@@ -5,14 +5,17 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
+use izar_admin_types::Models;
 use izar_client::admin::escape;
 use izar_common::wire::agent::Quant;
 use izar_formats::model::weights::Source;
+use izar_hub::Reference;
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Layout, Report, Server};
 use izar_sizing::Footprint;
 use serde_json::Value;
 
+use crate::hub::HubOptions;
 use crate::{Common, show};
 
 /// Configurations have a few kilobytes.
@@ -22,7 +25,7 @@ const NAME_GPUS: &str = "name the GPUs to plan for, as in --gpus 8xA100-80GB";
 
 #[derive(Debug, Args)]
 pub struct Plan {
-    /// An imported model, or on this machine a folder, a .gguf file or a config.json
+    /// An imported model, OWNER/NAME[:QUANTIZATION] on a hub, or on this machine a folder, a .gguf file or a config.json
     model: String,
     /// The GPUs of one server, such as 8xA100-80GB; files then need no cluster [default: the connected servers]
     #[arg(long)]
@@ -36,6 +39,8 @@ pub struct Plan {
     /// Maximum number of requests that one replica processes concurrently [default: 32]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4096))]
     max_batch: Option<u32>,
+    #[command(flatten)]
+    hub: HubOptions,
 }
 
 pub async fn run(plan: &Plan, common: &Common) -> anyhow::Result<()> {
@@ -43,6 +48,14 @@ pub async fn run(plan: &Plan, common: &Common) -> anyhow::Result<()> {
     let report = if path.exists() {
         let footprint = read(path).with_context(|| format!("read {}", path.display()))?;
         compute(plan, &footprint, common).await?
+    } else if let Some(model) = Reference::unless_file(&plan.model)
+        && !is_imported(&plan.model, common).await
+    {
+        let outline = plan.hub.outline(&model, None).await?;
+        let footprint = outline.footprint().context(
+            "only language models need a plan; others take about the size of their files",
+        )?;
+        compute(plan, footprint, common).await?
     } else {
         let asked = common.admin().get(&question(plan)).await;
         asked
@@ -53,6 +66,12 @@ pub async fn run(plan: &Plan, common: &Common) -> anyhow::Result<()> {
         "no agent is connected; {NAME_GPUS}"
     );
     show::print(common.json, &report, human)
+}
+
+/// The names of imported models may have a slash too.
+async fn is_imported(name: &str, common: &Common) -> bool {
+    let listed = common.admin().get::<Models>("/v1/models?stale=true").await;
+    listed.is_ok_and(|listed| listed.models.iter().any(|model| model.name == name))
 }
 
 fn read(path: &Path) -> anyhow::Result<Footprint> {
@@ -84,12 +103,9 @@ fn read(path: &Path) -> anyhow::Result<Footprint> {
 async fn compute(plan: &Plan, footprint: &Footprint, common: &Common) -> anyhow::Result<Report> {
     let hardware = match &plan.gpus {
         Some(gpus) => vec![gpus.clone()],
-        None => {
-            let known = common.admin().get("/v1/hardware").await;
-            let mut known: Value =
-                known.with_context(|| format!("without a cluster, {NAME_GPUS}"))?;
-            serde_json::from_value(known["servers"].take())?
-        }
+        None => servers(common)
+            .await
+            .with_context(|| format!("without a cluster, {NAME_GPUS}"))?,
     };
     let given = Given {
         quant: plan.quant,
@@ -97,6 +113,12 @@ async fn compute(plan: &Plan, footprint: &Footprint, common: &Common) -> anyhow:
         max_batch: plan.max_batch,
     };
     Report::new(footprint, hardware, given).map_err(|why| anyhow!(why))
+}
+
+/// The kinds of servers that are connected.
+pub async fn servers(common: &Common) -> anyhow::Result<Vec<Hardware>> {
+    let mut known: Value = common.admin().get("/v1/hardware").await?;
+    Ok(serde_json::from_value(known["servers"].take())?)
 }
 
 fn question(plan: &Plan) -> String {

@@ -2,17 +2,21 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
 use izar_cluster::import::pulls::Begun;
 use izar_common::id::Hash;
 use izar_hub::{Destination, File, Folder, Outline, Reference};
+use izar_scheduler::sizing::hardware::Hardware;
+use izar_scheduler::sizing::report::{Given, Report};
+use izar_sizing::Footprint;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
 use super::import::register;
+use super::plan;
 use crate::hub::{HubOptions, progress};
 use crate::{Common, show};
 
@@ -35,6 +39,9 @@ pub struct Pull {
     /// Encrypt the files once they have arrived, as for `izar models import`; needs twice their room until then
     #[arg(long)]
     encrypt: bool,
+    /// Download the model even if it fits on no connected agent
+    #[arg(long)]
+    force: bool,
     /// Delete what unfinished pulls have left on this controller, and download nothing
     #[arg(long, conflicts_with_all = ["model", "to"])]
     discard: bool,
@@ -71,8 +78,15 @@ pub async fn run(pull: Pull, common: &Common) -> anyhow::Result<()> {
         });
     }
 
-    let reached = admin.get::<Value>("/v1/whoami").await;
-    reached.map_err(|error| anyhow!("{error:#}; without a cluster, use --to DIR"))?;
+    let servers = plan::servers(common)
+        .await
+        .map_err(|error| anyhow!("{error:#}; without a cluster, use --to DIR"))?;
+    if let Some(footprint) = outline.footprint() {
+        ensure!(
+            pull.force || servers.is_empty() || fits(footprint, servers),
+            "{model} fits on no connected agent, even at 4 bits; `izar models plan {model}` shows what it needs, and --force downloads it anyway"
+        );
+    }
     let controller = Controller {
         admin: admin.clone(),
         runtime: Handle::current(),
@@ -85,6 +99,16 @@ pub async fn run(pull: Pull, common: &Common) -> anyhow::Result<()> {
     register(&admin, &order, "checked", common.json).await.map_err(|error| {
         anyhow!("{error:#}; the intact files are kept: run this command again, or `izar models pull --discard`")
     })
+}
+
+/// Whether any server could run the model, if nothing else ran there.
+fn fits(footprint: &Footprint, servers: Vec<Hardware>) -> bool {
+    let report = Report::new(footprint, servers, Given::default()).expect("no context is demanded");
+    report
+        .servers
+        .iter()
+        .flat_map(|server| &server.layouts)
+        .any(|layout| layout.fits)
 }
 
 async fn download<D: Destination + Send + 'static>(

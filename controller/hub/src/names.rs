@@ -24,6 +24,14 @@ pub struct Reference {
 pub struct FilePath(String);
 
 impl Reference {
+    /// Parses an argument that could also be a path. A hub need not hear of a mistyped file name.
+    pub fn unless_file(text: &str) -> Option<Self> {
+        let is_file = |name: &str| name.ends_with(".gguf") || name.ends_with(".json");
+        text.parse::<Self>()
+            .ok()
+            .filter(|reference| !is_file(&reference.name))
+    }
+
     /// The repository's name, without its owner.
     pub fn name(&self) -> &str {
         &self.name

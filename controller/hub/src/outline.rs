@@ -4,15 +4,16 @@
 //! has its configuration in its header, so it is there as its header followed by a hole.
 
 use std::io::{self, BufReader, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, ensure};
 use izar_common::blob::{self, Progress};
 use izar_formats::gguf;
-use izar_formats::model::config::Config;
 use izar_formats::model::encoder::Encoder;
+use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 use izar_formats::safetensors::INDEX;
+use izar_sizing::Footprint;
 use izar_text::Bundle;
 use tempfile::TempDir;
 
@@ -31,6 +32,7 @@ const UNSUPPORTED: &str = "Izar cannot serve this model (docs/model-formats.md l
 pub struct Outline {
     repository: Repository,
     scratch: TempDir,
+    footprint: Option<Footprint>,
     files: Vec<File>,
     /// Where each of the files comes from.
     origins: Vec<Origin>,
@@ -54,6 +56,7 @@ impl Outline {
         let mut outline = Self {
             repository: Repository::list(settings, reference)?,
             scratch: TempDir::with_prefix("izar-pull-").context("create a temporary folder")?,
+            footprint: None,
             files: Vec::new(),
             origins: Vec::new(),
         };
@@ -90,10 +93,9 @@ impl Outline {
         &self.repository.revision
     }
 
-    /// A temporary `config.json`, or a GGUF file without the values of its tensors.
-    pub fn configuration(&self) -> PathBuf {
-        let folder = self.scratch.path();
-        select::gguf_in(folder).unwrap_or_else(|| folder.join(CONFIG))
+    /// The memory that it needs, if it is a language model.
+    pub fn footprint(&self) -> Option<&Footprint> {
+        self.footprint.as_ref()
     }
 
     /// Brings the bytes that the destination does not have yet.
@@ -124,11 +126,15 @@ impl Outline {
             self.keep(path, &content, content.len() as u64)?;
             self.add_content(path.clone(), content);
         }
-        check_checkpoint(&folder).context(UNSUPPORTED)?;
+        self.footprint = check_checkpoint(&folder).context(UNSUPPORTED)?;
         select::shards(paths, std::fs::read(folder.join(INDEX)).ok().as_deref())
     }
 
-    fn fetch_gguf(&self, parts: &[FilePath], pre_tokenizer: Option<&str>) -> anyhow::Result<()> {
+    fn fetch_gguf(
+        &mut self,
+        parts: &[FilePath],
+        pre_tokenizer: Option<&str>,
+    ) -> anyhow::Result<()> {
         for path in parts {
             let bytes = self.repository.entries[path].bytes;
             let header = retry(|| gguf_header(self.repository.open(path, 0)?, bytes))
@@ -137,8 +143,15 @@ impl Outline {
         }
         let first = parts[0].name();
         let file = gguf::File::open(&self.scratch.path().join(&first)).context(UNSUPPORTED)?;
-        Config::from_gguf(first.as_str(), &file).context(UNSUPPORTED)?;
-        Bundle::from_gguf_split_as(&file, pre_tokenizer).context(UNSUPPORTED)?;
+        let bundle = Bundle::from_gguf_split_as(&file, pre_tokenizer);
+        let source = Source::Gguf {
+            name: first.to_string(),
+            file,
+        };
+        // A wrong architecture is reported first: no --pre-tokenizer would help.
+        let config = source.config().context(UNSUPPORTED)?;
+        bundle.context(UNSUPPORTED)?;
+        self.footprint = Some(Footprint::new(&config, &source));
         Ok(())
     }
 
@@ -185,7 +198,7 @@ impl Outline {
     }
 }
 
-fn check_checkpoint(folder: &Path) -> anyhow::Result<()> {
+fn check_checkpoint(folder: &Path) -> anyhow::Result<Option<Footprint>> {
     let config = std::fs::read(folder.join(CONFIG))
         .ok()
         .context("it has no config.json")?;
@@ -194,10 +207,11 @@ fn check_checkpoint(folder: &Path) -> anyhow::Result<()> {
     } else if Whisper::from_json(CONFIG, &config)?.is_some() {
         Bundle::from_speech_folder(folder)?;
     } else {
-        Config::from_json(CONFIG, &config)?;
+        let footprint = Footprint::from_json(CONFIG, &config)?;
         Bundle::from_folder(folder)?;
+        return Ok(Some(footprint));
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Reads a file of `bytes` until its header has ended.

@@ -28,7 +28,7 @@ const CONFIGURATION: [&str; 10] = [
 /// Whether an import reads this file of a checkpoint, although it holds no weights.
 pub fn is_configuration(path: &str) -> bool {
     let module = path.strip_suffix("_Pooling/config.json");
-    CONFIGURATION.contains(&path) || module.is_some_and(|number| number.parse::<u8>().is_ok())
+    CONFIGURATION.contains(&path) || module.is_some_and(|number| number.len() == 1)
 }
 
 /// The first file of a folder's GGUF model, if it holds exactly one and no checkpoint.
