@@ -44,6 +44,7 @@ mod purge;
 mod reads;
 pub mod rebuild;
 mod start;
+mod strain;
 pub mod tail;
 pub mod terms;
 mod writer;

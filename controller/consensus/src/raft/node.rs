@@ -22,6 +22,7 @@ use raft::{ReadOnlyOption, ReadState, StateRole};
 use super::compaction::{self, Voter};
 use super::inbox::Inputs;
 use super::log::Log;
+use super::strain::Strain;
 use super::writer::Job;
 
 /// Bytes of entries in one append; a single larger entry is allowed.
@@ -112,6 +113,7 @@ pub struct Node {
     /// The last purge that was given to the disk.
     purged: u64,
     times: Times,
+    strain: Strain,
     /// Bytes of the log that are kept for members that are away.
     log_bytes: u64,
     /// For each follower, the ticks since it was last heard.
@@ -179,6 +181,7 @@ impl Node {
             proposed_compaction: 0,
             purged: 0,
             times,
+            strain: Strain::new(times.election_ticks, times.heartbeat_ticks),
             log_bytes,
             silent: BTreeMap::new(),
             quiet: 0,
@@ -214,7 +217,7 @@ impl Node {
         // No timeout can expire before the last tick. That one comes after the messages, so that a
         // heartbeat that has already arrived still counts.
         for _ in 1..ticks {
-            self.raw.tick();
+            self.tick();
         }
         self.quiet = if inputs.proposals.is_empty() && inputs.read.is_none() {
             self.quiet + ticks
@@ -227,6 +230,10 @@ impl Node {
             let Some(message) = self.on_log_beginning(message, &mut effects) else {
                 continue;
             };
+            if let MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse = message.msg_type
+            {
+                self.strain.hear(message.from, message.term);
+            }
             // The crate would pass these on under their sender's name, which the leader refuses. The
             // sender asks again when it learns who leads.
             let needs_leader = matches!(
@@ -253,7 +260,7 @@ impl Node {
             self.hand_over(&inputs.hand_over);
         }
         if ticks > 0 {
-            self.raw.tick();
+            self.tick();
         }
         while self.raw.has_ready() {
             self.ready(&mut effects);
@@ -281,6 +288,15 @@ impl Node {
             hard_state,
             ..Job::default()
         })
+    }
+
+    fn tick(&mut self) {
+        // A hand-over blocks proposals until this clock ends it.
+        if !self.strain.tick() && self.raw.raft.lead_transferee.is_none() {
+            let elapsed = &mut self.raw.raft.election_elapsed;
+            *elapsed = elapsed.saturating_sub(1);
+        }
+        self.raw.tick();
     }
 
     fn progress(&mut self, inputs: &Inputs, effects: &mut Effects) {

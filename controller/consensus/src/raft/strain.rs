@@ -1,0 +1,78 @@
+//! Slows the election clock while heartbeats arrive late. Pure.
+//!
+//! A timeout that is short enough for a quick failover is too short for a busy host. But such a host
+//! delays heartbeats a little before it delays them a lot, and a dead leader sends no late ones.
+
+use std::collections::BTreeMap;
+
+/// How long a late heartbeat is remembered: a minute at 20 ms per tick.
+const MEMORY_TICKS: usize = 3_000;
+
+/// What one member has seen of its peers' timing.
+pub struct Strain {
+    /// A longer gap between two heartbeats, or between two answers to them, is late.
+    late_ticks: usize,
+    now: usize,
+    until: usize,
+    /// The term and the tick in which each peer was last heard.
+    heard: BTreeMap<u64, (u64, usize)>,
+}
+
+impl Strain {
+    pub fn new(election_ticks: usize, heartbeat_ticks: usize) -> Self {
+        Self {
+            // A quiet leader leaves out every other heartbeat.
+            late_ticks: (election_ticks / 3).max(4 * heartbeat_ticks),
+            now: 0,
+            until: 0,
+            heard: BTreeMap::new(),
+        }
+    }
+
+    /// Notes a heartbeat, or the answer to one.
+    pub fn hear(&mut self, peer: u64, term: u64) {
+        if let Some((last_term, last)) = self.heard.insert(peer, (term, self.now))
+            && last_term == term
+            && self.now - last > self.late_ticks
+        {
+            self.until = self.now + MEMORY_TICKS;
+        }
+    }
+
+    /// Returns whether this tick counts toward an election. Under strain two of five do, so that three
+    /// members with the default timing still fail over within two seconds.
+    pub fn tick(&mut self) -> bool {
+        self.now += 1;
+        self.now > self.until || self.now % 5 < 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counted(strain: &mut Strain, ticks: usize) -> usize {
+        (0..ticks).filter(|_| strain.tick()).count()
+    }
+
+    #[test]
+    fn a_late_heartbeat_slows_the_clock_for_a_while() {
+        let mut strain = Strain::new(25, 2);
+        for gap in [2, 8, 9] {
+            strain.hear(1, 7);
+            assert_eq!(counted(&mut strain, gap), gap);
+        }
+        strain.hear(1, 7);
+        assert_eq!(counted(&mut strain, MEMORY_TICKS), MEMORY_TICKS / 5 * 2);
+        assert_eq!(counted(&mut strain, 100), 100);
+    }
+
+    #[test]
+    fn the_silence_of_a_failover_is_no_strain() {
+        let mut strain = Strain::new(25, 2);
+        for (leader, term) in [(1, 7), (2, 8), (1, 9)] {
+            strain.hear(leader, term);
+            assert_eq!(counted(&mut strain, 100), 100);
+        }
+    }
+}
