@@ -15,6 +15,7 @@ mod layout;
 mod marks;
 mod notes;
 mod spans;
+mod vertical;
 
 use hayro_interpret::InterpreterCache;
 use hayro_interpret::hayro_syntax::object::{Array, Dict};
@@ -142,12 +143,13 @@ fn count_gaps(drawing: &Drawing, text: &str, gaps: &mut Gaps) -> bool {
 }
 
 fn write_page(
-    drawing: Drawing,
+    mut drawing: Drawing,
     open: &mut Option<OpenTable>,
     blocks: &mut Vec<Block>,
     gaps: &mut Gaps,
 ) -> Result<(), Error> {
     let body = drawing.page.inflate(0.0, -MARGIN * drawing.page.height());
+    vertical::turn(&mut drawing.glyphs);
     let mut is_first = true;
     for (layer, (mut glyphs, rules)) in drawing.into_layers().into_iter().enumerate() {
         marks::apply(&mut glyphs, &rules, gaps);

@@ -6,15 +6,23 @@ use hayro_interpret::kurbo::Rect;
 
 use super::layout::{Strip, occupy};
 use super::spans::{self, Piece};
+use crate::document::gaps::{Gap, Gaps};
 use crate::document::table::{Cell, Row, Table};
 
 /// The widest gap between rows, in multiples of the font's size.
 pub(super) const ROW_GAP: f64 = 2.6;
 
 /// If the first strips are a table, removes them and returns it.
-pub(super) fn take_table(strips: &mut Vec<Strip>) -> Option<(Rect, Table)> {
+pub(super) fn take_table(strips: &mut Vec<Strip>, gaps: &mut Gaps) -> Option<(Rect, Table)> {
     split_tight_cells(strips);
     let count = extent(strips)?;
+    // Texts side by side right below it may be a row that was missed, or a note in the margin.
+    if let [last, next, ..] = &strips[count - 1..]
+        && next.pieces.len() > 1
+        && next.area.y0 - last.area.y1 < 0.5 * next.pieces[0].size
+    {
+        gaps.add_page(Gap::Layout);
+    }
     let mut strips: Vec<_> = strips.drain(..count).collect();
     join_wrapped_rows(&mut strips);
     let area = strips
@@ -100,7 +108,7 @@ fn join_wrapped_rows(strips: &mut Vec<Strip>) {
 }
 
 /// Whether a strip was begun after the first piece of some others, and before their last.
-fn is_drawn_within(strip: &Strip, others: &[Strip]) -> bool {
+pub(super) fn is_drawn_within(strip: &Strip, others: &[Strip]) -> bool {
     let first = strip.pieces.iter().map(|piece| piece.order).min();
     let orders = || {
         others

@@ -21,7 +21,13 @@ pub(super) fn find(strips: &[Strip], gaps: &mut Gaps) -> Option<(usize, f64)> {
     let pieces = as_drawn(strips);
     let Some((count, [left, right])) = (1..pieces.len()).find_map(|at| leap(strips, &pieces, at))
     else {
-        return by_gap(strips);
+        let (count, gutter) = by_gap(strips)?;
+        // They were drawn neither column by column nor line by line.
+        let pieces = as_drawn(&strips[..count]);
+        if (3..pieces.len()).contains(&turns(&pieces, gutter)) {
+            gaps.add_page(Gap::Layout);
+        }
+        return Some((count, gutter));
     };
     let gutter = right
         .iter()
@@ -43,13 +49,9 @@ pub(super) fn find(strips: &[Strip], gaps: &mut Gaps) -> Option<(usize, f64)> {
         > left.len();
     let has_sentences =
         left.iter().any(is_prose) && left.iter().chain(right).any(|line| has_stop(line));
-    let is_list = [left, right].iter().all(|side| {
-        side.iter().any(|line| {
-            line.text
-                .split_once(' ')
-                .is_some_and(|(word, _)| spans::is_marker(word))
-        })
-    });
+    let is_list = [left, right]
+        .iter()
+        .all(|side| side.iter().any(|line| spans::begins_item(&line.text)));
     if is_form {
         None
     } else if has_sentences || is_list || !has_rows {
@@ -136,9 +138,7 @@ fn are_prose(pieces: &[&Piece], pair: &[Range<f64>]) -> bool {
         return false;
     }
     // Word processors draw a whole column before the next, but a table cell by cell.
-    let turns = pieces
-        .chunk_by(|a, b| (a.area.x0 < pair[1].start) == (b.area.x0 < pair[1].start))
-        .count();
+    let turns = turns(pieces, pair[1].start);
     let lines = sides[0].len().min(sides[1].len());
     if turns == 2 || 3 * turns <= lines {
         // One column may be taken up by a table. A form's labels are also drawn before its values.
@@ -173,7 +173,14 @@ fn as_drawn(strips: &[Strip]) -> Vec<&Piece> {
     pieces
 }
 
-fn is_long(line: &Piece) -> bool {
+/// How often the drawing comes to one side of a gutter.
+fn turns(pieces: &[&Piece], gutter: f64) -> usize {
+    pieces
+        .chunk_by(|a, b| (a.area.x0 < gutter) == (b.area.x0 < gutter))
+        .count()
+}
+
+pub(super) fn is_long(line: &Piece) -> bool {
     line.area.width() > PROSE_WIDTH * line.size
 }
 

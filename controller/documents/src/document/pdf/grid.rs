@@ -85,6 +85,11 @@ impl Rules {
         }
     }
 
+    /// Whether a horizontal line touches a vertical one, as in a table.
+    pub fn is_border(&self, rule: &Rule) -> bool {
+        self.vertical.iter().any(|down| down.meets(rule))
+    }
+
     fn connected(&self) -> Vec<Self> {
         let (mut horizontal, mut vertical) = (self.horizontal.clone(), self.vertical.clone());
         let mut groups = Vec::new();

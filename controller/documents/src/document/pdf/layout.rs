@@ -9,7 +9,7 @@ use hayro_interpret::kurbo::Rect;
 
 use super::spans::{self, Piece};
 use super::{aligned, columns};
-use crate::document::gaps::Gaps;
+use crate::document::gaps::{Gap, Gaps};
 use crate::document::table::Table;
 
 pub(super) enum Part {
@@ -40,11 +40,14 @@ pub(super) fn arrange(pieces: Vec<Piece>, gaps: &mut Gaps) -> Vec<(Rect, Part)> 
         {
             prose.extend(spans::lines(strips.remove(0).pieces));
         } else if !is_running_title(&strips)
-            && let Some((area, table)) = aligned::take_table(&mut strips)
+            && let Some((area, table)) = aligned::take_table(&mut strips, gaps)
         {
             end_prose(&mut prose, &mut parts);
             parts.push((area, Part::Table(table)));
         } else {
+            if is_mixed(&strips) {
+                gaps.add_page(Gap::Layout);
+            }
             for piece in strips.remove(0).pieces {
                 if let Some(table) = piece.table {
                     end_prose(&mut prose, &mut parts);
@@ -113,11 +116,26 @@ fn end_prose(prose: &mut Vec<Piece>, parts: &mut Vec<(Rect, Part)>) {
 
 /// In a narrow column, the spaces of a justified line can be as wide as the gaps of a table.
 fn is_justified(strip: &Strip, above: &Piece) -> bool {
-    let shift = (strip.area.x0 - above.area.x0).abs() + (strip.area.x1 - above.area.x1).abs();
-    shift < 0.1 * above.size
+    let indent = (above.area.x0 - strip.area.x0) / above.size;
+    (-0.1..2.1).contains(&indent)
+        && (strip.area.x1 - above.area.x1).abs() < 0.1 * above.size
         && strip.area.y1 - above.area.y1 < 2.0 * above.size
         && above.text.ends_with(char::is_lowercase)
         && strip.pieces.iter().all(|piece| piece.table.is_none())
+}
+
+/// Whether the first strip has lines of two texts, one of which goes on in the next strip.
+fn is_mixed(strips: &[Strip]) -> bool {
+    let [first, second, ..] = strips else {
+        return false;
+    };
+    first
+        .pieces
+        .iter()
+        .filter(|piece| columns::is_long(piece))
+        .count()
+        > 1
+        && aligned::is_drawn_within(second, &strips[..1])
 }
 
 /// A title and a page number above columns of prose look like the head of a table.

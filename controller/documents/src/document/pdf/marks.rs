@@ -14,6 +14,7 @@ const REACH: f64 = 30.0;
 
 pub(super) fn apply(glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gaps) {
     remove_overprints(glyphs);
+    lower_operators(glyphs);
     let mut by_height: Vec<_> = glyphs
         .iter()
         .enumerate()
@@ -31,7 +32,7 @@ pub(super) fn apply(glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gaps) {
             .filter(|index| is_along(&glyphs[*index]))
             .collect();
         near.sort_unstable();
-        if !join_root(glyphs, &near, rule) && !join_fraction(glyphs, &near, rule) {
+        if !join_root(glyphs, &near, rule) && !join_fraction(glyphs, &near, rule, rules) {
             gaps.add(Gap::Struck, strike(glyphs, &near, rule));
         }
     }
@@ -51,13 +52,15 @@ fn remove_overprints(glyphs: &mut Vec<Glyph>) {
         glyphs[index].order = index;
         let glyph = glyphs[index];
         for &(other_c, _, other) in &sorted[at + 1..] {
-            if other_c != c
-                || glyphs[other].x0 - glyph.x0
-                    >= (0.25 * (glyph.x1 - glyph.x0)).min(0.12 * glyph.size)
-            {
+            let right = glyphs[other].x0 - glyph.x0;
+            if other_c != c || right >= 0.2 * glyph.size {
                 break;
             }
-            if (glyphs[other].y - glyph.y).abs() < 0.15 * glyph.size {
+            let down = (glyphs[other].y - glyph.y).abs();
+            let is_bold = right < (0.25 * (glyph.x1 - glyph.x0)).min(0.12 * glyph.size)
+                && down < 0.15 * glyph.size;
+            let is_shadow = (right - down).abs() < 0.1 * right;
+            if is_bold || is_shadow {
                 glyphs[index.max(other)].is_hidden = true;
                 glyphs[index.min(other)].is_bold = true;
             }
@@ -88,6 +91,18 @@ fn strike(glyphs: &mut [Glyph], near: &[usize], rule: &Rule) -> usize {
         .count()
 }
 
+/// TeX hangs a large operator from its top, which would make its upper limit a subscript.
+fn lower_operators(glyphs: &mut [Glyph]) {
+    for index in 1..glyphs.len() {
+        let (before, sign) = (glyphs[index - 1], &mut glyphs[index]);
+        if matches!(sign.c, '∑' | '∏' | '∫')
+            && (0.6..0.9).contains(&((before.y - sign.y) / sign.size))
+        {
+            sign.y = before.y;
+        }
+    }
+}
+
 /// TeX hangs the sign of a root from its bar. This puts it on the line, with brackets in place of the bar.
 fn join_root(glyphs: &mut Vec<Glyph>, near: &[usize], bar: &Rule) -> bool {
     let mut below = near
@@ -115,7 +130,7 @@ fn join_root(glyphs: &mut Vec<Glyph>, near: &[usize], bar: &Rule) -> bool {
 }
 
 /// A fraction's parts are drawn one after the other, centred on a bar as wide as the wider one.
-fn join_fraction(glyphs: &mut Vec<Glyph>, near: &[usize], bar: &Rule) -> bool {
+fn join_fraction(glyphs: &mut Vec<Glyph>, near: &[usize], bar: &Rule, rules: &Rules) -> bool {
     let depth = |index: usize| (glyphs[index].y - bar.at) / glyphs[index].size;
     let is_step = |pair: &[usize]| {
         (-1.3..-0.17).contains(&depth(pair[0])) && (0.55..1.25).contains(&depth(pair[1]))
@@ -147,6 +162,7 @@ fn join_fraction(glyphs: &mut Vec<Glyph>, near: &[usize], bar: &Rule) -> bool {
         .iter()
         .all(|part| (part.area.center().x - bar.from.midpoint(bar.to)).abs() < 0.2 * part.size);
     if !is_centred
+        || (rules.is_border(bar) && below.area.width() > 2.0 * below.size)
         || bar.to - bar.from - above.area.width().max(below.area.width()) > 0.5 * above.size
     {
         return false;

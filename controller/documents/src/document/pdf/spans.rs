@@ -163,6 +163,12 @@ fn piece(span: &[Glyph]) -> Option<Piece> {
         }
     });
     let space = SPACE + letter_spacing(span);
+    // A justified line spreads its Chinese characters, but not its digits.
+    let chinese_space = span
+        .split(|glyph| !is_chinese(glyph.c))
+        .map(letter_spacing)
+        .fold(0.0, f64::max)
+        + SPACE;
 
     let mut text = String::new();
     let mut gaps = Vec::new();
@@ -172,7 +178,7 @@ fn piece(span: &[Glyph]) -> Option<Piece> {
     for glyph in span {
         let is_apart = previous.is_some_and(|previous| {
             let least = if is_chinese(previous.c) || is_chinese(glyph.c) {
-                space.max(CHINESE_GLUE)
+                space.max(CHINESE_GLUE).max(chinese_space)
             } else {
                 space
             };
@@ -298,6 +304,7 @@ fn is_wrapped(open: &Piece, above: Rect, line: &Piece, right: f64) -> bool {
         && line.area.y0 - above.y1 < 1.4 * line.size
         && (open.size / line.size - 1.0).abs() < 0.12
         && !open.text.ends_with(['。', '.', '：', ':', '；'])
+        && !begins_item(&line.text)
         && !(is_marker(word) && word != line.text)
 }
 
@@ -334,8 +341,16 @@ pub(super) fn append(text: &mut String, line: &str) {
     text.push_str(line);
 }
 
+/// Whether a line begins an item of a list.
+pub(super) fn begins_item(line: &str) -> bool {
+    line.starts_with(['•', '◦', '▪', '➢'])
+        || line
+            .split_once(' ')
+            .is_some_and(|(word, _)| is_marker(word))
+}
+
 /// Whether it is the bullet or the number of a list's item.
-pub(super) fn is_marker(word: &str) -> bool {
+fn is_marker(word: &str) -> bool {
     let is_number = |number: &str| {
         (1..=3).contains(&number.len())
             && number.chars().all(|c| {

@@ -88,6 +88,7 @@ fn what_is_drawn_beside_and_over_a_text_keeps_its_meaning() {
         ),
         ("BT /L 10 Tf 70.3 700 Td (x 25) Tj ET".into(), &["x 25"]),
         ("82 703 m 88 703 l S".into(), &["x 5", "!struck_text 1"]),
+        ("BT /L 10 Tf 71.5 698.5 Td (x 25) Tj ET".into(), &["x 25"]),
         ("82 699 m 88 699 l S".into(), &["x 25"]),
         ("82 697 12 12 re f".into(), &["x", "!hidden_text 2"]),
         (
@@ -274,13 +275,13 @@ fn the_order_of_drawing_tells_short_columns_from_the_cells_of_a_table() {
     assert_eq!(
         read(&[
             (0, 0, "name"),
-            (1, 0, "use"),
+            (1, 0, "notes"),
             (0, 1, "zinc"),
             (0, 2, "oxide"),
             (1, 1, "on dry"),
             (1, 2, "skin")
         ]),
-        ["name: zinc oxide; use: on dry skin"]
+        ["name: zinc oxide; notes: on dry skin"]
     );
     assert_eq!(
         read(&[
@@ -292,5 +293,36 @@ fn the_order_of_drawing_tells_short_columns_from_the_cells_of_a_table() {
             (1, 2, "7")
         ]),
         ["name: A; mg: 5", "name: B; mg: 7", "!unclear_layout 1"]
+    );
+}
+
+#[test]
+fn chinese_may_run_downwards_or_be_spread_out() {
+    let rule = "先用冷水浸泡半小时再以大火煮沸改小火";
+    let place = |(index, c): (usize, char)| {
+        let glyph = chinese(700 - 10 * (index % 14), &c.to_string());
+        format!("q 1 0 0 1 -{} 0 cm {glyph} Q ", index / 14 * 15)
+    };
+    let page: String = rule.chars().enumerate().map(place).collect();
+    assert_eq!(lines(Format::Pdf, file(&[&page], "")), [rule]);
+    let page = format!(
+        "6 Tc {} 0 Tc {}",
+        chinese(700, "急救电话"),
+        text(134, 700, "120")
+    );
+    assert_eq!(lines(Format::Pdf, file(&[&page], "")), ["急救电话120"]);
+}
+
+#[test]
+fn a_tight_head_of_two_rows_is_no_fraction() {
+    let page = text(84, 704, "dose")
+        + &text(71, 691, "noon")
+        + &text(97, 691, "dusk")
+        + &text(71, 677, "5")
+        + &text(97, 677, "7")
+        + "70 700 52 14 re 70 686 26 14 re 96 686 26 14 re 70 672 26 14 re 96 672 26 14 re S";
+    assert_eq!(
+        lines(Format::Pdf, file(&[&page], "")),
+        ["dose", "noon: 5; dusk: 7"]
     );
 }
