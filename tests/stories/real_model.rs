@@ -29,9 +29,8 @@ pub fn the_small_model_knows_the_capital_of_france() {
 
     a_first_question_needs_no_settings(&client);
     other_commands_find_the_cluster_by_themselves(&cluster);
-    let whole = client
-        .post(CHAT, &ask("What is the capital of France?", false))
-        .unwrap();
+    let question = "What is the capital of France? Answer in one sentence.";
+    let whole = client.post(CHAT, &ask(question, false)).unwrap();
     assert_eq!(whole.status, 200, "{}", whole.text());
     assert!(whole.content().contains("Paris"), "{}", whole.content());
     assert_eq!(
@@ -40,7 +39,7 @@ pub fn the_small_model_knows_the_capital_of_france() {
         "the model ends its own answer"
     );
     let streamed = client
-        .stream(CHAT, &ask("What is the capital of France?", true))
+        .stream(CHAT, &ask(question, true))
         .unwrap()
         .transcript()
         .unwrap();
