@@ -29,12 +29,10 @@ mod migrate;
 mod models;
 mod pki;
 mod policy;
-mod printable;
 mod programs;
 mod ready;
 mod restore;
 mod running;
-mod show;
 mod sites;
 mod status;
 mod tenants;
@@ -49,6 +47,7 @@ use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
 use izar_client::admin;
 use izar_documents::reader;
+use izar_terminal::{printable, show};
 
 /// Operate an Izar cluster, or run one on this machine (`izar dev`).
 #[derive(Debug, Parser)]
