@@ -46,6 +46,7 @@ pub enum Command {
     },
     /// Show or set whether access to a project's data takes both the security and the audit role
     Separation {
+        /// New setting; without it, the current one is shown
         #[arg(value_parser = ["on", "off"])]
         state: Option<String>,
     },
@@ -211,6 +212,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
 /// Says in one line whether separation is on, and what that leaves open.
 pub fn separation(
     Separation {
+        /// New setting; without it, the current one is shown
         enabled,
         mixed_keys,
     }: &Separation,
