@@ -212,7 +212,6 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
 /// Says in one line whether separation is on, and what that leaves open.
 pub fn separation(
     Separation {
-        /// New setting; without it, the current one is shown
         enabled,
         mixed_keys,
     }: &Separation,
