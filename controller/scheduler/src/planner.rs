@@ -428,7 +428,12 @@ impl<'a> Draft<'a> {
         let wanted = deployment.replicas as usize;
         let own: Vec<WorkerId> = self.own(deployment).map(|(id, _)| id.clone()).collect();
         let mut old: Vec<&WorkerId> = own.iter().filter(|id| !right.contains(id)).collect();
-        old.sort_by_key(|id| self.ready(id));
+        // Cards are freed in their order, so that a wider successor finds a row of them.
+        old.sort_by_key(|id| {
+            let place = &self.workers[*id];
+            let card = place.engine.cards().next().map(|card| (&place.agent, card));
+            (self.ready(id), card)
+        });
         let mut ready = own.iter().filter(|id| self.ready(id)).count();
         let replaced = right.len() >= wanted;
         for id in old {
