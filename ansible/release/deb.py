@@ -6,6 +6,7 @@ nothing: a daemon needs a configuration and certificates first. The same files a
 
 import os
 import pathlib
+import re
 import subprocess
 import tempfile
 
@@ -45,7 +46,7 @@ Description: serves open language models from a cluster of servers
 """
 
 
-def pack(files, version, when, out):
+def pack(files, version, when, out, glibc):
     """Writes the package and returns its path. `files`: (name in the release, content, executable)."""
     with tempfile.TemporaryDirectory(prefix="izar-deb-") as folder:
         root = pathlib.Path(folder) / "debian/izar"
@@ -59,7 +60,7 @@ def pack(files, version, when, out):
         # Debian sorts 1.0~rc1 before 1.0, and would read a hyphen as the start of a revision.
         version = version.replace("-", "~")
         architecture = output("dpkg", "--print-architecture")
-        describe(root, version=version, architecture=architecture, depends=libraries(root))
+        describe(root, version=version, architecture=architecture, depends=libraries(root, glibc))
 
         for path in (root, *root.rglob("*")):
             if path.is_dir():
@@ -90,14 +91,15 @@ def describe(root, **fields):
         write(root / "DEBIAN" / script.name, script.read_bytes(), True)
 
 
-def libraries(root):
+def libraries(root, glibc):
     """The packages and versions that the programs' symbols need."""
     # dpkg-shlibdeps works only in something that looks like a source package.
     write(root.parent / "control", b"Source: izar\n", False)
     (root / "DEBIAN").mkdir()
     programs = sorted((root / "usr/bin").iterdir())
-    said = output("dpkg-shlibdeps", "-O", *programs, cwd=root.parents[1])
-    return said.removeprefix("shlibs:Depends=")
+    said = output("dpkg-shlibdeps", "-O", "--warnings=0", *programs, cwd=root.parents[1])
+    # It asks for 2.34, where the functions of libpthread moved into libc, even for programs that link both.
+    return re.sub(r"libc6 \(>= .*?\)", f"libc6 (>= {glibc})", said.removeprefix("shlibs:Depends="))
 
 
 def write(path, content, executable):

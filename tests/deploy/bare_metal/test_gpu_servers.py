@@ -169,3 +169,4 @@ class GpuServers(unittest.TestCase):
         loader = "/srv/glibc/ld-2.28.so --library-path /srv/glibc"
         for program in ("izar status", "izar-controller --version", "izar-agent probe --device cpu"):
             self.assertTrue(self.sh("c1", f"{loader} /opt/izar/current/bin/{program}"))
+        self.assertIn("libc6 (>= 2.28)", self.sh(CONTROL, "dpkg-deb --field /srv/site/izar_*.deb Depends"))
