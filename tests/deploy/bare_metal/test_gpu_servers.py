@@ -166,7 +166,7 @@ class GpuServers(unittest.TestCase):
 
     def test_9_the_programs_start_with_glibc_2_28(self):
         engine.docker("cp", "-L", f"{SYSROOT}/lib64", f"{name('c1')}:/srv/glibc")
-        loader = "/srv/glibc/ld-2.28.so --library-path /srv/glibc"
+        loader = "/srv/glibc/ld-2.28.so --library-path /srv/glibc:/lib/$(uname -m)-linux-gnu"
         for program in ("izar status", "izar-controller --version", "izar-agent probe --device cpu"):
             self.assertTrue(self.sh("c1", f"{loader} /opt/izar/current/bin/{program}"))
         self.assertIn("libc6 (>= 2.28)", self.sh(CONTROL, "dpkg-deb --field /srv/site/izar_*.deb Depends"))
