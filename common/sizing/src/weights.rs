@@ -42,8 +42,8 @@ struct Division {
 
 /// What is known about the formats in a model's files.
 pub enum Checkpoint {
-    /// The bits of each tensor's weights on a card.
-    Tensors(HashMap<String, f64>),
+    /// The bits of each tensor's weights on a card, and the FP8 tile, to whose width rows are padded.
+    Tensors(HashMap<String, f64>, Option<[usize; 2]>),
     /// Its tensors have other names, so `bits` is their average.
     Gguf { bits: f64, is_int4: bool },
     /// The bits that `config.json` implies.
@@ -108,10 +108,14 @@ fn matrix_bytes(
         Quant::Native if name.contains(".kv_b_proj.") => 16.0,
         Quant::Native => checkpoint.native_bits(name),
     };
-    let inputs = if bits < 16.0 {
-        inputs.next_multiple_of(GROUP)
-    } else {
-        inputs
+    let inputs = match (quant, checkpoint) {
+        (Quant::Native, Checkpoint::Tensors(_, Some([_, width])))
+            if bits < 16.0 && bits == fp8_bits(*width as u64) =>
+        {
+            inputs.next_multiple_of(*width)
+        }
+        _ if bits < 16.0 => inputs.next_multiple_of(GROUP),
+        _ => inputs,
     };
     ((outputs.next_multiple_of(LANES) * inputs) as f64 * bits / 8.0).ceil() as u64
 }
@@ -177,7 +181,10 @@ impl Checkpoint {
             };
             (entry.name, bits)
         };
-        Self::Tensors(source.entries().into_iter().map(bits).collect())
+        Self::Tensors(
+            source.entries().into_iter().map(bits).collect(),
+            folder.tile(),
+        )
     }
 
     fn gguf(mut entries: Vec<Entry>) -> Self {
@@ -236,7 +243,7 @@ impl Checkpoint {
                 || name.contains(".weights_proj.")
         };
         match self {
-            Self::Tensors(bits) => bits.get(name).copied().unwrap_or(16.0),
+            Self::Tensors(bits, _) => bits.get(name).copied().unwrap_or(16.0),
             Self::Gguf { bits, .. } => *bits,
             Self::Declared { experts, .. } if name.contains(".experts.") => *experts,
             Self::Declared { floats, .. } if stays_float() => *floats,
