@@ -24,11 +24,13 @@ pub fn text(files: &[File]) -> String {
 
 /// The names and hashes in a list. Other lines are skipped.
 pub fn parse(text: &str) -> impl Iterator<Item = (&str, Hash)> {
-    text.lines().filter_map(|line| {
-        let (hash, name) = line.split_once(' ')?;
-        let name = name.trim_start_matches([' ', '*']).trim_start_matches("./");
-        Some((name, hash.parse().ok()?))
-    })
+    text.trim_start_matches('\u{feff}')
+        .lines()
+        .filter_map(|line| {
+            let (hash, name) = line.split_once(' ')?;
+            let name = name.trim_start_matches([' ', '*']).trim_start_matches("./");
+            Some((name, hash.to_ascii_lowercase().parse().ok()?))
+        })
 }
 
 /// The size of all files.

@@ -32,7 +32,12 @@ pub fn expected(path: &Path) -> Option<Hash> {
 /// Checks the tokenizer, the template and the other small files that `SHA256SUMS` lists. Weights are
 /// checked while they are stored.
 pub fn check_configuration(folder: &Path) -> Result<(), Error> {
-    sums::parse(&list(folder))
+    let (path, list) = (folder.join(sums::NAME), list(folder));
+    if path.exists() && sums::parse(&list).next().is_none() {
+        let reason = "it has no readable line in the format of sha256sum; copy it again, or delete it to import without the check".into();
+        return Err(Error::Malformed { path, reason });
+    }
+    sums::parse(&list)
         .filter(|(name, _)| izar_hub::is_configuration(name))
         .try_for_each(|(name, expected)| check(folder, name, expected))
 }
@@ -66,4 +71,31 @@ fn check(folder: &Path, name: &str, expected: Hash) -> Result<(), Error> {
 fn list(folder: &Path) -> String {
     let bytes = super::read_file(folder, sums::NAME).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_checked_or_refused_but_never_ignored() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("config.json"), "{}").unwrap();
+        let check = |list: &str| {
+            std::fs::write(folder.path().join(sums::NAME), list).unwrap();
+            check_configuration(folder.path())
+        };
+        let from_windows = |content| {
+            format!(
+                "\u{feff}{} *config.json\r\n",
+                blob::hash(content).to_string().to_uppercase()
+            )
+        };
+        check(&from_windows(b"{}")).unwrap();
+        assert!(matches!(
+            check(&from_windows(b"[]")),
+            Err(Error::Checksum { .. })
+        ));
+        assert!(matches!(check(""), Err(Error::Malformed { .. })));
+    }
 }
