@@ -133,6 +133,9 @@ const FAULTS: &[(&str, Fault)] = &[
     ("NoLeader c1", |w| w.has_leader = false),
     ("ControllerDown c1", |w| w.controller = None),
     ("AgentDown a1", |w| w.agent.connected = false),
+    ("AgentCloned a1", |w| {
+        (0..6).for_each(|_| w.agent.takeovers.count(w.agent.last_report_ms))
+    }),
     ("WorkersFail m", |w| {
         w.report().workers[0].state = WorkerState::Backoff
     }),

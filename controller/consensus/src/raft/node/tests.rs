@@ -287,10 +287,33 @@ fn the_node_is_woken_only_for_ticks_on_which_a_timeout_can_expire() {
         kinds(&effects.messages),
         [MessageType::MsgHeartbeatResponse]
     );
-    let wait = follower.node.ticks_to_wait();
-    follower.step(Inputs::default(), wait);
-    assert!(
-        follower.node.lead.leader == 0,
+    // That heartbeat was late, so the leader gets more time.
+    let mut waited = 0;
+    while follower.node.lead.leader != 0 && waited < 3 * wait {
+        let ticks = follower.node.ticks_to_wait();
+        follower.step(Inputs::default(), ticks);
+        waited += ticks;
+    }
+    assert!((2 * wait..3 * wait).contains(&waited), "{waited}");
+}
+
+#[test]
+fn members_campaign_in_turn() {
+    let times = Times {
+        election_ticks: 25,
+        heartbeat_ticks: 2,
+    };
+    assert_eq!(
+        [0, 1, 2].map(|rank| times.election_timeout(rank)),
+        [27..29, 30..32, 33..35]
+    );
+
+    let mut follower = bench(&[1, 2, 3]);
+    follower.hears(message(MessageType::MsgHeartbeat, 1));
+    follower.persist();
+    follower.step(Inputs::default(), follower.node.ticks_to_wait());
+    assert_eq!(
+        follower.node.lead.leader, 0,
         "it stops following the leader on time"
     );
 }
