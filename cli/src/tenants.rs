@@ -122,7 +122,7 @@ pub enum Projects {
         #[command(flatten)]
         policy: Box<policy::Options>,
     },
-    /// Remove a project that has no data and no active keys; its usage and audit records stay, and `set` brings it back
+    /// Remove a project that has no data and only revoked keys; its usage and audit records stay, and `set` brings it back
     Remove {
         /// Name of the project
         name: String,

@@ -11,7 +11,7 @@ const MARKS: [&str; 2] = ["<!-- plan -->\n", "<!-- /plan -->"];
 const PAGES: [(&str, &str); 2] = [
     (
         "docs/gpu-setup.md",
-        "Calculated by `izar models plan MODEL --gpus 8xA100-80GB`: the longest context/how many 4K-token requests fit the cache (`--max-batch` allows 32 by default). **Bold** formats round the weights.",
+        "Calculated by `izar models plan MODEL --gpus 8xA100-80GB`: the longest context/how many 4K-token requests fit the cache (`--max-batch` allows 32 by default). **Bold** formats round the weights; a dash does not fit.",
     ),
     (
         "docs/gpu-setup.zh-CN.md",

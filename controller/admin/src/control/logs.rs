@@ -54,9 +54,12 @@ pub async fn show(
         });
     let workers = join_all(asking).await;
     if workers.is_empty() {
-        return Err(Error::NotFound(format!(
-            "no worker of {name} runs at this site; see izar models list"
-        )));
+        return Err(Error::NotFound(match config.asleep.contains(deployment) {
+            true => format!(
+                "{name} is asleep and has no workers; its agents' journals have their last lines"
+            ),
+            false => format!("no worker of {name} runs at this site; see izar models list"),
+        }));
     }
     Ok(Json(Logs { workers }))
 }
