@@ -213,6 +213,9 @@ fn guess(sample: &[u8], domain: Option<&[u8]>) -> &'static Encoding {
     if sample.split(u8::is_ascii).all(is_sign) {
         return WINDOWS_1252;
     }
+    if is_plain_big5(sample) {
+        return BIG5;
+    }
     for encoding in [GBK, BIG5, SHIFT_JIS, EUC_KR, EUC_JP] {
         let decoded = Decoded::of(encoding, sample);
         let intact = decoded.text.replace(char::REPLACEMENT_CHARACTER, "");
@@ -232,6 +235,21 @@ fn guess(sample: &[u8], domain: Option<&[u8]>) -> &'static Encoding {
         }
     }
     detect(sample, domain)
+}
+
+/// Whether a text has only Big5's frequent characters, and would have several rare ones in GBK.
+fn is_plain_big5(sample: &[u8]) -> bool {
+    let mut rare = 0;
+    let mut bytes = sample.iter();
+    while let Some(lead) = bytes.find(|byte| !byte.is_ascii()) {
+        match (lead, bytes.next()) {
+            (0xa1..=0xc6, Some(0x40..=0x7e)) => rare += 1,
+            (0xa1..=0xc6, Some(0xa1..=0xfe)) => {}
+            _ => return false,
+        }
+    }
+    // In Windows-1252, most of these bytes are signs, and stand alone.
+    rare >= 3 && sample.split(u8::is_ascii).any(|run| run.len() > 2)
 }
 
 fn detect(sample: &[u8], domain: Option<&[u8]>) -> &'static Encoding {
@@ -275,6 +293,8 @@ mod tests {
             (GB18030, "值班护士的姓名是𠮷䶮。"),
             (BIG5, "患者對青黴素過敏，請改用其他抗生素。"),
             (BIG5, "[a] block\n內線交易\n機密文件\n"),
+            (BIG5, "藥品,劑量\n嗎啡,5毫克\n"),
+            (GBK, "藥品,劑量\n嗎啡,5毫克\n"),
             (SHIFT_JIS, "この薬は食後に飲んでください。"),
             (EUC_KR, "이 약은 식사 후에 하루 두 번 복용하십시오."),
             (WINDOWS_1252, "50 µg at 37 °C"),

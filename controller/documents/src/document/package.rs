@@ -69,8 +69,8 @@ pub(super) trait Xml<'a>: Copy {
 
 impl<'a> Package<'a> {
     pub fn open(file: &'a [u8]) -> Result<Self, Error> {
-        let mut archive =
-            ZipArchive::new(Cursor::new(file)).map_err(|error| damaged(KIND, error))?;
+        let mut archive = ZipArchive::new(Cursor::new(file))
+            .map_err(|error| damaged(KIND, format!("it is probably incomplete ({error})")))?;
         let mut entries = HashMap::new();
         for index in 0..archive.len() {
             let entry = archive

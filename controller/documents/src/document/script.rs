@@ -25,6 +25,8 @@ pub(super) enum Script {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Look {
     pub script: Script,
+    /// Moved down a little, as either a subscript or a whole line can be.
+    pub is_sunk: bool,
     pub font: Option<SymbolFont>,
     pub is_struck: bool,
     pub is_hidden: bool,
@@ -41,7 +43,7 @@ impl Look {
     }
 
     /// Appends what a person would read.
-    pub fn write(self, text: &str, line: &mut String, gaps: &mut Gaps) {
+    pub fn write(mut self, text: &str, line: &mut String, gaps: &mut Gaps) {
         if self.is_hidden {
             return gaps.omit(Gap::Hidden, text);
         }
@@ -57,6 +59,13 @@ impl Look {
         }
         if self.colour.looks_like(Colour::WHITE) && self.background == Colour::Unknown {
             gaps.omit(Gap::White, text);
+        }
+        let takes_subscript = || {
+            line.ends_with(|c: char| c.is_ascii_alphabetic())
+                || line.trim_end_matches('/').ends_with(END)
+        };
+        if self.is_sunk && is_digits(text) && takes_subscript() {
+            self.script = Script::Lowered;
         }
         if let Some(font) = self.font {
             let text: String = text.chars().map(|c| font.decode(c)).collect();
@@ -109,6 +118,20 @@ pub(super) fn spell(text: &str) -> Cow<'_, str> {
         let is_raised = rest[at..].starts_with(RAISED);
         let marked = &rest[at + RAISED.len_utf8()..];
         let (inside, after) = marked.split_once(END).unwrap_or((marked, ""));
+        if is_raised
+            && is_digits(inside)
+            && let Some((below, after)) = denominator(after)
+        {
+            if spelled.ends_with(char::is_numeric) {
+                spelled.push(' ');
+            }
+            spelled.extend([inside, "/", below]);
+            if after.starts_with(char::is_numeric) {
+                spelled.push(' ');
+            }
+            rest = after;
+            continue;
+        }
         let space = &inside[inside.trim_end().len()..];
         let next = space.chars().chain(after.chars()).next().unwrap_or(' ');
         spell_one(is_raised, inside.trim(), next, &mut spelled);
@@ -116,6 +139,18 @@ pub(super) fn spell(text: &str) -> Cow<'_, str> {
         rest = after;
     }
     (spelled + rest).into()
+}
+
+/// The lowered digits after the slash of a fraction such as 1¹/₂, and the text after them.
+fn denominator(text: &str) -> Option<(&str, &str)> {
+    let lowered = text.strip_prefix(['/', '⁄'])?.strip_prefix(LOWERED)?;
+    lowered
+        .split_once(END)
+        .filter(|(digits, _)| is_digits(digits))
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 fn spell_one(is_raised: bool, script: &str, next: char, line: &mut String) {
@@ -151,5 +186,41 @@ fn spell_one(is_raised: bool, script: &str, next: char, line: &mut String) {
         line.push_str(script);
     } else {
         line.extend(["(", script, ")"]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fractions_and_sunk_digits_keep_their_value() {
+        let plain = Look::default();
+        let raised = Look {
+            script: Script::Raised,
+            ..plain
+        };
+        let sunk = Look {
+            is_sunk: true,
+            ..plain
+        };
+        for (runs, expected) in [
+            (
+                &[(plain, "1"), (raised, "1"), (plain, "/"), (sunk, "2")][..],
+                "1 1/2",
+            ),
+            (&[(plain, "10"), (raised, "9"), (plain, "/2")], "10^9/2"),
+            (
+                &[(plain, "B"), (sunk, "12"), (plain, "500μg")],
+                "B_(12)500μg",
+            ),
+            (&[(sunk, "每日"), (sunk, "2"), (sunk, "5")], "每日25"),
+        ] {
+            let mut line = String::new();
+            for (look, text) in runs {
+                look.write(text, &mut line, &mut Gaps::default());
+            }
+            assert_eq!(spell(&line), expected);
+        }
     }
 }

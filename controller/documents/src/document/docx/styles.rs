@@ -162,11 +162,14 @@ pub(super) fn with(mut look: Look, properties: Option<Node<'_, '_>>) -> Look {
         .value("vertAlign")
         .map_or(look.script, Script::named);
     // Some authors raise text by hand. The unit is half a point.
-    if let Some(6..) = properties
+    if let Some(position) = properties
         .child("position")
         .and_then(|position| position.number::<i32>("val"))
     {
-        look.script = Script::Raised;
+        look.is_sunk = position < 0;
+        if position >= 6 {
+            look.script = Script::Raised;
+        }
     }
     if let Some(font) = properties
         .child("rFonts")
