@@ -46,7 +46,7 @@ class Site:
         survivor = next(node for node in NODES if node != leader)
         processes = json.loads((self.folder / "ready.json").read_text())["processes"]
         began = time.monotonic()
-        os.kill(next(process["pid"] for process in processes if process["name"] == leader), signal.SIGKILL)
+        os.kill(next(process["pid"] for process in processes if process["id"] == leader), signal.SIGKILL)
         until("a write", lambda: self.admin(survivor, WRITE))
         return time.monotonic() - began
 
