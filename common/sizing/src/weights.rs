@@ -42,8 +42,8 @@ struct Division {
 
 /// What is known about the formats in a model's files.
 pub enum Checkpoint {
-    /// The bits of each tensor's weights on a card, and the FP8 tile, to whose width rows are padded.
-    Tensors(HashMap<String, f64>, Option<[usize; 2]>),
+    /// The bits of each tensor's weights on a card, and the width of an FP8 tile, to which rows are padded.
+    Tensors(HashMap<String, f64>, Option<usize>),
     /// Its tensors have other names, so `bits` is their average.
     Gguf { bits: f64, is_int4: bool },
     /// The bits that `config.json` implies.
@@ -51,6 +51,7 @@ pub enum Checkpoint {
         floats: f64,
         layers: f64,
         experts: f64,
+        tile: Option<usize>,
     },
 }
 
@@ -109,11 +110,13 @@ fn matrix_bytes(
         Quant::Native => checkpoint.native_bits(name),
     };
     let inputs = match (quant, checkpoint) {
-        (Quant::Native, Checkpoint::Tensors(_, Some([_, width])))
-            if bits < 16.0 && bits == fp8_bits(*width as u64) =>
-        {
-            inputs.next_multiple_of(*width)
-        }
+        (
+            Quant::Native,
+            Checkpoint::Tensors(_, Some(width))
+            | Checkpoint::Declared {
+                tile: Some(width), ..
+            },
+        ) if bits < 16.0 && bits == fp8_bits(*width as u64) => inputs.next_multiple_of(*width),
         _ if bits < 16.0 => inputs.next_multiple_of(GROUP),
         _ => inputs,
     };
@@ -183,7 +186,7 @@ impl Checkpoint {
         };
         Self::Tensors(
             source.entries().into_iter().map(bits).collect(),
-            folder.tile(),
+            folder.tile().map(|[_, width]| width),
         )
     }
 
@@ -221,9 +224,10 @@ impl Checkpoint {
         };
         let is_f32 = says("dtype", "float32") || says("torch_dtype", "float32");
         let floats = if is_f32 { 32.0 } else { 16.0 };
-        let layers = quantization["weight_block_size"][1]
+        let tile = quantization["weight_block_size"][1]
             .as_u64()
-            .map_or(floats, fp8_bits);
+            .filter(|&width| width > 0);
+        let layers = tile.map_or(floats, fp8_bits);
         let experts = if says("expert_dtype", "fp4") {
             FP4_BITS
         } else {
@@ -233,6 +237,7 @@ impl Checkpoint {
             floats,
             layers,
             experts,
+            tile: tile.map(|width| width as usize),
         }
     }
 
