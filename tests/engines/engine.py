@@ -1,0 +1,183 @@
+"""What both mocks share: a predictable model, a batch that steps on time, and the common routes."""
+
+import asyncio
+import json
+import os
+import time
+from abc import ABC, abstractmethod
+from bisect import insort
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from schema import Invalid, Json, decode, require
+from wire import Connection, Request, encode
+
+CACHE_BLOCK = 16
+
+
+def log(event: str, **facts: object) -> None:
+    if folder := os.environ.get("MOCK_LOG"):
+        with open(f"{folder}/{os.getpid()}.jsonl", "a") as file:
+            file.write(encode({"event": event, **facts}) + "\n")
+
+
+@dataclass(eq=False)
+class Answer:
+    connection: Connection
+    prompt: list[int]
+    limit: int
+    stops: list[int]
+    least: int
+    # Lower goes first.
+    priority: int
+    # Is given the newest tokens, after `tokens` and `finish` have been updated.
+    send: Callable[["Answer", list[int]], None]
+    tokens: list[int] = field(default_factory=list)
+    finish: str | None = None
+
+
+class Engine(ABC):
+    # The route that generates.
+    route: str
+    keep_alive_variable: str
+    default_port: int
+    # Where the ranks of a multi-node engine meet.
+    head: tuple[str, int]
+    key: str | None
+
+    def __init__(self, flags: Json, model: str, context: int | None, batch: int, cards: int) -> None:
+        self.flags, self.folder, self.batch = flags, Path(model), batch
+        require((self.folder / "config.json").is_file(), f"{model} is not a folder with a config.json")
+        config = json.loads((self.folder / "config.json").read_bytes())
+        config |= config.get("text_config", {})
+        self.name: str = flags.get("served-model-name", model)
+        self.vocabulary: int = config.get("vocab_size", 2**31)
+        longest = config.get("max_position_embeddings", context or 2048)
+        self.context: int = context or longest
+        require(self.context <= longest or config.get("rope_scaling"), f"the model's context is only {longest} tokens")
+        self.nodes: int = flags.get("nnodes", 1)
+        self.rank: int = flags.get("node-rank", 0)
+        require(self.rank < self.nodes, "--node-rank must be below --nnodes")
+        require(cards % self.nodes == 0, f"--nnodes must divide the world size, {cards}")
+
+        eos = config.get("eos_token_id")
+        ids = range(1000 if self.vocabulary > 1000 else 0, min(5000, self.vocabulary))
+        self.ordinary = [token for token in ids if token not in (eos if isinstance(eos, list) else [eos])]
+        self.period = float(os.environ.get("MOCK_TOKEN_MS", 5)) / 1000
+        self.cache: set[int] = set()
+        self.waiting: list[Answer] = []
+        self.running: list[Answer] = []
+        self.timer: asyncio.TimerHandle | None = None
+        self.hung = False
+
+    @abstractmethod
+    def guards(self, path: str) -> bool:
+        """Whether `path` needs the key."""
+
+    @abstractmethod
+    def refusal(self, message: str, streaming: bool) -> Json:
+        """The error for a bad request, before or within its stream."""
+
+    @abstractmethod
+    def check(self, body: Json) -> None:
+        """Raises `Invalid` for what the engine refuses before the stream."""
+
+    @abstractmethod
+    def answer(self, body: Json, connection: Connection) -> Answer:
+        """Raises `Invalid` for what the engine refuses within the stream."""
+
+    def get(self, path: str, connection: Connection) -> None:
+        if path == "/health":
+            connection.reply(200)
+        elif path == "/v1/models" and self.rank == 0:
+            card = {"id": self.name, "object": "model", "created": int(time.time()), "max_model_len": self.context}
+            connection.reply(200, {"object": "list", "data": [card | {"owned_by": type(self).__name__.lower()}]})
+        else:
+            connection.reply(404, {"detail": "Not Found"})
+
+    def handle(self, request: Request, connection: Connection) -> None:
+        if self.key and self.guards(request.path) and request.headers.get("authorization") != f"Bearer {self.key}":
+            connection.reply(401, {"error": "Unauthorized"})
+        elif request.method == "GET":
+            self.get(request.path, connection)
+        elif (request.method, request.path, self.rank) != ("POST", self.route, 0):
+            connection.reply(404, {"detail": "Not Found"})
+        elif not request.headers.get("content-type", "").startswith("application/json"):
+            connection.reply(400, self.refusal("the content type must be application/json", False))
+        else:
+            body = decode(request.body.decode(errors="replace"))
+            log("request", body=body)
+            try:
+                self.post(body, connection)
+            except Invalid as error:
+                connection.reply(400, self.refusal(str(error), False))
+
+    def post(self, body: Json, connection: Connection) -> None:
+        self.check(body)
+        connection.begin()
+        try:
+            answer = self.answer(body, connection)
+        except Invalid as error:
+            connection.event(encode(self.refusal(str(error), True)))
+            connection.end()
+            return
+        connection.on_abort = lambda: self.abort(answer)
+        insort(self.waiting, answer, key=lambda other: other.priority)
+        if not self.timer:
+            self.schedule(time.monotonic() + self.period)
+
+    def abort(self, answer: Answer) -> None:
+        (self.running if answer in self.running else self.waiting).remove(answer)
+        log("abort", tokens=len(answer.tokens))
+
+    def hang(self) -> None:
+        self.hung = True
+
+    def schedule(self, due: float) -> None:
+        self.timer = asyncio.get_running_loop().call_at(due, self.step, due)
+
+    def step(self, due: float) -> None:
+        """Advances the batch. A late step catches up with several tokens in a chunk, as a busy real server does."""
+        if self.hung:
+            return
+        steps = 1 + int((time.monotonic() - due) / self.period) if self.period else 1
+        while self.waiting and len(self.running) < self.batch:
+            self.running.append(self.waiting.pop(0))
+        for answer in self.running:
+            self.advance(answer, steps if answer.tokens else 1)
+        self.running = [answer for answer in self.running if not answer.finish]
+        self.timer = None
+        if self.running or self.waiting:
+            self.schedule(due + steps * self.period)
+
+    def advance(self, answer: Answer, steps: int) -> None:
+        tokens, before = answer.tokens, len(answer.tokens)
+        for _ in range(min(steps, answer.limit - before)):
+            last, length = (tokens or answer.prompt)[-1], len(answer.prompt) + len(tokens)
+            tokens.append(self.ordinary[(31 * last + 17 * length) % len(self.ordinary)])
+            if tokens[-1] in answer.stops and len(tokens) > answer.least:
+                answer.finish = "stop"
+                break
+        if not answer.finish and len(tokens) == answer.limit:
+            answer.finish = "length"
+        answer.send(answer, tokens[before:])
+        if answer.finish:
+            answer.connection.end()
+
+    def candidates(self, token: int, count: int) -> list[tuple[float, int]]:
+        """The log-probabilities and ids of the likeliest tokens at a place where `token` was chosen."""
+        return [(-0.5 - rank, (token + rank) % self.vocabulary) for rank in range(count)]
+
+    def require_known(self, tokens: Iterable[int | str]) -> None:
+        highest = max(map(int, tokens), default=0)
+        require(highest < self.vocabulary, f"Token id {highest} is out of vocabulary")
+
+    def remember(self, prompt: list[int], salt: str | None) -> int:
+        """Adds a prompt to the prefix cache, and returns how many of its tokens were already there."""
+        key, cached = hash(salt), 0
+        for end in range(CACHE_BLOCK, len(prompt), CACHE_BLOCK):
+            key = hash((key, *prompt[end - CACHE_BLOCK : end]))
+            cached = end if key in self.cache else cached
+            self.cache.add(key)
+        return cached
