@@ -119,7 +119,7 @@ class Engine(ABC):
         try:
             answer = self.answer(body, connection)
         except Invalid as error:
-            connection.event(encode(self.refusal(str(error), True)))
+            connection.event(json.dumps(self.refusal(str(error), True)))
             connection.end()
             return
         connection.on_abort = lambda: self.abort(answer)

@@ -126,7 +126,7 @@ class Vllm(Engine):
             connection.reply(404, {"error": error | {"param": "model", "code": 404}})
 
     def check(self, body: Json) -> None:
-        # This version would clip max_tokens, but earlier ones refuse it.
+        # Stricter than vLLM, which clips max_tokens silently.
         total = len(body["prompt"]) + body["max_tokens"]
         require(total <= self.context, f"This model's maximum context length is {self.context} tokens.")
         require(body.get("min_tokens", 0) <= body["max_tokens"], "min_tokens must not exceed max_tokens")
