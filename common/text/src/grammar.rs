@@ -7,6 +7,7 @@
 //! machine decides the same.
 
 pub(crate) mod calls;
+pub mod export;
 mod gbnf;
 mod neutral;
 mod relax;
@@ -337,6 +338,14 @@ pub(crate) mod tests {
     }
 
     const SUMS: &str = "start: term (\"+\" term)*\nterm: /[0-9]+/ | \"(\" start \")\"";
+
+    /// Makes a property test try the same cases in every run.
+    pub fn seeded() -> proptest::test_runner::Config {
+        proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..Default::default()
+        }
+    }
 
     pub fn golden() -> Text {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/llama");

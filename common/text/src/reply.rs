@@ -18,6 +18,7 @@ use std::sync::Arc;
 use izar_common::chat::{Token, Tool};
 
 use calls::Calls;
+pub(crate) use elements::type_of;
 pub(crate) use format::{DSML, Format};
 
 /// What a piece of an answer belongs to.

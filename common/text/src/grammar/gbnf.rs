@@ -99,7 +99,7 @@ fn write(alternatives: &Alternatives, names: &HashMap<&str, String>) -> String {
     all.join(" | ")
 }
 
-fn is_name_char(c: char) -> bool {
+pub fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '-' || c == '_'
 }
 

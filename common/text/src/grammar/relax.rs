@@ -14,7 +14,7 @@ use super::Error;
 const EVERYTHING: &str = "schema";
 
 /// Keywords that the compiler does not have.
-const UNKNOWN: [&str; 19] = [
+pub const UNKNOWN: [&str; 19] = [
     "$dynamicAnchor",
     "$dynamicRef",
     "$recursiveAnchor",
@@ -37,7 +37,7 @@ const UNKNOWN: [&str; 19] = [
 ];
 
 /// Keywords that it has only for some values.
-const PARTIAL: [&str; 4] = [
+pub const PARTIAL: [&str; 4] = [
     "maxProperties",
     "minProperties",
     "multipleOf",

@@ -205,7 +205,8 @@ fn value(text: &str, types: &[&str]) -> String {
     }
 }
 
-fn type_of(value: &Value) -> &'static str {
+/// The name of a value's type in a schema.
+pub fn type_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",

@@ -1,0 +1,216 @@
+//! Compares exported rules with our own matcher.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::rules::{Id, Rule};
+use super::*;
+use crate::grammar::tests::{allows, seeded};
+use crate::grammar::thinking;
+use crate::reply::Thinking;
+
+/// Whether the exported rules derive a text. A token is the character with its number.
+pub fn derives(grammar: &Grammar, text: &str) -> bool {
+    let mut rules = Rules::default();
+    let root = from_lark::read(&mut rules, &lark_of(grammar).unwrap()).unwrap();
+    rules.write(root).unwrap();
+    rests(&rules, root, text).contains("")
+}
+
+/// What can remain of a text after a rule.
+fn rests<'a>(rules: &Rules, id: Id, text: &'a str) -> BTreeSet<&'a str> {
+    let one = |fits: &dyn Fn(char) -> bool| text.strip_prefix(fits).into_iter().collect();
+    let step = |from: BTreeSet<&'a str>, id: &Id| {
+        from.iter()
+            .flat_map(|text| rests(rules, *id, text))
+            .collect()
+    };
+    match &rules.all[id] {
+        Rule::Text(word) => text.strip_prefix(word).into_iter().collect(),
+        Rule::Class(class) => one(&|c| {
+            class
+                .iter()
+                .any(|range| range.start() <= c && c <= range.end())
+        }),
+        Rule::Token(token) => one(&|c| u32::from(c) == *token),
+        Rule::AnyTokenBut(token) => one(&|c| u32::from(c) != *token),
+        Rule::Sequence(parts) => parts.iter().fold([text].into(), step),
+        Rule::Either(options) => options
+            .iter()
+            .flat_map(|id| rests(rules, *id, text))
+            .collect(),
+        Rule::Repeat(item, min, max) => {
+            let next =
+                |from: &BTreeSet<&'a str>| (!from.is_empty()).then(|| step(from.clone(), item));
+            let rounds = std::iter::successors(Some([text].into()), next);
+            rounds
+                .take(max.map_or(usize::MAX, |max| max as usize + 1))
+                .skip(*min as usize)
+                .flatten()
+                .collect()
+        }
+    }
+}
+
+fn schema(schema: Value) -> Grammar {
+    Grammar::JsonSchema(schema.to_string())
+}
+
+#[test]
+fn exported_rules_allow_what_our_matcher_allows() {
+    let tree = json!({"type": "object", "properties": {"a": {"enum": [1, "x"]}, "ab": {"$ref": "#"}}, "required": ["a"]});
+    let tuple = json!({"type": "array", "prefixItems": [{"const": 1}, {"type": "null"}], "items": {"type": "boolean"}, "minItems": 1, "maxItems": 3});
+    let optional =
+        json!({"anyOf": [{"type": "string", "minLength": 1, "maxLength": 2}, {"type": "null"}]});
+    let thought = thinking::first(Thinking::Begun, None, Grammar::JsonObject).unwrap();
+    for (grammar, good, bad) in [
+        (
+            schema(tree),
+            r#"{"a": 1};{ "a":"x", "ab": {"a": 1}, "abc": [{}] }"#,
+            r#"{};{"a": 2};{"a": 1, "ab": 1};{"a": 1,}"#,
+        ),
+        (
+            schema(tuple),
+            "[1];[1, null];[1,null, true]",
+            "[];[1, true];[1, null, true, true]",
+        ),
+        (schema(optional), r#"null;"é\n""#, r#""";"abc";1"#),
+        (
+            schema(json!({"type": "string", "pattern": r"^\d.b"})),
+            r#""1\"bc""#,
+            r#""1"b";"a1ab""#,
+        ),
+        (
+            schema(json!({"type": "string", "format": "date"})),
+            r#""2024-02-29""#,
+            r#""2024-13-01""#,
+        ),
+        (
+            Grammar::Regex("(?i)a/[^b]{2,3}".into()),
+            "A/中c",
+            "a/c;a/cB",
+        ),
+        (
+            Grammar::Choice(vec!["a".into(), "a\"\n".into()]),
+            "a;a\"\n",
+            "a\"",
+        ),
+        (
+            Grammar::Lark("root ::= \"(\" root \")\"\n | a_b\na_b ::= [x-z]{2}".into()),
+            "((xy))",
+            "(xy;x",
+        ),
+        (thought, "a <</think>\n{}", "{};a</think>b</think>{}"),
+    ] {
+        for (answers, expected) in [(good, true), (bad, false)] {
+            for answer in answers.split(';') {
+                assert_eq!(allows(&grammar, answer), expected, "{answer}");
+                assert_eq!(derives(&grammar, answer), expected, "{answer}");
+            }
+        }
+    }
+}
+
+#[test]
+fn free_text_cannot_run_through_a_marker() {
+    for start in [
+        "(marker \"b\")* TEXT\nmarker[lazy]: TEXT \"!\"",
+        "(TEXT <[33]> \"b\")* TEXT",
+    ] {
+        let grammar = Grammar::Lark(format!("start: {start}\n{}", thinking::TEXT));
+        assert!(derives(&grammar, "a!ba!b"));
+        assert!(!derives(&grammar, "a!a") && !derives(&grammar, "!a!b"));
+    }
+}
+
+#[test]
+fn long_repetitions_keep_their_bounds() {
+    let grammar = Grammar::Regex("a{1001,3005}".into());
+    for count in [1000, 1001, 1999, 2000, 3005, 3006] {
+        assert_eq!(
+            derives(&grammar, &"a".repeat(count)),
+            (1001..=3005).contains(&count)
+        );
+    }
+}
+
+#[test]
+fn what_cannot_be_enforced_is_named() {
+    for (grammar, words) in [
+        (schema(json!({"items": {"multipleOf": 3}})), "`multipleOf`"),
+        (schema(json!({"minimum": 0.5})), "`minimum`"),
+        (
+            schema(json!({"pattern": "a", "maxLength": 3})),
+            "`maxLength`",
+        ),
+        (
+            schema(json!({"oneOf": [{"type": "number"}, {"type": "integer"}]})),
+            "oneOf",
+        ),
+        (schema(json!({"maxLength": u64::MAX})), "500000 parts"),
+        (thinking::within(Thinking::Begun, 9), "thinking budget"),
+        (
+            Grammar::Lark("start: \"a\"? start \"b\" | \"c\"".into()),
+            "left recursion",
+        ),
+        (
+            Grammar::Lark("start: \"a\"\n%ignore \" \"".into()),
+            "%ignore",
+        ),
+        (
+            Grammar::Lark(format!("start: {}", "(".repeat(99))),
+            "nested",
+        ),
+    ] {
+        let error = gbnf(&grammar).unwrap_err();
+        assert!(error.contains(words), "{error}");
+    }
+    for (own, ignored) in [
+        (json!({"type": "integer", "minimum": 1, "title": "A"}), None),
+        (json!({"type": "number", "minimum": 1}), Some("minimum")),
+        (json!({"type": "array", "minItems": 1}), Some("minItems")),
+        (
+            json!({"type": "object", "required": ["a"]}),
+            Some("required"),
+        ),
+        (json!({"type": "string", "format": "email"}), Some("format")),
+    ] {
+        let whole = json!({"properties": {"not": own}}).to_string();
+        assert_eq!(
+            check_for_llama(&whole).err(),
+            ignored.map(from_schema::unsupported)
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(seeded())]
+
+    #[test]
+    fn numbers_stay_within_their_bounds(low in -1200..1200, width in 1..1500, inside in 0..3000, whole: bool) {
+        let kind = if whole { "integer" } else { "number" };
+        let grammar = schema(json!({"type": kind, "exclusiveMinimum": low, "maximum": low + width}));
+        for halves in [-1, 0, 1, 2, inside, 2 * width, 2 * width + 1, 2 * width + 2] {
+            let number = f64::from(2 * low + halves) / 2.0;
+            let expected = (1..=2 * width).contains(&halves) && (!whole || halves % 2 == 0);
+            prop_assert_eq!(derives(&grammar, &number.to_string()), expected, "{}", number);
+        }
+    }
+
+    #[test]
+    fn text_ends_at_its_first_marker(marker in "[ab]{1,4}", text in "[abc]{0,8}", closed: bool) {
+        let mut rules = Rules::default();
+        let root = rules.until(&marker, closed);
+        let after = text.split_once(&marker).map(|(_, after)| after);
+        prop_assert_eq!(rests(&rules, root, &text).contains(""), after == closed.then_some(""));
+    }
+
+    #[test]
+    fn any_lark_is_refused_or_becomes_valid_gbnf(body in r#"("é"|/a+/|start|%json \{\}|\{2,\}|[ ()|*?\[\]"/\n]){0,6}"#) {
+        if let Ok(written) = gbnf(&Grammar::Lark(format!("start: {body}"))) {
+            prop_assert!(crate::grammar::gbnf::to_lark(&written).is_ok());
+        }
+    }
+}
