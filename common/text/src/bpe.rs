@@ -15,7 +15,7 @@ use crate::ggml::{Parts, malformed};
 const PRE: &str = "tokenizer.ggml.pre";
 
 /// The supported rules, by the names that an operator may choose.
-const RULES: [&str; 8] = [
+const RULES: [&str; 13] = [
     "gpt-2",
     "smollm",
     "llama-bpe",
@@ -24,6 +24,11 @@ const RULES: [&str; 8] = [
     "deepseek-llm",
     "deepseek-coder",
     "deepseek-v3",
+    "gpt-4o",
+    "glm4",
+    "chatglm-bpe",
+    "kimi-k2",
+    "minimax-m2",
 ];
 
 /// Reads the parts of a `tokenizer.json` that are specific to this kind. `chosen` overrides the
@@ -52,15 +57,14 @@ pub(super) fn parts(file: &File, chosen: Option<&str>) -> Result<Parts, Error> {
             .ok_or_else(|| malformed("merges", format!("`{merge}` is not two tokens")))?;
         merges.push(json!([left, right]));
     }
-    Ok(Parts {
-        normalizer: rule.normalizer,
-        pre_tokenizer: json!({"type": "Sequence", "pretokenizers": rule.splits}),
-        decoder: json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": true}),
-        merges,
-        ignore_merges: rule.ignore_merges,
-        byte_fallback: false,
-        unknown: None,
-    })
+    Ok(rule.with(merges))
+}
+
+/// The parts for Kimi's merges.
+pub(super) fn kimi(merges: Vec<Value>) -> Parts {
+    Rule::find("kimi-k2")
+        .expect("it is a known rule")
+        .with(merges)
 }
 
 /// How text is prepared before merges apply.
@@ -105,7 +109,29 @@ const CASED: &str = concat!(
     "\u{118A0}-\u{118DF}\u{1E900}-\u{1E943}",
 );
 
+/// The rule of GPT-4o, where a capital letter begins a word. `except` narrows the classes of letters, and
+/// `after_signs` may follow punctuation.
+fn cased_words(except: &str, after_signs: &str) -> String {
+    let upper = format!(r"[^\r\n\p{{L}}\p{{N}}]?[\p{{Lu}}\p{{Lt}}\p{{Lm}}\p{{Lo}}\p{{M}}{except}]");
+    let lower = format!(r"[\p{{Ll}}\p{{Lm}}\p{{Lo}}\p{{M}}{except}]");
+    let suffix = "(?i:'s|'t|'re|'ve|'m|'ll|'d)?";
+    let rest = REST.replacen(r"\r\n", after_signs, 1);
+    format!(r"{upper}*{lower}+{suffix}|{upper}+{lower}*{suffix}|\p{{N}}{{1,3}}{rest}")
+}
+
 impl Rule {
+    fn with(self, merges: Vec<Value>) -> Parts {
+        Parts {
+            normalizer: self.normalizer,
+            pre_tokenizer: json!({"type": "Sequence", "pretokenizers": self.splits}),
+            decoder: json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": true}),
+            merges,
+            ignore_merges: self.ignore_merges,
+            byte_fallback: false,
+            unknown: None,
+        }
+    }
+
     fn find(name: &str) -> Option<Self> {
         let split = |regex: &str| json!({"type": "Split", "pattern": {"Regex": regex}, "behavior": "Isolated", "invert": false});
         let bytes = |use_regex: bool| json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": use_regex});
@@ -118,7 +144,7 @@ impl Rule {
         Some(match name {
             "gpt-2" | "gpt2" => rule(vec![bytes(true)]),
             "smollm" => rule(vec![digits, bytes(true)]),
-            "llama-bpe" | "llama-v3" | "llama3" => Self {
+            "llama-bpe" | "llama-v3" | "llama3" | "glm4" | "glm5" | "chatglm-bpe" => Self {
                 ignore_merges: true,
                 ..rule(vec![
                     split(&format!(r"{LETTERS}\p{{N}}{{1,3}}{REST}")),
@@ -132,6 +158,18 @@ impl Rule {
                     bytes(false),
                 ])
             },
+            "gpt-4o" => Self {
+                ignore_merges: true,
+                ..rule(vec![split(&cased_words("", r"\r\n/")), bytes(false)])
+            },
+            "minimax-m2" => rule(Self::find("gpt-4o")?.splits),
+            "kimi-k2" => {
+                let words = cased_words(r"&&[^\p{Han}]", r"\r\n");
+                Self {
+                    ignore_merges: true,
+                    ..rule(vec![split(&format!(r"\p{{Han}}+|{words}")), bytes(false)])
+                }
+            }
             "deepseek-llm" => rule(vec![
                 split(r"[\r\n]"),
                 split(&format!(r"\s?[{CASED}]+")),
@@ -207,6 +245,15 @@ mod tests {
             "x += 12;\n",
             &["x", " += ", "1", "2", ";", "\n"],
         );
+        check("glm4", "getId 1234", &["getId", " ", "123", "4"]);
+        for rule in ["gpt-4o", "minimax-m2"] {
+            check(
+                rule,
+                "it's getId;\n/1",
+                &["it's", " get", "Id", ";\n/", "1"],
+            );
+        }
+        check("kimi-k2", "a中b;\n/", &["a", "ä¸Ń", "b", ";\n", "/"]);
         check("joyai-llm", "12345 a.b", &["123", "45", " a", ".b"]);
         check(
             "deepseek-v3",

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::embedding::Embedding;
-use crate::reply::Format;
-use crate::{DeepSeek, Error, Speech, ggml};
+use crate::reply::{Format, harmony};
+use crate::{DeepSeek, Error, Speech, ggml, tiktoken};
 
 /// The name of the template for conversations with tools, where a model has several.
 const TOOL_TEMPLATE: &str = "tool_use";
@@ -206,6 +206,7 @@ impl Bundle {
             speech: None,
             deepseek: None,
         }
+        .with_ends_of_turns()
         .for_architecture(file.str("general.architecture").ok()))
     }
 
@@ -215,17 +216,23 @@ impl Bundle {
         all.into_iter().flatten().map(String::as_str)
     }
 
-    /// Reads it from `tokenizer.json` and `config.json`, and from `tokenizer_config.json`,
+    /// Reads it from `tokenizer.json` (or `tiktoken.model`) and `config.json`, and from `tokenizer_config.json`,
     /// `generation_config.json`, `chat_template.jinja` and `additional_chat_templates` if they
     /// exist.
     pub fn from_folder(folder: &Path) -> Result<Self, Error> {
-        let tokenizer = json(folder, "tokenizer.json")?.ok_or(Error::Missing {
-            name: "tokenizer.json",
-        })?;
+        let options = json(folder, "tokenizer_config.json")?.unwrap_or_default();
+        let tokenizer = match json(folder, "tokenizer.json")? {
+            Some(tokenizer) => tokenizer,
+            None => {
+                let missing = Error::Missing {
+                    name: "tokenizer.json",
+                };
+                tiktoken::tokenizer(&read(folder, tiktoken::FILE)?.ok_or(missing)?, &options)?
+            }
+        };
         let config = json(folder, "config.json")?.ok_or(Error::Missing {
             name: "config.json",
         })?;
-        let options = json(folder, "tokenizer_config.json")?.unwrap_or_default();
         let generation = json(folder, "generation_config.json")?.unwrap_or_default();
         let (chat_template, tool_template) = match read(folder, "chat_template.jinja")? {
             Some(template) => {
@@ -234,17 +241,19 @@ impl Bundle {
             }
             None => templates_of(&options["chat_template"])?,
         };
-        let declared = match ids(&generation["eos_token_id"]) {
-            Some(ids) => Some(ids),
-            None => ids(&config["eos_token_id"]),
-        };
+        // Models that also read images describe their language model in `text_config`.
+        let configured = |key: &str| ids(&config[key]).or_else(|| ids(&config["text_config"][key]));
+        let declared = ids(&generation["eos_token_id"]).or_else(|| configured("eos_token_id"));
         // `null` means that prompts have no such token, whatever the model's own configuration
         // says.
         let token = |name: &str, id: Option<Token>| match options.get(name) {
             Some(named) => token_text(named),
             None => text_of(&tokenizer, id),
         };
-        let bos = token("bos_token", first_id(&config["bos_token_id"]));
+        let bos = token(
+            "bos_token",
+            configured("bos_token_id").and_then(|ids| ids.first().copied()),
+        );
         let eos_text = token_text(&options["eos_token"]);
         let mut eos = Vec::new();
         declared.iter().flatten().for_each(|id| add(&mut eos, *id));
@@ -271,7 +280,30 @@ impl Bundle {
             eos,
             deepseek: None,
         }
+        .with_ends_of_turns()
         .for_architecture(config["model_type"].as_str()))
+    }
+
+    /// Some families end a turn with one of several tokens, and their files often name only one.
+    fn with_ends_of_turns(mut self) -> Self {
+        let (Some(template), Some(tokenizer)) = (&self.chat_template, &self.tokenizer) else {
+            return self;
+        };
+        let ends: &[&str] = match Format::of(template) {
+            Format::Glm45 | Format::Glm47 => &["<|user|>", "<|observation|>"],
+            Format::Kimi => &["<|im_end|>"],
+            Format::Harmony => {
+                // In other families this ends a turn; here it ends the thinking.
+                self.eos
+                    .retain(|id| Some(*id) != id_of(tokenizer, harmony::END));
+                &["<|return|>", "<|call|>"]
+            }
+            _ => &[],
+        };
+        for id in ends.iter().filter_map(|end| id_of(tokenizer, end)) {
+            add(&mut self.eos, id);
+        }
+        self
     }
 
     /// The templates that circulate for V4 and V4.1 are not the vendor's, and some are wrong. V3.2-Exp does

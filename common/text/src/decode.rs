@@ -221,7 +221,7 @@ impl Steps {
 }
 
 /// GPT-2's alphabet: printable Latin-1 bytes stand for themselves, the others start at U+0100.
-fn byte_chars() -> HashMap<char, u8> {
+pub(super) fn byte_chars() -> HashMap<char, u8> {
     let mut next = 0x100;
     let mut map = HashMap::new();
     for byte in 0..=u8::MAX {

@@ -14,7 +14,9 @@ use crate::{Error, bpe, spm};
 /// GGUF's `token_type` for the token that replaces unknown characters.
 pub(super) const UNKNOWN: u32 = 2;
 /// The type of tokens that may occur in text, but are never split.
-const USER_DEFINED: u32 = 4;
+pub(super) const USER_DEFINED: u32 = 4;
+/// The type of ordinary tokens.
+pub(super) const NORMAL: u32 = 1;
 
 /// A tokenizer from a GGUF file.
 pub(super) struct Found {
@@ -61,8 +63,17 @@ pub(super) fn from_gguf(file: &File, pre_tokenizer: Option<&str>) -> Result<Foun
             return Err(Error::Unsupported(what));
         }
     };
+    Ok(Found {
+        json: assemble(&tokens, &types, &parts),
+        tokens: tokens.into_iter().map(str::to_owned).collect(),
+        add_bos,
+    })
+}
+
+/// Writes the `tokenizer.json` for tokens with these types.
+pub(super) fn assemble(tokens: &[&str], types: &[u32], parts: &Parts) -> Value {
     let of_type = |wanted: &'static [u32]| {
-        let all = types.iter().zip(&tokens).enumerate();
+        let all = types.iter().zip(tokens).enumerate();
         all.filter(move |(_, (t, _))| wanted.contains(t))
             .map(|(id, (t, text))| (id, *t, *text))
     };
@@ -77,7 +88,7 @@ pub(super) fn from_gguf(file: &File, pre_tokenizer: Option<&str>) -> Result<Foun
         .enumerate()
         .map(|(id, text)| ((*text).to_owned(), json!(id)))
         .collect();
-    let json = json!({
+    json!({
         "version": "1.0",
         "truncation": null,
         "padding": null,
@@ -89,11 +100,6 @@ pub(super) fn from_gguf(file: &File, pre_tokenizer: Option<&str>) -> Result<Foun
         "model": {"type": "BPE", "dropout": null, "unk_token": parts.unknown, "continuing_subword_prefix": null,
             "end_of_word_suffix": null, "fuse_unk": parts.byte_fallback, "byte_fallback": parts.byte_fallback,
             "ignore_merges": parts.ignore_merges, "vocab": vocabulary, "merges": parts.merges},
-    });
-    Ok(Found {
-        json,
-        tokens: tokens.into_iter().map(str::to_owned).collect(),
-        add_bos,
     })
 }
 

@@ -12,6 +12,7 @@ mod gbnf;
 mod neutral;
 mod relax;
 pub(crate) mod thinking;
+mod tokens;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -344,6 +345,15 @@ pub(crate) mod tests {
         proptest::test_runner::Config {
             rng_seed: proptest::test_runner::RngSeed::Fixed(1),
             ..Default::default()
+        }
+    }
+
+    /// A model without tokens for its markers.
+    pub fn spelled(thinking: crate::reply::Thinking) -> calls::Style<'static> {
+        calls::Style {
+            format: crate::reply::Format::Hermes,
+            thinking,
+            token: &|_| None,
         }
     }
 

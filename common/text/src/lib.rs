@@ -22,6 +22,7 @@ mod speech;
 mod spm;
 mod stop;
 mod template;
+mod tiktoken;
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,12 +35,13 @@ pub use decode::Detokenizer;
 use decode::Table;
 pub use deepseek::DeepSeek;
 pub use embedding::{Embedding, Pooling};
+use grammar::calls::{Marker, Style};
 pub use input::{PAIR_MARKERS, pair};
-use reply::{Format, Markers, Reader, Thinking};
+use reply::{Format, Markers, Reader, Thinking, harmony};
 use special::Guard;
 pub use speech::Speech;
 pub use stop::{Released, StopMatcher};
-use template::Template;
+use template::{Template, history};
 
 /// Why a model's tokenizer or template cannot be used, or a prompt cannot be encoded.
 #[derive(Debug, thiserror::Error)]
@@ -191,11 +193,18 @@ impl Text {
             template(&bundle.tool_template)?,
         );
         let calls = format_of_calls(tool_template.as_ref().or(template.as_ref()), bundle);
-        let special = |marker: &&'static str| {
+        let special = |marker: &'static str| {
             let token = tokenizer.token_to_id(marker)?;
-            table.get(token).is_empty().then_some((token, *marker))
+            table.get(token).is_empty().then_some((token, marker))
         };
-        let markers = calls.markers().iter().filter_map(special).collect();
+        let [_, close] = calls.thinking_tags();
+        // The template of MiniMax M1 does not mention its thinking.
+        let thinks = matches!(calls, Format::Dsml(_) | Format::MiniMaxM1)
+            || bundle.templates().any(|template| template.contains(close));
+        let markers = calls
+            .all_markers()
+            .filter(|marker| thinks || calls.markers().contains(marker));
+        let markers = markers.filter_map(special).collect();
         let language = Language::Model(Box::new(Model {
             tokenizer,
             template,
@@ -203,8 +212,7 @@ impl Text {
             guard,
             bos,
             deepseek: bundle.deepseek,
-            thinks: bundle.deepseek.is_some()
-                || bundle.templates().any(|t| t.contains(reply::CLOSE)),
+            thinks,
             calls,
             markers,
             embedding: bundle.embedding,
@@ -298,6 +306,7 @@ impl Text {
             .filter(|_| !chat.tools.is_empty())
             .or(model.template.as_ref())
             .ok_or(Error::NoTemplate)?;
+        let chat = &*history::adapt(model.calls, chat);
         let texts = template::texts(chat);
         let disguise = model.guard.disguise(texts.iter().map(|text| &**text))?;
         let rendered = template
@@ -317,14 +326,15 @@ impl Text {
     /// nothing but text: the model does not think and has no tools.
     pub fn reader(&self, prompt: &[Token], tools: &[Tool]) -> Option<Reader> {
         let thinking = self.thinking(prompt);
-        if tools.is_empty() {
-            return (thinking != Thinking::Never).then(|| Reader::new(thinking));
+        let (format, markers) = match &self.language {
+            Language::Echo => (Format::Hermes, &Markers::default()),
+            Language::Model(model) => (model.calls, &model.markers),
+        };
+        let reader = || Reader::of(format, thinking, markers);
+        match tools {
+            [] => (thinking != Thinking::Never).then(reader),
+            tools => Some(reader().with_tools(format, tools, markers.clone())),
         }
-        let reader = Reader::new(thinking);
-        Some(match &self.language {
-            Language::Echo => reader.with_tools(Format::Hermes, tools, Markers::default()),
-            Language::Model(model) => reader.with_tools(model.calls, tools, model.markers.clone()),
-        })
     }
 
     /// The grammar of an answer to `prompt` that calls tools in the model's own format, with
@@ -338,19 +348,12 @@ impl Text {
         tools: &[Tool],
         demands: &grammar::Demands,
     ) -> Result<grammar::Enforced, grammar::Error> {
-        let Language::Model(model) = &self.language else {
+        if matches!(self.language, Language::Echo) {
             return Err(grammar::Error::NoEnd);
-        };
-        let style = grammar::calls::Style {
-            format: model.calls,
-            thinking: self.thinking(prompt),
-            token: &|marker| {
-                let token = model.tokenizer.token_to_id(marker)?;
-                let special = self.table.get(token).is_empty();
-                Some(grammar::calls::Marker { token, special })
-            },
-        };
-        grammar::calls::enforce(&style, tools, demands)
+        }
+        self.with_style(prompt, |style| {
+            grammar::calls::enforce(style, tools, demands)
+        })
     }
 
     /// Lets the model think before an answer to `prompt` that follows a grammar, if it does.
@@ -360,12 +363,14 @@ impl Text {
         budget: Option<u32>,
         grammar: Grammar,
     ) -> Result<Grammar, grammar::Error> {
-        grammar::thinking::first(self.thinking(prompt), budget, grammar)
+        self.with_style(prompt, |style| {
+            grammar::thinking::first(style, budget, grammar)
+        })
     }
 
     /// The grammar of any answer to `prompt` that thinks for at most `budget` tokens.
     pub fn thinking_within(&self, prompt: &[Token], budget: u32) -> Grammar {
-        grammar::thinking::within(self.thinking(prompt), budget)
+        self.with_style(prompt, |style| grammar::thinking::within(style, budget))
     }
 
     /// Whether an answer to `prompt` may begin with thinking.
@@ -373,20 +378,46 @@ impl Text {
         self.thinking(prompt) != Thinking::Never
     }
 
+    fn with_style<T>(&self, prompt: &[Token], make: impl FnOnce(&Style<'_>) -> T) -> T {
+        let model = match &self.language {
+            Language::Echo => None,
+            Language::Model(model) => Some(model),
+        };
+        make(&Style {
+            format: model.map(|model| model.calls).unwrap_or_default(),
+            thinking: self.thinking(prompt),
+            token: &|marker| {
+                let token = model?.tokenizer.token_to_id(marker)?;
+                let special = self.table.get(token).is_empty();
+                Some(Marker { token, special })
+            },
+        })
+    }
+
     fn thinking(&self, prompt: &[Token]) -> Thinking {
         let model = match &self.language {
             Language::Model(model) if model.thinks => model,
             _ => return Thinking::Never,
         };
-        // The beginning of the answer: what follows the last marker of the template.
-        let marker = prompt.iter().rposition(|t| model.guard.is_marker(*t));
+        // The beginning of the answer: what follows the last marker of the template, or the last message.
+        let has_messages = model.calls == Format::Harmony;
+        let start = model
+            .tokenizer
+            .token_to_id(harmony::START)
+            .filter(|_| has_messages);
+        let is_marker = |token: &Token| {
+            start.map_or_else(|| model.guard.is_marker(*token), |start| start == *token)
+        };
+        let marker = prompt.iter().rposition(is_marker);
         let begun = &prompt[marker.map_or(0, |at| at + 1)..];
         let begun: Vec<u8> = begun.iter().flat_map(|t| self.token_name(*t)).collect();
         let begun = String::from_utf8_lossy(&begun);
-        match begun.rfind(reply::OPEN) > begun.rfind(reply::CLOSE) {
+        let [open, close] = model.calls.thinking_tags();
+        match begun.rfind(open) > begun.rfind(close) {
             true => Thinking::Begun,
             // Its prompt has already closed the thinking.
             false if model.deepseek.is_some() => Thinking::Never,
+            false if has_messages && begun.trim_end() != "assistant" => Thinking::Never,
             false => Thinking::Perhaps,
         }
     }
@@ -398,6 +429,7 @@ impl Text {
         };
         let mut templates = model.template.iter().chain(&model.tool_template);
         templates.any(|template| template.knows_variable(name))
+            || model.calls == Format::MiniMaxM3 && name == history::SWITCH
             || model
                 .deepseek
                 .is_some_and(|deepseek| deepseek.knows_variable(name))

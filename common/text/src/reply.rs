@@ -11,15 +11,18 @@
 mod calls;
 mod elements;
 mod format;
+pub(crate) mod harmony;
 mod input;
+mod nested;
 
 use std::sync::Arc;
 
 use izar_common::chat::{Token, Tool};
 
 use calls::Calls;
-pub(crate) use elements::type_of;
+pub(crate) use elements::{TYPES, type_of, types};
 pub(crate) use format::{DSML, Format};
+use harmony::Harmony;
 
 /// What a piece of an answer belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -73,6 +76,9 @@ pub struct Reader {
     /// All that the model says is calls, so other text can only be the beginning of one.
     only_calls: bool,
     markers: Markers,
+    format: Format,
+    /// Reads the whole answer instead, if it consists of messages.
+    harmony: Option<Harmony>,
     ends_of_thinking: &'static [&'static str],
 }
 
@@ -90,6 +96,20 @@ enum State {
 
 impl Reader {
     pub fn new(thinking: Thinking) -> Self {
+        Self::of(Format::default(), thinking, &[])
+    }
+
+    /// Reads a model's own form of thinking. It keeps those of the `markers` that this needs.
+    pub(crate) fn of(
+        format: Format,
+        thinking: Thinking,
+        markers: &[(Token, &'static str)],
+    ) -> Self {
+        let harmony = (format == Format::Harmony).then(|| Harmony::new(thinking));
+        let is_needed = |(_, marker): &(Token, &str)| {
+            harmony.is_some() || format.thinking_tags().contains(marker)
+        };
+
         Self {
             state: match thinking {
                 Thinking::Never => State::Text,
@@ -99,14 +119,19 @@ impl Reader {
             held: String::new(),
             calls: None,
             only_calls: false,
-            markers: Arc::default(),
-            ends_of_thinking: &[CLOSE],
+            markers: markers.iter().copied().filter(is_needed).collect(),
+            format,
+            harmony,
+            ends_of_thinking: &format.ends_of_thinking()[..1],
         }
     }
 
     /// Also reads calls of these tools. `markers` are those that the text contains although they
     /// are special tokens.
-    pub(crate) fn with_tools(self, format: Format, tools: &[Tool], markers: Markers) -> Self {
+    pub(crate) fn with_tools(mut self, format: Format, tools: &[Tool], markers: Markers) -> Self {
+        if let Some(harmony) = &mut self.harmony {
+            harmony.tools = tools.iter().map(|tool| tool.name.clone()).collect();
+        }
         Self {
             calls: Some(Calls::new(format, tools)),
             markers,
@@ -120,6 +145,8 @@ impl Reader {
     pub fn only_calls(self) -> Self {
         Self {
             only_calls: true,
+            // The grammar binds only the calls after the closing tag.
+            ends_of_thinking: &self.ends_of_thinking[..1],
             ..self
         }
     }
@@ -139,6 +166,9 @@ impl Reader {
 
     /// What the next text belongs to, as far as is known.
     pub fn kind(&self) -> Kind {
+        if let Some(harmony) = &self.harmony {
+            return harmony.kind();
+        }
         match self.state {
             State::Opened | State::Thinking => Kind::Reasoning,
             State::Begin | State::Thought | State::Text => Kind::Text,
@@ -147,6 +177,9 @@ impl Reader {
 
     /// Adds text and appends the parts that it completes to `out`.
     pub fn push(&mut self, text: &str, out: &mut Vec<Part>) {
+        if let Some(harmony) = &mut self.harmony {
+            return harmony.push(text, out);
+        }
         if self.state == State::Text {
             return self.say(text, out);
         }
@@ -156,6 +189,9 @@ impl Reader {
 
     /// Ends the answer and appends what was held back to `out`.
     pub fn finish(&mut self, out: &mut Vec<Part>) {
+        if let Some(harmony) = &mut self.harmony {
+            return harmony.finish(out);
+        }
         let (rest, begun) = (std::mem::take(&mut self.held), out.len());
         match self.state {
             State::Thinking => think(rest, out),
@@ -176,14 +212,21 @@ impl Reader {
 
     /// Makes one step. Returns whether there may be another one.
     fn step(&mut self, out: &mut Vec<Part>) -> bool {
+        let [open, close] = self.format.thinking_tags();
         match self.state {
             State::Begin => {
                 let text = self.held.trim_start();
-                if let Some(rest) = text.strip_prefix(OPEN) {
+                if let Some(rest) = text.strip_prefix(open) {
                     (self.held, self.state) = (rest.to_owned(), State::Opened);
                     return true;
                 }
-                if OPEN.starts_with(text) {
+                // MiniMax M3 writes only the closing tag if it decides not to think.
+                let may_skip = self.format == Format::MiniMaxM3;
+                if may_skip && text.starts_with(close) {
+                    self.state = State::Thinking;
+                    return true;
+                }
+                if open.starts_with(text) || may_skip && close.starts_with(text) {
                     return false;
                 }
                 self.state = State::Text;
@@ -208,7 +251,7 @@ impl Reader {
                 if let Some((at, end)) = first_marker(&self.held, ends) {
                     think(self.held[..at].trim_end().to_owned(), out);
                     self.held
-                        .drain(..if end == CLOSE { at + end.len() } else { at });
+                        .drain(..if end == close { at + end.len() } else { at });
                     self.state = State::Thought;
                     return true;
                 }
@@ -268,4 +311,4 @@ fn half_marker(text: &str, marker: &str) -> usize {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -11,6 +11,7 @@
 mod continued;
 mod generic;
 mod habits;
+pub(super) mod history;
 mod jinja2;
 mod message;
 mod python;
@@ -103,7 +104,7 @@ impl Template {
                 Err(minijinja::Error::new(ErrorKind::InvalidOperation, message).with_source(Raised))
             },
         );
-        let source = jinja2::without_generation_marks(source);
+        let source = history::without_queue(&jinja2::without_generation_marks(source));
         environment
             .add_template_owned(NAME, source)
             .map_err(|e| Error::Template(e.to_string()))?;

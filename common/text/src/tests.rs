@@ -1,5 +1,7 @@
 //! Tests encoding and decoding with the small vocabulary of the golden checkpoints.
 
+mod families;
+
 use std::path::Path;
 
 use izar_common::chat::{Message, Role, Tool};

@@ -4,7 +4,7 @@
 //! schemas of the tools, so that arguments always parse and conform. A model that thinks may do so
 //! first.
 
-mod dsml;
+mod elements;
 mod formatted;
 
 use std::collections::BTreeSet;
@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use izar_common::chat::{Grammar, Token, Tool, ToolChoice};
 use serde_json::{Value, json};
 
-use super::{Error, check, literal, neutral, relax, thinking, with_options};
-use crate::reply::{DSML, Format, Thinking};
+use super::{Error, check, literal, neutral, relax, thinking, tokens, with_options};
+use crate::reply::{DSML, Format, Thinking, harmony};
 
 /// What a request demands of an answer that may call tools.
 #[derive(Debug, Clone, Default)]
@@ -117,6 +117,63 @@ const DEEPSEEK_V31: Layout = Layout {
     between_calls: "",
     end: "<｜tool▁calls▁end｜>",
 };
+const GLM_47: Layout = Layout {
+    marker: "<tool_call>",
+    begin: "",
+    before_name: "",
+    after_name: "",
+    after_arguments: "</tool_call>",
+    between_calls: "<tool_call>",
+    end: "",
+};
+const GLM_45: Layout = Layout {
+    after_name: "\n",
+    between_calls: "\n<tool_call>",
+    ..GLM_47
+};
+const KIMI: Layout = Layout {
+    marker: "<|tool_calls_section_begin|>",
+    begin: "",
+    before_name: "<|tool_call_begin|>functions.",
+    after_name: ":",
+    after_arguments: "<|tool_call_end|>",
+    between_calls: "",
+    end: "<|tool_calls_section_end|>",
+};
+const MINIMAX_M1: Layout = Layout {
+    marker: "<tool_calls>",
+    after_arguments: "}",
+    between_calls: "",
+    end: "\n</tool_calls>",
+    ..HERMES
+};
+const MINIMAX_M2: Layout = Layout {
+    marker: "<minimax:tool_call>",
+    begin: "\n",
+    before_name: "<invoke name=\"",
+    after_name: "\">\n",
+    after_arguments: "</invoke>\n",
+    between_calls: "",
+    end: "</minimax:tool_call>",
+};
+const MINIMAX_M3: Layout = Layout {
+    marker: "]<]minimax[>[",
+    begin: "<tool_call>\n",
+    before_name: "]<]minimax[>[<invoke name=\"",
+    after_name: "\">",
+    after_arguments: "]<]minimax[>[</invoke>\n",
+    between_calls: "",
+    end: "]<]minimax[>[</tool_call>",
+};
+const HARMONY: Layout = Layout {
+    marker: "",
+    begin: "",
+    before_name: "<|channel|>commentary to=functions.",
+    after_name: " <|constrain|>json<|message|>",
+    after_arguments: "",
+    between_calls: "",
+    end: "",
+};
 
 fn layout(format: Format) -> &'static Layout {
     match format {
@@ -127,7 +184,14 @@ fn layout(format: Format) -> &'static Layout {
         Format::Mistral => &MISTRAL,
         Format::DeepSeekV3 => &DEEPSEEK_V3,
         Format::DeepSeekV31 => &DEEPSEEK_V31,
-        Format::Dsml(version) => dsml::layout(version),
+        Format::Dsml(version) => elements::dsml(version),
+        Format::Glm45 => &GLM_45,
+        Format::Glm47 => &GLM_47,
+        Format::Kimi => &KIMI,
+        Format::MiniMaxM1 => &MINIMAX_M1,
+        Format::MiniMaxM2 => &MINIMAX_M2,
+        Format::MiniMaxM3 => &MINIMAX_M3,
+        Format::Harmony => &HARMONY,
     }
 }
 
@@ -249,13 +313,15 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], demands: &Demands) -> Resu
     let several = demands.parallel
         && !matches!(demands.choice, ToolChoice::Named(_))
         // Llama's template refuses a history with more than one call in a message.
-        && style.format != Format::Llama;
+        && style.format != Format::Llama
+        // A call of gpt-oss ends with an end token.
+        && style.format != Format::Harmony;
     let optional = demands.choice == ToolChoice::Auto;
     let format = demands.format.as_ref().filter(|_| optional);
 
     let layout = layout(style.format);
     let sequence = |text: &str| sequence(text, style);
-    let (thought, rules) = thinking::rules(style.thinking, demands.budget);
+    let (thought, rules) = thinking::rules(style, demands.budget);
     let mut rules = format!("{rules}{}", thinking::TEXT);
     let more = match several {
         true => format!("({}call)* ", sequence(layout.between_calls)),
@@ -268,6 +334,7 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], demands: &Demands) -> Resu
     );
     let has_free_text = optional && format.is_none();
     let mut start = match (has_free_text, (style.token)(layout.marker)) {
+        _ if style.format == Format::Harmony => messages(style, has_free_text),
         // In DSML, the marker is inside the first tag.
         (false, _) if layout.marker == DSML => format!("/\\n{{0,2}}</ {}{calls}", sequence(DSML)),
         (false, _) => format!("{}{calls}", sequence(layout.marker)),
@@ -290,30 +357,56 @@ fn lark(style: &Style<'_>, schemas: &[(&str, Value)], demands: &Demands) -> Resu
         }
     };
     if let Some(format) = format {
-        rules += &formatted::rules(style.format, &start, schemas, format)?;
+        rules += &formatted::rules(style, &start, schemas, format)?;
         start = "calls_or_answer".to_owned();
     }
     let names: Vec<String> = (0..schemas.len()).map(|i| format!("call_{i}")).collect();
     let call = names.join(" | ");
     let mut lark = format!("start: {thought}{start}\n{rules}call: {call}\n");
+    let elements = elements::rules(style);
     for (rule, (name, schema)) in names.iter().zip(schemas) {
         // A name is a word, so it needs no escapes in JSON.
         let before = format!("{}{name}{}", layout.before_name, layout.after_name);
         let after = sequence(layout.after_arguments);
+        let json = || format!("%json {}", with_options(schema.clone()));
         let arguments = match style.format {
-            Format::Dsml(_) => dsml::arguments(schema),
-            _ => format!("%json {}", with_options(schema.clone())),
+            _ if elements.is_some() => elements::arguments(schema, style.format),
+            // The model numbers its calls through the conversation.
+            Format::Kimi => format!(
+                "/[0-9]{{1,6}}/ {}{}",
+                sequence("<|tool_call_argument_begin|>"),
+                json()
+            ),
+            _ => json(),
         };
-        lark += &format!("{rule}: {}{arguments} {after}\n", sequence(&before));
+        let mut before = sequence(&before);
+        if style.format == Format::Harmony {
+            // Its template names the recipient before the channel.
+            let other = format!(" to=functions.{name}<|channel|>commentary json<|message|>");
+            before = format!("({before}| {}) ", sequence(&other));
+        }
+        lark += &format!("{rule}: {before}{arguments} {after}\n");
     }
-    if let Format::Dsml(version) = style.format {
-        lark += &dsml::rules(style, version);
+    lark.extend(elements);
+    Ok(tokens::bind_special(lark, style))
+}
+
+/// What gpt-oss writes after its thinking. With free text, it may announce its call or make none.
+fn messages(style: &Style<'_>, has_free_text: bool) -> String {
+    let [next, announcement] =
+        [harmony::NEXT, "<|channel|>commentary<|message|>"].map(|text| sequence(text, style));
+    let text = thinking::before_text(style);
+    match (style.thinking, has_free_text) {
+        // The prompt ends inside a message.
+        (Thinking::Never, true) => format!("(TEXT {next}call | TEXT)"),
+        (Thinking::Never, false) => format!("{next}call"),
+        (_, true) => format!("(({announcement}TEXT {next})? (call | {text}TEXT))"),
+        (_, false) => "call".to_owned(),
     }
-    Ok(lark)
 }
 
 /// Writes a text as a sequence of literals and tokens, each with a space after it.
-fn sequence(text: &str, style: &Style<'_>) -> String {
+pub fn sequence(text: &str, style: &Style<'_>) -> String {
     let mut written = String::new();
     let mut rest = text;
     while !rest.is_empty() {

@@ -11,7 +11,7 @@ mod rules;
 use izar_common::chat::Grammar;
 use serde_json::{Map, Value};
 
-use super::{json_schema, lark_of, relax};
+use super::{json_schema, lark_of, relax, tokens};
 use rules::Rules;
 
 /// Writes a grammar in GBNF, for llama-server.
@@ -24,7 +24,8 @@ pub fn gbnf(grammar: &Grammar) -> Result<String, String> {
 
 /// Writes a grammar in Lark, for the llguidance in vLLM and SGLang.
 pub fn lark(grammar: &Grammar) -> Result<String, String> {
-    lark_of(grammar).map_err(|error| error.to_string())
+    let lark = lark_of(grammar).map_err(|error| error.to_string())?;
+    Ok(tokens::bind_listed(&lark))
 }
 
 /// Checks that llama-server's field `json_schema` enforces all of a schema. [`gbnf`] enforces more.

@@ -4,67 +4,95 @@
 
 use izar_common::chat::Grammar;
 
-use super::{Error, lark_of};
-use crate::reply::Thinking;
+use super::calls::{Style, sequence};
+use super::{Error, lark_of, literal, tokens};
+use crate::reply::{Format, Thinking};
 
 /// Any text.
 pub const TEXT: &str = "TEXT: /(?s:.*)/\n";
 
 /// What the rule `start` begins with, and the rules that this needs besides [`TEXT`]. `budget` is the
 /// most tokens of thinking.
-pub fn rules(thinking: Thinking, budget: Option<u32>) -> (&'static str, String) {
-    let rules = format!("thought: thought_end /\\n{{1,2}}/?\n{}", end(budget));
-    match (thinking, budget) {
-        (Thinking::Never, _) => ("", String::new()),
-        (Thinking::Begun, _) => ("thought ", rules),
-        (Thinking::Perhaps, None) => ("(\"<think>\" thought)? ", rules),
+pub fn rules(style: &Style<'_>, budget: Option<u32>) -> (&'static str, String) {
+    let [open, close] = style.format.thinking_tags();
+    let after = match style.format {
+        Format::Harmony => sequence("<|start|>assistant", style),
+        Format::MiniMaxM2 => r"/\n{1,3}/?".to_owned(),
+        _ => r"/\n{1,2}/?".to_owned(),
+    };
+    let rules = format!("thought: thought_end {after}\n{}", end(close, budget));
+    let begin = match (style.format, budget) {
+        (Format::Harmony, _) => format!("thought_begin: {}\n", sequence(open, style)),
         // Lazy, or free text would match the marker too and escape the budget.
-        (Thinking::Perhaps, Some(_)) => (
-            "(thought_begin thought)? ",
-            rules + "thought_begin[lazy]: /\\n{0,2}<think>/\n",
+        (_, Some(_)) => format!("thought_begin[lazy]: /\\n{{0,2}}{open}/\n"),
+        (Format::Glm45, None) => format!("thought_begin: \"\\n\"? \"{open}\"\n"),
+        (_, None) => format!("thought_begin: \"{open}\"\n"),
+    };
+    match style.thinking {
+        Thinking::Never => ("", String::new()),
+        Thinking::Begun => ("thought ", rules),
+        Thinking::Perhaps if style.format == Format::MiniMaxM3 => (
+            "(thought_begin thought | thought_none)? ",
+            format!("{rules}{begin}thought_none: \"{close}\"\n"),
         ),
+        Thinking::Perhaps => ("(thought_begin thought)? ", rules + &begin),
     }
 }
 
 /// The rule for the thinking and its closing marker.
-fn end(budget: Option<u32>) -> String {
+fn end(marker: &str, budget: Option<u32>) -> String {
+    let close = literal(marker);
     match budget {
-        None => "thought_end[lazy]: TEXT \"</think>\"\n".to_owned(),
-        Some(0 | 1) => "thought_end: \"</think>\"\n".to_owned(),
+        None => format!("thought_end[lazy]: TEXT {close}\n"),
+        Some(0 | 1) => format!("thought_end: {close}\n"),
         // At its limit, the last lexeme that is left counts as matched. That must be the one which
         // the marker still has to follow, so the other one expires a token earlier.
         Some(tokens) => format!(
-            "thought_end: thought_whole | thought_cut \"</think>\"\n\
-             thought_whole[lazy, max_tokens={}]: TEXT \"</think>\"\n\
+            "thought_end: thought_whole | thought_cut {close}\n\
+             thought_whole[lazy, max_tokens={}]: TEXT {close}\n\
              thought_cut[max_tokens={tokens}]: UNCLOSED\n\
-             UNCLOSED: /(?s:.+)/ & ~/(?s:.*)<\\/think>(?s:.*)/\n",
-            tokens - 1
+             UNCLOSED: /(?s:.+)/ & ~/(?s:.*){}(?s:.*)/\n",
+            tokens - 1,
+            regex_syntax::escape(marker).replace('/', "\\/"),
         ),
     }
 }
 
+/// What comes between the thinking and the text of an answer.
+pub fn before_text(style: &Style<'_>) -> String {
+    match style.format == Format::Harmony && style.thinking != Thinking::Never {
+        true => sequence("<|channel|>final<|message|>", style),
+        false => String::new(),
+    }
+}
+
 /// Applies a grammar to what follows the thinking, if there is any.
-pub fn first(thinking: Thinking, budget: Option<u32>, grammar: Grammar) -> Result<Grammar, Error> {
-    if thinking == Thinking::Never {
+pub fn first(style: &Style<'_>, budget: Option<u32>, grammar: Grammar) -> Result<Grammar, Error> {
+    if style.thinking == Thinking::Never {
         return Ok(grammar);
     }
-    let (thought, rules) = rules(thinking, budget);
-    let answer = lark_of(&grammar)?;
-    Ok(Grammar::Lark(format!(
-        "start: {thought}answer\nanswer: %lark {{\n{answer}\n}}\n{rules}{TEXT}"
-    )))
+    let answer = format!("answer\nanswer: %lark {{\n{}\n}}", lark_of(&grammar)?);
+    Ok(before(style, budget, &answer))
 }
 
 /// Limits the thinking, and allows any text after it.
-pub fn within(thinking: Thinking, budget: u32) -> Grammar {
-    let (thought, rules) = rules(thinking, Some(budget));
-    Grammar::Lark(format!("start: {thought}TEXT\n{rules}{TEXT}"))
+pub fn within(style: &Style<'_>, budget: u32) -> Grammar {
+    before(style, Some(budget), "TEXT")
+}
+
+fn before(style: &Style<'_>, budget: Option<u32>, answer: &str) -> Grammar {
+    let (thought, rules) = rules(style, budget);
+    let rules = tokens::bind_special(rules + TEXT, style);
+    Grammar::Lark(format!(
+        "start: {thought}{}{answer}\n{rules}",
+        before_text(style)
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::Compiler;
-    use super::super::tests::{allows, golden};
+    use super::super::tests::{allows, golden, spelled};
     use super::*;
 
     #[test]
@@ -88,11 +116,11 @@ mod tests {
                 (Thinking::Perhaps, "<think>\nHm {\n</think>\n\n"),
                 (Thinking::Begun, "Hm {</think>"),
             ] {
-                let grammar = first(thinking, None, grammar.clone()).unwrap();
+                let grammar = first(&spelled(thinking), None, grammar.clone()).unwrap();
                 assert!(allows(&grammar, &format!("{before}{good}")), "{grammar:?}");
                 assert!(!allows(&grammar, &format!("{before}{bad}")), "{grammar:?}");
             }
-            let begun = first(Thinking::Begun, None, grammar).unwrap();
+            let begun = first(&spelled(Thinking::Begun), None, grammar).unwrap();
             assert!(!allows(&begun, good), "the thinking has not ended");
         }
     }
@@ -104,8 +132,9 @@ mod tests {
         let word = text.encode_part("x").unwrap()[0];
         for (thinking, begin) in [(Thinking::Begun, ""), (Thinking::Perhaps, "<think>")] {
             for budget in [0, 1, 2, 3, 20] {
-                let formatted = first(thinking, Some(budget), Grammar::JsonObject).unwrap();
-                for grammar in [within(thinking, budget), formatted] {
+                let formatted =
+                    first(&spelled(thinking), Some(budget), Grammar::JsonObject).unwrap();
+                for grammar in [within(&spelled(thinking), budget), formatted] {
                     let next = |tokens: &[u32]| {
                         let mut matcher = compiler.compile(&grammar).unwrap();
                         matcher.accept(tokens).unwrap();
@@ -125,10 +154,10 @@ mod tests {
                 }
             }
             let early = format!("{begin}Hm.</think>{}", "A long answer. ".repeat(20));
-            assert!(allows(&within(thinking, 20), &early));
+            assert!(allows(&within(&spelled(thinking), 20), &early));
         }
         assert!(allows(
-            &within(Thinking::Perhaps, 2),
+            &within(&spelled(Thinking::Perhaps), 2),
             "It does not think at all."
         ));
     }

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::elements::Elements;
 use super::format::{self, After, Arguments, Begin, Format};
 use super::input::{Found, Input, Miss, Scanner};
-use super::{Kind, Part};
+use super::{Kind, Part, nested};
 
 /// The longest beginning of a call in bytes, up to its arguments. A longer one stays text, so that
 /// no answer is held back for long.
@@ -49,6 +49,8 @@ enum State {
     Json(Scanner, After),
     /// In arguments that are written as elements, of the tool with this number if it is known.
     Elements(Elements, Option<usize>, After),
+    /// The same for nested elements, which are passed on when the call is complete.
+    Nested(Option<usize>, After),
     After(After),
 }
 
@@ -57,7 +59,11 @@ impl Calls {
         let known = |tool: &Tool| Known {
             name: tool.name.clone(),
             parameters: match format {
-                Format::Qwen3Coder => tool.definition["function"]["parameters"].clone(),
+                Format::Qwen3Coder
+                | Format::Glm45
+                | Format::Glm47
+                | Format::MiniMaxM2
+                | Format::MiniMaxM3 => tool.definition["function"]["parameters"].clone(),
                 _ => Value::Null,
             },
         };
@@ -89,6 +95,8 @@ impl Calls {
             }
             // Everything is passed on at once.
             State::Json(..) => {}
+            // The object stays open, so that no client takes it for complete.
+            State::Nested(..) => self.release(Kind::Arguments(self.count - 1), "{".to_owned(), out),
             State::Elements(elements, ..) => {
                 let mut rest = String::new();
                 elements.cut(&held, &mut rest);
@@ -119,6 +127,16 @@ impl Calls {
                 }
                 end.is_some()
             }
+            &mut State::Nested(tool, after) => {
+                let Some(end) = self.held.find(nested::END) else {
+                    return false;
+                };
+                let schema = tool.map_or(&Value::Null, |tool| &self.tools[tool].parameters);
+                let arguments = nested::arguments(self.held.drain(..end).as_str(), schema);
+                self.release(Kind::Arguments(self.count - 1), arguments, out);
+                self.state = State::After(after);
+                true
+            }
             State::Elements(elements, tool, after) => {
                 let after = *after;
                 let schema = tool.map_or(&Value::Null, |tool| &self.tools[tool].parameters);
@@ -140,7 +158,7 @@ impl Calls {
     /// Passes text on up to the next call.
     fn text(&mut self, out: &mut Vec<Part>) -> bool {
         let mut from = 0;
-        while let Some(at) = self.held[from..].find(['<', '[', '{', '`']) {
+        while let Some(at) = self.held[from..].find(['<', '[', ']', '{', '`']) {
             let at = from + at;
             if !(self.follow_text || self.fresh && self.held[..at].trim().is_empty()) {
                 break;
@@ -263,6 +281,7 @@ impl Calls {
         self.state = match arguments {
             Arguments::Json => State::Json(Scanner::default(), after),
             Arguments::Elements(spelling) => State::Elements(Elements::new(spelling), tool, after),
+            Arguments::Nested => State::Nested(tool, after),
             Arguments::Complete(arguments) => {
                 self.release(Kind::Arguments(index), arguments, out);
                 State::After(after)

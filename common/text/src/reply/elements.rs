@@ -1,14 +1,19 @@
 //! Arguments that a model writes as one element each, such as `<parameter=city>Paris</parameter>`,
 //! turned into a JSON object while they are written.
 //!
-//! Qwen's elements do not say whether `3` is a number or a text, so the tool's schema decides. Texts
+//! Most elements do not say whether `3` is a number or a text, so the tool's schema decides. Texts
 //! are passed on as they come, all other values once they are complete.
+
+use std::collections::HashSet;
 
 use serde_json::Value;
 
 use super::format::skip;
 use super::input::{Input, Miss};
 use super::{first_marker, half_markers};
+
+/// The types of JSON values.
+pub const TYPES: [&str; 6] = ["object", "array", "string", "number", "boolean", "null"];
 
 /// The tags around an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -17,6 +22,8 @@ pub enum Spelling {
     Qwen,
     Dsml,
     SpacedDsml,
+    Glm,
+    MiniMax,
 }
 
 /// Reads the arguments of one call.
@@ -46,6 +53,8 @@ impl Spelling {
     fn opening(self) -> &'static str {
         match self {
             Self::Qwen => "<parameter=",
+            Self::Glm => "<arg_key>",
+            Self::MiniMax => "<parameter name=",
             Self::Dsml => "<｜DSML｜parameter name=\"",
             Self::SpacedDsml => "<｜DSML｜ parameter name=\"",
         }
@@ -55,7 +64,8 @@ impl Spelling {
     /// next line ends the value.
     fn ends(self) -> &'static [&'static str] {
         match self {
-            Self::Qwen => &["</parameter>"],
+            Self::Qwen | Self::MiniMax => &["</parameter>"],
+            Self::Glm => &["</arg_value>"],
             Self::Dsml => &[
                 "</｜DSML｜parameter>",
                 "</｜DSML｜>",
@@ -78,7 +88,7 @@ impl Spelling {
         Some((&held[..at], &held[at + closing..]))
     }
 
-    /// Qwen puts a text on lines of its own. In DSML, every character counts.
+    /// Qwen puts a text on lines of its own. Elsewhere, every character counts.
     fn trim(self, text: &str) -> &str {
         text.strip_suffix('\n')
             .filter(|_| self == Self::Qwen)
@@ -130,7 +140,7 @@ impl Elements {
                     let Some((text, rest)) = self.spelling.split(held) else {
                         return false;
                     };
-                    out.push_str(&value(text.trim(), &self.types));
+                    out.push_str(&value(self.spelling.trim(text), &self.types));
                     *held = rest.to_owned();
                     self.place = Place::BetweenElements;
                 }
@@ -153,19 +163,32 @@ impl Elements {
         let mut input = Input(held);
         input.blanks();
         input.word(self.spelling.opening())?;
-        self.types.clear();
-        let name = if self.spelling == Spelling::Qwen {
-            let name = input.until(">")?;
-            skip(&mut input, "\n")?;
-            types(&schema["properties"][name], schema, 0, &mut self.types);
-            name
-        } else {
-            let attributes = input.until("\">")?;
-            let (name, is_text) = attributes
-                .rsplit_once("\" string=\"")
-                .unwrap_or((attributes, ""));
-            self.types.extend((is_text == "true").then_some("string"));
-            name
+        let mut is_text = false;
+        let name = match self.spelling {
+            Spelling::Qwen => {
+                let name = input.until(">")?;
+                skip(&mut input, "\n")?;
+                name
+            }
+            Spelling::Glm => {
+                let name = input.until("</arg_key>")?;
+                input.blanks();
+                skip(&mut input, "<arg_value>")?;
+                name.trim()
+            }
+            Spelling::MiniMax => input.until(">")?.trim_matches(['"', '\'', ' ']),
+            Spelling::Dsml | Spelling::SpacedDsml => {
+                let attributes = input.until("\">")?;
+                let (name, string) = attributes
+                    .rsplit_once("\" string=\"")
+                    .unwrap_or((attributes, ""));
+                is_text = string == "true";
+                name
+            }
+        };
+        self.types = match is_text {
+            true => vec!["string"],
+            false => types(&schema["properties"][name], schema),
         };
         if self.continues {
             out.push_str(", ");
@@ -191,16 +214,19 @@ fn escape(text: &str, out: &mut String) {
 }
 
 /// The value that a text stands for, as JSON.
-fn value(text: &str, types: &[&str]) -> String {
+pub fn value(text: &str, types: &[&str]) -> String {
+    if types == ["string"] {
+        return Value::from(text).to_string();
+    }
     // Templates show earlier values as Python writes them.
-    let text = match text {
+    let json = match text.trim() {
         "True" => "true",
         "False" => "false",
         "None" => "null",
         text => text,
     };
-    match serde_json::from_str::<Value>(text) {
-        Ok(value) if types.is_empty() || types.contains(&type_of(&value)) => text.to_owned(),
+    match serde_json::from_str::<Value>(json) {
+        Ok(value) if types.is_empty() || types.contains(&type_of(&value)) => json.to_owned(),
         _ => Value::from(text).to_string(),
     }
 }
@@ -217,43 +243,42 @@ pub fn type_of(value: &Value) -> &'static str {
     }
 }
 
-/// How deeply references and alternatives may be nested when types are looked up.
-const DEPTH: u32 = 8;
+/// The types that a schema allows, each once. `whole` is the schema that `$ref` refers to.
+pub fn types(schema: &Value, whole: &Value) -> Vec<&'static str> {
+    let mut all = HashSet::new();
+    for schema in alternatives(schema, whole) {
+        let names = schema["type"].as_array().into_iter().flatten();
+        all.extend(names.chain(schema.get("type")).filter_map(Value::as_str));
+        for value in schema["enum"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .chain(schema.get("const"))
+        {
+            all.insert(type_of(value));
+        }
+    }
+    if all.contains("integer") {
+        all.insert("number");
+    }
+    TYPES
+        .into_iter()
+        .filter(|name| all.contains(name))
+        .collect()
+}
 
-/// Adds the types that a schema allows, each once. `whole` is the schema that `$ref` refers to.
-fn types(schema: &Value, whole: &Value, depth: u32, all: &mut Vec<&'static str>) {
-    let mut add = |name| {
-        if !all.contains(&name) {
-            all.push(name);
+/// A schema and all that it combines or refers to. Each reference is followed once.
+pub fn alternatives<'a>(schema: &'a Value, whole: &'a Value) -> Vec<&'a Value> {
+    let mut all = Vec::new();
+    let mut pending = vec![schema];
+    let mut followed = HashSet::new();
+    while let Some(schema) = pending.pop() {
+        all.push(schema);
+        for keyword in ["anyOf", "oneOf", "allOf"] {
+            pending.extend(schema[keyword].as_array().into_iter().flatten());
         }
-    };
-    let mut named = |name: &Value| match name.as_str() {
-        Some("integer" | "number") => add("number"),
-        Some("string") => add("string"),
-        Some("boolean") => add("boolean"),
-        Some("null") => add("null"),
-        Some("array") => add("array"),
-        Some("object") => add("object"),
-        _ => {}
-    };
-    match &schema["type"] {
-        Value::Array(names) => names.iter().for_each(&mut named),
-        name => named(name),
+        let reference = schema["$ref"].as_str().filter(|to| followed.insert(*to));
+        pending.extend(reference.and_then(|to| whole.pointer(to.strip_prefix('#')?)));
     }
-    let values = schema["enum"].as_array().into_iter().flatten();
-    values
-        .chain(schema.get("const"))
-        .for_each(|value| add(type_of(value)));
-    if depth == DEPTH {
-        return;
-    }
-    for keyword in ["anyOf", "oneOf", "allOf"] {
-        for one in schema[keyword].as_array().into_iter().flatten() {
-            types(one, whole, depth + 1, all);
-        }
-    }
-    let reference = schema["$ref"].as_str().and_then(|r| r.strip_prefix('#'));
-    if let Some(found) = reference.and_then(|path| whole.pointer(path)) {
-        types(found, whole, depth + 1, all);
-    }
+    all
 }

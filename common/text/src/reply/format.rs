@@ -3,6 +3,7 @@
 
 use super::elements::Spelling;
 use super::input::{Found, Input, Miss};
+use super::{CLOSE, OPEN, harmony, nested};
 use crate::DeepSeek;
 
 /// The way in which a model writes calls.
@@ -27,6 +28,21 @@ pub enum Format {
     DeepSeekV31,
     /// `<｜DSML｜invoke name="…">` with an element for each argument: DeepSeek V3.2 and later.
     Dsml(DeepSeek),
+    /// `<tool_call>name<arg_key>…</arg_key><arg_value>…</arg_value></tool_call>`, with each element on its
+    /// own line: GLM-4.5 and 4.6.
+    Glm45,
+    /// The same on one line: GLM-4.7 and later.
+    Glm47,
+    /// `<|tool_call_begin|>functions.name:0<|tool_call_argument_begin|>{…}<|tool_call_end|>`: Kimi K2.
+    Kimi,
+    /// `<tool_calls>` with a line `{"name": …, "arguments": {…}}` for each call.
+    MiniMaxM1,
+    /// `<minimax:tool_call><invoke name="…"><parameter name="…">…</parameter></invoke>`.
+    MiniMaxM2,
+    /// `<tool_call><invoke name="…"><city>…</city></invoke>`, with `]<]minimax[>[` before each tag.
+    MiniMaxM3,
+    /// Messages on channels: gpt-oss.
+    Harmony,
 }
 
 /// The token inside every tag of DSML.
@@ -34,7 +50,7 @@ pub const DSML: &str = "｜DSML｜";
 
 /// What ends DeepSeek's thinking: its own tag, or a block of calls in any version's spelling.
 static DSML_AFTER_THINKING: [&str; 4] = [
-    super::CLOSE,
+    CLOSE,
     "<｜DSML｜function_calls>",
     "<｜DSML｜tool_calls>",
     "<｜DSML｜ calls>",
@@ -51,6 +67,24 @@ static DEEPSEEK: [&str; 5] = [
     "<｜tool▁call▁end｜>",
     "<｜tool▁calls▁end｜>",
 ];
+static GLM: [&str; 6] = [
+    "<tool_call>",
+    "</tool_call>",
+    "<arg_key>",
+    "</arg_key>",
+    "<arg_value>",
+    "</arg_value>",
+];
+static KIMI: [&str; 5] = [
+    "<|tool_calls_section_begin|>",
+    "<|tool_call_begin|>",
+    "<|tool_call_argument_begin|>",
+    "<|tool_call_end|>",
+    "<|tool_calls_section_end|>",
+];
+static MINIMAX_M1: [&str; 2] = ["<tool_calls>", "</tool_calls>"];
+static MINIMAX_M2: [&str; 2] = ["<minimax:tool_call>", "</minimax:tool_call>"];
+static MINIMAX_M3: [&str; 3] = ["]<]minimax[>[", "<tool_call>", "</tool_call>"];
 static AFTER_DEEPSEEK: [&str; 3] = ["```", "<｜tool▁call▁end｜>", "<｜tool▁calls▁end｜>"];
 
 /// The beginning of a call.
@@ -68,6 +102,8 @@ pub enum Arguments {
     Json,
     /// One element for each argument follows.
     Elements(Spelling),
+    /// Nested elements follow.
+    Nested,
     /// They came before the name, or there are none.
     Complete(String),
 }
@@ -96,6 +132,23 @@ impl Format {
     /// Recognizes the format in a conversation with a call, as the model's template writes it.
     pub fn of(written: &str) -> Self {
         let has = |marker: &str| written.contains(marker);
+        let signs = [
+            ("<|channel|>commentary", Self::Harmony),
+            (KIMI[2], Self::Kimi),
+            ("<tool_calls>\n{\"name\"", Self::MiniMaxM1),
+            (MINIMAX_M2[0], Self::MiniMaxM2),
+            (MINIMAX_M3[0], Self::MiniMaxM3),
+        ];
+        if let Some((_, format)) = signs.into_iter().find(|(sign, _)| has(sign)) {
+            return format;
+        }
+        if has(GLM[0]) && has(GLM[2]) {
+            return if has("</arg_key>\n") {
+                Self::Glm45
+            } else {
+                Self::Glm47
+            };
+        }
         if has(DEEPSEEK[1]) {
             return if has("```json") {
                 Self::DeepSeekV3
@@ -127,14 +180,44 @@ impl Format {
             Self::MistralList | Self::Mistral => &MISTRAL,
             Self::DeepSeekV3 | Self::DeepSeekV31 => &DEEPSEEK,
             Self::Dsml(_) => &[DSML],
+            Self::Glm45 | Self::Glm47 => &GLM,
+            Self::Kimi => &KIMI,
+            Self::MiniMaxM1 => &MINIMAX_M1,
+            Self::MiniMaxM2 => &MINIMAX_M2,
+            Self::MiniMaxM3 => &MINIMAX_M3,
+            Self::Harmony => &harmony::MARKERS,
         }
     }
 
-    /// The markers that end the thinking. DeepSeek's models sometimes call a tool without closing it.
+    /// Those markers and the ones around the thinking, each once.
+    pub fn all_markers(self) -> impl Iterator<Item = &'static str> {
+        let tags = self
+            .thinking_tags()
+            .into_iter()
+            .filter(move |_| self != Self::Harmony);
+        self.markers().iter().copied().chain(tags)
+    }
+
+    /// What opens and closes the thinking.
+    pub fn thinking_tags(self) -> [&'static str; 2] {
+        let open = match self {
+            Self::MiniMaxM3 => "<mm:think>",
+            Self::Harmony => "<|channel|>analysis<|message|>",
+            _ => OPEN,
+        };
+        [open, self.ends_of_thinking()[0]]
+    }
+
+    /// The markers that end the thinking. Some models call a tool without closing it.
     pub fn ends_of_thinking(self) -> &'static [&'static str] {
         match self {
             Self::Dsml(_) => &DSML_AFTER_THINKING,
-            _ => &[super::CLOSE],
+            Self::Glm45 | Self::Glm47 => &[CLOSE, "<tool_call>"],
+            Self::Kimi => &[CLOSE, "<|tool_calls_section_begin|>"],
+            Self::MiniMaxM2 => &[CLOSE, "<minimax:tool_call>"],
+            Self::MiniMaxM3 => &["</mm:think>"],
+            Self::Harmony => &[harmony::END],
+            _ => &[CLOSE],
         }
     }
 
@@ -161,6 +244,37 @@ impl Format {
             Self::MistralList | Self::Mistral => mistral(input),
             Self::DeepSeekV3 | Self::DeepSeekV31 => deepseek(input),
             Self::Dsml(_) => dsml(input),
+            Self::Glm45 | Self::Glm47 => glm(input),
+            Self::Kimi => kimi(input),
+            Self::MiniMaxM1 => {
+                input.word(MINIMAX_M1[0])?;
+                input.blanks();
+                object(input, Accept::Named, &MINIMAX_M1[1..], is_tool)
+            }
+            Self::MiniMaxM2 => {
+                let name = invoke(input, MINIMAX_M2[0], "<invoke name=")?;
+                json_or(
+                    Arguments::Elements(Spelling::MiniMax),
+                    input,
+                    name,
+                    &["</invoke>", "</minimax:tool_call>"],
+                )
+            }
+            Self::MiniMaxM3 => {
+                let name = invoke(
+                    input,
+                    "]<]minimax[>[<tool_call>",
+                    "]<]minimax[>[<invoke name=",
+                )?;
+                json_or(
+                    Arguments::Nested,
+                    input,
+                    name,
+                    &[nested::END, "]<]minimax[>[</tool_call>"],
+                )
+            }
+            // Its calls are messages, not a part of the text.
+            Self::Harmony => Err(Miss::Never),
             Self::Hermes | Self::Qwen3Coder | Self::Llama => match input.peek()? {
                 '<' => tagged(input),
                 '`' if on_new_line => fenced(input, is_tool),
@@ -187,17 +301,62 @@ fn tagged(input: &mut Input<'_>) -> Found<Begin> {
     input.word(FUNCTION)?;
     let name = name(input.until(">")?)?;
     input.blanks();
-    Ok(Begin {
+    json_or(
+        Arguments::Elements(Spelling::Qwen),
+        input,
         name,
-        arguments: match input.peek()? {
-            '{' => Arguments::Json,
-            _ => Arguments::Elements(Spelling::Qwen),
-        },
-        after: After {
-            markers: &["</function>", "</tool_call>"],
-            ..After::default()
-        },
-    })
+        &["</function>", "</tool_call>"],
+    )
+}
+
+fn glm(input: &mut Input<'_>) -> Found<Begin> {
+    input.word(GLM[0])?;
+    input.blanks();
+    if input.peek()? == '{' {
+        return object(input, Accept::Named, &HERMES[1..], &|_| true);
+    }
+    let (before, rest) = input
+        .0
+        .split_at(input.0.find(['<', '{']).ok_or(Miss::More)?);
+    let name = name(before)?;
+    input.0 = rest;
+    if input.peek()? == '<' && !skip(&mut Input(rest), GLM[1])? {
+        Input(rest).word(GLM[2])?;
+    }
+    json_or(
+        Arguments::Elements(Spelling::Glm),
+        input,
+        name,
+        &HERMES[1..],
+    )
+}
+
+fn kimi(input: &mut Input<'_>) -> Found<Begin> {
+    if skip(input, KIMI[0])? {
+        input.blanks();
+    }
+    input.word(KIMI[1])?;
+    let id = input.until(KIMI[2])?.trim();
+    let id = id.strip_prefix("functions.").unwrap_or(id);
+    let name = name(id.rsplit_once(':').map_or(id, |(name, _)| name))?;
+    input.blanks();
+    json_or(
+        Arguments::Complete("{}".to_owned()),
+        input,
+        name,
+        &KIMI[3..],
+    )
+}
+
+/// Reads the name in MiniMax's `tag`. Only the first call has `block` before it.
+fn invoke(input: &mut Input<'_>, block: &str, tag: &str) -> Found<String> {
+    if skip(input, block)? {
+        input.blanks();
+    }
+    input.word(tag)?;
+    let quoted = input.until(">")?;
+    input.blanks();
+    name(quoted.trim_matches(['"', '\'', ' ']))
 }
 
 /// A block of code that is a call.
@@ -294,9 +453,22 @@ fn json_after(input: &Input<'_>, name: String, markers: &'static [&'static str])
     if input.peek()? != '{' {
         return Err(Miss::Never);
     }
+    json_or(Arguments::Json, input, name, markers)
+}
+
+/// A call whose arguments follow as a JSON object, or else in the `other` way.
+fn json_or(
+    other: Arguments,
+    input: &Input<'_>,
+    name: String,
+    markers: &'static [&'static str],
+) -> Found<Begin> {
     Ok(Begin {
         name,
-        arguments: Arguments::Json,
+        arguments: match input.peek()? {
+            '{' => Arguments::Json,
+            _ => other,
+        },
         after: After {
             markers,
             ..After::default()

@@ -7,7 +7,7 @@ use super::*;
 use crate::DeepSeek;
 
 /// An answer in short: what it thinks, what it says, and its calls.
-type Read = (String, String, Vec<(String, String)>);
+pub type Read = (String, String, Vec<(String, String)>);
 
 fn tools() -> Vec<Tool> {
     let tool = |name: &str, properties: Value| Tool {
@@ -37,7 +37,7 @@ fn reader(thinking: Thinking, format: Option<Format>) -> Reader {
 }
 
 /// Reads an answer in pieces and joins the parts.
-fn read<'a>(mut reader: Reader, pieces: impl IntoIterator<Item = &'a str>) -> Read {
+pub fn read<'a>(mut reader: Reader, pieces: impl IntoIterator<Item = &'a str>) -> Read {
     let mut parts = Vec::new();
     for piece in pieces {
         reader.push(piece, &mut parts);
@@ -63,7 +63,7 @@ fn read<'a>(mut reader: Reader, pieces: impl IntoIterator<Item = &'a str>) -> Re
 }
 
 /// The pieces of a text that begin at character `first` and every `length` characters after it.
-fn pieces(text: &str, length: usize) -> Vec<&str> {
+pub fn pieces(text: &str, length: usize) -> Vec<&str> {
     let starts: Vec<usize> = text.char_indices().map(|(at, _)| at).collect();
     let cuts = starts.iter().copied().step_by(length);
     let ends = cuts.clone().skip(1).chain([text.len()]);
@@ -71,7 +71,7 @@ fn pieces(text: &str, length: usize) -> Vec<&str> {
 }
 
 /// Reads an answer in pieces of every length and checks that the result is always the same.
-fn check(reader: &Reader, answer: &str, reasoning: &str, text: &str, calls: &[(&str, &str)]) {
+pub fn check(reader: &Reader, answer: &str, reasoning: &str, text: &str, calls: &[(&str, &str)]) {
     let owned = |(name, arguments): &(&str, &str)| ((*name).to_owned(), (*arguments).to_owned());
     let expected = (
         reasoning.to_owned(),

@@ -3,21 +3,23 @@
 use izar_common::chat::Grammar;
 use serde_json::{Value, json};
 
-use crate::grammar::{Error, json_schema, lark_of, relax, with_options};
+use super::Style;
+use crate::grammar::{Error, json_schema, lark_of, relax, thinking, with_options};
 use crate::reply::Format;
 
 /// Writes the rule `calls_or_answer`. `calls` derives the calls of the tools in `schemas`.
 pub(super) fn rules(
-    style: Format,
+    style: &Style<'_>,
     calls: &str,
     schemas: &[(&str, Value)],
     format: &Grammar,
 ) -> Result<String, Error> {
     let is_json = matches!(format, Grammar::JsonObject | Grammar::JsonSchema(_));
-    if style != Format::Llama || !is_json {
+    if style.format != Format::Llama || !is_json {
         let answer = lark_of(format)?;
+        let header = thinking::before_text(style);
         return Ok(format!(
-            "calls_or_answer: {calls} | answer\nanswer: %lark {{\n{answer}\n}}\n"
+            "calls_or_answer: {calls} | {header}answer\nanswer: %lark {{\n{answer}\n}}\n"
         ));
     }
 

@@ -2,6 +2,9 @@
 //!
 //! In llguidance, free text ends at a special token or a lazy marker. llama.cpp lets it run on through
 //! both, so that anything could follow. Therefore the rule of free text excludes what ends it.
+//!
+//! Tokens become their names, by which llama.cpp matches them. Its own rules for tokens abort the server
+//! (build 9222) when a token runs on from characters into such a rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +13,20 @@ use serde_json::Value;
 
 use super::from_schema;
 use super::rules::{Id, Rule, Rules};
-use crate::grammar::thinking;
+use crate::grammar::{thinking, tokens};
 
 /// How deeply groups and grammars may be nested.
 const DEPTH: u32 = 40;
-/// The longest marker of a lazy rule in bytes. Its rules take cubic time.
-const MARKER_BYTES: usize = 64;
-const ANY: &str = "(?s:.*)";
+/// The text of an argument in DSML, up to the token in its closing tag.
+const BEFORE_TAG: &str = r"(?s:.*)<\/";
 
 struct Reader<'a> {
     rules: &'a mut Rules,
     rest: &'a str,
     scope: Scope<'a>,
     /// The token that ended the last free text in this rule.
-    end_of_text: Option<Token>,
+    end_of_text: Option<&'a str>,
+    tokens: BTreeMap<Token, &'a str>,
 }
 
 /// The names of one grammar.
@@ -47,6 +50,7 @@ pub fn read(rules: &mut Rules, lark: &str) -> Result<Id, String> {
         rest: lark,
         scope,
         end_of_text: None,
+        tokens: tokens::listed(lark).collect(),
     };
     let root = reader.grammar(0)?;
     match reader.rest {
@@ -74,7 +78,7 @@ impl<'a> Reader<'a> {
             return Err(format!("it has no rule `{name}`"));
         }
         if let (Some(marker), Some(text)) = (&scope.marker, scope.names.get("TEXT")) {
-            self.rules.all[*text] = Rule::Sequence(vec![self.rules.until(marker, false)]);
+            self.rules.all[*text] = Rule::Sequence(vec![self.rules.until(marker, false)?]);
         }
         Ok(root)
     }
@@ -86,15 +90,10 @@ impl<'a> Reader<'a> {
         self.end_of_text = None;
         let body = if self.scope.has_text && self.skip("[lazy]: TEXT ") {
             let marker = self.literal()?;
-            if marker.len() > MARKER_BYTES {
-                return Err(format!(
-                    "a `lazy` rule may end with at most {MARKER_BYTES} bytes"
-                ));
-            }
             if name == "marker" {
                 self.scope.marker = Some(marker.clone());
             }
-            self.rules.until(&marker, true)
+            self.rules.until(&marker, true)?
         } else if name.starts_with("thought_") && self.rest.starts_with('[') {
             return Err("llama.cpp cannot enforce a thinking budget".to_owned());
         } else {
@@ -144,9 +143,8 @@ impl<'a> Reader<'a> {
             let inner = self.grammar(depth + 1)?;
             self.scope = outer;
             self.expect("}").map(|()| inner)
-        } else if let Some((token, rest)) = token(self.rest) {
-            self.rest = rest;
-            Ok(self.rules.add(Rule::Token(token)))
+        } else if let Some(name) = self.token() {
+            Ok(self.rules.text(name))
         } else if self.rest.starts_with('"') {
             let text = self.literal()?;
             Ok(self.rules.text(&text))
@@ -154,9 +152,15 @@ impl<'a> Reader<'a> {
             self.regex()
         } else {
             let name = self.name()?;
-            let is_free = name == "TEXT" && self.scope.has_text;
-            let free = is_free.then(|| self.text_before_token()).flatten();
-            Ok(free.unwrap_or_else(|| self.named(name)))
+            if name != "TEXT" || !self.scope.has_text {
+                return Ok(self.named(name));
+            }
+            let end = self.token();
+            self.end_of_text = end.or(self.end_of_text);
+            match self.end_of_text {
+                Some(marker) => self.rules.until(marker, end.is_some()),
+                None => Ok(self.named(name)),
+            }
         }
     }
 
@@ -174,23 +178,21 @@ impl<'a> Reader<'a> {
             .ok_or_else(|| self.unsupported())?;
         self.rest = rest.trim_start_matches(['i', 'm', 's', 'u', 'x']);
         let flags = &rest[..rest.len() - self.rest.len()];
-        // The text of an argument in DSML.
-        if regex.strip_prefix(ANY) == Some(r"<\/")
-            && let Some(text) = self.text_before_token()
+        if regex == BEFORE_TAG
+            && let Some(name) = self.token()
         {
-            let tag = self.rules.text("</");
-            return Ok(self.rules.sequence(&[text, tag]));
+            return self.rules.until(&format!("</{name}"), true);
         }
         self.rules.regex(&format!("(?{flags}:{regex})"))
     }
 
-    fn text_before_token(&mut self) -> Option<Id> {
+    /// Reads `<[7]>` and returns that token's name, if the grammar lists it.
+    fn token(&mut self) -> Option<&'a str> {
         self.blanks();
-        self.end_of_text = token(self.rest)
-            .map(|(token, _)| token)
-            .or(self.end_of_text);
-        let other = self.rules.add(Rule::AnyTokenBut(self.end_of_text?));
-        Some(self.rules.many(other))
+        let (number, rest) = self.rest.strip_prefix("<[")?.split_once("]>")?;
+        let name = self.tokens.get(&number.parse().ok()?)?;
+        self.rest = rest;
+        Some(name)
     }
 
     fn repeated(&mut self, item: Id) -> Result<Id, String> {
@@ -284,10 +286,4 @@ impl<'a> Reader<'a> {
         let line = self.rest.lines().next().unwrap_or_default();
         format!("llama.cpp cannot enforce the grammar at `{line:.40}`")
     }
-}
-
-/// Splits `<[7]>` from the front of a text.
-fn token(text: &str) -> Option<(Token, &str)> {
-    let (number, rest) = text.strip_prefix("<[")?.split_once("]>")?;
-    Some((number.parse().ok()?, rest))
 }

@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use super::numbers;
 use super::rules::{Id, Rules, all_but};
 use crate::grammar::{WHITE_SPACE, check, relax};
+use crate::reply::{TYPES, type_of};
 
 const SUPPORTED: &str = "$ref allOf anyOf oneOf type const enum properties additionalProperties required \
     items prefixItems minItems maxItems pattern format minLength maxLength";
-const TYPES: [&str; 6] = ["object", "array", "string", "number", "boolean", "null"];
 /// How deeply schemas may be nested, also through references.
 const DEPTH: u32 = 128;
 
@@ -69,7 +69,7 @@ pub fn has_type(value: &Value, types: &Value) -> bool {
         Value::String(name) if name == "integer" => {
             value.as_f64().is_some_and(|n| n.fract() == 0.0)
         }
-        Value::String(name) => name == crate::reply::type_of(value),
+        Value::String(name) => name == type_of(value),
         _ => true,
     }
 }

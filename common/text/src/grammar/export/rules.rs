@@ -1,14 +1,15 @@
-//! A grammar over characters and tokens, and its text in GBNF.
+//! A grammar over characters, and its text in GBNF.
 
 use std::collections::BTreeSet;
 
-use izar_common::chat::Token;
 use regex_syntax::hir::{ClassUnicode, ClassUnicodeRange};
 
 /// llama.cpp refuses 2,000 repetitions, so more than this many are written in steps.
 const STEP: u64 = 1000;
 /// The most rules, characters, ranges and repetitions together. llama.cpp expands them all in memory.
 const SIZE: u64 = 500_000;
+/// The longest marker that ends a text, in bytes. Its rules take cubic time.
+const MARKER_BYTES: usize = 64;
 /// The longest chain of rules that begin with one another.
 const CHAIN: u32 = 1000;
 
@@ -18,8 +19,6 @@ pub type Id = usize;
 pub enum Rule {
     Text(String),
     Class(ClassUnicode),
-    Token(Token),
-    AnyTokenBut(Token),
     Sequence(Vec<Id>),
     Either(Vec<Id>),
     Repeat(Id, u64, Option<u64>),
@@ -113,7 +112,13 @@ impl Rules {
 
     /// Text that ends with its first `marker` if it is `closed`, and otherwise text without one. There
     /// is a rule for each number of the marker's characters that the text so far ends with.
-    pub fn until(&mut self, marker: &str, closed: bool) -> Id {
+    pub fn until(&mut self, marker: &str, closed: bool) -> Result<Id, String> {
+        self.check_size()?;
+        if marker.len() > MARKER_BYTES {
+            return Err(format!(
+                "text may end with a marker of at most {MARKER_BYTES} bytes"
+            ));
+        }
         let marker: Vec<char> = marker.chars().collect();
         let letters: BTreeSet<char> = marker.iter().copied().collect();
         let mut states: Vec<Id> = marker.iter().map(|_| self.open()).collect();
@@ -137,7 +142,7 @@ impl Rules {
                 self.allow(states[matched], &[]);
             }
         }
-        states[0]
+        Ok(states[0])
     }
 
     pub fn write(&self, root: Id) -> Result<String, String> {
@@ -153,8 +158,6 @@ impl Rules {
             let body = match rule {
                 Rule::Text(text) => format!("\"{}\"", text.chars().map(escape).collect::<String>()),
                 Rule::Class(class) => format!("[{}]", class.iter().map(range).collect::<String>()),
-                Rule::Token(token) => format!("<[{token}]>"),
-                Rule::AnyTokenBut(token) => format!("!<[{token}]>"),
                 Rule::Sequence(parts) => names(parts).join(" "),
                 Rule::Either(options) => names(options).join(" | "),
                 Rule::Repeat(item, min, None) => format!("r{item}{{{min},}}"),
@@ -162,6 +165,9 @@ impl Rules {
             };
             if body.is_empty() || body == "[]" {
                 return Err("a part of it allows no text".to_owned());
+            }
+            if matches!(rule, Rule::Text(text) if text.contains('\0')) || body == r"[\x00-\x00]" {
+                return Err("llama.cpp cannot write the character U+0000".to_owned());
             }
             gbnf += &format!("r{id} ::= {body}\n");
         }
@@ -181,7 +187,7 @@ impl Rules {
         let mut inner = |id: &Id| self.may_be_empty(*id, depth + 1, known);
         let is_empty = match &self.all[id] {
             Rule::Text(text) => text.is_empty(),
-            Rule::Class(_) | Rule::Token(_) | Rule::AnyTokenBut(_) => false,
+            Rule::Class(_) => false,
             Rule::Sequence(parts) => parts
                 .iter()
                 .map(inner)

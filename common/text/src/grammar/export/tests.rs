@@ -7,11 +7,11 @@ use serde_json::json;
 
 use super::rules::{Id, Rule};
 use super::*;
-use crate::grammar::tests::{allows, seeded};
+use crate::grammar::tests::{allows, seeded, spelled};
 use crate::grammar::thinking;
 use crate::reply::Thinking;
 
-/// Whether the exported rules derive a text. A token is the character with its number.
+/// Whether the exported rules derive a text.
 pub fn derives(grammar: &Grammar, text: &str) -> bool {
     let mut rules = Rules::default();
     let root = from_lark::read(&mut rules, &lark_of(grammar).unwrap()).unwrap();
@@ -34,8 +34,6 @@ fn rests<'a>(rules: &Rules, id: Id, text: &'a str) -> BTreeSet<&'a str> {
                 .iter()
                 .any(|range| range.start() <= c && c <= range.end())
         }),
-        Rule::Token(token) => one(&|c| u32::from(c) == *token),
-        Rule::AnyTokenBut(token) => one(&|c| u32::from(c) != *token),
         Rule::Sequence(parts) => parts.iter().fold([text].into(), step),
         Rule::Either(options) => options
             .iter()
@@ -64,7 +62,7 @@ fn exported_rules_allow_what_our_matcher_allows() {
     let tuple = json!({"type": "array", "prefixItems": [{"const": 1}, {"type": "null"}], "items": {"type": "boolean"}, "minItems": 1, "maxItems": 3});
     let optional =
         json!({"anyOf": [{"type": "string", "minLength": 1, "maxLength": 2}, {"type": "null"}]});
-    let thought = thinking::first(Thinking::Begun, None, Grammar::JsonObject).unwrap();
+    let thought = thinking::first(&spelled(Thinking::Begun), None, Grammar::JsonObject).unwrap();
     for (grammar, good, bad) in [
         (
             schema(tree),
@@ -119,7 +117,7 @@ fn free_text_cannot_run_through_a_marker() {
         "(marker \"b\")* TEXT\nmarker[lazy]: TEXT \"!\"",
         "(TEXT <[33]> \"b\")* TEXT",
     ] {
-        let grammar = Grammar::Lark(format!("start: {start}\n{}", thinking::TEXT));
+        let grammar = Grammar::Lark(format!("start: {start}\n{}// token 33 !", thinking::TEXT));
         assert!(derives(&grammar, "a!ba!b"));
         assert!(!derives(&grammar, "a!a") && !derives(&grammar, "!a!b"));
     }
@@ -140,6 +138,8 @@ fn long_repetitions_keep_their_bounds() {
 fn what_cannot_be_enforced_is_named() {
     for (grammar, words) in [
         (schema(json!({"items": {"multipleOf": 3}})), "`multipleOf`"),
+        (Grammar::Lark("start: \"<\" <[5]>".into()), "<[5]>"),
+        (Grammar::Choice(vec!["a\0".into()]), "U+0000"),
         (schema(json!({"minimum": 0.5})), "`minimum`"),
         (
             schema(json!({"pattern": "a", "maxLength": 3})),
@@ -150,7 +150,10 @@ fn what_cannot_be_enforced_is_named() {
             "oneOf",
         ),
         (schema(json!({"maxLength": u64::MAX})), "500000 parts"),
-        (thinking::within(Thinking::Begun, 9), "thinking budget"),
+        (
+            thinking::within(&spelled(Thinking::Begun), 9),
+            "thinking budget",
+        ),
         (
             Grammar::Lark("start: \"a\"? start \"b\" | \"c\"".into()),
             "left recursion",
@@ -202,7 +205,7 @@ proptest! {
     #[test]
     fn text_ends_at_its_first_marker(marker in "[ab]{1,4}", text in "[abc]{0,8}", closed: bool) {
         let mut rules = Rules::default();
-        let root = rules.until(&marker, closed);
+        let root = rules.until(&marker, closed).unwrap();
         let after = text.split_once(&marker).map(|(_, after)| after);
         prop_assert_eq!(rests(&rules, root, &text).contains(""), after == closed.then_some(""));
     }

@@ -1,10 +1,12 @@
-//! Calls in DSML, where each argument is an element: a string as it is, any other value as JSON.
+//! Calls in which each argument is an element: a string as it is, any other value as JSON.
+//!
+//! DSML says which of the two it is. For GLM and MiniMax M2, the reader decides by the schema.
 
 use serde_json::{Value, json};
 
 use super::{Layout, Marker, Style, literal, sequence, with_options};
 use crate::DeepSeek;
-use crate::reply::DSML;
+use crate::reply::{DSML, Format, types};
 
 /// Keywords that say nothing about a value.
 const NOTES: [&str; 6] = [
@@ -41,7 +43,7 @@ const V41: Layout = Layout {
     ..V4
 };
 
-pub(super) fn layout(version: DeepSeek) -> &'static Layout {
+pub(super) fn dsml(version: DeepSeek) -> &'static Layout {
     match version {
         DeepSeek::V32 => &V32,
         DeepSeek::V4 => &V4,
@@ -49,8 +51,25 @@ pub(super) fn layout(version: DeepSeek) -> &'static Layout {
     }
 }
 
-/// The rules that [`arguments`] refers to. `raw` is any text followed by the closing tag.
-pub(super) fn rules(style: &Style<'_>, version: DeepSeek) -> String {
+/// The rules that [`arguments`] refers to, if the format has elements. `raw` is any text followed by the
+/// closing tag.
+pub(super) fn rules(style: &Style<'_>) -> Option<String> {
+    let (open, between, end, after) = match style.format {
+        Format::Dsml(version) => return Some(dsml_rules(style, version)),
+        Format::Glm45 => ("<arg_key>", "</arg_key>\n<arg_value>", "</arg_value>", "\n"),
+        Format::Glm47 => ("<arg_key>", "</arg_key><arg_value>", "</arg_value>", ""),
+        Format::MiniMaxM2 => ("<parameter name=\"", "\">", "</parameter>", "\n"),
+        _ => return None,
+    };
+    let [open, between, close, after] =
+        [open, between, end, after].map(|text| sequence(text, style));
+    Some(format!(
+        "raw: raw_text {after}\nraw_text[lazy]: TEXT \"{end}\"\n\
+         open: {open}\nclose: {close}{after}\nas_text: {between}\nas_json: as_text\n"
+    ))
+}
+
+fn dsml_rules(style: &Style<'_>, version: DeepSeek) -> String {
     let tag = if version == DeepSeek::V41 {
         " parameter"
     } else {
@@ -72,14 +91,17 @@ pub(super) fn rules(style: &Style<'_>, version: DeepSeek) -> String {
 }
 
 /// The elements for a schema. One that cannot be checked argument by argument gets a JSON object instead.
-pub(super) fn arguments(schema: &Value) -> String {
-    if has_only(schema, &["type"]) {
-        return r#"(open /[^"\n]+/ (as_text raw | as_json %json {} close))*"#.to_owned();
+pub(super) fn arguments(schema: &Value, format: Format) -> String {
+    let is_typed = matches!(format, Format::Dsml(_));
+    match (has_only(schema, &["type"]), is_typed) {
+        (true, true) => r#"(open /[^"\n]+/ (as_text raw | as_json %json {} close))*"#.to_owned(),
+        (true, false) => r#"(open /[^"<>\n]+/ as_text raw)*"#.to_owned(),
+        (false, _) => elements(schema, is_typed)
+            .unwrap_or_else(|| format!("%json {} \"\\n\"", with_options(schema.clone()))),
     }
-    elements(schema).unwrap_or_else(|| format!("%json {} \"\\n\"", with_options(schema.clone())))
 }
 
-fn elements(schema: &Value) -> Option<String> {
+fn elements(schema: &Value, is_typed: bool) -> Option<String> {
     let properties = schema["properties"].as_object()?;
     let required = schema["required"].as_array().map_or(&[][..], Vec::as_slice);
     let text = schema.to_string();
@@ -110,7 +132,9 @@ fn elements(schema: &Value) -> Option<String> {
         } else {
             "?"
         };
-        is_writable.then(|| format!("(open {} {}){optional} ", literal(name), value(own, schema)))
+        let is_readable = is_typed || !name.contains(['<', '>', '\'']) && name.trim() == name;
+        let value = (is_writable && is_readable).then(|| value(own, schema, is_typed))??;
+        Some(format!("(open {} {value}){optional} ", literal(name)))
     };
     properties
         .iter()
@@ -120,17 +144,23 @@ fn elements(schema: &Value) -> Option<String> {
 }
 
 /// A string with a pattern, a format or a length is written as JSON, for which those can be enforced.
-fn value(schema: &Value, whole: &Value) -> String {
+/// `None` if the reader would take its quotation marks for text.
+fn value(schema: &Value, whole: &Value, is_typed: bool) -> Option<String> {
     let is_optional_text = (schema["type"] == json!(["string", "null"])
         && has_only(schema, &["type"]))
         || (schema["anyOf"] == json!([{"type": "string"}, {"type": "null"}])
             && has_only(schema, &["anyOf"]));
     if is_optional_text {
-        return r#"(as_text raw | as_json "null" close)"#.to_owned();
+        let null = if is_typed {
+            r#" | as_json "null" close"#
+        } else {
+            ""
+        };
+        return Some(format!("(as_text raw{null})"));
     }
     if schema["type"] == "string" && has_only(schema, &["type", "enum"]) {
         let Some(choices) = schema["enum"].as_array() else {
-            return "as_text raw".to_owned();
+            return Some("as_text raw".to_owned());
         };
         let choice = |choice: &Value| {
             choice
@@ -139,8 +169,11 @@ fn value(schema: &Value, whole: &Value) -> String {
                 .map(literal)
         };
         if let Some(choices) = choices.iter().map(choice).collect::<Option<Vec<_>>>() {
-            return format!("as_text ({}) close", choices.join(" | "));
+            return Some(format!("as_text ({}) close", choices.join(" | ")));
         }
+    }
+    if !is_typed && types(schema, whole) == ["string"] {
+        return None;
     }
     let mut schema = schema.clone();
     if schema.to_string().contains("\"$ref\"") {
@@ -151,7 +184,7 @@ fn value(schema: &Value, whole: &Value) -> String {
             schema[key] = whole[key].clone();
         }
     }
-    format!("as_json %json {} close", with_options(schema))
+    Some(format!("as_json %json {} close", with_options(schema)))
 }
 
 fn has_only(schema: &Value, keywords: &[&str]) -> bool {
