@@ -429,7 +429,6 @@ impl Text {
         };
         let mut templates = model.template.iter().chain(&model.tool_template);
         templates.any(|template| template.knows_variable(name))
-            || model.calls == Format::MiniMaxM3 && name == history::SWITCH
             || model
                 .deepseek
                 .is_some_and(|deepseek| deepseek.knows_variable(name))

@@ -8,9 +8,6 @@ use serde_json::Value;
 
 use crate::reply::Format;
 
-/// The usual switch for thinking. MiniMax M3 has a mode instead.
-pub const SWITCH: &str = "enable_thinking";
-
 pub fn adapt(format: Format, chat: &Conversation) -> Cow<'_, Conversation> {
     let mut chat = Cow::Borrowed(chat);
     match format {
@@ -23,15 +20,6 @@ pub fn adapt(format: Format, chat: &Conversation) -> Cow<'_, Conversation> {
                 Some(effort) if effort == "none" || effort == "minimal" => *effort = "low".into(),
                 Some(effort) if effort == "xhigh" || effort == "max" => *effort = "high".into(),
                 _ => {}
-            }
-        }
-        Format::MiniMaxM3 => {
-            if let Some(on) = chat.variables.get(SWITCH).and_then(Value::as_bool) {
-                let mode = if on { "enabled" } else { "disabled" };
-                chat.to_mut()
-                    .variables
-                    .entry("thinking_mode")
-                    .or_insert(mode.into());
             }
         }
         _ => {}

@@ -48,7 +48,7 @@ const CALLS: [(Format, &str); 7] = [
     ),
 ];
 
-const TEMPLATE: &str = "{# THOUGHT #}{{ reasoning_effort }}{{ thinking_mode }}\
+const TEMPLATE: &str = "{# THOUGHT #}{{ reasoning_effort }}\
     {% for t in tools or [] %}{{ t.function.name + t.function.description }}{% endfor %}\
     {% for m in messages %}<|start|>{{ m.thinking }}{{ m.tool_call_id }}{{ m.content }}\
     {% for c in m.tool_calls %}CALL{{ c.function | tojson }}({{ c.id }}){% endfor %}{% endfor %}<|start|>assistant";
@@ -374,14 +374,6 @@ fn a_history_takes_the_form_that_the_family_learned() {
     assert!(
         kimi.contains("(functions.time:1)<|start|>functions.time:1=b<|start|>functions.time:0=a"),
         "{kimi}"
-    );
-
-    chat.variables
-        .insert("enable_thinking".into(), false.into());
-    assert!(
-        Family::of(Format::MiniMaxM3)
-            .render(&chat)
-            .starts_with("disabled")
     );
 
     chat.variables
