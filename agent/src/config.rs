@@ -22,6 +22,9 @@ const CONTROLLERS: usize = 16;
 const LABELS: usize = 32;
 const LABEL_BYTES: usize = 63;
 
+/// Most external engines.
+const ENGINES: usize = 32;
+
 /// The agent's settings. Which models it runs is not among them: the controllers decide that.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -49,6 +52,9 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     #[serde(default)]
     pub engine: Engine,
+    /// External engines, by the names that deployments use. At most 32.
+    #[serde(default)]
+    pub engines: BTreeMap<String, izar_external::settings::Settings>,
     #[serde(default)]
     pub stop: Stop,
     #[serde(default)]
@@ -149,7 +155,12 @@ impl Config {
         ]
         .into_iter()
         .chain(&mut config.models_dir)
-        {
+        .chain(
+            config
+                .engines
+                .values_mut()
+                .flat_map(|engine| &mut engine.api_key_file),
+        ) {
             *file = config::locate(base, file, credentials.as_deref());
         }
         let gpu = &mut config.gpu;
@@ -198,6 +209,20 @@ impl Config {
                     "labels: `{key} = {value:?}` is empty, longer than {LABEL_BYTES} bytes or not printable"
                 );
             }
+        }
+        ensure!(
+            self.engines.len() <= ENGINES,
+            "engines: at most {ENGINES} are allowed"
+        );
+        for (name, engine) in &self.engines {
+            NodeId::new(name).context("engines")?;
+            ensure!(
+                name != "izar",
+                "engines: izar is the name of the built-in engine"
+            );
+            engine
+                .check()
+                .map_err(|error| anyhow::anyhow!("engines.{name}.{error:#}"))?;
         }
         let drain = self.stop.drain_ms;
         ensure!(

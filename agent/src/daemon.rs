@@ -84,6 +84,7 @@ impl Daemon {
                 None => izar_kernels::startup::timeout()?,
             },
             cores: facts.cores,
+            engines: config.engines,
             log_level: config.log.level.clone(),
         };
         let sources = Sources::default();

@@ -279,6 +279,10 @@ async fn session(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Result<
 /// never more often than every [`REPORT_GAP`]. Other messages follow a report only when they have
 /// changed: each worker's cached prompts and fall-backs, and the state of certificates and disk.
 async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Result<()> {
+    let offers = parts.workers.engines();
+    if !offers.engines.is_empty() && level >= wire::level::SECOND {
+        tx.send(&Up::Engines(Tagged(offers))).await?;
+    }
     let mut changes = parts.workers.changes();
     let mut held: HashMap<WorkerId, Arc<Sketch>> = HashMap::new();
     let mut last_machine = None;

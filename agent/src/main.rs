@@ -102,7 +102,11 @@ fn run(mut arguments: Arguments) -> anyhow::Result<()> {
     izar_kernels::startup::timeout()?;
     match arguments.command.take() {
         Some(Command::Worker { log_level, .. }) => {
-            parent(log_level.as_deref()).and_then(izar_engine::serve::run)
+            let agent = parent(log_level.as_deref())?;
+            match std::env::var(izar_external::worker::SETUP) {
+                Ok(setup) => izar_external::worker::run(agent, &setup),
+                Err(_) => izar_engine::serve::run(agent),
+            }
         }
         Some(Command::Shard) => parent(None).and_then(izar_engine::split::run),
         Some(Command::Inspect {

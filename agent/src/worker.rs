@@ -17,6 +17,8 @@ use izar_common::id::{NumericsId, WorkerId};
 use izar_common::prefix::Sketch;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::{Assignment, WorkerSpec};
+use izar_common::wire::external::Offers;
+use izar_external::settings;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -59,6 +61,7 @@ pub struct Options {
     /// How long a card may take for one step.
     pub card_timeout: Duration,
     pub log_level: Option<String>,
+    pub engines: BTreeMap<String, settings::Settings>,
 }
 
 /// A handle to the workers, cheap to clone.
@@ -155,6 +158,11 @@ impl Workers {
             }
             newer
         });
+    }
+
+    /// The external engines that workers can use.
+    pub fn engines(&self) -> Offers {
+        settings::offers(&self.inner.options.engines)
     }
 
     /// Watches the current assignment.
@@ -455,8 +463,8 @@ impl Inner {
             if let Some(before) = before {
                 let _ = before.await;
             }
-            if own.spec.engine.device.is_cuda() {
-                // It sizes its cache by the card's free memory, which a stopped worker may still hold.
+            if own.spec.engine.device.is_cuda() || own.spec.engine.group().is_some() {
+                // A stopped worker may still hold its ports, or the card's memory, by which it sizes its cache.
                 token
                     .run_until_cancelled(inner.until_ended(ENDING_TIMEOUT))
                     .await;

@@ -7,11 +7,10 @@
 
 mod bring_up;
 mod children;
+mod engine;
 mod extras;
-mod faults;
 mod layout;
 pub mod model;
-mod ports;
 mod published;
 mod roster;
 
@@ -20,6 +19,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use izar_common::wire::agent::{Device, EngineOptions, Quant};
+use izar_dev::faults;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -81,6 +81,9 @@ pub struct Options {
     /// with the feature cuda or wgpu
     #[arg(long, default_value = "cpu")]
     device: Device,
+    /// Serve the model with this external engine, whose program is on the PATH
+    #[arg(long, value_parser = ["llama.cpp", "vllm", "sglang"], conflicts_with = "quant")]
+    engine: Option<String>,
     /// Folder for the cluster's data, which is kept and used again next time [default: a temporary
     /// folder]
     #[arg(long)]
@@ -126,6 +129,13 @@ impl Options {
         };
         // The controller would refuse this too, but only after the download and the import.
         engine.check().map_err(anyhow::Error::msg)?;
+        if let Some(name) = &self.engine {
+            ensure!(
+                self.model != "echo",
+                "--engine: the echo model has no weights"
+            );
+            engine::check(name)?;
+        }
         let levels = ["error", "warn", "info", "debug", "trace"];
         ensure!(
             levels.contains(&self.log_level.as_str()),
@@ -167,6 +177,11 @@ impl Options {
             default_port: DEFAULT_PORT,
             threads_per_agent: (cores / (self.sites * self.agents)).max(1),
             log_level: self.log_level.clone(),
+            engines: self
+                .engine
+                .as_deref()
+                .map(engine::settings)
+                .unwrap_or_default(),
         }
     }
 }
@@ -189,7 +204,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 
     let (folder, _temporary) = folder(options.dir.as_deref())?;
     let model = tokio::select! {
-        model = model.fetch() => model?,
+        model = model.fetch(options.engine.is_some()) => model?,
         () = &mut stop_signal => return Ok(()),
     };
     let layout = Layout::prepare(&folder, &options.plan())?;
@@ -246,6 +261,7 @@ async fn serve(
         max_context: options.max_context,
         quant: options.quant,
         device: options.device,
+        engine: options.engine.as_deref(),
     };
     let keys = bring_up::run(layout, &wanted, children, options.dir.is_some()).await?;
     let file = options.ready_file(layout);

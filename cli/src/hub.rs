@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Args;
 use izar_common::blob::Progress;
-use izar_hub::{Hub, Outline, Reference, Settings};
+use izar_hub::{Hub, Outline, Purpose, Reference, Settings};
 
 use crate::show;
 
@@ -39,11 +39,7 @@ pub struct HubOptions {
 
 impl HubOptions {
     /// Fetches and checks a model's configuration.
-    pub async fn outline(
-        &self,
-        model: &Reference,
-        pre_tokenizer: Option<String>,
-    ) -> anyhow::Result<Outline> {
+    pub async fn outline(&self, model: &Reference, purpose: Purpose) -> anyhow::Result<Outline> {
         let mut settings = Settings::from_environment(self.from);
         settings.endpoint = self.mirror.clone().unwrap_or(settings.endpoint);
         settings.revision = self.revision.clone().unwrap_or(settings.revision);
@@ -53,8 +49,7 @@ impl HubOptions {
             settings.token = Some(izar_cluster::outbound::secret(file)?);
         }
         let model = model.clone();
-        let fetch =
-            move || Outline::fetch(&settings, &model, pre_tokenizer.as_deref()).context(model);
+        let fetch = move || Outline::fetch(&settings, &model, &purpose).context(model);
         tokio::task::spawn_blocking(fetch).await?
     }
 }

@@ -217,10 +217,13 @@ fn human_deployments(deployments: &Deployments) -> String {
         } else {
             String::new()
         };
-        let how = format!(
-            "{}{split}: {}, {} kernels, {cache}, batches of {}",
-            d.device, d.quant, d.kernels, d.max_batch
-        );
+        let how = match d.engine {
+            Some(_) => format!("{}, batches of {}", d.computed_by(), d.max_batch),
+            None => format!(
+                "{}{split}: {}, {} kernels, {cache}, batches of {}",
+                d.device, d.quant, d.kernels, d.max_batch
+            ),
+        };
         rows.push(vec![
             d.name.to_string(),
             show::short(&d.revision),
@@ -231,7 +234,7 @@ fn human_deployments(deployments: &Deployments) -> String {
             },
             how,
         ]);
-        for w in &d.workers {
+        for w in d.workers.iter().flat_map(|w| w.parts()) {
             let place = format!(
                 "on {}: {}{}",
                 w.place(),

@@ -11,6 +11,8 @@ pub enum EngineKind {
     Decoder,
     Encoder,
     Speech,
+    /// Another program, which `izar_external` supervises.
+    External,
 }
 
 /// What an engine can do.
@@ -50,6 +52,10 @@ impl EngineKind {
                 runs_on_cards: true,
                 splits: true,
                 ..none("language models")
+            },
+            Self::External => Capabilities {
+                models: "models for external engines",
+                ..Self::Decoder.capabilities()
             },
             Self::Encoder => Capabilities {
                 embeds: true,

@@ -52,7 +52,7 @@ pub struct Manifest {
     /// embeddings.
     pub context: u32,
     pub vocabulary: u32,
-    /// What runs it: `llama`, `bert`, `echo`, …
+    /// What runs it: `llama`, `bert`, `echo`, …, or `ENGINE:TYPE` after an import for an external engine.
     pub architecture: String,
     /// Set if `files` are encrypted. Their hashes and lengths are then those of the encrypted files.
     pub encryption: Option<WrappedKey>,
@@ -62,11 +62,17 @@ impl Manifest {
     /// The engine that runs the model.
     pub fn engine(&self) -> EngineKind {
         match (&self.architecture[..], &self.kind) {
+            _ if self.imported_for().is_some() => EngineKind::External,
             (BERT | CROSS_ENCODER, _) => EngineKind::Encoder,
             (WHISPER, _) => EngineKind::Speech,
             (_, Kind::Echo { .. }) => EngineKind::Echo,
             (_, Kind::Gguf | Kind::Safetensors) => EngineKind::Decoder,
         }
+    }
+
+    /// The external engine that the model was imported for.
+    pub fn imported_for(&self) -> Option<&str> {
+        Some(self.architecture.split_once(':')?.0)
     }
 
     /// Whether the model only makes embeddings or rankings. The echo model also writes text, so it

@@ -44,6 +44,7 @@ pub fn start(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
         EngineKind::Decoder => decoder(model, text, wake),
         EngineKind::Encoder => encoder(model, text, wake),
         EngineKind::Speech => speech(model, text, wake),
+        EngineKind::External => bail!("the model was imported for an external engine"),
     };
     started.context("start the engine")
 }

@@ -82,7 +82,11 @@ pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64
         .filter(|left| *left > 0)
     else {
         let fitting = FORMATS.into_iter().rev().find(|&quant| {
-            footprint.fixed_bytes(&EngineOptions { quant, ..engine }) + CACHE_BYTES <= free_bytes
+            footprint.fixed_bytes(&EngineOptions {
+                quant,
+                ..engine.clone()
+            }) + CACHE_BYTES
+                <= free_bytes
         });
         let advice = match fitting {
             Some(quant) => format!("they would fit with --quant {quant}"),

@@ -41,6 +41,7 @@ impl EngineArguments {
     /// Returns the options for an engine with this many streams.
     pub fn options(&self, quant: Quant, streams: usize) -> EngineOptions {
         EngineOptions {
+            external: None,
             max_batch: streams as u32,
             max_context: self.max_context,
             threads: self.threads,

@@ -4,6 +4,7 @@
 //! the agent dies, the kernel closes the agent's end, and the worker exits.
 
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream as StdStream;
 use std::path::Path;
 use std::process::Stdio;
@@ -20,7 +21,13 @@ use izar_common::vitals::Vital;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker};
 use izar_common::wire::{Reader, Writer};
+use izar_external::processes::{GRACE, is_stopped};
+use izar_external::settings::Settings;
+use izar_external::worker::{SETUP, Setup};
 use izar_kernels::startup::TIMEOUT_VARIABLE;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use tempfile::TempDir;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, Command};
@@ -54,8 +61,10 @@ pub struct Ready {
 /// A running worker process.
 pub struct Process {
     child: Child,
+    /// The socket and the files of an external engine.
+    private: Option<TempDir>,
     /// Whether the model computes in steps. The echo model only waits, for as long as configured,
-    /// so its silence means nothing.
+    /// so its silence means nothing. The worker of an external engine watches that itself.
     steps: bool,
     engine: EngineOptions,
     card_timeout: Duration,
@@ -72,6 +81,7 @@ impl Process {
         log_level: Option<&str>,
         card_timeout: Duration,
         tail: &Tail,
+        external: Option<&Settings>,
     ) -> std::io::Result<Self> {
         let (ours, theirs) = StdStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -90,6 +100,15 @@ impl Process {
         if logging::is_under_journald() {
             command.env(logging::JOURNAL_VARIABLE, "1");
         }
+        let mut private = None;
+        if let Some(settings) = external.cloned() {
+            let folder = tempfile::Builder::new()
+                .prefix("izar-")
+                .permissions(PermissionsExt::from_mode(0o700))
+                .tempdir()?;
+            let private = private.insert(folder).path().to_owned();
+            command.env(SETUP, serde_json::to_string(&Setup { settings, private })?);
+        }
         if let Some(level) = log_level {
             command.arg("--log-level").arg(level);
         }
@@ -104,6 +123,7 @@ impl Process {
         let (rx, tx) = UnixStream::from_std(ours)?.into_split();
         Ok(Self {
             child,
+            private,
             steps: false,
             engine: EngineOptions::default(),
             card_timeout,
@@ -127,7 +147,7 @@ impl Process {
         cpus: Vec<u32>,
         on_step: impl Fn(String),
     ) -> Result<Ready, String> {
-        self.steps = !matches!(manifest.kind, Kind::Echo { .. });
+        self.steps = engine.external.is_none() && !matches!(manifest.kind, Kind::Echo { .. });
         self.engine = engine.clone();
         let load = ToWorker::Load {
             manifest: manifest.clone(),
@@ -238,10 +258,22 @@ impl Process {
     /// in words, unless that is 0 and explains nothing.
     pub async fn end(self) -> Option<String> {
         let Self {
-            mut child, rx, tx, ..
+            mut child,
+            rx,
+            tx,
+            private,
+            ..
         } = self;
         drop((rx, tx));
-        let ended = match tokio::time::timeout(END_LIMIT, child.wait()).await {
+        // An external engine is in its worker's process group, and must end even if the worker was killed.
+        let group = private
+            .as_ref()
+            .and(child.id())
+            .map(|pid| Pid::from_raw(pid as i32));
+        let signal = |signal| group.map(|group| killpg(group, signal));
+        signal(Signal::SIGCONT);
+        let limit = group.map_or(END_LIMIT, |_| 4 * GRACE);
+        let ended = match tokio::time::timeout(limit, child.wait()).await {
             Ok(ended) => ended,
             Err(_) => {
                 // An error means that the process has just ended, and then `wait` returns.
@@ -249,6 +281,7 @@ impl Process {
                 child.wait().await
             }
         };
+        signal(Signal::SIGKILL);
         match ended {
             Ok(status) => (!status.success()).then(|| status.to_string()),
             Err(error) => Some(error.to_string()),
@@ -291,15 +324,6 @@ async fn until_stopped(pid: Option<u32>, gap: impl Fn() -> Duration) -> String {
     "the worker was stopped by a signal".to_owned()
 }
 
-/// Returns whether a signal has stopped the process. Unlike silence, this cannot be a sign of mere
-/// load.
-fn is_stopped(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The state follows the program's name, which is in parentheses and may itself contain some.
-    stat.rsplit_once(") ")
-        .is_some_and(|(_, rest)| rest.starts_with('T'))
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs::Permissions;
@@ -325,6 +349,7 @@ mod tests {
             None,
             LOAD_LIMIT,
             &Tail::default(),
+            None,
         )
         .unwrap();
         let pid = process.pid().unwrap();

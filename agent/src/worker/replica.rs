@@ -12,6 +12,7 @@ use izar_common::id::NumericsId;
 use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{EngineOptions, WorkerSpec};
+use izar_external::settings::offers;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -294,8 +295,20 @@ impl Replica {
         };
         let on_progress = |detail| self.note(|status| status.detail = detail);
         self.note(|status| status.state = WorkerState::Fetching);
-        let fetching =
-            stop.run_until_cancelled(sources.fetch(&self.spec.manifest, store, on_progress));
+        let external = self.spec.engine.external.as_ref();
+        // The settings may have changed since the worker was placed.
+        if let Some(Err(why)) = external.map(|external| {
+            offers(&options.engines)
+                .find(external)
+                .and(external.check())
+        }) {
+            return failed(format!("this agent {why}"));
+        }
+        let mut manifest = self.spec.manifest.clone();
+        if self.spec.engine.is_attached() {
+            manifest.files.clear();
+        }
+        let fetching = stop.run_until_cancelled(sources.fetch(&manifest, store, on_progress));
         let files = match fetching.await {
             None => return End::Stopped,
             Some(Err(error)) => return failed(error.to_string()),
@@ -317,6 +330,7 @@ impl Replica {
             options.log_level.as_deref(),
             options.card_timeout,
             &self.tail,
+            external.map(|external| &options.engines[&external.name]),
         );
         let mut process = match spawned {
             Ok(process) => process,
@@ -332,6 +346,7 @@ impl Replica {
         let served = tokio::select! {
             served = stop.run_until_cancelled(self.serve(&mut process, files)) => served,
             reason = damaged(&self.spec.manifest, store) => Some((reason, None)),
+            reason = self.until_fenced(), if self.spec.engine.group().is_some() => Some((reason, None)),
         };
         // The worker was stopped or has failed. End its jobs before waiting for the process, so
         // that they continue elsewhere without delay.
@@ -356,10 +371,19 @@ impl Replica {
                 reason: match status {
                     Some(status) => format!("{reason} ({status})"),
                     None => reason,
-                },
+                } + &external.map_or_else(String::new, |_| self.tail.last_words()),
                 ready,
             },
         }
+    }
+
+    /// Returns when the worker's GPUs are faulty. A part of a replica then ends, which stops all the others.
+    async fn until_fenced(&self) -> String {
+        let mut changes = self.changed.subscribe();
+        while self.seen().status.fit.share > 0 {
+            let _ = changes.changed().await;
+        }
+        self.seen().status.fit.reason.clone()
     }
 
     /// Loads the model and serves jobs until the worker fails. Returns why it failed, and for how

@@ -11,6 +11,9 @@ use izar_common::wire::logs::{LINE_BYTES, LINES};
 
 /// A line that is longer still is read in pieces.
 const READ_BYTES: u64 = 64 << 10;
+/// How many lines, and how much of each, fit into a report beside a reason.
+const LAST_LINES: usize = 3;
+const LAST_BYTES: usize = 130;
 
 #[derive(Clone, Default)]
 pub struct Tail(Arc<Mutex<VecDeque<String>>>);
@@ -39,6 +42,27 @@ impl Tail {
 
     pub fn lines(&self) -> Vec<String> {
         self.kept().iter().cloned().collect()
+    }
+
+    /// The last lines since the agent's last note, to follow the reason of a failure.
+    pub fn last_words(&self) -> String {
+        let kept = self.kept();
+        let written = kept
+            .iter()
+            .rev()
+            .take_while(|line| !line.contains(" agent: "));
+        let last: Vec<_> = written
+            .filter(|line| !line.is_empty())
+            .take(LAST_LINES)
+            .collect();
+        // Engines begin their lines with times and process ids.
+        let end = |line: &&String| {
+            format!(
+                " | {}",
+                &line[line.ceil_char_boundary(line.len().saturating_sub(LAST_BYTES))..]
+            )
+        };
+        last.iter().rev().map(end).collect()
     }
 
     fn follow(&self, mut input: impl BufRead, mut output: impl Write, is_under_journald: bool) {

@@ -96,7 +96,7 @@ fn small_model() -> anyhow::Result<OsString> {
         .build()
         .context("start the runtime")?;
     Ok(runtime
-        .block_on(Model::smollm2().fetch())?
+        .block_on(Model::smollm2().fetch(false))?
         .path()?
         .into_os_string())
 }

@@ -58,6 +58,7 @@ pub struct Wanted<'a> {
     pub max_context: Option<u32>,
     pub quant: Option<Quant>,
     pub device: Device,
+    pub engine: Option<&'a str>,
 }
 
 /// The keys of the cluster. Neither has a quota, and the bearer key has every administrator role.
@@ -123,24 +124,25 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
     let keys = keys(layout, &admin, keep_key)
         .await
         .context("create an API key")?;
-    let order = wanted.model.import_order()?;
+    let order = wanted.model.import_order(wanted.engine)?;
     let model: ModelView = admin
         .post_within("/v1/models", &order, IMPORT_TIMEOUT)
         .await
         .context("import the model")?;
     let order = json!({
         "name": wanted.model.name(),
-        "model": kept_revision(&admin, wanted.model).await?.unwrap_or(model.revision),
+        "model": kept_revision(&admin, wanted).await?.unwrap_or(model.revision),
         "replicas": wanted.replicas,
         "max_batch": wanted.max_batch,
         "max_context": wanted.max_context,
         "quant": wanted.quant,
         "device": wanted.device,
+        "engine": wanted.engine.unwrap_or("izar"),
         // The agents share one card, so none may take all of it.
-        "cache_bytes": (wanted.device != Device::Cpu).then_some(CACHE_BYTES),
+        "cache_bytes": (wanted.device != Device::Cpu && wanted.engine.is_none()).then_some(CACHE_BYTES),
         // The default model is so small that 8-bit activations cost it correct answers, here as in
         // llama.cpp.
-        "activations": "int16",
+        "activations": wanted.engine.is_none().then_some("int16"),
         "sampling": wanted.model.sampling(),
     });
     let deployment: DeploymentView = admin
@@ -160,15 +162,15 @@ async fn steps(layout: &Layout, wanted: &Wanted<'_>, keep_key: bool) -> anyhow::
 
 /// The revision of the default model that a kept cluster already serves. Release 0.1.0 had other
 /// weights under this name, to which the deployment's precision and its adapters belong.
-async fn kept_revision(admin: &Admin, model: &Model) -> anyhow::Result<Option<Hash>> {
-    if *model != Model::smollm2() {
+async fn kept_revision(admin: &Admin, wanted: &Wanted<'_>) -> anyhow::Result<Option<Hash>> {
+    if *wanted.model != Model::smollm2() || wanted.engine.is_some() {
         return Ok(None);
     }
     let all: Deployments = admin.get("/v1/deployments").await?;
     let kept = all
         .deployments
         .iter()
-        .find(|d| d.name.as_str() == model.name());
+        .find(|d| d.name.as_str() == wanted.model.name() && d.engine.is_none());
     Ok(kept.map(|d| d.revision))
 }
 
@@ -255,6 +257,10 @@ pub async fn wait_for_replicas(
         };
         let workers = now.iter().flat_map(|d| &d.workers);
         let states: Vec<ReplicaState> = workers.map(|worker| worker.state).collect();
+        let has_failed = |d: &DeploymentView| {
+            d.engine.is_some() && d.workers.iter().any(|w| w.restarts >= HOPELESS)
+        };
+        anyhow::ensure!(!now.is_some_and(has_failed), "{text}");
         let waited = began.elapsed();
         limit = next_limit(limit, waited, &states);
         if waited > limit {

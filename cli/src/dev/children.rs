@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::faults::Faults;
 use crate::ready::Role;
+use izar_dev::faults::Faults;
 
 /// Pause before a child is restarted. It doubles each time, up to the longest.
 const FIRST_BACKOFF: Duration = Duration::from_millis(200);

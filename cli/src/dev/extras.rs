@@ -58,7 +58,7 @@ async fn deploy(layout: &Layout, extra: &Extra) -> anyhow::Result<()> {
     let name = extra.name;
     let published = Published::pinned(extra.repository, extra.weights);
     published
-        .fetch(|_| ())
+        .fetch(false, |_| ())
         .await
         .with_context(|| format!("download {name}"))?;
     let first = layout

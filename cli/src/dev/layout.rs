@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::children::Spec;
-use super::ports::{Kind, Ports};
 use crate::ready::write_private;
 use crate::{programs, ready};
+use izar_dev::ports::{Kind, Ports};
 
 const CLUSTER: &str = "dev";
 /// The site names for a cluster with one site, and with two.
@@ -45,6 +45,8 @@ pub struct Wanted {
     pub default_port: u16,
     pub threads_per_agent: usize,
     pub log_level: String,
+    /// The tables of external engines, as TOML.
+    pub engines: String,
 }
 
 /// A prepared folder. It is locked, so that only one `izar dev` uses it.
@@ -345,6 +347,7 @@ impl Layout {
                 "[engine]\nthreads = {}\n\n[log]\nlevel = \"{}\"\n",
                 wanted.threads_per_agent, wanted.log_level
             )
+            + &wanted.engines
     }
 
     /// The part that both daemons' configurations have in common.
@@ -471,6 +474,7 @@ mod tests {
             default_port: 8443,
             threads_per_agent: 1,
             log_level: "info".into(),
+            engines: String::new(),
         }
     }
 

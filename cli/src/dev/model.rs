@@ -79,12 +79,18 @@ impl Model {
     }
 
     /// The request that imports it (`POST /v1/models`).
-    pub fn import_order(&self) -> anyhow::Result<Value> {
+    pub fn import_order(&self, engine: Option<&str>) -> anyhow::Result<Value> {
         Ok(match self {
+            _ if engine == Some("llama.cpp") && *self == Self::smollm2() => {
+                let file = self.path()?.with_extension("Q8_0.gguf");
+                izar_dev::gguf::convert(&self.path()?, &file)
+                    .context("convert the model to GGUF")?;
+                json!({ "name": SMOLLM2, "path": file, "engine": engine })
+            }
             Self::Echo { first_us, next_us } => {
                 json!({ "name": "echo", "echo": { "first_token_us": first_us, "next_token_us": next_us } })
             }
-            _ => json!({ "name": self.name(), "path": self.path()? }),
+            _ => json!({ "name": self.name(), "path": self.path()?, "engine": engine }),
         })
     }
 
@@ -98,10 +104,10 @@ impl Model {
     }
 
     /// Downloads the model, if necessary.
-    pub async fn fetch(self) -> anyhow::Result<Self> {
+    pub async fn fetch(self, is_external: bool) -> anyhow::Result<Self> {
         if let Self::Hub { source, .. } = &self {
             let folder = source.path()?;
-            let fetched = source.fetch(progress(&source.reference)).await;
+            let fetched = source.fetch(is_external, progress(&source.reference)).await;
             fetched.map_err(|error| help(&error, &source.reference, &folder))?;
         }
         Ok(self)

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use izar_common::blob::Progress;
-use izar_hub::{Folder, Hub, Outline, Reference, Settings};
+use izar_hub::{Folder, Hub, Outline, Purpose, Reference, Settings};
 
 use crate::running::cache_folder;
 
@@ -34,7 +34,11 @@ impl Published {
     }
 
     /// Downloads what the cache lacks.
-    pub async fn fetch(&self, report: impl FnMut(Progress) + Send + 'static) -> anyhow::Result<()> {
+    pub async fn fetch(
+        &self,
+        is_external: bool,
+        report: impl FnMut(Progress) + Send + 'static,
+    ) -> anyhow::Result<()> {
         let mut folder = Folder::new(self.path()?);
         let Self { reference, weights } = self.clone();
         let fetch = move || {
@@ -42,7 +46,11 @@ impl Published {
                 return Ok(());
             }
             let settings = Settings::from_environment(Hub::HuggingFace);
-            let outline = Outline::fetch(&settings, &reference, None)?;
+            let purpose = Purpose {
+                is_external: is_external && weights.is_none(),
+                ..Purpose::default()
+            };
+            let outline = Outline::fetch(&settings, &reference, &purpose)?;
             if let Some(weights) = weights {
                 let mut shards = outline
                     .files()

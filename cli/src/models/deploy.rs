@@ -21,7 +21,7 @@ pub struct Deploy {
     /// [default: 1]
     #[arg(long)]
     replicas: Option<u32>,
-    /// Maximum number of requests that one replica processes concurrently [default: 32]
+    /// Maximum number of requests that one replica processes concurrently [default: 32; 4 with llama.cpp]
     #[arg(long)]
     max_batch: Option<u32>,
     /// Maximum number of prompt and answer tokens combined; 0 means the model's own limit [default:
@@ -54,6 +54,19 @@ pub struct Deploy {
     /// has its own cache; auto takes the fewest GPUs that fit [default: auto with --device cuda, else 1]
     #[arg(long)]
     split: Option<Split>,
+    /// External engine from the agents' settings, or izar for the built-in one; on servers with GPUs, an
+    /// external one defaults to --device cuda [default: as at the import]
+    #[arg(long, value_name = "NAME")]
+    engine: Option<String>,
+    /// Flag for the external engine, without dashes, if its settings list it; repeatable, replaces earlier ones
+    #[arg(long, value_name = "FLAG[=VALUE]")]
+    engine_option: Vec<String>,
+    /// Remove all flags for the external engine
+    #[arg(long, conflicts_with = "engine_option")]
+    no_engine_option: bool,
+    /// Servers for each replica, with vLLM or SGLang; --split counts the GPUs of one [default: 1]
+    #[arg(long)]
+    nodes: Option<u32>,
     /// Memory to reserve for each worker, in MiB; 0 means the size of its weights and its cache
     /// [default: 0]
     #[arg(long)]
@@ -177,9 +190,24 @@ fn deploy_body(deploy: &Deploy) -> Value {
         },
         "sampling": deploy.sampling,
     });
-    // A controller of the first release refuses the field, even if it is null.
-    if let Some(seconds) = deploy.idle_after {
-        body["idle_after_s"] = seconds.into();
+    let options = deploy
+        .engine_option
+        .iter()
+        .map(|option| option.split_once('=').unwrap_or((option, "")));
+    let has_options = deploy.no_engine_option || !deploy.engine_option.is_empty();
+    // A controller of the first release refuses these fields, even if they are null.
+    for (field, value) in [
+        ("idle_after_s", json!(deploy.idle_after)),
+        ("engine", json!(deploy.engine)),
+        (
+            "engine_options",
+            json!(has_options.then(|| Value::from_iter(options))),
+        ),
+        ("nodes", json!(deploy.nodes)),
+    ] {
+        if !value.is_null() {
+            body[field] = value;
+        }
     }
     body
 }
@@ -215,14 +243,10 @@ fn human_state(view: &DeploymentView) -> String {
         ..
     } = view;
     let replicas = if *wanted == 1 { "replica" } else { "replicas" };
-    let device = match view.split {
-        1 => view.device.to_string(),
-        parts => format!("{} in {parts} parts", view.device),
-    };
     let what = format!(
-        "{model} (revision {}, {} on {device}) with {wanted} {replicas}{}",
+        "{model} (revision {}, {}) with {wanted} {replicas}{}",
         show::short(&view.revision),
-        view.quant,
+        view.computed_by(),
         limited_to(&view.constraints.sites)
     );
     if view.asleep {

@@ -53,6 +53,10 @@ pub struct Import {
     /// smollm, llama-bpe, qwen2, deepseek-llm, deepseek-coder or deepseek-v3
     #[arg(long, value_name = "NAME", conflicts_with = "echo")]
     pre_tokenizer: Option<String>,
+    /// Import it for this external engine: any architecture and quantization, with all files that the
+    /// engine may read
+    #[arg(long, value_name = "NAME", conflicts_with = "echo")]
+    engine: Option<String>,
     /// Store the files encrypted, under a key that the KMS wraps, or the master key if there is no KMS
     #[arg(long, conflicts_with = "echo")]
     encrypt: bool,
@@ -142,9 +146,12 @@ fn import_body(import: &Import) -> anyhow::Result<Value> {
         return Ok(json!({ "name": name, "echo": echo }));
     };
     let path = locate(path)?;
-    Ok(
-        json!({ "name": name, "path": path, "sha256": import.sha256, "pre_tokenizer": import.pre_tokenizer, "encrypt": import.encrypt }),
-    )
+    let mut body = json!({ "name": name, "path": path, "sha256": import.sha256, "pre_tokenizer": import.pre_tokenizer, "encrypt": import.encrypt });
+    // A controller of the first release refuses the field, even if it is null.
+    if let Some(engine) = &import.engine {
+        body["engine"] = json!(engine);
+    }
+    Ok(body)
 }
 
 #[cfg(test)]

@@ -51,7 +51,10 @@ pub async fn run(plan: &Plan, common: &Common) -> anyhow::Result<()> {
     } else if let Some(model) = Reference::unless_file(&plan.model)
         && !is_imported(&plan.model, common).await
     {
-        let outline = plan.hub.outline(&model, None).await?;
+        let outline = plan
+            .hub
+            .outline(&model, izar_hub::Purpose::default())
+            .await?;
         let footprint = outline.footprint().context(
             "only language models need a plan; others take about the size of their files",
         )?;

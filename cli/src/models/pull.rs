@@ -6,8 +6,8 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
 use izar_cluster::import::pulls::Begun;
-use izar_common::id::Hash;
-use izar_hub::{Destination, File, Folder, Outline, Reference};
+use izar_common::id::{Hash, NodeId};
+use izar_hub::{Destination, File, Folder, Outline, Purpose, Reference};
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Report};
 use izar_sizing::Footprint;
@@ -36,6 +36,9 @@ pub struct Pull {
     /// Pre-tokenizer of a GGUF file that does not state it, as for `izar models import`
     #[arg(long, value_name = "NAME")]
     pre_tokenizer: Option<String>,
+    /// Pull it for this external engine, as for `izar models import`
+    #[arg(long, value_name = "NAME")]
+    engine: Option<NodeId>,
     /// Encrypt the files once they have arrived, as for `izar models import`; needs twice their room until then
     #[arg(long)]
     encrypt: bool,
@@ -65,15 +68,23 @@ pub async fn run(pull: Pull, common: &Common) -> anyhow::Result<()> {
         });
     };
     let name = pull.name.as_deref().unwrap_or(model.name());
-    let outline = pull.hub.outline(model, pull.pre_tokenizer.clone()).await?;
+    let purpose = Purpose {
+        pre_tokenizer: pull.pre_tokenizer.clone(),
+        is_external: pull.engine.is_some(),
+    };
+    let outline = pull.hub.outline(model, purpose).await?;
     if let Some(dir) = &pull.to {
         let dir = std::path::absolute(dir).context("--to")?;
         let path = dir.display();
+        let engine = pull
+            .engine
+            .as_ref()
+            .map_or(String::new(), |engine| format!(" --engine {engine}"));
         let pulled = json!({ "model": model.to_string(), "hub_revision": outline.revision(), "path": path.to_string(), "files": outline.files() });
         download(model, outline, Folder::new(dir.clone())).await?;
         return show::print(common.json, &pulled, |_| {
             format!(
-                "{model} is in {path}\ncarry the folder to a controller, and run: izar models import FOLDER --name {name}\n"
+                "{model} is in {path}\ncarry the folder to a controller, and run: izar models import FOLDER --name {name}{engine}\n"
             )
         });
     }
@@ -95,7 +106,7 @@ pub async fn run(pull: Pull, common: &Common) -> anyhow::Result<()> {
         pull: None,
     };
     let id = download(model, outline, controller).await?.pull;
-    let order = json!({ "name": name, "pull": id, "pre_tokenizer": pull.pre_tokenizer, "encrypt": pull.encrypt });
+    let order = json!({ "name": name, "pull": id, "engine": pull.engine, "pre_tokenizer": pull.pre_tokenizer, "encrypt": pull.encrypt });
     register(&admin, &order, "checked", common.json).await.map_err(|error| {
         anyhow!("{error:#}; the intact files are kept: run this command again, or `izar models pull --discard`")
     })

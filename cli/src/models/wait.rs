@@ -65,14 +65,11 @@ fn is_ready(view: &DeploymentView) -> bool {
 
 /// What keeps a deployment from becoming ready, and how long that may last.
 fn obstacle(first: &DeploymentView, view: &DeploymentView) -> Option<(String, Duration)> {
-    let worker = |state| {
-        view.workers
-            .iter()
-            .find(|worker| worker.is_current() && worker.state == state)
-    };
+    let worker = |state| parts(view).find(|worker| worker.is_current() && worker.state == state);
     // The first back-offs are shorter than a poll, so count restarts.
     let has_failed = |worker: &&ReplicaView| {
-        let before = first.workers.iter().find(|old| old.worker == worker.worker);
+        let before =
+            parts(first).find(|old| (&old.worker, &old.agent) == (&worker.worker, &worker.agent));
         // A process that is still ending has no reason yet.
         let is_ending = worker.state == ReplicaState::Backoff && worker.pid.is_some();
         worker.is_current()
@@ -80,14 +77,25 @@ fn obstacle(first: &DeploymentView, view: &DeploymentView) -> Option<(String, Du
             && !is_ending
             && worker.restarts > before.map_or(0, |old| old.restarts)
     };
-    if let Some(failed) = view.workers.iter().find(has_failed) {
-        Some((describe(failed), Duration::ZERO))
+    if let Some(failed) = view
+        .workers
+        .iter()
+        .find(|worker| worker.parts().any(|part| has_failed(&part)))
+    {
+        Some((
+            Vec::from_iter(failed.parts().map(describe)).join("\n"),
+            Duration::ZERO,
+        ))
     } else if !view.blocked.is_empty() {
         Some((view.blocked.clone(), BLOCKED_TIMEOUT))
     } else {
         let away = worker(ReplicaState::AgentAway).or(worker(ReplicaState::Fenced));
         away.map(|worker| (describe(worker), AWAY_TIMEOUT))
     }
+}
+
+fn parts(view: &DeploymentView) -> impl Iterator<Item = &ReplicaView> {
+    view.workers.iter().flat_map(ReplicaView::parts)
 }
 
 fn describe(worker: &ReplicaView) -> String {
@@ -108,7 +116,7 @@ struct Progress {
 
 impl Progress {
     fn print(&mut self, view: &DeploymentView) {
-        let workers = || view.workers.iter().filter(|worker| worker.is_current());
+        let workers = || parts(view).filter(|worker| worker.is_current());
         let states: Vec<_> = workers().map(|worker| worker.state).collect();
         if states == self.states && self.time.is_some_and(|time| time.elapsed() < DETAIL_EVERY) {
             return;

@@ -21,7 +21,7 @@ use izar_common::seal::DataKey;
 use crate::source::{Extent, Source};
 pub use parts::find as parts;
 pub use types::{GgmlType, Value};
-pub use write::Writer;
+pub use write::{Writer, put_q8_0};
 
 /// Why a GGUF file cannot be used. Names the key or the tensor; the caller adds the file.
 #[derive(Debug, thiserror::Error)]
@@ -115,6 +115,22 @@ impl File {
         let (sources, headers) = files.into_iter().unzip();
         Ok(Self::new(sources, parts::join(headers)?))
     }
+    /// Opens a model only for its metadata. Its tensors may have any format.
+    pub fn open_metadata(paths: &[PathBuf]) -> Result<Self, Error> {
+        let mut meta = HashMap::new();
+        for path in paths.iter().rev() {
+            let (source, length) = Source::open(path, None).map_err(Error::Read)?;
+            meta = parse::lenient_header(source.reader(length), length)?.meta;
+        }
+        Ok(Self::new(
+            Vec::new(),
+            parse::Header {
+                meta,
+                tensors: Vec::new(),
+            },
+        ))
+    }
+
     /// Reads a file that is already in memory (for tests).
     pub fn from_bytes(bytes: Vec<u8>) -> Result<Self, Error> {
         let header = parse::header(Cursor::new(&bytes), bytes.len() as u64)?;
@@ -242,9 +258,9 @@ impl File {
     }
 }
 
-/// Checks the header of a file of `length` bytes, and reads nothing beyond it.
+/// Checks the header of a file of `length` bytes, and reads nothing beyond it. Tensors may have any format.
 pub fn check_header(input: &mut dyn Read, length: u64) -> Result<(), Error> {
-    parse::header(input, length).map(drop)
+    parse::lenient_header(input, length).map(drop)
 }
 
 fn open(path: &Path, key: Option<&DataKey>) -> Result<(Source, parse::Header), Error> {

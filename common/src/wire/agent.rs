@@ -1,11 +1,14 @@
 //! Messages between a controller and an agent: reports, complete assignments, and a stream for each
 //! job.
 
+mod stored;
+
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::external::{External, Group, Offers};
 use super::{Tagged, Wire, level};
 use crate::chat::{CAPSULE_BYTES, Job, JobEvent};
 use crate::health::gpu::{Hold, RepairOrder};
@@ -33,6 +36,8 @@ pub enum Up {
     Cards(Tagged<Cards>),
     /// Sent after a report. Reports alone miss the jobs that begin and end between two of them.
     Used(Tagged<Used>),
+    /// Sent before the first report, if the agent has external engines.
+    Engines(Tagged<Offers>),
 }
 impl Wire for Up {
     const TYPE: u16 = 16;
@@ -44,7 +49,7 @@ impl Up {
     pub fn level(&self) -> u16 {
         match self {
             Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FIRST,
-            Self::FellBack(_) | Self::Cards(_) | Self::Used(_) => level::SECOND,
+            Self::FellBack(_) | Self::Cards(_) | Self::Used(_) | Self::Engines(_) => level::SECOND,
         }
     }
 }
@@ -153,6 +158,7 @@ pub struct WorkerSpec {
 
 /// How a worker's engine runs its model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "stored::Options", into = "stored::Options")]
 pub struct EngineOptions {
     /// The most sequences in a step. Default 32.
     pub max_batch: u32,
@@ -174,6 +180,8 @@ pub struct EngineOptions {
     pub cache_bytes: u64,
     /// The number of processes or cards that each compute a part of the model. Default 1.
     pub split: u32,
+    /// The program that computes instead of Izar's own kernels. It chooses its own formats.
+    pub external: Option<Box<External>>,
 }
 
 /// The size that `cache_bytes` 0 stands for: 512 MiB.
@@ -192,6 +200,7 @@ impl Default for EngineOptions {
             cache: CacheType::F16,
             cache_bytes: 0,
             split: 1,
+            external: None,
         }
     }
 }
@@ -219,12 +228,38 @@ impl EngineOptions {
             true => other.device,
             false => self.device,
         };
-        *other == Self { device, ..*self }
+        let unplaced = |engine: &Self, device| Self {
+            device,
+            external: engine
+                .external
+                .as_ref()
+                .map(|external| Box::new(external.unplaced())),
+            ..*engine
+        };
+        unplaced(self, device) == unplaced(other, other.device)
+    }
+
+    /// The servers of each replica.
+    pub fn nodes(&self) -> u32 {
+        self.external.as_ref().map_or(1, |external| external.nodes)
+    }
+
+    /// Set for a worker on several servers.
+    pub fn group(&self) -> Option<&Group> {
+        self.external.as_ref()?.group.as_deref()
+    }
+
+    /// Whether a server computes that Izar does not start.
+    pub fn is_attached(&self) -> bool {
+        self.external
+            .as_ref()
+            .is_some_and(|external| external.attached)
     }
 
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match self.device {
+            _ if self.external.is_some() => level::SECOND,
             Device::AnyCuda => level::SECOND,
             Device::Cpu | Device::Cuda(_) | Device::Wgpu => level::FIRST,
         }
@@ -232,6 +267,9 @@ impl EngineOptions {
 
     /// Checks that the device supports the other options.
     pub fn check(&self) -> Result<(), String> {
+        if let Some(external) = &self.external {
+            return external.check();
+        }
         let (device, kernels) = (self.device, self.kernels);
         let has_card_kernels = device != Device::Cpu && kernels != Kernels::Reference;
         if device != Device::Cpu && matches!(kernels, Kernels::Avx2 | Kernels::Avx512) {

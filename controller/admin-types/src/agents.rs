@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use izar_common::health::{Generation, Machine, WorkerReport, WorkerState};
 use izar_common::id::{NodeId, WorkerId};
+use izar_common::wire::Tagged;
+use izar_common::wire::external::Offer;
 use izar_scheduler::fleet::AgentView;
 use izar_state::repairs::OpenRepair;
 use izar_state::{Config, Standing};
@@ -40,6 +42,9 @@ pub struct AgentDetail {
     /// Why workers use slower kernels.
     #[serde(default)]
     pub fall_backs: BTreeMap<WorkerId, Vec<String>>,
+    /// Its external engines.
+    #[serde(default)]
+    pub engines: BTreeMap<String, Tagged<Offer>>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -72,14 +77,10 @@ pub fn agent(id: &NodeId, view: &AgentView, config: &Config) -> AgentDetail {
         machine: view.machine,
         standing: config.standings.get(id).copied(),
         repair: config.repair_of(id).cloned(),
-        planned: config
-            .plan
-            .workers
-            .values()
-            .filter(|place| place.agent == *id)
-            .count(),
+        planned: config.plan.agents().filter(|agent| *agent == id).count(),
         generation: report.map(|r| r.generation),
         jobs: view.jobs(),
+        engines: view.offers.engines.clone(),
         fall_backs: view.fall_backs.clone(),
         workers: view
             .workers()

@@ -4,6 +4,7 @@ use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant};
+use izar_common::wire::external::External;
 use izar_inference::sampling;
 use izar_scheduler::fleet::{AgentView, Fleet};
 use izar_scheduler::planner;
@@ -64,6 +65,9 @@ pub struct DeploymentView {
     pub cache_bytes: u64,
     /// The number of processes in each worker.
     pub split: u32,
+    /// Its external engine, to which the formats and kernels above do not apply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<Box<External>>,
     pub constraints: Constraints,
     /// Sampling defaults for requests that set none. Empty values come from the model's files.
     #[serde(default)]
@@ -156,6 +160,9 @@ pub struct ReplicaView {
     pub numerics: Option<NumericsId>,
     /// Why it is not ready. May be empty.
     pub detail: String,
+    /// Its parts on further servers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<ReplicaView>,
 }
 
 /// The state of a replica.
@@ -186,7 +193,30 @@ impl From<WorkerState> for ReplicaState {
     }
 }
 
+impl DeploymentView {
+    /// What computes it, for people: `int8 on cpu`, `vllm on cuda in 8 parts on each of 2 servers`.
+    pub fn computed_by(&self) -> String {
+        let mut text = match &self.engine {
+            Some(engine) if engine.attached => return format!("attached to {}", engine.name),
+            Some(engine) => format!("{} on {}", engine.name, self.device),
+            None => format!("{} on {}", self.quant, self.device),
+        };
+        if self.split > 1 {
+            text += &format!(" in {} parts", self.split);
+        }
+        if let Some(engine) = self.engine.as_ref().filter(|engine| engine.nodes > 1) {
+            text += &format!(" on each of {} servers", engine.nodes);
+        }
+        text
+    }
+}
+
 impl ReplicaView {
+    /// Its first server, and then any others.
+    pub fn parts(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.members)
+    }
+
     /// Its agent and its cards, for people.
     pub fn place(&self) -> String {
         match self.cards[..] {
@@ -263,7 +293,7 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
         .workers
         .iter()
         .filter(|(_, place)| place.deployment == wanted.id)
-        .map(|(worker, place)| replica(worker, place, wanted, fleet.agents.get(&place.agent)))
+        .map(|(worker, place)| replica(worker, place, wanted, fleet))
         .collect();
     let serves = |w: &&ReplicaView| w.is_current();
     let ready = workers
@@ -300,6 +330,7 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
         cache_type: wanted.engine.cache,
         cache_bytes: wanted.engine.cache_budget(),
         split: wanted.engine.split,
+        engine: wanted.engine.external.clone(),
         constraints: wanted.constraints.clone(),
         sampling: sampling::over(&wanted.sampling, &Defaults::default()),
         aliases,
@@ -317,6 +348,23 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
 
 /// Describes a replica, from the plan and its agent's report.
 pub fn replica(
+    worker: &WorkerId,
+    place: &Placement,
+    wanted: &Deployment,
+    fleet: &Fleet,
+) -> ReplicaView {
+    let describe = |place: &Placement| part(worker, place, wanted, fleet.agents.get(&place.agent));
+    ReplicaView {
+        members: place
+            .parts()
+            .skip(1)
+            .map(|member| describe(&member))
+            .collect(),
+        ..describe(place)
+    }
+}
+
+fn part(
     worker: &WorkerId,
     place: &Placement,
     wanted: &Deployment,
@@ -339,6 +387,7 @@ pub fn replica(
         worker: worker.clone(),
         agent: place.agent.clone(),
         cards: place.engine.cards().collect(),
+        members: Vec::new(),
         state,
         revision: place.revision,
         outdated: place.retiring_ms.is_none() && !planner::is_twin(place, wanted),

@@ -7,6 +7,7 @@
 //! disk: callers use `spawn_blocking`.
 
 mod checksums;
+mod external;
 pub mod pulls;
 
 use std::collections::BTreeSet;
@@ -60,7 +61,7 @@ pub enum Error {
         path: PathBuf,
         source: safetensors::Error,
     },
-    #[error("{} is not a model that can be served", path.display())]
+    #[error("{} is not a model that can be served without --engine", path.display())]
     Model { path: PathBuf, source: model::Error },
     #[error("{} has no usable tokenizer or chat template", path.display())]
     Text {
@@ -92,6 +93,8 @@ pub struct Given {
     pub sha256: Option<Hash>,
     /// The rule that splits text for a GGUF file's tokenizer, in place of what the file says.
     pub pre_tokenizer: Option<String>,
+    /// The external engine that will read the weights, whose architecture and formats then do not matter.
+    pub engine: Option<String>,
     /// The key that encrypts the stored files, and the form in which the manifest keeps it.
     pub key: Option<(DataKey, WrappedKey)>,
     /// Whether the files are those of a pull, which are moved instead of copied.
@@ -201,7 +204,11 @@ fn import_gguf(
     if found.is_some() && parts.len() > 1 {
         return Err(Error::ChecksumOfMany(path.to_owned()));
     }
-    let file = gguf::File::open_all(&parts, None).map_err(wrong)?;
+    let file = match given.engine {
+        Some(_) => gguf::File::open_metadata(&parts),
+        None => gguf::File::open_all(&parts, None),
+    };
+    let file = file.map_err(wrong)?;
     let bundle = Bundle::from_gguf_split_as(&file, given.pre_tokenizer.as_deref());
     let bundle = bundle.map_err(|source| Error::Text {
         path: path.to_owned(),
@@ -212,14 +219,19 @@ fn import_gguf(
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned();
-    let config = check(
-        path,
-        &Source::Gguf {
-            name: file_name,
-            file,
-        },
-    )?;
-    let shape = Shape::of(&config, &Kind::Gguf);
+    let shape = match &given.engine {
+        Some(engine) => external::gguf_shape(&file, engine).map_err(wrong)?,
+        None => Shape::of(
+            &check(
+                path,
+                &Source::Gguf {
+                    name: file_name,
+                    file,
+                },
+            )?,
+            &Kind::Gguf,
+        ),
+    };
     prove(path, &bundle, &shape)?;
     let files = store_files(path, &parts, given, store)?;
     manifest(path, name, Kind::Gguf, files, &bundle, shape, store)
@@ -232,6 +244,9 @@ fn import_folder(
     store: &blob::Store,
 ) -> Result<Manifest, Error> {
     checksums::check_configuration(folder)?;
+    if let Some(engine) = &given.engine {
+        return external::import_folder(folder, name, engine, given, store);
+    }
     let mut names = vec!["config.json".to_owned()];
     if !folder.join(&names[0]).exists() {
         return Err(Error::Missing {
@@ -296,7 +311,7 @@ fn import_folder(
 struct Shape {
     context: u32,
     vocabulary: u32,
-    architecture: &'static str,
+    architecture: String,
 }
 
 impl Shape {
@@ -309,7 +324,8 @@ impl Shape {
             architecture: match kind {
                 Kind::Gguf => family.ggml_name(),
                 _ => family.name(),
-            },
+            }
+            .to_owned(),
         }
     }
 
@@ -325,7 +341,7 @@ impl Shape {
         Ok(Self {
             context: whisper.context as u32,
             vocabulary: whisper.vocabulary as u32,
-            architecture: WHISPER,
+            architecture: WHISPER.to_owned(),
         })
     }
 
@@ -354,7 +370,7 @@ impl Shape {
                 .context
                 .map_or(context, |limit| limit.min(context)),
             vocabulary: encoder.vocabulary as u32,
-            architecture: encoder.architecture(),
+            architecture: encoder.architecture().to_owned(),
         })
     }
 }
@@ -383,7 +399,7 @@ fn manifest(
         text: store_text(path, bundle, store)?,
         context: shape.context,
         vocabulary: shape.vocabulary,
-        architecture: shape.architecture.to_owned(),
+        architecture: shape.architecture,
         encryption: None,
     })
 }

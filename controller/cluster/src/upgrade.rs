@@ -171,7 +171,7 @@ impl Upgrade {
 
 /// The agents that are not known to support the newest level.
 fn awaited_agents(fleet: &Fleet, plan: &Plan) -> BTreeSet<NodeId> {
-    let planned = plan.workers.values().map(|place| &place.agent);
+    let planned = plan.agents();
     let is_awaited = |agent: &&NodeId| {
         fleet
             .agents

@@ -26,7 +26,8 @@ use crate::settings::Settings;
 use crate::sums::File;
 
 const CONFIG: &str = "config.json";
-const UNSUPPORTED: &str = "Izar cannot serve this model (docs/model-formats.md lists what it can)";
+const UNSUPPORTED: &str =
+    "Izar cannot serve this model (docs/model-formats.md lists what it can without --engine)";
 
 /// A model on a hub whose configuration Izar supports.
 pub struct Outline {
@@ -38,6 +39,15 @@ pub struct Outline {
     origins: Vec<Origin>,
 }
 
+/// How a model will be imported.
+#[derive(Debug, Clone, Default)]
+pub struct Purpose {
+    /// Overrides what a GGUF file says.
+    pub pre_tokenizer: Option<String>,
+    /// An external engine will read the weights, so only the tokenizer is checked.
+    pub is_external: bool,
+}
+
 /// Keeps what a parser reads, and tells a broken connection from a broken file.
 struct Recorder<R> {
     input: R,
@@ -46,12 +56,11 @@ struct Recorder<R> {
 }
 
 impl Outline {
-    /// Chooses a model's files, and checks its configuration and tokenizer. `pre_tokenizer` overrides
-    /// what a GGUF file says.
+    /// Chooses a model's files, and checks its configuration and tokenizer.
     pub fn fetch(
         settings: &Settings,
         reference: &Reference,
-        pre_tokenizer: Option<&str>,
+        purpose: &Purpose,
     ) -> anyhow::Result<Self> {
         let mut outline = Self {
             repository: Repository::list(settings, reference)?,
@@ -65,8 +74,11 @@ impl Outline {
         let weights = match &parts {
             Some(parts) => parts.clone(),
             None => {
-                ensure!(pre_tokenizer.is_none(), "--pre-tokenizer is for GGUF files");
-                outline.fetch_checkpoint(&paths)?
+                ensure!(
+                    purpose.pre_tokenizer.is_none(),
+                    "--pre-tokenizer is for GGUF files"
+                );
+                outline.fetch_checkpoint(&paths, purpose)?
             }
         };
         let count = outline.files.len() + weights.len();
@@ -75,7 +87,7 @@ impl Outline {
             "the model has {count} files; the limit is {FILE_LIMIT}"
         );
         if let Some(parts) = &parts {
-            outline.fetch_gguf(parts, pre_tokenizer)?;
+            outline.fetch_gguf(parts, purpose)?;
         }
         for path in weights {
             outline.add_weights(path)?;
@@ -116,25 +128,29 @@ impl Outline {
     }
 
     /// Returns the files that have the weights.
-    fn fetch_checkpoint(&mut self, paths: &[FilePath]) -> anyhow::Result<Vec<FilePath>> {
+    fn fetch_checkpoint(
+        &mut self,
+        paths: &[FilePath],
+        purpose: &Purpose,
+    ) -> anyhow::Result<Vec<FilePath>> {
         let folder = self.scratch.path().to_owned();
-        for path in paths
-            .iter()
-            .filter(|path| select::is_configuration(path.as_str()))
-        {
+        for path in paths.iter().filter(|path| {
+            select::is_configuration(path.as_str())
+                || (purpose.is_external && select::is_for_engines(path.as_str()))
+        }) {
             let content = self.repository.read(path)?;
             self.keep(path, &content, content.len() as u64)?;
             self.add_content(path.clone(), content);
         }
-        self.footprint = check_checkpoint(&folder).context(UNSUPPORTED)?;
+        if purpose.is_external {
+            Bundle::from_folder(&folder)?;
+        } else {
+            self.footprint = check_checkpoint(&folder).context(UNSUPPORTED)?;
+        }
         select::shards(paths, std::fs::read(folder.join(INDEX)).ok().as_deref())
     }
 
-    fn fetch_gguf(
-        &mut self,
-        parts: &[FilePath],
-        pre_tokenizer: Option<&str>,
-    ) -> anyhow::Result<()> {
+    fn fetch_gguf(&mut self, parts: &[FilePath], purpose: &Purpose) -> anyhow::Result<()> {
         for path in parts {
             let bytes = self.repository.entries[path].bytes;
             let header = retry(|| gguf_header(self.repository.open(path, 0)?, bytes))
@@ -142,6 +158,12 @@ impl Outline {
             self.keep(&path.name(), &header, bytes)?;
         }
         let first = parts[0].name();
+        let pre_tokenizer = purpose.pre_tokenizer.as_deref();
+        if purpose.is_external {
+            let file = gguf::File::open_metadata(&[self.scratch.path().join(&first)])?;
+            Bundle::from_gguf_split_as(&file, pre_tokenizer)?;
+            return Ok(());
+        }
         let file = gguf::File::open(&self.scratch.path().join(&first)).context(UNSUPPORTED)?;
         let bundle = Bundle::from_gguf_split_as(&file, pre_tokenizer);
         let source = Source::Gguf {

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::connection::{Connection, Transient, retry};
 use crate::names::{FilePath, Reference};
-use crate::select::is_model_file;
+use crate::select::{is_for_engines, is_model_file};
 use crate::settings::{Hub, Settings};
 
 /// The most pages of a listing. Hugging Face puts 1,000 entries on each.
@@ -171,7 +171,12 @@ impl Repository {
         sha256: &Value,
         git_id: Option<&str>,
     ) -> anyhow::Result<()> {
-        let Some(path) = path.as_str().filter(|path| is_model_file(path)) else {
+        let is_companion =
+            |path: &str| is_for_engines(path) && FilePath::try_from(path.to_owned()).is_ok();
+        let Some(path) = path
+            .as_str()
+            .filter(|path| is_model_file(path) || is_companion(path))
+        else {
             return Ok(());
         };
         let path =

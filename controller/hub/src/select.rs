@@ -31,6 +31,15 @@ pub fn is_configuration(path: &str) -> bool {
     CONFIGURATION.contains(&path) || module.is_some_and(|number| number.len() == 1)
 }
 
+/// Whether an external engine may read this file beside the weights. It runs a model's Python only if its
+/// command allows that.
+pub fn is_for_engines(path: &str) -> bool {
+    let endings = [".json", ".jinja", ".model", ".tiktoken", ".txt", ".py"];
+    !path.starts_with('.')
+        && !path.contains('/')
+        && endings.iter().any(|ending| path.ends_with(ending))
+}
+
 /// The first file of a folder's GGUF model, if it holds exactly one and no checkpoint.
 pub fn gguf_in(folder: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(folder).ok()?.flatten();

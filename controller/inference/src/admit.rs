@@ -355,6 +355,7 @@ pub async fn admit(inference: &Inference, mut query: Query) -> Result<Box<Admitt
         bad_words,
         ..sampling(&served, &options, grammar, max_tokens)
     };
+    check_engine(&served, &sampling)?;
     let filter = screening.as_ref().map(|screening| screening.version);
     let is_stopped = screening.as_ref().and_then(Screening::stop).is_some();
     let uses_cache =
@@ -624,6 +625,24 @@ fn check_repeated(
         return lost("the deployment's context length has changed");
     }
     Ok(())
+}
+
+/// Refuses what an external engine cannot honour.
+fn check_engine(served: &Served, sampling: &Sampling) -> Result<(), Error> {
+    let Some(external) = &served.engine.external else {
+        return Ok(());
+    };
+    let (field, what) = match external.kind.unsupported(sampling) {
+        _ if served.adapter.is_some() => ("model", "adapters".to_owned()),
+        Some("echo") => ("echo", "`echo` together with `logprobs`".to_owned()),
+        Some(field) => (field, format!("`{field}` in such a request")),
+        None => return Ok(()),
+    };
+    let message = format!(
+        "{} runs on {}, where Izar does not support {what}",
+        served.deployment, external.kind
+    );
+    Err(Error::invalid(field, message))
 }
 
 /// Checks that the model has a token that the client sent in `field`: the largest of a list.

@@ -166,6 +166,16 @@ impl Generation {
         }
     }
 
+    /// Forgets the answer so far, but not its failures.
+    pub fn restart(&mut self, settings: Settings) {
+        *self = Self {
+            attempt: self.attempt,
+            fruitless: self.fruitless,
+            suspicion: self.suspicion,
+            ..Self::new(self.text.clone(), settings)
+        };
+    }
+
     /// The usage so far.
     pub fn usage(&self) -> Usage {
         self.usage

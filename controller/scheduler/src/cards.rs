@@ -55,7 +55,7 @@ pub fn is_unchecked(view: &AgentView) -> bool {
     view.level >= level::SECOND && view.cards.is_none()
 }
 
-/// Returns an agent's cards by number. An echo worker computes nothing, so for it `needs_cuda` is false.
+/// Returns an agent's cards by number. `needs_cuda` is false for workers without our kernels.
 pub fn of(view: &AgentView, needs_cuda: bool) -> Result<Vec<Card<'_>>, Lack> {
     let report = view
         .report

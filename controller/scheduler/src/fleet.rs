@@ -10,6 +10,7 @@ use std::sync::Arc;
 use izar_common::health::{Machine, Report, WorkerReport, WorkerState};
 use izar_common::id::{Hash, NodeId, WorkerId};
 use izar_common::wire::agent::Cards;
+use izar_common::wire::external::Offers;
 use izar_sizing::Footprint;
 use serde::Serialize;
 
@@ -57,6 +58,9 @@ pub struct AgentView {
     pub machine: Option<Machine>,
     /// What CUDA offers its workers, once it has said so.
     pub cards: Option<Cards>,
+    /// Its external engines.
+    #[serde(skip)]
+    pub offers: Offers,
     /// When each worker in its report was last seen to load or to have a job, in Unix milliseconds.
     #[serde(skip)]
     pub used_ms: BTreeMap<WorkerId, u64>,
@@ -139,6 +143,7 @@ impl Fleet {
         // The agent may have restarted, so its old report no longer counts.
         view.report = None;
         view.cards = None;
+        view.offers = Offers::default();
         view.used_ms.clear();
         view.others.clear();
         view.fall_backs.clear();

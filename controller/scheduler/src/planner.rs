@@ -15,6 +15,7 @@
 //! can take them. Planning again with the result changes nothing.
 
 mod fit;
+mod groups;
 mod outlook;
 
 use std::borrow::Cow;
@@ -23,13 +24,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use izar_common::engines::EngineKind;
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, NodeId, WorkerId};
+use izar_common::wire::Tagged;
 use izar_common::wire::agent::{Device, EngineOptions};
 use izar_state::plan::WORKER_LIMIT;
 use izar_state::{Config, Deployment, Placement, Plan, REPLICA_LIMIT, Standing};
 
 use crate::cards;
 use crate::fleet::{AgentView, Fleet, Unsized};
-use fit::Spot;
+use fit::{Part, Spot};
 pub use outlook::{Beside, blocked, room, unmet};
 
 /// How long an agent may be away before others get its workers. This is longer than a restart of
@@ -82,6 +84,7 @@ pub fn plan(config: &Config, fleet: &Fleet, times: Times) -> Option<Plan> {
             replicas: config.replicas(deployment),
             ..deployment.clone()
         };
+        draft.dissolve_broken(deployment);
         draft.leave_lost(deployment);
         draft.retire_surplus(deployment);
         draft.place_missing(deployment);
@@ -120,7 +123,7 @@ pub fn can_be_emptied(config: &Config, fleet: &Fleet, agent: &NodeId) -> bool {
         .insert(agent.clone(), Standing::Draining { within_ms: 0 });
     let mut draft = Draft::timeless(&without, fleet);
     let serves = |(id, place): &(&WorkerId, &Placement)| {
-        place.agent == *agent && place.retiring_ms.is_none() && draft.ready(id)
+        place.on(agent).is_some() && place.retiring_ms.is_none() && draft.ready(id)
     };
     let serving: Vec<(WorkerId, DeploymentId)> = draft
         .workers
@@ -222,7 +225,10 @@ impl<'a> Draft<'a> {
                         .get(&place.agent)
                         .is_some_and(|view| is_ready(view, other))
             };
-            let limit_ms = match config.standing(&placement.agent) {
+            let mut standings = placement
+                .agents()
+                .filter_map(|agent| config.standing(agent));
+            let limit_ms = match standings.find(|standing| *standing != Standing::Cordoned) {
                 Some(Standing::Draining { within_ms }) if others.iter().any(ready) => within_ms,
                 _ => RETIRE_LIMIT_MS,
             };
@@ -241,14 +247,16 @@ impl<'a> Draft<'a> {
 
     /// The ones among them that are what the deployment wants and are where they may be, by number.
     fn right(&self, deployment: &Deployment) -> Vec<WorkerId> {
-        let right = |(id, place): &(&WorkerId, &Placement)| {
-            is_twin(place, deployment)
-                && !self.fenced(deployment, place, id)
+        let may_stay = |id: &WorkerId, part: &Placement| {
+            !self.fenced(deployment, part, id)
                 && !matches!(
-                    self.config.standing(&place.agent),
+                    self.config.standing(&part.agent),
                     Some(Standing::Draining { .. })
                 )
-                && self.allows(&place.agent, deployment).is_ok()
+                && self.allows(&part.agent, deployment).is_ok()
+        };
+        let right = |(id, place): &(&WorkerId, &Placement)| {
+            is_twin(place, deployment) && place.parts().all(|part| may_stay(id, &part))
         };
         let mut right: Vec<_> = self
             .own(deployment)
@@ -276,7 +284,9 @@ impl<'a> Draft<'a> {
                 && self.cards(view, &place.revision, &place.engine).is_err()
         };
         let works_elsewhere = || {
+            // The members of a group restart together, so their counts blame no card.
             deployment.engine.device == Device::AnyCuda
+                && deployment.engine.nodes() == 1
                 && self
                     .own(deployment)
                     .any(|(id, twin)| is_twin(twin, deployment) && self.ready(id))
@@ -396,7 +406,7 @@ impl<'a> Draft<'a> {
                 .iter()
                 .filter(|id| on(&self.workers[*id].agent) > 1)
                 .collect();
-            if doubled.is_empty() {
+            if doubled.is_empty() || deployment.engine.nodes() > 1 {
                 return;
             }
             let Some(to) = self.best(deployment).filter(|spot| on(&spot.agent) == 0) else {
@@ -474,21 +484,34 @@ impl<'a> Draft<'a> {
         // A successor with more cards may need the room of several outdated workers.
         let stays =
             |there: &Placement| there.deployment != deployment.id || is_twin(there, deployment);
-        let others = self
-            .workers
-            .values()
-            .filter(|there| there.agent == place.agent && stays(there));
-        let others: Vec<_> = others.collect();
-        self.fits(&place.agent, &others, deployment).is_ok()
+        let mut without = Self {
+            workers: self.workers.clone(),
+            ..*self
+        };
+        without.workers.to_mut().retain(|_, there| stays(there));
+        let placed = without.by_agent();
+        let fits = |agent| {
+            self.fits(
+                agent,
+                placed.get(agent).map_or(&[], Vec::as_slice),
+                deployment,
+            )
+            .is_ok()
+        };
+        place.agents().any(fits)
+            && (deployment.engine.nodes() == 1 || without.best(deployment).is_some())
     }
 
     fn put(&mut self, id: WorkerId, deployment: &Deployment, spot: Spot) {
         let Deployment {
             id: of,
             revision,
-            engine,
+            mut engine,
             ..
         } = deployment.clone();
+        if let Some(external) = &mut engine.external {
+            external.group = spot.group.map(Tagged);
+        }
         self.workers.to_mut().insert(
             id,
             Placement {
@@ -545,7 +568,10 @@ impl<'a> Draft<'a> {
         let spots = self
             .here()
             .filter_map(|agent| self.fits(agent, on(agent), deployment).ok());
-        spots.min_by_key(|spot| spot.rank)
+        match &deployment.engine.external {
+            Some(external) if external.nodes > 1 => self.group(spots.collect(), external),
+            _ => spots.min_by_key(|spot| spot.rank),
+        }
     }
 
     /// Why the first worker of a language model must wait until its memory is known. Later ones never
@@ -553,6 +579,7 @@ impl<'a> Draft<'a> {
     fn awaited_size(&self, deployment: &Deployment) -> Option<Unsized> {
         let revision = &deployment.revision;
         let why = match self.fleet.footprints.get(revision) {
+            _ if deployment.engine.external.is_some() => return None,
             None if self.kind(revision) == Some(EngineKind::Decoder) => Unsized::Unread,
             Some(Err(why)) if deployment.engine.device == Device::AnyCuda => why.clone(),
             _ => return None,
@@ -564,10 +591,12 @@ impl<'a> Draft<'a> {
     }
 
     /// The workers of each agent that has any.
-    fn by_agent(&self) -> BTreeMap<&NodeId, Vec<&Placement>> {
+    fn by_agent(&self) -> BTreeMap<&NodeId, Vec<Part<'_>>> {
         let mut placed = BTreeMap::<_, Vec<_>>::new();
         for place in self.workers.values() {
-            placed.entry(&place.agent).or_default().push(place);
+            for (agent, part) in place.agents().zip(place.parts()) {
+                placed.entry(agent).or_default().push(part);
+            }
         }
         placed
     }

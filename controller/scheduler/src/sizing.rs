@@ -52,7 +52,7 @@ pub fn choose(
         splits.clone().map(move |split| EngineOptions {
             quant,
             split,
-            ..*engine
+            ..engine.clone()
         })
     });
     candidates
@@ -129,7 +129,12 @@ pub fn best_precision(footprint: Option<&Footprint>, engine: &EngineOptions) -> 
 
 /// That format, followed by each that needs less memory.
 pub fn precisions(footprint: &Footprint, engine: &EngineOptions) -> Vec<Quant> {
-    let bytes = |quant| footprint.weight_bytes(&EngineOptions { quant, ..*engine });
+    let bytes = |quant| {
+        footprint.weight_bytes(&EngineOptions {
+            quant,
+            ..engine.clone()
+        })
+    };
     let best = best_precision(Some(footprint), engine);
     // A few percent are not worth rounding the weights again.
     let limit = bytes(best) / 10 * 9;

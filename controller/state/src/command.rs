@@ -442,7 +442,14 @@ impl Command {
                 }
                 Command::Deploy(deployment) => labels(deployment),
                 Command::Redeploy { was, deployment } => FIXED + labels(was) + labels(deployment),
-                Command::SetPlan { plan, .. } => plan.workers.len() * WORKER,
+                Command::SetPlan { plan, .. } => {
+                    let external = plan
+                        .workers
+                        .values()
+                        .filter(|place| place.engine.external.is_some());
+                    plan.agents().count() * WORKER
+                        + external.count() * izar_common::wire::external::OPTIONS_BYTES
+                }
                 Command::HoldGpu { hold, .. } => hold.reason.len() + hold.boot.len(),
                 Command::NoteBackup(backup) => backup.kept_as.len(),
                 Command::ReleaseGpu { reason, .. } | Command::EndRepair { reason, .. } => {

@@ -1,11 +1,12 @@
 //! The leader's plan, which says what worker runs on what agent, and what operators have decided
 //! about agents.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
 use izar_common::wire::Wire;
-use izar_common::wire::agent::EngineOptions;
+use izar_common::wire::agent::{Device, EngineOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::rejection::Rejection;
@@ -52,6 +53,44 @@ pub enum Standing {
 pub(super) struct AgentStanding {
     agent: NodeId,
     standing: Standing,
+}
+
+impl Plan {
+    /// The agent of every worker, and of every further member of one.
+    pub fn agents(&self) -> impl Iterator<Item = &NodeId> {
+        self.workers.values().flat_map(Placement::agents)
+    }
+}
+
+impl Placement {
+    /// Its agents, by rank. All are in one placement, so that no plan can hold a part of a replica.
+    pub fn agents(&self) -> impl Iterator<Item = &NodeId> {
+        let members = self
+            .engine
+            .group()
+            .into_iter()
+            .flat_map(|group| &group.members);
+        std::iter::once(&self.agent).chain(members.map(|(agent, _)| agent))
+    }
+
+    /// What each of them runs.
+    pub fn parts(&self) -> impl Iterator<Item = Cow<'_, Self>> {
+        self.agents().filter_map(|agent| self.on(agent))
+    }
+
+    /// What one agent runs of it: with that agent's cards and rank.
+    pub fn on(&self, agent: &NodeId) -> Option<Cow<'_, Self>> {
+        let rank = self.agents().position(|member| member == agent)?;
+        let mut part = Cow::Borrowed(self);
+        if rank > 0 {
+            let part = part.to_mut();
+            let group = &mut part.engine.external.as_mut()?.group.as_mut()?.0;
+            group.rank = rank as u32;
+            part.engine.device = group.members[rank - 1].1.map_or(Device::Cpu, Device::Cuda);
+            part.agent = agent.clone();
+        }
+        Some(part)
+    }
 }
 
 impl Wire for Plan {

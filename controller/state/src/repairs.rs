@@ -67,7 +67,7 @@ impl OpenRepair {
 /// How many agents may repair GPUs at the same time: a tenth of those that work or are being
 /// repaired, but at least one.
 fn budget<'a>(plan: &Plan, open: impl Iterator<Item = &'a OpenRepair>) -> usize {
-    let working = plan.workers.values().map(|place| &place.agent);
+    let working = plan.agents();
     let agents: BTreeSet<&NodeId> = working.chain(open.map(|repair| &repair.agent)).collect();
     (agents.len() / OF_AGENTS).max(1)
 }

@@ -37,6 +37,7 @@ pub fn manifest(kind: Kind) -> Manifest {
 pub fn engine() -> EngineOptions {
     EngineOptions {
         split: 1,
+        external: None,
         max_batch: 32,
         max_context: 4096,
         threads: 2,

@@ -33,6 +33,15 @@ pub(super) struct Header {
 
 /// Reads and checks the header of a file that is `length` bytes long.
 pub(super) fn header(input: impl Read, length: u64) -> Result<Header, Error> {
+    parse(input, length, false)
+}
+
+/// Like [`header`], but leaves out the tensors whose format is unknown.
+pub(super) fn lenient_header(input: impl Read, length: u64) -> Result<Header, Error> {
+    parse(input, length, true)
+}
+
+fn parse(input: impl Read, length: u64, is_lenient: bool) -> Result<Header, Error> {
     let mut reader = Reader {
         input,
         at: 0,
@@ -70,7 +79,10 @@ pub(super) fn header(input: impl Read, length: u64) -> Result<Header, Error> {
     let mut directory = Vec::new();
     let mut names = HashSet::new();
     for _ in 0..tensors {
-        let tensor = reader.tensor()?;
+        let tensor = match reader.tensor() {
+            Err(Error::Unsupported { .. }) if is_lenient => continue,
+            read => read?,
+        };
         if !names.insert(tensor.name.clone()) {
             return Err(corrupt(format!("tensor `{}` occurs twice", tensor.name)));
         }
@@ -264,8 +276,8 @@ impl<R: Read> Reader<R> {
             tensor: name.clone(),
             kind: types::name_of_other(id),
         };
-        let ggml_type = GgmlType::from_id(id).ok_or_else(unsupported)?;
         let offset = self.u64(&name)?;
+        let ggml_type = GgmlType::from_id(id).ok_or_else(unsupported)?;
         let elements = dims
             .iter()
             .try_fold(1_u64, |product, d| product.checked_mul(*d))

@@ -78,6 +78,19 @@ impl Writer {
     }
 }
 
+/// Appends values as Q8_0: blocks of 32 bytes, each after its scale.
+pub fn put_q8_0(values: &[f32], out: &mut Vec<u8>) {
+    for block in values.chunks_exact(32) {
+        let scale = block.iter().fold(0.0, |most, value| value.abs().max(most)) / 127.0;
+        out.extend(half::f16::from_f32(scale).to_le_bytes());
+        out.extend(
+            block
+                .iter()
+                .map(|value| (value / scale).round() as i8 as u8),
+        );
+    }
+}
+
 /// The type id of a value. Integers that fit into 32 bits are written that way, as converters do.
 fn id(value: &Value) -> u32 {
     match value {

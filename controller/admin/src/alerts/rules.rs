@@ -200,7 +200,7 @@ fn silent_controller(facts: &Facts<'_>, _: f64, found: &mut Findings) {
 }
 
 fn disconnected_agent(facts: &Facts<'_>, _: f64, found: &mut Findings) {
-    let planned = facts.config.plan.workers.values().map(|place| &place.agent);
+    let planned = facts.config.plan.agents();
     for agent in facts.snapshot.fleet.agents.keys().chain(planned) {
         if facts.is_missing(agent.as_str()) {
             found.add(agent, "");

@@ -41,11 +41,7 @@ pub async fn set_standing(
     let config = control.current().await?;
     let known = control.parts.agents.fleet().agents.contains_key(&agent)
         || config.standings.contains_key(&agent)
-        || config
-            .plan
-            .workers
-            .values()
-            .any(|place| place.agent == agent);
+        || config.plan.agents().any(|planned| *planned == agent);
     if !known {
         return Err(Error::NotFound(format!(
             "there is no agent {agent}; see izar agents list"
@@ -78,9 +74,9 @@ pub async fn evict(
         )));
     };
     let mut plan = config.plan.clone();
-    let on_agent = plan
-        .workers
-        .extract_if(.., |_, place| place.agent.as_str() == name);
+    let on_agent = plan.workers.extract_if(.., |_, place| {
+        place.agents().any(|agent| agent.as_str() == name)
+    });
     let stopped: Vec<_> = on_agent.map(|(worker, _)| worker).collect();
     control
         .order(Command::SetPlan {
@@ -108,12 +104,7 @@ pub async fn forget_agent(
     let view = view.ok_or_else(|| {
         Error::NotFound(format!("there is no agent {agent}; see izar agents list"))
     })?;
-    if config
-        .plan
-        .workers
-        .values()
-        .any(|place| place.agent == agent)
-    {
+    if config.plan.agents().any(|planned| *planned == agent) {
         return Err(Error::Conflict(format!(
             "agent {agent} still has replicas; first move them with izar agents drain {agent}"
         )));

@@ -1,5 +1,7 @@
 //! Deploys models: checks every setting of a deployment, and manages aliases.
 
+mod external;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
@@ -54,6 +56,11 @@ struct Deploy {
     cache_type: Option<CacheType>,
     cache_bytes: Option<u64>,
     split: Option<Split>,
+    /// An engine in the agents' settings, or `izar` for the built-in one.
+    engine: Option<String>,
+    /// Replaces all options of an external engine.
+    engine_options: Option<BTreeMap<String, String>>,
+    nodes: Option<u32>,
     /// 0 keeps the model loaded.
     idle_after_s: Option<u32>,
     #[serde(default)]
@@ -209,14 +216,17 @@ fn check_deployment(
         sampling: Sampling::default(),
     });
     let mut engine = check_engine(order, &base.engine, model)?;
+    engine.external = external::choose(order, &base.engine, model, fleet)?;
+    external::complete(order, was.map(|was| &was.engine), model, fleet, &mut engine)?;
+    let is_ours = engine.external.is_none();
+    let is_new = was.is_none_or(|was| was.engine.external.is_some());
     let is_auto = order.split == Some(Split::Auto) && engine.device.is_cuda();
     // `native` cannot follow a deployment that leaves a card's kernels.
     let loses_quant = engine.quant == Quant::Native && engine.check().is_err();
     let open = Open {
-        quant: order.quant.is_none() && (was.is_none() || loses_quant),
-        split: is_auto
-            || (was.is_none() && order.split.is_none() && engine.device == Device::AnyCuda),
-        cache: was.is_none() && order.cache_bytes.is_none(),
+        quant: is_ours && order.quant.is_none() && (is_new || loses_quant),
+        split: is_auto || (is_new && order.split.is_none() && engine.device == Device::AnyCuda),
+        cache: is_new && order.cache_bytes.is_none(),
     };
     if open.quant {
         engine.quant = default_quant(model, &engine, fleet);
@@ -244,7 +254,7 @@ fn check_deployment(
         ..base
     };
     let mut notes = Vec::new();
-    if model.manifest.engine() == EngineKind::Decoder {
+    if is_ours && model.manifest.engine() == EngineKind::Decoder {
         (deployment.engine, notes) = sizing::complete(config, fleet, &deployment, open, is_auto)?;
     }
     if let Some(was) = was {
@@ -259,7 +269,7 @@ fn default_quant(model: &Model, engine: &EngineOptions, fleet: &Fleet) -> Quant 
     match model.manifest.engine() {
         EngineKind::Decoder => best_precision(fleet.footprint(&model.revision), engine),
         EngineKind::Encoder | EngineKind::Speech => Quant::Int16,
-        EngineKind::Echo => EngineOptions::default().quant,
+        EngineKind::Echo | EngineKind::External => EngineOptions::default().quant,
     }
 }
 
@@ -281,6 +291,7 @@ fn check_engine(
             tokens => in_range("max_context", tokens, 1, context)?,
         },
         threads: base.threads,
+        external: None,
         split: match order.split {
             None => base.split,
             Some(Split::Auto) => 1,
@@ -407,6 +418,7 @@ mod tests {
             cache: CacheType::F32,
             cache_bytes: 1 << 20,
             split: 1,
+            external: None,
             ..EngineOptions::default()
         };
         assert_eq!(deploy(all, &config).unwrap().engine, engine);

@@ -39,15 +39,16 @@ pub async fn show(
         .filter(|(worker, place)| {
             worker.as_str() == name || place.deployment.as_str() == deployment
         })
-        .map(|(worker, place)| async move {
-            let (mut lines, error) = match agents.last_lines(&place.agent, worker.clone()).await {
+        .flat_map(|(worker, place)| place.agents().map(|agent| (worker.clone(), agent.clone())))
+        .map(|(worker, agent)| async move {
+            let (mut lines, error) = match agents.last_lines(&agent, worker.clone()).await {
                 Ok(lines) => (lines, None),
                 Err(error) => (Vec::new(), Some(format!("{error:#}"))),
             };
             lines.drain(..lines.len().saturating_sub(count));
             WorkerLog {
-                worker: worker.clone(),
-                agent: place.agent.clone(),
+                worker,
+                agent,
                 lines,
                 error,
             }

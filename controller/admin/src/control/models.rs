@@ -10,6 +10,7 @@ use izar_admin_types::{self as view, ModelView};
 use izar_cluster::import::{self, pulls};
 use izar_common::blob::Progress;
 use izar_common::id::Hash;
+use izar_common::id::NodeId;
 use izar_common::manifest::Manifest;
 use izar_state::command::Command;
 use izar_state::{Config, Model};
@@ -35,6 +36,8 @@ struct Import {
     pull: Option<Hash>,
     sha256: Option<Hash>,
     pre_tokenizer: Option<String>,
+    /// The external engine that will read the weights.
+    engine: Option<NodeId>,
     #[serde(default)]
     encrypt: bool,
     echo: Option<Echo>,
@@ -151,6 +154,11 @@ fn check_source(order: &Import) -> Result<Source, Error> {
                 sha256: order.sha256,
                 pre_tokenizer: order.pre_tokenizer.clone(),
                 is_pulled: order.pull.is_some(),
+                engine: order
+                    .engine
+                    .as_ref()
+                    .map(NodeId::to_string)
+                    .filter(|name| name != "izar"),
                 ..Default::default()
             };
             Ok(Source::Files {
@@ -173,9 +181,13 @@ fn check_source(order: &Import) -> Result<Source, Error> {
                     )));
                 }
             }
-            if order.sha256.is_some() || order.pre_tokenizer.is_some() || order.encrypt {
+            if order.sha256.is_some()
+                || order.pre_tokenizer.is_some()
+                || order.encrypt
+                || order.engine.is_some()
+            {
                 return Err(Error::Invalid(
-                    "sha256, pre_tokenizer, encrypt: not allowed with echo, which has no files"
+                    "engine, sha256, pre_tokenizer, encrypt: not allowed with echo, which has no files"
                         .into(),
                 ));
             }

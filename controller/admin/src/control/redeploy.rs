@@ -151,6 +151,17 @@ fn settings(deployment: &Deployment) -> Map<String, Value> {
             value => drop(flat.insert(name, value)),
         }
     }
+    let external = deployment.engine.external.as_deref();
+    flat["kernels"] = json!(deployment.engine.kernels);
+    flat.insert(
+        "engine".into(),
+        external.map_or("izar", |external| &external.name).into(),
+    );
+    flat.insert(
+        "engine_options".into(),
+        external.map_or(json!({}), |external| json!(external.options)),
+    );
+    flat.insert("nodes".into(), deployment.engine.nodes().into());
     flat
 }
 

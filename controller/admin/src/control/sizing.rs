@@ -171,7 +171,10 @@ pub(super) fn complete(
         return Ok((choice.engine.clone(), notes.collect()));
     }
 
-    let single = EngineOptions { split: 1, ..engine };
+    let single = EngineOptions {
+        split: 1,
+        ..engine.clone()
+    };
     if !fitting.room(&single, Beside::Nothing).is_empty() {
         return failed(engine, fitting.advice());
     }
@@ -229,7 +232,7 @@ impl Fitting<'_> {
         let engine = &self.deployment.engine;
         let whole = EngineOptions {
             split: 1,
-            ..*engine
+            ..engine.clone()
         };
         let mib = sizing::least_bytes(self.footprint, &whole) >> 20;
         let open = Open {

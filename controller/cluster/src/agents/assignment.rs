@@ -26,7 +26,7 @@ pub fn assignment(config: &Config, agent: &NodeId) -> Assignment {
         .plan
         .workers
         .iter()
-        .filter(|(_, placement)| placement.agent == *agent);
+        .filter_map(|(worker, placement)| Some((worker, placement.on(agent)?)));
     let specs = placed.filter_map(|(worker, placement)| {
         let model = config.models.get(&placement.revision)?;
         Some(WorkerSpec {

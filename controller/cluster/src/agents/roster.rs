@@ -350,9 +350,16 @@ impl Roster {
             numerics,
             why,
         } = place;
+        // An external engine cannot continue a grammar.
+        let is_pinned = job.sampling.grammar.is_some()
+            && config
+                .plan
+                .workers
+                .get(&worker)
+                .is_some_and(|place| place.engine.external.is_some());
         // A job that was moved once, or that had to take a slow worker, stays. It would otherwise
         // move in circles.
-        let stays = job.attempt > 0 || soft.paces.slow(&worker, now_ms).is_some();
+        let stays = job.attempt > 0 || is_pinned || soft.paces.slow(&worker, now_ms).is_some();
         let (roster, why, sent) = (self.clone(), Some(why), Instant::now());
         Ok((
             Counted {

@@ -136,6 +136,9 @@ async fn read_reports(
                     .update(agent, connection, |view| view.cards = Some(cards.0));
                 inner.roster.moved.notify_one();
             }
+            Up::Engines(offers) => inner
+                .roster
+                .update(agent, connection, |view| view.offers = offers.0),
             Up::Used(used) => inner.roster.update(agent, connection, |view| {
                 view.note_use(&used.workers, wall_ms())
             }),

@@ -231,6 +231,7 @@ impl From<Engine> for EngineOptions {
             (bytes, _) => bytes,
         };
         Self {
+            external: None,
             max_batch: old.max_batch,
             max_context: old.max_context,
             threads: old.threads,

@@ -135,6 +135,17 @@ impl Client {
         Ok(())
     }
 
+    /// Discards the text of a choice. Returns false if some of it was sent.
+    pub fn take_back(&mut self, choice: u32) -> bool {
+        match self {
+            Client::Whole { choices, .. } => {
+                choices[choice as usize] = Choice::default();
+                true
+            }
+            Client::Stream(stream) => stream.cursor.events[choice as usize] == 0,
+        }
+    }
+
     /// Passes on the vectors of an answer. Only whole answers have any.
     pub fn vectors(&mut self, choice: u32, vectors: Vec<Vec<f32>>) {
         if let Client::Whole { choices, .. } = self {

@@ -10,6 +10,7 @@ use izar_common::chat::Job;
 
 use crate::Inference;
 use crate::admit::Admitted;
+use crate::error::Error;
 
 pub fn job(inference: &Inference, request: &Admitted, choice: u32, attempt: u32) -> Job {
     Job {
@@ -52,7 +53,7 @@ where
 pub async fn resume_all(
     inference: &Inference,
     request: &Admitted,
-) -> Result<Vec<JobStream>, NoPlace> {
+) -> Result<Vec<JobStream>, Error> {
     let resumed = (0..request.choices).map(|choice| resume(inference, request, choice));
     futures_util::future::join_all(resumed)
         .await
@@ -66,14 +67,15 @@ async fn resume(
     inference: &Inference,
     request: &Admitted,
     choice: u32,
-) -> Result<JobStream, NoPlace> {
+) -> Result<JobStream, Error> {
+    let has_begun = request.cursor.events[choice as usize] > 0;
     match inference.agents.attach(request.ctx.turn, choice).await {
         Some(stream) => Ok(stream),
-        None => {
-            inference
-                .agents
-                .submit(job(inference, request, choice, 0))
-                .await
-        }
+        // An external engine would not repeat the part that the client has.
+        None if has_begun && request.served.engine.external.is_some() => Err(Error::UnknownStream),
+        None => Ok(inference
+            .agents
+            .submit(job(inference, request, choice, 0))
+            .await?),
     }
 }

@@ -32,7 +32,7 @@ use crate::cache::Recording;
 use crate::contexts::Pieces;
 use crate::error::Error;
 use crate::evidence::Answered;
-use crate::generation::{End, Generation, Guard, Settings};
+use crate::generation::{ATTEMPTS, End, Generation, Guard, Settings};
 use crate::output::Ending;
 use crate::reuse::Reuse;
 use crate::running::{Listed, Stage};
@@ -300,20 +300,7 @@ impl<'a> Pump<'a> {
         streams: Vec<JobStream>,
         supply: Supply,
     ) -> Self {
-        let settings = Settings {
-            stops: request.stops.clone(),
-            include_stop: request.sampling.include_stop,
-            min_tokens: request.sampling.min_tokens,
-            prompt_tokens: request.prompt.len() as u32,
-            max_tokens: request.sampling.max_tokens,
-            scored: request.sampling.logprobs.is_some(),
-            continues: request.continues,
-            echo: request.echo.clone(),
-            reader: request.reader.clone(),
-            vectors: request.inputs(),
-            hides_reasoning: request.hides_reasoning,
-            single_call: request.single_call,
-        };
+        let settings = settings(request);
         let sent = streams.iter().map(|stream| stream.sent).min();
         let mut course = Course::default();
         streams
@@ -532,6 +519,9 @@ impl<'a> Pump<'a> {
             } => Some(Ended::Failed(Error::Interrupted { reason })),
             End::Failed { reason, .. } => Some(Ended::Failed(Error::Failed { reason })),
             End::Again { reason, attempt } => {
+                if let Err(error) = self.rewind(at, attempt, client) {
+                    return Some(Ended::Failed(error));
+                }
                 client.pause();
                 self.moving = true;
                 self.place_again(at, attempt, &reason);
@@ -585,6 +575,32 @@ impl<'a> Pump<'a> {
             });
         }
         client.ended(choice, ending).err().map(|_| Ended::Gone)
+    }
+
+    /// An external engine cannot start a grammar in its middle. So such a choice starts over, unless the
+    /// client has seen a part of it.
+    fn rewind(&mut self, at: usize, attempt: u32, client: &mut Client) -> Result<(), Error> {
+        let request = self.request;
+        let branch = &mut self.branches[at];
+        if request.served.engine.external.is_none()
+            || request.sampling.grammar.is_none()
+            || branch.tokens == 0
+        {
+            return Ok(());
+        }
+        if attempt > ATTEMPTS || request.is_exact() || !client.take_back(branch.choice) {
+            let reason =
+                "its engine failed, and cannot continue structured output or a forced tool call"
+                    .to_owned();
+            return Err(Error::Interrupted { reason });
+        }
+        branch.generation.restart(settings(request));
+        branch.guard = request.screening.as_ref().and_then(Guard::new);
+        branch.answered = Answered::new(&request.caller);
+        branch.tokens = 0;
+        self.pieces = Pieces::default();
+        self.recording = None;
+        Ok(())
     }
 
     /// Sends the job of a choice to another worker, to continue after the last token.
@@ -662,6 +678,23 @@ impl<'a> Pump<'a> {
         branch.last = Instant::now();
         branch.source = Source::Worker(stream);
         None
+    }
+}
+
+fn settings(request: &Admitted) -> Settings {
+    Settings {
+        stops: request.stops.clone(),
+        include_stop: request.sampling.include_stop,
+        min_tokens: request.sampling.min_tokens,
+        prompt_tokens: request.prompt.len() as u32,
+        max_tokens: request.sampling.max_tokens,
+        scored: request.sampling.logprobs.is_some(),
+        continues: request.continues,
+        echo: request.echo.clone(),
+        reader: request.reader.clone(),
+        vectors: request.inputs(),
+        hides_reasoning: request.hides_reasoning,
+        single_call: request.single_call,
     }
 }
 

@@ -164,7 +164,7 @@ impl Turn {
             return Box::pin(self.adopt()).await;
         }
         self.record_opening().await?;
-        Ok(resume_all(&self.inference, &self.request).await?)
+        resume_all(&self.inference, &self.request).await
     }
 
     /// Continues a turn of the other site. Its tokens are not here, so the answer is computed from the start,

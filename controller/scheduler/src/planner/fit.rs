@@ -3,17 +3,23 @@
 //! A worker's memory comes from its model's footprint, with the arithmetic that the worker itself will
 //! use. A split worker gets neighbouring cards, because a plan names only the first.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use izar_common::engines::EngineKind;
 use izar_common::id::{DeploymentId, Hash, NodeId};
 use izar_common::wire::agent::{Device, EngineOptions};
+use izar_common::wire::external::Group;
+use izar_common::wire::external::Kind;
 use izar_state::{Deployment, Placement, Standing};
 
 use super::{Draft, MEMORY_SHARE, WORKERS_PER_AGENT, is_twin};
 use crate::cards::{self, Card, DRIVER_BYTES, Lack};
 use crate::fleet::AgentView;
 use crate::{gpus, sizing};
+
+/// What one agent runs of a worker.
+pub type Part<'a> = Cow<'a, Placement>;
 
 /// A place for a worker.
 #[derive(Debug, Clone)]
@@ -23,6 +29,8 @@ pub struct Spot {
     /// Of the host, or of the fullest card; `None` if it is unknown.
     pub free_bytes: Option<u64>,
     pub rank: Rank,
+    /// The other servers, if the worker has several.
+    pub group: Option<Group>,
 }
 
 /// What makes a spot worse than another, the most important first.
@@ -76,6 +84,8 @@ pub enum Misfit {
     NoRow(u32),
     #[error(transparent)]
     Lack(#[from] Lack),
+    #[error("{0}")]
+    Engine(String),
     #[error("has one already")]
     Occupied,
     #[error("has {WORKERS_PER_AGENT} workers already")]
@@ -90,7 +100,7 @@ impl Draft<'_> {
     pub(super) fn fits(
         &self,
         agent: &NodeId,
-        placed: &[&Placement],
+        placed: &[Part<'_>],
         deployment: &Deployment,
     ) -> Result<Spot, Misfit> {
         let spots = self.spots(agent, placed, deployment)?;
@@ -133,7 +143,7 @@ impl Draft<'_> {
     pub(super) fn spots(
         &self,
         agent: &NodeId,
-        placed: &[&Placement],
+        placed: &[Part<'_>],
         deployment: &Deployment,
     ) -> Result<Vec<Spot>, Misfit> {
         if self.config.repair_of(agent).is_some() {
@@ -149,6 +159,9 @@ impl Draft<'_> {
         if let Some(why) = gpus::stops(report, deployment.engine.cards()) {
             return Err(Misfit::Unsound(why));
         }
+        if let Some(external) = &deployment.engine.external {
+            view.offers.find(external).map_err(Misfit::Engine)?;
+        }
         if placed.len() >= WORKERS_PER_AGENT {
             return Err(Misfit::Full);
         }
@@ -156,7 +169,7 @@ impl Draft<'_> {
             .iter()
             .filter(|place| is_twin(place, deployment))
             .count();
-        if deployment.constraints.apart && twins > 0 {
+        if (deployment.constraints.apart || deployment.engine.is_attached()) && twins > 0 {
             return Err(Misfit::Occupied);
         }
         let others = placed
@@ -172,6 +185,7 @@ impl Draft<'_> {
         let device = deployment.engine.device;
         let host = Spot {
             agent: agent.clone(),
+            group: None,
             device,
             free_bytes: (device == Device::Cpu).then(|| self.host_free_bytes(agent, placed)),
             rank: Rank {
@@ -225,12 +239,16 @@ impl Draft<'_> {
         revision: &Hash,
         engine: &EngineOptions,
     ) -> Result<Vec<Card<'v>>, Misfit> {
-        let mut cards = cards::of(view, self.kind(revision) != Some(EngineKind::Echo))?;
+        let is_ours = engine.external.is_none();
+        let mut cards = cards::of(
+            view,
+            is_ours && self.kind(revision) != Some(EngineKind::Echo),
+        )?;
         let split_problem = view
             .cards
             .as_ref()
             .and_then(|cards| cards.split_problem.as_ref());
-        if let Some(problem) = split_problem.filter(|_| engine.split > 1) {
+        if let Some(problem) = split_problem.filter(|_| is_ours && engine.split > 1) {
             return Err(Lack::Unusable(problem.clone()).into());
         }
         if let Some(missing) = engine
@@ -249,7 +267,7 @@ impl Draft<'_> {
     fn free_cards<'v>(
         &self,
         view: &'v AgentView,
-        placed: &[&Placement],
+        placed: &[Part<'_>],
         deployment: &Deployment,
     ) -> Result<Vec<Card<'v>>, Misfit> {
         let Deployment {
@@ -281,15 +299,18 @@ impl Draft<'_> {
         host: &Spot,
         view: &AgentView,
         row: &[Card<'_>],
-        placed: &[&Placement],
+        placed: &[Part<'_>],
         deployment: &Deployment,
     ) -> Spot {
         // The draft may have removed these already, but a card's readings still include them.
-        let running = view
-            .workers()
-            .iter()
-            .filter_map(|worker| self.config.plan.workers.get(&worker.worker));
-        let running: Vec<&Placement> = running.collect();
+        let running = view.workers().iter().filter_map(|worker| {
+            self.config
+                .plan
+                .workers
+                .get(&worker.worker)?
+                .on(&host.agent)
+        });
+        let running: Vec<Part<'_>> = running.collect();
         let free = |card: &Card<'_>| {
             let usable = card.usable_bytes(self.taken_bytes(&running, card.number))?;
             Some(usable.saturating_sub(self.taken_bytes(placed, card.number)))
@@ -315,6 +336,7 @@ impl Draft<'_> {
         };
         Spot {
             agent: host.agent.clone(),
+            group: None,
             device: Device::Cuda(first),
             free_bytes,
             rank,
@@ -327,11 +349,12 @@ impl Draft<'_> {
 
     /// Whether a worker's cache takes all that is left of its cards.
     fn fills_cards(&self, revision: &Hash, engine: &EngineOptions) -> bool {
-        engine.cache_budget() == 0 && self.kind(revision) == Some(EngineKind::Decoder)
+        engine.external.is_some()
+            || (engine.cache_budget() == 0 && self.kind(revision) == Some(EngineKind::Decoder))
     }
 
     /// The memory that some workers take of a card.
-    fn taken_bytes(&self, workers: &[&Placement], card: u16) -> u64 {
+    fn taken_bytes(&self, workers: &[Part<'_>], card: u16) -> u64 {
         let bytes = |Placement {
                          revision, engine, ..
                      }: &Placement| match self.fills_cards(revision, engine) {
@@ -345,6 +368,19 @@ impl Draft<'_> {
 
     /// The least memory that a worker needs on each of its cards, as far as it is known.
     fn card_bytes(&self, revision: &Hash, engine: &EngineOptions) -> u64 {
+        if let Some(external) = &engine.external {
+            // With these, the weights need not fit as they are in the files.
+            let is_elastic = external.kind == Kind::LlamaCpp
+                || ["cpu-offload-gb", "quantization"]
+                    .iter()
+                    .any(|name| external.options.contains_key(*name));
+            let cards = u64::from(engine.split * external.nodes);
+            return if is_elastic {
+                0
+            } else {
+                self.file_bytes(revision) / cards
+            };
+        }
         match (self.fleet.footprint(revision), self.kind(revision)) {
             (Some(footprint), _) => sizing::least_bytes(footprint, engine),
             (None, Some(EngineKind::Decoder)) => engine.cache_budget(),
@@ -352,7 +388,7 @@ impl Draft<'_> {
         }
     }
 
-    fn host_free_bytes(&self, agent: &NodeId, placed: &[&Placement]) -> u64 {
+    fn host_free_bytes(&self, agent: &NodeId, placed: &[Part<'_>]) -> u64 {
         let report = self
             .fleet
             .agents
@@ -374,6 +410,19 @@ impl Draft<'_> {
     ) -> u64 {
         let deployment = self.config.deployments.get(deployment);
         let stated = deployment.map_or(0, |deployment| deployment.constraints.memory_bytes);
+        if let Some(external) = engine.external.as_ref().filter(|_| stated == 0) {
+            let bytes = if external.attached {
+                0
+            } else {
+                self.file_bytes(revision)
+            };
+            let model = self.config.models.get(revision);
+            // Every server holds a whole decrypted copy in memory.
+            let is_encrypted = model.is_some_and(|model| model.manifest.encryption.is_some());
+            let weights =
+                u64::from(engine.device == Device::Cpu) * bytes / u64::from(external.nodes);
+            return weights + u64::from(is_encrypted) * bytes;
+        }
         if stated > 0 || engine.device != Device::Cpu {
             return stated;
         }
@@ -397,9 +446,9 @@ impl Draft<'_> {
     }
 }
 
-fn on_card<'p>(workers: &[&'p Placement], card: u16) -> impl Iterator<Item = &'p Placement> {
+fn on_card<'p>(workers: &'p [Part<'_>], card: u16) -> impl Iterator<Item = &'p Placement> {
     workers
         .iter()
-        .copied()
+        .map(|place| &**place)
         .filter(move |place| place.engine.cards().contains(&card))
 }

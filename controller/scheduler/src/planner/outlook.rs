@@ -97,6 +97,13 @@ impl Draft<'_> {
                 reasons.push(format!("{agent}: {misfit}"));
             }
         }
+        if let nodes @ 2.. = deployment.engine.nodes() {
+            let free = self.here().count() - reasons.len();
+            reasons.insert(
+                0,
+                format!("a replica needs {nodes} servers, and there is room on {free}"),
+            );
+        }
         if reasons.is_empty() {
             reasons.push("no agent is connected".into());
         }

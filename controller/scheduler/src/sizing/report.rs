@@ -106,7 +106,10 @@ fn layouts(
     } else {
         Device::AnyCuda
     };
-    let engine = EngineOptions { device, ..*engine };
+    let engine = EngineOptions {
+        device,
+        ..engine.clone()
+    };
     let free = hardware.usable_bytes();
     let most = hardware.gpus.clamp(1, MAX_SPLIT).min(footprint.max_split());
     let open = Open {
@@ -152,7 +155,7 @@ fn layouts(
             quants.iter().map(move |&quant| EngineOptions {
                 quant,
                 split,
-                ..*engine
+                ..engine.clone()
             })
         })
         .filter(|engine| engine.check().is_ok())

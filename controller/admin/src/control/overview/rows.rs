@@ -29,7 +29,7 @@ pub(super) fn replicas<'a>(config: &'a Config, fleet: &Fleet) -> Replicas<'a> {
     let mut all = Replicas::new();
     for (worker, place) in &config.plan.workers {
         if let Some(wanted) = config.deployments.get(&place.deployment) {
-            let replica = view::replica(worker, place, wanted, fleet.agents.get(&place.agent));
+            let replica = view::replica(worker, place, wanted, fleet);
             all.entry(&place.deployment).or_default().push(replica);
         }
     }

@@ -1,0 +1,19 @@
+//! A worker that supervises another engine: vLLM, SGLang or llama.cpp.
+//!
+//! To its agent, it is like any worker. It starts the engine as its child, or attaches a running one, and
+//! turns each job into one HTTP stream. Only token ids go in and out, so templates, tool calls, filters and
+//! quotas stay with the controller. On any failure it ends all its processes and exits; the agent restarts it.
+//!
+//! Each kind of engine is one file in `dialect`. Uses only the crates in `common`.
+#![forbid(unsafe_code)]
+
+mod dialect;
+mod files;
+mod group;
+mod http;
+mod job;
+mod launch;
+pub mod processes;
+pub mod settings;
+mod slots;
+pub mod worker;

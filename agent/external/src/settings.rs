@@ -1,0 +1,123 @@
+//! An entry of `[engines]` in the agent's settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use izar_common::wire::Tagged;
+use izar_common::wire::external::{Kind, Offer, Offers};
+use serde::{Deserialize, Serialize};
+
+use crate::dialect;
+use crate::http::Address;
+
+/// An external engine that deployments can name.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Settings {
+    /// `vllm`, `sglang` or `llama.cpp`: whose flags and API the program has.
+    pub kind: Kind,
+    /// The program and its first arguments, such as `["/opt/vllm/bin/vllm", "serve"]`. Izar appends the model
+    /// and its own flags.
+    #[serde(default)]
+    pub command: Vec<String>,
+    /// Environment variables for the command. They override Izar's.
+    #[serde(default)]
+    pub env: BTreeMap<String, String>,
+    /// The flags that deployments may set, without dashes. Default: the kind's usual flags for memory and speed,
+    /// which `izar agents list --json` shows.
+    pub options: Option<BTreeSet<String>>,
+    /// Instead of a command: a server that is running on this machine, as `http://127.0.0.1:8000` or `unix:PATH`.
+    pub url: Option<String>,
+    /// With `url`: a file with that server's API key.
+    pub api_key_file: Option<PathBuf>,
+    /// With `url`: that server's name for the model. Default: the first that it lists.
+    pub model: Option<String>,
+    /// This server's address on the network between the servers of one replica. `--nodes` needs it.
+    pub address: Option<IpAddr>,
+    /// The first port on that address; each replica takes 16. 1,024 to 60,000. Default 29,500.
+    pub port: Option<u16>,
+    /// The engine is restarted when it has requests and makes no token for this many seconds. Must exceed the
+    /// time of the longest prompt. 1 to 86,400. Default 120.
+    pub hang_timeout_s: Option<u32>,
+}
+
+const PORT: u16 = 29_500;
+pub(crate) const HANG_TIMEOUT_S: u32 = 120;
+
+impl Settings {
+    /// An error begins with the name of the wrong field.
+    pub fn check(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.command.is_empty() == self.url.is_some(),
+            "command: set either command or url"
+        );
+        if let Some(url) = &self.url {
+            url.parse::<Address>().context("url")?;
+            let is_bare = self.env.is_empty() && self.options.is_none() && self.address.is_none();
+            ensure!(
+                is_bare,
+                "url: Izar does not start this server, so remove env, options and address"
+            );
+        } else {
+            ensure!(
+                self.api_key_file.is_none() && self.model.is_none(),
+                "command: api_key_file and model belong to a url"
+            );
+        }
+        for option in self.options.iter().flatten() {
+            let is_word = option
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+            ensure!(
+                is_word && option.starts_with(char::is_alphanumeric),
+                "options: {option:?} is not the name of a flag without its dashes"
+            );
+        }
+        ensure!(
+            self.address.is_none_or(|address| !address.is_unspecified()),
+            "address: other servers cannot connect to it; name one of this server's"
+        );
+        ensure!(
+            self.port.is_none_or(|port| (1024..=60_000).contains(&port)),
+            "port: use 1024 to 60000"
+        );
+        ensure!(
+            self.hang_timeout_s
+                .is_none_or(|seconds| (1..=86_400).contains(&seconds)),
+            "hang_timeout_s: use 1 to 86400"
+        );
+        Ok(())
+    }
+
+    fn offer(&self) -> Offer {
+        let usual = || {
+            dialect::of(self.kind)
+                .options()
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect()
+        };
+        Offer {
+            kind: self.kind,
+            attached: self.url.is_some(),
+            options: match self.url {
+                Some(_) => BTreeSet::new(),
+                None => self.options.clone().unwrap_or_else(usual),
+            },
+            address: self.address,
+            port: self.port.unwrap_or(PORT),
+        }
+    }
+}
+
+/// What controllers learn about an agent's engines: neither commands nor secrets.
+pub fn offers(engines: &BTreeMap<String, Settings>) -> Offers {
+    let offers = engines
+        .iter()
+        .map(|(name, settings)| (name.clone(), Tagged(settings.offer())));
+    Offers {
+        engines: offers.collect(),
+    }
+}

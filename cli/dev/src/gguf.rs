@@ -1,0 +1,122 @@
+//! Writes SmolLM2 as GGUF with 8-bit weights. llama.cpp reads nothing else, and the default model's publisher
+//! offers only safetensors. This is no general converter.
+
+use std::io::Write;
+use std::path::Path;
+
+use anyhow::Context;
+use izar_formats::gguf::{self, GgmlType, Writer};
+use izar_formats::model::weights::Source;
+use serde_json::Value;
+
+/// Parts of tensors' names, in the checkpoint and in GGUF.
+const NAMES: [(&str, &str); 9] = [
+    ("model.embed_tokens", "token_embd"),
+    ("model.norm", "output_norm"),
+    ("model.layers", "blk"),
+    ("input_layernorm", "attn_norm"),
+    ("post_attention_layernorm", "ffn_norm"),
+    ("o_proj", "output"),
+    ("self_attn.", "attn_"),
+    ("mlp.", "ffn_"),
+    ("_proj", ""),
+];
+const KEYS: [(&str, &str); 10] = [
+    ("max_position_embeddings", "llama.context_length"),
+    ("hidden_size", "llama.embedding_length"),
+    ("num_hidden_layers", "llama.block_count"),
+    ("intermediate_size", "llama.feed_forward_length"),
+    ("num_attention_heads", "llama.attention.head_count"),
+    ("num_key_value_heads", "llama.attention.head_count_kv"),
+    ("rope_theta", "llama.rope.freq_base"),
+    ("rms_norm_eps", "llama.attention.layer_norm_rms_epsilon"),
+    ("bos_token_id", "tokenizer.ggml.bos_token_id"),
+    ("eos_token_id", "tokenizer.ggml.eos_token_id"),
+];
+/// The rows of an attention head.
+const HEAD: usize = 64;
+
+/// Does nothing if `target` exists. Blocks.
+pub fn convert(folder: &Path, target: &Path) -> anyhow::Result<()> {
+    if target.exists() {
+        return Ok(());
+    }
+    let json = |name| anyhow::Ok(serde_json::from_slice(&std::fs::read(folder.join(name))?)?);
+    let writer = metadata(
+        &json("config.json")?,
+        &json("tokenizer.json")?,
+        &json("tokenizer_config.json")?,
+    );
+    let mut writer = writer.context("the folder does not hold SmolLM2")?;
+
+    let source = Source::open(folder)?;
+    let config = source.check()?;
+    for tensor in config.tensors() {
+        let name = NAMES.iter().fold(tensor.name.clone(), |name, (from, to)| {
+            name.replace(from, to)
+        });
+        let values = source.rows(&config, &tensor.name, &tensor.shape)?;
+        let [rows, columns] = tensor.shape[..] else {
+            writer = writer.f32s(&name, &tensor.shape, &values);
+            continue;
+        };
+        let is_rotated = name.contains("attn_q") || name.contains("attn_k");
+        let mut bytes = Vec::new();
+        for row in 0..rows {
+            // The checkpoint rotates the halves of a head against each other; ggml rotates neighbours.
+            let paired = row / HEAD * HEAD + row % 2 * HEAD / 2 + row % HEAD / 2;
+            let start = columns * if is_rotated { paired } else { row };
+            gguf::put_q8_0(&values[start..][..columns], &mut bytes);
+        }
+        writer = writer.tensor(
+            &name,
+            &[columns as u64, rows as u64],
+            GgmlType::Q8_0,
+            &bytes,
+        );
+    }
+
+    let mut file = tempfile::NamedTempFile::new_in(target.with_file_name("."))?;
+    file.write_all(&writer.finish())?;
+    file.as_file().sync_all()?;
+    file.persist(target)?;
+    Ok(())
+}
+
+fn metadata(config: &Value, tokenizer: &Value, options: &Value) -> Option<Writer> {
+    let mut writer = Writer::default().key("general.architecture", "llama");
+    for (from, to) in KEYS {
+        writer = match from {
+            "rope_theta" | "rms_norm_eps" => writer.key(to, config[from].as_f64()? as f32),
+            _ => writer.key(to, config[from].as_u64()?),
+        };
+    }
+    let mut tokens = Vec::from_iter(tokenizer["model"]["vocab"].as_object()?);
+    tokens.sort_by_key(|(_, id)| id.as_u64());
+    // The special tokens come first. Their type is 3.
+    let special = tokenizer["added_tokens"].as_array()?.len();
+    let types = (0..tokens.len()).map(|id| if id < special { 3 } else { 1 });
+    let merges = tokenizer["model"]["merges"]
+        .as_array()?
+        .iter()
+        .map(Value::as_str);
+    Some(
+        writer
+            .key("tokenizer.ggml.model", "gpt2")
+            .key("tokenizer.ggml.pre", "smollm")
+            .key("tokenizer.ggml.add_bos_token", false)
+            .key(
+                "tokenizer.ggml.tokens",
+                gguf::Value::from_iter(tokens.iter().map(|(text, _)| text.as_str())),
+            )
+            .key("tokenizer.ggml.token_type", gguf::Value::from_iter(types))
+            .key(
+                "tokenizer.ggml.merges",
+                merges.collect::<Option<gguf::Value>>()?,
+            )
+            .key(
+                "tokenizer.chat_template",
+                options["chat_template"].as_str()?,
+            ),
+    )
+}

@@ -1,0 +1,150 @@
+//! Imports a model for an external engine. Izar needs its tokenizer, template and context length. Of the
+//! weights, it checks only that they are whole.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use izar_common::blob;
+use izar_common::manifest::{Kind, Manifest};
+use izar_formats::{gguf, safetensors};
+use izar_text::Bundle;
+use serde_json::Value;
+
+use super::{Error, Given, Shape};
+
+/// What architectures call their context length, the most binding first.
+const CONTEXT_KEYS: [&str; 6] = [
+    "max_position_embeddings",
+    "n_positions",
+    "max_seq_len",
+    "seq_length",
+    "max_sequence_length",
+    "model_max_length",
+];
+/// For models without positions, such as Mamba and BLOOM. vLLM and SGLang assume the same.
+const DEFAULT_CONTEXT: u32 = 2048;
+
+pub fn import_folder(
+    folder: &Path,
+    name: &str,
+    engine: &str,
+    given: &Given,
+    store: &blob::Store,
+) -> Result<Manifest, Error> {
+    let bundle = Bundle::from_folder(folder).map_err(|source| Error::Text {
+        path: folder.to_owned(),
+        source,
+    })?;
+    let config =
+        serde_json::from_slice(&super::read_file(folder, "config.json")?).unwrap_or_default();
+    let shape = folder_shape(&config, engine).ok_or_else(|| Error::Malformed {
+        path: folder.join("config.json"),
+        reason: "it lacks model_type or vocab_size".to_owned(),
+    })?;
+    super::prove(folder, &bundle, &shape)?;
+
+    let unreadable = |source| Error::Read {
+        path: folder.to_owned(),
+        source,
+    };
+    let mut names = BTreeSet::new();
+    for entry in std::fs::read_dir(folder).map_err(unreadable)? {
+        names.extend(entry.map_err(unreadable)?.file_name().into_string());
+    }
+    let is_shard = |name: &String| name.ends_with(".safetensors");
+    // A server that is already running has its own.
+    let has_weights = names.iter().any(is_shard);
+    names.retain(|name| izar_hub::is_for_engines(name) && folder.join(name).is_file());
+    if has_weights {
+        names.extend(super::weights(folder)?);
+    }
+    for path in names
+        .iter()
+        .filter(|name| is_shard(name))
+        .map(|name| folder.join(name))
+    {
+        safetensors::File::open(&path, None)
+            .map_err(|source| Error::Safetensors { path, source })?;
+    }
+
+    let paths: Vec<_> = names.iter().map(|name| folder.join(name)).collect();
+    let files = super::store_files(folder, &paths, given, store)?;
+    super::manifest(
+        folder,
+        name,
+        Kind::Safetensors,
+        files,
+        &bundle,
+        shape,
+        store,
+    )
+}
+
+pub fn gguf_shape(file: &gguf::File, engine: &str) -> Result<Shape, gguf::Error> {
+    let architecture = file.str("general.architecture")?;
+    Ok(Shape {
+        context: file.u32(&format!("{architecture}.context_length"))?,
+        vocabulary: file.strings("tokenizer.ggml.tokens")?.len() as u32,
+        architecture: format!("{engine}:{architecture:.64}"),
+    })
+}
+
+fn folder_shape(config: &Value, engine: &str) -> Option<Shape> {
+    // Models with vision keep their language model in a section.
+    let sections = ["text_config", "llm_config", "language_config"].map(|key| &config[key]);
+    let get = |key: &str| {
+        sections
+            .into_iter()
+            .chain([config])
+            .map(|section| &section[key])
+            .find(|value| !value.is_null())
+    };
+    let number = |key: &str| {
+        u32::try_from(get(key)?.as_u64()?)
+            .ok()
+            .filter(|number| *number > 0)
+    };
+    let extended = || {
+        let rope = get("rope_scaling").or(get("rope_parameters"))?;
+        let tokens =
+            rope["original_max_position_embeddings"].as_f64()? * rope["factor"].as_f64()?;
+        (rope["rope_type"] == "yarn" || rope["type"] == "yarn").then_some(tokens as u32)
+    };
+    Some(Shape {
+        context: extended()
+            .or(CONTEXT_KEYS.into_iter().find_map(number))
+            .unwrap_or(DEFAULT_CONTEXT),
+        vocabulary: number("vocab_size").or(number("padded_vocab_size"))?,
+        architecture: format!("{engine}:{:.64}", config["model_type"].as_str()?),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_context_is_found_under_each_of_its_names() {
+        let yarn =
+            json!({ "type": "yarn", "factor": 4.0, "original_max_position_embeddings": 100 });
+        for (mut config, context) in [
+            (json!({ "n_positions": 1024 }), 1024),
+            (
+                json!({ "text_config": { "max_position_embeddings": 77 }, "max_position_embeddings": 5 }),
+                77,
+            ),
+            (
+                json!({ "max_position_embeddings": 100, "rope_scaling": yarn }),
+                400,
+            ),
+            (json!({ "max_position_embeddings": -1 }), DEFAULT_CONTEXT),
+        ] {
+            assert!(folder_shape(&config, "e").is_none());
+            config["model_type"] = "new".into();
+            config["vocab_size"] = 9.into();
+            assert_eq!(folder_shape(&config, "e").unwrap().context, context);
+        }
+    }
+}
