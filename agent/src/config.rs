@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use izar_common::health::gpu::GPUS;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::{config, tls};
+use izar_external::settings::Settings;
 use serde::Deserialize;
 
 use crate::gpu;
@@ -54,7 +55,7 @@ pub struct Config {
     pub engine: Engine,
     /// External engines, by the names that deployments use. At most 32.
     #[serde(default)]
-    pub engines: BTreeMap<String, izar_external::settings::Settings>,
+    pub engines: BTreeMap<String, Settings>,
     #[serde(default)]
     pub stop: Stop,
     #[serde(default)]

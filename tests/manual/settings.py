@@ -47,7 +47,7 @@ def walk(workspace: Workspace, struct: Struct, header: str, description: str) ->
             continue
         container, inner = unwrap(field.type)
         key = f"{field.name}.NAME" if container.endswith("Map") else field.name
-        is_list = container == "Vec"
+        is_list = container in ("Vec", "BTreeSet")
         child = workspace.find(struct.module, inner)
 
         if child and has_attribute(child.preamble, "deny_unknown_fields"):
@@ -66,7 +66,7 @@ def walk(workspace: Workspace, struct: Struct, header: str, description: str) ->
 def unwrap(rust_type: str) -> tuple[str, str]:
     """The container, if any, and the type of its values."""
     rust_type = re.sub(r"^Option<(.*)>$", r"\1", rust_type)
-    found = re.fullmatch(r"(Vec|\w+Map)<(?:.*, )?(.*)>", rust_type)
+    found = re.fullmatch(r"(Vec|BTreeSet|\w+Map)<(?:.*, )?(.*)>", rust_type)
     return (found[1], found[2]) if found else ("", rust_type)
 
 

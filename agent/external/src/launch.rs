@@ -28,6 +28,9 @@ pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child,
         .command
         .split_first()
         .context("the engine has no command")?;
+    // vLLM wants its model right after `serve`.
+    let serve = arguments.iter().rposition(|word| word == "serve");
+    let (arguments, own_flags) = arguments.split_at(serve.map_or(arguments.len(), |at| at + 1));
     let mut command = Command::new(program);
     command
         .args(arguments)
@@ -66,6 +69,7 @@ pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child,
     );
 
     let server = dialect::of(settings.kind).launch(launch, &mut command)?;
+    command.args(own_flags);
     for (name, value) in launch
         .engine
         .external

@@ -18,8 +18,8 @@ use crate::http::Address;
 pub struct Settings {
     /// `vllm`, `sglang` or `llama.cpp`: whose flags and API the program has.
     pub kind: Kind,
-    /// The program and its first arguments, such as `["/opt/vllm/bin/vllm", "serve"]`. Izar appends the model
-    /// and its own flags.
+    /// The program and its arguments, such as `["/opt/vllm/bin/vllm", "serve"]`. Izar puts the model
+    /// and its own flags after `serve`, or else at the end.
     #[serde(default)]
     pub command: Vec<String>,
     /// Environment variables for the command. They override Izar's.

@@ -18,6 +18,7 @@ use izar_common::wire::agent::{
     Kernels, KeyReply, KeyRequest, Quant, Recall, Recalled, Resume, Resumed, Submit, Up, Used,
     WorkerSpec,
 };
+use izar_common::wire::external::{self, External, Group, Offer, Offers};
 use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
 use izar_common::wire::worker::{FromWorker, ToWorker};
 
@@ -83,6 +84,7 @@ pub fn agent(frames: &mut Frames) {
         Up::FellBack(_) => "fell-back",
         Up::Cards(_) => "cards",
         Up::Used(_) => "used",
+        Up::Engines(_) => "engines",
     };
     let machine = Machine {
         certificate_expires: 1_800_000_000,
@@ -95,6 +97,19 @@ pub fn agent(frames: &mut Frames) {
             sketch: sketch(),
         },
         Up::Machine(machine),
+        Up::Engines(Tagged(Offers {
+            engines: [(
+                "fork".into(),
+                Tagged(Offer {
+                    kind: external::Kind::LlamaCpp,
+                    attached: false,
+                    options: ["mlock".into()].into(),
+                    address: Some([10, 0, 0, 1].into()),
+                    port: 29_500,
+                }),
+            )]
+            .into(),
+        })),
         Up::Cards(Tagged(Cards {
             has_driver: true,
             cards: vec![
@@ -131,6 +146,28 @@ pub fn agent(frames: &mut Frames) {
         manifest: manifest(kind),
         engine: engine(),
     });
+    let mut member = workers[2].clone();
+    member.engine.kernels = izar_common::wire::agent::Kernels::Auto;
+    member.engine.external = Some(Box::new(External {
+        name: "fork".into(),
+        kind: external::Kind::Vllm,
+        attached: false,
+        options: [("dtype".into(), "half".into())].into(),
+        nodes: 2,
+        group: Some(Tagged(Group {
+            head: ([10, 0, 0, 1], 29_500).into(),
+            members: vec![(name("a2"), Some(4))],
+            rank: 1,
+        })),
+    }));
+    let assignment = Assignment {
+        generation,
+        workers: vec![member],
+        holds: Vec::new(),
+        order: None,
+        files: Vec::new(),
+    };
+    frames.check("down", "assignment-external", &Down::Assignment(assignment));
     let down = |down: &Down| match down {
         Down::Assignment(_) => "assignment",
         Down::Tripwire(_) => "tripwire",
