@@ -1,5 +1,6 @@
 """Chat, streaming and a loop with a tool through the `anthropic` package. `tests/clients/run anthropic`."""
 
+import json
 import os
 
 from anthropic import Anthropic
@@ -50,3 +51,10 @@ def streamed_tools():
     with api.messages.stream(model=MODEL, max_tokens=100, messages=QUESTION, tools=[TOOL], tool_choice=choice) as stream:
         final = stream.get_final_message()
     assert final.stop_reason == "tool_use" and isinstance(final.content[-1].input["city"], str), final
+
+
+@test
+def structured_output():
+    schema = {"type": "object", "properties": {"sunny": {"type": "boolean"}}, "required": ["sunny"], "additionalProperties": False}
+    answer = ask(output_config={"format": {"type": "json_schema", "schema": schema}})
+    assert isinstance(json.loads(answer.content[0].text)["sunny"], bool), answer

@@ -5,7 +5,8 @@ import os
 
 from test_llama import Real
 
-FLAGS = "vllm serve --enforce-eager --dtype float32 --kv-cache-memory-bytes 200000000 --gpu-memory-utilization 0.1"
+# With --enforce-eager, the CPU build skips a warm-up that its second rank needs.
+FLAGS = "vllm serve -cc.mode=1 --dtype float32 --kv-cache-memory-bytes 200000000 --gpu-memory-utilization 0.1"
 ENGINE = f"""[engines.vllm]
 kind = "vllm"
 command = {json.dumps(FLAGS.split())}

@@ -50,7 +50,7 @@ pub struct Import {
     #[arg(long, conflicts_with = "echo")]
     sha256: Option<String>,
     /// Pre-tokenizer that the model was trained with, if a GGUF file does not state it: gpt-2,
-    /// smollm, llama-bpe, qwen2, deepseek-llm, deepseek-coder or deepseek-v3
+    /// smollm, llama-bpe, qwen2, deepseek-llm, deepseek-coder, deepseek-v3, gpt-4o, glm4, kimi-k2 or minimax-m2
     #[arg(long, value_name = "NAME", conflicts_with = "echo")]
     pre_tokenizer: Option<String>,
     /// Import it for this external engine: any architecture and quantization, with all files that the

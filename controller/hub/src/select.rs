@@ -12,7 +12,7 @@ use crate::names::FilePath;
 pub const FILE_LIMIT: usize = 1000;
 
 /// What an import reads of a checkpoint, besides its weights and an encoder's pooling.
-const CONFIGURATION: [&str; 10] = [
+const CONFIGURATION: [&str; 11] = [
     "additional_chat_templates/tool_use.jinja",
     "chat_template.jinja",
     "config.json",
@@ -21,6 +21,7 @@ const CONFIGURATION: [&str; 10] = [
     INDEX,
     "modules.json",
     "sentence_bert_config.json",
+    "tiktoken.model",
     "tokenizer.json",
     "tokenizer_config.json",
 ];

@@ -100,8 +100,12 @@ impl Dialect for Sglang {
         }));
         match &sampling.grammar {
             None => {}
-            Some(Grammar::JsonObject) => parameters["json_schema"] = r#"{"type":"object"}"#.into(),
-            Some(Grammar::JsonSchema(schema)) => parameters["json_schema"] = json!(schema),
+            Some(Grammar::JsonObject) if !ask.is_ours => {
+                parameters["json_schema"] = r#"{"type":"object"}"#.into()
+            }
+            Some(Grammar::JsonSchema(schema)) if !ask.is_ours => {
+                parameters["json_schema"] = json!(schema)
+            }
             Some(grammar) => parameters["ebnf"] = ask.spell(grammar)?.into(),
         }
         let body = json!({

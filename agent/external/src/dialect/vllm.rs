@@ -89,8 +89,8 @@ impl Dialect for Vllm {
         let sampling = &ask.job.sampling;
         let structure = match &sampling.grammar {
             None => Value::Null,
-            Some(Grammar::JsonObject) => json!({ "json_object": true }),
-            Some(Grammar::JsonSchema(schema)) => json!({ "json": schema }),
+            Some(Grammar::JsonObject) if !ask.is_ours => json!({ "json_object": true }),
+            Some(Grammar::JsonSchema(schema)) if !ask.is_ours => json!({ "json": schema }),
             Some(grammar) => json!({ "grammar": ask.spell(grammar)? }),
         };
         let body = json!({

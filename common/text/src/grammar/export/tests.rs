@@ -170,22 +170,15 @@ fn what_cannot_be_enforced_is_named() {
         let error = gbnf(&grammar).unwrap_err();
         assert!(error.contains(words), "{error}");
     }
-    for (own, ignored) in [
-        (json!({"type": "integer", "minimum": 1, "title": "A"}), None),
-        (json!({"type": "number", "minimum": 1}), Some("minimum")),
-        (json!({"type": "array", "minItems": 1}), Some("minItems")),
-        (
-            json!({"type": "object", "required": ["a"]}),
-            Some("required"),
-        ),
-        (json!({"type": "string", "format": "email"}), Some("format")),
-    ] {
-        let whole = json!({"properties": {"not": own}}).to_string();
-        assert_eq!(
-            check_for_llama(&whole).err(),
-            ignored.map(from_schema::unsupported)
-        );
-    }
+}
+
+#[test]
+fn lark_has_no_option_that_is_too_new_for_vllm() {
+    let written = super::lark(&Grammar::JsonObject).unwrap();
+    assert!(
+        written.contains("whitespace_pattern") && !written.contains("unicode"),
+        "{written}"
+    );
 }
 
 proptest! {
