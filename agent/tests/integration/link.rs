@@ -72,6 +72,7 @@ impl Agent {
         let store = Store::open(dir.join("agent-blobs")).unwrap();
         let exe = env!("CARGO_BIN_EXE_izar-agent").into();
         let options = Options {
+            engines: Default::default(),
             exe,
             threads: 1,
             cpus: Vec::new(),

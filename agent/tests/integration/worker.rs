@@ -20,6 +20,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 fn options() -> Options {
     let exe = env!("CARGO_BIN_EXE_izar-agent").into();
     Options {
+        engines: Default::default(),
         exe,
         threads: 1,
         cpus: Vec::new(),
