@@ -53,7 +53,7 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     #[serde(default)]
     pub engine: Engine,
-    /// External engines, by the names that deployments use. At most 32.
+    /// External engines, by the names that deployments use; a name with a dot needs quotes. At most 32.
     #[serde(default)]
     pub engines: BTreeMap<String, Settings>,
     #[serde(default)]

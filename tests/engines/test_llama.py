@@ -29,6 +29,7 @@ class Real(Engines):
         self.assertEqual((choice.finish_reason, len(choice.logprobs.content[0].top_logprobs)), ("stop", 2))
         # Each of these characters takes several tokens.
         self.assertEqual(self.chat(guided_choice=["龘医院 🩺"]).choices[0].message.content, "龘医院 🩺")
+        self.assertEqual(self.complete(guided_choice=["龘"], max_tokens=1).usage.completion_tokens, 1)
         form = {"type": "json_schema", "json_schema": {"name": "city", "schema": CITY}}
         self.assertEqual(list(json.loads(self.chat(response_format=form).choices[0].message.content)), ["city"])
         tools = [{"type": "function", "function": {"name": "visit", "parameters": CITY}}]

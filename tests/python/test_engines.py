@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -86,7 +87,7 @@ class Engines(Cluster):
 
     def busy(self, replicas):
         """Waits until all replicas are ready, and returns the name of an agent that has jobs."""
-        until(lambda: self.deployment()["ready"] == replicas, 120)
+        until(lambda: self.deployment()["ready"] == replicas or time.sleep(0.3), 120)
         return random.choice(until(lambda: [one["agent"] for one in self.izar("agents list")["agents"] if one["jobs"]]))
 
 
@@ -202,6 +203,7 @@ class Requests(Mocked):
             self.assertIn(cause, self.fails(f"models {words}"))
         for more, cause in {
             '[engines.x]\nkind = "vllm"': "either command or url",
+            '[engines.x]\nkind = "vllm"\ncommand = ["vllm serve"]': "its own string",
             mock("vllm", "x", "hang_timeout_s = 0"): "engines.x.hang_timeout_s",
             "".join(mock("vllm", f"e{number}") for number in range(29)): "at most 32",
         }.items():

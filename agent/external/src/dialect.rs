@@ -55,6 +55,8 @@ pub struct Event {
     pub tokens: Vec<Token>,
     pub logprobs: Vec<Logprobs>,
     pub finish: Option<Finish>,
+    /// Tokens that were drawn, but never sent, because the answer ended inside a character.
+    pub withheld: u32,
     pub cached: Option<u32>,
     /// More of the prompt was computed.
     pub has_advanced: bool,

@@ -54,7 +54,10 @@ impl FromStr for Address {
     type Err = anyhow::Error;
 
     fn from_str(url: &str) -> anyhow::Result<Self> {
-        if let Some(path) = url.strip_prefix("unix:") {
+        if let Some(path) = url
+            .strip_prefix("unix:")
+            .filter(|path| path.starts_with('/'))
+        {
             return Ok(Self::Unix(path.into()));
         }
         let is_plain = |uri: &Uri| {
@@ -64,7 +67,7 @@ impl FromStr for Address {
             .parse()
             .ok()
             .filter(is_plain)
-            .context("use http://127.0.0.1:PORT or unix:PATH")?;
+            .context("use http://127.0.0.1:PORT or unix:/PATH")?;
         let host = uri
             .host()
             .unwrap_or_default()
@@ -219,6 +222,7 @@ mod tests {
         }
         for bad in [
             "",
+            "unix:",
             "127.0.0.1:8000",
             "http://192.0.2.1:80",
             "http://localhost.example:80",

@@ -155,7 +155,8 @@ impl Engine {
                 .tokens
                 .iter()
                 .position(|token| stream.ask.ends.contains(token));
-            usage.completion_tokens += end.map_or(event.tokens.len(), |at| at + 1) as u32;
+            usage.completion_tokens +=
+                end.map_or(event.tokens.len(), |at| at + 1) as u32 + event.withheld;
             finish = finish.or(end.map(|_| Finish::Stop)).or(event.finish);
             stream.trim(&mut event, end)?;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use izar_common::wire::Tagged;
@@ -28,7 +28,7 @@ pub struct Settings {
     /// The flags that deployments may set, without dashes. Default: the kind's usual flags for memory and speed,
     /// which `izar agents list --json` shows.
     pub options: Option<BTreeSet<String>>,
-    /// Instead of a command: a server that is running on this machine, as `http://127.0.0.1:8000` or `unix:PATH`.
+    /// Instead of a command: a server that is running on this machine, as `http://127.0.0.1:8000` or `unix:/PATH`.
     pub url: Option<String>,
     /// With `url`: a file with that server's API key.
     pub api_key_file: Option<PathBuf>,
@@ -61,6 +61,13 @@ impl Settings {
                 "url: Izar does not start this server, so remove env, options and address"
             );
         } else {
+            let program = &self.command[0];
+            let is_one_word =
+                program.split_whitespace().count() == 1 || Path::new(program).exists();
+            ensure!(
+                is_one_word,
+                "command: {program:?} is no program; give each word its own string"
+            );
             ensure!(
                 self.api_key_file.is_none() && self.model.is_none(),
                 "command: api_key_file and model belong to a url"

@@ -135,6 +135,7 @@ impl Dialect for Llama {
             };
             return Ok(Event {
                 finish: Some(finish),
+                withheld: chunk.tokens_predicted.saturating_sub(seen) as u32,
                 ..Event::default()
             });
         }

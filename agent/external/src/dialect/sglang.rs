@@ -158,7 +158,7 @@ impl Dialect for Sglang {
                 .collect(),
             finish,
             cached: meta.cached_tokens,
-            has_advanced: false,
+            ..Event::default()
         })
     }
 }

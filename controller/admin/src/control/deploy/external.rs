@@ -218,7 +218,7 @@ fn check_model(manifest: &Manifest, external: &External) -> Result<(), Error> {
             .any(|file| file.name.ends_with(".safetensors"));
     refuse(
         !has_weights,
-        "engine: the model was imported without *.safetensors, which suits only an engine with a url; import its weights too",
+        "engine: the model was imported without safetensors or GGUF weights, which suits only an engine with a url; import its weights too",
     )?;
     match external.kind {
         Kind::LlamaCpp => refuse(
