@@ -1,4 +1,4 @@
-"""A real vLLM on the CPU. It listens on all interfaces when it spans servers, so `run` gives it a network of its own."""
+"""A real vLLM on the CPU. It listens on all interfaces when it spans servers, so `run` gives it its own network."""
 
 import json
 import os
