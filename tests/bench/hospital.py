@@ -1,6 +1,6 @@
 """Compares Izar's knowledge bases, speech and tuning with the usual Python packages, in alternating runs.
 
-    pip install torch==2.15.0 transformers==5.27.1 sentence-transformers==6.3.0 peft faster-whisper openai
+    pip install torch==2.15.0 transformers==5.27.1 sentence-transformers==6.3.0 peft faster-whisper 'av<16' openai
     cargo build --release && python3 tests/bench/hospital.py [documents] [speech] [training] [adapters]
 
 Izar is measured through its API, in a cluster that this program starts. Both sides use all cores. Prints the

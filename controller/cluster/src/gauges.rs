@@ -125,6 +125,8 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
         let agents = agents.clone();
         metrics.numbers(name, help, Kind::Gauge, move |samples| {
             let fleet = agents.fleet();
+            // Each server of a replica reports it, but a series must occur only once.
+            let mut sums = std::collections::BTreeMap::new();
             for worker in fleet
                 .agents
                 .values()
@@ -135,8 +137,9 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
                     ("deployment", worker.deployment.as_str()),
                     ("worker", worker.worker.as_str()),
                 ];
-                samples(&labels, f64::from(value(worker)));
+                *sums.entry(labels).or_insert(0.0) += f64::from(value(worker));
             }
+            sums.iter().for_each(|(labels, sum)| samples(labels, *sum));
         });
     }
     let agents = agents.clone();
