@@ -247,7 +247,7 @@ class Groups(Mocked):
         self.assertEqual((start["env"]["CUDA_VISIBLE_DEVICES"], start["argv"][-1]), ("0,1", "--headless"))
         token = (self.folder / "cluster/metrics-token").read_text()
         metrics = self.http.get(f"{self.endpoints[0]}/metrics", headers={"Authorization": f"Bearer {token}"})
-        self.assertEqual(metrics.text.count("izar_worker_running{"), 1)
+        self.assertEqual(metrics.text.count('izar_worker_running{deployment="m"'), 1)
 
         self.agents |= {name: self.join(name, engines, gpus=2) for name in ("g4", "g5", "g6")}
         with self.load():
