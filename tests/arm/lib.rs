@@ -14,7 +14,7 @@ pub mod model {
     }
 }
 
-#[path = "../../agent/kernels/src/cpu"]
+#[path = "../../agent/cpu/src"]
 pub mod cpu {
     pub mod attention;
     pub mod integers;
@@ -30,6 +30,8 @@ pub mod cpu {
     #[cfg(test)]
     pub mod tests;
 }
+
+pub use cpu::*;
 
 #[test]
 fn the_fastest_kernels_of_the_processor_are_chosen() {

@@ -263,8 +263,11 @@ fn each_library_has_one_home() {
             "hdrhistogram",
             &["cli/src/bench", "cli/client/src/generator"],
         ),
-        ("burn", &["agent/models/src", "agent/kernels/src"]),
-        ("burn_flex", &["agent/kernels/src"]),
+        (
+            "burn",
+            &["agent/models/src", "agent/kernels/src", "agent/cpu/src"],
+        ),
+        ("burn_flex", &["agent/kernels/src", "agent/cpu/src"]),
         ("burn_cubecl", &["agent/kernels/src/cuda"]),
         ("cubecl", &["agent/kernels/src/cuda"]),
         ("cubecl_cpp", &["agent/kernels/src/cuda/nvidia"]),
@@ -387,6 +390,7 @@ fn unsafe_code_is_limited_to_kernels_and_the_fake_gpu_library() {
     // Unsafe code is allowed in kernels, for mapping their memory, and for the C functions of a
     // library.
     let allowed = [
+        "agent/cpu/src/",
         "agent/kernels/src/",
         "tests/gpu/nvml/src/",
         "tests/gpu/simulator/src/api",

@@ -5,12 +5,11 @@
 //! kernels with it. A model consists of [`Linear`] layers and one [`Cache`] per layer, and passes
 //! Burn tensors from one operation to the next. It never needs to know which path it uses.
 //!
-//! This crate owns every loop that must run at full speed, all unsafe code, and the cards: their
-//! drivers, and the deadlines while one is set up (`startup`). It uses `izar-common` and
-//! `izar-formats`, and knows no model family, no job and no text.
+//! This crate owns the choice between the paths, and the cards: their kernels, their drivers, and the
+//! deadlines while one is set up (`startup`). It uses `izar-cpu`, `izar-common` and `izar-formats`, and
+//! knows no model family, no job and no text.
 #![deny(unsafe_code)]
 
-pub mod cpu;
 pub mod cuda;
 pub mod experts;
 pub mod gradients;
@@ -35,6 +34,8 @@ pub use cpu::attention::{Grouped, Latent, Span, TOKENS};
 use cpu::isa::Isa;
 use cpu::pack::Packed;
 pub use cpu::pack::{Format, Row};
+pub use cpu::{CacheFormat, HeadNorms};
+pub use izar_cpu as cpu;
 pub use linear::{Heads, Input, Linear, Mlp};
 pub use logits::Logits;
 pub use reference::{tensor, values};
@@ -63,34 +64,6 @@ pub enum Path {
     Reference,
     /// Our own kernels. Those for cards ignore the instruction set.
     Kernels(Isa),
-}
-
-/// The format of numbers in the cache of keys and values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CacheFormat {
-    F16,
-    F32,
-    /// Only on NVIDIA cards.
-    Bf16,
-}
-
-impl From<agent::CacheType> for CacheFormat {
-    fn from(word: agent::CacheType) -> Self {
-        match word {
-            agent::CacheType::F16 => Self::F16,
-            agent::CacheType::F32 => Self::F32,
-            agent::CacheType::Bf16 => Self::Bf16,
-        }
-    }
-}
-
-impl CacheFormat {
-    pub fn bytes(self) -> usize {
-        match self {
-            Self::F16 | Self::Bf16 => 2,
-            Self::F32 => 4,
-        }
-    }
 }
 
 /// The connection between the parts of a split model.
@@ -503,14 +476,6 @@ impl Ops {
 pub struct LayerNorm {
     pub weight: Tensor<1>,
     pub bias: Tensor<1>,
-    pub epsilon: f32,
-}
-
-/// The norms of the heads' queries and keys, each `[dim]`.
-#[derive(Debug, Clone)]
-pub struct HeadNorms {
-    pub q: Arc<Vec<f32>>,
-    pub k: Arc<Vec<f32>>,
     pub epsilon: f32,
 }
 

@@ -191,3 +191,49 @@ fn blocks_are_cleared_and_copied() {
         );
     }
 }
+
+#[test]
+fn any_number_of_heads_and_chosen_keys_agrees_with_the_reference() {
+    let numbers = |count: usize| {
+        (count..2 * count)
+            .map(|i| ((i * i) as f32).sin())
+            .collect::<Vec<_>>()
+    };
+    for (heads, count, width, rank) in [
+        (1, 1, 8, 8),
+        (7, 6, 40, 40),
+        (16, 13, 48, 32),
+        (37, 50, 24, 17),
+    ] {
+        let (queries, keys, sinks) = (
+            numbers(heads * width),
+            numbers(count * width),
+            numbers(heads),
+        );
+        let compute = |path| {
+            let (ops, mut out) = (Ops::cpu(path), vec![0.0; heads * rank]);
+            let shape = Latent {
+                heads,
+                width,
+                rank,
+                scale: 0.3,
+            };
+            ops.attend_chosen(
+                shape,
+                &queries,
+                &keys.chunks(width).collect::<Vec<_>>(),
+                Some(&sinks),
+                &mut out,
+            );
+            [out, ops.index_scores(&queries, &sinks, &keys)].concat()
+        };
+        let got = compute(Path::Kernels(Isa::best()));
+        assert_eq!(got, compute(Path::Kernels(Isa::Portable)));
+        assert!(
+            got.iter()
+                .zip(compute(Path::Reference))
+                .all(|(a, b)| (a - b).abs() < 1e-4),
+            "{heads} heads"
+        );
+    }
+}

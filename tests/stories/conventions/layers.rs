@@ -12,7 +12,7 @@ const CRATE_LINES: usize = 15_000;
 /// A crate may use those before it in its own list, and those of `COMMON`.
 const COMMON: &str = "common formats sizing text";
 const CONTROLLER: &str = "state scheduler consensus hub cluster documents inference services gateway admin-types admin config api controller";
-const AGENT: &str = "kernels models engine external agent";
+const AGENT: &str = "cpu kernels models engine external agent";
 
 #[test]
 fn a_crate_uses_only_the_layers_below_it() {

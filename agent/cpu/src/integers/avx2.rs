@@ -7,7 +7,7 @@ use std::arch::asm;
 use std::arch::x86_64::*;
 
 use super::{Narrow, Wide, rows};
-use crate::cpu::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
+use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
 
 /// Adds products to sums. This is assembly, because the compiler would first compute all products of a
 /// block and keep them on the stack. Each method needs the processor to have its instructions.
@@ -198,10 +198,10 @@ mod tests {
     use std::mem::transmute_copy;
 
     use super::*;
-    use crate::cpu::integers::{narrow, portable, wide};
-    use crate::cpu::isa::{INT4_BYTES, Isa};
-    use crate::cpu::pack::{Format, Packed};
-    use crate::cpu::tests::numbers;
+    use crate::integers::{narrow, portable, wide};
+    use crate::isa::{INT4_BYTES, Isa};
+    use crate::pack::{Format, Packed};
+    use crate::tests::numbers;
 
     /// VPDPBUSD and VPDPWSSD as Intel's manual defines them (volume 2C), for processors without them.
     struct Model;

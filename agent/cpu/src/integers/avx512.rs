@@ -5,8 +5,8 @@ use std::arch::x86_64::*;
 
 use super::avx2::{four_bytes, prefetch};
 use super::{Narrow, Wide, rows};
-use crate::cpu::isa::x86::add_pairs;
-use crate::cpu::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
+use crate::isa::x86::add_pairs;
+use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vnni")]
 pub fn int4_vnni<const M: usize, const BYTES: usize>(

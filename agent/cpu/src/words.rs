@@ -273,7 +273,7 @@ pub mod x86 {
     use std::arch::x86_64::*;
 
     use super::*;
-    use crate::cpu::isa::x86::add_pairs;
+    use crate::isa::x86::add_pairs;
 
     /// The kernel with AVX2 instructions.
     ///

@@ -1,8 +1,11 @@
-//! The kernels as operations of Burn's Flex backend.
+//! The kernels for CPUs, as operations of Burn's Flex backend.
 //!
 //! Kernels read Burn's tensors in place, without copies. A cache is moved in, changed in place and
 //! moved out again, because the backend copies tensors that have a second owner. Weights are not
 //! Burn tensors: they are packed for these kernels when a model is loaded.
+//!
+//! This crate owns the instruction sets, the layout of packed weights and the pool of threads. It uses
+//! `izar-common` and `izar-formats`, and knows no card and no model family.
 #![allow(
     unsafe_code,
     reason = "kernels use the processor's own instructions, and threads write parts of one result"
@@ -30,13 +33,49 @@ use burn::backend::{Backend, Dispatch, Flex, backend_extension};
 use burn::tensor::{Bytes, DType, Device, Shape, Tensor, TensorData};
 use burn_flex::{FlexTensor, Layout};
 use half::f16;
+use izar_common::wire::agent;
 
-use super::{CacheFormat, Grouped, HeadNorms, Latent};
-use attention::{GroupedInput, Span, Stored};
+use attention::{Grouped, GroupedInput, Latent, Span, Stored};
 use isa::{Isa, dispatch};
 use linear::Epilogue;
 use memory::room;
 use pack::Packed;
+
+/// The format of numbers in the cache of keys and values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CacheFormat {
+    F16,
+    F32,
+    /// Only on NVIDIA cards.
+    Bf16,
+}
+
+impl From<agent::CacheType> for CacheFormat {
+    fn from(word: agent::CacheType) -> Self {
+        match word {
+            agent::CacheType::F16 => Self::F16,
+            agent::CacheType::F32 => Self::F32,
+            agent::CacheType::Bf16 => Self::Bf16,
+        }
+    }
+}
+
+impl CacheFormat {
+    pub fn bytes(self) -> usize {
+        match self {
+            Self::F16 | Self::Bf16 => 2,
+            Self::F32 => 4,
+        }
+    }
+}
+
+/// The norms of the heads' queries and keys, each `[dim]`.
+#[derive(Debug, Clone)]
+pub struct HeadNorms {
+    pub q: Arc<Vec<f32>>,
+    pub k: Arc<Vec<f32>>,
+    pub epsilon: f32,
+}
 
 /// The weights and the bias of a linear layer.
 #[derive(Debug)]
@@ -166,13 +205,13 @@ pub fn linear(
     })
 }
 
-/// [`super::Heads::forward`] on plain slices. A head's product is so small that making a tensor for it
+/// A product for each head, on plain slices. A head's product is so small that making a tensor for it
 /// would take longer than computing it.
 pub fn per_head(heads: &[(Isa, &Layer)], x: Tensor<3>) -> Tensor<3> {
     let ([rows, count, width], device) = (x.dims(), x.device());
     let weights = &heads[0].1.weights;
     let (inputs, outputs) = (weights.inputs(), weights.outputs());
-    let x = super::values(x);
+    let x: Vec<f32> = x.into_data().try_into_vec().expect("our tensors are f32");
     let mut out = vec![0.0; rows * count * outputs];
     let (mut gathered, mut product) = (vec![0.0; rows * inputs], vec![0.0; rows * outputs]);
     for (head, (isa, layer)) in heads.iter().enumerate() {
@@ -195,7 +234,10 @@ pub fn per_head(heads: &[(Isa, &Layer)], x: Tensor<3>) -> Tensor<3> {
             out[(row * count + head) * outputs..][..outputs].copy_from_slice(from);
         }
     }
-    super::tensor(out, [rows, count, outputs], &device)
+    Tensor::from_data(
+        TensorData::new(out, [rows, count, outputs]),
+        (&device, DType::F32),
+    )
 }
 
 pub fn rms_norm(isa: Isa, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Tensor<2> {
@@ -360,7 +402,7 @@ impl Cache {
 
 /// Runs plain loops, compiled for an instruction set. `work` must be `#[inline(always)]`.
 #[inline(always)]
-pub(super) fn with_instructions<T>(isa: Isa, work: impl FnOnce() -> T) -> T {
+pub fn with_instructions<T>(isa: Isa, work: impl FnOnce() -> T) -> T {
     dispatch!(isa, _simd => work())
 }
 
@@ -378,13 +420,13 @@ fn zeros(format: CacheFormat, count: usize, device: &Device) -> Tensor<1> {
 }
 
 /// The numbers of a contiguous tensor.
-pub(super) fn slice(x: &FlexTensor) -> &[f32] {
+pub fn slice(x: &FlexTensor) -> &[f32] {
     x.as_slice::<f32>()
         .expect("activations are f32 and contiguous")
 }
 
 /// Makes a tensor contiguous, if it is not.
-pub(super) fn whole(x: FlexTensor) -> FlexTensor {
+pub fn whole(x: FlexTensor) -> FlexTensor {
     if x.is_contiguous() {
         x
     } else {
@@ -393,7 +435,7 @@ pub(super) fn whole(x: FlexTensor) -> FlexTensor {
 }
 
 /// Drops an operand. If it has no other owner, its memory is reused for later results.
-pub(super) fn done(x: FlexTensor) {
+pub fn done(x: FlexTensor) {
     let data = x.data_arc();
     drop(x);
     if let Some(values) = Arc::into_inner(data).and_then(|bytes| bytes.try_into_vec().ok()) {
@@ -401,7 +443,7 @@ pub(super) fn done(x: FlexTensor) {
     }
 }
 
-pub(super) fn made(values: Vec<f32>, shape: Vec<usize>) -> FlexTensor {
+pub fn made(values: Vec<f32>, shape: Vec<usize>) -> FlexTensor {
     FlexTensor::new(
         Bytes::from_elems(values),
         Layout::contiguous(Shape::from(shape)),
@@ -604,5 +646,5 @@ fn move_all<T: Stored>(cache: &mut [T], size: usize, moves: &[(Option<u32>, u32)
     }
 }
 
-#[cfg(test)]
+#[doc(hidden)]
 pub mod tests;

@@ -18,7 +18,7 @@ const SUMS: usize = 6;
 /// busy, and each key takes a register for its address.
 const WIDE_KEYS: usize = 10;
 
-/// See [`crate::Ops::attend_chosen`].
+/// See `Ops::attend_chosen`.
 pub fn attend(
     isa: Isa,
     shape: Latent,
@@ -39,7 +39,7 @@ pub fn attend(
     });
 }
 
-/// See [`crate::Ops::index_scores`].
+/// See `Ops::index_scores`.
 pub fn index_scores(isa: Isa, queries: &[f32], weights: &[f32], keys: &[f32]) -> Vec<f32> {
     let dim = queries.len() / weights.len();
     let keys: Vec<_> = keys.chunks_exact(dim).collect();
@@ -174,57 +174,5 @@ fn mix_heads<'a, S: Simd, const FIRST: usize, const COUNT: usize>(
     }
     for (out, sum) in out[FIRST..].iter_mut().zip(sums) {
         simd.store(sum, out);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{Ops, Path};
-
-    #[test]
-    fn any_number_of_heads_and_keys_agrees_with_the_reference() {
-        let numbers = |count: usize| {
-            (count..2 * count)
-                .map(|i| ((i * i) as f32).sin())
-                .collect::<Vec<_>>()
-        };
-        for (heads, count, width, rank) in [
-            (1, 1, 8, 8),
-            (7, 6, 40, 40),
-            (16, 13, 48, 32),
-            (37, 50, 24, 17),
-        ] {
-            let (queries, keys, sinks) = (
-                numbers(heads * width),
-                numbers(count * width),
-                numbers(heads),
-            );
-            let compute = |path| {
-                let (ops, mut out) = (Ops::cpu(path), vec![0.0; heads * rank]);
-                let shape = Latent {
-                    heads,
-                    width,
-                    rank,
-                    scale: 0.3,
-                };
-                ops.attend_chosen(
-                    shape,
-                    &queries,
-                    &keys.chunks(width).collect::<Vec<_>>(),
-                    Some(&sinks),
-                    &mut out,
-                );
-                [out, ops.index_scores(&queries, &sinks, &keys)].concat()
-            };
-            let got = compute(Path::Kernels(Isa::best()));
-            assert_eq!(got, compute(Path::Kernels(Isa::Portable)));
-            assert!(
-                got.iter()
-                    .zip(compute(Path::Reference))
-                    .all(|(a, b)| (a - b).abs() < 1e-4),
-                "{heads} heads"
-            );
-        }
     }
 }

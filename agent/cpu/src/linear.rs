@@ -534,7 +534,7 @@ mod tests {
         assert_eq!(
             sums,
             [2482632064, 560649471],
-            "if this is intended, raise `crate::KERNELS`"
+            "if this is intended, raise `izar_kernels::KERNELS`"
         );
     }
 }

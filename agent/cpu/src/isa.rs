@@ -116,38 +116,38 @@ impl Isa {
 /// AVX2 and as plain Rust, for which the compiler uses NEON by itself.
 macro_rules! dispatch {
     ($isa:expr, $simd:ident => $run:expr) => {{
-        let isa: $crate::cpu::isa::Isa = $isa;
+        let isa: $crate::isa::Isa = $isa;
         assert!(
             isa.available(),
             "the processor has the instructions of its kernels"
         );
         match isa {
             #[cfg(target_arch = "x86_64")]
-            $crate::cpu::isa::Isa::Avx512 | $crate::cpu::isa::Isa::Avx512Bw => {
-                let $simd = $crate::cpu::isa::x86::Avx512 {
-                    has_vnni: isa == $crate::cpu::isa::Isa::Avx512,
+            $crate::isa::Isa::Avx512 | $crate::isa::Isa::Avx512Bw => {
+                let $simd = $crate::isa::x86::Avx512 {
+                    has_vnni: isa == $crate::isa::Isa::Avx512,
                 };
                 // SAFETY: the check above shows that the processor supports these instructions.
                 unsafe {
-                    $crate::cpu::isa::x86::with_avx512(
+                    $crate::isa::x86::with_avx512(
                         #[inline(always)]
                         || $run,
                     )
                 }
             }
             #[cfg(target_arch = "x86_64")]
-            $crate::cpu::isa::Isa::Avx2 | $crate::cpu::isa::Isa::AvxVnni => {
-                let $simd = $crate::cpu::isa::x86::Avx2;
+            $crate::isa::Isa::Avx2 | $crate::isa::Isa::AvxVnni => {
+                let $simd = $crate::isa::x86::Avx2;
                 // SAFETY: as above.
                 unsafe {
-                    $crate::cpu::isa::x86::with_avx2(
+                    $crate::isa::x86::with_avx2(
                         #[inline(always)]
                         || $run,
                     )
                 }
             }
             _ => {
-                let $simd = $crate::cpu::isa::Portable;
+                let $simd = $crate::isa::Portable;
                 $run
             }
         }

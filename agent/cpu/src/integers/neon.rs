@@ -8,8 +8,8 @@ use std::arch::aarch64::*;
 use std::arch::asm;
 
 use super::{Narrow, Wide, rows};
-use crate::cpu::isa::arm::{lanes, widen_four};
-use crate::cpu::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
+use crate::isa::arm::{lanes, widen_four};
+use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
 
 /// The weights of a block for four outputs: four inputs in each register.
 type Quarter = [int8x16_t; BLOCK / 4];
