@@ -6,6 +6,7 @@
 //! Callers state the expected shape, which is checked. Values that are not finite are refused,
 //! because they would ruin every answer.
 
+mod canonical;
 mod container;
 mod folder;
 mod stored;

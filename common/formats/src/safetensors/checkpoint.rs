@@ -125,6 +125,18 @@ impl Checkpoint {
         Ok(())
     }
 
+    /// Replaces each tensor by views of its bytes under other names.
+    pub(crate) fn replace_tensors(mut self, mut views: impl FnMut(Tensor) -> Vec<Tensor>) -> Self {
+        self.by_name.clear();
+        for (index, (_, file)) in self.files.iter_mut().enumerate() {
+            let tensors = file.tensors.drain(..).flat_map(&mut views).collect();
+            *file = File::new(file.source.clone(), tensors);
+            let names = file.tensors().map(|tensor| (tensor.name.clone(), index));
+            self.by_name.extend(names);
+        }
+        self
+    }
+
     /// A tensor, and the name of the file that contains it.
     pub fn tensor(&self, name: &str) -> Option<(&str, &Tensor)> {
         let (file_name, file) = &self.files[*self.by_name.get(name)?];

@@ -106,12 +106,20 @@ impl Config {
         let keys = Keys::new(file, String::new(), &map);
         let family = family(&keys)?;
         check_quantization(&keys)?;
+        let outer_tied = keys.boolean("tie_word_embeddings")?;
         let keys = if family.layout.has_text_config
             && let Some(text) = keys.object("text_config")?
         {
-            keys.refuse_unknown(
-                &[HARMLESS, GENERATION, &["vision_config", "image_token_id"]].concat(),
-            )?;
+            // The other outer keys describe vision layers, which are skipped.
+            for key in ["rope_scaling", "rope_parameters"] {
+                if keys
+                    .get(key)
+                    .is_some_and(|rope| Some(rope) != text.get(key))
+                {
+                    return Err(keys.bad(key, "has no effect here; move it into text_config"));
+                }
+            }
+            check_quantization(&text)?;
             text
         } else {
             keys
@@ -145,7 +153,9 @@ impl Config {
             norm_epsilon: keys.number("rms_norm_eps")?.unwrap_or(1e-6),
             rope_theta,
             rope_scaling,
-            tied: keys.boolean("tie_word_embeddings")?.unwrap_or(false),
+            tied: outer_tied
+                .or(keys.boolean("tie_word_embeddings")?)
+                .unwrap_or(false),
         };
         keys.only("hidden_act", "silu")?;
         if config.layers.iter().all(|layer| layer.windowed().is_none()) {

@@ -64,7 +64,9 @@ impl Folder {
             tokenizer: tokenizer.map(|(_, path)| path.to_path_buf()),
             json,
             key: key.cloned(),
-            tensors: Checkpoint::open(&tensors, index.as_deref(), key).map_err(safetensors)?,
+            tensors: Checkpoint::open(&tensors, index.as_deref(), key)
+                .map(super::canonical::rename)
+                .map_err(safetensors)?,
         })
     }
 
@@ -109,6 +111,7 @@ impl Folder {
                 reason: format!("not JSON: {e}"),
             })?;
             eos.extend(config::tokens(value.get("eos_token_id")));
+            eos.extend(config::tokens(value["text_config"].get("eos_token_id")));
         }
         Ok(eos)
     }

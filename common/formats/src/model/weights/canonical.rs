@@ -1,0 +1,54 @@
+//! Gives the tensors of a checkpoint their canonical names, so that nothing else has to know how it
+//! nests or stacks them.
+//!
+//! A checkpoint with vision layers has its language model under a prefix. Newer ones also store all
+//! experts of a layer in one tensor; each expert's matrix is a range of its bytes.
+
+use crate::safetensors::{Checkpoint, Tensor};
+
+/// The prefixes of nested language models, and what replaces them.
+const PREFIXES: [(&str, &str); 2] = [("model.language_model.", "model."), ("language_model.", "")];
+
+/// The most matrices that are cut out of stacks, because each needs memory. It is ten times what the
+/// largest models have. Further stacks stay whole, so their experts are reported as missing.
+const MATRIX_LIMIT: u64 = 1_000_000;
+
+pub(super) fn rename(checkpoint: Checkpoint) -> Checkpoint {
+    let mut room = MATRIX_LIMIT;
+    checkpoint.replace_tensors(|mut tensor| {
+        for (nested, canonical) in PREFIXES {
+            if let Some(rest) = tensor.name.strip_prefix(nested) {
+                tensor.name = format!("{canonical}{rest}");
+            }
+        }
+        unstack(&tensor, &mut room).unwrap_or_else(|| vec![tensor])
+    })
+}
+
+/// The matrices in a stack of experts, `[experts, rows, columns]`. `None` for any other tensor.
+fn unstack(stack: &Tensor, room: &mut u64) -> Option<Vec<Tensor>> {
+    let name = stack.name.strip_prefix("model.layers.")?;
+    let (layer, parts): (_, &[&str]) = match name.split_once(".mlp.experts.")? {
+        (layer, "gate_up_proj") => (layer, &["gate_proj", "up_proj"]),
+        (layer, "down_proj") => (layer, &["down_proj"]),
+        _ => return None,
+    };
+    let layer: u32 = layer.parse().ok()?;
+    let [experts, rows, columns] = stack.shape[..].try_into().ok()?;
+    let each = parts.len() as u64;
+    let count = each.checked_mul(experts).filter(|_| rows % each == 0)?;
+    *room = room.checked_sub(count)?;
+
+    let bytes = stack.bytes.checked_div(count)?;
+    let matrix = |(index, part)| Tensor {
+        name: format!(
+            "model.layers.{layer}.mlp.experts.{}.{part}.weight",
+            index / each
+        ),
+        dtype: stack.dtype,
+        shape: vec![rows / each, columns],
+        offset: stack.offset + index * bytes,
+        bytes,
+    };
+    Some((0..count).zip(parts.iter().cycle()).map(matrix).collect())
+}
