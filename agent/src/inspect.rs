@@ -161,14 +161,19 @@ fn shape(source: &Source, path: &Path) -> Result<Summary, izar_models::Error> {
         Source::Gguf { file, .. } => Bundle::from_gguf(file),
         Source::Safetensors(_) => Bundle::from_folder(path),
     };
+    let attending = config
+        .layers
+        .iter()
+        .find(|layer| layer.recurrent().is_none());
+    let layer = attending.unwrap_or(&config.layers[0]);
     Ok(Summary {
         architecture: config.family.name().to_owned(),
         context: config.context,
         vocabulary: config.vocabulary,
         layers: config.layers.len(),
         hidden: config.hidden,
-        heads: config.layers[0].heads,
-        kv_heads: config.layers[0].kv_heads(),
+        heads: layer.heads,
+        kv_heads: layer.kv_heads(),
         cache_bytes_per_token: Cache::new(&config, &EngineOptions::default()).token_bytes()
             as usize,
         window_bytes: config.state_bytes().unwrap_or(0),
@@ -232,7 +237,7 @@ fn describe(s: &Summary) -> String {
     );
     if s.window_bytes > 0 {
         line(
-            "window",
+            "state",
             format!("{} per running sequence", size(s.window_bytes as u64)),
         );
     }

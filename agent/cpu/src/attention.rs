@@ -121,7 +121,7 @@ pub struct GroupedInput<'a> {
     pub qkv: &'a [f32],
     /// The norms of queries and keys, `[dim]`, and their epsilon.
     pub norms: Option<(&'a [f32], &'a [f32], f32)>,
-    /// The cosines and sines of each row's position, `[rows, dim / 2]`.
+    /// The cosines and sines of each row's position, `[rows, pairs]`. Later channels are not rotated.
     pub cos: &'a [f32],
     pub sin: &'a [f32],
     pub spans: &'a [Span],
@@ -146,10 +146,9 @@ pub fn grouped<T: Stored>(
         "heads are in groups"
     );
     assert_eq!(out.len(), rows * width, "a result for each row");
-    assert_eq!(
-        input.cos.len(),
-        rows * shape.dim / 2,
-        "an angle for each pair"
+    assert!(
+        input.cos.len() <= rows * shape.dim / 2,
+        "a pair for each angle"
     );
     let owner = owners(rows, input.spans);
     let mut queries = vec![0.0; rows * width];
@@ -259,7 +258,8 @@ fn store<S: Simd, T: Stored>(
     keys: &Parts<'_, T>,
     values: &Parts<'_, T>,
 ) {
-    let (dim, half) = (shape.dim, shape.dim / 2);
+    let rows = input.qkv.len() / shape.row();
+    let (dim, half) = (shape.dim, input.cos.len() / rows);
     let (cos, sin) = (
         &input.cos[row * half..][..half],
         &input.sin[row * half..][..half],

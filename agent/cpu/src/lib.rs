@@ -19,6 +19,7 @@ pub mod machine;
 pub mod memory;
 pub mod pack;
 pub mod pool;
+pub mod recurrent;
 mod rounding;
 pub mod rows;
 pub mod sampler;

@@ -44,6 +44,11 @@ pub const WAITING_LIMIT: usize = 512;
 /// other, because their prompts are computed one after another.
 pub const URGENT_PLACES: usize = 4;
 
+const _: () = assert!(
+    (URGENT_PLACES as u64) < izar_models::memory::EXTRA_SEQUENCES,
+    "each place needs a slot for its state"
+);
+
 /// The longest pause for other sequences: after this many steps, or seconds, of urgent sequences
 /// alone, one step computes everything. An urgent answer of eight tokens takes eight steps, at most
 /// a fifth of a second if it is to be in time, so a few urgent answers never reach this limit. To
@@ -279,10 +284,7 @@ impl Batcher {
         step.batch.copied = copied;
         // A step without chunks does not reach the model.
         if !step.batch.chunks.is_empty() {
-            step.batch.cleared = self.blocks.take_cleared();
-            if let Some(checkpoints) = &mut self.blocks.checkpoints {
-                step.batch.states = checkpoints.take_changes();
-            }
+            self.add_changes(&mut step.batch);
         }
         (!step.batch.chunks.is_empty() || !step.closed.is_empty()).then_some(step)
     }
@@ -293,8 +295,7 @@ impl Batcher {
         let is_steady = prompt_tokens == 0
             && !self.has_urgent()
             && self.running.iter().all(Sequence::is_drawing);
-        // A checkpoint is named after its tokens, so they must be known.
-        if !is_steady || !self.ahead.is_empty() || self.blocks.checkpoints.is_some() {
+        if !is_steady || !self.ahead.is_empty() {
             return None;
         }
         let running = self.running.iter_mut();
@@ -317,11 +318,20 @@ impl Batcher {
         for sequence in continuing {
             let start = sequence.computed();
             step.batch.push(start, &[0], Wants::Last, sequence.blocks());
+            let chunk = step.batch.chunks.last_mut().expect("it was just added");
+            chunk.state.sequence = sequence.id.0;
             step.draws.push(sequence.id);
             self.ahead.push((sequence.id, start));
         }
-        step.batch.cleared = self.blocks.take_cleared();
+        self.add_changes(&mut step.batch);
         Some(step)
+    }
+    /// Tells the model what to do with blocks and states before a step.
+    fn add_changes(&mut self, batch: &mut Batch) {
+        batch.cleared = self.blocks.take_cleared();
+        if let Some(checkpoints) = &mut self.blocks.checkpoints {
+            batch.states = checkpoints.take_changes();
+        }
     }
     /// Makes the step that was planned ahead the current one, now that its tokens are known.
     fn enter_ahead(&mut self) {
@@ -330,6 +340,9 @@ impl Batcher {
         for (id, _) in &self.stepping {
             if let Some(sequence) = self.running.iter_mut().find(|s| s.id == *id) {
                 sequence.compute(1);
+                if let Some(checkpoints) = &mut self.blocks.checkpoints {
+                    sequence.save_after_step(checkpoints);
+                }
             }
         }
     }
@@ -343,7 +356,12 @@ impl Batcher {
     }
     /// Returns whether a new urgent job may abort the current step.
     pub fn may_abort(&self) -> bool {
-        !self.urgent_only && !self.others_are_due() && self.ahead.is_empty()
+        let is_awaited = self
+            .blocks
+            .checkpoints
+            .as_ref()
+            .is_some_and(Checkpoints::awaits_step);
+        !self.urgent_only && !self.others_are_due() && self.ahead.is_empty() && !is_awaited
     }
     /// Returns whether the others have paused so long that the next step must compute everything.
     fn others_are_due(&self) -> bool {

@@ -18,8 +18,8 @@ pub struct Checkpoints {
     /// When each was last used, by `clock`.
     used: HashMap<Name, u64>,
     clock: u64,
-    /// What the current step saves, each with the checkpoint that it replaces.
-    saving: Vec<(Name, Option<Name>)>,
+    /// What the current step saves.
+    saving: Vec<Name>,
     changes: Vec<StateChange>,
 }
 
@@ -48,9 +48,26 @@ impl Checkpoints {
         self.changes.push(StateChange::End(sequence));
     }
 
-    /// Notes that the next step saves a checkpoint.
-    pub fn save(&mut self, name: Name, replaces: Option<Name>) {
-        self.saving.push((name, replaces));
+    /// Returns whether the next step shall save this checkpoint, which `replaces` another.
+    pub fn save(&mut self, name: Name, replaces: Option<Name>) -> bool {
+        let is_wanted = self.make_room(name, replaces);
+        self.saving.extend(is_wanted.then_some(name));
+        is_wanted
+    }
+
+    /// Saves the state that a sequence has after the current step, which must not be aborted.
+    pub fn save_after_step(&mut self, sequence: u64, name: Name, replaces: Option<Name>) {
+        if self.make_room(name, replaces) {
+            self.touch(name);
+            self.changes.push(StateChange::Save(sequence, name));
+        }
+    }
+
+    /// Whether [`Checkpoints::save_after_step`] counts on the current step.
+    pub fn awaits_step(&self) -> bool {
+        self.changes
+            .iter()
+            .any(|change| matches!(change, StateChange::Save(..)))
     }
 
     /// Returns what the model must do before the next step.
@@ -63,19 +80,32 @@ impl Checkpoints {
         self.saving.clear();
     }
 
-    /// Takes the checkpoints of a finished step, and forgets the least recently used beyond the limit.
+    /// Takes the checkpoints of a finished step.
     pub fn finish(&mut self) {
-        let saved = std::mem::take(&mut self.saving);
-        saved.iter().for_each(|(name, _)| self.touch(*name));
-        saved
-            .iter()
-            .filter_map(|(_, replaced)| *replaced)
-            .for_each(|name| self.forget(name));
-        while self.used.len() > self.limit
+        for name in std::mem::take(&mut self.saving) {
+            self.touch(name);
+        }
+    }
+
+    /// Forgets the least recently used checkpoint first, because the model may have no memory beyond the
+    /// limit. Returns false if the new one exists already, or the step saves too many.
+    fn make_room(&mut self, name: Name, replaces: Option<Name>) -> bool {
+        if let Some(replaced) = replaces {
+            self.forget(replaced);
+        }
+        if self.used.contains_key(&name) {
+            self.touch(name);
+            return false;
+        }
+        if self.saving.contains(&name) || self.saving.len() >= self.limit {
+            return false;
+        }
+        if self.used.len() + self.saving.len() >= self.limit
             && let Some((oldest, _)) = self.used.iter().min_by_key(|(_, used)| **used)
         {
             self.forget(*oldest);
         }
+        true
     }
 
     fn touch(&mut self, name: Name) {
@@ -84,7 +114,8 @@ impl Checkpoints {
     }
 
     fn forget(&mut self, name: Name) {
-        self.used.remove(&name);
-        self.changes.push(StateChange::Forget(name));
+        if self.used.remove(&name).is_some() {
+            self.changes.push(StateChange::Forget(name));
+        }
     }
 }

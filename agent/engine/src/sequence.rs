@@ -15,6 +15,10 @@ use izar_models::state::StateUse;
 use super::blocks::{Block, Blocks, Title};
 use super::checkpoints::Checkpoints;
 
+/// A prompt ends with up to this many tokens that the next turn does not repeat: chat templates open
+/// the answer's thinking, and drop it from the history.
+const OPENING_TOKENS: usize = 5;
+
 /// Identifies a sequence between planner and executor; never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SequenceId(pub u64);
@@ -50,7 +54,7 @@ pub struct Sequence {
     /// The blocks that hold the sequence, in order.
     blocks: Vec<Block>,
     /// The prompt positions at which a model with state saves checkpoints.
-    marks: [usize; 2],
+    marks: [usize; 3],
     max_tokens: usize,
     ignore_eos: bool,
     /// More tokens that end the answer, and whether they are sent.
@@ -180,7 +184,7 @@ impl Sequence {
             namer: Namer::new(job.cache_salt),
             names: Vec::new(),
             blocks: Vec::new(),
-            marks: [0; 2],
+            marks: [0; 3],
             max_tokens: max_tokens as usize,
             ignore_eos,
             stop_tokens,
@@ -318,7 +322,9 @@ impl Sequence {
             .checkpoints
             .as_ref()
             .map_or(known, |checkpoints| checkpoints.usable(&names[..known]));
-        self.marks = [known * TOKENS, names.len() * TOKENS];
+        let repeated = self.prompt.saturating_sub(OPENING_TOKENS).min(reusable) / TOKENS;
+        self.marks = [known, repeated, names.len()].map(|blocks| blocks * TOKENS);
+        self.marks.sort_unstable();
         self.blocks.extend(
             names[..shared]
                 .iter()
@@ -361,18 +367,29 @@ impl Sequence {
         let mut saves = Vec::new();
         for at in marks.clone().filter(|mark| *mark <= end).chain(newest) {
             let name = self.before(at / TOKENS);
-            // An answer keeps only its newest checkpoint.
-            checkpoints.save(
-                name,
-                (at > self.prompt + TOKENS).then(|| self.before(at / TOKENS - 1)),
-            );
-            saves.push((at, name));
+            if checkpoints.save(name, self.replaced_at(at)) {
+                saves.push((at, name));
+            }
         }
         StateUse {
             sequence: self.id.0,
             saves,
             needed_from: marks.fold(self.reusable(), usize::min),
         }
+    }
+
+    /// Saves a checkpoint if a step that was planned ahead fills a block. Only now is its name known.
+    pub fn save_after_step(&mut self, checkpoints: &mut Checkpoints) {
+        if self.computed.is_multiple_of(TOKENS) {
+            self.find_names();
+            let name = self.before(self.computed / TOKENS);
+            checkpoints.save_after_step(self.id.0, name, self.replaced_at(self.computed));
+        }
+    }
+
+    /// The checkpoint that a new one replaces: an answer keeps only its newest.
+    fn replaced_at(&self, position: usize) -> Option<Name> {
+        (position > self.prompt + TOKENS).then(|| self.before(position / TOKENS - 1))
     }
 
     /// Makes sure that there is a block for the next token. Returns false if the cache is full.

@@ -33,6 +33,8 @@ mod driver;
 #[cfg(feature = "gpu")]
 mod experts;
 #[cfg(feature = "gpu")]
+mod gates;
+#[cfg(feature = "gpu")]
 mod linear;
 #[cfg(feature = "gpu")]
 mod matrix;
@@ -40,6 +42,8 @@ mod matrix;
 mod nvidia;
 #[cfg(feature = "gpu")]
 mod product_check;
+#[cfg(feature = "gpu")]
+mod recurrent;
 #[cfg(feature = "gpu")]
 mod ring;
 #[cfg(feature = "gpu")]
@@ -69,6 +73,7 @@ pub use {
     experts::Experts,
     linear::Epilogue,
     matrix::{Matrix, Stack},
+    recurrent::{Recurrence, Routes},
     sampler::{Draw, Edit},
     step::{Plan, Steps, bucket},
 };

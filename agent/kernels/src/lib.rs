@@ -12,12 +12,14 @@
 
 pub mod cuda;
 pub mod experts;
+mod gates;
 pub mod gradients;
 pub mod host;
 pub mod ledger;
 mod linear;
 mod logits;
 pub mod probe;
+pub mod recurrent;
 pub mod reference;
 pub mod self_test;
 pub mod sparse;

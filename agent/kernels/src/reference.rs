@@ -255,12 +255,16 @@ impl Rotation {
         Self { cos, sin }
     }
     /// Rotates pairs of numbers in every head: (i, i + dim / 2), or (2 i, 2 i + 1) if `neighbours`.
-    /// `x` is `[rows, heads, dim]`.
+    /// `x` is `[rows, heads, dim]`. With fewer angles than pairs, the last channels stay as they are.
     ///
     /// Source: Su et al. 2021; the pairs (i, i + dim / 2) are those of Hugging Face checkpoints.
     pub fn apply(&self, x: Tensor<3>, neighbours: bool) -> Tensor<3> {
         let [rows, heads, dim] = x.dims();
-        let half = dim / 2;
+        let half = self.cos.dims()[2];
+        if 2 * half < dim {
+            let turned = self.apply(x.clone().slice(s![.., .., ..2 * half]), neighbours);
+            return Tensor::cat(vec![turned, x.slice(s![.., .., 2 * half..])], 2);
+        }
         let (a, b) = if neighbours {
             let pairs = x.reshape([rows, heads, half, 2]);
             let side = |i: usize| {

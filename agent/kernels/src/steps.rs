@@ -27,6 +27,16 @@ impl Steps {
         }
     }
 
+    /// Whether a regular step with this many tokens would be computed more than once.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    pub fn would_repeat(&self, tokens: usize) -> bool {
+        #[cfg(feature = "gpu")]
+        if let Some(steps) = &self.card {
+            return steps.would_record(tokens);
+        }
+        false
+    }
+
     /// Computes a step and returns its logits, if it has any. The next step may overwrite them.
     ///
     /// If the step `is_regular`, `compute` must return logits, and depend on the step only through

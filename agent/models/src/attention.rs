@@ -1,9 +1,10 @@
-//! The two kinds of attention layers: grouped-query attention, and DeepSeek's latent attention.
+//! The attention of a layer: grouped-query attention, DeepSeek's latent attention, or `recurrent`.
 
 use std::sync::Arc;
 
 use burn::tensor::Tensor;
 use izar_formats::model::config::{self, Config, LayerSpec};
+use izar_kernels::recurrent::Routes;
 use izar_kernels::sparse::SparseLatent;
 use izar_kernels::{
     Cache, Grouped, HeadNorms, Heads, Input, Latent, LatentParts, Linear, Ops, Plan,
@@ -11,6 +12,7 @@ use izar_kernels::{
 
 use super::adapter::{Adapted, Site};
 use super::layers::{Cut, Loading};
+use super::recurrent::RecurrentAttention;
 use super::{Batch, Error, sparse};
 
 /// The epsilon of the norms inside latent attention. No configuration file contains it; the value
@@ -22,10 +24,12 @@ const LATENT_EPSILON: f32 = 1e-6;
 pub enum Attention {
     Grouped(Box<GroupedAttention>),
     Latent(Box<LatentAttention>),
+    Recurrent(Box<RecurrentAttention>),
 }
 
 impl Attention {
-    pub fn load(loading: &Loading<'_>, name: &str, spec: &LayerSpec) -> Result<Self, Error> {
+    pub fn load(loading: &Loading<'_>, layer: &str, spec: &LayerSpec) -> Result<Self, Error> {
+        let name = &format!("{layer}.self_attn");
         Ok(match spec.attention {
             config::Attention::Grouped { .. } => {
                 Self::Grouped(GroupedAttention::load(loading, name, spec)?.into())
@@ -33,14 +37,19 @@ impl Attention {
             config::Attention::Latent(latent) => {
                 Self::Latent(LatentAttention::load(loading, name, spec, latent)?.into())
             }
+            config::Attention::Recurrent(sizes) => {
+                let name = format!("{layer}.linear_attn");
+                Self::Recurrent(RecurrentAttention::load(loading, &name, spec.heads, sizes)?.into())
+            }
             config::Attention::Windowed(_) => {
                 unreachable!("windowed attention comes with hyper-connections")
             }
         })
     }
-    /// Clears and copies blocks before a step.
-    pub fn prepare(&mut self, batch: &Batch) {
+    /// Clears and copies blocks before a step, or copies the `slots` of states.
+    pub fn prepare(&mut self, batch: &Batch, slots: &[(u32, u32)]) {
         let cache = match self {
+            Self::Recurrent(attention) => return attention.rule.copy(slots),
             Self::Grouped(attention) => &mut attention.cache,
             Self::Latent(attention) => match &mut attention.keys {
                 Keys::All(cache) => cache,
@@ -59,17 +68,20 @@ impl Attention {
         x: Input,
         residual: Tensor<2>,
         plan: &Plan,
+        routes: &Routes,
         adapted: Option<Adapted<'_>>,
     ) -> Tensor<2> {
         match self {
             Self::Grouped(attention) => attention.forward_onto(ops, x, residual, plan, adapted),
             Self::Latent(attention) => attention.forward_onto(ops, x, residual, plan),
+            Self::Recurrent(attention) => attention.forward_onto(ops, x, residual, routes),
         }
     }
     pub fn bytes(&self) -> usize {
         match self {
             Self::Grouped(attention) => attention.qkv.bytes() + attention.output.bytes(),
             Self::Latent(attention) => attention.bytes(),
+            Self::Recurrent(attention) => attention.bytes(),
         }
     }
 }
@@ -100,6 +112,8 @@ pub struct GroupedAttention {
     norms: Option<HeadNorms>,
     /// The outputs are queries, then keys, then values.
     qkv: Linear,
+    /// Whether each query is followed by the gates of its head.
+    is_gated: bool,
     output: Linear,
     cache: Cache,
 }
@@ -115,8 +129,9 @@ impl GroupedAttention {
             Cut::heads(&own.heads, spec.heads, dim),
             Cut::heads(&own.groups, kv_heads, dim),
         );
+        let query_dim = dim * (1 + usize::from(spec.output_gate));
         let projections = [
-            (&q[..], width.clone()),
+            (&q[..], Cut::heads(&own.heads, spec.heads, query_dim)),
             (&k[..], kv_width.clone()),
             (&v[..], kv_width),
         ];
@@ -143,6 +158,7 @@ impl GroupedAttention {
             shape,
             norms,
             qkv: loading.cut(format, &projections, &hidden, spec.qkv_bias)?,
+            is_gated: spec.output_gate,
             output: loading.projection(&o, hidden, width)?,
             cache: loading
                 .ops
@@ -161,7 +177,12 @@ impl GroupedAttention {
             Some(adapted) => adapted.forward(ops, Site::Qkv, &self.qkv, x, None),
             None => self.qkv.forward(x),
         };
-        let mixed = ops.attend(self.shape, self.norms.as_ref(), qkv, &mut self.cache, plan);
+        let shape = self.shape;
+        let mut attend = |qkv| ops.attend(shape, self.norms.as_ref(), qkv, &mut self.cache, plan);
+        let mixed = match self.is_gated {
+            true => ops.gate_heads(shape, attend(ops.without_gates(shape, qkv.clone())), qkv),
+            false => attend(qkv),
+        };
         match adapted {
             Some(adapted) => adapted.forward(
                 ops,

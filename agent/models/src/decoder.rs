@@ -1,5 +1,5 @@
-//! The decoder with one residual stream. It builds each layer from its specification: grouped or
-//! latent attention, then a dense feed-forward block or experts.
+//! The decoder with one residual stream. It builds each layer from its specification: grouped,
+//! latent or recurrent attention, then a dense feed-forward block or experts.
 //!
 //! All tokens of a step pass through the linear layers together. Attention treats each token with
 //! the blocks of its own sequence. Checked against `tests/golden`, with a tolerance of 1e-4 of the
@@ -10,19 +10,32 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use burn::tensor::Tensor;
 use izar_formats::model::config::{self, Config};
 use izar_kernels::experts::Experts;
-use izar_kernels::{Logits, Mlp, Ops, Plan, Steps};
+use izar_kernels::recurrent::{Route, Routes};
+use izar_kernels::{Format, Input, Linear, Logits, Mlp, Ops, Plan, Steps};
 use rayon::prelude::*;
 
 use super::adapter::Rows;
 use super::attention::Attention;
 use super::group::Group;
 use super::layers::{Loading, Vocabulary};
+use super::slots::Slots;
 use super::{Batch, CausalLm, Error, LAYERS, experts};
+
+/// With recurrent states, a step of up to this many rows is never aborted. It is short, and keeping the
+/// old states would slow down decoding.
+const SHORT_ROWS: usize = 8;
 
 #[derive(Debug)]
 enum FeedForward {
     Dense(Mlp),
     Experts(Experts),
+}
+
+/// An expert that every token uses, with a weight of its own.
+#[derive(Debug)]
+struct GatedExpert {
+    mlp: Mlp,
+    gate: Linear,
 }
 
 #[derive(Debug)]
@@ -31,6 +44,7 @@ struct Layer {
     attention: Attention,
     mlp_norm: Tensor<1>,
     feed_forward: FeedForward,
+    gated_expert: Option<GatedExpert>,
 }
 
 /// A loaded decoder and the cache of its sequences.
@@ -39,6 +53,8 @@ pub struct Decoder {
     frequencies: Vec<f32>,
     network: Network,
     steps: Steps,
+    /// Only with recurrent layers.
+    slots: Option<Slots>,
 }
 
 struct Network {
@@ -48,6 +64,7 @@ struct Network {
     layers: Vec<Layer>,
     norm: Tensor<1>,
     group: Group,
+    routes: Routes,
 }
 
 impl Decoder {
@@ -77,7 +94,9 @@ impl Decoder {
                 layers,
                 norm: loading.vector("model.norm.weight", config.hidden)?,
                 group: loading.options.group.clone(),
+                routes: Routes::new(&loading.ops),
             },
+            slots: (loading.slots > 0).then(|| Slots::new(loading.slots)),
             config: config.clone(),
             steps: Steps::new(&loading.ops, has_graphs.then_some(loading.context)),
         })
@@ -86,13 +105,14 @@ impl Decoder {
 
 impl Layer {
     fn load(loading: &Loading<'_>, index: usize) -> Result<Self, Error> {
-        let name = |part: &str| format!("model.layers.{index}.{part}");
+        let layer = format!("model.layers.{index}");
+        let name = |part: &str| format!("{layer}.{part}");
         let config = loading.config;
         let spec = &config.layers[index];
         let mlp = name("mlp");
         Ok(Self {
             attention_norm: loading.vector(&name("input_layernorm.weight"), config.hidden)?,
-            attention: Attention::load(loading, &name("self_attn"), spec)?,
+            attention: Attention::load(loading, &layer, spec)?,
             mlp_norm: loading.vector(&name("post_attention_layernorm.weight"), config.hidden)?,
             feed_forward: match &spec.feed_forward {
                 config::FeedForward::Experts(rule) => {
@@ -102,6 +122,10 @@ impl Layer {
                     FeedForward::Dense(loading.dense(&mlp, *width, None)?)
                 }
             },
+            gated_expert: spec
+                .gated_expert
+                .map(|width| GatedExpert::load(loading, &mlp, width))
+                .transpose()?,
         })
     }
     fn bytes(&self) -> usize {
@@ -109,7 +133,29 @@ impl Layer {
             FeedForward::Dense(mlp) => mlp.bytes(),
             FeedForward::Experts(experts) => experts.bytes(),
         };
-        self.attention.bytes() + feed_forward
+        let gated = self.gated_expert.as_ref().map_or(0, GatedExpert::bytes);
+        self.attention.bytes() + feed_forward + gated
+    }
+}
+
+impl GatedExpert {
+    fn load(loading: &Loading<'_>, block: &str, width: usize) -> Result<Self, Error> {
+        let gate = format!("{block}.shared_expert_gate");
+        Ok(Self {
+            mlp: loading.dense(&format!("{block}.shared_expert"), width, None)?,
+            gate: loading.linear(Format::F32, &[(&gate, 1)], loading.config.hidden, false)?,
+        })
+    }
+
+    fn forward_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
+        // The last projection is linear, so the weight can come before it.
+        let inner = self.mlp.gate_up.gated(ops, x.clone(), None);
+        let weighted = ops.gate_rows(inner, self.gate.forward(x));
+        self.mlp.down.forward_onto(weighted, residual)
+    }
+
+    fn bytes(&self) -> usize {
+        self.mlp.bytes() + self.gate.bytes()
     }
 }
 
@@ -132,9 +178,14 @@ impl Network {
             LAYERS.fetch_add(1, Relaxed);
             let normed = ops.normed(x.clone(), &layer.attention_norm, epsilon);
             x = self.group.sum_onto(ops, x, |x| {
-                layer
-                    .attention
-                    .forward_onto(ops, normed, x, plan, adapters.at(number - 1))
+                layer.attention.forward_onto(
+                    ops,
+                    normed,
+                    x,
+                    plan,
+                    &self.routes,
+                    adapters.at(number - 1),
+                )
             });
             // After the last attention, nothing depends on rows whose logits nobody wants.
             if number == last && wanted.len() < rows {
@@ -151,7 +202,13 @@ impl Network {
                     Some(adapted) => adapted.mlp_onto(ops, mlp, normed, x),
                     None => mlp.forward_onto(ops, normed, x),
                 },
-                FeedForward::Experts(experts) => experts.forward_onto(ops, normed, x),
+                FeedForward::Experts(experts) => {
+                    let x = match &layer.gated_expert {
+                        Some(expert) => expert.forward_onto(ops, normed.clone(), x),
+                        None => x,
+                    };
+                    experts.forward_onto(ops, normed, x)
+                }
             });
         }
         Some(
@@ -162,8 +219,33 @@ impl Network {
 }
 
 impl Decoder {
-    /// See [`Network::compute`].
-    fn step(&mut self, batch: &Batch, wanted: &[usize], stop: &AtomicBool) -> Option<Tensor<2>> {
+    /// Like [`Decoder::step`], and advances the recurrent states unless the step is aborted.
+    fn advance(&mut self, slots: &mut Slots, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
+        let (rows, never) = (batch.tokens.len(), AtomicBool::new(false));
+        let update = slots.begin(batch, rows > SHORT_ROWS && !self.network.ops.has_card());
+        let must_record = batch.wanted().len() == rows && self.steps.would_repeat(rows);
+        let mut step = |routes: &[Route], stop| {
+            self.network.routes.set(routes, rows);
+            self.step(batch, stop)
+        };
+        if must_record && !update.is_repeatable() {
+            // Recording a graph repeats the step, so it must not touch the states.
+            step(&[], &never);
+        }
+        let logits = step(
+            &update.routes,
+            if update.is_repeatable() { stop } else { &never },
+        );
+        match logits {
+            Some(_) => slots.commit(update),
+            None => slots.abort(update),
+        }
+        logits
+    }
+
+    /// Computes a step that has chunks. Returns `None` if it was aborted.
+    fn step(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
+        let wanted = &batch.wanted()[..];
         let (network, rows) = (&mut self.network, batch.tokens.len());
         let plan = network.ops.plan(
             batch.spans(),
@@ -174,13 +256,18 @@ impl Decoder {
         let never = AtomicBool::new(false);
         let stop = if network.ops.has_card() { &never } else { stop };
         let is_regular = wanted.len() == rows;
-        self.steps
+        let logits = self
+            .steps
             .run(&plan, &batch.tokens, is_regular, &mut |plan| {
                 let x = network
                     .vocabulary
                     .embed(&network.ops, &batch.tokens, Some(plan));
                 network.compute(x, plan, (wanted, rows), Rows::of(batch), stop)
-            })
+            });
+        match logits {
+            Some(logits) => Some(Logits::of(&network.ops, logits, wanted.len())),
+            None => (!stop.load(Relaxed)).then(|| Logits::new(Vec::new(), self.config.vocabulary)),
+        }
     }
 }
 
@@ -190,21 +277,21 @@ impl CausalLm for Decoder {
             .expect("it is never stopped")
     }
     fn forward_unless(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
+        let copies = self.slots.as_mut().map(|slots| slots.apply(&batch.states));
         for layer in &mut self.network.layers {
-            layer.attention.prepare(batch);
+            layer
+                .attention
+                .prepare(batch, copies.as_deref().unwrap_or_default());
         }
-        let (wanted, none) = (
-            batch.wanted(),
-            Logits::new(Vec::new(), self.config.vocabulary),
-        );
         if batch.chunks.is_empty() {
-            return Some(none);
+            return Some(Logits::new(Vec::new(), self.config.vocabulary));
         }
-        match self.step(batch, &wanted, stop) {
-            Some(logits) => Some(Logits::of(&self.network.ops, logits, wanted.len())),
-            // A card completes every step.
-            None => (self.network.ops.has_card() || !stop.load(Relaxed)).then_some(none),
-        }
+        let Some(mut slots) = self.slots.take() else {
+            return self.step(batch, stop);
+        };
+        let logits = self.advance(&mut slots, batch, stop);
+        self.slots = Some(slots);
+        logits
     }
     fn weight_bytes(&self) -> usize {
         let Network {

@@ -100,6 +100,8 @@ pub struct Loading<'a> {
     pub ops: Ops,
     /// The number of blocks in the cache.
     pub blocks: usize,
+    /// The number of recurrent states.
+    pub slots: usize,
     /// The most tokens of a sequence.
     pub context: usize,
 }

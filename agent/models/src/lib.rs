@@ -24,6 +24,8 @@ pub mod experts;
 pub mod group;
 pub mod layers;
 pub mod memory;
+mod recurrent;
+mod slots;
 pub mod sparse;
 pub mod state;
 pub mod training;
@@ -356,6 +358,11 @@ pub fn check_device(config: &Config, source: &Source, options: &Options) -> Resu
     let mut layers = config.layers.clone();
     for layer in &mut layers {
         let own = options.group.heads(layer.head_groups(), layer.heads)?;
+        if let Attention::Recurrent(sizes) = &mut layer.attention {
+            sizes.key_heads = recurrent::own_heads(&options.group, layer.heads, *sizes)?
+                .groups
+                .len();
+        }
         layer.heads = own.heads.len();
         if let Attention::Grouped { kv_heads, .. } = &mut layer.attention {
             *kv_heads = own.groups.len();
@@ -382,6 +389,7 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
         context,
         blocks,
         checkpoints,
+        slots,
     } = memory::room(config, source, options, &ops)?;
     let loading = Loading {
         config,
@@ -389,6 +397,7 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
         options,
         ops,
         blocks,
+        slots,
         context,
     };
     Ok(Loaded {

@@ -8,6 +8,7 @@ use izar_common::wire::agent::{CACHE_BYTES, CacheType, EngineOptions, Kernels, Q
 use izar_formats::model::config::Config;
 use izar_formats::model::weights::Source;
 use izar_kernels::{CacheFormat, Format, Ops, TOKENS, cuda};
+pub use izar_sizing::EXTRA_SEQUENCES;
 use izar_sizing::{Cache, FORMATS, Footprint};
 
 use super::{Error, Options};
@@ -19,6 +20,8 @@ pub struct Room {
     pub context: usize,
     pub blocks: usize,
     pub checkpoints: usize,
+    /// The number of recurrent states, for sequences and checkpoints together.
+    pub slots: usize,
 }
 
 /// Sizes the cache.
@@ -57,6 +60,7 @@ pub(super) fn room(
         context,
         blocks,
         checkpoints: cache.checkpoints(budget) as usize,
+        slots: cache.slots(budget) as usize,
     })
 }
 
@@ -92,8 +96,14 @@ pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64
             Some(quant) => format!("they would fit with --quant {quant}"),
             None => "free the card, or use more cards with --split".to_owned(),
         };
+        let states = match mib(footprint.cache(&engine).reserved_bytes()) {
+            0 => String::new(),
+            size => format!(
+                "; {size} MiB of the steps are recurrent states, which a smaller --max-batch reduces"
+            ),
+        };
         return Err(refused(format!(
-            "the weights need {} MiB and the steps {} MiB, but {} MiB are free; {advice}",
+            "the weights need {} MiB and the steps {} MiB, but {} MiB are free; {advice}{states}",
             mib(weights),
             mib(steps),
             mib(free_bytes)

@@ -2,7 +2,8 @@
 //! recurrent state.
 //!
 //! The engine decides when it is saved, restored and dropped, and never looks inside. A step builds new
-//! states and commits them at its end, so an aborted step changes nothing.
+//! states and commits them at its end, so an aborted step changes nothing. Recurrent states are too large
+//! for that; see `slots`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,6 +26,8 @@ pub struct StateUse {
 pub enum StateChange {
     /// A sequence continues from a checkpoint.
     Restore(u64, Name),
+    /// A sequence's state becomes a checkpoint.
+    Save(u64, Name),
     /// A sequence has ended or was preempted.
     End(u64),
     Forget(Name),
@@ -45,6 +48,9 @@ impl<S: Default> States<S> {
                 StateChange::Restore(sequence, name) => self
                     .running
                     .insert(*sequence, self.checkpoints[name].clone()),
+                StateChange::Save(sequence, name) => self
+                    .checkpoints
+                    .insert(*name, self.running[sequence].clone()),
                 StateChange::End(sequence) => self.running.remove(sequence),
                 StateChange::Forget(name) => self.checkpoints.remove(name),
             };

@@ -39,7 +39,7 @@ fn folders() -> Vec<PathBuf> {
         .filter(|folder| folder.join("golden.json").exists())
         .collect();
     folders.sort();
-    assert_eq!(folders.len(), 14);
+    assert_eq!(folders.len(), 16);
     folders
 }
 
@@ -152,8 +152,8 @@ fn check_logits(
             .for_each(|(row, i)| got[i].push(row));
     }
     assert!(got == *expected, "{name}");
-    // A model with windows only continues from checkpoints; `check_text` covers that.
-    if name.contains("deepseek-v4") {
+    // A model with state only continues from checkpoints; `check_text` covers that.
+    if name.contains("deepseek-v4") || name.contains("qwen3.5") {
         return;
     }
     // Continue in a copy of the second block after 9 of its tokens. The rest of the block must not

@@ -11,6 +11,7 @@ mod card;
 mod memory;
 #[cfg(feature = "wgpu-tests")]
 mod pairs;
+mod recurrent;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -4,10 +4,19 @@ use izar_common::prefix::BLOCK;
 use izar_common::wire::agent::{CacheType, Device, EngineOptions, Kernels};
 use izar_formats::model::config::{Attention, Config, LayerSpec};
 
+use crate::weights::largest_part;
+
 /// The maximum number of checkpoints of sequences' states. They take at most a quarter of the cache.
 const CHECKPOINT_LIMIT: u64 = 1024;
 
-/// States are in host memory, even if the cache is on a card. This is for all cards of a worker.
+/// Recurrent states are so large that a small cache would hold none. So this many checkpoints are
+/// reserved beside the cache.
+const RESERVED_CHECKPOINTS: u64 = 4;
+
+/// Recurrent states beside those of a full batch: for urgent sequences, and one for the warm-up.
+pub const EXTRA_SEQUENCES: u64 = 5;
+
+/// Windows are in host memory, even if the cache is on a card. This is for all cards of a worker.
 const HOST_CHECKPOINT_BYTES: u64 = 4 << 30;
 
 /// The CPU's kernels store values in whole vectors of this many numbers.
@@ -26,6 +35,8 @@ pub struct Cache {
     state_bytes: u64,
     is_on_card: bool,
     split: u64,
+    /// The sequences that have a recurrent state at once; 0 in other models.
+    sequences: u64,
 }
 
 impl Cache {
@@ -39,6 +50,15 @@ impl Cache {
                 *kv_heads = kv_heads.div_ceil(split);
             }
         }
+        for layer in &mut layers {
+            if let Attention::Recurrent(sizes) = &mut layer.attention {
+                layer.heads = largest_part(sizes.groups(), layer.heads, split);
+                if !sizes.is_tiled {
+                    sizes.key_heads = sizes.key_heads.div_ceil(split);
+                }
+            }
+        }
+        let is_recurrent = layers.iter().any(|layer| layer.recurrent().is_some());
         // Even a model with nothing but windows needs a bounded number of blocks.
         let least = layers[0].entry_width() * BLOCK / 4;
         let numbers = layers.iter().map(block_numbers).sum::<usize>().max(least);
@@ -50,7 +70,15 @@ impl Cache {
         Self {
             block_bytes: numbers as u64 * number_bytes,
             width: layers.iter().map(width).max().unwrap_or(1),
-            state_bytes: config.state_bytes().unwrap_or(0) as u64,
+            state_bytes: layers
+                .iter()
+                .filter_map(LayerSpec::state_bytes)
+                .sum::<usize>() as u64,
+            sequences: if is_recurrent {
+                u64::from(engine.max_batch) + EXTRA_SEQUENCES
+            } else {
+                0
+            },
             is_on_card,
             split: split as u64,
         }
@@ -62,19 +90,36 @@ impl Cache {
 
     /// The number of checkpoints that a cache of `budget` bytes has, if the model has state.
     pub fn checkpoints(&self, budget: u64) -> u64 {
-        let bytes = match self.is_on_card {
-            true => (budget / 4).min(HOST_CHECKPOINT_BYTES / self.split),
-            false => budget / 4,
+        let reserved = if self.sequences > 0 {
+            RESERVED_CHECKPOINTS
+        } else {
+            0
         };
-        (bytes / self.state_bytes.max(1)).min(CHECKPOINT_LIMIT)
+        reserved + self.checkpoints_within(budget)
     }
 
-    pub fn blocks(&self, budget: u64) -> u64 {
-        if self.is_on_card {
-            let limit = CARD_BUFFER_NUMBERS / (BLOCK * self.width);
-            return (budget / self.block_bytes).min(limit as u64);
+    /// The number of recurrent states, for sequences and checkpoints together.
+    pub fn slots(&self, budget: u64) -> u64 {
+        match self.sequences {
+            0 => 0,
+            sequences => sequences + self.checkpoints(budget),
         }
-        (budget - self.checkpoints(budget) * self.state_bytes) / self.block_bytes
+    }
+
+    /// The memory of the recurrent states that are not part of the budget.
+    pub fn reserved_bytes(&self) -> u64 {
+        self.slots(0).saturating_mul(self.state_bytes)
+    }
+
+    pub fn blocks(&self, mut budget: u64) -> u64 {
+        if self.holds_checkpoints() {
+            budget -= self.checkpoints_within(budget) * self.state_bytes;
+        }
+        let blocks = budget / self.block_bytes;
+        match self.is_on_card {
+            true => blocks.min((CARD_BUFFER_NUMBERS / (BLOCK * self.width)) as u64),
+            false => blocks,
+        }
     }
 
     pub fn tokens(&self, budget: u64) -> u64 {
@@ -86,10 +131,23 @@ impl Cache {
         let bytes = tokens
             .div_ceil(BLOCK as u64)
             .saturating_mul(self.block_bytes);
-        match self.state_bytes > 0 && !self.is_on_card {
+        match self.state_bytes > 0 && self.holds_checkpoints() {
             true => bytes.div_ceil(3).saturating_mul(4),
             false => bytes,
         }
+    }
+
+    /// Whether checkpoints are in the same memory as the blocks.
+    fn holds_checkpoints(&self) -> bool {
+        !self.is_on_card || self.sequences > 0
+    }
+
+    fn checkpoints_within(&self, budget: u64) -> u64 {
+        let bytes = match self.holds_checkpoints() {
+            true => budget / 4,
+            false => (budget / 4).min(HOST_CHECKPOINT_BYTES / self.split),
+        };
+        (bytes / self.state_bytes.max(1)).min(CHECKPOINT_LIMIT)
     }
 }
 

@@ -15,7 +15,7 @@ use izar_formats::model::encoder::Encoder;
 use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 
-pub use cache::Cache;
+pub use cache::{Cache, EXTRA_SEQUENCES};
 use weights::{Checkpoint, Weights};
 
 /// The formats that any device has, from the smallest to the largest.
@@ -137,10 +137,11 @@ impl Footprint {
         self.weights.bytes(quant, engine.split.max(1) as usize)
     }
 
-    /// The memory that computing needs on an NVIDIA card. On a host it is part of the system's share.
+    /// The memory that computing needs. On a host, all but recurrent states is part of the system's share.
     pub fn step_bytes(&self, engine: &EngineOptions) -> u64 {
+        let states = self.cache(engine).reserved_bytes();
         if matches!(engine.device, Device::Cpu | Device::Wgpu) {
-            return 0;
+            return states;
         }
         let config = &self.config;
         let context = self.context(engine) as usize;
@@ -155,6 +156,9 @@ impl Footprint {
         });
         let heads = widest(&|layer| match layer.attention {
             Attention::Latent(_) => layer.heads * 3 * layer.entry_width(),
+            Attention::Recurrent(sizes) => {
+                2 * sizes.channels(layer.heads) + 3 * layer.heads * sizes.value_dim
+            }
             _ => layer.heads * 3 * layer.head_dim(),
         });
         let own_heads = heads / engine.split.max(1) as usize;
@@ -170,6 +174,6 @@ impl Footprint {
         } else {
             0
         };
-        SPARE_BYTES + converted + (4 * rows * row + unpacked) as u64
+        SPARE_BYTES + states + converted + (4 * rows * row + unpacked) as u64
     }
 }

@@ -16,6 +16,14 @@ const QUANTS: [Quant; 6] = [
     Quant::Native,
 ];
 
+/// The small projections that stay in f32: routers, and what controls a recurrent state.
+const UNROUNDED: [&str; 4] = [
+    ".gate.weight",
+    ".shared_expert_gate.weight",
+    ".in_proj_a.weight",
+    ".in_proj_b.weight",
+];
+
 /// Quantized weights share a scale among this many inputs, and a split keeps them together.
 const GROUP: usize = 32;
 
@@ -60,7 +68,8 @@ impl Weights {
         let mut sums = BTreeMap::<_, [u64; QUANTS.len()]>::new();
         for tensor in config.tensors() {
             let name = &tensor.name;
-            let is_projection = name.ends_with(".weight") && !name.ends_with(".gate.weight");
+            let is_projection =
+                name.ends_with(".weight") && !UNROUNDED.iter().any(|end| name.ends_with(end));
             let (division, bytes) = match tensor.shape[..] {
                 [outputs, inputs] if is_projection => (
                     Division::of(config, name, outputs, inputs),
@@ -151,8 +160,9 @@ impl Division {
             _ if name.contains(".indexer.") => Self::COPIED,
             "gate_proj" | "up_proj" | "w1" | "w3" => channels(outputs),
             "down_proj" | "w2" => channels(inputs),
-            "k_proj" | "v_proj" | "wo_b" => Self::even(groups),
-            "q_proj" | "q_b_proj" | "kv_b_proj" | "o_proj" | "wq_b" | "wo_a" => Self {
+            "k_proj" | "v_proj" | "in_proj_qkv" | "wo_b" => Self::even(groups),
+            "q_proj" | "q_b_proj" | "kv_b_proj" | "o_proj" | "wq_b" | "wo_a" | "in_proj_z"
+            | "out_proj" => Self {
                 groups,
                 units: layer.heads,
             },
@@ -161,12 +171,16 @@ impl Division {
     }
 
     fn largest_share(self, split: usize) -> f64 {
-        let each = self.units / self.groups;
-        let units = match self.groups >= split {
-            true => each * self.groups.div_ceil(split),
-            false => each.div_ceil(split / self.groups),
-        };
-        units as f64 / self.units as f64
+        largest_part(self.groups, self.units, split) as f64 / self.units as f64
+    }
+}
+
+/// The units in the largest part of a [`Division`].
+pub fn largest_part(groups: usize, units: usize, split: usize) -> usize {
+    let each = units / groups;
+    match groups >= split {
+        true => each * groups.div_ceil(split),
+        false => each.div_ceil(split / groups),
     }
 }
 

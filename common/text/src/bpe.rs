@@ -15,11 +15,12 @@ use crate::ggml::{Parts, malformed};
 const PRE: &str = "tokenizer.ggml.pre";
 
 /// The supported rules, by the names that an operator may choose.
-const RULES: [&str; 13] = [
+const RULES: [&str; 14] = [
     "gpt-2",
     "smollm",
     "llama-bpe",
     "qwen2",
+    "qwen35",
     "deepseek-r1-qwen",
     "deepseek-llm",
     "deepseek-coder",
@@ -78,6 +79,12 @@ struct Rule {
 /// Shared by Llama 3 and Qwen 2, which differ only in how many digits form a number.
 const LETTERS: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|";
 const REST: &str = r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
+
+/// Qwen 2's rule, in which combining marks count as letters.
+const QWEN35: &str = concat!(
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}",
+    r"| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+);
 
 const DEEPSEEK_V3: &str = concat!(
     r##"[!"#$%&'()*+,\-./:;<=>?@\[\\\]^_`{|}~][A-Za-z]+|[^"##,
@@ -158,6 +165,10 @@ impl Rule {
                     bytes(false),
                 ])
             },
+            "qwen35" => Self {
+                splits: vec![split(QWEN35), bytes(false)],
+                ..Self::find("qwen2")?
+            },
             "gpt-4o" => Self {
                 ignore_merges: true,
                 ..rule(vec![split(&cased_words("", r"\r\n/")), bytes(false)])
@@ -234,6 +245,7 @@ mod tests {
             &["It", "'s", " ", "123", "4", "!\n", " x"],
         );
         check("qwen2", "12 (a)", &["1", "2", " (", "a", ")"]);
+        check("qwen35", "हिन्दी 12", &["हिन्दी", " ", "1", "2"]);
         // This rule's punctuation includes ASCII letters next to other characters.
         check(
             "deepseek-llm",

@@ -815,9 +815,21 @@ fn a_model_with_state_continues_only_from_checkpoints() {
 }
 
 #[test]
+fn the_next_turn_finds_a_checkpoint_although_it_lacks_the_opening_of_the_answer() {
+    for length in 48..64 {
+        let mut b = batcher(4).with_checkpoints(Some(3));
+        let history = vec![5; length];
+        b.submit(0, job(&[&history[..], &[6; 4]].concat(), &[], 40));
+        run(&mut b);
+        b.submit(1, job(&[&history[..], &[7; 30]].concat(), &[], 1));
+        assert!(run(&mut b)[0][0].0 >= length - 16, "{length}");
+    }
+}
+
+#[test]
 fn the_early_chunks_of_a_prompt_know_that_nothing_needs_them() {
     let mut b = batcher(4).with_checkpoints(Some(3));
-    b.submit(0, job(&[1; 900], &[], 1));
+    b.submit(0, job(&[1; 905], &[], 1));
     assert_eq!(b.plan().unwrap().batch.chunks[0].state.needed_from, 896);
 }
 

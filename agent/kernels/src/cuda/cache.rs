@@ -184,6 +184,7 @@ impl Cache {
             shape.heads,
             shape.kv_heads,
             shape.dim,
+            plan.pairs,
             norms.map_or(0.0, |norms| norms.epsilon),
             plan.keys.run,
             card.lanes,
@@ -295,6 +296,7 @@ fn split_heads<C: Float>(
     heads: usize,
     kv_heads: usize,
     dim: usize,
+    pairs: usize,
     epsilon: f32,
     #[comptime] run: usize,
     #[comptime] lanes: usize,
@@ -314,7 +316,7 @@ fn split_heads<C: Float>(
     for channel in range_stepped(UNIT_POS as usize % lanes, dim, lanes) {
         let mut value = qkv[start + channel];
         if head < heads + kv_heads {
-            let (partner, cos, sin) = angle(rotation, row, channel, dim / 2, false);
+            let (partner, cos, sin) = angle(rotation, row, channel, pairs, false);
             let mut other = qkv[start + partner];
             #[comptime]
             if let ComptimeOption::Some(norms) = norms {
@@ -322,7 +324,9 @@ fn split_heads<C: Float>(
                 value *= scale * norms[first + channel];
                 other *= scale * norms[first + partner];
             }
-            value = fma(value, cos, other * sin);
+            if channel < 2 * pairs {
+                value = fma(value, cos, other * sin);
+            }
         }
         if head < heads {
             queries[(row * heads + head) * dim + channel] = value;

@@ -19,7 +19,7 @@ use crate::cpu::Step;
 use crate::ledger::{self, Ledger};
 
 /// Larger steps take so long that their launches do not matter, and each graph keeps its memory.
-const GRAPH_ROWS: usize = 128;
+pub const GRAPH_ROWS: usize = 128;
 
 /// A step with a tensor that is larger than the allocator's pages makes it replace them on the way.
 /// Only the next run allocates all that the recording will need.
@@ -96,6 +96,16 @@ impl Steps {
             context,
             graphs: Some(HashMap::new()),
         }
+    }
+
+    /// Whether a regular step with this many tokens would be computed several times, to record its graph.
+    pub fn would_record(&self, tokens: usize) -> bool {
+        let rows = bucket(tokens);
+        rows <= GRAPH_ROWS
+            && self
+                .graphs
+                .as_ref()
+                .is_some_and(|graphs| !graphs.contains_key(&rows))
     }
 
     /// Starts a step and returns its logits, if it has any, without waiting for them. The next step

@@ -1,6 +1,7 @@
 //! The checks themselves, which only a build for cards has.
 
 mod attention;
+mod recurrent;
 pub mod survey;
 
 use std::mem::discriminant;
@@ -79,8 +80,12 @@ impl Shapes {
                 config::Attention::Grouped { .. } => "grouped attention",
                 config::Attention::Latent(_) => "latent attention",
                 config::Attention::Windowed(_) => "windowed attention",
+                config::Attention::Recurrent(_) => "recurrent attention",
             };
             checks.push((what, layer, |check| check.attention()));
+        }
+        for layer in self.distinct(|layer| layer.output_gate.then_some(())) {
+            checks.push(("the gates", layer, |check| check.gates()));
         }
         for layer in self.distinct(|layer| layer.indexer) {
             checks.push(("the indexer", layer, |check| check.sparse()));

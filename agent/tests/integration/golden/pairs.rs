@@ -171,7 +171,11 @@ fn compute(mut loaded: Loaded, rows: usize) -> Vec<Vec<f32>> {
 
 /// Chooses cases, greedily, until they contain every pair of values that any case has.
 fn covering(folders: &[PathBuf]) -> Vec<Choice> {
-    let has_graphs = |folder: &PathBuf| Local::open(folder).unwrap().config.state_bytes().is_none();
+    let has_graphs = |folder: &PathBuf| {
+        Local::open(folder).unwrap().config.layers[0]
+            .windowed()
+            .is_none()
+    };
     let has_graphs: Vec<_> = folders.iter().map(has_graphs).collect();
     let sizes = [
         folders.len(),

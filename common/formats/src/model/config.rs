@@ -21,8 +21,8 @@ use super::Error;
 pub use engram::Engram;
 use family::Family;
 pub use layer::{
-    Attention, Candidates, Compression, Experts, FeedForward, Indexer, Latent, LayerSpec, Scoring,
-    Windowed,
+    Attention, Candidates, Compression, Experts, FeedForward, Indexer, Latent, LayerSpec,
+    Recurrent, Scoring, Windowed,
 };
 pub use rope::{Scaling, Yarn};
 
@@ -86,7 +86,8 @@ impl Config {
 
     /// The width of the rotated part of a head. All layers share one rotary table.
     pub fn rotary_dim(&self) -> usize {
-        self.layers[0].rotary_dim()
+        let widths = self.layers.iter().map(LayerSpec::rotary_dim);
+        widths.max().unwrap_or(0)
     }
 
     /// [`LayerSpec::block_values`] of all layers.

@@ -198,7 +198,11 @@ impl Source {
             Self::Gguf { name: of, file } => {
                 Container { name: of, file }.rows(config, name, shape)?
             }
-            Self::Safetensors(folder) => folder.rows(name, shape)?,
+            Self::Safetensors(folder) => {
+                let mut values = folder.rows(name, shape)?;
+                (config.family.layout.folder_values)(name, &mut values);
+                values
+            }
         };
         self.finite(name, values)
     }

@@ -72,6 +72,12 @@ const HERMES: Layout = Layout {
     between_calls: "\n<tool_call>",
     end: "",
 };
+const QWEN: Layout = Layout {
+    before_name: "\n<function=",
+    after_name: ">\n",
+    after_arguments: "</function>\n</tool_call>",
+    ..HERMES
+};
 const LLAMA: Layout = Layout {
     marker: "",
     begin: "",
@@ -177,8 +183,8 @@ const HARMONY: Layout = Layout {
 
 fn layout(format: Format) -> &'static Layout {
     match format {
-        // Qwen3-Coder also knows Hermes' form, which can hold every value.
-        Format::Hermes | Format::Qwen3Coder => &HERMES,
+        Format::Hermes => &HERMES,
+        Format::Qwen3Coder => &QWEN,
         Format::Llama => &LLAMA,
         Format::MistralList => &MISTRAL_LIST,
         Format::Mistral => &MISTRAL,

@@ -13,7 +13,7 @@ pub enum Format {
     /// template does not say how.
     #[default]
     Hermes,
-    /// `<tool_call><function=…><parameter=…>…</parameter></function></tool_call>`: Qwen3-Coder.
+    /// `<tool_call><function=…><parameter=…>…</parameter></function></tool_call>`: Qwen3-Coder, Qwen3.5.
     Qwen3Coder,
     /// `{"name": …, "parameters": {…}}` and nothing else: Llama 3.
     Llama,

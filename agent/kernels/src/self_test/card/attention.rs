@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use burn::tensor::Tensor;
-use izar_formats::model::config::{Attention, Indexer, Windowed};
+use izar_formats::model::config::{Attention, Indexer};
 
 use super::{Check, ROUNDING, Verdict, tensor};
 use crate::cuda::check::{compare, seeded};
@@ -41,7 +41,7 @@ impl Check<'_> {
                     epsilon: 1e-6,
                 });
                 self.sequence(
-                    dim / 2,
+                    self.layer.rotary_dim() / 2,
                     |ops, format, blocks| ops.grouped_cache(shape, format, blocks),
                     |ops, cache, plan, rows, seed| {
                         let qkv = tensor(ops, [rows, (heads + 2 * kv_heads) * dim], seed);
@@ -49,6 +49,7 @@ impl Check<'_> {
                     },
                 )
             }
+            Attention::Recurrent(sizes) => self.recurrent(sizes),
             Attention::Latent(latent) => {
                 let shape = self.latent();
                 self.sequence(
@@ -243,8 +244,7 @@ impl Check<'_> {
     fn latent(&self) -> Latent {
         let (width, rank) = match self.layer.attention {
             Attention::Latent(latent) => (latent.kv_rank + latent.rope_dim, latent.kv_rank),
-            Attention::Grouped { head_dim, .. }
-            | Attention::Windowed(Windowed { head_dim, .. }) => (head_dim, head_dim),
+            _ => (self.layer.head_dim(), self.layer.head_dim()),
         };
         Latent {
             heads: self.layer.heads,

@@ -4,7 +4,8 @@
 use half::bf16;
 use izar_common::wire::agent::Device;
 use izar_formats::model::config::{
-    Attention, Compression, Experts, FeedForward, Indexer, Latent, LayerSpec, Scoring, Windowed,
+    Attention, Compression, Experts, FeedForward, Indexer, Latent, LayerSpec, Recurrent, Scoring,
+    Windowed,
 };
 use izar_formats::model::weights::Number;
 
@@ -102,8 +103,8 @@ fn native(ops: &Ops, number: Number) -> Linear {
     ops.linear(Format::F16, outputs, inputs, row, None, 1)
 }
 
-/// R1-Distill-Qwen-32B, V3.2 and V4-Flash.
-fn families(cache: CacheFormat) -> [Shapes; 3] {
+/// R1-Distill-Qwen-32B, V3.2, V4-Flash and Qwen3.5-27B.
+fn families(cache: CacheFormat) -> [Shapes; 4] {
     let shapes = |hidden, vocabulary, layers| Shapes {
         hidden,
         vocabulary,
@@ -174,9 +175,31 @@ fn families(cache: CacheFormat) -> [Shapes; 3] {
         };
         sparse(8, windowed, experts)
     });
+
+    let recurrent = Attention::Recurrent(Recurrent {
+        key_heads: 2,
+        key_dim: 128,
+        value_dim: 128,
+        taps: 4,
+        is_tiled: false,
+    });
+    let wide = Attention::Grouped {
+        kv_heads: 1,
+        head_dim: 256,
+    };
+    let hybrid = vec![
+        LayerSpec::new(6, recurrent, FeedForward::Dense(2176)),
+        LayerSpec {
+            qk_norm: true,
+            output_gate: true,
+            rotated: Some(64),
+            ..LayerSpec::new(3, wide, FeedForward::Dense(2176))
+        },
+    ];
     [
         shapes(5120, 152_064, vec![qwen]),
         shapes(7168, 129_280, vec![v32]),
         shapes(4096, 129_280, flash.into()),
+        shapes(5120, 248_320, hybrid),
     ]
 }

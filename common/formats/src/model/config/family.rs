@@ -9,6 +9,7 @@ pub mod deepseek;
 pub mod deepseek_v4;
 pub mod llama;
 pub mod qwen;
+pub mod qwen3_5;
 
 use super::keys::Keys;
 use super::reader::Reader;
@@ -23,6 +24,10 @@ pub const ALL: &[&Family] = &[
     &qwen::QWEN2,
     &qwen::QWEN3,
     &qwen::QWEN3_MOE,
+    &qwen3_5::DENSE,
+    &qwen3_5::DENSE_TEXT,
+    &qwen3_5::MOE,
+    &qwen3_5::MOE_TEXT,
     &deepseek::V2,
     &deepseek::V3,
     &deepseek::V32,
@@ -48,6 +53,10 @@ pub struct Layout {
     pub(super) tensors: fn(&mut List, &Config),
     /// Whether `config.json` may nest the keys in `text_config`, beside those of vision layers.
     pub(super) has_text_config: bool,
+    /// The keys among the rotary parameters that the family reads itself, or knows to be harmless.
+    pub(super) rope_keys: &'static [&'static str],
+    /// Turns a vector from a folder into the numbers that layers use. GGUF files already have those.
+    pub(in crate::model) folder_values: fn(&str, &mut [f32]),
     /// Tells families with the same name in GGUF apart.
     pub(super) matches_gguf: fn(&Keys<'_>) -> bool,
     /// Finds a tensor in GGUF.
@@ -103,6 +112,8 @@ impl Layout {
         mlp_names: ["gate_proj", "up_proj", "down_proj"],
         tensors: List::standard,
         has_text_config: false,
+        rope_keys: &[],
+        folder_values: |_, _| {},
         matches_gguf: |_| true,
         gguf_place: place,
         gguf_interleaves: false,

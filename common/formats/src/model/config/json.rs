@@ -141,7 +141,7 @@ impl Config {
             engram,
         } = (family.read)(&reader)?;
         let is_latent = matches!(layers[0].attention, Attention::Latent(_));
-        let (rope_theta, rope_scaling) = rope(&keys, context, is_latent)?;
+        let (rope_theta, rope_scaling) = rope(&keys, family, context, is_latent)?;
         let config = Self {
             family,
             vocabulary: keys.size("vocab_size")?,
@@ -158,7 +158,7 @@ impl Config {
                 .unwrap_or(false),
         };
         keys.only("hidden_act", "silu")?;
-        if config.layers.iter().all(|layer| layer.windowed().is_none()) {
+        if config.state_bytes().is_none() {
             full_attention(&keys)?;
         }
         keys.refuse_unknown(&[HARMLESS, GENERATION].concat())?;
@@ -215,7 +215,12 @@ fn full_attention(keys: &Keys<'_>) -> Result<(), Error> {
 }
 
 /// Reads `rope_parameters` (transformers 5), or `rope_theta` and `rope_scaling` (transformers 4).
-fn rope(keys: &Keys<'_>, context: usize, latent: bool) -> Result<(f32, Scaling), Error> {
+fn rope(
+    keys: &Keys<'_>,
+    family: &Family,
+    context: usize,
+    latent: bool,
+) -> Result<(f32, Scaling), Error> {
     let outer_theta = keys.number("rope_theta")?;
     let rope = match keys.object("rope_parameters")? {
         Some(rope) => Some(rope),
@@ -232,7 +237,10 @@ fn rope(keys: &Keys<'_>, context: usize, latent: bool) -> Result<(f32, Scaling),
         (Some(kind), _) | (None, Some(kind)) => kind,
         (None, None) => "default",
     };
-    rope.only("partial_rotary_factor", 1.0)?;
+    let own_keys = family.layout.rope_keys;
+    if !own_keys.contains(&"partial_rotary_factor") {
+        rope.only("partial_rotary_factor", 1.0)?;
+    }
     let scaling = match kind {
         "default" => Scaling::None,
         "linear" => Scaling::Linear {
@@ -250,7 +258,7 @@ fn rope(keys: &Keys<'_>, context: usize, latent: bool) -> Result<(f32, Scaling),
             return Err(rope.bad("rope_type", &reason));
         }
     };
-    rope.refuse_unknown(&[])?;
+    rope.refuse_unknown(own_keys)?;
     Ok((theta, scaling))
 }
 

@@ -10,15 +10,21 @@ use crate::model::Error;
 /// One layer of a decoder: attention, then a feed-forward block.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct LayerSpec {
-    /// Number of query heads.
+    /// Number of query heads; in a recurrent layer, of value heads.
     pub heads: usize,
     pub attention: Attention,
     /// Whether the query, key and value projections have a bias.
     pub qkv_bias: bool,
     /// Whether queries and keys have a learned norm per head, before the rotation.
     pub qk_norm: bool,
+    /// Whether the query projection also makes a sigmoid gate for each output of a head.
+    pub output_gate: bool,
+    /// How many of a head's first channels grouped attention rotates; `None` means all.
+    pub rotated: Option<usize>,
     pub indexer: Option<Indexer>,
     pub feed_forward: FeedForward,
+    /// The inner width of one more expert that every token uses, weighted by a sigmoid gate.
+    pub gated_expert: Option<usize>,
 }
 
 /// The block after the attention.
@@ -32,8 +38,8 @@ pub enum FeedForward {
 /// How a layer's heads get their keys and values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Attention {
-    /// Groups of query heads share a key and a value head. The whole head is rotated, with pairs
-    /// formed from its two halves.
+    /// Groups of query heads share a key and a value head. Rotary pairs are formed from the two
+    /// halves of the rotated channels.
     Grouped {
         /// Number of key and value heads; `heads` is a multiple of it.
         kv_heads: usize,
@@ -44,6 +50,47 @@ pub enum Attention {
     /// All heads use one vector per token as key and value. They see a window of recent tokens, and
     /// compressed entries for the rest.
     Windowed(Windowed),
+    /// Each head sums up the past in a matrix of fixed size, and caches no keys (Gated DeltaNet).
+    Recurrent(Recurrent),
+}
+
+/// The sizes of a recurrent layer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Recurrent {
+    /// Number of query and key heads; `heads` is a multiple of it.
+    pub key_heads: usize,
+    pub key_dim: usize,
+    pub value_dim: usize,
+    /// How many tokens the convolution sees, including the current one.
+    pub taps: usize,
+    /// Whether value heads use the key heads in turn (0, 1, 0, 1), instead of in groups (0, 0, 1, 1).
+    pub is_tiled: bool,
+}
+
+impl Recurrent {
+    /// The widest head and the longest convolution, because cards keep them in registers. Published
+    /// models have 128 and 4.
+    pub const DIM_LIMIT: usize = 512;
+    pub const TAP_LIMIT: usize = 16;
+
+    /// A state has room for a multiple of this many columns, which the CPU computes together.
+    pub const COLUMNS: usize = 32;
+
+    /// The width of queries, keys and values together.
+    pub fn channels(&self, heads: usize) -> usize {
+        2 * self.key_heads * self.key_dim + heads * self.value_dim
+    }
+
+    /// The numbers in a sequence's state: the last inputs of the convolution, and each head's matrix.
+    pub fn state_values(&self, heads: usize) -> usize {
+        let matrix = self.key_dim * self.value_dim.next_multiple_of(Self::COLUMNS);
+        (self.taps - 1) * self.channels(heads) + heads * matrix
+    }
+
+    /// The groups of neighbouring value heads that share no key head with another group.
+    pub fn groups(&self) -> usize {
+        if self.is_tiled { 1 } else { self.key_heads }
+    }
 }
 
 /// A small attention that only chooses the keys for the real one (DeepSeek-V3.2 and later).
@@ -172,8 +219,11 @@ impl LayerSpec {
             attention,
             qkv_bias: false,
             qk_norm: false,
+            output_gate: false,
+            rotated: None,
             indexer: None,
             feed_forward,
+            gated_expert: None,
         }
     }
 
@@ -188,8 +238,16 @@ impl LayerSpec {
     /// `None` if the layer sees the whole context.
     pub fn windowed(&self) -> Option<&Windowed> {
         match &self.attention {
-            Attention::Grouped { .. } | Attention::Latent(_) => None,
+            Attention::Grouped { .. } | Attention::Latent(_) | Attention::Recurrent(_) => None,
             Attention::Windowed(windowed) => Some(windowed),
+        }
+    }
+
+    /// `None` if the layer caches keys.
+    pub fn recurrent(&self) -> Option<Recurrent> {
+        match self.attention {
+            Attention::Recurrent(recurrent) => Some(recurrent),
+            _ => None,
         }
     }
 
@@ -207,6 +265,7 @@ impl LayerSpec {
             Attention::Grouped { kv_heads, .. } => kv_heads,
             Attention::Latent(_) => self.heads,
             Attention::Windowed(_) => 1,
+            Attention::Recurrent(recurrent) => recurrent.key_heads,
         }
     }
     /// Width of a head's query and key.
@@ -215,12 +274,14 @@ impl LayerSpec {
             Attention::Grouped { head_dim, .. } => head_dim,
             Attention::Windowed(windowed) => windowed.head_dim,
             Attention::Latent(latent) => latent.query_dim(),
+            Attention::Recurrent(recurrent) => recurrent.key_dim,
         }
     }
     /// The width of the rotated part of a head.
     pub fn rotary_dim(&self) -> usize {
         match self.attention {
-            Attention::Grouped { head_dim, .. } => head_dim,
+            Attention::Grouped { head_dim, .. } => self.rotated.unwrap_or(head_dim),
+            Attention::Recurrent(_) => 0,
             Attention::Latent(latent) => latent.rope_dim,
             Attention::Windowed(windowed) => windowed.rope_dim,
         }
@@ -228,8 +289,11 @@ impl LayerSpec {
 
     /// The groups of heads that a split model keeps together if it can.
     pub fn head_groups(&self) -> usize {
-        self.windowed()
-            .map_or(self.kv_heads(), |windowed| windowed.output_groups)
+        match self.attention {
+            Attention::Grouped { .. } | Attention::Latent(_) => self.kv_heads(),
+            Attention::Windowed(windowed) => windowed.output_groups,
+            Attention::Recurrent(recurrent) => recurrent.groups(),
+        }
     }
 
     /// The numbers in an entry of the cache, without its index key.
@@ -237,6 +301,7 @@ impl LayerSpec {
         match self.attention {
             Attention::Grouped { kv_heads, head_dim } => 2 * kv_heads * head_dim,
             Attention::Latent(latent) => latent.kv_rank + latent.rope_dim,
+            Attention::Recurrent(_) => 0,
             Attention::Windowed(windowed) => windowed.head_dim,
         }
     }
@@ -257,8 +322,11 @@ impl LayerSpec {
     }
 
     /// The size of a sequence's state outside of the cache blocks, if the layer keeps any: a window
-    /// and an unfinished group, in f32.
+    /// and an unfinished group, or a recurrent state, in f32.
     pub fn state_bytes(&self) -> Option<usize> {
+        if let Some(recurrent) = self.recurrent() {
+            return Some(4 * recurrent.state_values(self.heads));
+        }
         let Windowed {
             head_dim,
             window,

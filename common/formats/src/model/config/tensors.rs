@@ -3,7 +3,7 @@
 //! A test compares this list with the golden checkpoints of every family, which contain exactly
 //! these tensors.
 
-use super::{Attention, Config, Experts, FeedForward, Indexer, Latent, LayerSpec};
+use super::{Attention, Config, Experts, FeedForward, Indexer, Latent, LayerSpec, Recurrent};
 
 /// A required tensor. `shape` starts with the outermost axis.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,6 +47,9 @@ impl List {
                     self.grouped(&name("self_attn"), config, layer);
                 }
                 Attention::Latent(latent) => self.latent(&name("self_attn"), config, layer, latent),
+                Attention::Recurrent(sizes) => {
+                    self.recurrent(&name("linear_attn"), hidden, layer.heads, sizes)
+                }
                 Attention::Windowed(_) => unreachable!("windowed attention has no standard names"),
             }
             self.add(name("post_attention_layernorm.weight"), &[hidden]);
@@ -59,6 +62,13 @@ impl List {
         match &layer.feed_forward {
             FeedForward::Dense(width) => self.mlp(name, config, *width),
             FeedForward::Experts(experts) => self.experts(name, config, experts),
+        }
+        if let Some(width) = layer.gated_expert {
+            self.mlp(&format!("{name}.shared_expert"), config, width);
+            self.add(
+                format!("{name}.shared_expert_gate.weight"),
+                &[1, config.hidden],
+            );
         }
     }
 
@@ -120,7 +130,7 @@ impl List {
         let head_dim = layer.head_dim();
         let (width, kv_width) = (layer.heads * head_dim, layer.kv_heads() * head_dim);
         for (part, outputs) in [
-            ("q_proj", width),
+            ("q_proj", width * (1 + usize::from(layer.output_gate))),
             ("k_proj", kv_width),
             ("v_proj", kv_width),
         ] {
@@ -134,6 +144,20 @@ impl List {
             self.add(format!("{name}.k_norm.weight"), &[head_dim]);
         }
         self.add(format!("{name}.o_proj.weight"), &[config.hidden, width]);
+    }
+
+    fn recurrent(&mut self, name: &str, hidden: usize, heads: usize, sizes: &Recurrent) {
+        let (channels, values) = (sizes.channels(heads), heads * sizes.value_dim);
+        let mut add = |part: &str, shape: &[usize]| self.add(format!("{name}.{part}"), shape);
+        add("in_proj_qkv.weight", &[channels, hidden]);
+        add("in_proj_z.weight", &[values, hidden]);
+        add("in_proj_a.weight", &[heads, hidden]);
+        add("in_proj_b.weight", &[heads, hidden]);
+        add("conv1d.weight", &[channels, 1, sizes.taps]);
+        add("A_log", &[heads]);
+        add("dt_bias", &[heads]);
+        add("norm.weight", &[sizes.value_dim]);
+        add("out_proj.weight", &[hidden, values]);
     }
 
     fn latent(&mut self, name: &str, config: &Config, layer: &LayerSpec, latent: &Latent) {

@@ -192,7 +192,13 @@ impl Container<'_> {
         } else {
             shape.to_vec()
         };
-        if found != wanted {
+        // ggml's converter drops some axes of length 1.
+        let is_long = |length: &&usize| **length != 1;
+        if found
+            .iter()
+            .filter(is_long)
+            .ne(wanted.iter().filter(is_long))
+        {
             let reason = format!("has shape {found:?}, the configuration asks for {wanted:?}");
             return Err(self.bad(&place.name, reason));
         }

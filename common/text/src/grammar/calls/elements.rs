@@ -1,6 +1,6 @@
 //! Calls in which each argument is an element: a string as it is, any other value as JSON.
 //!
-//! DSML says which of the two it is. For GLM and MiniMax M2, the reader decides by the schema.
+//! DSML says which of the two it is. For Qwen, GLM and MiniMax M2, the reader decides by the schema.
 
 use serde_json::{Value, json};
 
@@ -56,6 +56,7 @@ pub(super) fn dsml(version: DeepSeek) -> &'static Layout {
 pub(super) fn rules(style: &Style<'_>) -> Option<String> {
     let (open, between, end, after) = match style.format {
         Format::Dsml(version) => return Some(dsml_rules(style, version)),
+        Format::Qwen3Coder => ("<parameter=", ">\n", "\n</parameter>", "\n"),
         Format::Glm45 => ("<arg_key>", "</arg_key>\n<arg_value>", "</arg_value>", "\n"),
         Format::Glm47 => ("<arg_key>", "</arg_key><arg_value>", "</arg_value>", ""),
         Format::MiniMaxM2 => ("<parameter name=\"", "\">", "</parameter>", "\n"),
@@ -63,6 +64,8 @@ pub(super) fn rules(style: &Style<'_>) -> Option<String> {
     };
     let [open, between, close, after] =
         [open, between, end, after].map(|text| sequence(text, style));
+    // The reader ends a text at the tag, even if no line break comes before it.
+    let end = end.trim_start();
     Some(format!(
         "raw: raw_text {after}\nraw_text[lazy]: TEXT \"{end}\"\n\
          open: {open}\nclose: {close}{after}\nas_text: {between}\nas_json: as_text\n"

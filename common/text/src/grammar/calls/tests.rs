@@ -4,9 +4,8 @@ use super::super::tests::{allows, golden};
 use super::*;
 use crate::reply::{Kind, Reader};
 
-const FORMATS: [Format; 7] = [
+const FORMATS: [Format; 6] = [
     Format::Hermes,
-    Format::Qwen3Coder,
     Format::Llama,
     Format::MistralList,
     Format::Mistral,
@@ -256,6 +255,29 @@ fn strict_tools_bind_the_model_only_if_it_calls_them() {
             assert!(!allows(&grammar, &mixed), "{format:?}");
         }
     }
+}
+
+#[test]
+fn qwen_writes_a_required_call_as_its_template_shows() {
+    let grammar = made(
+        Format::Qwen3Coder,
+        Thinking::Begun,
+        &ToolChoice::Required,
+        true,
+    );
+    let call = |days: &str| {
+        format!(
+            "<tool_call>\n<function=weather>\n<parameter=city>\n\"Oslo\"\n</parameter>\n\
+             <parameter=days>\n{days}\n</parameter>\n</function>\n</tool_call>"
+        )
+    };
+    let allows = |days| {
+        allows(
+            &grammar,
+            &format!("Hm.\n</think>\n\n{}\n{}", call("1"), call(days)),
+        )
+    };
+    assert!(allows("3") && !allows("0") && !allows("three"));
 }
 
 #[test]

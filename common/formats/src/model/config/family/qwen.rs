@@ -62,7 +62,7 @@ fn qwen3_moe(reader: &Reader<'_>) -> Result<Architecture, Error> {
     Ok(model)
 }
 
-fn experts(reader: &Reader<'_>) -> Result<Experts, Error> {
+pub(super) fn experts(reader: &Reader<'_>) -> Result<Experts, Error> {
     let keys = reader.keys;
     keys.only("expert_gating_func", GATING_SOFTMAX)?;
     Ok(Experts {
