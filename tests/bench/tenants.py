@@ -262,9 +262,11 @@ def main() -> int:
     with started(options.izar.resolve(), options.nice_models) as cluster:
         capacity = cluster.chat("--concurrency 64 --duration 5")["requests_per_s"]
         load = f"--rate {capacity / 4:.0f} --warmup 0.2 --duration {options.seconds}"
-        idle_ms = p99_ms(cluster.chat(load))
+        # One stall of 150 ms decides the p99 of a round, however many chats it has.
+        lowest_ms, idle_ms, highest_ms = sorted(p99_ms(cluster.chat(load)) for _ in range(3))
         idle_mib = cluster.memory_mib()
-        print(f"Idle: {capacity:.0f} requests/s. At a quarter of that, p99 is {idle_ms:.1f} ms; {idle_mib} MiB.\n")
+        print(f"Idle: {capacity:.0f} requests/s. At a quarter of that, p99 is {idle_ms:.1f} ms; {idle_mib} MiB.")
+        print(f"That is the median of three rounds, from {lowest_ms:.1f} to {highest_ms:.1f} ms.\n")
         print("| case | chats | failed | p99, ms | p99 / idle | agents lost | growth, MiB | holds |")
         print("| --- " * 8 + "|", flush=True)
         for name in options.cases or CASES:

@@ -5,6 +5,7 @@
 //! Checked against PEFT with `tests/golden/lora`.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -303,12 +304,29 @@ impl Run {
         }
     }
 
-    /// See [`izar_common::tune::Content::Checkpoint`].
-    pub fn to_checkpoint(&self) -> Vec<u8> {
-        let [first, second] = &self.moments;
-        [&self.adapter, first, second]
-            .map(Adapter::to_bytes)
-            .concat()
+    /// The length of its [checkpoint](izar_common::tune::Content::Checkpoint), and the `wanted` bytes.
+    /// Writing all of it at once would keep the worker from its requests.
+    pub fn checkpoint(&self, wanted: Range<usize>) -> (usize, Vec<u8>) {
+        let (mut total, mut part) = (0, Vec::new());
+        // Passes over the next bytes, and returns which of them are wanted.
+        let mut advance = |bytes: usize| {
+            let [from, to] =
+                [wanted.start, wanted.end].map(|at| at.saturating_sub(total).min(bytes));
+            total += bytes;
+            from..to
+        };
+        // The moments have the shape of the adapter.
+        let header = self.adapter.header();
+        for adapter in [&self.adapter, &self.moments[0], &self.moments[1]] {
+            part.extend(&header[advance(header.len())]);
+            for matrix in adapter.matrices() {
+                let range = advance(size_of_val(matrix));
+                let numbers = &matrix[range.start / 4..range.end.div_ceil(4)];
+                let bytes: Vec<_> = numbers.iter().map(|x| x.to_le_bytes()).collect();
+                part.extend(&bytes.as_flattened()[range.start % 4..][..range.len()]);
+            }
+        }
+        (total, part)
     }
 
     pub fn from_checkpoint(base: &Base, bytes: &[u8]) -> Result<Self, String> {

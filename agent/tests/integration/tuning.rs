@@ -115,7 +115,12 @@ fn training_and_then_serving_give_the_losses_of_peft() {
 fn a_run_that_continues_from_a_checkpoint_ends_with_the_same_bits() {
     let (network, mut run) = (network("llama"), Run::new(&base("llama"), 4));
     train(&network, &mut run, 1..=2);
-    let mut resumed = Run::from_checkpoint(&base("llama"), &run.to_checkpoint()).unwrap();
+    let offsets = (0..run.checkpoint(0..0).0).step_by(1001);
+    let checkpoint: Vec<u8> = offsets
+        .flat_map(|at| run.checkpoint(at..at + 1001).1)
+        .collect();
+    assert!(checkpoint.starts_with(&run.adapter.to_bytes()));
+    let mut resumed = Run::from_checkpoint(&base("llama"), &checkpoint).unwrap();
     train(&network, &mut run, 3..=4);
     train(&network, &mut resumed, 3..=4);
     assert!(run == resumed);

@@ -97,6 +97,16 @@ impl Adapter {
 
     /// Writes it with f32 numbers. Adapters of the same shape have the same length.
     pub fn to_bytes(&self) -> Vec<u8> {
+        let mut file = self.header();
+        file.reserve_exact(self.matrices().map(size_of_val).sum());
+        for values in self.matrices() {
+            file.extend(values.iter().flat_map(|value| value.to_le_bytes()));
+        }
+        file
+    }
+
+    /// What its file has before the [`Self::matrices`].
+    pub fn header(&self) -> Vec<u8> {
         let mut header = json!({"__metadata__": {"format": "pt"}});
         if let Some(base) = self.base {
             header["__metadata__"][BASE] = base.to_string().into();
@@ -116,13 +126,14 @@ impl Adapter {
         }
         let mut header = header.to_string().into_bytes();
         header.resize(header.len().next_multiple_of(8), b' ');
-        let mut file = Vec::with_capacity(8 + header.len() + end);
-        file.extend((header.len() as u64).to_le_bytes());
-        file.extend(header);
-        for values in self.pairs.values().flat_map(|pair| [&pair.a, &pair.b]) {
-            file.extend(values.iter().flat_map(|value| value.to_le_bytes()));
-        }
-        file
+        [&(header.len() as u64).to_le_bytes()[..], &header].concat()
+    }
+
+    /// All matrices, in the order of its file.
+    pub fn matrices(&self) -> impl Iterator<Item = &[f32]> {
+        self.pairs
+            .values()
+            .flat_map(|pair| [&pair.a[..], &pair.b[..]])
     }
 
     /// All weights, in a fixed order.

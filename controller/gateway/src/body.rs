@@ -6,9 +6,12 @@ use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
+use izar_common::id::TenantId;
+use izar_inference::aside::at_length;
 use izar_inference::error::Error;
 use izar_inference::limits::Limits;
 use izar_inference::memory::{BODY_COPIES, Charge};
+use izar_inference::shares::Pool;
 use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use tokio::time::Instant;
@@ -22,16 +25,26 @@ const TRUSTED_BYTES: usize = 1 << 20;
 /// For this long, the lowest transfer rate does not apply. Most bodies arrive together with their
 /// heads.
 const FIRST: Duration = Duration::from_secs(5);
+/// How much of a body is read without a pause. Copying it into new pages takes about 0.2 ms.
+const STRIDE_BYTES: usize = 128 << 10;
+
+/// The pool that paces a large body, and the tenant that sends it.
+pub type Pace<'a> = Option<(&'a Pool, &'a TenantId)>;
 
 /// Reads a whole body. Its memory stays charged for as long as any of its bytes are kept.
-pub async fn read(body: &mut Body, limits: &Limits, mut charge: Charge) -> Result<Bytes, Error> {
+pub async fn read(
+    body: &mut Body,
+    limits: &Limits,
+    mut charge: Charge,
+    pace: Pace<'_>,
+) -> Result<Bytes, Error> {
     // If the head already announces too many bytes, none of them is read.
     if body.size_hint().lower() > limits.body_bytes as u64 {
         return Err(Error::LargeBody {
             limit: limits.body_bytes,
         });
     }
-    let bytes = collect(body, limits, &mut charge).await?;
+    let bytes = collect(body, limits, &mut charge, pace).await?;
     Ok(charged(bytes, charge))
 }
 
@@ -61,10 +74,15 @@ fn allowed(bytes: usize, limits: &Limits) -> Duration {
     limits.body().min(FIRST + rate)
 }
 
-async fn collect(body: &mut Body, limits: &Limits, charge: &mut Charge) -> Result<Bytes, Error> {
+async fn collect(
+    body: &mut Body,
+    limits: &Limits,
+    charge: &mut Charge,
+    pace: Pace<'_>,
+) -> Result<Bytes, Error> {
     let limit = limits.body_bytes;
     let (mut first, mut all) = (Bytes::new(), BytesMut::new());
-    let began = Instant::now();
+    let mut began = Instant::now();
     loop {
         let bytes = first.len() + all.len();
         let allowed = allowed(bytes, limits);
@@ -100,13 +118,24 @@ async fn collect(body: &mut Body, limits: &Limits, charge: &mut Charge) -> Resul
             all.reserve(data.len() + body.size_hint().lower() as usize);
         }
         all.extend_from_slice(&data);
+
+        if let Some((pool, tenant)) =
+            pace.filter(|_| all.len() / STRIDE_BYTES > bytes / STRIDE_BYTES)
+        {
+            let paused = Instant::now();
+            pool.pace(tenant).await?;
+            // The pause does not count against the client.
+            began += paused.elapsed();
+        }
     }
     Ok(if all.is_empty() { first } else { all.freeze() })
 }
 
 /// Parses a body in one pass. An error names the field.
-pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    parse_with(body, |json| serde_path_to_error::deserialize(json))
+pub fn parse<T: DeserializeOwned + Send>(body: &[u8]) -> Result<T, Error> {
+    at_length(body.len(), || {
+        parse_with(body, |json| serde_path_to_error::deserialize(json))
+    })
 }
 
 /// Like [`parse`], and calls `unread` with the path of every field that `T` does not have.
@@ -171,6 +200,8 @@ fn not_json(message: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use izar_inference::memory;
+    use izar_inference::shares::Shares;
+    use izar_state::fixture::name;
     use serde::Deserialize;
 
     use super::*;
@@ -224,32 +255,34 @@ mod tests {
         };
         let memory = || memory::of(45);
         assert_eq!(
-            read(&mut pieces(3), &limits, memory()).await.unwrap(),
+            read(&mut pieces(3), &limits, memory(), None).await.unwrap(),
             "abcabcabc"
         );
         assert_eq!(
-            read(&mut pieces(4), &limits, memory::plenty())
+            read(&mut pieces(4), &limits, memory::plenty(), None)
                 .await
                 .unwrap_err(),
             Error::LargeBody { limit: 10 }
         );
         assert_eq!(
-            read(&mut Body::empty(), &limits, memory()).await.unwrap(),
+            read(&mut Body::empty(), &limits, memory(), None)
+                .await
+                .unwrap(),
             ""
         );
         let charge = memory();
         let (more, yet_more) = (charge.another(), charge.another());
-        let held = read(&mut pieces(3), &limits, charge).await.unwrap();
+        let held = read(&mut pieces(3), &limits, charge, None).await.unwrap();
         let slice = held.slice(3..4);
         drop(held);
         assert_eq!(
-            read(&mut pieces(1), &limits, more).await.unwrap_err(),
+            read(&mut pieces(1), &limits, more, None).await.unwrap_err(),
             Error::MemoryShare,
             "a part of the first body is still in memory"
         );
         drop(slice);
         assert_eq!(
-            read(&mut pieces(1), &limits, yet_more).await.unwrap(),
+            read(&mut pieces(1), &limits, yet_more, None).await.unwrap(),
             "abc"
         );
     }
@@ -261,7 +294,13 @@ mod tests {
             body_ms: 10,
             ..Limits::default()
         };
-        let refused = read(&mut Body::from_stream(never), &limits, memory::plenty()).await;
+        let refused = read(
+            &mut Body::from_stream(never),
+            &limits,
+            memory::plenty(),
+            None,
+        )
+        .await;
         assert_eq!(
             refused.unwrap_err(),
             Error::SlowBody {
@@ -269,6 +308,26 @@ mod tests {
                 after_ms: 10
             }
         );
+    }
+
+    #[tokio::test]
+    async fn a_large_body_waits_only_for_its_own_tenant() {
+        let (pool, limits) = (Shares::new(2).bodies, Limits::default());
+        let (busy, other) = (name("busy"), name("other"));
+        let send = async |tenant, kib| {
+            let pieces = (0..kib).map(|_| Ok::<_, std::io::Error>(vec![0; 1024]));
+            let mut body = Body::from_stream(futures_util::stream::iter(pieces));
+            let read = read(&mut body, &limits, memory::plenty(), Some((&pool, tenant)));
+            read.await.unwrap().len() >> 10
+        };
+        let place = pool.enter(&busy).await.unwrap();
+        let mut waiting = std::pin::pin!(send(&busy, 129));
+        tokio::select! {
+            _ = &mut waiting => panic!("the body was read without a place"),
+            read = async { (send(&busy, 127).await, send(&other, 1000).await) } => assert_eq!(read, (127, 1000)),
+        }
+        drop(place);
+        assert_eq!(waiting.await, 129);
     }
 
     #[test]

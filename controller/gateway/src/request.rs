@@ -15,6 +15,7 @@ use izar_common::chat::CAPSULE_BYTES;
 use izar_common::id::{ItemId, KeyId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_inference::admit::{Admitted, Claim, Query, admit};
+use izar_inference::aside::at_length;
 use izar_inference::auth::{self, Caller};
 use izar_inference::cursor::Cursor;
 use izar_inference::error::Error;
@@ -54,10 +55,6 @@ const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// How often a request with an Idempotency-Key is attempted. An attempt fails if another request
 /// with the same key was recorded first, or has just ended.
 const ROUNDS: usize = 3;
-
-/// Parsing a body of this size takes about a millisecond. A longer one would delay the streams of
-/// other requests.
-const LARGE_BYTES: usize = 256 << 10;
 
 /// Why a stream cannot be resumed by its id alone.
 const NOT_KEPT: &str = "no agent has the request any more (agents keep it for 30 s after the end of the answer, or after the loss of the controller), or another API key sent it";
@@ -165,12 +162,7 @@ async fn wait_for_intake(
 }
 
 fn parse(dialect: &dyn Dialect, body: &[u8]) -> Result<Request, Error> {
-    if body.len() > LARGE_BYTES {
-        // Meanwhile, the runtime moves other tasks to another thread.
-        tokio::task::block_in_place(|| dialect.parse(body))
-    } else {
-        dialect.parse(body)
-    }
+    at_length(body.len(), || dialect.parse(body))
 }
 
 /// Reads the `Idempotency-Key`. Its hash depends on the pepper, so a request that was first sent

@@ -1,5 +1,7 @@
 //! Gives orders about adapters to one worker, which keeps them in memory between the orders.
 
+use std::time::{Duration, Instant};
+
 use izar_cluster::agents::{AgentLost, Seat};
 use izar_common::chat::{Class, Job, JobEvent, Sampling, Task};
 use izar_common::clock::wall_ms;
@@ -10,6 +12,11 @@ use izar_state::items::{Item, PART_BYTES};
 use crate::error::Error;
 use crate::models::Served;
 use crate::{Inference, items};
+
+/// While requests arrive, each step of saving is followed by a pause of this many times its length,
+/// up to the limit. A request then meets at most one step, and those that it delayed can catch up.
+const PAUSE_RATIO: u32 = 9;
+const PAUSE_LIMIT: Duration = Duration::from_millis(200);
 
 /// A series of orders to the same worker.
 pub struct Visit<'a> {
@@ -137,13 +144,10 @@ impl<'a> Visit<'a> {
         let mut writer = items::Writer::begin(self.inference, item, label, wanted).await?;
         for offset in (0..wanted).step_by(PART_BYTES) {
             if offset > 0 {
-                (_, part) = self.get(run, offset).await?;
+                (_, part) = give_way(self.inference, self.get(run, offset)).await?;
             }
             let bytes = part.get(..PART_BYTES.min(wanted - offset));
-            let began = std::time::Instant::now();
-            writer.write(bytes.ok_or_else(unexpected)?).await?;
-            // No client waits for this, so requests get the log for at least half of the time.
-            tokio::time::sleep(began.elapsed()).await;
+            give_way(self.inference, writer.write(bytes.ok_or_else(unexpected)?)).await?;
         }
         Ok(())
     }
@@ -157,6 +161,21 @@ impl<'a> Visit<'a> {
             _ => Err(unexpected()),
         }
     }
+}
+
+/// Takes a step that no client waits for, and then leaves the agent's connection and the log to requests.
+async fn give_way<T>(inference: &Inference, step: impl Future<Output = T>) -> T {
+    let applied = || *inference.raft.applied().borrow();
+    let (began, before) = (Instant::now(), applied());
+    let done = step.await;
+    let took = began.elapsed();
+    tokio::time::sleep(took).await;
+    // The step itself writes at most one entry.
+    if applied() > before + 1 {
+        let pause = PAUSE_LIMIT.min(PAUSE_RATIO * took);
+        tokio::time::sleep(pause.saturating_sub(took)).await;
+    }
+    done
 }
 
 fn interrupted(reason: &str) -> Error {

@@ -221,7 +221,7 @@ pub struct Retrieval {
     pub stores: Vec<ItemId>,
     pub limit: usize,
     /// A condition on the attributes of documents, as JSON.
-    pub filter: Option<Arc<str>>,
+    pub filter: Option<Box<str>>,
     /// The lowest score.
     pub threshold: f32,
     /// The share of words in a score; the rest is the vectors'. `None`: Izar decides.

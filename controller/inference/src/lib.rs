@@ -9,6 +9,7 @@
 pub mod adapters;
 pub mod admit;
 pub mod answer;
+pub mod aside;
 pub mod auth;
 pub mod cache;
 pub mod cache_use;
@@ -39,7 +40,7 @@ pub mod reuse;
 pub mod running;
 pub mod sampling;
 pub mod screening;
-mod shares;
+pub mod shares;
 pub mod trace;
 pub mod transcript;
 mod variables;

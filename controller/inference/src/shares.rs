@@ -6,11 +6,13 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
+use std::time::Duration;
 
 use izar_common::id::{KeyId, TenantId};
 use izar_scheduler::queue::BATCH_WAIT;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use crate::aside::aside;
 use crate::error::Error;
 use crate::permits::{Permit, Permits};
 
@@ -32,6 +34,8 @@ pub struct Shares {
     encoders_of_key: u32,
     /// Threads for the handlers of requests with large bodies.
     pub handlers: Pool,
+    /// Paces the reading of large bodies.
+    pub bodies: Pool,
     /// Threads that go through a whole document or training file in the background.
     pub bulk: Pool,
     /// Threads that build search indexes.
@@ -54,6 +58,7 @@ impl Shares {
             encoders_by_key: Permits::new(usize::MAX),
             encoders_of_key: threads.div_ceil(2) as u32,
             handlers: Pool::new(threads),
+            bodies: Pool::new(threads),
             bulk: Pool::new(threads / 2),
             indexers: Pool::new(threads / 2),
             readers: Pool::new(READERS),
@@ -113,16 +118,15 @@ impl Pool {
         tenant: &TenantId,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.run(tenant, move || {
-            let thread = std::thread::Builder::new().name("background".into());
-            let started = thread.spawn(move || {
-                izar_common::priority::lower();
-                work()
-            });
-            let ended = started.map_err(|_| Error::Overloaded)?.join();
-            ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-        .await
+        self.run(tenant, || aside(work)).await
+    }
+
+    /// Lets a tenant's transfer go on after a tick of the timer. However many transfers the tenant has,
+    /// only one for each of its places goes on in a tick, so the runtime has time for other tenants.
+    pub async fn pace(&self, tenant: &TenantId) -> Result<(), Error> {
+        let _place = self.enter(tenant).await?;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        Ok(())
     }
 
     /// Runs a future that may compute for long between its awaits. It has a place only while it computes,
@@ -181,6 +185,7 @@ mod tests {
 
             for pool in [
                 shares.handlers,
+                shares.bodies,
                 shares.bulk,
                 shares.indexers,
                 shares.readers,

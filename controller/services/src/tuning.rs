@@ -15,6 +15,7 @@ use izar_common::id::{DeploymentId, ItemId, NodeId};
 use izar_common::tune::{Content, Order, Reply, Step};
 use izar_formats::adapter::Adapter;
 use izar_inference::adapters::{Visit, unexpected};
+use izar_inference::aside::aside;
 use izar_inference::auth::Caller;
 use izar_inference::compute::compute;
 use izar_inference::error::Error;
@@ -349,7 +350,7 @@ impl Runner<'_> {
             rank: self.job.rank,
             learning_rate: LEARNING_RATE * self.job.multiplier * share,
             // The slots limit how many jobs shuffle at once.
-            examples: tokio::task::block_in_place(|| self.plan.examples(done)),
+            examples: aside(|| self.plan.examples(done)),
         };
         match self.visit.order(Order::Train(step)).await? {
             Reply::Trained { loss } => Ok(loss),

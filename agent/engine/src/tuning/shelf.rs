@@ -36,8 +36,7 @@ struct Entry {
 enum Thing {
     Arriving(Vec<u8>),
     Adapter(Lora),
-    /// With its checkpoint, once somebody reads that.
-    Run(Box<Run>, Option<Vec<u8>>),
+    Run(Box<Run>),
 }
 
 impl Shelf {
@@ -69,7 +68,7 @@ impl Shelf {
         let is_whole = bytes.len() >= part.total;
         let thing = match part.content {
             _ if !is_whole => Thing::Arriving(bytes),
-            Content::Checkpoint => Thing::Run(Run::from_checkpoint(base, &bytes)?.into(), None),
+            Content::Checkpoint => Thing::Run(Run::from_checkpoint(base, &bytes)?.into()),
             Content::Adapter => {
                 let adapter = Adapter::from_bytes(bytes).map_err(|error| error.to_string())?;
                 Thing::Adapter(Lora::new(base, &adapter)?)
@@ -90,14 +89,13 @@ impl Shelf {
 
     /// Reads a part of a run's checkpoint.
     pub fn get(&mut self, now: Instant, name: ItemId, offset: usize) -> Reply {
-        let Some(Thing::Run(run, checkpoint)) = self.touch(now, name) else {
+        let Some(Thing::Run(run)) = self.touch(now, name) else {
             return Reply::Missing;
         };
-        let all = checkpoint.get_or_insert_with(|| run.to_checkpoint());
-        let rest = all.get(offset..).unwrap_or_default();
+        let (total, bytes) = run.checkpoint(offset..offset + PART_BYTES);
         Reply::Part {
-            total: all.len() as u32,
-            bytes: rest[..rest.len().min(PART_BYTES)].to_vec(),
+            total: total as u32,
+            bytes,
         }
     }
 
@@ -110,14 +108,14 @@ impl Shelf {
 
     pub fn take_run(&mut self, name: ItemId) -> Option<Run> {
         match self.0.remove(&name)?.thing {
-            Thing::Run(run, _) => Some(*run),
+            Thing::Run(run) => Some(*run),
             _ => None,
         }
     }
 
     pub fn return_run(&mut self, now: Instant, name: ItemId, run: Run) {
         let bytes = 12 * run.adapter.numbers().count();
-        let thing = Thing::Run(run.into(), None);
+        let thing = Thing::Run(run.into());
         self.0.insert(
             name,
             Entry {

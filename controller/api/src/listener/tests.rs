@@ -44,7 +44,7 @@ fn front(limits: Limits) -> Front {
         let (limits, metrics) = (l.clone(), m.clone());
         async move {
             let _running = metrics.running_requests.hold();
-            match body::read(&mut body, &limits, memory::plenty()).await {
+            match body::read(&mut body, &limits, memory::plenty(), None).await {
                 Ok(bytes) => Response::new(Body::from(bytes)),
                 Err(error) => {
                     count_refusal(&metrics, &error);

@@ -177,6 +177,7 @@ impl Endpoint {
             &mut body,
             uploads.as_ref().unwrap_or(&gateway.inference.limits),
             charge,
+            Some((&gateway.inference.shares.bodies, &caller.tenant)),
         )
         .await?;
         if let Proof::Signed(signature) = proof {

@@ -7,13 +7,14 @@
 use axum::body::Body;
 use axum::http::Response;
 use izar_inference::admit::inputs::{self, Inputs};
+use izar_inference::aside::at_length;
 use izar_inference::error::Error;
 use izar_inference::input::Reasoning;
 use izar_inference::output::Head;
 use izar_inference::{answer as turn, evidence};
 use izar_state::turns::Turn;
 
-use super::{LARGE_BYTES, REQUEST_ID, Taken, body, request_id};
+use super::{REQUEST_ID, Taken, body, request_id};
 use crate::response::json;
 use crate::{Gateway, headers};
 
@@ -108,15 +109,6 @@ pub(super) async fn answer_again(
         .insert(REQUEST_ID, request_id(head.turn));
     headers::write_omitted(&omitted, response.headers_mut());
     Ok(response)
-}
-
-/// Does work on this many bytes. If it takes long, other tasks move to another thread.
-fn at_length<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
-    if bytes > LARGE_BYTES {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
 }
 
 /// Keeps the first numbers of a vector, and its length: most models make vectors of length 1.

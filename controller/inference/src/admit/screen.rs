@@ -77,7 +77,7 @@ pub async fn screen(
         Ok(())
     };
     match is_long {
-        true => tokio::task::block_in_place(check)?,
+        true => crate::aside::aside(check)?,
         false => check()?,
     }
 

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use izar_inference::aside::at_length;
 use izar_inference::error::Error;
 use izar_inference::memory::Charge;
 use serde::Deserialize;
@@ -15,6 +16,9 @@ const DEPTH_LIMIT: usize = 16;
 
 /// Memory for each byte of a filter once it is parsed.
 const PARSED_BYTES: usize = 64;
+
+/// How many times longer a filter takes to parse than other JSON of its size, at least.
+const PARSING_COST: usize = 8;
 
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase", deny_unknown_fields)]
@@ -40,12 +44,14 @@ impl Filter {
             return Err(invalid(format!("it is longer than {FILTER_BYTES} bytes")));
         }
         memory.grow(PARSED_BYTES * json.len())?;
-        let value: Value =
-            serde_json::from_str(json).map_err(|error| invalid(error.to_string()))?;
-        if depth(&value) > DEPTH_LIMIT {
-            return Err(invalid(format!("it has more than {DEPTH_LIMIT} levels")));
-        }
-        Self::deserialize(value).map_err(|error| invalid(error.to_string()))
+        at_length(PARSING_COST * json.len(), || {
+            let value: Value =
+                serde_json::from_str(json).map_err(|error| invalid(error.to_string()))?;
+            if depth(&value) > DEPTH_LIMIT {
+                return Err(invalid(format!("it has more than {DEPTH_LIMIT} levels")));
+            }
+            Self::deserialize(value).map_err(|error| invalid(error.to_string()))
+        })
     }
 
     /// A missing attribute, or one of another type, satisfies only `ne` and `nin`.

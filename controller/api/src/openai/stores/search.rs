@@ -4,6 +4,7 @@ use axum::Router;
 use axum::routing::post;
 use izar_gateway::request::{Endpoint, Taken};
 use izar_gateway::{Gateway, body};
+use izar_inference::aside::at_length;
 use izar_inference::error::Error;
 use izar_inference::input::{Retrieval, within};
 use izar_inference::output::Source;
@@ -101,7 +102,7 @@ impl FileSearch {
         Ok(Retrieval {
             stores: stores.collect::<Result<_, _>>()?,
             limit,
-            filter: self.filters.map(|json| json.get().into()),
+            filter: self.filters.map(Into::into),
             threshold: within("score_threshold", ranking.score_threshold, 0.0..=1.0)?
                 .unwrap_or(0.0),
             word_weight,
@@ -117,7 +118,8 @@ async fn search(gateway: Gateway, taken: Taken) -> Answered {
         filters,
         ranking_options,
     } = body::parse(&taken.body)?;
-    let queries = read_queries(query.ok_or_else(|| Error::required("query"))?.get())?;
+    let query = query.ok_or_else(|| Error::required("query"))?;
+    let queries = at_length(query.get().len(), || read_queries(query.get()))?;
     let wanted = FileSearch {
         vector_store_ids: vec![objects::segment(&taken, 1).to_owned()],
         max_num_results: max_num_results.or(Some(LISTED)),
