@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow};
 use clap::Subcommand;
-use izar_admin_types::filters::{Filters, Summary};
+use izar_admin_types::filters::{Filters, Summary, Trial};
 use izar_client::admin::escape;
 use izar_documents::word_list;
-use izar_state::filter::{Findings, Hit, List, Screen, Side, Syntax};
+use izar_state::filter::{Hit, List, Side};
 use izar_state::filters::Filter;
 use serde_json::{Value, json};
 
@@ -92,18 +92,9 @@ fn test(list: Arc<List>, text: Option<String>, common: &Common) -> anyhow::Resul
     let mut rows = Vec::new();
     for (name, side) in [("input", Side::Input), ("output", Side::Output)] {
         let Some(text) = &text else { break };
-        let mut findings = Findings::default();
-        let passed = Screen::new(list.clone(), side, Syntax::Plain).check(text, &mut findings);
-        let stop = findings.stop(&list).map(|category| category.verdict);
-        // No part of a prompt that is stopped reaches the model.
-        let passed = if stop.is_some() && side == Side::Input {
-            ""
-        } else {
-            &passed
-        };
-        let hits = findings.hits(&list);
-        report[name] = json!({ "passed": passed, "hits": hits, "stop": stop });
-        rows.push(vec![name.to_owned(), describe(&hits), passed.to_owned()]);
+        let trial = Trial::new(&list, side, text);
+        report[name] = json!(trial);
+        rows.push(vec![name.to_owned(), describe(&trial.hits), trial.passed]);
     }
     show::print(common.json, &report, |_| match text {
         Some(_) => show::table(&["AS", "FOUND", "WHAT PASSES"], &rows),

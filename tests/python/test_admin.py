@@ -45,6 +45,15 @@ class Keys(Cluster):
         self.assertEqual(self.call(officer, "keys", {"roles": ["security"]}).status_code, 200)
         self.assertIn("--roles", self.call(self.change("keys create"), "status").text)
 
+    def test_any_key_sees_its_own_scope_while_it_is_valid(self):
+        for words in ("revoke {}", "set {} --expires 2020-01-01T00:00:00Z", "set {} --networks 192.0.2.0/24"):
+            key = self.change("keys create --operations chat --calls-per-day 5")
+            ask = {"url": f"{self.endpoints[1]}/v1/key", "headers": {"Authorization": f"Bearer {key['key']}"}}
+            own = self.http.get(**ask).json()
+            self.assertEqual((own["id"], own["policy"], own["project"]["today"]), (key["id"], key["policy"], None))
+            self.change(f"keys {words.format(key['id'])}")
+            self.assertIn(self.http.get(**ask).status_code, (401, 403), words)
+
     def test_a_key_that_is_revoked_expired_or_on_another_network_is_refused(self):
         for words in ("revoke {}", "set {} --expires 2020-01-01T00:00:00Z", "set {} --networks 192.0.2.0/24"):
             key = self.change("keys create --roles audit")

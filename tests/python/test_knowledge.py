@@ -54,6 +54,24 @@ class Knowledge(Cluster):
         self.assertTrue(client.vector_stores.delete(store.id).deleted)
         self.assertEqual(client.files.retrieve(letter.id).filename, "discharge-4711.docx")
 
+    def test_what_was_read_is_listed_in_pages(self):
+        client = self.openai()
+        store = client.vector_stores.create()
+        file = add(client, store, ("a.md", b"# A\none\n# B\ntwo\n# C\nthree"))
+
+        def read(file=file, client=client, **query):
+            page = client.vector_stores.files.content(file.id, vector_store_id=store.id, extra_query=query)
+            return [f"{one.heading} {one.text}" for one in page], page.next_page
+
+        self.assertEqual(read(), (["A one", "B two", "C three"], None))
+        self.assertEqual(read(after=1, limit=1), (["B two"], "2"))
+        self.assertEqual(read(after=2**64 - 1), ([], None))
+        for wrong in ({"after": "x"}, {"limit": 10_001}, {"file": add(client, store, EXAMPLES / "scan.pdf")}):
+            self.assertRaises(openai.BadRequestError, read, **wrong)
+        self.change("projects set other")
+        for options, error in (("--project other", openai.NotFoundError), ("--operations search", openai.PermissionDeniedError)):
+            self.assertRaises(error, read, client=self.openai(self.change(f"keys create {options}")))
+
     def test_other_projects_and_keys_without_the_scope_get_nothing(self):
         self.change("projects set other")
         client, stranger = self.openai(), self.openai(self.change("keys create --project other"))

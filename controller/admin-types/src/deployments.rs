@@ -1,5 +1,6 @@
 //! Models and deployments: what is configured, compared with what agents report.
 
+use izar_common::engines::EngineKind;
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::manifest::{Kind, Manifest};
@@ -33,6 +34,12 @@ pub struct ModelView {
     /// How much of them it has.
     #[serde(default)]
     pub bytes_here: u64,
+    /// Whether it is a language model.
+    #[serde(default)]
+    pub chats: bool,
+    /// Whether `izar models plan` can say where it fits.
+    #[serde(default)]
+    pub has_plan: bool,
     /// The deployments that serve it.
     pub deployments: Vec<DeploymentId>,
 }
@@ -282,6 +289,8 @@ pub fn model(model: &Model, config: &Config, received: impl Fn(&Hash) -> u64) ->
             }),
         here: bytes_here == bytes,
         bytes_here,
+        chats: manifest.is_language_model(),
+        has_plan: manifest.engine() == EngineKind::Decoder,
         deployments: serving.map(|d| d.id.clone()).collect(),
     }
 }

@@ -1,6 +1,9 @@
 //! The word lists of projects.
 
+use std::sync::Arc;
+
 use izar_common::id::{Hash, ProjectId};
+use izar_state::filter::{Findings, Hit, List, Screen, Side, Syntax, Verdict};
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/filters`.
@@ -18,4 +21,27 @@ pub struct Summary {
     /// What had to be guessed. Only the answer to setting a list has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+/// What a list does to a text, as a prompt or as an answer.
+#[derive(Debug, Serialize)]
+pub struct Trial {
+    pub passed: String,
+    pub hits: Vec<Hit>,
+    /// The verdict that ends the request.
+    pub stop: Option<Verdict>,
+}
+
+impl Trial {
+    pub fn new(list: &Arc<List>, side: Side, text: &str) -> Self {
+        let mut findings = Findings::default();
+        let mut passed = Screen::new(list.clone(), side, Syntax::Plain).check(text, &mut findings);
+        let stop = findings.stop(list).map(|category| category.verdict);
+        // No part of a prompt that is stopped reaches the model.
+        if stop.is_some() && side == Side::Input {
+            passed.clear();
+        }
+        let hits = findings.hits(list);
+        Self { passed, hits, stop }
+    }
 }

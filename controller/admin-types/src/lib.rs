@@ -190,6 +190,9 @@ pub struct Projects {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Usage {
     pub usage: Vec<UsageLine>,
+    /// The tenant of each project, removed ones included.
+    #[serde(default)]
+    pub tenants: std::collections::BTreeMap<String, String>,
 }
 
 /// What an erasure deleted, or would.

@@ -15,6 +15,7 @@ pub mod backup;
 pub mod cache;
 pub mod console;
 mod deploy;
+mod download;
 mod drain;
 mod error;
 pub mod explain;
@@ -128,6 +129,7 @@ pub struct Control {
     /// Allows one import at a time, because each reads and writes whole models.
     importing: Arc<Semaphore>,
     imported: tokio::sync::watch::Sender<izar_common::blob::Progress>,
+    download: download::Latest,
     /// Allows one backup at a time, because each reads everything on the disk.
     backing_up: Arc<Semaphore>,
     sent_backups: std::sync::Mutex<backup::Recent>,
@@ -144,6 +146,7 @@ impl Control {
             parts,
             importing: Arc::new(Semaphore::new(1)),
             imported: Default::default(),
+            download: Default::default(),
             backing_up: Arc::new(Semaphore::new(1)),
             sent_backups: Default::default(),
             refused: AtomicU64::new(0),

@@ -38,6 +38,7 @@ pub mod error;
 mod fields;
 mod files;
 mod jobs;
+mod key;
 mod logprobs;
 mod models;
 mod objects;
@@ -71,7 +72,13 @@ const VECTORS: [(&str, Parse); 4] = [
 ];
 
 /// Other routes of this API, for metrics.
-const OTHERS: [&str; 4] = ["/v1/usage", "/v1/models", "/tokenize", "/detokenize"];
+const OTHERS: [&str; 5] = [
+    "/v1/key",
+    "/v1/usage",
+    "/v1/models",
+    "/tokenize",
+    "/detokenize",
+];
 
 /// Routes that count as one in metrics, each with all paths that continue it.
 const FAMILIES: [&str; 6] = [
@@ -118,6 +125,10 @@ pub fn routes() -> Router<Gateway> {
         .route(
             "/detokenize",
             post(Endpoint::new(&Chat, Operation::Models, tokens::detokenize).counted()),
+        )
+        .route(
+            "/v1/key",
+            get(Endpoint::new(&Chat, None, key::show).counted()),
         )
         .route(
             "/v1/usage",

@@ -107,6 +107,11 @@ impl Embedded {
         read().ok_or_else(|| Error("stored passages are damaged".to_owned()))
     }
 
+    /// Its passages, in the document's order.
+    pub fn passages(&self) -> &[Passage] {
+        &self.passages
+    }
+
     /// Keeps its characters from being folded, so that it gets the scores that version 0.1.0 gave it.
     pub fn keep_verbatim(&mut self) {
         self.is_verbatim = true;

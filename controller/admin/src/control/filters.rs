@@ -1,13 +1,15 @@
 //! `/v1/filters`: the word lists of projects.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::filters::{Filters, Summary};
+use izar_admin_types::filters::{Filters, Summary, Trial};
 use izar_common::id::ProjectId;
 use izar_documents::word_list::{self, Tidy};
 use izar_state::command::{Command, Rejection};
-use izar_state::filter::{LIST_BYTES, List, Mistakes};
+use izar_state::filter::{LIST_BYTES, List, Mistakes, Side};
 use izar_state::filters::Filter;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -23,6 +25,13 @@ const BODY_LIMIT: usize = 8 * LIST_BYTES;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PutFilter {
+    text: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TestFilter {
+    list: String,
     text: String,
 }
 
@@ -51,8 +60,7 @@ pub(super) async fn put(
     body: Body,
 ) -> Result<Json<Summary>, Error> {
     let (project, PutFilter { text }) = (project(&name)?, read_up_to(body, BODY_LIMIT).await?);
-    let tidy = tokio::task::block_in_place(|| check(&text))
-        .map_err(|mistakes| Error::Invalid(format!("the list was not accepted:\n{mistakes}")))?;
+    let (tidy, _) = tokio::task::block_in_place(|| check(&text))?;
 
     let filter = Filter::new(project, &tidy.text);
     let summary = Summary {
@@ -76,11 +84,28 @@ pub(super) async fn remove(
     Ok(Json(json!({ "removed": project })))
 }
 
-fn check(written: &str) -> Result<Tidy, Mistakes> {
-    List::check_size(written)?;
+/// `POST /v1/filter-test`: like `izar filters test`. It stores nothing.
+pub(super) async fn test(body: Body) -> Result<Json<Value>, Error> {
+    let TestFilter { list, text } = read_up_to(body, BODY_LIMIT).await?;
+    tokio::task::block_in_place(|| {
+        let (tidy, list) = check(&list)?;
+        let list = Arc::new(list);
+        Ok(Json(json!({
+            "terms": list.count(),
+            "warnings": tidy.warnings(),
+            "input": Trial::new(&list, Side::Input, &text),
+            "output": Trial::new(&list, Side::Output, &text),
+        })))
+    })
+}
+
+fn check(written: &str) -> Result<(Tidy, List), Error> {
+    let refuse =
+        |mistakes: Mistakes| Error::Invalid(format!("the list was not accepted:\n{mistakes}"));
+    List::check_size(written).map_err(refuse)?;
     let tidy = word_list::tidy(written);
-    List::parse_numbered(&tidy.text, &tidy.origins)?;
-    Ok(tidy)
+    let list = List::parse_numbered(&tidy.text, &tidy.origins).map_err(refuse)?;
+    Ok((tidy, list))
 }
 
 fn project(name: &str) -> Result<ProjectId, Error> {

@@ -27,9 +27,9 @@ const MAX_ECHO_US: u64 = 60_000_000;
 /// Fewest digits that identify a revision.
 const MIN_PREFIX: usize = 6;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Import {
+pub(super) struct Import {
     name: String,
     path: Option<PathBuf>,
     /// Instead of a path: the id from `POST /v1/pulls`.
@@ -50,6 +50,19 @@ struct Echo {
     next_token_us: u64,
 }
 
+impl Import {
+    /// The import of files that a pull has brought.
+    pub fn pulled(name: String, pull: Option<Hash>, engine: Option<NodeId>, encrypt: bool) -> Self {
+        Self {
+            name,
+            pull,
+            engine,
+            encrypt,
+            ..Self::default()
+        }
+    }
+}
+
 pub async fn import(Extract(control): Shared, body: Body) -> Result<Json<ModelView>, Error> {
     let order: Import = read(body).await?;
     // Hours of copying must not be lost if the caller disconnects.
@@ -59,7 +72,10 @@ pub async fn import(Extract(control): Shared, body: Body) -> Result<Json<ModelVi
         .expect("the import's own task catches its panics")
 }
 
-async fn register(control: Arc<Control>, mut order: Import) -> Result<Json<ModelView>, Error> {
+pub(super) async fn register(
+    control: Arc<Control>,
+    mut order: Import,
+) -> Result<Json<ModelView>, Error> {
     // The name must also be valid for a deployment.
     check_name(&order.name)?;
     let Ok(place) = control.importing.clone().try_acquire_owned() else {

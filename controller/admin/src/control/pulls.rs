@@ -6,6 +6,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_cluster::import::pulls::{self, Begun};
+use izar_common::blob::Store;
 use izar_common::id::Hash;
 use izar_hub::{File, FilePath, PIECE_BYTES};
 use serde::Deserialize;
@@ -34,14 +35,19 @@ pub async fn begin(Extract(control): Shared, body: Body) -> Result<Json<Begun>, 
     let order: Begin = read_up_to(body, LIST_BYTES).await?;
     check_name(&order.name)?;
     let store = control.parts.store.clone();
-    for file in &order.files {
+    set_damaged_aside(&store, &order.files).await?;
+    on_disk(move || pulls::begin(&store, &order.files, order.encrypt)).await
+}
+
+/// Checks the files that are here already, so that a damaged one is downloaded instead of reused.
+pub(super) async fn set_damaged_aside(store: &Store, files: &[File]) -> Result<(), Error> {
+    for file in files {
         if store.has(&file.sha256) {
-            // This sets a damaged file aside, so that it is downloaded instead of reused.
             let checked = store.verify(file.sha256, Duration::MAX).await;
             checked.map_err(|error| Error::Internal(format!("check {}: {error}", file.path)))?;
         }
     }
-    on_disk(move || pulls::begin(&store, &order.files, order.encrypt)).await
+    Ok(())
 }
 
 /// `PUT /v1/pulls/{id}/{file}/{offset}`.

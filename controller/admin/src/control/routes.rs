@@ -11,8 +11,8 @@ use axum::routing::{delete, get, post, put};
 use super::error::Error;
 use super::roles::{self, Role};
 use super::{
-    Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, drain, explain, filters,
-    gpus, keys, level, listings, logs, models, options, overview, pulls, reader, redeploy,
+    Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, download, drain, explain,
+    filters, gpus, keys, level, listings, logs, models, options, overview, pulls, reader, redeploy,
     removals, revocations, separation, sites, sizing, storage, tenants, usage,
 };
 
@@ -50,6 +50,7 @@ fn reading() -> Routes {
         .route("/v1/models", get(listings::models))
         .route("/v1/models/{name}/plan", get(sizing::plan))
         .route("/v1/hardware", get(sizing::hardware))
+        .route("/v1/download", get(download::show))
         .route("/v1/import", get(models::progress))
         .route("/v1/deployments", get(listings::deployments))
         .route("/v1/agents", get(listings::agents))
@@ -83,6 +84,11 @@ fn system() -> Routes {
         )
         .route("/v1/pulls", post(pulls::begin).delete(pulls::discard))
         .route("/v1/pulls/{id}/{file}/{offset}", put(pulls::append))
+        .route(
+            "/v1/download",
+            post(download::begin).delete(download::cancel),
+        )
+        .route("/v1/download/plan", post(download::plan))
         .route("/v1/models", post(models::import))
         .route("/v1/models/{name}", delete(models::remove_model))
         .route("/v1/deployments", post(deploy::deploy))
@@ -123,6 +129,7 @@ fn security() -> Routes {
             "/v1/filters/{project}",
             get(filters::show).put(filters::put).delete(filters::remove),
         )
+        .route("/v1/filter-test", post(filters::test))
         .route("/v1/separation", put(separation::set))
         .route("/v1/revocations", post(revocations::revoke))
         .route(

@@ -62,7 +62,12 @@ pub async fn usage(
     let state = control.parts.raft.state();
     let usage = state.read(|state| reports::usage(state, project.as_ref(), &period));
     let usage = usage.map_err(|error| Error::Invalid(error.to_string()))?;
-    Ok(Json(Usage { usage }))
+    let tenants = config
+        .projects
+        .values()
+        .map(|project| (project.id.to_string(), project.tenant.to_string()))
+        .collect();
+    Ok(Json(Usage { usage, tenants }))
 }
 
 pub async fn contexts(

@@ -374,6 +374,8 @@ pub fn routes() -> Vec<Route> {
             refuse,
         )
         .answers(vec![json!({"object": "list", "data": [usage]})], &[]),
+        Route::get("/v1/key", "Shows the scopes and quotas of the caller's key and project, and their usage today", Errors::Run, refuse)
+            .answers(vec![json!({"object": "key", "id": "key-1", "tenant": "default", "day": "2026-12-24"})], &[]),
         Route::get("/v1/models", "Lists the models", Errors::Key, refuse)
             .answers(vec![json!({"object": "list", "data": [language_model, model]})], &[]),
         Route::get("/v1/models/{id}", "Shows a model", Errors::Model, refuse)

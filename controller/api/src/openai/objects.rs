@@ -25,7 +25,7 @@ pub const JOB: &str = "ftjob-";
 pub const BATCH_JOB: &str = "batch_";
 
 /// The most objects in a page.
-const PAGE_LIMIT: usize = 10_000;
+pub const PAGE_LIMIT: usize = 10_000;
 
 /// The most pairs in `metadata` and `attributes`, and the longest key and value, as in OpenAI's API.
 const PAIRS: usize = 16;

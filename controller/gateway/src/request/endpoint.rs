@@ -35,7 +35,8 @@ const INLINE_BYTES: usize = 32 << 10;
 pub struct Endpoint {
     /// Decides how callers authenticate and how errors look.
     dialect: &'static dyn Dialect,
-    operation: Operation,
+    /// `None`: any valid key may call.
+    operation: Option<Operation>,
     takes_uploads: bool,
     is_counted: bool,
     answer: Arc<dyn Fn(Gateway, Taken) -> BoxFuture<'static, Answered> + Send + Sync>,
@@ -59,7 +60,7 @@ impl Endpoint {
     /// A route that `answer` serves.
     pub fn new<F>(
         dialect: &'static dyn Dialect,
-        operation: Operation,
+        operation: impl Into<Option<Operation>>,
         answer: impl Fn(Gateway, Taken) -> F + Send + Sync + 'static,
     ) -> Self
     where
@@ -67,7 +68,7 @@ impl Endpoint {
     {
         Self {
             dialect,
-            operation,
+            operation: operation.into(),
             takes_uploads: false,
             is_counted: false,
             answer: Arc::new(move |gateway, taken| Box::pin(answer(gateway, taken))),
@@ -171,8 +172,9 @@ impl Endpoint {
             .memory
             .open(&caller.tenant, &caller.key.id);
         let uploads = self
-            .takes_uploads
-            .then(|| gateway.inference.limits.of_uploads(self.operation));
+            .operation
+            .filter(|_| self.takes_uploads)
+            .map(|operation| gateway.inference.limits.of_uploads(operation));
         let body = body::read(
             &mut body,
             uploads.as_ref().unwrap_or(&gateway.inference.limits),
@@ -183,7 +185,10 @@ impl Endpoint {
         if let Proof::Signed(signature) = proof {
             signature.verify(&caller, &gateway.master_key, &head, &body)?;
         }
-        caller.check(self.operation, client_address(ctx), now_ms)?;
+        match self.operation {
+            Some(operation) => caller.check(operation, client_address(ctx), now_ms)?,
+            None => caller.check_validity(client_address(ctx), now_ms)?,
+        }
         Ok(Taken {
             ctx: *ctx,
             event_ids,

@@ -94,6 +94,11 @@ pub fn routes() -> Vec<Route> {
         )
         .delete(),
         get(
+            "/v1/vector_stores/{id}/files/{file}/content",
+            "Lists the passages that were read of a document",
+            "vector_store.file_content.page",
+        ),
+        get(
             "/v1/vector_stores/{id}/files/{file}/reindex",
             "Reads a document again with the current readers",
             document,

@@ -2,6 +2,8 @@
 
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
+use izar_documents::index::Embedded;
+use izar_documents::passage::Passage;
 use izar_gateway::request::Taken;
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
@@ -70,6 +72,11 @@ pub fn routes(routes: Routes) -> Routes {
             MethodFilter::GET,
             "/v1/vector_stores/{id}/files/{file}",
             show,
+        )
+        .add(
+            MethodFilter::GET,
+            "/v1/vector_stores/{id}/files/{file}/content",
+            content,
         )
         .add(
             MethodFilter::DELETE,
@@ -256,6 +263,53 @@ async fn list(gateway: Gateway, taken: Taken) -> Answered {
 
 async fn show(gateway: Gateway, taken: Taken) -> Answered {
     polled(&object(&gateway, &named_documents(&gateway, &taken)?[0]).await?)
+}
+
+/// The passages of a document. `after` is how many to skip.
+async fn content(gateway: Gateway, taken: Taken) -> Answered {
+    let (inference, caller) = (&gateway.inference, &taken.caller);
+    let Page { limit, after, .. } = Page::of(&taken)?;
+    let limit = limit.unwrap_or(objects::PAGE_LIMIT);
+    let skipped = after.map_or(Ok(0), |after| after.parse::<usize>());
+    let skipped = skipped.map_err(|_| {
+        Error::invalid(
+            "after",
+            "`after` must be the `next_page` of the previous page",
+        )
+    })?;
+    let stored = readings::ending(inference, &named_documents(&gateway, &taken)?[0])
+        .filter(|ending| ending.kind == Kind::Passages)
+        .ok_or_else(|| {
+            Error::invalid(
+                "file",
+                "the document has no passages; see its `status` and `last_error`",
+            )
+        })?;
+
+    // The texts exist twice at a time: stored and parsed, and then parsed and in the answer.
+    let mut memory = inference.memory.open(&caller.tenant, &caller.key.id);
+    memory.grow(2 * stored.bytes as usize)?;
+    let bytes = items::content(inference, &stored).await?;
+    let write = move || {
+        let _memory = memory;
+        let all = Embedded::from_bytes(&bytes).map_err(|error| Error::Failed {
+            reason: error.to_string(),
+        })?;
+        drop(bytes);
+        let one = |Passage {
+                       heading,
+                       page,
+                       text,
+                   }: &Passage| json!({"type": "text", "text": text, "heading": heading, "page": page});
+        let rest = all.passages().get(skipped..).unwrap_or_default();
+        let data: Value = rest.iter().take(limit).map(one).collect();
+        let next = (rest.len() > limit).then(|| (skipped + limit).to_string());
+        drop(all);
+        let mut page = json!({"object": "vector_store.file_content.page", "has_more": next.is_some(), "next_page": next});
+        page["data"] = data;
+        answer(&page)
+    };
+    inference.shares.bulk.run(&caller.tenant, write).await
 }
 
 async fn delete(gateway: Gateway, taken: Taken) -> Answered {

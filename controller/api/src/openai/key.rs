@@ -1,0 +1,27 @@
+//! `GET /v1/key`: what the caller's own key may do, and what it has used today. Any valid key may ask.
+//!
+//! It shows what this controller knows, without waiting for a quorum.
+
+use izar_gateway::Gateway;
+use izar_gateway::request::Taken;
+use izar_inference::quota;
+use izar_state::policy::Operation;
+use izar_state::usage::Account;
+use serde_json::json;
+
+use super::objects::{Answered, answer};
+
+pub async fn show(gateway: Gateway, Taken { caller, ctx, .. }: Taken) -> Answered {
+    let (key, project) = (&caller.key, &caller.project);
+    let (today, _) = quota::today(&gateway.inference, &caller);
+    let accounts = Account::both(&key.id, &project.id, &caller.tenant);
+    let state = gateway.inference.raft.state();
+    let [own, shared] = state.read(|state| accounts.map(|one| state.spent(&one, today.day)));
+    // This includes what other keys have used.
+    let shared = Some(shared).filter(|_| caller.check_in(Operation::Usage, &ctx).is_ok());
+    answer(&json!({
+        "object": "key", "id": key.id, "roles": key.roles, "policy": key.policy, "today": own,
+        "project": {"id": project.id, "policy": project.policy, "today": shared},
+        "tenant": caller.tenant, "day": today.day.to_string(), "resets_ms": today.span_ms.end,
+    }))
+}
