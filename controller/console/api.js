@@ -7,14 +7,21 @@ import { t } from "./text.js";
 /** How long a controller may take to answer a question, and to commit a change. */
 const READ_MS = 4_000;
 const WRITE_MS = 15_000;
+/** The same for long lists, and for calls that wait for agents or disks. */
+export const SLOW_MS = 60_000;
+/** Streams send something every 15 s. After this time without a byte, the controller is gone. */
+const SILENCE_MS = 40_000;
+/** How often a call is tried while it exceeds a key's requests per second. */
+const ATTEMPTS = 5;
 
 let origins = [location.origin];
 
 /** An answer with an error status. */
 export class Refusal extends Error {
-  constructor(status, message) {
+  constructor(status, message, retryAfter) {
     super(message);
     this.status = status;
+    this.retryAfter = retryAfter;
   }
 }
 
@@ -23,15 +30,32 @@ export const session = {
     return sessionStorage.secret;
   },
   begin: (secret) => sessionStorage.setItem("secret", secret),
-  end: () => sessionStorage.removeItem("secret"),
+  end: () => ["secret", "projectSecret"].forEach((name) => sessionStorage.removeItem(name)),
+  /** The key for the ordinary API, which takes no token of the identity provider. */
+  get projectSecret() {
+    return sessionStorage.projectSecret ?? (sessionStorage.secret?.startsWith("sk-izar-") ? sessionStorage.secret : "");
+  },
+  useProjectKey: (secret) => sessionStorage.setItem("projectSecret", secret),
 };
+
+/** The current controller. */
+export const endpoint = () => origins[0];
+
+/** Returns a pasted key, or throws if no header could carry it. */
+export function checkedKey(text) {
+  if (!/^[!-~]+$/.test(text.trim())) throw new Error(t("That is not an API key. Paste it again."));
+  return text.trim();
+}
 
 /** Adds the site's other controllers. A page that came over HTTPS never falls back to plain HTTP. */
 export function addControllers(all) {
   origins = [...new Set([...origins, ...all.filter((origin) => origin.startsWith(location.protocol))])];
 }
 
-/** Sends a request to the current controller. Throws a Refusal, or whatever `fetch` throws. */
+/**
+ * Sends a request to the current controller. Throws a Refusal, or whatever `fetch` throws.
+ * @param {string} method @param {string} path @param {{body?: Fields, secret?: string, signal: AbortSignal}} options
+ */
 export async function send(method, path, { body, secret = session.secret, signal }) {
   const response = await fetch(origins[0] + path, {
     method,
@@ -44,15 +68,65 @@ export async function send(method, path, { body, secret = session.secret, signal
   const { error } = await response.json().catch(() => ({}));
   // Without our own error, it came from a proxy whose controller is down.
   if (!error) throw new Error(`HTTP ${response.status}`);
-  throw new Refusal(response.status, error.message ?? error);
+  throw new Refusal(response.status, error.message ?? error, response.headers.get("Retry-After"));
 }
 
-/** Reads from the admin API, trying each controller once. */
-export async function get(path) {
+/** Reads from the admin API. */
+export const get = (path, ms = READ_MS) => read(`/admin/v1/${path}`, session.secret, ms);
+
+/** A listing of the admin API as this controller knows it, which needs no quorum. */
+export const list = async (name) => (await get(`${name}?stale=true`, SLOW_MS))[name];
+
+/** Changes something through the admin API. */
+export const change = (method, path, body, ms = WRITE_MS) => write(method, `/admin/v1/${path}`, body, session.secret, ms);
+
+/** Calls the ordinary API with a project's key. */
+export function call(method, path, body, secret = session.projectSecret) {
+  return withinRate(() => (method === "GET" ? read(path, secret, WRITE_MS) : write(method, path, body, secret, SLOW_MS)));
+}
+
+/** All pages of a list of the ordinary API. */
+export async function everything(path) {
+  const rows = [];
+  for (let after = ""; ; after = `&after=${rows.at(-1).id}`) {
+    const page = await call("GET", `${path}?limit=1000${after}`);
+    rows.push(...page.data);
+    if (!page.has_more) return rows;
+  }
+}
+
+/** Repeats a call that was refused for a second. A page needs several calls, and a key may allow only one a second. */
+export async function withinRate(attempt) {
+  for (let left = ATTEMPTS - 1; ; left--) {
+    try {
+      return await attempt();
+    } catch (error) {
+      if (left === 0 || error.status !== 429 || error.retryAfter !== "1") throw error;
+      await new Promise((resolve) => setTimeout(resolve, 1_000));
+    }
+  }
+}
+
+/** The lines of a streamed answer. */
+export async function* lines(response, controller) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (;;) {
+    const watchdog = setTimeout(() => controller.abort(new Error(t("No response from {0}.", origins[0]))), SILENCE_MS);
+    const { value, done } = await reader.read().finally(() => clearTimeout(watchdog));
+    if (done) return;
+    const whole = (rest + value).split("\n");
+    rest = whole.pop();
+    yield* whole;
+  }
+}
+
+/** Tries each controller once. */
+async function read(path, secret, ms) {
   for (let left = origins.length; left > 0; left--) {
     const [tried] = origins;
     try {
-      const response = await send("GET", `/admin/v1/${path}`, { signal: AbortSignal.timeout(READ_MS) });
+      const response = await send("GET", path, { secret, signal: AbortSignal.timeout(ms) });
       return await response.json();
     } catch (error) {
       if (error instanceof Refusal) throw error;
@@ -62,10 +136,11 @@ export async function get(path) {
   throw new Error(t("No controller is responding. Check the network, or run izar status on a controller."));
 }
 
-/** Changes something. It is never repeated automatically. */
-export async function change(method, path, body) {
+/** It is never repeated at another controller, because it may have taken effect. */
+async function write(method, path, body, secret, ms) {
   try {
-    await send(method, `/admin/v1/${path}`, { body, signal: AbortSignal.timeout(WRITE_MS) });
+    const response = await send(method, path, { body, secret, signal: AbortSignal.timeout(ms) });
+    return await response.json();
   } catch (error) {
     if (error instanceof Refusal) throw error;
     throw new Error(t("The controller did not respond. Check whether the change took effect, then try again."));

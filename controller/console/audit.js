@@ -1,62 +1,112 @@
-// Searches the audit trail, like `izar audit search`.
+// @ts-check
+// Searches and exports the audit trail, like `izar audit search` and `izar audit export`.
 
-import { get } from "./api.js";
-import { button, field, form, h } from "./dom.js";
-import { date, t } from "./text.js";
+import { SLOW_MS, get } from "./api.js";
+import { saveSigned } from "./audit-export.js";
+import { button, form, h } from "./dom.js";
+import { saveCsv } from "./export.js";
+import { amount, converted, filled, grid, moment, text } from "./forms.js";
+import { action, muted, panel, preformatted } from "./parts.js";
+import { localTime, number, t } from "./text.js";
 import { table } from "./views.js";
 
-export function audit() {
-  const result = h("div", { role: "status" });
-  let round = 0;
+/** @typedef {Record<string, string>} Query */
 
-  async function show(query) {
-    const mine = ++round;
-    const shown = await get(`audit/records?${new URLSearchParams(query)}`).then(
-      ({ records, is_full }) => [
-        list(records),
-        is_full ? button(t("Older records"), () => show({ ...query, before: records.at(-1).position })) : "",
-      ],
-      (error) => [h("p", { class: "error" }, error.message)],
-    );
-    if (mine === round) result.replaceChildren(...shown);
+/** The most records of one call, and of a CSV file, which the browser holds in memory. */
+const PAGE_LIMIT = 1_000;
+const CSV_LIMIT = 100_000;
+
+/** The events that people look for most. Any other can be typed. */
+const EVENTS = ["administered", "turn_opened", "turn_closed", "called", "key_created", "key_revoked", "deployed", "erased"];
+const COLUMNS = /** @type {const} */ (["site", "seq", "event", "request", "project", "key", "address", "status", "summary"]);
+
+/** @param {State} state @returns {Page} */
+export function audit(state) {
+  const time = (/** @type {string} */ label) => converted(moment(label), (ms) => ms && new Date(ms).toISOString());
+  const period = { since: time(t("From")), until: time(t("To")) };
+  const { site, partner } = state.site;
+  const filters = {
+    ...period,
+    event: text(t("Event"), "", { offers: EVENTS }),
+    project: text(t("Project")),
+    key: text(t("Key id")),
+    status: text(t("Status"), "", { placeholder: "429, 5xx" }),
+    request: text(t("Request id")),
+    site: text(t("Site"), "", { offers: partner ? [site, partner.site] : [site] }),
+  };
+  const limit = amount(t("Records per page"), 50, { min: 1, max: PAGE_LIMIT });
+  /** @param {Record<string, Setting>} settings @returns {Query} */
+  const queryOf = (settings) => ({ ...filled(settings), stale: `${!state.site.leader}` });
+
+  /** The query of each page up to the one that is shown. */
+  let pages = [queryOf({ ...filters, limit })];
+  /** @param {Query[]} wanted */
+  function show(wanted) {
+    pages = wanted;
+    result.replace();
   }
+  const result = panel(() => search(pages[pages.length - 1]), ({ records, before }) => [
+    recordTable(records),
+    h("div", { class: "row toolbar" },
+      pages.length > 1 && button(t("Newer records"), () => show(pages.slice(0, -1))),
+      before && button(t("Older records"), () => show([...pages, { ...pages[0], before }]))),
+  ]);
 
-  function search(values) {
-    const query = {};
-    for (const [name, value] of Object.entries(values).filter(([, value]) => value.trim())) {
-      // A secret must not end up in a URL.
-      if (value.includes("sk-izar-")) {
-        return result.replaceChildren(h("p", { class: "error" }, t("Enter the key's id, not the key itself.")));
-      }
-      query[name] = ["since", "until"].includes(name) ? new Date(value).toISOString() : value.trim();
-    }
-    show(query);
-  }
-
-  const input = (label, name, attributes) => field(label, h("input", { name, spellcheck: "false", ...attributes }));
-  show({});
-  return h("div", null,
-    h("section", { class: "card" }, form({ class: "row" }, search,
-      input(t("From"), "since", { type: "datetime-local" }),
-      input(t("To"), "until", { type: "datetime-local" }),
-      input(t("Project"), "project"),
-      input(t("Key id"), "key"),
-      input(t("Status"), "status", { placeholder: "429, 5xx" }),
-      input(t("Request id"), "request"),
-      h("button", { class: "primary" }, t("Search")))),
-    result);
+  /** @param {string} label @param {() => Promise<number>} save Returns the number of records. */
+  const exporting = (label, save) => action(state, label, async () => {
+    if (!asking.reportValidity()) return;
+    state.notify(t("Exporting…"));
+    state.notify(t("Records exported: {0}", number(await save())));
+  });
+  const asking = form({ class: "card stack" }, () => show([queryOf({ ...filters, limit })]),
+    grid(filters),
+    h("div", { class: "row" },
+      h("button", { class: "primary" }, t("Search")),
+      exporting(t("Export matches (CSV)"), () => saveMatches(queryOf(filters))),
+      exporting(t("Export the period, signed"), () => saveSigned(queryOf(period))),
+      muted(t("Times are in {0}.", new Intl.DateTimeFormat().resolvedOptions().timeZone)),
+      h("div", { class: "inline" }, limit.element)));
+  return { fixed: [asking, result.element] };
 }
 
-function list(rows) {
+/** One page, and where the next begins. @param {Query} query */
+async function search(query) {
+  // A secret must not end up in a URL.
+  if (/sk-izar-|SK_/.test(Object.values(query).join())) throw new Error(t("Enter the key's id, not the key itself."));
+  if (query.since > query.until) throw new Error(t("The period ends before it begins."));
+  /** @type {{records: AuditRecord[], is_full: boolean}} */
+  const { records, is_full } = await get(`audit/records?${new URLSearchParams(query)}`, SLOW_MS);
+  return { records, before: is_full && records[records.length - 1].position };
+}
+
+/** @param {Query} query */
+async function saveMatches(query) {
+  const rows = [];
+  for (;;) {
+    const { records, before } = await search({ ...query, limit: `${PAGE_LIMIT}` });
+    rows.push(...records.map((record) => [localTime(record.at_ms), ...COLUMNS.map((name) => record[name])]));
+    if (rows.length > CSV_LIMIT) {
+      throw new Error(t("More than {0} records match. Narrow the search, or use izar audit search --csv.", number(CSV_LIMIT)));
+    }
+    if (!before) break;
+    query = { ...query, before };
+  }
+  saveCsv("izar-audit", [["time", ...COLUMNS], ...rows]);
+  return rows.length;
+}
+
+/** @param {AuditRecord[]} rows */
+function recordTable(rows) {
+  /** @param {AuditRecord} row */
   const details = (row) => h("details", null,
     h("summary", null, row.summary || row.event),
-    h("code", null, JSON.stringify(row.record.what)));
+    row.request && row.event.startsWith("turn_") && h("a", { href: `#requests/${row.request}` }, t("Explain")),
+    preformatted(JSON.stringify(row.record.what, null, 2)));
   return table(t("Audit records"), { rows }, [
-    [t("Time"), (row) => date(row.at_ms)],
+    [t("Time"), (row) => [localTime(row.at_ms).replace("T", " "), muted(`${row.site} #${row.seq}`)]],
     [t("Event"), (row) => row.event],
-    [t("Project"), (row) => row.project ?? "–"],
-    [t("Key id"), (row) => row.key ?? "–"],
+    [t("Project and key"), (row) => [row.project ?? "–", muted(h("code", null, row.key))]],
     [t("Status"), (row) => row.status ?? "–", "number"],
     [t("Detail"), details, "text"],
-  ]);
+  ], t("No record matches. Names must be spelled exactly."));
 }

@@ -1,66 +1,125 @@
-// Lists the documents of a knowledge base, with what could not be read of each.
+// @ts-check
+// Knowledge bases and their documents: what was read of each, and what a search finds.
 //
 // They belong to a project, so this uses the ordinary API and a key with access to that project's data.
 
-import { Refusal, send, session } from "./api.js";
-import { button, field, form, h } from "./dom.js";
-import { number, t } from "./text.js";
-import { badge, table } from "./views.js";
+import { call, everything } from "./api.js";
+import { button, confirm, form, h } from "./dom.js";
+import { filled, grid, more, text } from "./forms.js";
+import { Loaded, action, inform, listing, muted, panel, passage } from "./parts.js";
+import { may, servedModels, withKey } from "./project-key.js";
+import { number, size, t } from "./text.js";
+import { uploads } from "./uploads.js";
+import { badge } from "./views.js";
 
-const TIMEOUT_MS = 15_000;
+const STORES = "/v1/vector_stores";
+/** How many passages of a document are shown at a time. */
+const PASSAGES = 100;
+/** @type {Record<string, string>} */
+const STATES = { completed: "ready", in_progress: "reading" };
 
-/** The most entries that are fetched of a list, newest first. */
-const ENTRIES = 5_000;
+/** @param {State} state @param {string} [id] */
+export const documents = (state, id) =>
+  withKey(state, "files", (key) => (id ? storePage(state, key, id) : storeList(state, key)));
 
-export function documents() {
-  const [stores, files] = [h("div"), h("div")];
-  // A token of the identity provider gives no access to data.
-  const required = !session.secret.startsWith("sk-izar-");
-  const key = h("input", { name: "key", type: "password", autocomplete: "off", required });
-  let round = 0;
+/** @param {State} state @param {OwnKey} key @returns {Page} */
+function storeList(state, key) {
+  /** @type {Loaded<Store[]>} */
+  const data = new Loaded(() => everything(STORES), state.redraw);
+  /** @param {Store} store */
+  const remove = (store) => confirm({
+    title: t("Remove {0}?", store.name || store.id),
+    effect: t("Its uploaded files stay in the project. To erase them too, remove its documents first."),
+    verb: t("Remove"),
+    danger: true,
+  }, () => call("DELETE", `${STORES}/${store.id}`).then(data.reload));
+  const empty = t("None yet. A knowledge base holds documents that models answer from.");
+  const live = () => data.show((rows) => listing(state, { title: t("Knowledge bases"), rows, words: (row) => [row.name, row.id], empty }, [
+    [t("Name"), (row) => h("a", { href: `#documents/${row.id}` }, row.name || row.id), "wrap"],
+    [t("Embedding model"), (row) => row.model],
+    [t("Documents"), (row) => number(row.file_counts.total), "number"],
+    [t("Size"), (row) => size(row.usage_bytes), "number"],
+    [t("Actions"), (row) => button(t("Remove"), () => remove(row)), "actions"],
+  ]));
+  const fixed = h("div", { class: "row toolbar" }, action(state, t("New knowledge base"), () => create(key), { class: "primary" }));
+  return { fixed, live };
+}
 
-  /** Shows a list in `place`, unless another one has been asked for meanwhile. */
-  async function show(place, path, draw) {
-    const mine = ++round;
-    files.replaceChildren();
-    const shown = await list(path, key.value.trim() || undefined).then(draw, failure);
-    if (mine === round) place.replaceChildren(shown);
-  }
+/** @param {OwnKey} key */
+async function create(key) {
+  const offers = (await servedModels(key)).filter((one) => one.ready === undefined && !one.parent).map((one) => one.id);
+  const basic = {
+    name: text(t("Name"), "", { required: true }),
+    model: text(t("Embedding model"), "",
+      { offers, placeholder: t("automatic"), hint: t("It must know the documents' language, and cannot be changed later") }),
+  };
+  const [query, stored] = [text(t("Prefix of queries")), text(t("Prefix of passages"))];
+  confirm({ title: t("New knowledge base"), verb: t("Create"), fields: [grid(basic), more({ query, stored })] }, async () => {
+    // A prefix often ends with a space.
+    const store = await call("POST", STORES, { ...filled(basic), query_prefix: query.input.value, passage_prefix: stored.input.value });
+    location.hash = `documents/${store.id}`;
+  });
+}
 
-  const open = (store) => show(files, `/v1/vector_stores/${store.id}/files`, (rows) => fileTable(store, rows));
-  const storeTable = (rows) => table(t("Knowledge bases"), { rows }, [
-    [t("Name"), (store) => button(store.name || store.id, () => open(store))],
-    [t("Documents"), (store) => number(store.file_counts.total)],
+/** @param {State} state @param {OwnKey} key @param {string} id @returns {Page} */
+function storePage(state, key, id) {
+  const path = `${STORES}/${encodeURIComponent(id)}`;
+  const problems = (/** @type {StoredFile} */ file) => (file.last_error ? [file.last_error] : file.warnings);
+  const data = new Loaded(async () => {
+    /** @type {StoredFile[]} */
+    const files = await everything(`${path}/files`);
+    return files.sort((a, b) => problems(b).length - problems(a).length);
+  }, state.redraw);
+  const adding = uploads(state, path, data.reload);
+  /** @param {StoredFile} file */
+  const remove = (file) => confirm({
+    title: t("Remove {0}?", file.filename),
+    effect: t("This erases the file from every knowledge base, with the stored conversations that used it."),
+    verb: t("Remove"),
+    danger: true,
+  }, () => call("DELETE", `/v1/files/${file.id}`).then(data.reload));
+
+  const head = panel(() => call("GET", path), (/** @type {Store} */ store) => [
+    h("div", { class: "row toolbar" },
+      h("h2", null, store.name || store.id), muted(h("code", null, store.id)),
+      may(key, "chat") && may(key, "search") && h("a", { href: `#chat/${store.id}` }, t("Ask in the playground"))),
+    adding.zone,
+    may(key, "search") && searchBox(path),
   ]);
-  return h("div", null,
-    form({ class: "card row" }, () => show(stores, "/v1/vector_stores", storeTable),
-      field(t("API key"), key), h("button", { class: "primary" }, t("Show knowledge bases"))),
-    stores, files);
+  const live = () => [
+    h("div", null, adding.live()),
+    data.show((rows) => listing(state, { title: t("Documents"), rows, words: (file) => [file.filename, t(STATES[file.status] ?? file.status)] }, [
+      [t("Name"), (file) => file.filename, "wrap"],
+      [t("State"), (file) => badge(STATES[file.status] ?? file.status)],
+      [t("Size"), (file) => size(file.file_bytes), "number"],
+      [t("Not read"), (file) => problems(file).map(({ message }) => h("div", { class: "warning" }, message)), "text"],
+      [t("Actions"), (file) => [
+        file.status === "completed" && button(t("What was read"), () => inform(file.filename, passages(`${path}/files/${file.id}`))),
+        button(t("Remove"), () => remove(file)),
+      ], "actions"],
+    ])),
+  ];
+  // Every call is audited and counts against rate limits, so a list in which nothing happens is left alone.
+  const poll = () => (adding.isBusy() || data.value?.some((file) => file.status === "in_progress")) && data.poll();
+  return { fixed: head.element, live, poll };
 }
 
-function fileTable(store, rows) {
-  const problems = (file) => (file.last_error ? [file.last_error] : (file.warnings ?? []));
-  rows.sort((a, b) => problems(b).length - problems(a).length);
-  const name = store.name || store.id;
-  return table(rows.length < ENTRIES ? name : t("{0}: the newest {1}", name, number(ENTRIES)), { rows }, [
-    [t("Name"), (file) => file.filename],
-    [t("State"), (file) => badge({ completed: "ready", in_progress: "running" }[file.status] ?? file.status)],
-    [t("Not read"), (file) => problems(file).map(({ message }) => h("div", null, message)), "text"],
-  ]);
+/** @param {string} path @returns {HTMLElement} */
+function passages(path, after = "0") {
+  /** @type {() => Promise<{data: Passage[], next_page: string | null}>} */
+  const load = () => call("GET", `${path}/content?limit=${PASSAGES}&after=${after}`);
+  return panel(load, ({ data, next_page }) => {
+    const next = button(t("Show more"), () => next_page && next.replaceWith(passages(path, next_page)));
+    return [data.map(passage), next_page && next];
+  }).element;
 }
 
-async function list(path, secret) {
-  const rows = [];
-  for (let after = ""; rows.length < ENTRIES; after = `&after=${rows.at(-1).id}`) {
-    const response = await send("GET", `${path}?limit=100${after}`, { secret, signal: AbortSignal.timeout(TIMEOUT_MS) });
-    const page = await response.json();
-    rows.push(...page.data);
-    if (!page.has_more) break;
-  }
-  return rows;
-}
-
-function failure(error) {
-  const lost = t("No controller is responding. Check the network, or run izar status on a controller.");
-  return h("p", { class: "error", role: "alert" }, error instanceof Refusal ? error.message : lost);
+/** @param {string} path */
+function searchBox(path) {
+  const [query, found] = [text(t("Try a search"), "", { required: true }), h("div", { role: "status" })];
+  /** @type {() => Promise<{data: (Passage & {content: {text: string}[]})[]}>} */
+  const load = () => call("POST", `${path}/search`, { query: query.read(), max_num_results: 5 });
+  const search = () => found.replaceChildren(panel(load, ({ data }) =>
+    data.length > 0 ? data.map((hit) => passage({ ...hit, text: hit.content[0].text })) : muted(t("Nothing to show."))).element);
+  return form({ class: "card" }, search, h("div", { class: "row" }, query.element, h("button", null, t("Search"))), found);
 }

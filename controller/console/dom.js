@@ -2,9 +2,13 @@
 
 import { t } from "./text.js";
 
-const SVG = new Set(["svg", "path", "line"]);
+const SVG = new Set(["svg", "path", "line", "rect", "title"]);
 
-/** Creates an element. Attributes that begin with `on` are handlers; false and null ones are left out. */
+/**
+ * Creates an element. Attributes that begin with `on` are handlers; false and null ones are left out.
+ * @template {string} Tag @param {Tag} tag @param {Fields | null} [attributes] @param {Child[]} children
+ * @returns {Tag extends keyof HTMLElementTagNameMap ? HTMLElementTagNameMap[Tag] : HTMLElement}
+ */
 export function h(tag, attributes, ...children) {
   const element = SVG.has(tag)
     ? document.createElementNS("http://www.w3.org/2000/svg", tag)
@@ -13,7 +17,7 @@ export function h(tag, attributes, ...children) {
     if (name.startsWith("on")) element[name] = value;
     else if (value !== false && value != null) element.setAttribute(name, value);
   }
-  element.append(...children.flat(Infinity).filter(isShown));
+  for (const child of children.flat(Infinity).filter(isShown)) element.append(child);
   return element;
 }
 
@@ -42,7 +46,7 @@ function patchElement(old, fresh) {
   for (const handler of ["onclick", "onsubmit", "oninput", "onpointermove", "onpointerleave"]) {
     old[handler] = fresh[handler];
   }
-  patch(old, ...fresh.childNodes);
+  patch(old, [...fresh.childNodes]);
 }
 
 export const button = (label, onclick, attributes) => h("button", { type: "button", onclick, ...attributes }, label);
@@ -58,20 +62,45 @@ export function form(attributes, submit, ...children) {
   return h("form", { method: "post", onsubmit, ...attributes }, children);
 }
 
-/** Asks before a change. `act` gets the values of `fields`; if it fails, the dialog stays open and says why. */
-export function confirm({ title, effect, verb, fields }, act) {
+/**
+ * Asks before a change. `act` gets the values of `fields`; if it fails, the dialog stays open and says why.
+ * If it returns a function, that runs once the dialog has closed.
+ * @param {{title: string, verb: string, effect?: Child, fields?: Child, wide?: boolean, danger?: boolean}} question
+ * @param {(values: Fields) => Promise<unknown>} act
+ */
+export function confirm({ title, effect, verb, fields, wide, danger }, act) {
   const error = h("p", { class: "error", role: "alert" });
-  const submit = (values) => act(values).then(() => dialog.close(), (failure) => (error.textContent = failure.message));
-  const dialog = h("dialog", { onclose: () => dialog.remove() },
-    form(null, submit,
-      h("h2", null, title),
-      h("p", null, effect),
-      fields,
-      h("p", { class: "muted" }, t("The audit trail records this with your key or account.")),
-      error,
-      h("div", { class: "row end" },
-        button(t("Cancel"), () => dialog.close(), { autofocus: true }),
-        h("button", { class: "primary" }, verb))));
+  const go = h("button", { class: danger ? "primary danger" : "primary" }, verb);
+  async function submit(values) {
+    // A double click must not create two keys.
+    if (go.hasAttribute("aria-busy")) return;
+    go.setAttribute("aria-busy", "true");
+    error.textContent = "";
+    try {
+      const next = await act(values);
+      dialog.close();
+      if (typeof next === "function") next();
+    } catch (failure) {
+      error.textContent = failure.message;
+      // Closing the dialog did not stop the change, so its failure must still be seen.
+      if (!dialog.open) document.body.appendChild(dialog).showModal();
+      go.scrollIntoView({ block: "nearest" });
+    }
+    go.removeAttribute("aria-busy");
+  }
+  const dialog = modal(title, form({ class: wide && "wide" }, submit,
+    h("h2", null, title),
+    effect && h("p", null, effect),
+    fields,
+    h("p", { class: "muted" }, t("The audit trail records this with your key or account.")),
+    error,
+    h("div", { class: "row end" }, button(t("Cancel"), () => dialog.close(), { autofocus: !fields }), go)));
+}
+
+/** Opens a dialog, which leaves nothing in the page when it closes. @returns {HTMLDialogElement} */
+export function modal(title, content) {
+  const dialog = h("dialog", { "aria-label": title, onclose: () => dialog.remove() }, content);
   document.body.append(dialog);
   dialog.showModal();
+  return dialog;
 }

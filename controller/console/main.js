@@ -2,33 +2,18 @@
 //
 // There is no build step and no library. The controller serves these files as they are.
 
-import { Refusal, addControllers, get, session } from "./api.js";
-import { audit } from "./audit.js";
-import { chat } from "./chat.js";
-import { documents } from "./documents.js";
+import { Refusal, addControllers, call, checkedKey, get, session } from "./api.js";
 import { button, field, form, h, patch } from "./dom.js";
-import { explain } from "./explain.js";
 import * as oidc from "./oidc.js";
+import { menu } from "./pages.js";
 import { LONGEST_MS } from "./plot.js";
 import { language, t, time } from "./text.js";
-import * as views from "./views.js";
 
 const REFRESH_MS = 2_000;
 /** The pause in typing after which the filter applies. */
 const TYPING_MS = 150;
-
-const PAGES = {
-  overview: t("Overview"),
-  models: t("Models"),
-  agents: t("Agents"),
-  gpus: t("GPUs"),
-  alerts: t("Alerts"),
-  usage: t("Usage"),
-  requests: t("Requests"),
-  audit: t("Audit"),
-  documents: t("Documents"),
-  chat: t("Chat"),
-};
+/** The rows that a table shows at first. */
+const ROWS = 50;
 
 if (window.HTMLDialogElement && window.TextDecoderStream && AbortSignal.timeout) start();
 
@@ -52,13 +37,14 @@ function signIn(settings, reason) {
   session.end();
   const error = h("p", { class: "error", role: "alert" }, reason);
   const show = (failure) => (error.textContent = failure.message);
-  function withKey({ key }) {
-    if (!/^[!-~]+$/.test(key.trim())) return show(new Error(t("That is not an API key. Paste it again.")));
-    session.begin(key.trim());
-    open(settings).catch((failure) => {
+  async function withKey({ key }) {
+    try {
+      session.begin(checkedKey(key));
+      await open(settings);
+    } catch (failure) {
       session.end();
       show(failure);
-    });
+    }
   }
   document.body.replaceChildren(form({ class: "card sign-in" }, withKey,
     h("div", { class: "row" }, logo(), preferences()),
@@ -66,34 +52,64 @@ function signIn(settings, reason) {
     field(t("API key"), h("input", { name: "key", type: "password", required: true, autofocus: true })),
     h("button", { class: "primary" }, t("Sign in")),
     error,
-    h("p", { class: "muted" }, t("The key needs an administrator role. To create one, run this on a controller:")),
-    h("code", null, "izar keys create --roles system")));
+    h("p", { class: "muted" }, t("Use a project's key, or an administrator's. To create the first of those, run this on a controller:")),
+    h("code", null, "izar keys create --roles system,security,audit")));
 }
 
 /** Shows the console. Throws if the caller cannot use it. */
 async function open(settings) {
-  const [caller, rules, site] = await Promise.all([get("whoami"), get("alerts/rules"), get("overview")]).catch(reword);
-  const state = { site, rules, mayChange: false, find: "", error: null, redraw, refresh };
-  const [header, banners, fixed, live] = [h("header"), h("div", { role: "status" }), h("div"), h("div", { id: "live" })];
-  const box = chat();
-  let [timer, round] = [null, 0];
+  const caller = await identify().catch(reword);
+  const [rules, site] = caller.key ? [] : await Promise.all([get("alerts/rules"), get("overview")]).catch(reword);
+  const state = {
+    site, rules, caller: caller.name, roles: caller.roles, allowsChanges: false, find: "", rows: ROWS, error: null,
+    may: (role) => state.allowsChanges && caller.roles.includes(role),
+    toggleChanges, notify, redraw, refresh, expire, reopen: navigate,
+  };
+  const groups = menu(caller);
+  const [header, nav, banners, fixed, live] = [h("header"), h("nav"), h("div", { role: "status" }), h("div"), h("div", { id: "live" })];
+  const [title, notice] = [h("h2", { tabindex: -1 }), h("div", { id: "notice", role: "status" })];
+  const search = h("input", { type: "search", placeholder: t("Filter"), "aria-label": t("Filter"), oninput: () => filter(search.value) });
+  let [timer, round, entry, page] = [null, 0, null, null];
 
   function redraw() {
-    const [page] = route();
-    document.title = `${state.site.firing > 0 ? `(${state.site.firing}) ` : ""}${PAGES[page]} · Izar`;
-    patch(header, head(state, caller, page, filter));
-    patch(banners, warnings(state).map((text) => h("p", { class: "banner" }, text)));
-    patch(live, views[page]?.(state));
-    box.offer(state.site.deployments.rows);
+    document.title = `${state.site?.firing > 0 ? `(${state.site.firing}) ` : ""}${entry.title} · Izar`;
+    patch(header, head(state, caller));
+    patch(banners, site && warnings(state).map((text) => h("p", { class: "banner" }, text)));
+    patch(live, page.live?.());
   }
 
   function navigate() {
-    const [page, argument] = route();
-    fixed.replaceChildren({ audit, documents, chat: () => box.element, requests: () => explain(argument) }[page]?.() ?? "");
-    header.querySelector("input")?.form.reset();
+    const [name, argument] = location.hash.slice(1).split("/");
+    const all = groups.flatMap((group) => group.pages);
+    entry = all.find((one) => one.name === name) ?? all[0];
     if (state.find) filter("");
+    [title.textContent, search.value, search.hidden, state.rows] = [entry.title, "", Boolean(entry.unfiltered), ROWS];
+    page = entry.open(state, argument);
+    const link = (one) => h("a", { href: `#${one.name}`, "aria-current": one === entry && "page" }, one.title);
+    patch(nav, groups.map((group) => h("div", null, h("span", null, group.title), group.pages.map(link))));
+    fixed.replaceChildren(h("div", null, page.fixed));
     live.replaceChildren();
+    notice.replaceChildren();
     redraw();
+    // The next Tab goes into the page, and a screen reader announces it.
+    title.focus();
+  }
+
+  function toggleChanges() {
+    state.allowsChanges = !state.allowsChanges;
+    redraw();
+  }
+
+  function notify(text, isError) {
+    const close = button("✕", () => notice.replaceChildren(), { class: "link", "aria-label": t("Dismiss") });
+    notice.replaceChildren(h("div", { class: isError ? "notice bad" : "notice" }, h("span", null, text), close));
+  }
+
+  function expire() {
+    window.onhashchange = null;
+    round += 1;
+    clearTimeout(timer);
+    signIn(settings, t("Your session has ended. Sign in again."));
   }
 
   function filter(text) {
@@ -108,26 +124,38 @@ async function open(settings) {
 
   async function refresh() {
     const mine = ++round;
+    if (!document.hidden) page.poll?.();
     try {
-      const fresh = document.hidden ? state.site : await next(state);
+      const fresh = document.hidden || !site ? state.site : await next(state);
       if (mine !== round) return;
       [state.site, state.error] = [fresh, null];
     } catch (error) {
       if (mine !== round) return;
-      if (error.status === 401) {
-        window.onhashchange = null;
-        return signIn(settings, t("Your session has ended. Sign in again."));
-      }
+      if (error.status === 401) return expire();
       state.error = error.message;
     }
     redraw();
     schedule(REFRESH_MS);
   }
 
-  document.body.replaceChildren(header, h("main", null, banners, fixed, live));
+  document.body.replaceChildren(header,
+    h("div", { class: "frame" }, nav, h("main", null, banners, h("div", { class: "row title" }, title, search), notice, fixed, live)));
   window.onhashchange = navigate;
   navigate();
   schedule(REFRESH_MS);
+}
+
+/** An administrator, or else a project's key. Asking the admin API first would put a refusal into the audit trail. */
+async function identify() {
+  if (!session.secret.startsWith("sk-izar-")) return get("whoami");
+  try {
+    const key = await call("GET", "/v1/key", undefined, session.secret);
+    return { name: `key:${key.id}`, roles: key.roles, key: key.roles.length === 0 ? key : undefined };
+  } catch (error) {
+    // A key with a rate limit needs a quorum there, but not in the admin API.
+    if (!(error instanceof Refusal) || error.status === 401) throw error;
+    return get("whoami").catch(() => Promise.reject(new Error(error.message)));
+  }
 }
 
 /** Fetches the overview, with only the points that are new. */
@@ -149,41 +177,26 @@ function reword(error) {
   throw advice ? new Error(`${advice} (${error.message})`) : error;
 }
 
-/** The page and its argument. */
-function route() {
-  const [page, argument] = location.hash.slice(1).split("/");
-  return Object.hasOwn(PAGES, page) ? [page, argument] : ["overview"];
-}
-
-function head(state, caller, page, filter) {
-  const { cluster, site, node } = state.site;
-  const link = ([name, label]) => h("a", { href: `#${name}`, "aria-current": name === page && "page" }, label);
-  function toggleChanges() {
-    state.mayChange = !state.mayChange;
-    state.redraw();
-  }
+function head(state, { name, roles, key }) {
   function signOut() {
     session.end();
     location.reload();
   }
-  const search = { type: "search", placeholder: t("Filter"), "aria-label": t("Filter") };
-  return [
-    h("div", { class: "row" },
-      logo(),
-      h("span", { id: "source", class: "muted" }, t("{0} / {1}, via {2}", cluster, site, node)),
-      caller.roles.includes("system") &&
-        button(t("Allow changes"), toggleChanges, { "aria-pressed": String(state.mayChange) }),
-      preferences(),
-      button(t("Sign out"), signOut, { title: caller.name })),
-    h("div", { class: "row" },
-      h("nav", null, Object.entries(PAGES).filter(([name]) => name !== "audit" || caller.roles.includes("audit")).map(link)),
-      form({ hidden: ["overview", "audit", "chat"].includes(page) }, () => {},
-        h("input", { ...search, oninput: (event) => filter(event.target.value) }))),
-  ];
+  const source = key ? `${key.tenant} / ${key.project.id}` : t("{0} / {1}, via {2}", state.site.cluster, state.site.site, state.site.node);
+  return h("div", { class: "row" },
+    logo(),
+    h("span", { id: "source", class: "muted" }, source),
+    (roles.includes("system") || roles.includes("security")) &&
+      button(t("Allow changes"), state.toggleChanges, { "aria-pressed": String(state.allowsChanges) }),
+    preferences(),
+    button(t("Sign out"), signOut, { title: name }));
 }
 
 function warnings({ site, error }) {
   return [
+    site.partner && !site.partner.connected && (site.partner.declared_lost
+      ? t("Site {0} was declared lost. This site serves alone.", site.partner.site)
+      : t("Site {0} is unreachable, so nothing is replicated to it. Check its controllers and the network, and see izar sites.", site.partner.site)),
     error && t("Showing data from {0}. {1}", time(site.now_ms), error),
     !site.leader && t("There is no leader, so nothing can be changed. Start the controllers that are down."),
     ...site.problems,

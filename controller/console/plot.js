@@ -53,7 +53,7 @@ export function plot({ title, series }, { points, current, now_ms }, redraw) {
 }
 
 /** The next round number. */
-function roundUp(value) {
+export function roundUp(value) {
   const power = 10 ** Math.floor(Math.log10(value));
   return power * [1, 2, 4, 6, 8, 10].find((step) => step * power >= value);
 }

@@ -14,6 +14,9 @@ export function t(english, ...values) {
 /** Picks from a pair of texts in English and Chinese. */
 export const pick = (pair) => pair?.[language === "zh-CN" ? 1 : 0];
 
+/** A key can expire later than a browser can count. */
+const LATEST_MS = Date.UTC(9998, 11, 30);
+
 const precise = new Intl.NumberFormat(language, { maximumFractionDigits: 1 });
 const clock = new Intl.DateTimeFormat(language, { timeStyle: "medium", hourCycle: "h23" });
 const calendar = new Intl.DateTimeFormat(language, { dateStyle: "medium", timeStyle: "short", hourCycle: "h23" });
@@ -22,7 +25,20 @@ export const number = (value) => (value == null ? "–" : precise.format(value >
 export const withUnit = (value, unit) => (value == null ? "–" : `${number(value)} ${unit}`);
 export const gibibytes = (bytes) => withUnit(bytes == null ? null : bytes / 2 ** 30, "GiB");
 export const time = (ms) => clock.format(ms);
-export const date = (ms) => calendar.format(ms);
+export const date = (ms) => calendar.format(Math.min(ms, LATEST_MS));
+
+export function size(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(bytes || 1) / 10));
+  return withUnit(bytes / 1024 ** power, ["B", "KiB", "MiB", "GiB", "TiB"][power]);
+}
+
+/** RFC 3339 with milliseconds, in the browser's time zone. */
+export function localTime(ms) {
+  const at = Math.min(ms, LATEST_MS);
+  const aheadMs = -60_000 * new Date(at).getTimezoneOffset();
+  const offset = (aheadMs < 0 ? "-" : "+") + new Date(Math.abs(aheadMs)).toISOString().slice(11, 16);
+  return new Date(at + aheadMs).toISOString().replace("Z", offset);
+}
 
 export function duration(ms) {
   const seconds = Math.max(0, Math.floor(ms / 1000));

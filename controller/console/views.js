@@ -8,9 +8,9 @@ import { date, duration, gibibytes, number, pick, t, time, withUnit } from "./te
 /** How long running answers may take to finish in a drain, as in `izar agents drain`. */
 const DRAIN_MS = 30_000;
 
-const GOOD = ["leader", "follower", "connected", "ready", "healthy", "finished", "resolved"];
-const BAD = ["unreachable", "disconnected", "agent_away", "backoff", "quarantined", "failed", "abandoned", "firing"];
-const NEUTRAL = ["running", "cancelled", "silenced", "unknown", "this site"];
+const GOOD = ["leader", "follower", "connected", "ready", "healthy", "finished", "resolved", "active", "fits"];
+const BAD = ["unreachable", "disconnected", "agent_away", "backoff", "quarantined", "failed", "abandoned", "firing", "too large"];
+const NEUTRAL = ["running", "cancelled", "silenced", "unknown", "this site", "revoked"];
 /** States whose names in the API are not the ones that people read. */
 const NAMES = { agent_away: "agent disconnected", backoff: "back-off" };
 
@@ -21,9 +21,13 @@ export function badge(state) {
   return h("span", { class: `badge ${tone}` }, t(NAMES[state] ?? state));
 }
 
-const meter = (value, max, label) => h("span", { class: "gauge" }, h("progress", { value: value ?? 0, max }), label);
+export const meter = (value, max, label) =>
+  h("span", { class: "gauge" }, h("progress", { value: value ?? 0, max, "aria-hidden": "true" }), label);
 
-/** A table. A column is a heading, a function that returns the cell, and optionally a class. */
+/**
+ * A table. A column is a heading, a function that returns the cell, and optionally a class.
+ * @template Row @param {string} title @param {{rows: Row[], total?: number}} content @param {Column<Row>[]} columns
+ */
 export function table(title, { rows, total = rows.length }, columns, empty = t("Nothing to show.")) {
   const shown = columns.filter(Boolean);
   const cells = (row) => shown.map(([name, cell, kind]) => h("td", { class: kind, "data-name": name }, cell(row)));
@@ -57,6 +61,7 @@ export function overview(state) {
   const firing = site.alerts.rows.filter((alert) => alert.status === "firing");
   return [
     h("div", { class: "tiles" },
+      site.partner && count(t("Sites up"), "overview", [site.partner.connected ? 2 : 1, 2]),
       count(t("Controllers up"), "overview", [answering, site.controllers.length]),
       count(t("Agents connected"), "agents", site.counts.agents),
       count(t("Workers ready"), "models", site.counts.workers),
@@ -89,7 +94,7 @@ function sites({ site, partner }) {
   ]);
 }
 
-export function models({ site }) {
+export function models({ site }, deploymentActions, workerActions) {
   return [
     table(t("Deployments"), site.deployments, [
       [t("Name"), (row) => row.name],
@@ -97,8 +102,9 @@ export function models({ site }) {
       [t("Replicas ready"), (row) => meter(row.ready, row.wanted, `${row.ready} / ${row.wanted}`)],
       [t("Queued"), (row) => number(row.queued), "number"],
       [t("First token, p95"), (row) => withUnit(row.p95_ms, "ms"), "number"],
-      [t("Detail"), (row) => row.detail, "text"],
-    ], t("No deployments. Create one with izar models deploy.")),
+      [t("Detail"), (row) => row.detail, "wrap"],
+      deploymentActions && [t("Actions"), deploymentActions, "actions"],
+    ], t("No deployments. Deploy a model of the library.")),
     table(t("Workers"), site.workers, [
       [t("Name"), (row) => row.worker],
       [t("Agent"), (row) => row.agent],
@@ -106,6 +112,7 @@ export function models({ site }) {
       [t("Batch"), (row) => meter(row.running, row.max_batch, `${row.running} / ${row.max_batch}`)],
       [t("Restarts"), (row) => number(row.restarts), "number"],
       [t("Detail"), (row) => row.detail, "text"],
+      workerActions && [t("Actions"), workerActions, "actions"],
     ]),
   ];
 }
@@ -133,7 +140,7 @@ export function agents(state) {
     [t("GPUs"), (row) => number(row.gpus), "number"],
     [t("Version"), (row) => row.version],
     [t("Detail"), (row) => row.detail, "text"],
-    state.mayChange && [t("Actions"), actions, "actions"],
+    state.may("system") && [t("Actions"), actions, "actions"],
   ]);
 }
 
@@ -165,7 +172,7 @@ export function alerts(state) {
       [t("Until"), (row) => date(row.until_ms)],
       [t("Set by"), (row) => row.author],
       [t("Reason"), (row) => row.reason, "text"],
-      state.mayChange && [t("Actions"), end, "actions"],
+      state.may("system") && [t("Actions"), end, "actions"],
     ]),
     h("p", { class: "muted" }, site.receivers.length > 0
       ? t("Notifications go to {0}.", site.receivers.join(", "))
@@ -195,7 +202,7 @@ function alertTable(state, rows) {
     [t("Alert"), describe, "text"],
     [t("Severity"), (row) => t(row.severity)],
     [t("Duration"), (row) => duration(state.site.now_ms - row.since_ms), "number"],
-    state.mayChange && [t("Actions"), silence, "actions"],
+    state.may("system") && [t("Actions"), silence, "actions"],
   ]);
 }
 

@@ -2,8 +2,13 @@
 
 import os
 import shutil
+import subprocess
+import sys
+from collections import Counter
 
+from cluster import ROOT
 from playwright.sync_api import expect, sync_playwright
+from user import User
 from watched import Watched
 
 expect.set_options(timeout=30_000)
@@ -28,6 +33,9 @@ class Browser(Watched):
         page.on("pageerror", lambda error: errors.append(error.stack))
         page.on("console", lambda line: "Content Security Policy" in line.text and errors.append(line.text))
         page.on("request", lambda request: self.urls.append(request.url))
+        if "FROM_DISK" in os.environ:
+            folder = ROOT / "controller/console"
+            page.route("**/console/*.{js,css}", lambda route: route.fulfill(path=folder / route.request.url.split("/")[-1]))
         page.goto(f"{self.endpoints[at]}/console")
         if key:
             self.sign_in(page, key)
@@ -45,3 +53,46 @@ class Browser(Watched):
     def photograph(self, page, name):
         if "SCREENSHOTS" in os.environ:
             page.screenshot(path=f"{os.environ['SCREENSHOTS']}/{name}.png", full_page=True)
+
+
+class Single(Browser):
+    """One controller, and users whose changes are compared with `izar acts`."""
+
+    OPTIONS = "--api-port 0"
+
+    def user(self, key=None, has_mouse=True, **options):
+        def note(response):
+            method, path = response.request.method, response.url.partition("/admin")[2]
+            if response.ok and method != "GET" and path not in ("", "/v1/download/plan", "/v1/filter-test"):
+                self.changes.append(f"{method} {path}")
+
+        page, self.changes = self.open(key and key["key"], **options), []
+        self.last_act = self.izar("acts")["acts"][0]["seq"]
+        page.on("response", note)
+        return User(page, has_mouse)
+
+    def changer(self, name, key=None, **options):
+        """A user on a page, who has allowed changes."""
+        user = self.user(key or self.ready, **options)
+        user.visit(name)
+        user.press("Allow changes")
+        return user
+
+    def assert_recorded(self, key, count):
+        """The latest user has made `count` changes, and each is an act of its key."""
+        actor = self.admin("GET", "whoami", key=key).json()["name"]
+        acts = [act for act in self.izar("acts")["acts"] if act["seq"] > self.last_act and act["actor"] == actor]
+        self.assertEqual(len(self.changes), count, self.changes)
+        self.assertLessEqual(Counter(self.changes), Counter(act["request"] for act in acts))
+
+    def admin(self, method, path, body=None, key=None):
+        headers = {"Authorization": f"Bearer {(key or self.ready)['key']}"}
+        return self.http.request(method, f"{self.endpoints[0]}/admin/v1/{path}", json=body, headers=headers)
+
+    def run_snippet(self, user):
+        """Runs the command that the page shows, with the SSL_CERT_FILE that it asks for."""
+        path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
+        line = ["sh", "-c", user.page.inner_text("#snippet pre")]
+        done = subprocess.run(line, env={"PATH": path, "SSL_CERT_FILE": self.ready["ca"]}, capture_output=True, text=True)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout

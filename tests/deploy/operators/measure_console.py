@@ -7,7 +7,7 @@ import time
 import tomllib
 
 from browser import Browser, expect
-from cluster import IZAR, until
+from cluster import until
 
 AGENTS, DEPLOYMENTS = 1000, 100
 # One page costs less than the noise of a thousand agents' reports, so this many are imitated.
@@ -23,7 +23,7 @@ class Scale(Browser):
         with self.traffic("echo"):
             time.sleep(5)
         quic = tomllib.loads(self.config(0).read_text())["quic"]["listen"]
-        program = pathlib.Path(IZAR).with_name("acceptance")
+        program = os.environ["ACCEPTANCE"]
         self.launch([program, "fleet", "--dir", self.folder / "cluster", "--controller", quic, "--agents", AGENTS])
         until(lambda: self.izar("top")["counts"]["agents"][0] == AGENTS + 1)
         for number in range(1, DEPLOYMENTS):

@@ -8,7 +8,7 @@ import unittest
 from browser import Browser, expect
 from cluster import ROOT, until
 
-PAGES = ("overview", "models", "agents", "gpus", "alerts", "usage", "requests", "audit", "documents", "chat")
+PAGES = ("overview", "models", "agents", "gpus", "alerts", "usage", "requests", "audit", "documents", "chat", "projects", "keys", "words", "own")
 
 
 def press(page, name):
@@ -100,24 +100,24 @@ class Tasks(Browser):
         until(lambda: post(f"vector_stores/{store['id']}/files", json={"file_id": file["id"]})["status"] == "completed")
         page = self.open(self.ready["key"])
         self.visit(page, "documents")
-        press(page, "Show knowledge bases")
-        press(page, "prices")
+        page.get_by_role("link", name="prices").click()
         expect(row(page, "<b>fees.html")).to_contain_text("struck-out characters: 1")
         self.photograph(page, "warnings")
 
     def test_a_chat_streams_and_can_be_explained(self):
         page = self.open(self.ready["key"])
         self.visit(page, "chat")
+        page.get_by_label("Deployment").select_option("echo")
         page.get_by_label("Message").fill("hello")
         page.keyboard.press("Enter")
         expect(page.locator(".answer")).to_contain_text(re.compile(r"· [1-9][\d.,]* tokens/s"))
         press(page, "Stop")
         until(lambda: self.izar("turns list")["turns"][0]["outcome"] == "cancelled")
-        for deployment in ("quick", "missing"):
-            page.get_by_label("Deployment").fill(deployment)
-            page.get_by_label("Message").fill("go on")
+        page.get_by_label("Deployment").select_option("quick")
+        for message in ("go on", "too long " * 64):
+            page.get_by_label("Message").fill(message)
             press(page, "Send")
-        expect(page.locator(".answer .error")).to_contain_text("missing")
+        expect(page.locator(".answer .error")).to_contain_text("64")
         tokens = self.izar("turns list")["turns"][0]["completion_tokens"]
         expect(page.locator(".answer").nth(1)).to_contain_text(f"{tokens} tokens ·")
         self.photograph(page, "chat")
@@ -138,8 +138,7 @@ class Tasks(Browser):
                 expect(page.locator("nav")).to_contain_text(title)
                 for one in PAGES:
                     self.visit(page, one)
-                    if one == "audit":
-                        expect(page.locator("tbody tr").first).to_be_visible()
+                    expect(page.locator("[aria-busy]")).to_have_count(0)
                     self.assertEqual(page.evaluate("() => document.documentElement.scrollWidth"), page.viewport_size["width"])
                     self.assertNotRegex(page.inner_text("body"), r"undefined|null|NaN|\[object")
                     self.photograph(page, f"{name}-{one}")
@@ -157,12 +156,21 @@ class Failures(Browser):
         with self.paused(self.pid("c1")):
             expect(row(page, "c1")).to_contain_text("unreachable")
             expect(page.locator("#source")).not_to_contain_text("via c1")
+            until(lambda: self.izar("tenants set spare", 1) and self.izar("tenants list", 2))
+            self.visit(page, "projects")
+            for name in ("Allow changes", "Remove", "Remove"):
+                press(page, name)
+            expect(row(page, "spare")).to_have_count(0)
             self.visit(page, "chat")
             page.get_by_label("Message").fill("hello")
             press(page, "Send")
             expect(page.locator(".answer")).to_contain_text("tokens/s")
             with self.paused(self.pid("c2")):
                 expect(page.locator(".banner")).to_contain_text("There is no leader")
+                for name in ("models", "projects", "keys", "usage", "words", "audit"):
+                    self.visit(page, name)
+                    expect(page.locator("[aria-busy]")).to_have_count(0)
+                    self.assertEqual(page.locator(".error").all_inner_texts(), [])
                 with self.paused(self.pid("c3")):
                     expect(page.locator(".banner").first).to_contain_text("No controller is responding")
         expect(page.locator(".banner")).to_have_count(0)
@@ -170,8 +178,7 @@ class Failures(Browser):
     def test_wrong_keys_and_ended_sessions_get_advice(self):
         page, key = self.open(), self.change("keys create --roles system")
         self.photograph(page, "sign-in")
-        plain = self.change("keys create")["key"]
-        for wrong, advice in (("sk-izar-x", "Check it"), (plain, "no administrator role"), ("密钥", "Paste it again")):
+        for wrong, advice in (("sk-izar-x", "Check it"), ("密钥", "Paste it again")):
             self.sign_in(page, wrong)
             expect(page.get_by_role("alert")).to_contain_text(advice)
         self.sign_in(page, key["key"])

@@ -1,7 +1,7 @@
 //! Serves the web console at `/console`. Its files are in `controller/console`, and are compiled in.
 //!
-//! The files hold no data and need no key. The page gets everything from `/admin/v1`, with the key or the
-//! token in a header. There are no cookies, so other sites cannot make a browser act for its user.
+//! The files hold no data and need no key. The page gets everything from `/admin/v1` and `/v1`, with the key or
+//! the token in a header. There are no cookies, so other sites cannot make a browser act for its user.
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -33,17 +33,38 @@ const FILES: &[(&str, &str)] = files![
     "index.html",
     "console.css",
     "icon.svg",
-    "main.js",
+    "answer.js",
     "api.js",
+    "audit-export.js",
+    "audit.js",
+    "bars.js",
     "chat.js",
+    "deploy.js",
     "documents.js",
     "dom.js",
-    "audit.js",
     "explain.js",
+    "export.js",
+    "forms.js",
+    "images.js",
+    "keys.js",
+    "main.js",
+    "markdown.js",
+    "models.js",
     "oidc.js",
+    "own.js",
+    "pages.js",
+    "parts.js",
     "plot.js",
+    "policy.js",
+    "project-key.js",
+    "projects.js",
+    "pull.js",
+    "secret.js",
     "text.js",
+    "uploads.js",
+    "usage.js",
     "views.js",
+    "words.js",
     "zh-CN.js"
 ];
 

@@ -1,0 +1,99 @@
+// @ts-check
+// The dialogs that deploy a model or change a deployment, and the table of what fits.
+
+import { SLOW_MS, change, get, list } from "./api.js";
+import { confirm, h } from "./dom.js";
+import { amount, changed, choice, converted, filled, grid, more, text } from "./forms.js";
+import { failure, muted, panel } from "./parts.js";
+import { number, size, t } from "./text.js";
+import { badge, table } from "./views.js";
+
+const PRECISIONS = ["native", "f32", "f16", "int16", "int8", "int4"];
+const MIB = 2 ** 20;
+
+/** @param {State} state @param {Model[]} models @param {Partial<Deployment>} was Has no name if it is new. */
+export function deploy(state, models, was) {
+  const onchange = () => fit.reload();
+  const revisions = models.map((one) => [one.revision, `${one.name} (${one.revision.slice(0, 6)})`]);
+  const model = choice(t("Model"), revisions, was.revision, { onchange, disabled: !was.name });
+  const chosen = () => models[model.input.selectedIndex];
+  const name = text(t("Name"), was.name ?? chosen().name,
+    { required: true, disabled: Boolean(was.name), hint: t("Requests name this as their model") });
+
+  const automatic = { placeholder: t("automatic"), min: 1, required: Boolean(was.name) };
+  const device = was.device ?? (state.site.counts.gpus[0] > 0 && chosen().has_plan ? "cuda" : "cpu");
+  const context = amount(t("Context"), was.max_context || null, { placeholder: t("the model's own"), onchange });
+  const basic = {
+    replicas: amount(t("Replicas"), was.wanted ?? 1, { required: true }),
+    device: choice(t("Device"), [...new Set(["cpu", "cuda", "wgpu", device])], device),
+    quant: choice(t("Precision"), was.quant ? [...new Set([...PRECISIONS, was.quant])] : [["", t("automatic")], ...PRECISIONS],
+      was.quant, { onchange }),
+    max_context: converted(context, Number),
+  };
+  const cache = amount(t("Cache (MiB)"), was.cache_bytes && Math.round(was.cache_bytes / MIB), automatic);
+  const rare = {
+    max_batch: amount(t("Requests at once"), was.max_batch, { ...automatic, onchange }),
+    split: amount(t("GPUs or processes per replica"), was.split, automatic),
+    cache_bytes: converted(cache, (mib) => mib && mib * MIB),
+    idle_after_s: converted(amount(t("Unload when idle for (s)"), was.options?.idle_after_s, { placeholder: t("never") }), Number),
+    engine: text(t("Engine"), was.name && (was.engine?.name ?? "izar"), { ...automatic, min: null }),
+    nodes: amount(t("Servers per replica"), was.engine?.nodes, { placeholder: 1, min: 1 }),
+  };
+  const fit = fitOf(chosen, () => filled({ quant: basic.quant, max_context: context, max_batch: rare.max_batch }));
+
+  confirm({
+    title: was.name ? t("Edit {0}", was.name) : t("Deploy {0}", chosen().name),
+    verb: was.name ? t("Save") : t("Deploy"),
+    fields: [grid({ model, name, ...basic }), more(rare), fit.element],
+    wide: true,
+  }, async () => {
+    // The same call creates and changes.
+    if (!was.name && (await list("deployments")).some((/** @type {Deployment} */ one) => one.name === name.read())) {
+      throw new Error(t("{0} exists already. Choose another name, or edit it.", name.read()));
+    }
+    const order = { ...(!was.name && { device }), ...changed({ ...basic, ...rare }), model: model.read(), name: name.read() };
+    await report(state, await change("POST", "deployments", order, SLOW_MS));
+  });
+}
+
+/** @param {State} state @param {Deployment} deployment */
+export function scale(state, { name, wanted }) {
+  const replicas = amount(t("Replicas"), wanted, { required: true, hint: t("0 stops serving, but keeps the settings") });
+  const path = `deployments/${encodeURIComponent(name)}/replicas`;
+  confirm({ title: t("Scale {0}", name), verb: t("Scale"), fields: replicas.element },
+    async () => report(state, await change("PUT", path, { replicas: replicas.read() })));
+}
+
+/** Where a model of the library fits. @param {() => Model} chosen @param {() => Fields} given */
+export function fitOf(chosen, given = () => ({})) {
+  /** @returns {Promise<Plan | null>} */
+  async function load() {
+    const query = new URLSearchParams(Object.entries(given()).map(([name, value]) => [name, `${value}`]));
+    return chosen().has_plan ? get(`models/${chosen().revision}/plan?${query}`, SLOW_MS) : null;
+  }
+  return panel(load, (plan) => fitTable(plan, chosen().bytes));
+}
+
+/** @param {Plan | null} plan @param {number} bytes The size of the model's files. */
+export function fitTable(plan, bytes) {
+  if (!plan) return muted(t("Its weights need about as much memory as its files, {0}.", size(bytes)));
+  const rows = plan.servers.flatMap((server) => server.layouts.map((layout) => ({ ...server, ...layout })));
+  return [
+    !rows.some((row) => row.fits) && failure(t("It fits on no connected agent.")),
+    table(t("On an otherwise empty server"), { rows }, [
+      [t("Hardware"), (row) => `${row.gpus ? `${row.split} × ` : ""}${row.name}, ${size(row.memory_bytes)}`, "wrap"],
+      [t("Precision"), (row) => (row.default ? h("b", null, t("{0} (default)", row.quant)) : row.quant)],
+      [t("Result"), (row) => badge(row.fits ? "fits" : "too large")],
+      [t("Weights"), (row) => size(row.weight_bytes), "number"],
+      [t("Context"), (row) => number(row.context), "number"],
+      [t("Requests"), (row) => number(row.requests), "number"],
+    ]),
+    muted(t("Requests: how many of {0} tokens the cache holds at once.", number(plan.request_tokens))),
+  ];
+}
+
+/** @param {State} state @param {Deployment} deployed */
+function report(state, { name, notes, blocked }) {
+  state.notify([t("Saved {0}.", name), blocked, ...notes].filter(Boolean).join("\n"), Boolean(blocked));
+  return state.refresh();
+}

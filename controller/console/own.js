@@ -1,0 +1,48 @@
+// @ts-check
+// The page of a project's own key: its quota, its models and its project's usage.
+
+import { call } from "./api.js";
+import { h } from "./dom.js";
+import { muted, panel } from "./parts.js";
+import { quota, scope } from "./policy.js";
+import { may, servedModels, withKey } from "./project-key.js";
+import { curl, example } from "./secret.js";
+import { date, number, t } from "./text.js";
+import { report } from "./usage.js";
+import { badge, meter, table } from "./views.js";
+
+/** @param {State} state */
+export const own = (state) => withKey(state, null, (key) => {
+  const usage = may(key, "usage") ? report(state, ["model", "key"], async (query) => {
+    /** @type {{data: UsageLine[]}} */
+    const { data } = await call("GET", `/v1/usage?${query}`);
+    return { lines: data.map((line) => ({ ...line, tenant: key.tenant })), notes: new Map() };
+  }) : {};
+  const models = panel(() => servedModels(key), (rows) => [
+    may(key, "models") && table(t("Models"), { rows }, [
+      [t("Name"), (row) => row.id],
+      [t("State"), (row) => (row.ready === undefined ? "–" : badge(row.ready ? "ready" : "not ready"))],
+      [t("Context"), (row) => number(row.max_model_len), "number"],
+    ]),
+    h("section", { class: "card" }, example(curl("$IZAR_KEY", rows.find((row) => row.ready && may(key, "chat"))?.id))),
+  ]);
+  return { fixed: [accounts(key), models.element, usage.fixed && h("h2", { class: "toolbar" }, t("Usage")), usage.fixed], live: usage.live };
+});
+
+/** @param {OwnKey} key */
+function accounts(key) {
+  /** @param {number | undefined} spent @param {number | null} limit */
+  const used = (spent, limit) =>
+    limit === null || spent === undefined ? number(spent) : meter(spent, limit, `${number(spent)} / ${number(limit)}`);
+  /** @param {Spent | null} spent */
+  const tokens = (spent) => (spent ? spent.prompt_tokens + spent.completion_tokens + spent.reserved_tokens : undefined);
+  const element = table(t("Quota"), { rows: [key, key.project] }, [
+    [t("Applies to"), (row) => [h("b", null, row === key ? t("This key") : t("The whole project")), muted(row.id)]],
+    [t("Tokens today"), (row) => used(tokens(row.today), row.policy.tokens_per_day)],
+    [t("Calls today"), (row) => used(row.today?.calls, row.policy.calls_per_day)],
+    [t("Quota"), (row) => quota(row.policy)],
+    [t("Scope"), (row) => scope(row.policy), "wrap"],
+  ]);
+  element.append(muted(t("Daily quotas reset on {0}.", date(key.resets_ms))));
+  return element;
+}

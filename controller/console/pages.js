@@ -1,0 +1,66 @@
+// @ts-check
+// The pages, and who sees each. The server checks every call, whatever is shown here.
+
+import { audit } from "./audit.js";
+import { chat } from "./chat.js";
+import { documents } from "./documents.js";
+import { explain } from "./explain.js";
+import { keys } from "./keys.js";
+import { models } from "./models.js";
+import { own } from "./own.js";
+import { may } from "./project-key.js";
+import { projects } from "./projects.js";
+import { t } from "./text.js";
+import { usage } from "./usage.js";
+import * as views from "./views.js";
+import { words } from "./words.js";
+
+/**
+ * @typedef {object} Entry
+ * @property {string} name In the address.
+ * @property {string} title
+ * @property {(state: State, argument?: string) => Page} open
+ * @property {Role} [role]
+ * @property {string} [operation] What a project's key needs.
+ * @property {boolean} [unfiltered] It has no use for the filter box.
+ */
+
+/** @param {(state: State) => Child} view @returns {Entry["open"]} */
+const watching = (view) => (state) => ({ live: () => view(state) });
+
+/** @type {Entry[]} */
+const CLUSTER = [
+  { name: "overview", title: t("Overview"), open: watching(views.overview), unfiltered: true },
+  { name: "models", title: t("Models"), open: models },
+  { name: "agents", title: t("Agents"), open: watching(views.agents) },
+  { name: "gpus", title: t("GPUs"), open: watching(views.gpus) },
+  { name: "alerts", title: t("Alerts"), open: watching(views.alerts) },
+  { name: "requests", title: t("Requests"), open: (state, id) => ({ fixed: explain(id), live: () => views.requests(state) }) },
+];
+
+/** @type {Entry[]} */
+const ACCESS = [
+  { name: "projects", title: t("Projects"), open: projects },
+  { name: "keys", title: t("Keys"), open: keys },
+  { name: "usage", title: t("Usage"), open: usage },
+  { name: "words", title: t("Word lists"), open: words, role: "security" },
+  { name: "audit", title: t("Audit"), open: audit, role: "audit", unfiltered: true },
+];
+
+/** @type {Entry[]} */
+const PROJECT = [
+  { name: "own", title: t("My key"), open: own },
+  { name: "chat", title: t("Playground"), open: chat, operation: "chat", unfiltered: true },
+  { name: "documents", title: t("Knowledge bases"), open: documents, operation: "files" },
+];
+
+/** A caller's pages, in groups. @param {{roles: Role[], key?: OwnKey}} caller Only one without roles has `key`. */
+export function menu({ roles, key }) {
+  const project = { title: t("Workspace"), pages: PROJECT.filter(({ operation }) => !key || !operation || may(key, operation)) };
+  if (key) return [project];
+  return [
+    { title: t("Cluster"), pages: CLUSTER },
+    { title: t("Access"), pages: ACCESS.filter(({ role }) => !role || roles.includes(role)) },
+    project,
+  ];
+}

@@ -1,0 +1,74 @@
+// @ts-check
+// The scopes and quotas that keys and projects have in common: as a form, and in words.
+
+import { h } from "./dom.js";
+import { amount, changed, converted, grid, moment, names, several } from "./forms.js";
+import { muted } from "./parts.js";
+import { date, number, t } from "./text.js";
+
+const OPERATIONS = ["chat", "completions", "embeddings", "models", "usage", "files", "search", "audio", "tuning"];
+
+/** With all boxes ticked, there is no restriction. @param {string[] | null} [allowed] */
+export function operations(allowed) {
+  const boxes = several(t("Operations"), OPERATIONS, allowed ?? OPERATIONS);
+  return converted(boxes, (chosen) => (chosen.length === OPERATIONS.length ? null : chosen));
+}
+
+/** Where and until when it works. @param {Partial<Policy>} policy */
+export const validity = (policy) => ({
+  networks: converted(names(t("Networks"), policy.networks, { placeholder: t("any"), hint: t("Such as 192.0.2.0/24") }),
+    (all) => all && all.map((one) => (one.includes("/") ? one : `${one}/${one.includes(":") ? 128 : 32}`))),
+  expires_ms: moment(t("Expires"), policy.expires_ms, { hint: t("In your time zone. Empty means never.") }),
+});
+
+/** @param {State} state @param {Partial<Policy>} [policy] */
+export function policyForm(state, policy = {}) {
+  const unlimited = { placeholder: t("unlimited") };
+  const quotas = {
+    tokens_per_day: amount(t("Tokens per day"), policy.tokens_per_day, unlimited),
+    calls_per_day: amount(t("Calls per day"), policy.calls_per_day, unlimited),
+    concurrent_requests: amount(t("Requests at once"), policy.concurrent_requests, { ...unlimited, min: 1 }),
+    requests_per_second: amount(t("Requests per second"), policy.requests_per_second, { ...unlimited, min: 1 }),
+    burst: amount(t("Burst"), policy.burst, { placeholder: t("one second's requests"), min: 1 }),
+  };
+  const offers = state.site.deployments.rows.map((one) => one.name);
+  const scopes = {
+    ...(!isPending(policy) && { operations: operations(policy.operations) }),
+    models: names(t("Models"), policy.models, { placeholder: t("any"), offers, hint: t("Separated by commas") }),
+    ...validity(policy),
+  };
+  return {
+    fields: [h("h3", null, t("Quota")), grid(quotas), h("h3", null, t("Scope")), grid(scopes)],
+    changes: () => changed({ ...quotas, ...scopes }),
+  };
+}
+
+/** Whether it waits for an auditor. @param {Partial<Policy>} policy */
+export const isPending = (policy) => policy.operations?.length === 0;
+
+/** @param {Policy} policy */
+export function scope({ operations, models, networks, expires_ms }) {
+  const parts = [
+    operations && (operations.map((one) => t(one)).join(", ") || t("nothing")),
+    models && t("Models: {0}", models.join(", ")),
+    networks && t("From {0}", networks.join(", ")),
+    expires_ms !== null && t("Until {0}", date(expires_ms)),
+  ];
+  return inLines(parts, t("unrestricted"));
+}
+
+/** @param {Policy} policy */
+export function quota({ tokens_per_day, calls_per_day, requests_per_second, concurrent_requests }) {
+  const parts = [
+    tokens_per_day !== null && t("{0} tokens a day", number(tokens_per_day)),
+    calls_per_day !== null && t("{0} calls a day", number(calls_per_day)),
+    requests_per_second !== null && t("{0} requests a second", number(requests_per_second)),
+    concurrent_requests !== null && t("{0} at once", number(concurrent_requests)),
+  ];
+  return inLines(parts, t("unlimited"));
+}
+
+/** @param {Child[]} parts @param {string} otherwise */
+function inLines(parts, otherwise) {
+  return parts.some(Boolean) ? parts.map((part) => part && h("div", null, part)) : muted(otherwise);
+}

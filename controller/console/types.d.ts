@@ -1,0 +1,237 @@
+// What the typed modules share: the state of a page, and the parts of the APIs' answers that they read.
+
+type Child = Node | string | number | false | null | undefined | Child[];
+type Fields = Record<string, unknown>;
+type Role = "system" | "security" | "audit";
+
+/** A heading, a cell, and optionally a class. `false` leaves the column out. */
+type Column<Row> = [string, (row: Row) => Child, string?] | false;
+
+interface State {
+  /** As in audit records. */
+  caller: string;
+  /** Empty for a project's key. */
+  roles: Role[];
+  /** Only administrators have it. */
+  site: Site;
+  allowsChanges: boolean;
+  /** The text in the filter box, and how many rows a table shows. */
+  find: string;
+  rows: number;
+  /** Whether the user has the role, and has allowed changes. */
+  may(role: Role): boolean;
+  toggleChanges(): void;
+  /** Shows the result of an action until the next one, or the next page. */
+  notify(text: string, isError?: boolean): void;
+  redraw(): void;
+  refresh(): Promise<void>;
+  /** Builds the page anew. */
+  reopen(): void;
+  /** Returns to the sign-in form. */
+  expire(): void;
+}
+
+interface Page {
+  /** Built once, so it can hold forms. */
+  fixed?: Child;
+  /** Drawn below that after every change of the state. */
+  live?: () => Child;
+  /** Called every two seconds. */
+  poll?: () => void;
+}
+
+/** One control of a form. */
+interface Setting<Value = unknown> {
+  element: HTMLElement;
+  read(): Value;
+  isChanged(): boolean;
+}
+
+interface Site {
+  site: string;
+  node: string;
+  leader: string | null;
+  partner: { site: string } | null;
+  counts: { gpus: [number, number] };
+  deployments: { rows: { name: string }[] };
+}
+
+interface Policy {
+  operations: string[] | null;
+  models: string[] | null;
+  networks: string[] | null;
+  expires_ms: number | null;
+  calls_per_day: number | null;
+  tokens_per_day: number | null;
+  requests_per_second: number | null;
+  burst: number | null;
+  concurrent_requests: number | null;
+}
+
+interface Tenant {
+  id: string;
+  weight: number;
+  time_zone: string;
+  context_hours: number;
+  context_mib: number;
+}
+
+interface Project {
+  id: string;
+  tenant: string;
+  class: string;
+  cache: string;
+  replicated: string;
+  deadline_ms: number;
+  available: boolean;
+  audit_texts: boolean;
+  policy: Policy;
+}
+
+interface Key {
+  id: string;
+  project: string;
+  status: string;
+  note: string;
+  created_ms: number;
+  max_concurrent: number;
+  access_key: string | null;
+  secrets: number;
+  policy: Policy;
+  roles: Role[];
+  pending_at?: string;
+}
+
+interface Spent {
+  calls: number;
+  prompt_tokens: number;
+  completion_tokens: number;
+  reserved_tokens: number;
+}
+
+type Dimension = "tenant" | "project" | "key" | "model";
+type UsageLine = Spent & Record<Dimension | "day", string>;
+
+interface Account {
+  id: string;
+  policy: Policy;
+  today: Spent | null;
+}
+
+/** `GET /v1/key`. */
+interface OwnKey extends Account {
+  project: Account;
+  tenant: string;
+  resets_ms: number;
+}
+
+/** An entry of `GET /v1/models`. Only language models have `ready`, and only adapters `parent`. */
+interface ServedModel {
+  id: string;
+  max_model_len: number;
+  ready?: boolean;
+  parent?: string;
+}
+
+interface Model {
+  name: string;
+  revision: string;
+  architecture: string;
+  context: number;
+  bytes: number;
+  bytes_here: number;
+  here: boolean;
+  chats: boolean;
+  has_plan: boolean;
+  deployments: string[];
+}
+
+interface Deployment {
+  name: string;
+  revision: string;
+  wanted: number;
+  ready: number;
+  aliases: string[];
+  device: string;
+  quant: string;
+  split: number;
+  max_batch: number;
+  max_context: number;
+  cache_bytes: number;
+  engine?: { name: string; nodes: number };
+  options: { idle_after_s?: number };
+  blocked: string;
+  notes: string[];
+}
+
+interface Layout {
+  split: number;
+  quant: string;
+  fits: boolean;
+  default: boolean;
+  weight_bytes: number;
+  context: number;
+  requests: number;
+}
+
+interface Plan {
+  request_tokens: number;
+  servers: { gpus: number; name: string; memory_bytes: number; layouts: Layout[] }[];
+}
+
+interface Download {
+  model: string;
+  state: string;
+  done: number;
+  total: number;
+  error: string | null;
+}
+
+interface Store {
+  id: string;
+  name: string;
+  model: string;
+  usage_bytes: number;
+  file_counts: { total: number; in_progress: number; failed: number };
+}
+
+interface StoredFile {
+  id: string;
+  filename: string;
+  status: string;
+  file_bytes: number;
+  last_error: { message: string } | null;
+  warnings: { message: string }[];
+}
+
+interface Passage {
+  text: string;
+  heading: string;
+  page: number | null;
+  filename?: string;
+  score?: number;
+  index?: number;
+}
+
+interface AuditRecord {
+  position: string;
+  at_ms: number;
+  site: string;
+  seq: number;
+  event: string;
+  request: string | null;
+  project: string | null;
+  key: string | null;
+  address: string | null;
+  status: number | null;
+  summary: string;
+  record: { what: unknown };
+}
+
+/** An event of a streamed chat. */
+interface Chunk {
+  choices: { delta?: { content?: string; reasoning_content?: string }; finish_reason?: string }[];
+  usage?: { completion_tokens: number };
+  sources?: Passage[];
+  error?: { message: string };
+}
