@@ -1,5 +1,6 @@
 //! What a launch costs on a card, counted for each instruction of each warp.
 
+use crate::cache::Cache;
 use crate::warp::{LANES, Lanes, Mask, has, lanes};
 
 /// Global memory moves in sectors of this many bytes.
@@ -15,6 +16,11 @@ pub struct Counters {
     pub scalar: u64,
     /// Sectors that warps ask for, before any cache.
     sectors: u64,
+    /// The bytes of them that are used. Only counted with a cache.
+    pub useful: u64,
+    /// Stores to global memory, and the blocks that make any.
+    pub stores: u64,
+    pub blocks: u64,
     /// Passes over shared memory without conflicts, and those that conflicts add.
     shared: u64,
     conflicts: u64,
@@ -22,19 +28,51 @@ pub struct Counters {
 
 impl Counters {
     /// Accesses are aligned and have at most 16 bytes, so each lies in one sector.
-    pub fn global(&mut self, addresses: &Lanes<u64>, active: Mask) {
-        let mut sectors = addresses.map(|address| address / SECTOR);
+    pub fn global(
+        &mut self,
+        addresses: &Lanes<u64>,
+        active: Mask,
+        bytes: usize,
+        is_store: bool,
+        cache: Option<&mut Cache>,
+    ) {
+        let (mut all, mut count) = (*addresses, LANES);
         if active != Mask::MAX {
-            let used = sectors[active.trailing_zeros() as usize];
-            lanes(!active).for_each(|lane| sectors[lane] = used);
+            count = lanes(active)
+                .zip(&mut all)
+                .map(|(lane, to)| *to = addresses[lane])
+                .count();
         }
-        if !sectors.is_sorted() {
-            sectors.sort_unstable();
+        let used = &mut all[..count];
+        if !used.is_sorted() {
+            used.sort_unstable();
         }
-        self.sectors += 1
-            + (1..LANES)
-                .filter(|lane| sectors[lane - 1] != sectors[*lane])
-                .count() as u64;
+        let distinct = |unit| {
+            1 + used
+                .windows(2)
+                .filter(|pair| pair[0] ^ pair[1] >= unit)
+                .count() as u64
+        };
+        self.sectors += distinct(SECTOR);
+        self.stores += u64::from(is_store);
+        if let Some(cache) = cache {
+            self.useful += distinct(1) * bytes as u64;
+            used.chunk_by(|a, b| a ^ b < SECTOR)
+                .for_each(|same| cache.touch(same[0] / SECTOR, is_store));
+        }
+    }
+
+    /// Takes what a trace lacks from some blocks that ran in full, in proportion to their sectors.
+    pub fn completed(self, sample: Self) -> Self {
+        let scaled =
+            |count: u64| (count as f64 * self.sectors as f64 / sample.sectors as f64) as u64;
+        Self {
+            tensor: scaled(sample.tensor),
+            scalar: scaled(sample.scalar),
+            shared: scaled(sample.shared),
+            conflicts: scaled(sample.conflicts),
+            ..self
+        }
     }
 
     /// Wide accesses take a pass for each half or quarter of the warp. In a pass, different words of
@@ -44,6 +82,15 @@ impl Counters {
         let unit = bytes.max(4);
         let width = BANKS_BYTES / unit;
         for first in (0..LANES).step_by(width) {
+            let banks = addresses[first..first + width]
+                .iter()
+                .fold(0_u32, |banks, address| {
+                    banks | 1 << (*address as usize / unit % width)
+                });
+            if active == Mask::MAX && banks.count_ones() as usize == width {
+                self.shared += 1;
+                continue;
+            }
             let (mut counts, mut words) = ([0_u8; LANES], [u32::MAX; LANES]);
             for lane in (first..first + width).filter(|lane| has(active, *lane)) {
                 let word = addresses[lane] as u32 / unit as u32;
@@ -66,6 +113,7 @@ impl std::fmt::Display for Counters {
             sectors,
             shared,
             conflicts,
+            ..
         } = self;
         write!(f, "{tensor} {scalar} {sectors} {shared} {conflicts}")
     }

@@ -14,6 +14,7 @@
 //! Source: NVIDIA, "Parallel Thread Execution ISA".
 
 mod api;
+mod cache;
 mod counters;
 mod instructions;
 mod kernel;
@@ -22,6 +23,7 @@ mod memory;
 mod ptx;
 mod server;
 mod settings;
+mod trace;
 mod warp;
 
 /// The error says what a kernel, or the program that drives it, has done wrong.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use memmap2::{MmapMut, MmapOptions};
 
 use crate::Result;
+use crate::cache::Cache;
 use crate::counters::Counters;
 use crate::warp::{LANES, Lanes, Mask, Warp, has};
 
@@ -32,6 +33,9 @@ pub struct Block<'a> {
     pub local_bytes: usize,
     pub parameters: Vec<u8>,
     pub counters: Counters,
+    pub cache: Option<&'a mut Cache>,
+    /// Whether it runs a trace, which has no numbers to store.
+    pub is_traced: bool,
     /// Whether the warps run backwards, and fragments have their second layout.
     pub is_reversed: bool,
     /// Whether the numbers that it stores in global memory are wrong.
@@ -74,7 +78,8 @@ impl Global {
         Ok(())
     }
 
-    fn range(&mut self, address: u64, bytes: usize) -> Result<&mut [u8]> {
+    /// The stored bytes, which are inverted.
+    pub fn range(&mut self, address: u64, bytes: usize) -> Result<&mut [u8]> {
         let (region, start) = (self.region(address & !OFFSET)?, (address & OFFSET) as usize);
         let size = region.len();
         region
@@ -97,7 +102,9 @@ impl Block<'_> {
         addresses: &Lanes<u64>,
     ) -> Result<Lanes<[u8; N]>> {
         let mut values = [[0; N]; LANES];
-        self.access(warp, addresses, |lane, stored| values[lane] = *stored)?;
+        self.access(warp, addresses, false, |lane, stored| {
+            values[lane] = *stored
+        })?;
         values
             .as_flattened_mut()
             .iter_mut()
@@ -111,12 +118,18 @@ impl Block<'_> {
         addresses: &Lanes<u64>,
         mut values: Lanes<[u8; N]>,
     ) -> Result {
+        if self.is_traced {
+            let numbers = values.as_flattened_mut().as_chunks_mut().0;
+            for (number, seed) in numbers.iter_mut().zip(self.counters.stores << 7..) {
+                *number = arbitrary(seed).to_le_bytes();
+            }
+        }
         values
             .as_flattened_mut()
             .iter_mut()
             .for_each(|byte| *byte = !*byte);
         let (mut journal, is_corrupt) = (self.journal.take(), self.is_corrupt);
-        self.access(warp, addresses, |lane, stored: &mut [u8; N]| {
+        self.access(warp, addresses, true, |lane, stored: &mut [u8; N]| {
             let is_global = addresses[lane] & !OFFSET > PARAMETERS;
             if let Some(journal) = journal.as_mut().filter(|_| is_global) {
                 journal.push((addresses[lane], inverted(stored)));
@@ -139,6 +152,7 @@ impl Block<'_> {
         &mut self,
         warp: &Warp,
         addresses: &Lanes<u64>,
+        is_store: bool,
         mut visit: impl FnMut(usize, &mut [u8; N]),
     ) -> Result {
         let mut left = warp.active;
@@ -158,7 +172,8 @@ impl Block<'_> {
                 ),
                 PARAMETERS => (&mut self.parameters, 0),
                 _ => {
-                    self.counters.global(addresses, inside);
+                    self.counters
+                        .global(addresses, inside, N, is_store, self.cache.as_deref_mut());
                     (self.global.region(base)?, 0)
                 }
             };
@@ -179,6 +194,14 @@ impl Block<'_> {
         }
         Ok(())
     }
+}
+
+/// A number between -1 and 1.
+fn arbitrary(seed: u64) -> f32 {
+    let mixed = (0..3).fold(seed, |bits, _| {
+        (bits ^ bits >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    });
+    mixed as i64 as f32 / i64::MAX as f32
 }
 
 pub fn inverted(bytes: &[u8]) -> Vec<u8> {

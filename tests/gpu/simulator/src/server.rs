@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::Result;
+use crate::cache::{Cache, Traffic};
 use crate::kernel::Kernel;
 use crate::launch::Launch;
 use crate::memory::Global;
@@ -27,6 +28,8 @@ pub struct Server {
     pub pinned: BTreeMap<usize, memmap2::MmapMut>,
     pub allocations: u64,
     pub warps: Vec<Warp>,
+    /// The step that `FAKE_COUNT` names, and the first card's cache since it began.
+    pub counted: (String, Cache),
 }
 
 #[derive(Default)]
@@ -145,7 +148,31 @@ impl Server {
             .expect("the stream has work")
     }
 
+    fn count(&mut self, step: String, launch: &Launch) -> Result {
+        if self.counted.0 != step {
+            self.counted = (step, Cache::default());
+        }
+        let (step, cache) = &mut self.counted;
+        let counters = launch.count(&mut self.cards[0].memory, &mut self.warps, cache)?;
+        let Traffic { moved, needed } = std::mem::take(&mut cache.traffic);
+        let (name, useful, blocks) = (&launch.kernel.name, counters.useful, counters.blocks);
+        SETTINGS.record(
+            "counts",
+            format_args!("{step} {name} {counters} {useful} {moved} {needed} {blocks}"),
+        );
+        Ok(())
+    }
+
     fn launch(&mut self, card: usize, launch: &Launch) -> Result {
+        match SETTINGS
+            .count
+            .as_ref()
+            .and_then(|file| std::fs::read_to_string(file).ok())
+        {
+            Some(step) if step.is_empty() || card > 0 => return Ok(()),
+            Some(step) => return self.count(step, launch),
+            None => {}
+        }
         let counters = launch.run(&mut self.cards[card].memory, &mut self.warps)?;
         SETTINGS.record(
             "launches",

@@ -16,6 +16,7 @@ pub static SETTINGS: LazyLock<Settings> = LazyLock::new(|| Settings {
     init: variable("FAKE_INIT").unwrap_or(0),
     miss: variable("FAKE_MISS"),
     fault: variable("FAKE_FAULT"),
+    count: variable("FAKE_COUNT"),
     hang: variable("FAKE_HANG"),
     corrupt: list("FAKE_CORRUPT"),
 });
@@ -27,6 +28,7 @@ pub struct Settings {
     pub init: i32,
     pub miss: Option<u64>,
     pub fault: Option<u64>,
+    pub count: Option<PathBuf>,
     pub hang: Option<PathBuf>,
     corrupt: Vec<String>,
 }

@@ -34,12 +34,13 @@ pub struct Warp {
 #[repr(align(64))]
 pub struct Slot(pub Lanes<u32>);
 
-/// One lane's bytes on their way to shared memory.
+/// One lane's bytes on their way to shared memory, inverted as they are stored.
 pub struct Copying {
     pub lane: usize,
     pub group: usize,
     pub offset: usize,
-    pub bytes: Vec<u8>,
+    pub bytes: [u8; 16],
+    pub size: usize,
 }
 
 /// A type that registers can hold. Signed integers extend their sign.

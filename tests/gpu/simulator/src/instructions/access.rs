@@ -1,7 +1,7 @@
 //! Loads, stores, atomic sums and asynchronous copies.
 
 use super::{Action, Operands, compute, unknown};
-use crate::memory::{LOCAL, PARAMETERS, SHARED, inverted};
+use crate::memory::{LOCAL, PARAMETERS, SHARED};
 use crate::warp::{Copying, LANES, Lanes, Register, Value, Warp, each, has, lanes};
 use crate::{Result, ptx};
 
@@ -52,6 +52,7 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
         ["atom", ref space @ .., "add", "u32" | "s32"] => {
             atomic(operands, space, u32::wrapping_add)
         }
+        ["atom", ref space @ .., "exch", "b32"] => atomic(operands, space, |_, new: u32| new),
         ["atom", ref space @ .., "add", "f32"] => atomic(operands, space, |a: f32, b| a + b),
         ["cp", "async", "shared" | "shared::cta", "global"] => match operands.constant(2)? {
             4 => start_copy::<4>(operands),
@@ -59,6 +60,7 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
             16 => start_copy::<16>(operands),
             _ => unknown(),
         },
+        ["cp", "traced"] => count_copy(operands),
         ["cp", "async", "commit_group"] => compute(|warp, _| {
             lanes(warp.active).for_each(|lane| warp.groups[lane] += 1);
             Ok(())
@@ -171,24 +173,48 @@ fn start_copy<const N: usize>(operands: &mut Operands<'_, '_>) -> Result<Action>
         block.store(warp, &to, [[u8::MAX; N]; LANES])?;
         let mut reading = 0;
         for lane in lanes(warp.active) {
-            let mut bytes = match sizes[lane] as usize {
-                0 => Vec::new(),
+            let mut bytes = [!0; 16];
+            match sizes[lane] as usize {
+                0 => {}
                 size if size <= N && from[lane].is_multiple_of(N as u64) => {
-                    block.global.read(from[lane], size)?
+                    bytes[..size].copy_from_slice(block.global.range(from[lane], size)?)
                 }
                 _ => return Err("the source is misaligned or too large".into()),
-            };
-            reading |= u32::from(!bytes.is_empty()) << lane;
-            bytes.resize(N, 0);
+            }
+            reading |= u32::from(sizes[lane] > 0) << lane;
             warp.copies.push(Copying {
                 lane,
                 group: warp.groups[lane],
                 offset: (to[lane] - SHARED) as usize,
                 bytes,
+                size: N,
             });
         }
         if reading != 0 {
-            block.counters.global(&from, reading);
+            block
+                .counters
+                .global(&from, reading, N, false, block.cache.as_deref_mut());
+        }
+        Ok(())
+    })
+}
+
+/// What a trace keeps of an asynchronous copy.
+fn count_copy(operands: &mut Operands<'_, '_>) -> Result<Action> {
+    let (from, bytes) = (Address::of(operands, 1, &[])?, operands.constant(2)?);
+    let size = operands.one(operands.texts.len() - 1)?;
+    compute(move |warp, block| {
+        let sizes = warp.get::<u32>(size);
+        let reading = warp.active
+            & (0..LANES).fold(0, |mask, lane| mask | u32::from(sizes[lane] > 0) << lane);
+        if reading != 0 {
+            block.counters.global(
+                &from.get(warp),
+                reading,
+                bytes,
+                false,
+                block.cache.as_deref_mut(),
+            );
         }
         Ok(())
     })
@@ -201,8 +227,14 @@ fn finish_copies(newest: Option<usize>) -> Result<Action> {
             has(warp.active, copy.lane)
                 && newest.is_none_or(|newest| copy.group + newest < warp.groups[copy.lane])
         };
-        for Copying { offset, bytes, .. } in warp.copies.extract_if(.., is_due) {
-            block.shared[offset..][..bytes.len()].copy_from_slice(&inverted(&bytes));
+        for Copying {
+            offset,
+            bytes,
+            size,
+            ..
+        } in warp.copies.extract_if(.., is_due)
+        {
+            block.shared[offset..][..size].copy_from_slice(&bytes[..size]);
         }
         Ok(())
     })

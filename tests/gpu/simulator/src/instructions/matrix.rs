@@ -5,7 +5,10 @@
 //! down first. That is the layout of `mma.sync`. The one of `wmma` is unspecified, so here its lanes
 //! are permuted, in a way that depends on the order of the warps.
 
+use std::array::from_fn;
+
 use half::f16;
+use half::slice::{HalfBitsSliceExt, HalfFloatSliceExt};
 
 use super::access::Address;
 use super::{Action, Operands, together, unknown};
@@ -173,6 +176,17 @@ fn multiply(
         fragment(2, n, b)?,
         fragment(3, m, false)?,
     );
+    if transposed.is_none() && k == 16 {
+        return whole_warp(operands, move |warp, block| {
+            multiply_16_8_16(
+                warp,
+                factor,
+                [&d, &a, &b, &c].map(|fragment| &fragment.registers[..]),
+            );
+            block.counters.tensor += (m * n * k) as u64;
+            Ok(())
+        });
+    }
     whole_warp(operands, move |warp, block| {
         let (a, b) = (
             a.factor(factor, k, warp, block),
@@ -202,6 +216,46 @@ fn multiply(
     })
 }
 
+/// A quicker form for the instruction that takes most of the time.
+fn multiply_16_8_16(warp: &mut Warp, factor: Factor, [d, a, b, c]: [&[Register]; 4]) {
+    let tile = |register: Register| {
+        let (words, mut tile) = (&warp.slots[register.slot].0, [[0.0_f32; 8]; 8]);
+        let halves = words.map(|word| [word as u16, (word >> 16) as u16]);
+        let (halves, numbers) = (halves.as_flattened(), tile.as_flattened_mut());
+        match factor {
+            Factor::F16 => halves
+                .reinterpret_cast::<f16>()
+                .convert_to_f32_slice(numbers),
+            _ => numbers
+                .iter_mut()
+                .zip(halves)
+                .for_each(|(to, bits)| *to = f32::from_bits(u32::from(*bits) << 16)),
+        }
+        tile
+    };
+    let mut products = [[[0.0_f32; 8]; 8]; 2];
+    for (a, b) in a.chunks(2).zip(b) {
+        let b = tile(*b);
+        // Hiding the columns from the optimizer makes it treat each as one vector.
+        let columns: [[f32; 8]; 8] = std::hint::black_box(from_fn(|k| from_fn(|n| b[n][k])));
+        for (products, a) in products.iter_mut().zip(a) {
+            for (sums, row) in products.iter_mut().zip(&tile(*a)) {
+                *sums = std::hint::black_box((0..8).fold(*sums, |sums, k| {
+                    from_fn(|n| row[k].mul_add(columns[k][n], sums[n]))
+                }));
+            }
+        }
+    }
+    let old: [Lanes<f32>; 4] = from_fn(|index| warp.get(c[index]));
+    for (half, products) in products.iter().enumerate() {
+        let products = products.as_flattened();
+        warp.set(d[2 * half], |lane| old[2 * half][lane] + products[2 * lane]);
+        warp.set(d[2 * half + 1], |lane| {
+            old[2 * half + 1][lane] + products[2 * lane + 1]
+        });
+    }
+}
+
 /// `ldmatrix`: eight lanes name the rows of each tile.
 fn load_tiles(
     operands: &mut Operands<'_, '_>,
@@ -214,17 +268,16 @@ fn load_tiles(
         let rows = block.load::<16>(warp, &address.get(warp))?;
         warp.active = Mask::MAX;
         for (register, tile) in registers.iter().zip(rows.chunks(8)) {
+            let words = &tile.as_flattened().as_chunks().0[..LANES];
             let element = |row: usize, column: usize| {
-                let (row, column) = if is_transposed {
-                    (column, row)
-                } else {
-                    (row, column)
-                };
                 u32::from(u16::from_le_bytes(tile[row].as_chunks().0[column]))
             };
-            warp.set(*register, |lane| {
-                element(lane / 4, lane % 4 * 2) | element(lane / 4, lane % 4 * 2 + 1) << 16
-            });
+            match is_transposed {
+                true => warp.set(*register, |lane| {
+                    element(lane % 4 * 2, lane / 4) | element(lane % 4 * 2 + 1, lane / 4) << 16
+                }),
+                false => warp.set(*register, |lane| u32::from_le_bytes(words[lane])),
+            }
         }
         Ok(())
     })
