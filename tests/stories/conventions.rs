@@ -272,7 +272,6 @@ fn each_library_has_one_home() {
         ("cubecl", &["agent/kernels/src/cuda"]),
         ("cubecl_cpp", &["agent/kernels/src/cuda/nvidia"]),
         ("pliron", &["agent/kernels/src/cuda/nvidia"]),
-        ("cubek", &["agent/kernels/src/cuda/tensor_cores"]),
         ("cubecl_environment", &["agent/kernels/src/cuda/compiled"]),
         ("cubecl_cuda", &["agent/kernels/src/cuda"]),
         ("cudarc", &["agent/kernels/src/cuda"]),

@@ -5,7 +5,7 @@
 //!
 //! A *plane* is CubeCL's word for a warp, and a *cube* for a thread block. Activations and sums are
 //! f32. Each of our kernels adds in an order that depends only on the row itself, so a row has the
-//! same bits in any batch. Burn's tensor-core products and NCCL's sums do not promise that.
+//! same bits in any batch. On NVIDIA's cards, `tensor_cores` takes over the products and the attention.
 //!
 //! CubeCL's autotuning stays off, because it might choose a different algorithm at every start.
 #![cfg_attr(
@@ -72,7 +72,7 @@ pub use {
     card::{Buffer, Card, configure},
     experts::Experts,
     linear::Epilogue,
-    matrix::{Matrix, Stack},
+    matrix::{Coding, Matrix, Stack},
     recurrent::{Recurrence, Routes},
     sampler::{Draw, Edit},
     step::{Plan, Steps, bucket},
@@ -223,6 +223,14 @@ pub fn describe(device: Device) -> Result<String, Error> {
 pub fn set_environment() {
     #[cfg(feature = "cuda")]
     driver::set_environment();
+}
+
+/// Whether a card of this process has stopped using its tensor cores, which changes its results.
+pub fn has_fallen_back() -> bool {
+    #[cfg(feature = "gpu")]
+    return check::HAS_FALLEN_BACK.load(std::sync::atomic::Ordering::Relaxed);
+    #[cfg(not(feature = "gpu"))]
+    false
 }
 
 /// Keeps the kernels that were compiled so far for the next start.

@@ -1,7 +1,7 @@
 //! Compares a card's kernels with the CPU before any weight is read, on seeded numbers in the
 //! deployment's own shapes. These kernels have no slower form, so a card that fails is refused.
 //!
-//! Products and graphs check themselves at their first use; see `cuda::check`.
+//! Products, graphs and tensor cores check themselves at their first use; see `cuda::check`.
 
 #[cfg(feature = "gpu")]
 pub mod card;

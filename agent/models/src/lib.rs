@@ -172,7 +172,7 @@ pub struct Options {
     pub format: Format,
     /// On a card: whether tensors keep the checkpoint's format if it has kernels, instead of f16.
     pub is_native: bool,
-    /// On a card: whether large steps use tensor cores, whose results depend on the batch.
+    /// On a card: whether tensor cores are used, which round activations to 16 bits.
     pub tensor_cores: bool,
     /// On a card: whether small steps are replayed as graphs, in models that allow it.
     pub graphs: bool,
@@ -223,7 +223,9 @@ impl Options {
             device: options.device,
             activations: options.activations,
             is_native: options.quant == Quant::Native,
-            tensor_cores: options.device != Device::Cpu && options.kernels == Kernels::Auto,
+            tensor_cores: options.device != Device::Cpu
+                && options.kernels == Kernels::Auto
+                && options.quant != Quant::F32,
             graphs: true,
             format: match options.quant {
                 Quant::F32 => Format::F32,

@@ -439,6 +439,8 @@ impl Replica {
         };
         let fall_back = |reason: String| {
             self.note_fall_back(&reason);
+            // Its kernels are no longer those of the id that it has reported.
+            self.note(|status| status.numerics = Some(NumericsId::SEVERAL));
             self.note(|status| match status.detail.is_empty() {
                 true => status.detail = reason,
                 false => status.detail += &format!("; {reason}"),

@@ -1,5 +1,5 @@
-//! Attention over a paged cache: one kernel for grouped, latent and sparse attention, in prefill and
-//! in decoding.
+//! Attention over a paged cache: the portable kernel for grouped, latent and sparse attention, in
+//! prefill and in decoding.
 //!
 //! A plane takes a few heads of one row, and reads its keys in tiles: first each thread scores one
 //! key, then each sums some columns of the tile's values. The tiles are dealt to [`SPLITS`] partial
@@ -32,21 +32,21 @@ const SUMS: usize = 32;
 /// What attention has seen before, as if it were one more key.
 pub struct Prior {
     /// The logarithm of its weight: `[rows, heads]`, or `[heads]` for all rows.
-    logits: Buffer,
+    pub(super) logits: Buffer,
     /// `[rows, heads, rank]`; `None` stands for zeros.
-    values: Option<Buffer>,
+    pub(super) values: Option<Buffer>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Shape {
-    heads: usize,
-    kv_heads: usize,
+pub struct Shape {
+    pub(super) heads: usize,
+    pub(super) kv_heads: usize,
     /// Numbers in a key, and in a value.
-    width: usize,
-    rank: usize,
+    pub(super) width: usize,
+    pub(super) rank: usize,
     /// Where the value begins among the numbers of a key-value head, and how many those are.
-    value: usize,
-    stride: usize,
+    pub(super) value: usize,
+    pub(super) stride: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -119,6 +119,20 @@ impl Cache {
 
     /// Returns the result, and the logarithm of each softmax's denominator.
     fn attend(
+        &self,
+        shape: Shape,
+        scale: f32,
+        queries: &Buffer,
+        keys: &Keys,
+        prior: Option<&Prior>,
+    ) -> (Buffer, Buffer) {
+        match self.suits_flash(shape, keys.run) {
+            true => self.flash(shape, scale, queries, keys, prior),
+            false => self.attend_portably(shape, scale, queries, keys, prior),
+        }
+    }
+
+    pub(super) fn attend_portably(
         &self,
         shape: Shape,
         scale: f32,

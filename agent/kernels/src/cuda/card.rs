@@ -3,7 +3,7 @@
 //! All threads of a process share one stream, so work runs in the order in which it was launched.
 //! Only one thread may compute on a card at a time, because a graph records whatever is launched.
 
-use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::sync::{Arc, Mutex, Once, OnceLock, PoisonError};
 
 use burn::tensor::{Bytes, DType, Shape, Tensor};
 use burn_cubecl::tensor::CubeTensor;
@@ -31,6 +31,8 @@ pub const LOWEST: f32 = -1e30;
 
 /// Weights pass through pinned memory in pieces of this size, while the next are read.
 const PIECE_BYTES: usize = 32 << 20;
+/// For the partial results of attention. It is a part of the memory that `izar-sizing` keeps spare.
+const SCRATCH_BYTES: usize = 128 << 20;
 
 /// A handle to a card.
 #[derive(Clone)]
@@ -44,8 +46,7 @@ pub struct Card {
     pub(super) trust: Arc<Trust>,
     /// Held while the allocator is in another mode, which applies to all threads.
     mode: Arc<Mutex<()>>,
-    /// The memory into which weights are unpacked for tensor cores, and the size that it needs.
-    scratch: Arc<Mutex<(Option<Buffer>, usize)>>,
+    scratch: Arc<OnceLock<Buffer>>,
 }
 
 /// Memory on a card.
@@ -75,13 +76,15 @@ impl Card {
                     .into(),
             });
         }
+        let architecture = properties.identity.fingerprint.strip_prefix("ptx_sm");
+        let has_tensor_cores = architecture.and_then(|number| number.parse().ok()) >= Some(80);
         Ok(Self {
             client,
             device,
             lanes: lanes as usize,
             has_bf16,
             name,
-            trust: Arc::new(Trust::new(uses_tensor_cores)),
+            trust: Arc::new(Trust::new(uses_tensor_cores && has_tensor_cores)),
             mode: Arc::default(),
             scratch: Arc::default(),
         })
@@ -185,19 +188,11 @@ impl Card {
         u32::as_bytes(&words)[before..][..count].to_vec()
     }
 
-    /// Announces, while loading, that [`Card::scratch`] must have this size.
-    pub(super) fn reserve_scratch(&self, bytes: usize) {
-        let mut scratch = self.scratch.lock().unwrap_or_else(PoisonError::into_inner);
-        if bytes > scratch.1 {
-            *scratch = (None, bytes);
-        }
-    }
-
     /// Memory that all layers and graphs use in turn.
     pub(super) fn scratch(&self) -> Buffer {
-        let mut scratch = self.scratch.lock().unwrap_or_else(PoisonError::into_inner);
-        let (buffer, bytes) = &mut *scratch;
-        buffer.get_or_insert_with(|| self.lasting(*bytes)).clone()
+        self.scratch
+            .get_or_init(|| self.lasting(SCRATCH_BYTES))
+            .clone()
     }
 
     pub(super) fn wrap<const D: usize>(&self, buffer: Buffer, shape: [usize; D]) -> Tensor<D> {

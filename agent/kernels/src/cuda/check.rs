@@ -1,6 +1,6 @@
 //! Comparing a card's results with the CPU's, and what happens if they differ.
 //!
-//! Products and graphs have too many shapes to list, so each is checked just before its first use.
+//! Products, graphs and all work on tensor cores are checked just before the first use of each shape.
 //! That is nearly always during the warm-up. `crate::self_test` has the other kernels.
 
 use std::cell::Cell;
@@ -9,6 +9,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, Once, PoisonError};
 
+use burn::tensor::DType;
+
+use super::attention::Shape;
 use super::product_check::Kind;
 use super::{Card, Error};
 use crate::ledger;
@@ -17,12 +20,27 @@ use crate::startup::{self, Event};
 /// The most characters of a panic's message in a reason. CubeCL appends sources and backtraces.
 const PANIC_CHARS: usize = 240;
 
+/// Whether a card of this process has stopped using its tensor cores.
+pub(super) static HAS_FALLEN_BACK: AtomicBool = AtomicBool::new(false);
+/// For a simulated card that only counts, and computes no true results.
+#[cfg(feature = "wgpu-tests")]
+pub static TRUSTS_ALL: AtomicBool = AtomicBool::new(false);
+
+/// A kernel with its sizes. Those with a cache name its type, and the slots in a run of its keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Subject {
+    Matrix(Kind),
+    Order(usize),
+    Attention(Shape, DType, usize),
+    Indexer([usize; 2], DType, usize),
+}
+
 /// What a card may use, and what has been checked on it.
 #[derive(Debug)]
 pub(super) struct Trust {
-    pub tensor_cores: AtomicBool,
+    tensor_cores: AtomicBool,
     /// At most a few thousand: the shapes of a model's matrices, times the sizes of steps.
-    checked: Mutex<HashSet<Kind>>,
+    checked: Mutex<HashSet<Subject>>,
 }
 
 impl Trust {
@@ -40,6 +58,33 @@ impl Card {
         self.trust.tensor_cores.load(Relaxed)
     }
 
+    /// The same card with its portable kernels.
+    pub fn without_tensor_cores(&self) -> Self {
+        let mut card = self.clone();
+        card.trust = Trust::new(false).into();
+        card
+    }
+
+    /// Returns whether the tensor cores are in use and pass `check`. If they fail, the card stops using them.
+    pub(super) fn trusts_tensor_cores(
+        &self,
+        subject: Subject,
+        what: std::fmt::Arguments<'_>,
+        check: impl FnOnce() -> Result<(), String>,
+    ) -> bool {
+        if self.uses_tensor_cores()
+            && let Err(why) = self.check_once(subject, check)
+        {
+            self.trust.tensor_cores.store(false, Relaxed);
+            HAS_FALLEN_BACK.store(true, Relaxed);
+            self.fall_back(
+                "portable kernels replace the tensor cores",
+                &format!("{what} failed its check: {why}"),
+            );
+        }
+        self.uses_tensor_cores()
+    }
+
     /// Reports that `what` is no longer used.
     pub(super) fn fall_back(&self, what: &str, why: &str) {
         startup::report(Event::FellBack(format!(
@@ -48,10 +93,10 @@ impl Card {
         )));
     }
 
-    /// Runs `check` if this kind of product is new.
+    /// Runs `check` if its subject is new.
     pub(super) fn check_once(
         &self,
-        kind: Kind,
+        kind: Subject,
         check: impl FnOnce() -> Result<(), String>,
     ) -> Result<(), String> {
         let checked = || {
@@ -60,6 +105,10 @@ impl Card {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
+        #[cfg(feature = "wgpu-tests")]
+        if TRUSTS_ALL.load(Relaxed) {
+            return Ok(());
+        }
         if checked().contains(&kind) {
             return Ok(());
         }

@@ -9,8 +9,9 @@ use izar_common::chat::Token;
 use izar_formats::model::config::{self, Scoring};
 
 use super::card::{Buffer, Card, LOWEST, NONE, grid};
-use super::linear::{Epilogue, Rows, tile_for};
+use super::linear::{Epilogue, Rows};
 use super::matrix::Matrix;
+use super::product_check::Usage;
 use crate::{Input, ledger};
 
 /// Threads that share the experts of a layer among them.
@@ -63,7 +64,12 @@ impl Experts {
             scale: rule.scale,
             bias: bias.map(|bias| card.upload(f32::as_bytes(bias))),
             table: table.map(|table| card.upload(u32::as_bytes(table))),
-            stacks,
+            stacks: stacks.map(|both| {
+                both.map(|stack| Matrix {
+                    busy: (rule.per_token * stack.count / rule.count).max(1),
+                    ..stack
+                })
+            }),
             first,
             limit,
         }
@@ -83,16 +89,27 @@ impl Experts {
         };
         let (card, [rows, hidden]) = (&self.card, residual.dims());
         let (picks, weights) = self.route(logits, tokens);
-        let size = tile_for((rows * self.rule.per_token).div_ceil(self.rule.count));
-        let table = &self.sort(&picks, down.count, size);
-        let tiles = |repeats| Rows::Tiles {
-            table,
-            size,
-            repeats,
+        let mut tables = std::collections::HashMap::new();
+        let mut multiply = |stack: &Matrix, x: Input, repeats, epilogue| {
+            let each = (rows * self.rule.per_token).div_ceil(self.rule.count);
+            let kernel = stack.kernel(each, true, Usage::of(&x, &epilogue));
+            let size = kernel.tile;
+            let table = tables
+                .entry(size)
+                .or_insert_with(|| self.sort(&picks, stack.count, size));
+            stack.launch(
+                kernel,
+                x,
+                Rows::Tiles {
+                    table,
+                    size,
+                    repeats,
+                },
+                epilogue,
+            )
         };
-        let inner = gate_up.multiply(x, tiles(self.rule.per_token), Epilogue::Gate(self.limit));
-        let results = Buffer::of(down.multiply(inner.into(), tiles(1), Epilogue::None));
-
+        let inner = multiply(gate_up, x, self.rule.per_token, Epilogue::Gate(self.limit));
+        let results = Buffer::of(multiply(down, inner.into(), 1, Epilogue::None));
         let out = card.empty(rows * hidden);
         ledger::moved(results.bytes + out.bytes, out.bytes);
         combine::launch(
@@ -279,34 +296,45 @@ fn beaten(values: &[f32], own: usize, #[comptime] count: usize) -> usize {
     better
 }
 
-/// A thread takes an expert: it counts its tiles, then fills them.
+/// Counts the picks of each expert, then deals them to its tiles. Their order changes no result.
 #[cube(launch)]
 fn sort(picks: &[u32], table: &mut [u32], first: usize, size: usize, #[comptime] experts: usize) {
+    let places = Shared::<[Atomic<u32>]>::new_slice(experts);
     let mut tiles = Shared::<[u32]>::new_slice(experts);
     let (own, step) = (UNIT_POS as usize, CUBE_DIM as usize);
     for word in range_stepped(own, table.len(), step) {
         table[word] = NONE;
     }
     for expert in range_stepped(own, experts, step) {
-        let mut count = 0usize;
-        for pick in 0..picks.len() {
-            count += usize::cast_from(picks[pick] as usize == first + expert);
+        places[expert].store(0u32);
+    }
+    sync_cube();
+    for pick in range_stepped(own, picks.len(), step) {
+        let expert = picks[pick] as usize;
+        if expert >= first && expert < first + experts {
+            places[expert - first].fetch_add(1u32);
         }
-        tiles[expert] = count.div_ceil(size) as u32;
+    }
+    sync_cube();
+    for expert in range_stepped(own, experts, step) {
+        tiles[expert] = places[expert].load().div_ceil(size as u32);
+    }
+    sync_cube();
+    for expert in range_stepped(own, experts, step) {
+        let mut before = 0u32;
+        for earlier in 0..expert {
+            before += tiles[earlier];
+        }
+        places[expert].store(before * size as u32);
     }
     sync_storage();
     sync_cube();
-    for expert in range_stepped(own, experts, step) {
-        let mut place = 0usize;
-        for earlier in 0..expert {
-            place += tiles[earlier] as usize * size;
-        }
-        for pick in 0..picks.len() {
-            if picks[pick] as usize == first + expert {
-                table[place / size * (1 + size)] = expert as u32;
-                table[place / size * (1 + size) + 1 + place % size] = pick as u32;
-                place += 1;
-            }
+    for pick in range_stepped(own, picks.len(), step) {
+        let expert = picks[pick] as usize;
+        if expert >= first && expert < first + experts {
+            let place = places[expert - first].fetch_add(1u32) as usize;
+            table[place / size * (1 + size)] = (expert - first) as u32;
+            table[place / size * (1 + size) + 1 + place % size] = pick as u32;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Products of a few rows with a matrix, and embeddings.
+//! The portable product with a matrix, and embeddings.
 //!
 //! With few rows, a product takes as long as reading its weights. A plane reads four rows of weights
 //! in full cache lines, two from each half of the outputs, and multiplies them with up to eight rows
@@ -50,7 +50,7 @@ struct Sizes {
     width: usize,
     inputs: usize,
     outputs: usize,
-    /// Octets in a row of weights, and in a matrix.
+    /// Octets in a row of weights, and rows in a matrix.
     octets: usize,
     matrix: usize,
     skipped: usize,
@@ -73,18 +73,18 @@ impl Matrix {
     /// Applies the layer. `x` is `[rows, inputs]`. Returns `[rows, outputs]`, or half as many outputs
     /// after a gate.
     pub fn forward(&self, x: Input, epilogue: Epilogue) -> Tensor<2> {
-        let (rows, usage) = (x.rows.dims()[0], Usage::of(&x, &epilogue));
-        match self.suits_tensor_cores(rows) && self.check_tensor_cores(rows, usage) {
-            true => self.on_tensor_cores(x, epilogue),
-            false => self.multiply(x, Rows::InTurn, epilogue),
-        }
+        let x = match &self.order {
+            Some(order) => self.card.reordered(x, order),
+            None => x,
+        };
+        self.multiply(x, epilogue)
     }
 
     /// See [`crate::Heads::forward`].
     pub fn per_head(&self, x: Tensor<3>) -> Tensor<3> {
         let [rows, heads, width] = x.dims();
         let x = x.reshape([rows * heads, width]).into();
-        let y = self.multiply(x, Rows::InTurn, Epilogue::None);
+        let y = self.multiply(x, Epilogue::None);
         y.reshape([rows, heads, self.outputs])
     }
 
@@ -121,17 +121,48 @@ impl Matrix {
         card.wrap(out, [rows, self.inputs])
     }
 
-    pub(super) fn multiply(&self, x: Input, order: Rows<'_>, epilogue: Epilogue) -> Tensor<2> {
-        let kernel = match order {
-            Rows::InTurn => Kernel::InTurn(tile_for(x.rows.dims()[0] / self.count)),
-            Rows::Tiles { size, .. } => Kernel::Tiles(size),
+    /// Returns the kernel for this many rows of each matrix, after its check.
+    pub(super) fn kernel(&self, rows: usize, has_table: bool, usage: Usage) -> Kernel {
+        let fast = Kernel {
+            uses_tensor_cores: true,
+            has_table,
+            tile: self.tensor_tile(rows),
         };
-        self.check_portable(kernel, Usage::of(&x, &epilogue));
-        self.portable(x, order, epilogue)
+        if self.suits_tensor_cores() && self.check_tensor_cores(fast, usage) {
+            return fast;
+        }
+        let portable = Kernel {
+            uses_tensor_cores: false,
+            has_table,
+            tile: tile_for(rows),
+        };
+        self.check_portable(portable, usage);
+        portable
     }
 
-    /// Like [`Matrix::multiply`], without the check.
-    pub(super) fn portable(&self, x: Input, order: Rows<'_>, epilogue: Epilogue) -> Tensor<2> {
+    fn multiply(&self, x: Input, epilogue: Epilogue) -> Tensor<2> {
+        let kernel = self.kernel(
+            x.rows.dims()[0] / self.count,
+            false,
+            Usage::of(&x, &epilogue),
+        );
+        self.launch(kernel, x, Rows::InTurn, epilogue)
+    }
+
+    pub(super) fn launch(
+        &self,
+        kernel: Kernel,
+        x: Input,
+        order: Rows<'_>,
+        epilogue: Epilogue,
+    ) -> Tensor<2> {
+        match kernel.uses_tensor_cores {
+            true => self.on_tensor_cores(x, order, epilogue),
+            false => self.portable(x, order, epilogue),
+        }
+    }
+
+    fn portable(&self, x: Input, order: Rows<'_>, epilogue: Epilogue) -> Tensor<2> {
         let (card, [rows, width]) = (&self.card, x.rows.dims());
         assert!(width >= self.inputs, "a row has all inputs");
         let cubes = self.outputs.div_ceil(2).div_ceil(PAIRS * PLANES);
@@ -188,7 +219,7 @@ impl Matrix {
                     self.inputs,
                     self.outputs,
                     self.octets(),
-                    self.octets() * stored_rows(self.outputs),
+                    stored_rows(self.outputs),
                     skipped,
                     epsilon.unwrap_or(0.0),
                     limit.unwrap_or(0.0),
@@ -224,7 +255,7 @@ impl Epilogue {
 }
 
 /// The rows that a plane takes. Each size is a kernel to compile, so there are few.
-pub(super) fn tile_for(rows: usize) -> usize {
+fn tile_for(rows: usize) -> usize {
     match rows {
         ..=1 => 1,
         2..=4 => 4,
@@ -272,11 +303,11 @@ fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
     }
 
     // Rows and outputs beyond the end repeat the last one, and are not written.
-    let mut starts = Array::<usize>::new(2 * PAIRS);
+    let mut stored = Array::<usize>::new(2 * PAIRS);
     #[unroll]
     for o in 0..comptime!(2 * PAIRS) {
         let output = (lowest + o % PAIRS).min(half - 1) + o / PAIRS * half;
-        starts[o] = matrix as usize * sizes.matrix + output.min(sizes.outputs - 1) * sizes.octets;
+        stored[o] = matrix as usize * sizes.matrix + output.min(sizes.outputs - 1);
     }
     let mut sources = Array::<usize>::new(tile);
     let mut squares = Array::<f32>::new(tile);
@@ -298,7 +329,9 @@ fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
             weights.push(decode(
                 first,
                 scales,
-                starts[o] + octet,
+                stored[o],
+                octet,
+                sizes.octets,
                 0usize,
                 variant.coding,
             ));
@@ -308,7 +341,9 @@ fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
             weights.push(decode(
                 second,
                 scales,
-                starts[o] + octet,
+                stored[o],
+                octet,
+                sizes.octets,
                 sizes.skipped,
                 variant.coding,
             ));
@@ -390,7 +425,7 @@ fn load<V: Size>(x: &[Vector<f32, V>], start: usize, octet: usize, count: usize)
 /// Scales the sums of an output in the first half and of its partner in the second, applies the
 /// epilogue, and writes them. `place` is the row and that output.
 #[cube]
-pub fn finish(
+fn finish(
     sums: (f32, f32),
     scale: f32,
     bias: ComptimeOption<&[f32]>,
@@ -457,12 +492,11 @@ fn look_up<W: Numeric, N: Size, S: Numeric>(
     let output = select(is_own, token - first_token, 0);
     for octet in range_stepped(UNIT_POS as usize, inputs.div_ceil(OCTET), CUBE_DIM as usize) {
         let start = CUBE_POS_X as usize * inputs;
-        let at = output * octets + octet;
         if output < outputs.div_ceil(2) {
-            let weights = decode(first, scales, at, 0usize, coding);
+            let weights = decode(first, scales, output, octet, octets, 0usize, coding);
             store(&weights, is_own, out, start, octet, inputs);
         } else {
-            let weights = decode(second, scales, at, skipped, coding);
+            let weights = decode(second, scales, output, octet, octets, skipped, coding);
             store(&weights, is_own, out, start, octet, inputs);
         }
     }
@@ -470,10 +504,10 @@ fn look_up<W: Numeric, N: Size, S: Numeric>(
 
 /// Writes an octet of the row that begins at `start` and has `count` numbers.
 #[cube]
-pub fn store<F: Numeric>(
+fn store(
     numbers: &Array<f32>,
     is_kept: bool,
-    out: &mut [F],
+    out: &mut [f32],
     start: usize,
     octet: usize,
     count: usize,
@@ -481,7 +515,7 @@ pub fn store<F: Numeric>(
     #[unroll]
     for k in 0..OCTET {
         if octet * OCTET + k < count {
-            out[start + octet * OCTET + k] = F::cast_from(select(is_kept, numbers[k], 0.0));
+            out[start + octet * OCTET + k] = select(is_kept, numbers[k], 0.0);
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Weights are `[outputs, inputs]`, row-major, and are read in *octets* of eight neighbours. Rows are
 //! padded to whole groups of inputs that share a scale. An A100 has no units for FP8 or FP4, so
-//! their bits are moved into place with integer instructions.
+//! their bits are moved into place with integer instructions. The scales of eight neighbouring rows lie
+//! side by side, because the tensor cores take those rows together.
 
 use burn::tensor::DType;
 use cubecl::prelude::*;
@@ -18,7 +19,7 @@ use crate::{Format, Row};
 /// Weights that a thread reads at once.
 pub const OCTET: usize = 8;
 
-/// A larger matrix is stored in halves, which also halves the memory for unpacking it.
+/// A larger matrix is stored in halves.
 const WHOLE_BYTES: u64 = 512 << 20;
 
 /// A matrix, or several of the same shape: those of a layer's experts, or of its heads.
@@ -29,10 +30,14 @@ pub struct Matrix {
     pub(super) outputs: usize,
     pub(super) inputs: usize,
     pub(super) count: usize,
+    /// How many of them a single token keeps busy.
+    pub(super) busy: usize,
     /// One buffer, or one for each half of the outputs.
     pub(super) codes: Vec<Buffer>,
     pub(super) scales: Buffer,
     pub(super) bias: Option<Buffer>,
+    /// The input that each column meets, unless they are in order.
+    pub(super) order: Option<Buffer>,
 }
 
 /// Collects matrices of one shape and coding in one buffer, so that one launch can use them all.
@@ -57,7 +62,14 @@ pub enum Coding {
     Fp8(usize),
     /// E2M1, and an E8M0 scale for every 32.
     Fp4,
+    /// Nibbles, and an f32 scale and offset for every 32.
+    Nibbles,
+    /// Bytes without a sign, and an f32 scale and offset for every 16.
+    Bytes,
 }
+
+/// Writes the codes and the scales of an output.
+type Put<'a> = dyn Fn(usize, &mut [u8], &mut [u8]) + Sync + 'a;
 
 impl Matrix {
     /// See [`crate::Ops::linear`]. Rows that are [`Row::Raw`] keep their format.
@@ -71,6 +83,50 @@ impl Matrix {
         let coding = Coding::of(format, row(0));
         let integers = matches!(coding, Coding::Int8 | Coding::Int4)
             .then(|| Packed::new(format, outputs, inputs, &row));
+        let put = |output, codes: &mut [u8], scales: &mut [u8]| match &integers {
+            Some(packed) => put_integers(packed, output, codes, scales),
+            None => put_floats(coding, row(output), codes, scales),
+        };
+        Self::encoded(card, coding, [outputs, inputs], &put, bias)
+    }
+
+    /// A matrix in [`Coding::Nibbles`] or [`Coding::Bytes`]. For each output, `row` fills in a code for each
+    /// input, and a scale and an offset for each group.
+    pub fn integers(
+        card: &Card,
+        coding: Coding,
+        shape: [usize; 2],
+        row: impl Fn(usize, &mut [u8], &mut [[f32; 2]]) + Sync,
+        bias: Option<Vec<f32>>,
+    ) -> Self {
+        let put = |output, codes: &mut [u8], scales: &mut [u8]| {
+            let mut factors = vec![[0.0; 2]; shape[1].div_ceil(coding.group())];
+            let mut values = vec![0; factors.len() * coding.group()];
+            row(output, &mut values[..shape[1]], &mut factors);
+            match coding {
+                Coding::Nibbles => put_nibbles(&values, codes),
+                _ => codes.copy_from_slice(&values),
+            }
+            scales.copy_from_slice(f32::as_bytes(factors.as_flattened()));
+        };
+        Self::encoded(card, coding, shape, &put, bias)
+    }
+
+    /// Makes column `j` of the weights meet the input `order[j]`.
+    pub fn with_order(self, order: &[u32]) -> Self {
+        Self {
+            order: Some(self.card.upload(u32::as_bytes(order))),
+            ..self
+        }
+    }
+
+    fn encoded(
+        card: &Card,
+        coding: Coding,
+        [outputs, inputs]: [usize; 2],
+        put: &Put<'_>,
+        bias: Option<Vec<f32>>,
+    ) -> Self {
         let padded = inputs.next_multiple_of(coding.group());
         let row_bytes = padded * coding.bits() / 8;
         let scale_bytes = padded / coding.group() * coding.scale_bytes();
@@ -82,31 +138,29 @@ impl Matrix {
             .zip(scales.par_chunks_mut(scale_bytes.max(1)))
             .take(outputs)
             .enumerate()
-            .for_each(|(output, (codes, scales))| match &integers {
-                Some(packed) => put_integers(packed, output, codes, scales),
-                None => put_floats(coding, row(output), codes, scales),
-            });
+            .for_each(|(output, (codes, scales))| put(output, codes, scales));
         scales.truncate(stored_rows(outputs) * scale_bytes);
-
-        let unpacked = 2 * outputs * padded;
-        let is_whole = codes.len().max(unpacked) as u64 <= card.buffer_limit(4).min(WHOLE_BYTES);
+        scales
+            .par_chunks_mut(OCTET * scale_bytes.max(1))
+            .for_each(|rows| interleave(rows, coding.scale_bytes()));
+        let is_whole = codes.len() as u64 <= card.buffer_limit(4).min(WHOLE_BYTES);
         let (first, second) = codes.split_at(outputs.div_ceil(2) * row_bytes);
         let parts = match is_whole {
             true => vec![&codes[..]],
             false => vec![first, second],
         };
-        let matrix = Self {
+        Self {
             card: card.clone(),
             coding,
             outputs,
             inputs,
             count: 1,
+            busy: 1,
+            order: None,
             codes: parts.into_iter().map(|part| card.upload(part)).collect(),
             scales: card.upload(&scales),
             bias: bias.map(|bias| card.upload(f32::as_bytes(&bias))),
-        };
-        matrix.prepare_tensor_cores();
-        matrix
+        }
     }
 
     /// The memory of the weights, in bytes.
@@ -170,8 +224,12 @@ impl Stack {
                 "are too large for one buffer of the device; use a smaller format or a split",
             );
         }
+        if one.order.is_some() {
+            return Err("each have their own order of inputs; use another quant than native");
+        }
         let all = self.all.get_or_insert_with(|| Matrix {
             count: self.count,
+            busy: self.count,
             codes: vec![card.lasting(self.count * one.codes[0].bytes)],
             scales: card.lasting(self.count * one.scales.bytes),
             ..one.clone()
@@ -225,7 +283,7 @@ impl Coding {
             Self::F16 => [DType::F16, DType::U32],
             Self::Bf16 | Self::Fp4 => [DType::U32, DType::U32],
             Self::Int8 | Self::Int4 => [DType::U32, DType::F16],
-            Self::Fp8(_) => [DType::U32, DType::F32],
+            Self::Fp8(_) | Self::Nibbles | Self::Bytes => [DType::U32, DType::F32],
         };
         types.map(element)
     }
@@ -239,8 +297,8 @@ impl Coding {
         match self {
             Self::F32 => 32,
             Self::F16 | Self::Bf16 => 16,
-            Self::Int8 | Self::Fp8(_) => 8,
-            Self::Int4 | Self::Fp4 => 4,
+            Self::Int8 | Self::Fp8(_) | Self::Bytes => 8,
+            Self::Int4 | Self::Fp4 | Self::Nibbles => 4,
         }
     }
 
@@ -248,7 +306,8 @@ impl Coding {
     pub(super) fn group(self) -> usize {
         match self {
             Self::F32 | Self::F16 | Self::Bf16 => OCTET,
-            Self::Int8 | Self::Int4 | Self::Fp4 => BLOCK,
+            Self::Int8 | Self::Int4 | Self::Fp4 | Self::Nibbles => BLOCK,
+            Self::Bytes => BLOCK / 2,
             Self::Fp8(group) => group,
         }
     }
@@ -259,13 +318,28 @@ impl Coding {
             Self::Fp4 => 1,
             Self::Int8 => 2,
             Self::Int4 | Self::Fp8(_) => 4,
+            Self::Nibbles | Self::Bytes => 8,
         }
     }
 }
 
-/// Rows are added so that the scales of every coding fill whole words.
+/// Rows are added so that their scales can lie side by side.
 pub fn stored_rows(outputs: usize) -> usize {
-    outputs.next_multiple_of(4)
+    outputs.next_multiple_of(OCTET)
+}
+
+/// Turns the scales of eight rows, each of `size` bytes, from `[rows, groups]` into `[groups, rows]`.
+fn interleave(scales: &mut [u8], size: usize) {
+    let (rows, groups) = (scales.to_vec(), scales.len() / size / OCTET);
+    for (at, scale) in scales.chunks_exact_mut(size).enumerate() {
+        scale.copy_from_slice(&rows[(at % OCTET * groups + at / OCTET) * size..][..size]);
+    }
+}
+
+fn put_nibbles(values: &[u8], codes: &mut [u8]) {
+    for (to, [low, high]) in codes.iter_mut().zip(values.as_chunks().0) {
+        *to = low | high << 4;
+    }
 }
 
 fn put_floats(coding: Coding, row: Row<'_>, codes: &mut [u8], scales: &mut [u8]) {
@@ -307,28 +381,26 @@ fn put_integers(packed: &Packed, output: usize, codes: &mut [u8], scales: &mut [
             codes[block * BLOCK..][..BLOCK].copy_from_slice(&values.map(|value| value ^ 128));
             scales[2 * block..][..2].copy_from_slice(&scale.to_le_bytes());
         } else {
-            for (to, [low, high]) in codes[block * BLOCK / 2..]
-                .iter_mut()
-                .zip(values.as_chunks().0)
-            {
-                *to = low | high << 4;
-            }
+            put_nibbles(&values, &mut codes[block * BLOCK / 2..]);
             scales[4 * block..][..4].copy_from_slice(half::f16::as_bytes(&[scale, minimum]));
         }
     }
 }
 
-/// Decodes the octet `at` of a matrix. `codes` lacks the first `skipped` octets.
+/// Decodes an octet of a row that has `octets`. `codes` lacks the first `skipped` octets.
 #[cube]
 pub fn decode<W: Numeric, N: Size, S: Numeric>(
     codes: &[Vector<W, N>],
     scales: &[S],
-    at: usize,
+    row: usize,
+    octet: usize,
+    octets: usize,
     skipped: usize,
     #[comptime] coding: Coding,
 ) -> Array<f32> {
-    let code = codes[at - skipped];
-    let group = at / comptime!(coding.group() / OCTET);
+    let code = codes[row * octets + octet - skipped];
+    let each = comptime!(coding.group() / OCTET);
+    let group = (row / OCTET * (octets / each) + octet / each) * OCTET + row % OCTET;
     let mut weights = Array::<f32>::new(OCTET);
     if comptime!(matches!(coding, Coding::F32 | Coding::F16)) {
         #[unroll]
@@ -356,6 +428,17 @@ pub fn decode<W: Numeric, N: Size, S: Numeric>(
             // These are the bits of 1 plus a sixteenth of the nibble.
             let shifted = f32::reinterpret((field(code, k, 4usize) << 19) | 0x3f80_0000);
             weights[k] = fma(shifted, scale, minimum);
+        }
+    } else if comptime!(matches!(coding, Coding::Nibbles | Coding::Bytes)) {
+        let scale = f32::cast_from(scales[2 * group]);
+        let offset = f32::cast_from(scales[2 * group + 1]);
+        #[unroll]
+        for k in 0..OCTET {
+            weights[k] = fma(
+                field(code, k, comptime!(coding.bits())) as f32,
+                scale,
+                offset,
+            );
         }
     } else if comptime!(coding == Coding::Fp4) {
         let exponents = u32::cast_from(scales[group / 4]);

@@ -3,17 +3,13 @@
 //! The card computes all of it. The CPU reads some rows of weights back, decodes them with code of
 //! its own, and computes a sample of the results in f64.
 
-use std::sync::atomic::Ordering::Relaxed;
-
-use burn::tensor::DType;
 use half::{bf16, f16};
 use izar_formats::model::minifloat::{e2m1, e4m3};
 
 use super::card::Buffer;
-use super::check::{compare, seeded};
+use super::check::{Subject, compare, seeded};
 use super::linear::{Epilogue, Rows};
 use super::matrix::{Coding, Matrix, OCTET, stored_rows};
-use super::step::bucket;
 use crate::{Input, host, values};
 
 /// The rows and the outputs in the sample: more than a tile of the tensor cores has.
@@ -27,15 +23,12 @@ const LIMIT: f32 = 2.0;
 
 /// The kernel of a product.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Kernel {
-    /// Ours, with this many rows for each plane.
-    InTurn(usize),
-    Tiles(usize),
-    /// Burn chooses one by the number of rows, and by the tiles that divide it.
-    TensorCores {
-        bucket: usize,
-        divisor: u32,
-    },
+pub struct Kernel {
+    pub uses_tensor_cores: bool,
+    /// Whether it takes [`Rows::Tiles`].
+    pub has_table: bool,
+    /// The rows that meet a matrix together.
+    pub tile: usize,
 }
 
 /// What a model does around a product.
@@ -77,33 +70,17 @@ impl Usage {
 
 impl Matrix {
     /// Returns whether tensor cores compute this product correctly. If not, the card stops using them.
-    pub(super) fn check_tensor_cores(&self, rows: usize, usage: Usage) -> bool {
-        let kernel = Kernel::TensorCores {
-            bucket: bucket(rows),
-            divisor: rows.trailing_zeros(),
-        };
-        let check = || self.compare_product(kernel, usage, rows);
-        let Err(why) = self
-            .card
-            .check_once(self.kind(Some((kernel, usage))), check)
-        else {
-            return true;
-        };
-        self.card.trust.tensor_cores.store(false, Relaxed);
-        let why = format!("a product of {rows} rows with {self} failed its check: {why}");
-        self.card
-            .fall_back("portable kernels replace the tensor cores", &why);
-        false
+    pub(super) fn check_tensor_cores(&self, kernel: Kernel, usage: Usage) -> bool {
+        self.card.trusts_tensor_cores(
+            self.kind(Some((kernel, usage))),
+            format_args!("a product of {} rows with {self}", kernel.tile),
+            || self.compare_product(kernel, usage),
+        )
     }
 
-    /// Leaves the step if our own kernel is wrong, because nothing can replace it.
+    /// Leaves the step if the portable kernel is wrong, because nothing can replace it.
     pub(super) fn check_portable(&self, kernel: Kernel, usage: Usage) {
-        let rows = match kernel {
-            Kernel::InTurn(tile) => tile * self.count,
-            Kernel::Tiles(size) => 2 * size,
-            Kernel::TensorCores { .. } => unreachable!("tensor cores have their own check"),
-        };
-        let check = || self.compare_product(kernel, usage, rows);
+        let check = || self.compare_product(kernel, usage);
         if let Err(why) = self
             .card
             .check_once(self.kind(Some((kernel, usage))), check)
@@ -128,16 +105,17 @@ impl Matrix {
         }
     }
 
-    fn kind(&self, product: Option<(Kernel, Usage)>) -> Kind {
-        Kind {
+    fn kind(&self, product: Option<(Kernel, Usage)>) -> Subject {
+        Subject::Matrix(Kind {
             coding: self.coding,
             shape: [self.count, self.outputs, self.inputs],
             has_bias: self.bias.is_some(),
             product,
-        }
+        })
     }
 
-    fn compare_product(&self, kernel: Kernel, usage: Usage, rows: usize) -> Result<(), String> {
+    fn compare_product(&self, kernel: Kernel, usage: Usage) -> Result<(), String> {
+        let rows = kernel.tile * if kernel.has_table { 2 } else { self.count };
         let (card, width) = (&self.card, usage.width);
         let outputs = self.outputs / if usage.has_gate { 2 } else { 1 };
         let mut x = seeded(rows * width, 1);
@@ -154,7 +132,7 @@ impl Matrix {
             None if usage.has_gate => Epilogue::Gate(Some(LIMIT)),
             None => Epilogue::None,
         };
-        let result = self.launch(kernel, input, epilogue);
+        let result = self.launch_sample(kernel, input, epilogue);
 
         if let Some(gain) = gain {
             host::rms_norm(&mut x, &gain, EPSILON);
@@ -195,45 +173,38 @@ impl Matrix {
         Ok(())
     }
 
-    fn launch(&self, kernel: Kernel, x: Input, epilogue: Epilogue) -> Buffer {
-        Buffer::of(match kernel {
-            Kernel::TensorCores { .. } => self.on_tensor_cores(x, epilogue),
-            Kernel::InTurn(_) => self.portable(x, Rows::InTurn, epilogue),
-            Kernel::Tiles(size) => {
-                let tile = |first| {
-                    std::iter::once(self.matrix_of(kernel, first)).chain(first..first + size)
-                };
-                let words = [size, 0].into_iter().flat_map(tile);
-                let table = &self.card.words(words.map(|word| word as u32).collect());
-                let repeats = 1;
-                self.portable(
-                    x,
-                    Rows::Tiles {
-                        table,
-                        size,
-                        repeats,
-                    },
-                    epilogue,
-                )
-            }
-        })
+    fn launch_sample(&self, kernel: Kernel, x: Input, epilogue: Epilogue) -> Buffer {
+        let size = kernel.tile;
+        let tile =
+            |first| std::iter::once(self.matrix_of(kernel, first)).chain(first..first + size);
+        let words = [size, 0].into_iter().flat_map(tile);
+        let table = &self.card.words(words.map(|word| word as u32).collect());
+        let order = match kernel.has_table {
+            true => Rows::Tiles {
+                table,
+                size,
+                repeats: 1,
+            },
+            false => Rows::InTurn,
+        };
+        Buffer::of(self.launch(kernel, x, order, epilogue))
     }
 
     /// The matrix of a stack that a row meets. The two tiles take the first and the last.
     fn matrix_of(&self, kernel: Kernel, row: usize) -> usize {
-        match kernel {
-            Kernel::Tiles(size) => row / size * (self.count - 1),
-            _ => row % self.count,
+        match kernel.has_table {
+            true => row / kernel.tile * (self.count - 1),
+            false => row % self.count,
         }
     }
 
-    /// The largest error of a sum, relative to the root of its squared terms. Rounding both factors
-    /// to bf16 has a standard deviation of about 0.0025, and to f16 an eighth of that.
+    /// The largest error of a sum, relative to the root of its squared terms. Rounding the input to bf16
+    /// has a standard deviation of about 0.002, and to f16 an eighth of that. Tensor cores truncate their sums.
     fn tolerance(&self, kernel: Kernel) -> f64 {
-        match (kernel, self.factor_type()) {
-            (Kernel::TensorCores { .. }, DType::BF16) => 0.025,
-            (Kernel::TensorCores { .. }, _) => 0.005,
-            _ => 0.0002,
+        match (kernel.uses_tensor_cores, self.coding) {
+            (false, _) => 0.0002,
+            (true, Coding::F32 | Coding::F16) => 0.005,
+            (true, _) => 0.02,
         }
     }
 
@@ -249,23 +220,25 @@ impl Matrix {
         let codes = read(&self.codes[part], row - skipped, padded * coding.bits() / 8);
         let scales = read(
             &self.scales,
-            row,
-            padded / coding.group() * coding.scale_bytes(),
+            row / OCTET,
+            OCTET * padded / coding.group() * coding.scale_bytes(),
         );
 
         let single = |bytes: &[u8], at: usize| f32::from_le_bytes(bytes.as_chunks().0[at]);
         let half = |bytes: &[u8], at: usize| f16::from_le_bytes(bytes.as_chunks().0[at]).to_f32();
         let weight = |at: usize| {
-            let group = at / coding.group();
+            let group = at / coding.group() * OCTET + row % OCTET;
+            let nibble = || f32::from(codes[at / 2] >> (4 * (at % 2)) & 15);
+            let exact =
+                |code: f32| code * single(&scales, 2 * group) + single(&scales, 2 * group + 1);
             match coding {
                 Coding::F32 => single(&codes, at),
                 Coding::F16 => half(&codes, at),
                 Coding::Bf16 => bf16::from_le_bytes(codes.as_chunks().0[at]).to_f32(),
                 Coding::Int8 => (f32::from(codes[at]) - 128.0) * half(&scales, group),
-                Coding::Int4 => {
-                    let nibble = f32::from(codes[at / 2] >> (4 * (at % 2)) & 15);
-                    nibble * half(&scales, 2 * group) + half(&scales, 2 * group + 1)
-                }
+                Coding::Int4 => nibble() * half(&scales, 2 * group) + half(&scales, 2 * group + 1),
+                Coding::Nibbles => exact(nibble()),
+                Coding::Bytes => exact(codes[at].into()),
                 Coding::Fp8(_) => e4m3(codes[at]) * single(&scales, group),
                 Coding::Fp4 => {
                     e2m1(codes[at / 2])[at % 2] * f32::from_bits(u32::from(scales[group]) << 23)

@@ -27,6 +27,22 @@ impl Cache {
         let (queries, scores) = (Buffer::of(queries), card.growing(keys.rows * most));
         keys.count(self.width * self.dtype.size());
         ledger::moved(queries.bytes, 0);
+        let weights = Buffer::of(weights);
+        match self.suits_tensor_scores(heads, keys.run) {
+            true => self.score_on_tensor_cores(&queries, &weights, keys, &scores),
+            false => self.score_portably(&queries, &weights, keys, &scores),
+        }
+        card.wrap(scores, [keys.rows, most])
+    }
+
+    pub(super) fn score_portably(
+        &self,
+        queries: &Buffer,
+        weights: &Buffer,
+        keys: &Keys,
+        scores: &Buffer,
+    ) {
+        let (card, heads, most) = (&self.card, weights.bytes / 4 / keys.rows, keys.most.max(1));
         // SAFETY: the keys name only slots of this cache, and no row has more than `most`.
         unsafe {
             score::launch_unchecked(
@@ -39,7 +55,7 @@ impl Cache {
                 card.cube(),
                 if self.width.is_multiple_of(4) { 4 } else { 1 },
                 queries.arg(),
-                Buffer::of(weights).arg(),
+                weights.arg(),
                 self.arg(),
                 keys.table.arg(),
                 scores.arg(),
@@ -50,7 +66,6 @@ impl Cache {
                 element(self.dtype),
             );
         }
-        card.wrap(scores, [keys.rows, most])
     }
 }
 

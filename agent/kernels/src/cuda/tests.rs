@@ -1,6 +1,8 @@
 //! Every kernel against the reference operations, on lavapipe or on the card in `IZAR_DEVICE`. The
 //! sizes are multiples of nothing, except where a test is about the aligned path.
 
+mod tensor_cores;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use half::{bf16, f16};
@@ -115,47 +117,6 @@ fn linear_layers_agree_in_every_format() {
 }
 
 #[test]
-fn tensor_cores_agree_within_the_rounding_of_their_factors() {
-    let (_turn, ops) = card(true);
-    for (format, shape) in [
-        (Format::F16, [37, 328]),
-        (Format::Int8, [46, 72]),
-        (Format::Int4, [46, 72]),
-    ] {
-        let before = ledger::total().kernels;
-        // NVIDIA cards round the factors of integer weights to bf16.
-        let tolerance = if format == Format::F16 { 2e-3 } else { 2e-2 };
-        check(&ops, tolerance, |ops| {
-            uses(ops, &layer(ops, format, shape, true), 27, shape)
-        });
-        assert!(
-            ledger::total().kernels - before > 6,
-            "each product has several kernels"
-        );
-        assert!(ops.card().unwrap().uses_tensor_cores());
-    }
-}
-
-#[test]
-fn activations_beyond_the_range_of_f16_do_not_overflow_with_integer_weights() {
-    let (_turn, ops) = card(true);
-    // Lavapipe has no bf16, so there they stay within the range.
-    let outlier = if ops.card().unwrap().has_bf16 {
-        1e6
-    } else {
-        6e4
-    };
-    for format in [Format::Int8, Format::Int4] {
-        check(&ops, 2e-2, |ops| {
-            let mut x = numbers(27 * 72, 2);
-            x[5] = outlier;
-            values(layer(ops, format, [46, 72], true).forward(ops.tensor(x, [27, 72])))
-        });
-    }
-    assert!(ops.card().unwrap().uses_tensor_cores());
-}
-
-#[test]
 fn every_code_of_the_vendors_formats_has_its_value() {
     let (_turn, ops) = card(false);
     let codes: Vec<u8> = (0..=255).collect();
@@ -242,7 +203,7 @@ fn a_matrix_beyond_one_buffer_is_stored_in_halves() {
     near(
         &values(linear.forward(x(&ops, 1))),
         &expected[..shape[0]],
-        1e-4,
+        2e-3,
     );
     near(&values(linear.forward(x(&ops, 9))), &expected, 2e-3);
 }

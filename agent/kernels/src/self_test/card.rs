@@ -43,6 +43,10 @@ impl Shapes {
         ops: &'a Ops,
     ) -> impl Iterator<Item = Result<(), cuda::Error>> {
         self.plan().into_iter().map(move |(what, layer, run)| {
+            let ops = &Ops {
+                card: ops.card().map(Card::without_tensor_cores),
+                ..ops.clone()
+            };
             let check = Check {
                 shapes: self,
                 layer,

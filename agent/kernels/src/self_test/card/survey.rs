@@ -15,11 +15,11 @@ use crate::cuda::{self, Steps};
 use crate::startup;
 use crate::{CacheFormat, Format, Linear, Ops, Row, span};
 
-/// Outputs and inputs. With four times as many outputs as rows, Burn chooses the tiles of real models.
+/// Outputs and inputs.
 const MATRIX: [usize; 2] = [512, 1024];
 
-/// The rows of the products: each of our kernels, then tensor cores with both tilings.
-const ROWS: [usize; 5] = [1, 4, 9, 32, 128];
+/// The rows of the products: one count for each size of tile.
+const ROWS: [usize; 6] = [1, 4, 9, 32, 64, 128];
 
 /// Runs all checks, even after a failure. `ops` has a card.
 pub fn run(device: Device, ops: &Ops, cache: CacheFormat, mut on_failure: impl FnMut(cuda::Error)) {
@@ -50,6 +50,9 @@ pub fn run(device: Device, ops: &Ops, cache: CacheFormat, mut on_failure: impl F
             products(ops, &native(ops, number))
         });
     }
+    check("attention on tensor cores".to_owned(), &|| {
+        attention(ops, cache)
+    });
     check("a graph".to_owned(), &|| graph(ops));
     for shapes in families(cache) {
         shapes
@@ -79,6 +82,31 @@ fn graph(ops: &Ops) {
     Steps::with_graphs(layer.on_card().card(), 1).run(&plan, &[1], true, |plan| {
         Some(layer.forward(layer.on_card().embed(&plan.on_card().tokens, 0)))
     });
+}
+
+/// So do attention and the indexer, here with a single key.
+fn attention(ops: &Ops, format: CacheFormat) {
+    let card = ops.card().expect("only cards are checked");
+    let keys = cuda::Keys::first(card, 1);
+    for (width, rank) in [(128, 128), (576, 512)] {
+        let cache = cuda::Cache::new(card, format, 1, crate::TOKENS, width);
+        cache.put(tensor(ops, [1, width], 1), &keys);
+        let (shape, queries) = (
+            crate::Latent {
+                heads: 16,
+                width,
+                rank,
+                scale: 1.0,
+            },
+            tensor(ops, [1, 16, width], 2),
+        );
+        ops.finish(
+            cache
+                .attend_latent(shape, queries.clone(), &keys)
+                .reshape([16, rank]),
+        );
+        ops.finish(cache.index_scores(queries, tensor(ops, [1, 16], 3), &keys));
+    }
 }
 
 /// A layer in one of the formats that checkpoints bring.
