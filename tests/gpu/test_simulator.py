@@ -315,6 +315,34 @@ class Sums(Driver):
         first.join()
         assert_array_equal(results, [A + B, A + B])
 
+    def test_a_graph_has_the_sums_of_a_second_stream_that_it_joins(self):
+        def follow(later, earlier):
+            event = self.create("cuEventCreate")
+            self.call("cuEventRecord", event, earlier)
+            self.call("cuStreamWaitEvent", later, event)
+
+        def record(is_joined):
+            self.call("cuStreamBeginCapture_v2", 0)
+            follow(self.ranks[0][2], 0)
+            self.start_sum(0)
+            if is_joined:
+                follow(0, self.ranks[0][2])
+            self.call("cuStreamEndCapture", 0, byref(graph))
+
+        graph = c_size_t()
+        self.assertRaisesRegex(Fault, "904", record, False)
+        record(True)
+        for _ in range(2):
+            self.call("cuGraphLaunch", graph, 0)
+            self.start_sum(1)
+        assert_array_equal(self.read(self.ranks[0][0]), 2 * (A + B))
+
+    def test_only_an_exempt_thread_may_wait_while_another_card_records(self):
+        self.call("cuStreamBeginCapture_v2", self.ranks[1][2])
+        self.assertRaisesRegex(Fault, "900", self.call, "cuStreamSynchronize", 0)
+        self.call("cuThreadExchangeStreamCaptureMode", byref(ctypes.c_uint(1)))
+        self.call("cuStreamSynchronize", 0)
+
     def test_loading_a_kernel_while_another_card_waits_in_a_sum_is_a_deadlock(self):
         self.start_sum(1)
         self.assert_found("cuModuleLoadData can deadlock", "out[T] = 0;")

@@ -17,6 +17,7 @@ macro_rules! export {
 }
 
 mod devices;
+mod graphs;
 mod launches;
 mod nccl;
 mod transfers;
@@ -24,8 +25,9 @@ mod transfers;
 use std::cell::Cell;
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard};
 
-use crate::server::{Card, Position, Server, Stream, Work};
+use crate::server::{Card, Node, Position, Server, Stream, Work};
 use crate::settings::SETTINGS;
+use graphs::require_no_recording;
 
 const INVALID: i32 = 1;
 const NO_MEMORY: i32 = 2;
@@ -79,20 +81,25 @@ fn note(call: std::fmt::Arguments<'_>) {
 }
 
 fn submit(server: &mut Server, stream: usize, work: Work) -> Status {
-    let stream = &mut server.streams[stream];
-    require(!server.cards[stream.card].has_failed, ILLEGAL_ADDRESS)?;
-    match (&mut stream.recording, work) {
-        (Some(graph), Work::Launch(launch)) => graph.push(launch),
+    let Stream {
+        card, recording, ..
+    } = server.streams[stream];
+    require(!server.cards[card].has_failed, ILLEGAL_ADDRESS)?;
+    match (recording, work) {
+        (Some(graph), Work::Launch(launch)) => {
+            server.graphs[graph].push((stream, Node::Launch(launch)))
+        }
+        (Some(graph), Work::Sum(part)) => server.graphs[graph].push((stream, Node::Sum(part))),
         (Some(_), _) => return Err(CAPTURING),
-        (None, work) => stream.queue.push_back(work),
+        (None, work) => {
+            if let Work::Sum(part) = work {
+                let before = server.end(stream);
+                server.groups[part.group].parts[part.rank].push_back((before, part));
+            }
+            server.streams[stream].queue.push_back(work);
+        }
     }
     Ok(())
-}
-
-/// Nothing may allocate or wait while a graph is recorded.
-fn require_no_recording(server: &Server) -> Status {
-    let is_recording = |stream: &Stream| stream.card == CURRENT.get() && stream.recording.is_some();
-    require(!server.streams.iter().any(is_recording), CAPTURING)
 }
 
 fn wait(server: Locked, until: Position) -> Result<Locked, i32> {

@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use half::bf16;
+
 use crate::Result;
 use crate::kernel::Kernel;
 use crate::launch::Launch;
@@ -19,9 +21,10 @@ pub struct Server {
     pub cards: Vec<Card>,
     /// Handles are indexes into these.
     pub streams: Vec<Stream>,
-    pub events: Vec<Option<Position>>,
+    pub events: Vec<Event>,
     pub kernels: Vec<Arc<Kernel>>,
-    pub graphs: Vec<Vec<Launch>>,
+    /// Each node with its stream.
+    pub graphs: Vec<Vec<(usize, Node)>>,
     pub groups: Vec<Group>,
     /// Pinned host memory, by its address.
     pub pinned: BTreeMap<usize, memmap2::MmapMut>,
@@ -44,7 +47,8 @@ pub struct Stream {
     pub queue: VecDeque<Work>,
     /// How much work it has done.
     pub done: usize,
-    pub recording: Option<Vec<Launch>>,
+    /// The graph that gets its work.
+    pub recording: Option<usize>,
 }
 
 /// The point at which a stream has done this much work.
@@ -60,23 +64,41 @@ pub enum Work {
     Launch(Launch),
     Memory(Transfer),
     Wait(Position),
-    /// The next sum of this group.
-    Sum(usize),
+    Sum(Part),
+}
+
+#[derive(Clone, Copy)]
+pub enum Event {
+    Unset,
+    At(Position),
+    Recorded { graph: usize, node: usize },
+}
+
+#[derive(Clone)]
+pub enum Node {
+    Launch(Launch),
+    Sum(Part),
+    /// An event, and a wait for the one with this index.
+    Mark,
+    Wait(usize),
 }
 
 /// Cards that NCCL connects.
 #[derive(Default)]
 pub struct Group {
     pub joined: usize,
-    /// For each rank, its part of the sums that have not run.
-    pub parts: Vec<VecDeque<Part>>,
+    /// For each rank, its part of the sums that have not run, and the position before it.
+    pub parts: Vec<VecDeque<(Position, Part)>>,
 }
 
+/// A card's part in a sum. A transfer is a sum with one term and one receiver.
 #[derive(Clone, Copy)]
 pub struct Part {
-    pub before: Position,
-    pub from: u64,
-    pub to: u64,
+    pub group: usize,
+    pub rank: usize,
+    pub from: Option<u64>,
+    pub to: Option<u64>,
+    pub is_bf16: bool,
     pub numbers: usize,
 }
 
@@ -100,7 +122,7 @@ impl Server {
                     true => {}
                     false => return false,
                 },
-                Work::Sum(group) => match self.sum(group) {
+                Work::Sum(part) => match self.sum(part.group) {
                     true => continue,
                     false => return false,
                 },
@@ -160,22 +182,22 @@ impl Server {
             .parts
             .iter()
             .map(|own| own.front().copied());
-        let Some(parts) = parts.collect::<Option<Vec<_>>>() else {
+        let Some((starts, parts)) = parts.collect::<Option<(Vec<_>, Vec<_>)>>() else {
             return false;
         };
-        let cards: Vec<_> = parts
+        let cards: Vec<_> = starts
             .iter()
-            .map(|part| self.streams[part.before.stream].card)
+            .map(|start| self.streams[start.stream].card)
             .collect();
         if SETTINGS.hang.as_ref().is_some_and(|file| file.exists())
-            || !parts.iter().all(|part| self.run(part.before))
+            || !starts.iter().all(|start| self.run(*start))
             || cards.iter().any(|card| self.cards[*card].has_failed)
         {
             return false;
         }
-        for (rank, part) in parts.iter().enumerate() {
+        for (rank, start) in starts.iter().enumerate() {
             self.groups[group].parts[rank].pop_front();
-            self.take(part.before.stream);
+            self.take(start.stream);
         }
         if let Err(error) = self.add(&cards, &parts) {
             cards.iter().for_each(|card| self.fail(*card, &error));
@@ -183,25 +205,47 @@ impl Server {
         true
     }
 
+    /// Like NCCL's ring, it begins each slice of the numbers on another card, and rounds after each term.
     fn add(&mut self, cards: &[usize], parts: &[Part]) -> Result {
-        let mut sums = vec![0.0; parts[0].numbers];
+        let Part {
+            numbers, is_bf16, ..
+        } = parts[0];
+        let size = if is_bf16 { 2 } else { 4 };
+        let mut terms = Vec::new();
         for (card, part) in cards
             .iter()
             .zip(parts)
             .skip(SETTINGS.corrupts("sums").into())
         {
-            if part.numbers != sums.len() {
+            if (part.numbers, part.is_bf16) != (numbers, is_bf16) {
                 return Err("the cards sum tensors of different sizes".into());
             }
-            let terms = self.cards[*card].memory.read(part.from, 4 * part.numbers)?;
-            sums.iter_mut()
-                .zip(terms.as_chunks().0)
-                .for_each(|(sum, term)| *sum += f32::from_le_bytes(*term));
+            if let Some(from) = part.from {
+                terms.push(self.cards[*card].memory.read(from, size * numbers)?);
+            }
         }
-        let bytes: Vec<_> = sums.into_iter().flat_map(f32::to_le_bytes).collect();
-        cards
+        let mut bytes = Vec::new();
+        for at in 0..numbers {
+            let mut sum = -0.0;
+            for own in terms
+                .iter()
+                .cycle()
+                .skip(at * terms.len() / numbers)
+                .take(terms.len())
+            {
+                let mut term = [0; 4];
+                term[4 - size..].copy_from_slice(&own[at * size..][..size]);
+                sum += f32::from_le_bytes(term);
+                if is_bf16 {
+                    sum = bf16::from_f32(sum).to_f32();
+                }
+            }
+            bytes.extend(&sum.to_le_bytes()[4 - size..]);
+        }
+        let mut receivers = cards
             .iter()
             .zip(parts)
-            .try_for_each(|(card, part)| self.cards[*card].memory.write(part.to, &bytes))
+            .filter_map(|(card, part)| Some((*card, part.to?)));
+        receivers.try_for_each(|(card, to)| self.cards[card].memory.write(to, &bytes))
     }
 }

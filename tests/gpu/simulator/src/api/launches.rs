@@ -1,4 +1,4 @@
-//! Modules, launches, streams, events and graphs.
+//! Modules, launches and streams.
 
 use std::ffi::{CStr, c_char};
 
@@ -48,43 +48,6 @@ export! {
         let end = server.end(stream);
         drop(wait(server, end)?)
     }
-    fn cuStreamWaitEvent(mut server, stream: usize, event: usize) {
-        if let Some(position) = server.events[event] {
-            submit(&mut server, stream, Work::Wait(position))?
-        }
-    }
-
-    fn cuEventCreate(mut server, out: Out<usize>) { out.write(create(&mut server.events, None)) }
-    fn cuEventDestroy_v2(_) {}
-    fn cuEventRecord(mut server, event: usize, stream: usize) { server.events[event] = Some(server.end(stream)) }
-    fn cuEventSynchronize(server, event: usize) {
-        note(format_args!("wait"));
-        if let Some(position) = server.events[event] {
-            drop(wait(server, position)?)
-        }
-    }
-
-    fn cuStreamBeginCapture_v2(mut server, stream: usize) { server.streams[stream].recording = Some(Vec::new()) }
-    fn cuStreamEndCapture(mut server, stream: usize, out: Out<usize>) {
-        let mut graph = server.streams[stream].recording.take().ok_or(INVALID)?;
-        if SETTINGS.corrupts("graphs") && !graph.is_empty() {
-            graph.remove(0);
-        }
-        out.write(create(&mut server.graphs, graph))
-    }
-    // CubeCL looks for nodes that allocate, which cannot be recorded here.
-    fn cuGraphGetNodes(_, _graph: usize, _nodes: usize, count: Out<usize>) { count.write(0) }
-    fn cuGraphInstantiateWithFlags(_, out: Out<usize>, graph: usize) { out.write(graph) }
-    fn cuGraphUpload(_) {}
-    fn cuGraphDestroy(_) {}
-    fn cuGraphExecDestroy(_) {}
-    fn cuGraphLaunch(mut server, graph: usize, stream: usize) {
-        note(format_args!("graph"));
-        count_launch(&mut server)?;
-        for launch in server.graphs[graph].clone() {
-            submit(&mut server, stream, Work::Launch(launch))?
-        }
-    }
 }
 
 fn new_stream(server: &mut Server) -> usize {
@@ -109,7 +72,7 @@ fn copy_arguments(kernel: &Kernel, arguments: *const *const u8) -> Vec<u8> {
 }
 
 /// Fails at the launches that the settings name.
-fn count_launch(server: &mut Server) -> Status {
+pub fn count_launch(server: &mut Server) -> Status {
     let card = CURRENT.get();
     server.cards[card].launches += 1;
     let number = Some(server.cards[card].launches);

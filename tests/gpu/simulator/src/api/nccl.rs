@@ -1,13 +1,14 @@
-//! NCCL: groups of cards in one process, and sums of f32.
+//! NCCL: groups of cards in one process, sums of f32 and bf16, and transfers within pairs.
 
 use std::collections::VecDeque;
 
-use super::{CHANGED, Out, create, note, require, submit};
-use crate::server::{Group, Part, Work};
+use super::{CHANGED, Out, Status, create, note, require, submit};
+use crate::server::{Group, Part, Server, Work};
 
 const CUDA_ERROR: i32 = 1;
 const INVALID_ARGUMENT: i32 = 4;
 const FLOAT32: i32 = 7;
+const BFLOAT16: i32 = 9;
 const SUM: i32 = 0;
 
 /// A communicator is its group times this, plus its rank.
@@ -37,10 +38,46 @@ export! {
     fn ncclAllReduce(
         mut server, from: u64, to: u64, numbers: usize, kind: i32, operation: i32, communicator: usize, stream: usize
     ) {
-        require(kind == FLOAT32 && operation == SUM, INVALID_ARGUMENT)?;
-        note(format_args!("sum {numbers}"));
-        let (group, part) = (communicator / RANKS, Part { before: server.end(stream), from, to, numbers });
-        submit(&mut server, stream, Work::Sum(group)).map_err(|_| CUDA_ERROR)?;
-        server.groups[group].parts[communicator % RANKS].push_back(part)
+        require(operation == SUM, INVALID_ARGUMENT)?;
+        note(format_args!("sum {numbers} {}", if kind == BFLOAT16 { "bf16" } else { "f32" }));
+        start(&mut server, [Some(from), Some(to)], numbers, kind, communicator, stream)?
     }
+    fn ncclSend(mut server, from: u64, numbers: usize, kind: i32, peer: u32, communicator: usize, stream: usize) {
+        require_pair(&server, communicator, peer)?;
+        note(format_args!("send {numbers}"));
+        start(&mut server, [Some(from), None], numbers, kind, communicator, stream)?
+    }
+    fn ncclRecv(mut server, to: u64, numbers: usize, kind: i32, peer: u32, communicator: usize, stream: usize) {
+        require_pair(&server, communicator, peer)?;
+        note(format_args!("receive {numbers}"));
+        start(&mut server, [None, Some(to)], numbers, kind, communicator, stream)?
+    }
+}
+
+fn start(
+    server: &mut Server,
+    [from, to]: [Option<u64>; 2],
+    numbers: usize,
+    kind: i32,
+    communicator: usize,
+    stream: usize,
+) -> Status {
+    require(kind == FLOAT32 || kind == BFLOAT16, INVALID_ARGUMENT)?;
+    let part = Part {
+        group: communicator / RANKS,
+        rank: communicator % RANKS,
+        from,
+        to,
+        numbers,
+        is_bf16: kind == BFLOAT16,
+    };
+    submit(server, stream, Work::Sum(part)).map_err(|_| CUDA_ERROR)
+}
+
+fn require_pair(server: &Server, communicator: usize, peer: u32) -> Status {
+    let is_pair = server.groups[communicator / RANKS].joined == 2;
+    require(
+        is_pair && communicator % RANKS + peer as usize == 1,
+        INVALID_ARGUMENT,
+    )
 }
