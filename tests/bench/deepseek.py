@@ -5,11 +5,15 @@
 
 Both have random weights, in the vendor's formats, and are written to target/tmp once (2.4 GB). The first has the layers
 of V4-Flash at their real width, but only 4 of them, with 12 experts each.
+
+With --layer RATIO, it only writes one such layer with all 256 experts, and prints its folder for `izar-agent bench engine`.
+The routed experts are zeros there, which take no room on the disk.
 """
 
 import argparse
 import json
 import math
+import os
 import pathlib
 import random
 import statistics
@@ -27,7 +31,8 @@ MODERATE = bytes(code & 0x8F | 0x30 for code in range(256))
 
 
 class Checkpoint:
-    def __init__(self):
+    def __init__(self, has_holes=False):
+        self.has_holes = has_holes
         self.tensors, self.total, self.active = {}, 0, 0
 
     def floats(self, name, *shape, mean=0.0):
@@ -56,7 +61,11 @@ class Checkpoint:
             folder.mkdir(parents=True, exist_ok=True)
             with open(folder / "model.safetensors", "wb") as file:
                 file.write(struct.pack("<Q", len(text)) + text)
-                file.writelines(make() for _, _, make in self.tensors.values())
+                for kind, shape, make in self.tensors.values():
+                    if kind == "I8" and self.has_holes:
+                        file.seek(math.prod(shape), os.SEEK_CUR)
+                    else:
+                        file.write(make())
             (folder / "config.json").write_text(json.dumps({**config, **COMMON}))
         return folder
 
@@ -83,31 +92,31 @@ def mixer(out, name, outputs, scales):
         out.floats(f"{name}_{part}", *shape)
 
 
-def deepseek():
-    out = Checkpoint()
+def deepseek(name="random-v4", ratios=RATIOS, experts=EXPERTS, has_holes=False):
+    out = Checkpoint(has_holes)
     out.matrix("embed", VOCABULARY, HIDDEN, share=0)
     out.matrix("head", VOCABULARY, HIDDEN)
     out.floats("norm.weight", HIDDEN, mean=1)
     mixer(out, "hc_head", 4, 1)
-    for index, ratio in enumerate(RATIOS):
+    for index, ratio in enumerate(ratios):
         layer = f"layers.{index}"
         for block in ("attn", "ffn"):
             mixer(out, f"{layer}.hc_{block}", 24, 3)
             out.floats(f"{layer}.{block}_norm.weight", HIDDEN, mean=1)
         attention(out, f"{layer}.attn", ratio)
-        out.floats(f"{layer}.ffn.gate.weight", EXPERTS, HIDDEN)
-        out.floats(f"{layer}.ffn.gate.bias", EXPERTS)
+        out.floats(f"{layer}.ffn.gate.weight", experts, HIDDEN)
+        out.floats(f"{layer}.ffn.gate.bias", experts)
         for part, shape in {"w1": (2048, HIDDEN), "w3": (2048, HIDDEN), "w2": (HIDDEN, 2048)}.items():
             out.matrix(f"{layer}.ffn.shared_experts.{part}", *shape)
-            for expert in range(EXPERTS):
-                out.matrix(f"{layer}.ffn.experts.{expert}.{part}", *shape, share=CHOSEN / EXPERTS, fp4=True)
+            for expert in range(experts):
+                out.matrix(f"{layer}.ffn.experts.{expert}.{part}", *shape, share=CHOSEN / experts, fp4=True)
     config = json.loads((ROOT / "tests/golden/deepseek-v4/config.json").read_text()) | {
-        "num_hidden_layers": len(RATIOS), "compress_ratios": RATIOS, "num_attention_heads": 64, "head_dim": 512, "qk_rope_head_dim": 64,
+        "num_hidden_layers": len(ratios), "compress_ratios": ratios, "num_attention_heads": 64, "head_dim": 512, "qk_rope_head_dim": 64,
         "q_lora_rank": 1024, "o_groups": 8, "o_lora_rank": 1024, "sliding_window": 128, "index_n_heads": 64, "index_head_dim": 128,
-        "index_topk": 512, "n_routed_experts": EXPERTS, "num_experts_per_tok": CHOSEN, "moe_intermediate_size": 2048,
+        "index_topk": 512, "n_routed_experts": experts, "num_experts_per_tok": CHOSEN, "moe_intermediate_size": 2048,
         "num_hash_layers": 0, "swiglu_limit": 10,
     }
-    return out.save("random-v4", config), out.active
+    return out.save(name, config), out.active
 
 
 def llama(active, layers=6):
@@ -133,8 +142,11 @@ def main():
     parser.add_argument("--agent", default=ROOT / "target/release/izar-agent")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--prompt", default="512")
+    parser.add_argument("--layer", type=int, choices=[4, 128], help="tokens for each compressed entry")
     options, more = parser.parse_known_args()
     random.seed(21)
+    if options.layer:
+        return print(deepseek(f"v4-flash-layer-{options.layer}", [options.layer], 256, has_holes=True)[0])
     sparse, active = deepseek()
     dense = llama(active)
 

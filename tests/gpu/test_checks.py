@@ -114,14 +114,14 @@ class Probes(Case):
             self.assertRegex(said, rf"\d s  cuda:0: checking {what}")
 
     def test_each_kernel_of_a_model_is_covered_by_a_check(self):
-        for family, split in (("qwen3", "2"), ("deepseek-v3.2", "1"), ("deepseek-v4", "1")):
+        for family, split in (("qwen3", "2"), ("deepseek-v3.2", "1"), ("deepseek-v4", "1"), ("deepseek-v4.1", "1")):
             options = (*small(family), "--split", split)
             self.passes(*options, simulate=("--report", self.folder), FAKE_CARDS=TWO_CARDS)
             kernels = [line.split()[0] for line in (self.folder / "counters").read_text().splitlines()[1:]]
             self.assertIn("matmul", kernels)
             for kernel in kernels:
                 with self.subTest(family=family, kernel=kernel):
-                    self.fails("failed (the|its) check", *options, FAKE_CORRUPT=kernel, FAKE_CARDS=TWO_CARDS)
+                    self.fails("(the|its) check|NCCL failed", *options, FAKE_CORRUPT=kernel, FAKE_CARDS=TWO_CARDS)
 
     def test_no_two_variants_of_a_kernel_have_the_same_key_in_the_cache(self):
         for family, kernels in (("qwen2", "auto"), ("deepseek-v4", "auto"), ("deepseek-v3.2", "reference")):

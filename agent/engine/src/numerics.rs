@@ -12,10 +12,9 @@ pub fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
     let operations = match (options.device, options.kernels) {
         (Device::Cpu, Kernels::Reference) => format!("reference {}", instructions()),
         (Device::Cpu, _) => format!("kernels {} {}", izar_kernels::KERNELS, options.activations),
-        // Burn's products and NCCL's sums may round a row differently in another batch.
+        // Burn's products may round a row differently in another batch.
         (_, Kernels::Reference) => return NumericsId::SEVERAL,
         (_, Kernels::Auto) if options.quant != Quant::F32 => return NumericsId::SEVERAL,
-        _ if options.cards().len() > 1 => return NumericsId::SEVERAL,
         // If the card cannot be opened, loading fails anyway.
         (card, _) => format!(
             "{} {}",

@@ -35,6 +35,8 @@ mod experts;
 #[cfg(feature = "gpu")]
 mod gates;
 #[cfg(feature = "gpu")]
+mod inputs;
+#[cfg(feature = "gpu")]
 mod linear;
 #[cfg(feature = "gpu")]
 mod matrix;
@@ -55,9 +57,13 @@ mod sparse;
 #[cfg(feature = "gpu")]
 mod step;
 #[cfg(feature = "gpu")]
+mod streams;
+#[cfg(feature = "gpu")]
 mod tensor_cores;
 #[cfg(all(test, feature = "wgpu-tests"))]
 mod tests;
+#[cfg(feature = "gpu")]
+mod windowed;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -71,11 +77,13 @@ pub use {
     cache::{Cache, Keys},
     card::{Buffer, Card, configure},
     experts::Experts,
+    inputs::{Inputs, Staged, Table},
     linear::Epilogue,
     matrix::{Matrix, Stack},
     recurrent::{Recurrence, Routes},
     sampler::{Draw, Edit},
     step::{Plan, Steps, bucket},
+    windowed::Turn,
 };
 
 /// Whether this build can use NVIDIA cards.

@@ -93,7 +93,7 @@ impl Experts {
             }
             #[cfg(feature = "gpu")]
             Routed::Card(experts) => {
-                experts.forward_onto(x.clone(), self.router.forward(x.clone()), &[], residual)
+                experts.forward_onto(x.clone(), self.router.forward(x.clone()), None, residual)
             }
         };
         self.shared_onto(ops, x, sum)
@@ -102,22 +102,30 @@ impl Experts {
     /// Computes the block for `x`, `[tokens, hidden]`, in host memory.
     pub fn forward(&self, ops: &Ops, x: Vec<f32>, tokens: &[Token]) -> Vec<f32> {
         let shape = [tokens.len(), x.len() / tokens.len()];
-        let (x, sum) = match &self.routed {
+        match &self.routed {
             Routed::Host(blocks) => {
                 let sum = blocks.sum(ops, &x, &self.router.apply(ops, &x), tokens);
-                (ops.tensor(x, shape), ops.tensor(sum, shape))
+                values(self.shared_onto(ops, ops.tensor(x, shape).into(), ops.tensor(sum, shape)))
             }
             #[cfg(feature = "gpu")]
-            Routed::Card(experts) => {
-                let (zeros, x) = (ops.tensor(vec![0.0; x.len()], shape), ops.tensor(x, shape));
-                let logits = self.router.forward(x.clone());
-                (
-                    x.clone(),
-                    experts.forward_onto(x.into(), logits, tokens, zeros),
-                )
+            Routed::Card(_) => {
+                let tokens = self.router.on_card().card().words(tokens.to_vec());
+                values(self.forward_on_card(ops, ops.tensor(x, shape).into(), &tokens))
             }
+        }
+    }
+
+    /// Like [`Experts::forward`], for rows and tokens on a card.
+    #[cfg(feature = "gpu")]
+    pub fn forward_on_card(&self, ops: &Ops, x: Input, tokens: &cuda::Buffer) -> Tensor<2> {
+        let Routed::Card(experts) = &self.routed else {
+            unreachable!("a model has experts of its own path")
         };
-        values(self.shared_onto(ops, x.into(), sum))
+        let shared = match &self.shared {
+            Some(shared) => shared.forward(ops, x.clone()),
+            None => self.router.on_card().card().zeros(x.rows.dims()),
+        };
+        experts.forward_onto(x.clone(), self.router.forward(x), Some(tokens), shared)
     }
 
     fn shared_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {

@@ -3,6 +3,9 @@
 //! They use no fused multiply-adds and keep the order of sums, so they need no version for each
 //! instruction set.
 
+pub mod entries;
+pub mod streams;
+
 use super::cpu::isa::LANES;
 use super::cpu::rows::total;
 
@@ -18,6 +21,11 @@ impl Angles {
                 .map(|frequency| (position as f32 * frequency).sin_cos())
                 .collect(),
         )
+    }
+
+    /// The cosine and the sine of each pair, as a card reads them.
+    pub fn numbers(&self) -> Vec<f32> {
+        self.0.iter().flat_map(|(sin, cos)| [*cos, *sin]).collect()
     }
 
     /// The rotation that undoes this one.

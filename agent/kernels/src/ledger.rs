@@ -3,9 +3,10 @@
 //! A decode step is as fast as the card reads memory, unless the host makes the card wait. These
 //! counts show both without a card. CubeCL reports every kernel, also Burn's own. Bytes are stated
 //! by our kernels as they are launched: each buffer counts once, as if the card's caches were
-//! perfect. Experts and sparse attention count the most that they can read. The cards of a split
-//! model share these counts, which overstates their cache reads.
+//! perfect. Experts and sparse attention count the most that they can read. Of a split model, only
+//! the first card counts.
 
+use std::cell::Cell;
 use std::ops::{AddAssign, Sub};
 use std::sync::{Mutex, PoisonError};
 
@@ -13,6 +14,8 @@ use serde::Serialize;
 
 static TOTAL: Mutex<Option<Ledger>> = Mutex::new(None);
 static LAST_STEP: Mutex<Option<Ledger>> = Mutex::new(None);
+
+thread_local!(static IS_IGNORED: Cell<bool> = const { Cell::new(false) });
 
 /// Counts since the start of the process, or between two moments.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -60,8 +63,16 @@ pub fn step<T>(positions: usize, compute: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Leaves the work of the calling thread out of the counts.
+pub fn ignore_thread() {
+    IS_IGNORED.set(true);
+}
+
 /// Changes the counts.
 pub fn count(change: impl FnOnce(&mut Ledger)) {
+    if IS_IGNORED.get() {
+        return;
+    }
     let mut total = TOTAL.lock().unwrap_or_else(PoisonError::into_inner);
     change(total.get_or_insert_default());
 }

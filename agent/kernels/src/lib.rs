@@ -80,6 +80,12 @@ pub trait AllReduce: std::fmt::Debug + Send + Sync {
         self.sum_in_place(&mut sum);
         ops.tensor(sum, shape)
     }
+
+    /// The connection itself, if the parts are on cards.
+    #[cfg(feature = "gpu")]
+    fn ring(&self) -> Option<&cuda::Ring> {
+        None
+    }
 }
 
 /// The operations on one device.

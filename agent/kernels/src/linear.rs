@@ -141,10 +141,8 @@ impl Linear {
     ) -> Tensor<2> {
         #[cfg(feature = "gpu")]
         if let Self::Card(matrix) = self {
-            return match plan {
-                Some(plan) => matrix.embed(&plan.on_card().tokens, kept.start),
-                None => matrix.embed(&matrix.card().words(tokens.to_vec()), kept.start),
-            };
+            let plan = plan.expect("a card embeds within a step");
+            return matrix.embed(&plan.on_card().tokens, kept.start);
         }
         let own = |token: &Token| {
             kept.contains(&(*token as usize))
@@ -237,7 +235,7 @@ impl Heads {
 }
 
 impl Mlp {
-    pub fn forward(&self, ops: &Ops, x: Tensor<2>) -> Tensor<2> {
+    pub fn forward(&self, ops: &Ops, x: impl Into<Input>) -> Tensor<2> {
         self.down.forward(self.gated(ops, x.into()))
     }
     /// Computes the block and adds it to `residual`.

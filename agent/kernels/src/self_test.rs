@@ -7,7 +7,7 @@
 pub mod card;
 
 use izar_common::wire::agent::Device;
-use izar_formats::model::config::LayerSpec;
+use izar_formats::model::config::{HyperConnections, LayerSpec};
 
 use super::{CacheFormat, Format, Ops, cuda, on_card};
 
@@ -18,6 +18,7 @@ pub struct Shapes {
     pub vocabulary: usize,
     /// With only the card's own heads.
     pub layers: Vec<LayerSpec>,
+    pub streams: Option<HyperConnections>,
     pub format: Format,
     pub cache: CacheFormat,
     pub blocks: usize,

@@ -97,7 +97,7 @@ impl Entries {
         let width = self.width;
         let slots: Vec<_> = places
             .iter()
-            .map(|(blocks, entry)| self.slot(blocks, *entry))
+            .map(|(blocks, entry)| Self::slot(self.ratio, blocks, *entry))
             .collect();
         let each = slots.iter().zip(rows.chunks_exact(width));
         match &mut self.numbers {
@@ -110,42 +110,24 @@ impl Entries {
                 each.for_each(|(slot, row)| numbers[slot * width..][..width].copy_from_slice(row));
             }
             #[cfg(feature = "gpu")]
-            Numbers::Card(_) if slots.is_empty() => {}
-            #[cfg(feature = "gpu")]
-            Numbers::Card(cache) => {
-                let lists: Vec<_> = slots.iter().map(|slot| vec![*slot as u32]).collect();
-                let rows = cache.card().tensor(rows.to_vec(), [slots.len(), width]);
-                cache.put(rows, &cuda::Keys::listed(cache.card(), &lists));
-            }
+            Numbers::Card(_) => unreachable!("a card writes its entries itself"),
         }
     }
 
     /// The numbers of entries that are on a card.
     #[cfg(feature = "gpu")]
-    fn on_card(&self) -> &cuda::Cache {
+    pub fn on_card(&self) -> &cuda::Cache {
         match &self.numbers {
             Numbers::Card(cache) => cache,
             _ => unreachable!("a model has caches of its own path"),
         }
     }
 
-    /// Tells the card which entries each row has among the blocks of its sequence.
-    #[cfg(feature = "gpu")]
-    fn keys<'a>(&self, rows: impl Iterator<Item = (&'a [u32], Vec<usize>)>) -> cuda::Keys {
-        let slots = |(blocks, entries): (_, Vec<_>)| {
-            entries
-                .into_iter()
-                .map(|entry| self.slot(blocks, entry) as u32)
-                .collect()
-        };
-        cuda::Keys::listed(self.on_card().card(), &rows.map(slots).collect::<Vec<_>>())
-    }
-
     /// Returns `[entries, width]`. Not on a card.
     fn gather(&self, blocks: &[u32], entries: &[usize]) -> Vec<f32> {
         let mut rows = room(entries.len() * self.width);
         for (row, entry) in rows.chunks_exact_mut(self.width).zip(entries) {
-            let at = self.slot(blocks, *entry) * self.width;
+            let at = Self::slot(self.ratio, blocks, *entry) * self.width;
             match &self.numbers {
                 Numbers::F16(numbers) => numbers[at..][..self.width].convert_to_f32_slice(row),
                 Numbers::F32(numbers) => row.copy_from_slice(&numbers[at..][..self.width]),
@@ -174,9 +156,18 @@ impl Entries {
         scores
     }
 
-    fn slot(&self, blocks: &[u32], entry: usize) -> usize {
-        let last = (entry + 1) * self.ratio - 1;
-        blocks[last / TOKENS] as usize * TOKENS.div_ceil(self.ratio) + last % TOKENS / self.ratio
+    /// Where an entry of a sequence with these `blocks` lies.
+    pub fn slot(ratio: usize, blocks: &[u32], entry: usize) -> usize {
+        let last = (entry + 1) * ratio - 1;
+        blocks[last / TOKENS] as usize * TOKENS.div_ceil(ratio) + last % TOKENS / ratio
+    }
+
+    /// The entries in each block if all have equally many, and otherwise 1.
+    pub fn run(ratio: usize) -> usize {
+        match TOKENS.is_multiple_of(ratio) {
+            true => TOKENS / ratio,
+            false => 1,
+        }
     }
 }
 

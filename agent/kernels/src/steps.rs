@@ -6,7 +6,7 @@ use izar_common::chat::Token;
 
 #[cfg(feature = "gpu")]
 use super::cuda;
-use super::{Ops, Plan};
+use super::{AllReduce, Ops, Plan};
 
 /// What a device keeps between the steps of one model.
 pub struct Steps {
@@ -15,13 +15,16 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// With `graph_context`, a card records graphs for sequences of up to that many tokens.
+    /// With `graph_context`, a card records graphs for sequences of up to that many tokens. A part of a
+    /// split model has a `link`.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-    pub fn new(ops: &Ops, graph_context: Option<usize>) -> Self {
+    pub fn new(ops: &Ops, graph_context: Option<usize>, link: Option<&dyn AllReduce>) -> Self {
         Self {
             #[cfg(feature = "gpu")]
             card: ops.card().map(|card| match graph_context {
-                Some(context) => cuda::Steps::with_graphs(card, context),
+                Some(context) => {
+                    cuda::Steps::with_graphs(card, context, link.and_then(AllReduce::ring))
+                }
                 None => cuda::Steps::new(card),
             }),
         }
@@ -35,6 +38,12 @@ impl Steps {
             return steps.would_record(tokens);
         }
         false
+    }
+
+    /// The steps of a card, for a model with inputs of its own.
+    #[cfg(feature = "gpu")]
+    pub fn on_card(&mut self) -> &mut cuda::Steps {
+        self.card.as_mut().expect("the model is on a card")
     }
 
     /// Computes a step and returns its logits, if it has any. The next step may overwrite them.

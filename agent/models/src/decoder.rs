@@ -84,7 +84,6 @@ impl Decoder {
                 .zip(divisors)
                 .for_each(|(f, d)| *f /= d);
         }
-        let has_graphs = loading.options.graphs && loading.options.group.is_alone();
         Ok(Self {
             frequencies,
             network: Network {
@@ -98,7 +97,7 @@ impl Decoder {
             },
             slots: (loading.slots > 0).then(|| Slots::new(loading.slots)),
             config: config.clone(),
-            steps: Steps::new(&loading.ops, has_graphs.then_some(loading.context)),
+            steps: loading.steps(),
         })
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Each member has some heads, some experts and a part of the vocabulary. After every block, all members add
 //! up their results in the order of their ranks. So they all continue with the same bits, on every run. On
-//! NVIDIA cards the members are threads of one process, and NCCL adds in an order of its own.
+//! NVIDIA cards the members are threads of one process, and add in pairs (`izar_kernels::cuda::Ring`).
 //!
 //! Source: Shoeybi et al. 2019, "Megatron-LM", section 3.
 
@@ -15,7 +15,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use burn::tensor::Tensor;
+use burn::tensor::{Tensor, s};
 use izar_kernels::cpu::isa::BLOCK;
 use izar_kernels::{AllReduce, Ops};
 
@@ -81,6 +81,16 @@ impl Group {
         }
     }
 
+    pub fn link(&self) -> Option<&dyn AllReduce> {
+        self.link.as_deref()
+    }
+
+    /// The link, if the members are cards.
+    #[cfg(feature = "gpu")]
+    pub fn ring(&self) -> Option<&izar_kernels::cuda::Ring> {
+        self.link()?.ring()
+    }
+
     pub fn size(&self) -> usize {
         self.size
     }
@@ -140,6 +150,11 @@ impl Group {
         residual: Tensor<2>,
         block: impl FnOnce(Tensor<2>) -> Tensor<2>,
     ) -> Tensor<2> {
+        // Cards may round what they sum, so the residual stays out of it.
+        #[cfg(feature = "gpu")]
+        if let Some(ring) = self.ring() {
+            return ring.sum(block(ring.card().zeros(residual.dims())), Some(residual));
+        }
         let start = match self.rank {
             0 => residual,
             _ => residual.zeros_like(),
@@ -147,12 +162,28 @@ impl Group {
         self.sum(ops, block(start))
     }
 
-    /// Sums a tensor over all members.
+    /// Sums a tensor over all members, in f32.
     pub fn sum(&self, ops: &Ops, part: Tensor<2>) -> Tensor<2> {
         match &self.link {
             Some(link) => link.sum_tensor(ops, part),
             None => part,
         }
+    }
+
+    /// Joins the `columns` of each member to `[rows, width]`. Among cards, only the first gets them all.
+    pub fn gather(
+        &self,
+        ops: &Ops,
+        own: Tensor<2>,
+        columns: Range<usize>,
+        width: usize,
+    ) -> Tensor<2> {
+        #[cfg(feature = "gpu")]
+        if let Some(ring) = self.ring() {
+            return ring.gather(own);
+        }
+        let all = Tensor::zeros([own.dims()[0], width], ops.device());
+        self.sum(ops, all.slice_assign(s![.., columns], own))
     }
 
     fn too_many(&self, what: String) -> Error {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use burn::tensor::{Tensor, s};
+use burn::tensor::Tensor;
 use izar_common::chat::Token;
 use izar_common::wire::agent::Activations;
 use izar_formats::gguf::GgmlType;
@@ -10,7 +10,7 @@ use izar_formats::model::config::Config;
 use izar_formats::model::weights::{Number, Raw, Source};
 use izar_kernels::cpu::isa::BLOCK;
 use izar_kernels::sparse::Entries;
-use izar_kernels::{Format, Input, Linear, Mlp, Ops, Plan, Row};
+use izar_kernels::{Format, Input, Linear, Mlp, Ops, Plan, Row, Steps};
 
 use super::group::{Group, scaled};
 use super::{Error, Options};
@@ -50,16 +50,22 @@ impl Vocabulary {
         self.group.sum(ops, own)
     }
 
-    /// `x` is `[rows, hidden]`, after the last norm. Returns `[rows, vocabulary]`.
+    /// Like [`Vocabulary::embed`], for tokens on a card.
+    #[cfg(feature = "gpu")]
+    pub fn embed_on_card(&self, ops: &Ops, tokens: &izar_kernels::cuda::Buffer) -> Tensor<2> {
+        let table = self.embedding.on_card();
+        self.group
+            .sum(ops, table.embed(tokens, self.tokens.kept.start))
+    }
+
+    /// `x` is `[rows, hidden]`, after the last norm. Returns `[rows, vocabulary]`; see [`Group::gather`].
     pub fn logits(&self, ops: &Ops, x: Input) -> Tensor<2> {
         let Cut { kept, of } = &self.tokens;
         let own = self.head.as_ref().unwrap_or(&self.embedding).forward(x);
         if self.tokens.is_whole() {
             return own;
         }
-        let all = Tensor::zeros([own.dims()[0], *of], ops.device());
-        self.group
-            .sum(ops, all.slice_assign(s![.., kept.clone()], own))
+        self.group.gather(ops, own, kept.clone(), *of)
     }
 
     pub fn bytes(&self) -> usize {
@@ -161,6 +167,12 @@ impl Loading<'_> {
     }
     pub fn vector(&self, name: &str, width: usize) -> Result<Tensor<1>, Error> {
         Ok(self.ops.tensor(self.rows(name, &[width])?, [width]))
+    }
+
+    /// What runs the model's steps.
+    pub fn steps(&self) -> Steps {
+        let context = self.options.graphs.then_some(self.context);
+        Steps::new(&self.ops, context, self.options.group.link())
     }
 
     /// Allocates a cache with an entry of `width` numbers for every `ratio` tokens.

@@ -13,7 +13,7 @@
 //! What a layer keeps for a sequence outside of the cache's blocks belongs in [`state`].
 //!
 //! This crate owns layers and what they keep for a sequence. It computes through `izar-kernels`, may
-//! use the crates in `common`, and knows no jobs. It is the same code for every device.
+//! use the crates in `common`, and knows no jobs. Only [`v4`] has code of its own for cards.
 #![forbid(unsafe_code)]
 
 pub mod adapter;
@@ -174,7 +174,7 @@ pub struct Options {
     pub is_native: bool,
     /// On a card: whether large steps use tensor cores, whose results depend on the batch.
     pub tensor_cores: bool,
-    /// On a card: whether small steps are replayed as graphs, in models that allow it.
+    /// On a card: whether small steps are replayed as graphs.
     pub graphs: bool,
     /// The precision of activations for integer weights, if kernels are used.
     pub activations: Activations,
@@ -372,6 +372,10 @@ pub fn check_device(config: &Config, source: &Source, options: &Options) -> Resu
         hidden: config.hidden,
         vocabulary: config.vocabulary,
         layers,
+        streams: match config.residual {
+            Residual::HyperConnections(shape) => Some(shape),
+            Residual::Single => None,
+        },
         format: options.format,
         cache: options.cache,
         blocks: room.blocks,
@@ -402,7 +406,7 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
     };
     Ok(Loaded {
         model: match config.residual {
-            Residual::HyperConnections(shape) => Box::new(v4::Decoder::load(&loading, shape)?),
+            Residual::HyperConnections(shape) => v4::load(&loading, shape, checkpoints)?,
             Residual::Single => Box::new(Decoder::load(&loading)?),
         },
         checkpoints: config.state_bytes().map(|_| checkpoints),

@@ -4,13 +4,17 @@
 //! a `compressor` builds from all earlier ones. Entries live in the paged cache; a sequence's other state
 //! is in `windows`. V4.1 shares entries between layers and adds an n-gram memory (`engram`).
 //!
-//! Activations stay in host memory between linear layers. Checked against `tests/golden`, with a tolerance
-//! of 1e-4 of the largest logit. The caches are not rounded to the FP8 and FP4 used in training.
+//! On a CPU, activations are plain vectors; `card` computes with the same weights on a card. Checked
+//! against `tests/golden`, with a tolerance of 1e-4 of the largest logit. The caches are not rounded to
+//! the FP8 and FP4 used in training.
 
 mod attention;
+#[cfg(feature = "gpu")]
+mod card;
 mod compressor;
 mod engram;
 mod streams;
+mod vector;
 mod windows;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -31,10 +35,31 @@ use attention::Attention;
 use compressor::Compressed;
 use engram::Memory;
 use streams::{Mixer, Streams};
+use vector::Vector;
 use windows::{Update, Window};
 
+/// Reads the weights, and allocates the cache. A card also needs room for this many `checkpoints`.
+#[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+pub fn load(
+    loading: &Loading<'_>,
+    shape: HyperConnections,
+    checkpoints: usize,
+) -> Result<Box<dyn CausalLm>, Error> {
+    let model = Decoder::load(loading, shape)?;
+    #[cfg(feature = "gpu")]
+    if let Some(card) = loading.ops.card() {
+        return Ok(Box::new(card::OnCard::new(
+            loading,
+            card,
+            model,
+            checkpoints,
+        )));
+    }
+    Ok(Box::new(model))
+}
+
 /// A loaded model, with the caches and windows of its sequences.
-pub struct Decoder {
+struct Decoder {
     config: Config,
     shape: HyperConnections,
     ops: Ops,
@@ -46,14 +71,14 @@ pub struct Decoder {
     memory: Option<Memory>,
     /// Folds the streams at the end. V4.1 has none.
     mixer: Option<Mixer>,
-    norm: Vec<f32>,
+    norm: Vector,
     windows: States<Window>,
 }
 
 struct Layer {
     /// For the attention, then for the experts.
     mixers: [Mixer; 2],
-    norms: [Vec<f32>; 2],
+    norms: [Vector; 2],
     compressed: Option<Compressed>,
     attention: Attention,
     experts: Experts,
@@ -83,8 +108,7 @@ struct Row<'a> {
 }
 
 impl Decoder {
-    /// Reads the weights, and allocates the cache.
-    pub fn load(loading: &Loading<'_>, shape: HyperConnections) -> Result<Self, Error> {
+    fn load(loading: &Loading<'_>, shape: HyperConnections) -> Result<Self, Error> {
         let config = loading.config;
         let layers = (0..config.layers.len())
             .into_par_iter()
@@ -106,9 +130,21 @@ impl Decoder {
             mixer: has_mixer
                 .then(|| Mixer::load(loading, "hc_head", &[shape.streams]))
                 .transpose()?,
-            norm: loading.rows("norm.weight", &[config.hidden])?,
+            norm: Vector::load(loading, "norm.weight", &[config.hidden])?,
             windows: States::default(),
         })
+    }
+
+    /// Applies the changes to states and blocks that precede a step.
+    fn prepare(&mut self, batch: &Batch) {
+        self.windows.apply(&batch.states);
+        for compressed in self
+            .layers
+            .iter_mut()
+            .flat_map(|layer| &mut layer.compressed)
+        {
+            compressed.prepare(batch);
+        }
     }
 
     fn rows<'a>(&self, batch: &'a Batch) -> Vec<Row<'a>> {
@@ -155,7 +191,7 @@ impl Layer {
         let (name, streams) = (|part| format!("layers.{index}.{part}"), shape.streams);
         let mixer =
             |part| Mixer::load(loading, &name(part), &[streams, streams, streams * streams]);
-        let norm = |part| loading.rows(&name(part), &[loading.config.hidden]);
+        let norm = |part| Vector::load(loading, &name(part), &[loading.config.hidden]);
         let spec = &loading.config.layers[index];
         let rule = spec.experts().expect("every layer of V4 has experts");
         Ok(Self {
@@ -190,14 +226,7 @@ impl CausalLm for Decoder {
     }
 
     fn forward_unless(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
-        self.windows.apply(&batch.states);
-        for compressed in self
-            .layers
-            .iter_mut()
-            .flat_map(|layer| &mut layer.compressed)
-        {
-            compressed.prepare(batch);
-        }
+        self.prepare(batch);
         let (ops, config, last_full) = (&self.ops, &self.config, self.last_full_layer());
         if batch.chunks.is_empty() {
             return Some(Logits::new(Vec::new(), config.vocabulary));
@@ -238,8 +267,7 @@ impl CausalLm for Decoder {
             // From here on, a token affects later ones only through windows, one window further in each
             // layer. In V4.1, most of a long prompt thus skips half of the model.
             if index >= last_full {
-                let later = config.layers[index + 1..].iter();
-                let reach: usize = later.map(|layer| windowed(layer).window - 1).sum();
+                let reach = reach(&config.layers[index + 1..]);
                 step.retain(&mut streams, |row| {
                     row.position + reach >= batch.chunks[row.chunk].state.needed_from
                 });
@@ -281,6 +309,11 @@ fn frequencies(config: &Config) -> [Vec<f32>; 2] {
             .rope_scaling
             .frequencies(sizes.compress_theta, sizes.rope_dim),
     ]
+}
+
+/// How many positions back these layers see through their windows.
+fn reach(layers: &[LayerSpec]) -> usize {
+    layers.iter().map(|layer| windowed(layer).window - 1).sum()
 }
 
 fn windowed(layer: &LayerSpec) -> &Windowed {

@@ -110,7 +110,7 @@ pub struct Report {
     pub bandwidth_bytes_per_s: f64,
     /// The rate at which a single stream reads weights, as a share of the bandwidth.
     pub bandwidth_share: Option<f64>,
-    /// With `--ledger`: a decode step for each number of streams.
+    /// With `--ledger`: a decode step for each number of streams, on the first card.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ledger: Vec<Account>,
     /// The figures of each round.
@@ -188,8 +188,8 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
             options,
             *streams,
             *step,
-            read_bytes,
-            bandwidth,
+            read_bytes / u64::from(options.engine.split),
+            bandwidth / f64::from(options.engine.split),
         )
     };
     let steps = options.batch.iter().zip(&rounds[rounds.len() - 1].steps);
@@ -277,10 +277,6 @@ fn check(options: &Options, model: &Local) -> anyhow::Result<()> {
     ensure!(
         !options.ledger || options.engine.device != Device::Cpu,
         "--ledger counts the work of a card; add --device cuda:0 or --device wgpu"
-    );
-    ensure!(
-        !options.ledger || options.engine.split <= 1,
-        "--ledger counts the work of one card; leave out --split"
     );
     ensure!(options.tokens >= 1, "--tokens 0: nothing would be measured");
     for streams in &options.batch {

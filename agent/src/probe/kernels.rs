@@ -128,7 +128,7 @@ fn check(options: &EngineOptions, model: Option<&Local>) -> anyhow::Result<()> {
     #[cfg(feature = "gpu")]
     {
         if devices.len() > 1 {
-            cuda::Ring::connect(&devices)?;
+            cuda::Ring::connect(&devices, true)?;
         }
         let whole = izar_models::Options::of(options)?;
         for device in devices {

@@ -12,6 +12,8 @@ mod memory;
 #[cfg(feature = "wgpu-tests")]
 mod pairs;
 mod recurrent;
+#[cfg(feature = "wgpu-tests")]
+mod sparse;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

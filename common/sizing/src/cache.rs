@@ -5,6 +5,7 @@ use izar_common::wire::agent::{CacheType, Device, EngineOptions, Kernels};
 use izar_formats::model::config::{Attention, Config, LayerSpec};
 
 use crate::weights::largest_part;
+use crate::windows;
 
 /// The maximum number of checkpoints of sequences' states. They take at most a quarter of the cache.
 const CHECKPOINT_LIMIT: u64 = 1024;
@@ -13,11 +14,11 @@ const CHECKPOINT_LIMIT: u64 = 1024;
 /// reserved beside the cache.
 const RESERVED_CHECKPOINTS: u64 = 4;
 
-/// Recurrent states beside those of a full batch: for urgent sequences, and one for the warm-up.
+/// States beside those of a full batch: for urgent sequences, and one for the warm-up.
 pub const EXTRA_SEQUENCES: u64 = 5;
 
-/// Windows are in host memory, even if the cache is on a card. This is for all cards of a worker.
-const HOST_CHECKPOINT_BYTES: u64 = 4 << 30;
+/// The most memory for checkpoints of windows, on all cards of a worker together.
+const WINDOW_CHECKPOINT_BYTES: u64 = 4 << 30;
 
 /// The CPU's kernels store values in whole vectors of this many numbers.
 const LANES: usize = 16;
@@ -67,13 +68,18 @@ impl Cache {
             CacheType::F32 => 4,
         };
         let width = |layer: &LayerSpec| layer.entry_width().max(layer.index_width());
+        let state_bytes =
+            match windows::bytes(config, engine, 1) - windows::bytes(config, engine, 0) {
+                paged @ 1.. if is_on_card => paged,
+                _ => layers
+                    .iter()
+                    .filter_map(LayerSpec::state_bytes)
+                    .sum::<usize>() as u64,
+            };
         Self {
             block_bytes: numbers as u64 * number_bytes,
             width: layers.iter().map(width).max().unwrap_or(1),
-            state_bytes: layers
-                .iter()
-                .filter_map(LayerSpec::state_bytes)
-                .sum::<usize>() as u64,
+            state_bytes,
             sequences: if is_recurrent {
                 u64::from(engine.max_batch) + EXTRA_SEQUENCES
             } else {
@@ -111,11 +117,9 @@ impl Cache {
         self.slots(0).saturating_mul(self.state_bytes)
     }
 
-    pub fn blocks(&self, mut budget: u64) -> u64 {
-        if self.holds_checkpoints() {
-            budget -= self.checkpoints_within(budget) * self.state_bytes;
-        }
-        let blocks = budget / self.block_bytes;
+    pub fn blocks(&self, budget: u64) -> u64 {
+        let blocks =
+            (budget - self.checkpoints_within(budget) * self.state_bytes) / self.block_bytes;
         match self.is_on_card {
             true => blocks.min((CARD_BUFFER_NUMBERS / (BLOCK * self.width)) as u64),
             false => blocks,
@@ -131,22 +135,24 @@ impl Cache {
         let bytes = tokens
             .div_ceil(BLOCK as u64)
             .saturating_mul(self.block_bytes);
-        match self.state_bytes > 0 && self.holds_checkpoints() {
-            true => bytes.div_ceil(3).saturating_mul(4),
+        match self.state_bytes > 0 {
+            true => bytes
+                .div_ceil(3)
+                .saturating_mul(4)
+                .min(bytes.saturating_add(self.checkpoint_limit_bytes())),
             false => bytes,
         }
     }
 
-    /// Whether checkpoints are in the same memory as the blocks.
-    fn holds_checkpoints(&self) -> bool {
-        !self.is_on_card || self.sequences > 0
+    fn checkpoint_limit_bytes(&self) -> u64 {
+        match self.is_on_card && self.sequences == 0 {
+            true => WINDOW_CHECKPOINT_BYTES / self.split,
+            false => u64::MAX,
+        }
     }
 
     fn checkpoints_within(&self, budget: u64) -> u64 {
-        let bytes = match self.holds_checkpoints() {
-            true => budget / 4,
-            false => (budget / 4).min(HOST_CHECKPOINT_BYTES / self.split),
-        };
+        let bytes = (budget / 4).min(self.checkpoint_limit_bytes());
         (bytes / self.state_bytes.max(1)).min(CHECKPOINT_LIMIT)
     }
 }

@@ -7,16 +7,18 @@
 
 mod cache;
 mod weights;
+mod windows;
 
 use izar_common::wire::agent::{CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
 use izar_formats::model::Error;
-use izar_formats::model::config::{Attention, Config, LayerSpec};
+use izar_formats::model::config::{Attention, Config, LayerSpec, Residual};
 use izar_formats::model::encoder::Encoder;
 use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 
 pub use cache::{Cache, EXTRA_SEQUENCES};
 use weights::{Checkpoint, Weights};
+pub use windows::Lookback;
 
 /// The formats that any device has, from the smallest to the largest.
 pub const FORMATS: [Quant; 4] = [Quant::Int4, Quant::Int8, Quant::F16, Quant::F32];
@@ -28,6 +30,9 @@ pub const PARAMETER_LIMIT: u64 = 100_000_000_000_000;
 
 /// Kept free on a card for any model: compiled kernels, NCCL's buffers, and the allocator's pages.
 const SPARE_BYTES: u64 = 2 << 30;
+
+/// An estimate of NCCL's buffers for each further card with which a card sums.
+const CONNECTION_BYTES: u64 = 512 << 20;
 
 /// The rows of a step's prompts and of all graphs together, which keep their memory.
 const STEP_ROWS: usize = 2048;
@@ -163,7 +168,12 @@ impl Footprint {
         });
         let own_heads = heads / engine.split.max(1) as usize;
         let scores = widest(&|layer| layer.indexer.map_or(0, |_| context.next_power_of_two()));
-        let row = config.vocabulary + 3 * intermediate + inner + own_heads + scores;
+        // The streams, their copy in a product, and a memory for each.
+        let streams = match config.residual {
+            Residual::HyperConnections(shape) => 3 * shape.streams * config.hidden,
+            Residual::Single => 0,
+        };
+        let row = config.vocabulary + streams + 3 * intermediate + inner + own_heads + scores;
         // Tensor cores unpack half of the largest matrix at once.
         let unpacked = config.hidden * config.vocabulary.max(2 * intermediate);
         // An answer's logits exist three times: as sums, as a result, and in the draw.
@@ -174,6 +184,12 @@ impl Footprint {
         } else {
             0
         };
-        SPARE_BYTES + states + converted + (4 * rows * row + unpacked) as u64
+        let connections = engine.split.max(2).next_power_of_two().ilog2();
+        let spare = SPARE_BYTES + u64::from(connections - 1) * CONNECTION_BYTES;
+        spare
+            + states
+            + windows::bytes(config, engine, 0)
+            + converted
+            + (4 * rows * row + unpacked) as u64
     }
 }

@@ -7,9 +7,9 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use izar_common::wire::agent::Device;
 use izar_formats::model::weights::Source;
-use izar_kernels::Logits;
 use izar_kernels::cuda::{Ring, panic_message};
 use izar_kernels::startup::{self, Event};
+use izar_kernels::{Format, Logits, ledger};
 use izar_models::group::Group;
 use izar_models::{Batch, CausalLm, Error, Loaded, Options, memory};
 
@@ -24,8 +24,9 @@ struct Leader {
 /// Loads a part on each card.
 pub fn load(load: &Load) -> Result<Loaded, Error> {
     let devices: Vec<_> = load.engine.cards().map(Device::Cuda).collect();
-    let rings = Ring::connect(&devices).map_err(Error::Device)?;
     let whole = load.options()?;
+    let sums_in_bf16 = whole.tensor_cores && whole.format != Format::F32;
+    let rings = Ring::connect(&devices, sums_in_bf16).map_err(Error::Device)?;
     let options = |(rank, ring)| Options {
         device: devices[rank],
         group: Group::linked(rank, devices.len(), Arc::new(ring)),
@@ -80,6 +81,7 @@ impl CausalLm for Leader {
 fn follow(mut part: Box<dyn CausalLm>, device: Device) -> Result<SyncSender<Arc<Batch>>, Error> {
     let (steps, submitted) = sync_channel::<Arc<Batch>>(1);
     let mut work = move || {
+        ledger::ignore_thread();
         for batch in &submitted {
             if let Some((card, logits)) = part.forward(&batch).on_card() {
                 card.check(logits.clone());

@@ -31,7 +31,7 @@ pub struct Keys {
     /// fills a bucket has no keys.
     pub(super) table: Buffer,
     pub(super) rows: usize,
-    /// Neighbouring slots that one item of a list stands for: a block, or 1.
+    /// Neighbouring slots that one item of a list stands for: those of a block, or 1.
     pub(super) run: usize,
     /// No row has more keys.
     pub(super) most: usize,
@@ -57,28 +57,29 @@ impl Keys {
         }
     }
 
-    /// One row with the first `count` slots of a cache, in blocks.
-    pub fn first(card: &Card, count: usize) -> Self {
-        let blocks = 0..count.div_ceil(TOKENS) as u32;
+    /// One row with the first `count` slots of a cache, in blocks of `run`.
+    pub fn first(card: &Card, count: usize, run: usize) -> Self {
+        let blocks = 0..count.div_ceil(run) as u32;
         let table = [count as u32, 2].into_iter().chain(blocks);
         Self {
             table: card.words(table.collect()),
             rows: 1,
-            run: TOKENS,
+            run,
             most: count,
         }
     }
 
-    /// Waits for the lists of all rows, and returns them.
-    pub fn read_lists(&self, card: &Card) -> Vec<u32> {
-        card.read(&self.table).split_off(2 * self.rows)
+    /// Waits for the list of the first row, and returns it.
+    pub fn read_list(&self, card: &Card) -> Vec<u32> {
+        let table = card.read(&self.table);
+        table[table[1] as usize..][..(table[0] as usize).div_ceil(self.run)].to_vec()
     }
 
     /// Counts that a kernel reads this many bytes of each key.
     pub(super) fn count(&self, bytes: usize) {
         match self.run {
             1 => ledger::moved(self.rows * self.most * bytes, 0),
-            _ => ledger::count(|total| total.position_bytes += bytes as u64),
+            run => ledger::count(|total| total.position_bytes += (bytes * run / TOKENS) as u64),
         }
     }
 }

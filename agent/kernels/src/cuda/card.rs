@@ -234,7 +234,7 @@ impl Buffer {
         Self { handle, bytes }
     }
 
-    fn part(&self, start: usize, bytes: usize) -> Self {
+    pub(super) fn part(&self, start: usize, bytes: usize) -> Self {
         let rest = self.handle.clone().offset_start(start as u64);
         let beyond = rest.size_in_used() - bytes as u64;
         Self {

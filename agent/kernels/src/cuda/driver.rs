@@ -39,6 +39,15 @@ pub fn set_environment() {
     }
 }
 
+/// By default, no thread may wait for any card while one records a graph. This exempts the calling
+/// thread, because the cards of a split model begin and end their recordings at different moments.
+pub fn ignore_other_recordings() {
+    let mut mode = cudarc::driver::sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
+    // SAFETY: the driver is loaded, and only swaps the argument with the thread's own mode. If it
+    // fails, so does a recording, and plain launches replace graphs.
+    unsafe { cudarc::driver::sys::cuThreadExchangeStreamCaptureMode(&mut mode) };
+}
+
 pub fn open(index: u16) -> Result<Device, Error> {
     super::card::configure(false);
     initialize(index)?;

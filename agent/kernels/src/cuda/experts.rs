@@ -5,7 +5,6 @@
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
-use izar_common::chat::Token;
 use izar_formats::model::config::{self, Scoring};
 
 use super::card::{Buffer, Card, LOWEST, NONE, grid};
@@ -75,7 +74,7 @@ impl Experts {
         &self,
         x: Input,
         logits: Tensor<2>,
-        tokens: &[Token],
+        tokens: Option<&Buffer>,
         residual: Tensor<2>,
     ) -> Tensor<2> {
         let Some([gate_up, down]) = &self.stacks else {
@@ -117,10 +116,10 @@ impl Experts {
     }
 
     /// Returns the experts of each row in ascending order, and their weights: `[rows, per_token]`.
-    fn route(&self, logits: Tensor<2>, tokens: &[Token]) -> (Buffer, Buffer) {
+    fn route(&self, logits: Tensor<2>, tokens: Option<&Buffer>) -> (Buffer, Buffer) {
         let (card, rows, logits) = (&self.card, logits.dims()[0], Buffer::of(logits));
         let [picks, weights] = [(); 2].map(|()| card.empty(rows * self.rule.per_token));
-        let tokens = self.table.as_ref().map(|_| card.words(tokens.to_vec()));
+        let tokens = self.table.as_ref().and(tokens);
         ledger::moved(logits.bytes, 2 * picks.bytes);
         route::launch(
             &card.client,
@@ -129,7 +128,7 @@ impl Experts {
             logits.arg(),
             self.bias.as_ref().map(Buffer::arg).into(),
             self.table.as_ref().map(Buffer::arg).into(),
-            tokens.as_ref().map(Buffer::arg).into(),
+            tokens.map(Buffer::arg).into(),
             picks.arg(),
             weights.arg(),
             self.scale,

@@ -12,6 +12,27 @@ use super::step::{Plan, bucket};
 use crate::{Input, LayerNorm, ledger};
 
 impl Card {
+    /// Like Burn's `zeros`, without gaps between the rows.
+    pub fn zeros(&self, [rows, width]: [usize; 2]) -> Tensor<2> {
+        let out = self.empty(rows * width);
+        ledger::moved(0, out.bytes);
+        let cubes = self.grid_over([rows, width]);
+        fill_zeros::launch(&self.client, cubes, self.cube(), out.arg(), width);
+        self.wrap(out, [rows, width])
+    }
+
+    /// A grid with a thread for each number. Rows are its second axis.
+    pub(super) fn grid_over(&self, [rows, width]: [usize; 2]) -> CubeCount {
+        grid(width.div_ceil(self.cube().x as usize), rows, 1)
+    }
+
+    /// The memory of a tensor, for a kernel that changes it, and with it any clones.
+    pub(super) fn in_place(&self, x: &mut Tensor<2>) -> Buffer {
+        let buffer = Buffer::of(x.clone());
+        *x = self.wrap(buffer.clone(), x.dims());
+        buffer
+    }
+
     /// See [`crate::Ops::layer_norm`].
     pub fn layer_norm(&self, x: Tensor<2>, norm: &LayerNorm) -> Tensor<2> {
         let shape = x.dims();
@@ -190,6 +211,13 @@ pub fn angle(
     let at = 2 * (row * pairs + pair);
     let sin = rotation[at + 1];
     (partner, rotation[at], select(partner > channel, -sin, sin))
+}
+
+#[cube(launch)]
+fn fill_zeros(out: &mut [f32], width: usize) {
+    if (ABSOLUTE_POS_X as usize) < width {
+        out[CUBE_POS_Y as usize * width + ABSOLUTE_POS_X as usize] = 0.0;
+    }
 }
 
 #[cube(launch)]

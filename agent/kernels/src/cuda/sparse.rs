@@ -5,6 +5,7 @@
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
+use izar_formats::model::config::Candidates;
 
 use super::cache::{Cache, Keys, key_count, slot};
 use super::card::{Buffer, Card, LOWEST, element, grid};
@@ -57,6 +58,30 @@ impl Cache {
 impl Card {
     /// Returns the `count` keys of each row with the largest scores, in their order.
     pub fn choose(&self, scores: Tensor<2>, keys: &Keys, count: usize) -> Keys {
+        self.choose_blocks(scores, keys, count, 1)
+    }
+
+    /// [`crate::host::entries::candidates`] for each row.
+    pub fn candidates(&self, scores: Tensor<2>, keys: &Keys, rule: Candidates) -> Keys {
+        let shape @ [rows, width] = scores.dims();
+        let best = self.growing(rows * width);
+        keys.count(8);
+        rank_blocks::launch(
+            &self.client,
+            self.grid_over([rows, width.min(CUBES * self.cube().x as usize)]),
+            self.cube(),
+            Buffer::of(scores).arg(),
+            keys.table.arg(),
+            best.arg(),
+            width,
+            rule.block_size,
+        );
+        self.choose_blocks(self.wrap(best, shape), keys, rule.blocks, rule.block_size)
+    }
+
+    /// The keys in a block of `size` must have one score, and an incomplete block the best.
+    fn choose_blocks(&self, scores: Tensor<2>, keys: &Keys, blocks: usize, size: usize) -> Keys {
+        let count = blocks.min(keys.most.div_ceil(size)) * size;
         let (width, most) = (scores.dims()[1], count.min(keys.most));
         let table = self.empty(keys.rows * (2 + most));
         keys.count(8);
@@ -70,6 +95,8 @@ impl Card {
             table.arg(),
             width,
             most,
+            count,
+            size,
             keys.run,
             self.lanes,
         );
@@ -135,6 +162,25 @@ fn score<C: Float, V: Size>(
     }
 }
 
+/// Gives each key the best score in its block, and those of the newest block the best of all.
+#[cube(launch)]
+fn rank_blocks(scores: &[f32], table: &[u32], best: &mut [f32], width: usize, size: usize) {
+    let row = CUBE_POS_Y as usize;
+    let count = key_count(table, row);
+    let threads = (CUBE_COUNT_X * CUBE_DIM) as usize;
+    for key in range_stepped(ABSOLUTE_POS_X as usize, count, threads) {
+        let first = key / size * size;
+        let mut score = -LOWEST.runtime();
+        if first + size < count {
+            score = LOWEST;
+            for other in key..key + size {
+                score = score.max(scores[row * width + first + other % size]);
+            }
+        }
+        best[row * width + key] = score;
+    }
+}
+
 /// Writes the table of the chosen keys. Counts are floats, which are exact up to 16 million.
 #[cube(launch)]
 fn choose(
@@ -143,6 +189,8 @@ fn choose(
     chosen: &mut [u32],
     width: usize,
     most: usize,
+    room: usize,
+    size: usize,
     #[comptime] run: usize,
     #[comptime] lanes: usize,
 ) {
@@ -150,7 +198,7 @@ fn choose(
     let mut shared = Shared::<[f32]>::new_slice(WIDE);
     let row = CUBE_POS_X as usize;
     let count = key_count(table, row);
-    let wanted = count.min(most);
+    let wanted = count.min(room - (size - count % size) % size);
     let list = 2 * CUBE_COUNT_X as usize + row * most;
     if UNIT_POS == 0 {
         chosen[2 * row] = wanted as u32;
@@ -158,7 +206,8 @@ fn choose(
     }
 
     let mut border = 0u32;
-    for bit in 0..32u32 {
+    let bits = select(wanted < count, 32u32, 0u32);
+    for bit in 0..bits {
         let tried = border | (0x8000_0000u32 >> bit);
         let reached = reaching(scores, row * width, count, tried, &mut shared, lanes);
         border = select(reached >= wanted as f32, tried, border);

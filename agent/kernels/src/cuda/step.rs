@@ -1,21 +1,22 @@
 //! Steps in a few fixed shapes, and their graphs.
 //!
-//! A step is padded to a *bucket* of rows. All that differs between two steps of a bucket is in three
-//! small buffers, so the first decode step of each bucket is recorded as a graph, and the later ones
-//! only refill the buffers and launch it. If a new graph does not give the bits of plain launches,
-//! the model does without graphs.
+//! A step is padded to a *bucket* of rows. All that differs between two steps of a bucket is in their
+//! [`Inputs`], so the first decode step of each bucket is recorded as a graph, and the later ones only
+//! refill one buffer and launch it. If a new graph does not give the bits of plain launches, the model
+//! does without graphs. The cards of a split model record, launch and give up their graphs together.
 
 use std::collections::HashMap;
 
-use burn::tensor::{Bytes, Tensor};
+use burn::tensor::Tensor;
 use cubecl::client::Graph;
 use izar_common::chat::Token;
 
 use super::cache::Keys;
 use super::card::{Buffer, Card};
 use super::check::attempt;
+use super::inputs::{Inputs, Staged, Table};
+use super::ring::Ring;
 use crate::TOKENS;
-use crate::cpu::Step;
 use crate::ledger::{self, Ledger};
 
 /// Larger steps take so long that their launches do not matter, and each graph keeps its memory.
@@ -38,6 +39,8 @@ pub struct Plan {
 /// Runs the steps of one model.
 pub struct Steps {
     card: Card,
+    /// Only in a split model.
+    ring: Option<Ring>,
     /// The most tokens of a sequence.
     context: usize,
     /// By their rows. `None` without graphs, and after a fall-back.
@@ -46,53 +49,23 @@ pub struct Steps {
 
 struct Recorded {
     graph: Graph,
-    plan: Plan,
+    staged: Staged,
     logits: Tensor<2>,
     ledger: Ledger,
-}
-
-impl Plan {
-    /// Copies a step to the card, and pads it to `rows` rows.
-    fn new(card: &Card, step: &Step, tokens: &[Token], rows: usize) -> Self {
-        let [tokens, table, rotation] = contents(step, tokens, rows).map(|words| card.words(words));
-        let ends = step.spans.iter().map(|span| span.positions().end);
-        Self::of([tokens, table, rotation], rows, ends.max().unwrap_or(0))
-    }
-
-    fn of([tokens, table, rotation]: [Buffer; 3], rows: usize, most: usize) -> Self {
-        Self {
-            tokens,
-            keys: Keys {
-                table,
-                rows,
-                run: TOKENS,
-                most,
-            },
-            pairs: rotation.bytes / 8 / rows,
-            rotation,
-        }
-    }
-
-    fn refill(&self, card: &Card, contents: [Vec<u32>; 3]) {
-        let buffers = [&self.tokens, &self.keys.table, &self.rotation];
-        for (buffer, words) in buffers.into_iter().zip(contents) {
-            assert!(4 * words.len() <= buffer.bytes, "a step fits its bucket");
-            card.client.write(&buffer.handle, Bytes::from_elems(words));
-        }
-    }
 }
 
 impl Steps {
     pub fn new(card: &Card) -> Self {
         Self {
             graphs: None,
-            ..Self::with_graphs(card, 0)
+            ..Self::with_graphs(card, 0, None)
         }
     }
 
-    pub fn with_graphs(card: &Card, context: usize) -> Self {
+    pub fn with_graphs(card: &Card, context: usize, ring: Option<&Ring>) -> Self {
         Self {
             card: card.clone(),
+            ring: ring.cloned(),
             context,
             graphs: Some(HashMap::new()),
         }
@@ -108,11 +81,7 @@ impl Steps {
                 .is_some_and(|graphs| !graphs.contains_key(&rows))
     }
 
-    /// Starts a step and returns its logits, if it has any, without waiting for them. The next step
-    /// may overwrite them.
-    ///
-    /// If the step `is_regular`, `compute` must return logits, launch the same kernels for every step
-    /// of the bucket, and neither read nor write the card's memory itself.
+    /// Like [`Steps::run_with`], for a model whose inputs are those of a [`Plan`].
     pub fn run(
         &mut self,
         host: &crate::Plan,
@@ -121,23 +90,54 @@ impl Steps {
         mut compute: impl FnMut(&crate::Plan) -> Option<Tensor<2>>,
     ) -> Option<Tensor<2>> {
         let step = &host.step;
-        let mut compute = |plan: &Plan| {
+        let mut table = Table::new(TOKENS, self.context);
+        for span in &step.spans {
+            let rows = span.positions().map(|position| (position + 1, 0));
+            table.push(span.blocks.iter().copied(), rows);
+        }
+        let angles = step.cos.iter().zip(&step.sin);
+        let inputs = Inputs {
+            tokens: tokens.to_vec(),
+            numbers: vec![angles.flat_map(|(cos, sin)| [*cos, *sin]).collect()],
+            tables: vec![table],
+            positions: step.spans.iter().map(|span| span.positions().end).sum(),
+        };
+        self.run_with(&inputs, is_regular, &mut |staged| {
+            let plan = Plan {
+                tokens: staged.tokens.clone(),
+                keys: staged.keys[0].clone(),
+                rotation: Buffer::of(staged.numbers[0].clone()),
+                pairs: step.cos.len() / tokens.len(),
+            };
             compute(&crate::Plan {
-                card: Some(plan.clone()),
+                card: Some(plan),
                 ..host.clone()
             })
-        };
-        let (rows, before) = (bucket(tokens.len()), ledger::total());
-        let replayed = if is_regular && rows <= GRAPH_ROWS {
-            let compute = |plan: &Plan| compute(plan).expect("a regular step has logits");
-            self.replay(step, tokens, compute)
+        })
+    }
+
+    /// Starts a step and returns its logits, if it has any, without waiting for them. The next step
+    /// may overwrite them.
+    ///
+    /// If the step `is_regular`, `compute` must return logits, launch the same kernels for every step
+    /// of the bucket, and neither read nor write the card's memory itself.
+    pub fn run_with(
+        &mut self,
+        inputs: &Inputs,
+        is_regular: bool,
+        compute: &mut dyn FnMut(&Staged) -> Option<Tensor<2>>,
+    ) -> Option<Tensor<2>> {
+        let before = ledger::total();
+        let replayed = if is_regular && inputs.rows() <= GRAPH_ROWS {
+            self.replay(inputs, |staged| {
+                compute(staged).expect("a regular step has logits")
+            })
         } else {
             None
         };
-        let logits = replayed.or_else(|| compute(&Plan::new(&self.card, step, tokens, rows)));
-        let positions: usize = step.spans.iter().map(|span| span.positions().end).sum();
+        let logits = replayed.or_else(|| compute(&inputs.stage(&self.card)));
         ledger::count(|total| {
-            total.read_bytes += (*total - before).position_bytes * positions as u64;
+            total.read_bytes += (*total - before).position_bytes * inputs.positions as u64;
         });
         logits
     }
@@ -145,67 +145,114 @@ impl Steps {
     /// Computes a step through its graph. Returns `None` if there is none.
     fn replay(
         &mut self,
-        step: &Step,
-        tokens: &[Token],
-        mut compute: impl FnMut(&Plan) -> Tensor<2>,
+        inputs: &Inputs,
+        compute: impl FnMut(&Staged) -> Tensor<2>,
     ) -> Option<Tensor<2>> {
-        let (card, graphs, rows) = (&self.card, self.graphs.as_mut()?, bucket(tokens.len()));
-        let contents = contents(step, tokens, rows);
-        if let Some(recorded) = graphs.get(&rows) {
-            return Some(recorded.replay(card, contents));
+        let rows = inputs.rows();
+        if let Some(recorded) = self.graphs.as_ref()?.get(&rows) {
+            if let Err(why) = self.launch(recorded, inputs) {
+                panic!("a graph of size {rows} cannot be launched: {why}");
+            }
+        } else {
+            let before = ledger::total();
+            let recorded = self.record_checked(inputs, compute);
+            // The ledger is about steps, not about their preparation.
+            ledger::count(|total| *total = before);
+            match recorded {
+                Ok(recorded) => drop(self.graphs.as_mut()?.insert(rows, recorded)),
+                Err(why) => {
+                    let why = format!("a graph of size {rows} failed its check: {why}");
+                    self.card.fall_back("plain launches replace graphs", &why);
+                    self.graphs = None;
+                }
+            }
         }
+        let recorded = &self.graphs.as_ref()?[&rows];
+        ledger::count(|total| *total += recorded.ledger);
+        Some(recorded.logits.clone())
+    }
 
-        let before = ledger::total();
-        let table = rows * (2 + self.context.div_ceil(TOKENS));
-        let buffers = [rows, table, contents[2].len()].map(|words| card.lasting(4 * words));
-        let plan = Plan::of(buffers, rows, self.context);
-        plan.refill(card, contents.clone());
+    /// Records a graph, and computes the step with it.
+    fn record_checked(
+        &self,
+        inputs: &Inputs,
+        mut compute: impl FnMut(&Staged) -> Tensor<2>,
+    ) -> Result<Recorded, String> {
+        let card = &self.card;
+        let staged = inputs.reserve(card);
+        inputs.refill(card, &staged);
         let bits = |logits: Tensor<2>| {
-            let count = 4 * tokens.len() * logits.dims()[1];
+            let count = 4 * inputs.tokens.len() * logits.dims()[1];
             card.read_bytes(&Buffer::of(logits), 0, count)
         };
         let used_tensor_cores = card.uses_tensor_cores();
-        let mut expected = bits(compute(&plan));
-        if card.uses_tensor_cores() != used_tensor_cores {
-            expected = bits(compute(&plan));
+        let mut expected = bits(compute(&staged));
+        if self.on_any_card(card.uses_tensor_cores() != used_tensor_cores) {
+            expected = bits(compute(&staged));
         }
 
         // Recorded with other tokens, the graph cannot pass by leaving old results in place.
-        let mut other = contents.clone();
-        other[0].iter_mut().for_each(|token| *token ^= 1);
-        plan.refill(card, other);
-        let checked = attempt(|| {
-            let recorded = record(card, plan, compute);
-            match bits(recorded.replay(card, contents)) == expected {
-                true => Ok(recorded),
-                false => Err("its logits differ".to_owned()),
-            }
-        });
-        // The ledger is about steps, not about their preparation.
-        ledger::count(|total| *total = before);
-        match checked.flatten() {
-            Ok(recorded) => {
-                ledger::count(|total| *total += recorded.ledger);
-                Some(graphs.entry(rows).or_insert(recorded).logits.clone())
-            }
-            Err(why) => {
-                let why = format!("a graph of size {rows} failed its check: {why}");
-                card.fall_back("plain launches replace graphs", &why);
-                self.graphs = None;
-                None
-            }
+        let mut other = inputs.clone();
+        other.tokens.iter_mut().for_each(|token| *token ^= 1);
+        other.refill(card, &staged);
+        let recorded = self.record(staged, compute)?;
+        self.launch(&recorded, inputs)?;
+        let got = self.together(|| bits(recorded.logits.clone()))?;
+        match self.on_any_card(got != expected) {
+            true => Err("its logits differ".to_owned()),
+            false => Ok(recorded),
         }
     }
-}
 
-impl Recorded {
-    fn replay(&self, card: &Card, contents: [Vec<u32>; 3]) -> Tensor<2> {
-        self.plan.refill(card, contents);
-        // SAFETY: the model keeps its weights and its cache, `plan` keeps the inputs, and the graph
-        // guards the memory in between. All work is on one stream.
-        unsafe { self.graph.replay() }.expect("the card works");
-        ledger::count(|total| *total += self.ledger);
-        self.logits.clone()
+    /// Nothing may be compiled or allocated while a graph is recorded, so the step is rehearsed.
+    /// That is harmless, because a step overwrites the same slots of the cache each time.
+    fn record(
+        &self,
+        staged: Staged,
+        mut compute: impl FnMut(&Staged) -> Tensor<2>,
+    ) -> Result<Recorded, String> {
+        let client = &self.card.client;
+        self.together(|| client.graph_prepare().expect("the card records graphs"))?;
+        for _ in 0..REHEARSALS {
+            let logits = compute(&staged);
+            self.together(|| self.card.check(logits))?;
+        }
+
+        let begun = ledger::total();
+        let started = self.together(|| client.start_capture().expect("the card records graphs"));
+        let logits = started.map(|()| compute(&staged));
+        // This card must stop recording even if another could not start.
+        let graph = self.together(|| client.stop_capture().expect("the step can be recorded"));
+        Ok(Recorded {
+            logits: logits?,
+            graph: graph?,
+            staged,
+            ledger: Ledger {
+                launches: 1,
+                ..ledger::total() - begun
+            },
+        })
+    }
+
+    /// The graph of a split model contains sums, so the cards meet before and after its launch.
+    fn launch(&self, recorded: &Recorded, inputs: &Inputs) -> Result<(), String> {
+        self.together(|| inputs.refill(&self.card, &recorded.staged))?;
+        // SAFETY: the model keeps its weights and its cache, `staged` keeps the inputs, and the graph
+        // guards the memory in between. All work is ordered on one stream.
+        self.together(|| unsafe { recorded.graph.replay() }.expect("the card works"))
+    }
+
+    /// Runs `work` and meets the other cards. Fails if any of them has panicked in it.
+    fn together<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
+        let result = attempt(work);
+        match self.on_any_card(result.is_err()) {
+            true => result.and(Err("it failed on another card".to_owned())),
+            false => result,
+        }
+    }
+
+    fn on_any_card(&self, holds: bool) -> bool {
+        self.ring.as_ref().map_or(holds, |ring| ring.any(holds))
     }
 }
 
@@ -218,49 +265,4 @@ pub fn bucket(rows: usize) -> usize {
         65..=128 => 32,
         _ => 64,
     })
-}
-
-/// Nothing may be compiled or allocated while a graph is recorded, so the step is rehearsed.
-/// That is harmless, because a step overwrites the same slots of the cache each time.
-fn record(card: &Card, plan: Plan, mut compute: impl FnMut(&Plan) -> Tensor<2>) -> Recorded {
-    let client = &card.client;
-    client.graph_prepare().expect("the card records graphs");
-    (0..REHEARSALS).for_each(|_| card.check(compute(&plan)));
-
-    let begun = ledger::total();
-    client.start_capture().expect("the card records graphs");
-    let logits = compute(&plan);
-    let graph = client
-        .stop_capture()
-        .expect("a regular step can be recorded");
-    let ledger = Ledger {
-        launches: 1,
-        ..ledger::total() - begun
-    };
-    Recorded {
-        graph,
-        plan,
-        logits,
-        ledger,
-    }
-}
-
-/// The tokens, the table of [`Keys`] and the rotations of a step with `rows` rows.
-fn contents(step: &Step, tokens: &[Token], rows: usize) -> [Vec<u32>; 3] {
-    let mut table = vec![0; 2 * rows];
-    for span in &step.spans {
-        let list = table.len() as u32;
-        table.extend(&span.blocks);
-        for (row, position) in span.rows.clone().zip(span.positions()) {
-            table[2 * row..][..2].copy_from_slice(&[position as u32 + 1, list]);
-        }
-    }
-    let angles = step.cos.iter().zip(&step.sin);
-    let mut rotation: Vec<_> = angles
-        .flat_map(|(cos, sin)| [cos.to_bits(), sin.to_bits()])
-        .collect();
-    rotation.resize(rotation.len() / tokens.len() * rows, 0);
-    let mut tokens = tokens.to_vec();
-    tokens.resize(rows, 0);
-    [tokens, table, rotation]
 }

@@ -471,7 +471,7 @@ fn the_indexer_scores_like_the_reference_and_ties_go_to_the_lowest_position() {
     for wanted in [1, 300, 700, count - 1, count + 5] {
         let chosen = card.choose(ops.tensor(scores.clone(), [1, count]), &keys, wanted);
         let got: Vec<_> = chosen
-            .read_lists(card)
+            .read_list(card)
             .iter()
             .map(|slot| *slot as usize)
             .collect();

@@ -3,10 +3,11 @@
 mod attention;
 mod recurrent;
 pub mod survey;
+mod windowed;
 
 use std::mem::discriminant;
 
-use burn::tensor::{Tensor, s};
+use burn::tensor::Tensor;
 use izar_common::wire::agent::Device;
 use izar_formats::model::config::{self, LayerSpec};
 
@@ -87,8 +88,17 @@ impl Shapes {
         for layer in self.distinct(|layer| layer.output_gate.then_some(())) {
             checks.push(("the gates", layer, |check| check.gates()));
         }
-        for layer in self.distinct(|layer| layer.indexer) {
+        for layer in self.distinct(|layer| Some((layer.indexer?, ratio(layer)))) {
             checks.push(("the indexer", layer, |check| check.sparse()));
+        }
+        for layer in self.distinct(|layer| layer.windowed()?.candidates) {
+            checks.push(("the candidates", layer, |check| check.candidates()));
+        }
+        for layer in self.distinct(|layer| Some(ratio(layer)).filter(|ratio| *ratio > 1)) {
+            checks.push(("the compressor", layer, |check| check.compressor()));
+        }
+        if self.streams.is_some() {
+            checks.push(("the streams", &self.layers[0], |check| check.streams()));
         }
         for layer in self.distinct(|layer| layer.experts().copied()) {
             checks.push(("the experts", layer, |check| check.experts()));
@@ -120,14 +130,18 @@ impl Check<'_> {
         let Shapes { hidden, format, .. } = *self.shapes;
         let run = |ops: &Ops| {
             let last = ops.select(tensor(ops, [3, hidden], 1), &[2]);
-            let y = linear(ops, format, [64, hidden], 2)
-                .forward_onto(last, tensor(ops, [1, 64], 3).zeros_like());
-            // This is how a split model places its logits.
-            values(Tensor::zeros([1, 128], ops.device()).slice_assign(s![.., 64..128], y))
+            let zeros = match ops.card() {
+                Some(card) => card.zeros([1, 64]),
+                None => Tensor::zeros([1, 64], ops.device()),
+            };
+            values(linear(ops, format, [64, hidden], 2).forward_onto(last, zeros))
         };
         // The CPU's kernels would round the input for integer weights.
         compare(&run(self.ops), &run(&Ops::cpu(Path::Reference)), ROUNDING)?;
-        if !matches!(self.layer.attention, config::Attention::Latent(_)) {
+        if !matches!(
+            self.layer.attention,
+            config::Attention::Latent(_) | config::Attention::Windowed(_)
+        ) {
             return Ok(());
         }
         self.both(ROUNDING, |ops| {
@@ -253,6 +267,13 @@ impl Check<'_> {
             .collect();
         compare(&drawn, &expected, 0.0)
     }
+}
+
+/// The tokens for each entry of a layer's cache.
+fn ratio(layer: &LayerSpec) -> usize {
+    layer
+        .windowed()
+        .map_or(1, |sizes| sizes.compression.ratio.max(1))
 }
 
 /// A tensor of seeded numbers.

@@ -7,11 +7,13 @@ use izar_formats::model::config::family::deepseek_v4::V4;
 use izar_formats::model::config::{Candidates, LayerSpec};
 use izar_kernels::cpu::memory::{room, spare};
 use izar_kernels::cpu::pool;
+use izar_kernels::host::entries::candidates;
 use izar_kernels::host::{inverse_rms, largest, rms_norm};
 use izar_kernels::sparse::{Entries, Indexer, Visible};
 use izar_kernels::{Latent, Linear, Ops};
 
 use super::compressor::Compressed;
+use super::vector::Vector;
 use super::windows::History;
 use super::{Row, Step, windowed};
 use crate::Error;
@@ -20,23 +22,23 @@ use crate::sparse::load_indexer;
 
 /// The attention of one layer, for this process's heads.
 pub struct Attention {
-    shape: Latent,
-    window: usize,
-    ratio: usize,
+    pub shape: Latent,
+    pub window: usize,
+    pub ratio: usize,
     /// Whether each head of the query is normalized, as in V4.
-    has_head_norm: bool,
-    query_down: Linear,
-    query_norm: Vec<f32>,
-    query_up: Linear,
-    key: Linear,
-    key_norm: Vec<f32>,
-    sinks: Vec<f32>,
-    indexer: Option<Indexer>,
+    pub has_head_norm: bool,
+    pub query_down: Linear,
+    pub query_norm: Vector,
+    pub query_up: Linear,
+    pub key: Linear,
+    pub key_norm: Vector,
+    pub sinks: Vector,
+    pub indexer: Option<Indexer>,
     /// Set in the layer that chooses the candidates.
-    candidates: Option<Candidates>,
+    pub candidates: Option<Candidates>,
     /// One for each group of heads.
-    output_down: Vec<Linear>,
-    output_up: Linear,
+    pub output_down: Vec<Linear>,
+    pub output_up: Linear,
 }
 
 impl Attention {
@@ -46,7 +48,7 @@ impl Attention {
         let dim = sizes.head_dim;
         let projection =
             |part, outputs, inputs| loading.projection(&format!("{name}.{part}"), outputs, inputs);
-        let vector = |part, width| loading.rows(&format!("{name}.{part}"), &[width]);
+        let vector = |part, width| Vector::load(loading, &format!("{name}.{part}"), &[width]);
         let hidden = || Cut::whole(config.hidden);
         let ranks = |groups| Cut::heads(&groups, sizes.output_groups, sizes.output_rank);
 
@@ -84,7 +86,10 @@ impl Attention {
             )?,
             key: projection("wkv", Cut::whole(dim), hidden())?,
             key_norm: vector("kv_norm.weight", dim)?,
-            sinks: vector("attn_sink", spec.heads)?[own.heads].to_vec(),
+            sinks: Vector::new(
+                loading,
+                vector("attn_sink", spec.heads)?[own.heads].to_vec(),
+            ),
             indexer: spec
                 .indexer
                 .map(|shape| load_indexer(loading, name, shape, sizes.q_rank))
@@ -163,10 +168,8 @@ impl Attention {
         });
         let visible = |row: usize| {
             let row = &step.rows[row];
-            let (history, window) = histories[row.chunk].all(self.window, row.position + 1);
             Visible {
-                history,
-                window,
+                window: histories[row.chunk].last(self.window, row.position + 1),
                 blocks: row.blocks,
                 entries: source.map_or_else(Vec::new, |_| self.or_all(&row.chosen, row)),
             }
@@ -256,20 +259,4 @@ impl Attention {
         projected.into_iter().chain([own]).for_each(spare);
         out
     }
-}
-
-/// The entries in the blocks with the best scores, and in the newest block.
-fn candidates(scores: &[f32], rule: Candidates) -> Vec<usize> {
-    let size = rule.block_size;
-    let mut best: Vec<f32> = scores
-        .chunks(size)
-        .map(|block| block.iter().copied().fold(f32::NEG_INFINITY, f32::max))
-        .collect();
-    if let Some(newest) = best.last_mut() {
-        *newest = f32::INFINITY;
-    }
-    largest(&best, rule.blocks)
-        .into_iter()
-        .flat_map(|block| block * size..scores.len().min((block + 1) * size))
-        .collect()
 }

@@ -1,46 +1,46 @@
 //! Compresses each group of tokens into one entry of the cache, and makes the entry's index key.
 
-use std::sync::Arc;
-
 use izar_formats::model::config::family::deepseek_v4::V4;
 use izar_formats::model::config::{Compression, LayerSpec};
 use izar_kernels::Linear;
 use izar_kernels::cpu::memory::spare;
 use izar_kernels::cpu::pool;
+use izar_kernels::host::entries::average;
 use izar_kernels::host::{Angles, add_scaled, rms_norm};
 use izar_kernels::sparse::Entries;
 
+use super::vector::Vector;
 use super::{Step, windowed};
 use crate::layers::{Cut, Loading};
 use crate::{Batch, Error};
 
 /// The entries that one layer writes.
 pub struct Compressed {
-    compressor: Compressor,
+    pub compressor: Compressor,
     pub entries: Entries,
     pub index: Option<Index>,
 }
 
 /// The index keys of the entries.
 pub struct Index {
-    maker: KeyMaker,
+    pub maker: KeyMaker,
     pub keys: Entries,
 }
 
-enum KeyMaker {
+pub enum KeyMaker {
     /// V4 compresses the tokens a second time.
     Tokens(Compressor),
     /// V4.1 projects the entry before its rotation, and normalizes the result.
-    Entry(Linear, Vec<f32>),
+    Entry(Linear, Vector),
 }
 
-struct Compressor {
-    shape: Compression,
+pub struct Compressor {
+    pub shape: Compression,
     /// The outputs are values, then their gates, each `[groups, dim]`. At ratio 1 there are no gates.
-    projection: Linear,
+    pub projection: Linear,
     /// Added to the gates, by the place in the group: `[ratio, groups, dim]`. Only in V4.
-    place_bias: Option<Vec<f32>>,
-    norm: Vec<f32>,
+    pub place_bias: Option<Vector>,
+    pub norm: Vector,
 }
 
 impl Compressed {
@@ -67,7 +67,7 @@ impl Compressed {
                 )?),
                 false => KeyMaker::Entry(
                     loading.projection(&name("wk"), Cut::whole(indexer.dim), Cut::whole(dim))?,
-                    loading.rows(&name("k_norm.weight"), &[indexer.dim])?,
+                    Vector::load(loading, &name("k_norm.weight"), &[indexer.dim])?,
                 ),
             };
             index = Some(Index {
@@ -153,9 +153,9 @@ impl Compressor {
                 false,
             )?,
             place_bias: has_bias
-                .then(|| loading.rows(&bias, &[shape.ratio, width]))
+                .then(|| Vector::load(loading, &bias, &[shape.ratio, width]))
                 .transpose()?,
-            norm: loading.rows(&norm, &[dim])?,
+            norm: Vector::load(loading, &norm, &[dim])?,
         })
     }
 
@@ -182,7 +182,8 @@ impl Compressor {
                 .collect();
             spare(std::mem::replace(&mut new, vec![0.0; ends.len() * dim]));
             pool::chunks(&mut new, dim, |end, entry| {
-                self.average(
+                average(
+                    self.shape,
                     histories[ends[end].chunk].last(tokens, ends[end].position + 1),
                     entry,
                 );
@@ -190,37 +191,5 @@ impl Compressor {
         }
         rms_norm(&mut new, &self.norm, step.epsilon);
         new
-    }
-
-    /// Averages each channel over the tokens, weighted by the softmax of its gates. If groups overlap, the
-    /// earlier one contributes the first half of its channels, and the entry's own group the second.
-    fn average(&self, tokens: &[Arc<[f32]>], entry: &mut [f32]) {
-        let (dim, width) = (entry.len(), self.shape.groups() * entry.len());
-        let halves = tokens.iter().enumerate().map(|(index, token)| {
-            let from = if index + self.shape.ratio < tokens.len() {
-                0
-            } else {
-                width - dim
-            };
-            (&token[from..][..dim], &token[width + from..][..dim])
-        });
-        let (mut largest, mut sums) = (vec![f32::NEG_INFINITY; dim], vec![0.0; dim]);
-        for (_, gates) in halves.clone() {
-            largest
-                .iter_mut()
-                .zip(gates)
-                .for_each(|(largest, gate)| *largest = largest.max(*gate));
-        }
-        for (values, gates) in halves {
-            for channel in 0..dim {
-                let weight = (gates[channel] - largest[channel]).exp();
-                sums[channel] += weight;
-                entry[channel] += weight * values[channel];
-            }
-        }
-        entry
-            .iter_mut()
-            .zip(sums)
-            .for_each(|(entry, sum)| *entry /= sum);
     }
 }

@@ -1,20 +1,18 @@
 //! V4.1's n-gram memory: the last few tokens select rows of huge tables, which are added to the streams.
 //!
 //! The tables are never loaded. The rows depend only on the tokens, so the disk fetches them all at once
-//! while the earlier layers are computed.
+//! while the earlier layers are computed. A card gets them with the tokens.
 
 use izar_formats::model::config::Engram;
 use izar_formats::model::weights::Stored;
 use izar_kernels::Linear;
 use izar_kernels::cpu::pool;
-use izar_kernels::host::{add_scaled, inverse_rms, sigmoid};
+use izar_kernels::host::streams::remember;
 
 use super::Step;
+use super::vector::Vector;
 use crate::Error;
 use crate::layers::{Cut, Loading};
-
-/// The minimum magnitude under a gate's square root.
-const GATE_FLOOR: f32 = 1e-6;
 
 /// The memories of all layers.
 pub struct Memory {
@@ -24,12 +22,13 @@ pub struct Memory {
     tables: Vec<Table>,
 }
 
-struct Table {
+/// The memory of one layer.
+pub struct Table {
     rows: Stored,
     /// From a token's rows to a key for each stream, and one value.
-    projection: Linear,
+    pub projection: Linear,
     /// `[streams, hidden]`: the product of the norm weights of stream and key.
-    gate: Vec<f32>,
+    pub gate: Vector,
 }
 
 /// The rows that a step needs from each table, `[tokens, columns]`.
@@ -44,6 +43,7 @@ impl Memory {
         for (hashing, rows) in shape.tables.iter().zip(loading.source.ngram_tables(shape)?) {
             let name = |part| format!("layers.{}.engram.{part}", hashing.layer);
             let weight = |part| loading.rows(&name(part), &[streams, hidden]);
+            let both = weight("q_weight")?.into_iter().zip(weight("k_weight")?);
             tables.push(Table {
                 rows,
                 projection: loading.projection(
@@ -51,11 +51,7 @@ impl Memory {
                     Cut::whole((streams + 1) * hidden),
                     Cut::whole(shape.columns() * shape.dim),
                 )?,
-                gate: weight("q_weight")?
-                    .iter()
-                    .zip(weight("k_weight")?)
-                    .map(|(q, k)| q * k)
-                    .collect(),
+                gate: Vector::new(loading, both.map(|(q, k)| q * k).collect()),
             });
         }
         let mut classes = loading.source.token_classes(shape)?;
@@ -107,18 +103,28 @@ impl Memory {
 }
 
 impl Lookup<'_> {
-    /// Adds the memory of a layer, if it has one, to `streams`, `[rows, streams, hidden]`. Panics if the disk
-    /// fails, which restarts the worker.
+    /// Adds the memory of a layer, if it has one, to `streams`, `[rows, streams, hidden]`.
     pub fn add(&self, step: &Step<'_>, layer: usize, streams: &mut [f32]) {
-        let Memory {
-            ref shape,
-            hidden,
-            ref tables,
-            ..
-        } = *self.memory;
-        let Some(index) = shape.tables.iter().position(|table| table.layer == layer) else {
+        let Some((table, read)) = self.read(layer) else {
             return;
         };
+        let projected = table.projection.apply(step.ops, &read);
+        let width = table.gate.len() + self.memory.hidden;
+        pool::chunks(streams, table.gate.len(), |row, streams| {
+            remember(
+                streams,
+                &projected[row * width..][..width],
+                &table.gate,
+                step.epsilon,
+            );
+        });
+    }
+
+    /// The table of a layer, if it has one, and the step's rows of it. Panics if the disk fails, which
+    /// restarts the worker.
+    pub fn read(&self, layer: usize) -> Option<(&Table, Vec<f32>)> {
+        let Memory { shape, tables, .. } = self.memory;
+        let index = shape.tables.iter().position(|table| table.layer == layer)?;
         let (table, wanted) = (&tables[index], &self.rows[index]);
         let mut read = vec![0.0; wanted.len() * shape.dim];
         pool::chunks(&mut read, shape.dim, |at, row| {
@@ -127,25 +133,6 @@ impl Lookup<'_> {
                 Err(error) => panic!("cannot read the n-gram table of layer {layer}: {error}"),
             }
         });
-
-        let (projected, width) = (table.projection.apply(step.ops, &read), table.gate.len());
-        pool::chunks(streams, width, |row, streams| {
-            let (keys, value) = projected[row * (width + hidden)..].split_at(width);
-            for ((stream, key), gate) in streams
-                .chunks_exact_mut(hidden)
-                .zip(keys.chunks(hidden))
-                .zip(table.gate.chunks(hidden))
-            {
-                let product: f32 = (0..hidden).map(|i| stream[i] * gate[i] * key[i]).sum();
-                let score =
-                    product * inverse_rms(stream, step.epsilon) * inverse_rms(key, step.epsilon)
-                        / (hidden as f32).sqrt();
-                add_scaled(
-                    stream,
-                    sigmoid(score.abs().max(GATE_FLOOR).sqrt().copysign(score)),
-                    value,
-                );
-            }
-        });
+        Some((table, read))
     }
 }

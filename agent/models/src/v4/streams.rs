@@ -7,19 +7,21 @@ use izar_formats::model::config::family::deepseek_v4::V41;
 use izar_formats::model::config::{Config, HyperConnections};
 use izar_kernels::cpu::memory::{room, spare};
 use izar_kernels::cpu::pool;
-use izar_kernels::host::{add_scaled, inverse_rms, rms_norm, sigmoid, softmax};
+use izar_kernels::host::streams::Weights;
+use izar_kernels::host::{inverse_rms, rms_norm};
 use izar_kernels::{Format, Linear, Ops};
 
+use super::vector::Vector;
 use crate::Error;
 use crate::group::Group;
 use crate::layers::Loading;
 
 /// Computes the weights around a block from the streams.
 pub struct Mixer {
-    function: Linear,
+    pub function: Linear,
     /// For each output.
-    scales: Vec<f32>,
-    bases: Vec<f32>,
+    pub scales: Vector,
+    pub bases: Vector,
 }
 
 /// The streams of a step's rows.
@@ -33,30 +35,20 @@ pub struct Streams<'a> {
     weights: Vec<Weights>,
 }
 
-#[derive(Clone, Default)]
-struct Weights {
-    /// `[streams]`: how much of each stream a block reads.
-    read: Vec<f32>,
-    /// `[streams]`: how much of its result each stream gets.
-    write: Vec<f32>,
-    /// `[from, to]`.
-    carry: Vec<f32>,
-}
-
 impl Mixer {
     /// `parts` are the sizes of the outputs that share a scale; the first is the number of streams.
     pub fn load(loading: &Loading<'_>, name: &str, parts: &[usize]) -> Result<Self, Error> {
         let (outputs, inputs) = (parts.iter().sum(), parts[0] * loading.config.hidden);
         let function = loading.rows(&format!("{name}_fn"), &[outputs, inputs])?;
         let scales = loading.rows(&format!("{name}_scale"), &[parts.len()])?;
+        let scales = scales
+            .iter()
+            .zip(parts)
+            .flat_map(|(scale, size)| vec![*scale; *size]);
         Ok(Self {
             function: loading.linear_of(Format::F32, &function, outputs, inputs),
-            scales: scales
-                .iter()
-                .zip(parts)
-                .flat_map(|(scale, size)| vec![*scale; *size])
-                .collect(),
-            bases: loading.rows(&format!("{name}_base"), &[outputs])?,
+            scales: Vector::new(loading, scales.collect()),
+            bases: Vector::load(loading, &format!("{name}_base"), &[outputs])?,
         })
     }
 
@@ -75,13 +67,7 @@ impl<'a> Streams<'a> {
     ) -> Self {
         let rows = embeddings.chunks_exact(config.hidden);
         // V4.1's first block reads the first stream alone.
-        let weights = vec![
-            Weights {
-                read: vec![1.0],
-                ..Weights::default()
-            };
-            rows.len()
-        ];
+        let weights = vec![Weights::first(); rows.len()];
         let values = rows
             .flat_map(|row| vec![row; shape.streams])
             .collect::<Vec<_>>()
@@ -107,14 +93,7 @@ impl<'a> Streams<'a> {
         };
         let mut x = room(weights.len() * norm.len());
         pool::chunks(&mut x, norm.len(), |row, x| {
-            x.fill(0.0);
-            for (weight, stream) in weights[row]
-                .read
-                .iter()
-                .zip(self.row(row).chunks_exact(x.len()))
-            {
-                add_scaled(x, *weight, stream);
-            }
+            weights[row].fold(self.row(row), x);
             rms_norm(x, norm, self.config.norm_epsilon);
         });
         x
@@ -125,14 +104,7 @@ impl<'a> Streams<'a> {
         group.all_reduce(&mut result);
         let (streams, hidden, weights) = (self.shape.streams, self.config.hidden, &self.weights);
         pool::chunks(&mut self.values, streams * hidden, |row, new| {
-            let (old, Weights { write, carry, .. }) = (new.to_vec(), &weights[row]);
-            for (to, new) in new.chunks_exact_mut(hidden).enumerate() {
-                new.fill(0.0);
-                add_scaled(new, write[to], &result[row * hidden..]);
-                for (from, old) in old.chunks_exact(hidden).enumerate() {
-                    add_scaled(new, carry[from * streams + to], old);
-                }
-            }
+            weights[row].spread(new, &result[row * hidden..][..hidden]);
         });
         spare(result);
     }
@@ -155,15 +127,7 @@ impl<'a> Streams<'a> {
             let scale = inverse_rms(self.row(row), self.config.norm_epsilon);
             let logit = |i| products[row * outputs + i] * scale * mixer.scales[i] + mixer.bases[i];
             let logits: Vec<f32> = (0..outputs).map(logit).collect();
-            let (read, rest) = logits.split_at(self.shape.streams);
-            weights.read = read
-                .iter()
-                .map(|x| sigmoid(*x) + self.shape.stream_epsilon)
-                .collect();
-            if let Some((write, carry)) = rest.split_at_checked(self.shape.streams) {
-                weights.write = write.iter().map(|x| 2.0 * sigmoid(*x)).collect();
-                weights.carry = sinkhorn(carry, self.shape);
-            }
+            *weights = Weights::new(&logits, self.shape);
         });
         spare(products);
         weights
@@ -173,27 +137,4 @@ impl<'a> Streams<'a> {
         let width = self.shape.streams * self.config.hidden;
         &self.values[row * width..][..width]
     }
-}
-
-/// Turns logits into a matrix whose rows and columns add up to about 1.
-fn sinkhorn(logits: &[f32], shape: &HyperConnections) -> Vec<f32> {
-    let (size, epsilon) = (shape.streams, shape.stream_epsilon);
-    let mut matrix: Vec<f32> = logits
-        .chunks_exact(size)
-        .flat_map(softmax)
-        .map(|x| x + epsilon)
-        .collect();
-    // Columns first, then rows and columns in turn.
-    for (along, across) in [(size, 1), (1, size)]
-        .into_iter()
-        .cycle()
-        .take(2 * shape.sinkhorn_rounds - 1)
-    {
-        for line in 0..size {
-            let cells = (0..size).map(|i| line * across + i * along);
-            let sum = cells.clone().map(|cell| matrix[cell]).sum::<f32>() + epsilon;
-            cells.for_each(|cell| matrix[cell] /= sum);
-        }
-    }
-    matrix
 }

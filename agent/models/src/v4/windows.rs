@@ -1,7 +1,6 @@
 //! The state of a sequence: the last few rows of each window and each compressor. Rows are shared,
 //! which makes a checkpoint cheap to save.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use super::Row;
@@ -86,12 +85,6 @@ impl ChunkUpdate<'_> {
 }
 
 impl History {
-    /// All rows, and the indexes of those that [`History::last`] returns.
-    pub fn all(&self, count: usize, end: usize) -> (&[Arc<[f32]>], Range<usize>) {
-        let end = end - self.first;
-        (&self.rows, end.saturating_sub(count)..end)
-    }
-
     /// Up to `count` rows before the position `end`, oldest first.
     pub fn last(&self, count: usize, end: usize) -> &[Arc<[f32]>] {
         let end = end - self.first;

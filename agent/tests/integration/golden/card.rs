@@ -6,15 +6,20 @@ use izar_common::wire::agent::Device;
 
 use super::*;
 
-/// Options with everything in f32. Only one test may use the card at a time.
-fn card() -> (MutexGuard<'static, ()>, Options) {
+/// Only one test may use the cards at a time.
+pub fn turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Options with everything in f32.
+fn card() -> (MutexGuard<'static, ()>, Options) {
     let options = Options {
         device: std::env::var("IZAR_DEVICE").map_or(Device::Wgpu, |word| word.parse().unwrap()),
         cache_bytes: 8 << 20,
         ..exact(izar_kernels::Path::Kernels(Isa::best()))
     };
-    (TURN.lock().unwrap_or_else(PoisonError::into_inner), options)
+    (turn(), options)
 }
 
 #[test]

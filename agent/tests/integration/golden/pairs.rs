@@ -24,8 +24,8 @@ const WEIGHTS: [Option<Quant>; 6] = [
 const CACHES: [CacheType; 2] = [CacheType::F16, CacheType::Bf16];
 const ROWS: [usize; 4] = [1, 9, 32, 128];
 
-/// The number of cards, and whether they use graphs. A split model has none.
-const CARDS: [(u32, bool); 4] = [(1, true), (1, false), (2, false), (4, false)];
+/// The number of cards, and whether they use graphs. A split model always does.
+const CARDS: [(u32, bool); 4] = [(1, true), (1, false), (2, true), (4, true)];
 
 /// An index into the checkpoints, and one into each of the lists above.
 type Choice = [usize; 5];
@@ -80,7 +80,8 @@ fn every_pair_of_options_agrees_with_the_reference() {
 /// The largest median error. Random weights amplify rounding, and bf16 has three bits less than f16.
 fn bound(engine: &EngineOptions, rows: usize) -> f32 {
     let has_bf16_factors = rows > 8 && !matches!(engine.quant, Quant::F32 | Quant::F16);
-    match has_bf16_factors || engine.cache == CacheType::Bf16 {
+    let has_bf16_sums = engine.split > 1 && engine.quant != Quant::F32;
+    match has_bf16_factors || has_bf16_sums || engine.cache == CacheType::Bf16 {
         true => 0.04,
         false => 0.005,
     }
@@ -89,25 +90,8 @@ fn bound(engine: &EngineOptions, rows: usize) -> f32 {
 /// Returns the median distance of the logits, because rounding can change a choice of experts or keys,
 /// and the percentage of rows with the same best token.
 fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> (f32, f32) {
-    let Local {
-        manifest, files, ..
-    } = Local::open(folder).unwrap();
-    let options = Options {
-        graphs,
-        ..Options::of(engine).unwrap()
-    };
-    let loaded = match engine.split {
-        1 => izar_models::load(&manifest, &files, None, &options),
-        _ => split::Load {
-            manifest,
-            files,
-            key: None,
-            engine: engine.clone(),
-            cpus: Vec::new(),
-        }
-        .model(),
-    };
-    let got = compute(loaded.unwrap(), rows);
+    let options = Options::of(engine).unwrap();
+    let got = compute(on_cards(folder, engine, graphs), rows);
 
     // Integers are rounded in blocks, which begin where a part begins. So the reference is split too.
     let reference = |group| {
@@ -153,6 +137,29 @@ fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> 
     )
 }
 
+/// Loads a model as a worker does.
+pub fn on_cards(folder: &Path, engine: &EngineOptions, graphs: bool) -> Loaded {
+    let Local {
+        manifest, files, ..
+    } = Local::open(folder).unwrap();
+    let options = Options {
+        graphs,
+        ..Options::of(engine).unwrap()
+    };
+    let loaded = match engine.split {
+        1 => izar_models::load(&manifest, &files, None, &options),
+        _ => split::Load {
+            manifest,
+            files,
+            key: None,
+            engine: engine.clone(),
+            cpus: Vec::new(),
+        }
+        .model(),
+    };
+    loaded.unwrap()
+}
+
 /// Computes sequences of about 32 tokens, in steps of this many rows.
 fn compute(mut loaded: Loaded, rows: usize) -> Vec<Vec<f32>> {
     let chunk = rows.min(16);
@@ -171,12 +178,6 @@ fn compute(mut loaded: Loaded, rows: usize) -> Vec<Vec<f32>> {
 
 /// Chooses cases, greedily, until they contain every pair of values that any case has.
 fn covering(folders: &[PathBuf]) -> Vec<Choice> {
-    let has_graphs = |folder: &PathBuf| {
-        Local::open(folder).unwrap().config.layers[0]
-            .windowed()
-            .is_none()
-    };
-    let has_graphs: Vec<_> = folders.iter().map(has_graphs).collect();
     let sizes = [
         folders.len(),
         WEIGHTS.len(),
@@ -191,11 +192,7 @@ fn covering(folders: &[PathBuf]) -> Vec<Choice> {
             digit
         })
     };
-    let exists = |[family, .., cards]: &Choice| has_graphs[*family] || !CARDS[*cards].1;
-    let all: Vec<_> = (0..sizes.iter().product())
-        .map(choice)
-        .filter(exists)
-        .collect();
+    let all: Vec<_> = (0..sizes.iter().product()).map(choice).collect();
     let pairs =
         |case: Choice| (0..5).flat_map(move |a| (0..a).map(move |b| [a, case[a], b, case[b]]));
     let mut open: HashSet<_> = all.iter().copied().flat_map(pairs).collect();

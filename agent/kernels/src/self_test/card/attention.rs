@@ -5,10 +5,11 @@ use std::sync::Arc;
 use burn::tensor::Tensor;
 use izar_formats::model::config::{Attention, Indexer};
 
-use super::{Check, ROUNDING, Verdict, tensor};
+use super::{Check, ROUNDING, Verdict, ratio, tensor};
 use crate::cuda::check::{compare, seeded};
 use crate::cuda::{self, Keys, Steps};
 use crate::host::largest;
+use crate::sparse::Entries;
 use crate::{
     Cache, CacheFormat, Grouped, HeadNorms, Latent, LatentParts, LayerNorm, Ops, Plan, Span,
     TOKENS, span, values,
@@ -70,7 +71,7 @@ impl Check<'_> {
                     },
                 )
             }
-            Attention::Windowed(_) => self.listed(true),
+            Attention::Windowed(_) => self.turns().and_then(|()| self.listed(true)),
         }
     }
 
@@ -78,12 +79,8 @@ impl Check<'_> {
     pub(super) fn sparse(&self) -> Verdict {
         let Indexer { heads, dim, top_k } = self.layer.indexer.expect("the model has an indexer");
         let (card, count) = (self.card, top_k + LISTED);
-        let is_windowed = self.layer.windowed().is_some();
-        let (cache, stored) = self.filled(count, dim);
-        let keys = match is_windowed {
-            true => Keys::listed(card, &[(0..count as u32).collect()]),
-            false => Keys::first(card, count),
-        };
+        let (cache, stored) = self.filled(count, dim, 1);
+        let keys = self.entry_keys(count);
         let (queries, weights) = (
             tensor(self.ops, [1, heads, dim], 2),
             tensor(self.ops, [1, heads], 3),
@@ -93,18 +90,12 @@ impl Check<'_> {
             .cpu
             .index_scores(&seeded(heads * dim, 2), &seeded(heads, 3), &stored);
         compare(&values(scores.clone()), &expected, ROUNDING)?;
-        // Windowed attention does the rest on the host.
-        if is_windowed {
+        let best = largest(&values(scores.clone()), top_k);
+        self.compare_choice(&card.choose(scores, &keys, top_k), &best)?;
+        if self.layer.windowed().is_some() {
             return Ok(());
         }
 
-        let best: Vec<_> = largest(&values(scores.clone()), top_k)
-            .into_iter()
-            .map(|at| at as f32)
-            .collect();
-        let chosen = card.choose(scores, &keys, top_k).read_lists(card);
-        let chosen: Vec<_> = chosen.into_iter().map(|slot| slot as f32).collect();
-        compare(&chosen, &best, 0.0)?;
         self.both(ROUNDING, |ops| {
             let norm = LayerNorm {
                 weight: tensor(ops, [dim], 1),
@@ -119,6 +110,18 @@ impl Check<'_> {
         })?;
         // V3.2 stores its keys in blocks, as `sequence` has checked, and attends to lists of them.
         self.listed(false)
+    }
+
+    /// One row with the first `count` entries of the layer.
+    pub(super) fn entry_keys(&self, count: usize) -> Keys {
+        Keys::first(self.card, count, Entries::run(ratio(self.layer)))
+    }
+
+    pub(super) fn compare_choice(&self, chosen: &Keys, expected: &[usize]) -> Verdict {
+        let slots = chosen.read_list(self.card).into_iter();
+        let got: Vec<_> = slots.map(|slot| slot as f32).collect();
+        let expected: Vec<_> = expected.iter().map(|slot| *slot as f32).collect();
+        compare(&got, &expected, 0.0)
     }
 
     /// Computes one sequence in steps of every kind. On the card, its blocks run backwards from the
@@ -169,12 +172,11 @@ impl Check<'_> {
         steps.try_for_each(|(got, expected)| compare(got, expected, tolerance))
     }
 
-    /// Attention to lists of slots. Windowed attention also `has_window`, in f32, and sinks.
+    /// Attention to lists of slots. Windowed attention also `has_window`, and sinks.
     fn listed(&self, has_window: bool) -> Verdict {
         let (card, shape) = (self.card, self.latent());
-        let (entries, stored) = self.filled(LISTED, shape.width);
-        let window = seeded(LISTED * shape.width, 4);
-        let on_card = cuda::Cache::of(card, card.tensor(window.clone(), [LISTED, shape.width]));
+        let (entries, stored) = self.filled(LISTED, shape.width, 1);
+        let (on_card, window) = self.filled(LISTED, shape.width, 4);
         let sinks = has_window.then(|| seeded(shape.heads, 5));
         for rows in self.row_counts() {
             let list = |row: usize| (row % LISTED..LISTED).map(|slot| slot as u32).collect();
@@ -213,8 +215,8 @@ impl Check<'_> {
 
     /// A cache of `count` slots, and its numbers, which every format holds exactly. They get there
     /// by way of another block.
-    fn filled(&self, count: usize, width: usize) -> (cuda::Cache, Vec<f32>) {
-        let mut numbers = seeded(count * width, 1);
+    fn filled(&self, count: usize, width: usize, seed: u32) -> (cuda::Cache, Vec<f32>) {
+        let mut numbers = seeded(count * width, seed);
         numbers
             .iter_mut()
             .for_each(|x| *x = (*x * 128.0).round() / 128.0);

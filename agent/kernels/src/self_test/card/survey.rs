@@ -4,8 +4,8 @@
 use half::bf16;
 use izar_common::wire::agent::Device;
 use izar_formats::model::config::{
-    Attention, Compression, Experts, FeedForward, Indexer, Latent, LayerSpec, Recurrent, Scoring,
-    Windowed,
+    Attention, Candidates, Compression, Experts, FeedForward, HyperConnections, Indexer, Latent,
+    LayerSpec, Recurrent, Scoring, Windowed,
 };
 use izar_formats::model::weights::Number;
 
@@ -76,7 +76,7 @@ fn products(ops: &Ops, layer: &Linear) {
 fn graph(ops: &Ops) {
     let layer = linear(ops, Format::F16, MATRIX, 1);
     let plan = ops.plan(vec![span(0..1, 0, vec![0])], &[1.0], 1.0);
-    Steps::with_graphs(layer.on_card().card(), 1).run(&plan, &[1], true, |plan| {
+    Steps::with_graphs(layer.on_card().card(), 1, None).run(&plan, &[1], true, |plan| {
         Some(layer.forward(layer.on_card().embed(&plan.on_card().tokens, 0)))
     });
 }
@@ -103,12 +103,13 @@ fn native(ops: &Ops, number: Number) -> Linear {
     ops.linear(Format::F16, outputs, inputs, row, None, 1)
 }
 
-/// R1-Distill-Qwen-32B, V3.2, V4-Flash and Qwen3.5-27B.
+/// R1-Distill-Qwen-32B, V3.2, V4-Flash with V4.1's candidates, and Qwen3.5-27B.
 fn families(cache: CacheFormat) -> [Shapes; 4] {
     let shapes = |hidden, vocabulary, layers| Shapes {
         hidden,
         vocabulary,
         layers,
+        streams: None,
         format: Format::F16,
         cache,
         blocks: 4096,
@@ -160,9 +161,18 @@ fn families(cache: CacheFormat) -> [Shapes; 4] {
         output_groups: 1,
         output_rank: 1024,
         window: 128,
-        compression: Compression::default(),
+        compression: Compression {
+            ratio: 4,
+            compresses: true,
+            selects: true,
+            overlaps: true,
+        },
         compress_theta: 160_000.0,
-        candidates: None,
+        candidates: Some(Candidates {
+            layer: 0,
+            blocks: 256,
+            block_size: 8,
+        }),
     });
     let flash = [false, true].map(|is_hashed| {
         let experts = Experts {
@@ -199,7 +209,14 @@ fn families(cache: CacheFormat) -> [Shapes; 4] {
     [
         shapes(5120, 152_064, vec![qwen]),
         shapes(7168, 129_280, vec![v32]),
-        shapes(4096, 129_280, flash.into()),
+        Shapes {
+            streams: Some(HyperConnections {
+                streams: 4,
+                sinkhorn_rounds: 20,
+                stream_epsilon: 1e-6,
+            }),
+            ..shapes(4096, 129_280, flash.into())
+        },
         shapes(5120, 248_320, hybrid),
     ]
 }

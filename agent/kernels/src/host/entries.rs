@@ -1,0 +1,56 @@
+//! The compressed entries of windowed attention: how one is made, and which ones stay candidates.
+
+use std::sync::Arc;
+
+use izar_formats::model::config::{Candidates, Compression};
+
+use super::largest;
+
+/// Averages each channel over the tokens, weighted by the softmax of its gates. If groups overlap, the
+/// earlier one contributes the first half of its channels, and the entry's own group the second.
+/// A token is values, then their gates, each `[groups, dim]`. `entry`, `[dim]`, starts as zeros.
+pub fn average(shape: Compression, tokens: &[Arc<[f32]>], entry: &mut [f32]) {
+    let (dim, width) = (entry.len(), shape.groups() * entry.len());
+    let halves = tokens.iter().enumerate().map(|(index, token)| {
+        let from = if index + shape.ratio < tokens.len() {
+            0
+        } else {
+            width - dim
+        };
+        (&token[from..][..dim], &token[width + from..][..dim])
+    });
+    let (mut largest, mut sums) = (vec![f32::NEG_INFINITY; dim], vec![0.0; dim]);
+    for (_, gates) in halves.clone() {
+        largest
+            .iter_mut()
+            .zip(gates)
+            .for_each(|(largest, gate)| *largest = largest.max(*gate));
+    }
+    for (values, gates) in halves {
+        for channel in 0..dim {
+            let weight = (gates[channel] - largest[channel]).exp();
+            sums[channel] += weight;
+            entry[channel] += weight * values[channel];
+        }
+    }
+    entry
+        .iter_mut()
+        .zip(sums)
+        .for_each(|(entry, sum)| *entry /= sum);
+}
+
+/// The entries in the blocks with the best scores, and in the newest block.
+pub fn candidates(scores: &[f32], rule: Candidates) -> Vec<usize> {
+    let size = rule.block_size;
+    let mut best: Vec<f32> = scores
+        .chunks(size)
+        .map(|block| block.iter().copied().fold(f32::NEG_INFINITY, f32::max))
+        .collect();
+    if let Some(newest) = best.last_mut() {
+        *newest = f32::INFINITY;
+    }
+    largest(&best, rule.blocks)
+        .into_iter()
+        .flat_map(|block| block * size..scores.len().min((block + 1) * size))
+        .collect()
+}
