@@ -1,36 +1,35 @@
-"""Compares the engine with vLLM on one card, or with PyTorch (static cache, CUDA graphs) where vLLM cannot be installed.
-
-    cargo build --release --features izar-agent/cuda
-    pip install vllm                                 # or: pip install torch transformers
-    python3 tests/bench/vllm.py [--model FOLDER]
+"""Compares the engine with vLLM on the same cards, or with PyTorch (static cache, CUDA graphs) where vLLM cannot be installed.
+`tests/bench/card` installs what it needs, and runs it. It exits with 1 if a goal is missed, and 2 if it cannot measure.
 
 Without --model, it makes a model in the shape of Llama 2 7B with random bf16 weights (13.5 GB in target/gpu). Each engine
 runs alone in a process of its own, with the same lengths, greedy sampling and no shared prefixes.
 """
 
 import argparse
-import importlib.util
 import json
 import os
 import pathlib
 import random
+import re
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 
 HERE = pathlib.Path(__file__).resolve().parent
 # Otherwise `import vllm` would find this file.
 sys.path[0] = str(HERE.parent / "gpu")
 os.environ.setdefault("IZAR_PROGRAMS", str(HERE.parents[1] / "target/release"))
-import cards  # noqa: E402
+# Izar's speed over the peer's.
+PROMPT_GOAL, DECODE_GOAL = 1.0, 1.1
 
 
 def with_vllm(options):
     from vllm import LLM, SamplingParams
 
-    engine = LLM(str(options.model), skip_tokenizer_init=True, enable_prefix_caching=False,
-                 max_model_len=options.long + options.tokens, max_num_seqs=max(options.batch))
+    engine = LLM(str(options.model), skip_tokenizer_init=True, enable_prefix_caching=False, tensor_parallel_size=options.split,
+                 max_model_len=max(options.long, options.prompt + options.tokens) + 1, max_num_seqs=max(options.batch))
 
     def generate(prompts, tokens):
         sampling = SamplingParams(temperature=0, max_tokens=tokens, ignore_eos=True, detokenize=False)
@@ -43,7 +42,7 @@ def with_torch(options):
     import torch
     from transformers import AutoModelForCausalLM
 
-    device = options.device if options.device.startswith("cuda") else "cpu"
+    device = "cuda" if options.device.startswith("cuda") else "cpu"
     model = AutoModelForCausalLM.from_pretrained(options.model, dtype="auto").to(device)
     model.generation_config.eos_token_id = None
 
@@ -57,7 +56,7 @@ def with_torch(options):
 
 
 def peer(options):
-    """Returns tokens per second for the long prompt, then for each number of streams."""
+    """Returns the peer's version, and tokens per second for the long prompt, then for each number of streams."""
     generate = {"vllm": with_vllm, "torch": with_torch}[options.peer](options)
     vocabulary = json.loads((options.model / "config.json").read_text())["vocab_size"]
 
@@ -73,43 +72,102 @@ def peer(options):
 
     def decode(streams):
         all_, first = (seconds(streams, options.prompt, tokens) for tokens in (1 + options.tokens, 1))
+        if all_ <= first:
+            fail(f"decoding {options.tokens} tokens took no measurable time; raise --tokens")
         return streams * options.tokens / (all_ - first)
 
-    return [options.long / seconds(1, options.long, 1), *map(decode, options.batch)]
+    return sys.modules[options.peer].__version__, [options.long / seconds(1, options.long, 1), *map(decode, options.batch)]
+
+
+def run_peer(options):
+    """Runs `peer` in a process that sees only Izar's cards, and frees them when it ends."""
+    first = int(options.device.partition(":")[2] or 0)
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(first + options.split)))).split(",")
+    environment = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", **os.environ, "CUDA_VISIBLE_DEVICES": ",".join(visible[first:][:options.split])}
+    with tempfile.NamedTemporaryFile() as result:
+        line = [sys.executable, "-B", *sys.argv, "--model", options.model, "--only-peer", result.name]
+        if subprocess.run(line, env=environment, stdout=sys.stderr).returncode:
+            fail(f"{options.peer} failed; its reason is above")
+        return json.load(result)
+
+
+def run_izar(options, quant, prompt, batch):
+    import cards
+
+    environment = dict(os.environ)
+    if options.toolkit:
+        libraries = filter(None, [os.environ.get("LD_LIBRARY_PATH"), f"{options.toolkit}/lib"])
+        environment |= {"CUDA_PATH": options.toolkit, "LD_LIBRARY_PATH": ":".join(libraries)}
+    line = f"--device {options.device} --split {options.split} --quant {quant} --prompt {prompt} --tokens {options.tokens}"
+    try:
+        return cards.bench(options.model, f"{line} --batch {','.join(map(str, batch))}", environment, options.rounds)
+    except (cards.Refused, OSError, subprocess.TimeoutExpired) as error:
+        fail(f"Izar failed: {error}")
+
+
+def fail(reason):
+    print(reason, file=sys.stderr)
+    sys.exit(2)
+
+
+def read_options():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", type=pathlib.Path, help="a Hugging Face folder")
+    parser.add_argument("--device", default="cuda:0", help="the first card, or cpu")
+    parser.add_argument("--peer", choices=["vllm", "torch"], default="vllm", help="the other engine")
+    parser.add_argument("--batch", type=int, nargs="+", default=[1, 32, 128], help="numbers of streams")
+    for name, default, meaning in (
+        ("split", 1, "cards"), ("long", 4096, "tokens of the measured prompt"), ("prompt", 128, "prompt tokens of each stream"),
+        ("tokens", 128, "tokens that each stream generates"), ("rounds", 3, "rounds, of which the median counts"),
+    ):
+        parser.add_argument(f"--{name}", type=int, default=default, help=f"{meaning} (default: {default})")
+    parser.add_argument("--toolkit", help="a folder with CUDA's include and lib, for Izar alone")
+    parser.add_argument("--json", type=pathlib.Path, help="also write the results to this file")
+    parser.add_argument("--only-peer", type=pathlib.Path, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if min(options.split, options.long, options.prompt, options.tokens, options.rounds, *options.batch) < 1:
+        parser.error("each number must be at least 1")
+    if not re.fullmatch(r"cpu|cuda:\d{1,3}", options.device):
+        parser.error("--device takes cpu or a card, such as cuda:0")
+    if options.model and not (options.model / "config.json").is_file():
+        parser.error(f"{options.model} has no config.json; name a Hugging Face folder")
+    if options.peer == "torch" and options.split > 1:
+        parser.error("PyTorch uses one card; leave out --split")
+    return options
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=pathlib.Path, help="a Hugging Face folder")
-    parser.add_argument("--device", default="cuda:0")
-    parser.add_argument("--peer", choices=["vllm", "torch"], default="vllm" if importlib.util.find_spec("vllm") else "torch")
-    parser.add_argument("--batch", type=int, nargs="+", default=[1, 32, 128], help="numbers of streams; the first is 1")
-    for name, default in {"prompt": 128, "long": 4096, "tokens": 128, "rounds": 3}.items():
-        parser.add_argument(f"--{name}", type=int, default=default)
-    parser.add_argument("--only-peer", action="store_true", help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    options.model = options.model or cards.llama_7b(32, "BF16")
+    options = read_options()
     if options.only_peer:
-        return print(json.dumps(peer(options)))
+        options.only_peer.write_text(json.dumps(peer(options)))
+        return
+    # It needs numpy, which --help must not.
+    import cards
 
-    said = subprocess.check_output([sys.executable, *sys.argv, "--only-peer"], text=True)
-    theirs = json.loads(next(line for line in reversed(said.splitlines()) if line.startswith("[") and line[1].isdigit()))
+    options.model = options.model or cards.llama_7b(32, "BF16")
+    version, theirs = run_peer(options)
+    quant = "f16" if options.device == "cpu" else "native"
+    long, short = run_izar(options, quant, options.long, [1]), run_izar(options, quant, options.prompt, options.batch)
+    ours = [(f"prompt of {options.long} tokens", long["prefill_tokens_per_s"], PROMPT_GOAL)]
+    ours += [(f"decode, batch of {decode['streams']}", decode["tokens_per_s"], DECODE_GOAL) for decode in short["decode"]]
 
-    def izar(quant, prompt, batch):
-        line = f"--device {options.device} --quant {quant} --prompt {prompt} --tokens {options.tokens}"
-        return cards.bench(options.model, f"{line} --batch {','.join(map(str, batch))}", rounds=options.rounds)
+    print(f"{options.model.name}, against {options.peer} {version}")
+    print(f"{'tokens/s':<24} {'Izar':>10} {options.peer:>10} {'ratio':>7} {'goal':>7}")
+    rows = []
+    for (name, own, goal), other in zip(ours, theirs, strict=True):
+        is_met = own >= goal * other
+        rows.append({"name": name, "izar": own, "peer": other, "goal": goal, "is_met": is_met})
+        print(f"{name:<24} {own:>10.1f} {other:>10.1f} {own / other:>7.2f} {goal:>7.2f}  {'met' if is_met else 'missed'}")
+    if options.json:
+        options.json.write_text(json.dumps({"peer": options.peer, "version": version, "rows": rows}))
 
-    long, short = izar("native", options.long, [1]), izar("native", options.prompt, options.batch)
-    ours = [long["prefill_tokens_per_s"], *(decode["tokens_per_s"] for decode in short["decode"])]
-    names = [f"prefill, {options.long} tokens", *(f"decode, {streams} streams" for streams in options.batch)]
-    targets = [0.9, 1.1, *[1.0] * len(options.batch[1:])]
-    print(f"{'tokens/s':<24}{'Izar':>10}{options.peer:>10}{'ratio':>8}{'target':>8}")
-    for name, own, other, target in zip(names, ours, theirs, targets):
-        print(f"{name:<24}{own:>10.1f}{other:>10.1f}{own / other:>8.2f}{target:>8.2f}")
-    int4 = izar("int4", options.prompt, [1])["decode"][0]["tokens_per_s"]
-    print(f"one stream uses {short['bandwidth_share']:.0%} of the memory bandwidth (target: 85 %)")
-    print(f"int4 is {int4 / ours[1]:.2f} times as fast as the checkpoint's format (target: 2.5)")
+    if 1 in options.batch:
+        alone = short["decode"][options.batch.index(1)]["tokens_per_s"]
+        int4 = run_izar(options, "int4", options.prompt, [1])["decode"][0]["tokens_per_s"]
+        print(f"one stream uses {short['bandwidth_share']:.0%} of the memory bandwidth (target: 85 %)")
+        print(f"int4 is {int4 / alone:.2f} times as fast as the checkpoint's format (target: 2.5)")
     print(f"with its files cached, a worker is ready after {short['load_s']:.1f} s (target after kill -9: 6)")
+    sys.exit(0 if all(row["is_met"] for row in rows) else 1)
 
 
 if __name__ == "__main__":
