@@ -9,17 +9,19 @@ use izar_common::wire::agent::{Device, EngineOptions, Kernels, Quant};
 /// results of the reference operations depend on its instruction set.
 pub fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
     let (quant, cache) = (options.quant.as_str(), options.cache.as_str());
+    let is_fast = options.kernels == Kernels::Auto && options.quant != Quant::F32;
     let operations = match (options.device, options.kernels) {
         (Device::Cpu, Kernels::Reference) => format!("reference {}", instructions()),
         (Device::Cpu, _) => format!("kernels {} {}", izar_kernels::KERNELS, options.activations),
         // Burn's products may round a row differently in another batch.
         (_, Kernels::Reference) => return NumericsId::SEVERAL,
-        (_, Kernels::Auto) if options.quant != Quant::F32 => return NumericsId::SEVERAL,
+        _ if izar_kernels::cuda::has_fallen_back() => return NumericsId::SEVERAL,
         // If the card cannot be opened, loading fails anyway.
         (card, _) => format!(
-            "{} {}",
+            "{} {}{}",
             izar_kernels::cuda::name(card).unwrap_or_default(),
-            izar_kernels::KERNELS
+            izar_kernels::KERNELS,
+            if is_fast { " tensor cores" } else { "" }
         ),
     };
     let operations = match options.split {

@@ -9,7 +9,7 @@ use izar_common::wire::agent::Device;
 use izar_formats::model::weights::Source;
 use izar_kernels::cuda::{Ring, panic_message};
 use izar_kernels::startup::{self, Event};
-use izar_kernels::{Format, Logits, ledger};
+use izar_kernels::{Logits, ledger};
 use izar_models::group::Group;
 use izar_models::{Batch, CausalLm, Error, Loaded, Options, memory};
 
@@ -25,8 +25,7 @@ struct Leader {
 pub fn load(load: &Load) -> Result<Loaded, Error> {
     let devices: Vec<_> = load.engine.cards().map(Device::Cuda).collect();
     let whole = load.options()?;
-    let sums_in_bf16 = whole.tensor_cores && whole.format != Format::F32;
-    let rings = Ring::connect(&devices, sums_in_bf16).map_err(Error::Device)?;
+    let rings = Ring::connect(&devices, whole.tensor_cores).map_err(Error::Device)?;
     let options = |(rank, ring)| Options {
         device: devices[rank],
         group: Group::linked(rank, devices.len(), Arc::new(ring)),

@@ -37,15 +37,60 @@ fn logits_agree_and_have_the_same_bits_in_any_batch() {
             check_rows(&folder.display().to_string(), case, rows);
         }
 
-        // The longest prompt alone: a chunk, a small one, then single tokens, which replay a graph.
-        let prompt = &golden.cases.last().unwrap().prompt;
-        let (mut start, mut alone) = (0, Vec::new());
-        for size in [prompt.len() - 6, 3, 1, 1, 1] {
-            alone.extend(step(model, &[(7, start, &prompt[start..start + size])]).remove(0));
-            start += size;
-        }
+        let alone = alone(model, &golden.cases.last().unwrap().prompt);
         assert!(Some(&alone) == together.last(), "{}", folder.display());
     }
+}
+
+#[test]
+fn tensor_cores_agree_and_have_the_same_bits_in_any_batch() {
+    let (_turn, exact) = card();
+    let options = Options {
+        format: Format::F16,
+        is_native: true,
+        tensor_cores: true,
+        cache: izar_kernels::CacheFormat::F16,
+        ..exact.clone()
+    };
+    for (folder, golden) in checkpoints() {
+        let (name, mut loaded) = (folder.display(), load(&folder, &options));
+        let (model, prompt) = (loaded.model.as_mut(), &golden.cases.last().unwrap().prompt);
+        let together = step(model, &[(0, 0, &golden.cases[0].prompt), (1, 0, prompt)]).remove(1);
+        assert!(alone(model, prompt) == together, "{name}");
+        let mut cpu = load(
+            &folder,
+            &Options {
+                device: Device::Cpu,
+                ..exact.clone()
+            },
+        );
+        let median = median_distance(&together, &step(cpu.model.as_mut(), &[(0, 0, prompt)])[0]);
+        println!("{name}: median error {median}");
+        assert!(
+            median < 0.04 && !izar_kernels::cuda::has_fallen_back(),
+            "{name}"
+        );
+    }
+}
+
+/// Computes a prompt as a chunk, a small one, then single tokens, which replay a graph.
+fn alone(model: &mut dyn CausalLm, prompt: &[Token]) -> Vec<Vec<f32>> {
+    let mut rows = Vec::new();
+    for size in [prompt.len() - 6, 3, 1, 1, 1] {
+        rows.extend(step(model, &[(7, rows.len(), &prompt[rows.len()..][..size])]).remove(0));
+    }
+    rows
+}
+
+/// Any rounding can change a choice of experts or keys, so the median position counts.
+fn median_distance(got: &[Vec<f32>], expected: &[Vec<f32>]) -> f32 {
+    let mut errors: Vec<_> = got
+        .iter()
+        .zip(expected)
+        .map(|(got, expected)| distance(got, expected))
+        .collect();
+    errors.sort_by(f32::total_cmp);
+    errors[errors.len() / 2]
 }
 
 #[test]
@@ -71,7 +116,6 @@ fn greedy_continuations_agree_through_the_engine() {
     }
 }
 
-/// Any rounding can change a choice of experts or keys, so the median position counts.
 #[test]
 fn every_format_agrees_with_the_same_weights_on_the_cpu() {
     let (_turn, options) = card();
@@ -108,13 +152,7 @@ fn every_format_agrees_with_the_same_weights_on_the_cpu() {
                 format,
                 ..exact(izar_kernels::Path::Reference)
             });
-            let mut errors: Vec<_> = got
-                .iter()
-                .zip(&expected)
-                .map(|(got, expected)| distance(got, expected))
-                .collect();
-            errors.sort_by(f32::total_cmp);
-            let (name, median) = (folder.display().to_string(), errors[errors.len() / 2]);
+            let (name, median) = (folder.display(), median_distance(&got, &expected));
             assert!(median < bound, "{name} {format:?}: {median}");
         }
     }

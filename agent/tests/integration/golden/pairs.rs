@@ -69,7 +69,7 @@ fn every_pair_of_options_agrees_with_the_reference() {
             engine.cache,
         );
         println!("{line}");
-        if error.is_nan() || error > bound(&engine, rows) {
+        if error.is_nan() || error > bound(&engine) {
             wrong.push(line);
         }
     }
@@ -78,8 +78,8 @@ fn every_pair_of_options_agrees_with_the_reference() {
 }
 
 /// The largest median error. Random weights amplify rounding, and bf16 has three bits less than f16.
-fn bound(engine: &EngineOptions, rows: usize) -> f32 {
-    let has_bf16_factors = rows > 8 && !matches!(engine.quant, Quant::F32 | Quant::F16);
+fn bound(engine: &EngineOptions) -> f32 {
+    let has_bf16_factors = !matches!(engine.quant, Quant::F32 | Quant::F16);
     let has_bf16_sums = engine.split > 1 && engine.quant != Quant::F32;
     match has_bf16_factors || has_bf16_sums || engine.cache == CacheType::Bf16 {
         true => 0.04,

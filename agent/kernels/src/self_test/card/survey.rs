@@ -87,7 +87,7 @@ fn graph(ops: &Ops) {
 /// So do attention and the indexer, here with a single key.
 fn attention(ops: &Ops, format: CacheFormat) {
     let card = ops.card().expect("only cards are checked");
-    let keys = cuda::Keys::first(card, 1);
+    let keys = cuda::Keys::first(card, 1, crate::TOKENS);
     for (width, rank) in [(128, 128), (576, 512)] {
         let cache = cuda::Cache::new(card, format, 1, crate::TOKENS, width);
         cache.put(tensor(ops, [1, width], 1), &keys);

@@ -1,0 +1,163 @@
+"""Counts what one layer of some real models asks of a simulated A100, and fails if a target is missed.
+
+    tests/gpu/run counts
+    tests/gpu/simulate target/gpu/bin/python tests/gpu/counts.py [--kernels] [MODEL...]
+
+The steps decode 1 to 128 streams of about 4,096 tokens (or CONTEXT), or add 512 tokens to one of them. Of a split model,
+the first card counts, without NCCL's own work. Experts and sparse keys are chosen at random.
+
+tensor    multiply-adds on tensor cores, padding included, among all fused ones
+traffic   bytes that miss an LRU cache of 40 MB or must be written back, against the weights, keys and values that are read
+sectors   useful bytes among those of the sectors that each instruction asks for
+banks     passes over shared memory that conflicts add
+blocks    the fewest blocks with work in any launch of at least 8 MiB or a billion multiply-adds
+waits     calls in which the host waits for the card
+
+Global memory is traced in every block. Multiply-adds and shared memory of the kernels for tensor cores are sampled.
+"""
+
+import argparse
+import collections
+import json
+import math
+import re
+import struct
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from cards import GOLDEN, NVIDIA, PROGRAMS, WORK, Simulated
+
+STEPS = PROGRAMS / "examples/counts"
+COLUMNS = ("tensor", "scalar", "sectors", "passes", "conflicts", "useful", "moved", "needed", "blocks")
+SIZES = ("hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads", "head_dim")
+COMMON = {"num_hidden_layers": 1, "vocab_size": 16, "max_position_embeddings": 16384, "layer_types": None}
+QWEN_EXPERTS = {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768, "norm_topk_prob": True}
+V4_FLASH = json.loads((GOLDEN / "deepseek-v4-fp4/config.json").read_text()) | {
+    "compress_ratios": [4],
+    "qk_rope_head_dim": 64,
+    "q_lora_rank": 1024,
+    "o_groups": 8,
+    "o_lora_rank": 1024,
+    "sliding_window": 128,
+    "index_n_heads": 64,
+    "index_head_dim": 128,
+    "index_topk": 512,
+    "n_routed_experts": 256,
+    "num_experts_per_tok": 6,
+    "moe_intermediate_size": 2048,
+    "num_hash_layers": 0,
+}
+# The cards, the sizes, and the rest of config.json. V4 is published in FP8 and FP4, and the others in bf16.
+MODELS = {
+    "R1-Distill-Qwen-32B": (1, (5120, 27648, 40, 8, 128), {"model_type": "qwen2"}),
+    "Llama-70B": (4, (8192, 28672, 64, 8, 128), {"model_type": "llama"}),
+    "Qwen3-30B-A3B": (1, (2048, 6144, 32, 4, 128), {"model_type": "qwen3_moe", **QWEN_EXPERTS}),
+    "V4-Flash": (4, (4096, 2048, 64, 1, 512), V4_FLASH),
+}
+
+
+def stored(name, shape):
+    """Yields the name, type and shape of each tensor in which V4's vendor keeps a matrix."""
+    scale = name.removesuffix("weight") + "scale"
+    if ".experts." in name:
+        yield from ((name, "I8", [shape[0], shape[1] // 2]), (scale, "F8_E8M0", [shape[0], shape[1] // 32]))
+    elif re.search(r"(attn\.w\w+|wq_b|shared_experts\.w\d)\.weight", name):
+        yield from ((name, "F8_E4M3", shape), (scale, "F8_E8M0", [size // 128 for size in shape]))
+    else:
+        yield name, "BF16", shape
+
+
+def write_checkpoint(folder, config):
+    """Its weights are zeros, which take no space in the file."""
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(config))
+    header, end = {}, 0
+    for name, whole in map(json.loads, subprocess.check_output([STEPS, folder]).splitlines()):
+        for tensor, kind, shape in stored(name, whole) if "expert_dtype" in config else [(name, "BF16", whole)]:
+            start, end = end, end + math.prod(shape) * (2 if kind == "BF16" else 1)
+            header[tensor] = {"dtype": kind, "shape": shape, "data_offsets": [start, end]}
+    text = json.dumps(header).encode()
+    with open(folder / "model.safetensors", "wb") as file:
+        file.write(struct.pack("<Q", len(text)) + text)
+        file.truncate(8 + len(text) + end)
+        for tensor in header.values():
+            if tensor["dtype"] == "F8_E8M0":
+                file.seek(8 + len(text) + tensor["data_offsets"][0])
+                file.write(bytes([127]) * math.prod(tensor["shape"]))
+
+
+def run(model, quant, modules):
+    """Yields each step with its launches and waits, and adds the kernels to `modules`."""
+    cards, sizes, config = MODELS[model]
+    with tempfile.TemporaryDirectory(dir=WORK) as name:
+        folder = Path(name)
+        write_checkpoint(folder / "model", config | dict(zip(SIZES, sizes, strict=True)) | COMMON)
+        server = Simulated(folder, "A100:80:81920," * cards, FAKE_COUNT=f"{folder}/step")
+        steps = subprocess.check_output([STEPS, folder / "model", quant, str(cards)], env=server.environment)
+        modules.update(file.read_text() for file in folder.glob("*.ptx"))
+        launches = collections.defaultdict(list)
+        for step, kernel, *numbers in map(str.split, (folder / "counts").read_text().splitlines()):
+            launches[step].append((kernel, dict(zip(COLUMNS, map(int, numbers), strict=True))))
+        for step in map(json.loads, steps.splitlines()):
+            calls = (folder / "calls").read_text()[slice(*step["calls"])].splitlines()
+            # Whatever else a step may read does not count as needed.
+            most = step["weights"] + step["positions"] * 4 * max(sizes[3] // cards, 1) * sizes[4]
+            yield step["name"], launches[step["name"]], most, calls
+
+
+def measures(step, launches, most, calls):
+    """Returns each measure as text, with whether it holds."""
+    total = {column: sum(own[column] for _, own in launches) for column in COLUMNS}
+    large = [own for _, own in launches if 32 * own["moved"] >= 8 << 20 or own["tensor"] + own["scalar"] >= 1e9]
+    tensor = total["tensor"] / (total["tensor"] + total["scalar"])
+    traffic = total["moved"] / min(total["needed"], most / 32)
+    sectors = total["useful"] / 32 / total["sectors"]
+    banks = total["conflicts"] / max(total["passes"], 1)
+    blocks = min(own["blocks"] for own in large)
+    waits, is_prompt = calls.count("0 wait"), not step.endswith("x1")
+    return [
+        (f"{tensor:.1%}", tensor >= 0.95 or step == "1x1"),
+        ("-", True) if is_prompt else (f"{traffic:.3f}", traffic <= 1.1),
+        (f"{sectors:.1%}", sectors >= 0.9),
+        (f"{banks:.1%}", banks <= 0.05),
+        (str(blocks), blocks >= 108),
+        ("-", True) if is_prompt else (str(waits), waits == 1 and "0 graph" in calls),
+    ]
+
+
+def spills(module):
+    line = [NVIDIA / "cuda_nvcc/bin/ptxas", "-v", "-arch=sm_80", "-o", "/dev/null", "-"]
+    said = subprocess.run(line, input=module, check=True, capture_output=True, text=True).stderr
+    return any(map(int, re.search(r"(\d+) bytes spill stores, (\d+)", said).groups()))
+
+
+def show(title, cells):
+    print(f"{title:<38}" + "".join(f"{cell:>11}" for cell in cells), flush=True)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--kernels", action="store_true", help="also print the counts of each launch")
+    parser.add_argument("models", nargs="*", metavar="MODEL", default=MODELS, help=", ".join(MODELS))
+    options, missed, modules = parser.parse_args(), 0, set()
+    if unknown := set(options.models) - set(MODELS):
+        parser.error(f"unknown model {unknown.pop()}; choose from {', '.join(MODELS)}")
+    show("model, weights, streams x tokens", ("tensor", "traffic", "sectors", "banks", "blocks", "waits"))
+    show("target", (">= 95%", "<= 1.1", ">= 90%", "<= 5%", ">= 108", "1"))
+    for model in options.models:
+        for quant in ("native", "int4"):
+            for step, launches, most, calls in run(model, quant, modules):
+                found = measures(step, launches, most, calls)
+                show(f"{model} {quant} {step}", (text if holds else f"MISS {text}" for text, holds in found))
+                missed += sum(not holds for _, holds in found)
+                for kernel, own in launches if options.kernels else ():
+                    print(f"    {kernel}", *(f"{column}={count}" for column, count in own.items()))
+    spilling = [re.search(r"\.entry (\w+)", module)[1] for module in modules if spills(module)]
+    print(f"{len(spilling)} of {len(modules)} kernels spill", *spilling)
+    if missed or spilling:
+        sys.exit("a target is missed")
+
+
+main()
