@@ -10,7 +10,9 @@ use izar_formats::model::config::{self, Scoring};
 use super::card::{Buffer, Card, LOWEST, NONE, grid};
 use super::linear::{Epilogue, Rows};
 use super::matrix::Matrix;
+use super::nvidia::{claim_registers, converge};
 use super::product_check::Usage;
+use super::rows::WIDE;
 use crate::{Input, ledger};
 
 /// Threads that share the experts of a layer among them.
@@ -162,12 +164,13 @@ impl Experts {
         sort::launch(
             &card.client,
             grid(1, 1, 1),
-            CubeDim::new_1d(THREADS),
+            CubeDim::new_1d((WIDE * card.lanes) as u32),
             picks.arg(),
             table.arg(),
             self.first,
             size,
             experts,
+            card.lanes,
         );
         table
     }
@@ -295,45 +298,49 @@ fn beaten(values: &[f32], own: usize, #[comptime] count: usize) -> usize {
     better
 }
 
-/// Counts the picks of each expert, then deals them to its tiles. Their order changes no result.
+/// A plane takes an expert: it counts its tiles, then fills them.
 #[cube(launch)]
-fn sort(picks: &[u32], table: &mut [u32], first: usize, size: usize, #[comptime] experts: usize) {
-    let places = Shared::<[Atomic<u32>]>::new_slice(experts);
+fn sort(
+    picks: &[u32],
+    table: &mut [u32],
+    first: usize,
+    size: usize,
+    #[comptime] experts: usize,
+    #[comptime] lanes: usize,
+) {
+    claim_registers();
     let mut tiles = Shared::<[u32]>::new_slice(experts);
-    let (own, step) = (UNIT_POS as usize, CUBE_DIM as usize);
-    for word in range_stepped(own, table.len(), step) {
+    let (plane, lane) = (UNIT_POS as usize / lanes, UNIT_POS as usize % lanes);
+    for word in range_stepped(UNIT_POS as usize, table.len(), CUBE_DIM as usize) {
         table[word] = NONE;
     }
-    for expert in range_stepped(own, experts, step) {
-        places[expert].store(0u32);
-    }
-    sync_cube();
-    for pick in range_stepped(own, picks.len(), step) {
-        let expert = picks[pick] as usize;
-        if expert >= first && expert < first + experts {
-            places[expert - first].fetch_add(1u32);
+    for expert in range_stepped(plane, experts, WIDE) {
+        let mut count = 0u32;
+        for pick in range_stepped(lane, picks.len(), lanes) {
+            count += u32::cast_from(picks[pick] as usize == first + expert);
         }
-    }
-    sync_cube();
-    for expert in range_stepped(own, experts, step) {
-        tiles[expert] = places[expert].load().div_ceil(size as u32);
-    }
-    sync_cube();
-    for expert in range_stepped(own, experts, step) {
-        let mut before = 0u32;
-        for earlier in 0..expert {
-            before += tiles[earlier];
-        }
-        places[expert].store(before * size as u32);
+        converge();
+        tiles[expert] = plane_sum(count).div_ceil(size as u32);
     }
     sync_storage();
     sync_cube();
-    for pick in range_stepped(own, picks.len(), step) {
-        let expert = picks[pick] as usize;
-        if expert >= first && expert < first + experts {
-            let place = places[expert - first].fetch_add(1u32) as usize;
-            table[place / size * (1 + size)] = (expert - first) as u32;
-            table[place / size * (1 + size) + 1 + place % size] = pick as u32;
+    for expert in range_stepped(plane, experts, WIDE) {
+        let mut before = 0u32;
+        for earlier in range_stepped(lane, expert, lanes) {
+            before += tiles[earlier];
+        }
+        let mut count = 0u32;
+        for pick in range_stepped(lane, picks.len(), lanes) {
+            count += u32::cast_from(picks[pick] as usize == first + expert);
+        }
+        converge();
+        let mut place = plane_sum(before) as usize * size + plane_exclusive_sum(count) as usize;
+        for pick in range_stepped(lane, picks.len(), lanes) {
+            if picks[pick] as usize == first + expert {
+                table[place / size * (1 + size)] = expert as u32;
+                table[place / size * (1 + size) + 1 + place % size] = pick as u32;
+                place += 1;
+            }
         }
     }
 }
