@@ -44,6 +44,11 @@ fn main() -> Result<()> {
             let engine = EngineOptions {
                 device: Device::Cuda(0),
                 quant: quant.parse().map_err(|error| anyhow!("{error}"))?,
+                kernels: std::env::var("KERNELS")
+                    .as_deref()
+                    .unwrap_or("auto")
+                    .parse()
+                    .map_err(|error| anyhow!("{error}"))?,
                 cache: CacheType::Bf16,
                 cache_bytes: 4 << 30,
                 max_context: (context + 2 * PROMPT) as u32,

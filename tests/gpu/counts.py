@@ -4,7 +4,8 @@
     tests/gpu/simulate target/gpu/bin/python tests/gpu/counts.py [--kernels] [MODEL...]
 
 The steps decode 1 to 128 streams of about 4,096 tokens (or CONTEXT), or add 512 tokens to one of them. Of a split model,
-the first card counts, without NCCL's own work. Experts and sparse keys are chosen at random.
+the first card counts, without NCCL's own work. Experts and sparse keys are chosen at random. KERNELS=portable
+counts the kernels without tensor cores, which takes hours.
 
 tensor    multiply-adds on tensor cores, padding included, among all fused ones
 traffic   bytes that miss an LRU cache of 40 MB or must be written back, against the weights, keys and values that are read

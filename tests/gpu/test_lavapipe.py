@@ -15,8 +15,7 @@ from cards import GOLDEN, PROGRAMS, bench, llama_7b
 
 QUESTIONS = ("What is the capital of France?", "Name three colours.", "Write a Python function that adds two numbers.")
 
-# Two tokens are nearly tied if their log-probabilities are this close. The CPU rounds activations to 16 bits, and
-# tensor cores round both factors to f16.
+# Two tokens are nearly tied if their log-probabilities are this close. The CPU rounds activations to 16 bits.
 NEAR_TIE = 0.1
 
 

@@ -47,7 +47,6 @@ fn tensor_cores_agree_and_have_the_same_bits_in_any_batch() {
     let (_turn, exact) = card();
     let options = Options {
         format: Format::F16,
-        is_native: true,
         tensor_cores: true,
         cache: izar_kernels::CacheFormat::F16,
         ..exact.clone()
@@ -61,13 +60,14 @@ fn tensor_cores_agree_and_have_the_same_bits_in_any_batch() {
             &folder,
             &Options {
                 device: Device::Cpu,
+                format: Format::F16,
                 ..exact.clone()
             },
         );
         let median = median_distance(&together, &step(cpu.model.as_mut(), &[(0, 0, prompt)])[0]);
         println!("{name}: median error {median}");
         assert!(
-            median < 0.04 && !izar_kernels::cuda::has_fallen_back(),
+            median < 0.01 && !izar_kernels::cuda::has_fallen_back(),
             "{name}"
         );
     }

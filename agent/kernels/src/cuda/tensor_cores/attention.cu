@@ -13,9 +13,10 @@ struct __align__(16) Task {
     word row, rows, keys, split;
 };
 
-// Logits are kept as powers of 2. A partial result ends with its largest logit and its total weight.
+// Logits are kept as powers of 2.
 constexpr float LOWEST = -1e30f, LOG2_E = 1.442695041f;
-constexpr word PARTIAL = RANK + 8;
+// The words of a split's result: its average, rounded like the values, then its largest logit and its total weight.
+constexpr word PARTIAL = RANK / 2 + 8;
 
 INLINE word splits_of(word keys) { return min((keys + CHUNK - 1) / CHUNK, SPLITS); }
 
@@ -30,12 +31,18 @@ struct Softmax {
     }
     INLINE void merge(float other_largest, float other_total) {
         const float both = fmaxf(largest, other_largest);
-        earlier = power_of_two(largest - both), later = power_of_two(other_largest - both);
-        largest = both, total = merged(total, other_total);
+        earlier = power_of_two(largest - both), later = __fmul_rn(power_of_two(other_largest - both), other_total);
+        largest = both, total = __fmaf_rn(total, earlier, later);
     }
-    INLINE float merged(float sum, float other) const { return __fmaf_rn(other, later, __fmul_rn(sum, earlier)); }
+    INLINE float2 merged(float2 sums, word averages) const {
+        const float2 other = unpack(averages);
+        return {__fmaf_rn(other.x, later, __fmul_rn(sums.x, earlier)), __fmaf_rn(other.y, later, __fmul_rn(sums.y, earlier))};
+    }
     // A row without keys gets zeros.
-    INLINE float average(float sum) const { return total == 0 ? 0 : __fmul_rn(sum, __frcp_rn(total)); }
+    INLINE float2 average(float2 sums) const {
+        const float inverse = __frcp_rn(total);
+        return total == 0 ? float2{} : float2{__fmul_rn(sums.x, inverse), __fmul_rn(sums.y, inverse)};
+    }
     INLINE float logarithm() const { return __fmul_rn(__fadd_rn(largest, __log2f(total)), 1 / LOG2_E); }
 };
 
@@ -80,23 +87,22 @@ KERNEL(const uint2* __restrict__ table, Task* tasks, word* places, const Sizes s
 #endif
 
 #ifdef flash_merge
-// A warp takes 128 columns of one head of a row that was split.
-KERNEL(const float* __restrict__ partials, const word* table, const word* places, const float* prior_logits,
+// A warp takes 64 columns of one head of a row that was split.
+KERNEL(const word* __restrict__ partials, const word* table, const word* places, const float* prior_logits,
        const float* prior_values, float* __restrict__ out, float* __restrict__ logits, const Sizes s) {
     const word row = blockIdx.x, own = blockIdx.y * (THREADS / 32) + threadIdx.x / 32, head = row * HEADS + own;
-    const word column = blockIdx.z * 128 + threadIdx.x % 32 * 4;
+    const word column = blockIdx.z * 64 + threadIdx.x % 32 * 2;
     if (places[row] == NONE || own >= HEADS || column >= RANK) return;
     Softmax all;
     all.begin(prior_logits, head, s);
-    float4 sum = s.has_prior_values ? *(const float4*)(prior_values + (size_t)head * RANK + column) : float4{};
+    float2 sums = s.has_prior_values ? *(const float2*)(prior_values + (size_t)head * RANK + column) : float2{};
     for (word split = 0; split < splits_of(table[2 * row]); ++split) {
-        const float* partial = partials + ((places[row] + split) * HEADS + own) * PARTIAL;
-        const float2 state = *(const float2*)(partial + RANK);
-        const float4 part = *(const float4*)(partial + column);
+        const word* partial = partials + ((places[row] + split) * HEADS + own) * PARTIAL;
+        const float2 state = *(const float2*)(partial + RANK / 2);
         all.merge(state.x, state.y);
-        sum = {all.merged(sum.x, part.x), all.merged(sum.y, part.y), all.merged(sum.z, part.z), all.merged(sum.w, part.w)};
+        sums = all.merged(sums, partial[column / 2]);
     }
-    *(float4*)(out + (size_t)head * RANK + column) = {all.average(sum.x), all.average(sum.y), all.average(sum.z), all.average(sum.w)};
+    *(float2*)(out + (size_t)head * RANK + column) = all.average(sums);
     if (column == 0) logits[head] = all.logarithm();
 }
 #endif
@@ -139,7 +145,7 @@ INLINE void weigh(float (&scores)[KEYS / 8][4], word r, int seen, float scale, S
 
 KERNEL(const float* __restrict__ queries, const uint4* __restrict__ cache, const word* __restrict__ table,
        const Task* __restrict__ tasks, const word* __restrict__ places, const float* prior_logits,
-       const float* prior_values, float* partials, float* out, float* logits, const Sizes s) {
+       const float* prior_values, word* partials, float* out, float* logits, const Sizes s) {
     __shared__ __align__(128) byte memory[STAGES * STAGE_BYTES + EXCHANGE_BYTES];
     const Task task = tasks[blockIdx.x / (KV_HEADS * HEAD_TILES)];
     if (task.rows == 0) return;
@@ -174,7 +180,8 @@ KERNEL(const float* __restrict__ queries, const uint4* __restrict__ cache, const
     // A lane has a part of two queries. `head` counts those of all earlier rows too.
     word head[2], count[2], query[KEY_STEPS][4] = {};
     Softmax all[2], part[2];
-    float merged[2 * VALUE_STEPS][4] = {}, sums[2 * VALUE_STEPS][4] = {};
+    float2 merged[2 * VALUE_STEPS][2] = {};
+    float sums[2 * VALUE_STEPS][4] = {};
     EACH(r, 2) {
         const word place = 16 * team + 8 * r + lane / 4, row = task.row + place / TILE_HEADS;
         const word member = blockIdx.x % HEAD_TILES * TILE_HEADS + place % TILE_HEADS;
@@ -188,10 +195,13 @@ KERNEL(const float* __restrict__ queries, const uint4* __restrict__ cache, const
         }
         if (is_whole) all[r].begin(prior_logits, head[r], s);
         if (is_whole && s.has_prior_values) EACH(v, 2 * VALUE_STEPS) if (first_column + 8 * v < RANK) {
-            const float2 pair = *(const float2*)(prior_values + (size_t)head[r] * RANK + first_column + 8 * v);
-            merged[v][2 * r] = pair.x, merged[v][2 * r + 1] = pair.y;
+            merged[v][r] = *(const float2*)(prior_values + (size_t)head[r] * RANK + first_column + 8 * v);
         }
     }
+    auto rounded = [&](word v, word r) {
+        const float2 average = part[r].average({sums[v][2 * r], sums[v][2 * r + 1]});
+        return pack(average.x, average.y);
+    };
 
 #pragma unroll 1
     for (word stage = 0; key < task.keys; ++stage, key = following(key, task)) {
@@ -224,26 +234,26 @@ KERNEL(const float* __restrict__ queries, const uint4* __restrict__ cache, const
                 EACH(i, 2) multiply(sums[2 * v + i], weights, b[2 * i], b[2 * i + 1]);
             }
         }
-        if (further(key) >= task.keys) EACH(r, 2) {
-            all[r].merge(part[r].largest, sum_lanes<1, 4>(part[r].total));
-            part[r] = Softmax();
-            EACH(v, 2 * VALUE_STEPS) EACH(c, 2) {
-                merged[v][2 * r + c] = all[r].merged(merged[v][2 * r + c], sums[v][2 * r + c]);
-                sums[v][2 * r + c] = 0;
+        if (further(key) < task.keys) continue;
+        EACH(r, 2) part[r].total = sum_lanes<1, 4>(part[r].total);
+        if (is_whole) EACH(r, 2) {
+            all[r].merge(part[r].largest, part[r].total);
+            EACH(v, 2 * VALUE_STEPS) {
+                merged[v][r] = all[r].merged(merged[v][r], rounded(v, r));
+                sums[v][2 * r] = sums[v][2 * r + 1] = 0;
             }
+            part[r] = Softmax();
         }
     }
 
-    // A single split was merged with nothing, which leaves its bits.
-    EACH(r, 2) if (head[r] != NONE) {
-        float* to = is_whole ? out + (size_t)head[r] * RANK
-                             : partials + ((places[head[r] / HEADS] + task.split) * HEADS + head[r] % HEADS) * PARTIAL;
-        EACH(v, 2 * VALUE_STEPS) if (first_column + 8 * v < RANK) {
-            const float2 pair = {merged[v][2 * r], merged[v][2 * r + 1]};
-            *(float2*)(to + first_column + 8 * v) = is_whole ? float2{all[r].average(pair.x), all[r].average(pair.y)} : pair;
-        }
-        if (first_column == 0 && is_whole) logits[head[r]] = all[r].logarithm();
-        if (first_column == 0 && !is_whole) *(float2*)(to + RANK) = {all[r].largest, all[r].total};
+    EACH(r, 2) if (head[r] != NONE && is_whole) {
+        float* to = out + (size_t)head[r] * RANK + first_column;
+        EACH(v, 2 * VALUE_STEPS) if (first_column + 8 * v < RANK) *(float2*)(to + 8 * v) = all[r].average(merged[v][r]);
+        if (first_column == 0) logits[head[r]] = all[r].logarithm();
+    } else if (head[r] != NONE) {
+        word* to = partials + ((places[head[r] / HEADS] + task.split) * HEADS + head[r] % HEADS) * PARTIAL;
+        EACH(v, 2 * VALUE_STEPS) if (first_column + 8 * v < RANK) to[first_column / 2 + 4 * v] = rounded(v, r);
+        if (first_column == 0) *(float2*)(to + RANK / 2) = {part[r].largest, part[r].total};
     }
 }
 #endif

@@ -99,7 +99,7 @@ impl Cache {
 
         // Fewer than `share` tiles can each have more than that part of all keys.
         let (partials, share) = (card.scratch(), blocks.div_ceil(per_task));
-        let room = partials.bytes / (4 * shape.heads * (shape.rank + 8));
+        let room = partials.bytes / (4 * shape.heads * (shape.rank / 2 + 8));
         let further =
             (rows.min(share) * (keys.most.div_ceil(CHUNK).clamp(1, splits) - 1)).min(room);
         let (tasks, places) = (card.growing(4 * (rows + further)), card.empty(rows));
@@ -152,7 +152,7 @@ impl Cache {
             if further > 0 {
                 source("flash_merge", 128).launch(
                     card,
-                    grid(rows, shape.heads.div_ceil(4), shape.rank.div_ceil(128)),
+                    grid(rows, shape.heads.div_ceil(4), shape.rank.div_ceil(64)),
                     &[&partials, table, &places, earlier, earlier_values],
                     &[&out, &logits],
                     &sizes,

@@ -29,6 +29,14 @@ INLINE float from_f16(unsigned short bits) {
     return number;
 }
 
+INLINE float2 unpack(word both) {
+#if HALF
+    return {from_f16(both), from_f16(both >> 16)};
+#else
+    return {__uint_as_float(both << 16), __uint_as_float(both & 0xffff0000)};
+#endif
+}
+
 INLINE float power_of_two(float exponent) {
     float power;
     asm("ex2.approx.ftz.f32 %0, %1;" : "=f"(power) : "f"(exponent));

@@ -8,7 +8,6 @@ use crate::cuda::{Coding, Matrix};
 fn compare(tolerance: f32, run: impl Fn(&Ops) -> Vec<f32>) {
     let (_turn, ops) = card(true);
     let card = ops.card().unwrap();
-    crate::startup::listen(|event| eprintln!("{event:?}"));
     let got = run(&ops);
     assert_eq!(card.uses_tensor_cores(), card.name != Device::Wgpu);
     let portable = Ops {
