@@ -2,6 +2,8 @@
 //!
 //!     counts FOLDER               lists the tensors that its config.json asks for
 //!     counts FOLDER QUANT CARDS   runs the steps, and describes each in a line of JSON
+//!
+//! The first card loads FOLDER/first. The others only take part in sums, and load the smaller FOLDER/others.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -56,13 +58,13 @@ fn main() -> Result<()> {
                 split: cards.parse()?,
                 ..EngineOptions::default()
             };
-            count(&Source::open(Path::new(folder))?, &engine, context)
+            count(Path::new(folder), &engine, context)
         }
         _ => bail!("usage: counts FOLDER [QUANT CARDS]"),
     }
 }
 
-fn count(source: &Source, engine: &EngineOptions, context: usize) -> Result<()> {
+fn count(folder: &Path, engine: &EngineOptions, context: usize) -> Result<()> {
     let label = PathBuf::from(std::env::var("FAKE_COUNT").context("FAKE_COUNT")?);
     let devices: Vec<_> = engine.cards().map(Device::Cuda).collect();
     let mut groups = vec![Group::default(); devices.len()];
@@ -73,8 +75,13 @@ fn count(source: &Source, engine: &EngineOptions, context: usize) -> Result<()> 
     }
     std::fs::write(&label, "")?;
     cuda::check::TRUSTS_ALL.store(true, Relaxed);
-    let config = source.check()?;
     let build = |(device, group)| {
+        let source = &Source::open(&folder.join(if device == engine.device {
+            "first"
+        } else {
+            "others"
+        }))?;
+        let config = source.check()?;
         Ok(izar_models::build(
             &config,
             source,

@@ -94,9 +94,11 @@ def run(model, quant, modules):
     cards, sizes, config = MODELS[model]
     with tempfile.TemporaryDirectory(dir=WORK) as name:
         folder = Path(name)
-        write_checkpoint(folder / "model", config | dict(zip(SIZES, sizes, strict=True)) | COMMON)
+        config = config | dict(zip(SIZES, sizes, strict=True)) | COMMON
+        write_checkpoint(folder / "first", config)
+        write_checkpoint(folder / "others", config | {"intermediate_size": 512, "n_routed_experts": 8})
         server = Simulated(folder, "A100:80:81920," * cards, FAKE_COUNT=f"{folder}/step")
-        steps = subprocess.check_output([STEPS, folder / "model", quant, str(cards)], env=server.environment)
+        steps = subprocess.check_output([STEPS, folder, quant, str(cards)], env=server.environment)
         modules.update(file.read_text() for file in folder.glob("*.ptx"))
         launches = collections.defaultdict(list)
         for step, kernel, *numbers in map(str.split, (folder / "counts").read_text().splitlines()):
@@ -105,7 +107,14 @@ def run(model, quant, modules):
             calls = (folder / "calls").read_text()[slice(*step["calls"])].splitlines()
             # Whatever else a step may read does not count as needed.
             most = step["weights"] + step["positions"] * 4 * max(sizes[3] // cards, 1) * sizes[4]
-            yield step["name"], launches[step["name"]], most, calls
+            yield step["name"], of_layer(launches[step["name"]]), most, calls
+
+
+def of_layer(launches):
+    """Leaves out the embedding, and the head of V4, which reads all of its streams."""
+    names = [name.split("_")[0] for name, _ in launches]
+    end = max((at + 1 for at, name in enumerate(names) if name == "spread"), default=None)
+    return launches[names.index("factors") if "factors" in names else 0 : end]
 
 
 def measures(step, launches, most, calls):

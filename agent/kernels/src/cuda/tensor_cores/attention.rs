@@ -21,8 +21,6 @@ const CHUNK: usize = 128;
 /// The most numbers of a key, and of a value, that fit into the registers of a warp.
 const WARP_WIDTH: usize = 144;
 const WARP_RANK: usize = 128;
-/// The blocks that keep a card busy.
-const BLOCKS: usize = 2 * PROCESSORS;
 
 impl Cache {
     /// Whether the tensor cores compute this attention, and correctly.
@@ -48,7 +46,9 @@ impl Cache {
         keys: &Keys,
         prior: Option<&Prior>,
     ) -> (Buffer, Buffer) {
-        self.flash_in(BLOCKS, shape, scale, queries, keys, prior)
+        // With narrow heads, only one warp of a block computes while decoding.
+        let blocks = PROCESSORS * if shape.rank <= WARP_RANK { 2 } else { 1 };
+        self.flash_in(blocks, shape, scale, queries, keys, prior)
     }
 
     /// Splits tiles until the work fills this many `blocks`.
@@ -76,6 +76,8 @@ impl Cache {
         let tile_heads = group.min(16 * teams);
         let per_task = shape.kv_heads * group.div_ceil(tile_heads);
         let splits = (128 / shape.kv_heads).max(16);
+        // Lists of chosen keys are short.
+        let chunk = if keys.run == 1 { CHUNK / 2 } else { CHUNK };
         let source = |name, threads| Source {
             file: include_str!("attention.cu"),
             name,
@@ -89,7 +91,7 @@ impl Cache {
                 ("VALUE", shape.value),
                 ("STRIDE", shape.stride),
                 ("RUN", keys.run),
-                ("CHUNK", CHUNK),
+                ("CHUNK", chunk),
                 ("SPLITS", splits),
                 ("WARPS", warps),
                 ("TILE_HEADS", tile_heads),
@@ -101,7 +103,7 @@ impl Cache {
         let (partials, share) = (card.scratch(), blocks.div_ceil(per_task));
         let room = partials.bytes / (4 * shape.heads * (shape.rank / 2 + 8));
         let further =
-            (rows.min(share) * (keys.most.div_ceil(CHUNK).clamp(1, splits) - 1)).min(room);
+            (rows.min(share) * (keys.most.div_ceil(chunk).clamp(1, splits) - 1)).min(room);
         let (tasks, places) = (card.growing(4 * (rows + further)), card.empty(rows));
         let (out, logits) = (
             card.empty(rows * shape.heads * shape.rank),
@@ -192,7 +194,7 @@ impl Cache {
         Ok(())
     }
 
-    /// A small cache like this one, with seeded numbers in blocks that run backwards. Its rows see two
+    /// A small cache like this one, with seeded numbers in blocks that run backwards. Its rows see several
     /// chunks or a few keys, and all but the first belong to one sequence.
     pub(super) fn sample(&self, run: usize) -> (Self, Keys) {
         let (card, counts) = (

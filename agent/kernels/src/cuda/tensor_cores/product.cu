@@ -66,10 +66,13 @@ constexpr float ENLARGED = SCALED ? 0x1p64f : 1;
 
 #ifdef factors
 // Normalizes and rounds the input, in the order in which `decode` takes a word apart. Sums each span.
-KERNEL(const float* __restrict__ x, const float* __restrict__ gain, void* __restrict__ out,
+KERNEL(const float* __restrict__ x, const float* __restrict__ gain, const word* table, void* __restrict__ out,
        uint2* __restrict__ totals, const Sizes s) {
     __shared__ float of_warps[THREADS / 32];
-    const word row = blockIdx.x, padded = s.stages * STAGE_INPUTS;
+    // Only the rows in a table exist, if each belongs to one expert.
+    const word row = s.has_table && s.repeats == 1 ? row_of(table, blockIdx.x / s.tile, blockIdx.x % s.tile, s) : blockIdx.x;
+    const word sources = s.rows / s.repeats, padded = s.stages * STAGE_INPUTS;
+    if (row >= sources) return;
     x += (size_t)row * s.width;
     float scale = 1;
     if (s.has_gain) {
@@ -92,7 +95,7 @@ KERNEL(const float* __restrict__ x, const float* __restrict__ gain, void* __rest
             ((unsigned short*)out)[(size_t)row * padded + place] = rounded >> 16;
             if constexpr (OFFSET) {
                 const word total = __float_as_uint(sum_lanes<1, SPAN>(__uint_as_float(rounded)) * (1 / ENLARGED));
-                const size_t at = ((size_t)(k / STAGE_INPUTS) * gridDim.x + row) * SPANS + k / SPAN % SPANS;
+                const size_t at = ((size_t)(k / STAGE_INPUTS) * sources + row) * SPANS + k / SPAN % SPANS;
                 if (k % SPAN == 0) totals[at] = make_uint2(leading(total), trailing(total));
             }
         }
@@ -178,16 +181,19 @@ INLINE void multiply_stage(float (&sums)[TILE / 8][2][4], word stage, const floa
     }
 }
 
-// With several splits, the sizes name no epilogue, and `out` takes the sums of each.
+// A block takes one split, and leaves it in `partials` for `conclude`. If the grid has no third axis, it
+// takes them all, and keeps their running sum there, which may then be `out` itself.
 KERNEL(const uint4* __restrict__ x, const uint2* __restrict__ totals, const uint4* first, const uint4* second,
        const byte* __restrict__ scales, const word* __restrict__ table, const float* __restrict__ bias,
-       const float* __restrict__ residual, float* __restrict__ out, const Sizes s) {
+       const float* __restrict__ residual, float* partials, float* out, const Sizes s) {
     __shared__ __align__(128) byte memory[STAGES * STAGE_BYTES];
     const word shared = __cvta_generic_to_shared(memory), thread = threadIdx.x, lane = thread % 32, tile = blockIdx.x;
     const word matrix = s.has_table ? table[tile * (1 + TILE)] : tile % s.matrices;
     if (matrix == NONE) return;
     const word half = (s.outputs + 1) / 2, lowest = 64 * blockIdx.y + thread / 32 * 16;
-    const word begin = s.stages * blockIdx.z / s.splits, end = s.stages * (blockIdx.z + 1) / s.splits;
+    auto begin = [&](word split) { return s.stages * split / s.splits; };
+    const bool is_whole = gridDim.z == 1;
+    const word end = is_whole ? s.stages : begin(blockIdx.z + 1);
     // Outputs beyond the end repeat the last one, and are not written.
     auto stored_row = [&](word h, word output) {
         return matrix * s.stored_rows + min(h * half + min(output, half - 1), s.outputs - 1);
@@ -226,39 +232,50 @@ KERNEL(const uint4* __restrict__ x, const uint2* __restrict__ totals, const uint
         if (SCALED && stage < end) EACH(i, 4) coming[i] = read_scale(scales, scale_rows[i] + 8 * group);
     };
 
-    float sums[TILE / 8][2][4] = {};
-    EACH(ahead, STAGES - 1) fetch(begin + ahead);
-    fetch_scales(begin);
+    word stage = begin(blockIdx.z);
+    EACH(ahead, STAGES - 1) fetch(stage + ahead);
+    fetch_scales(stage);
 #pragma unroll 1
-    for (word stage = begin; stage < end; ++stage) {
-        uint2 total[TILE / 8] = {};
-        if (OFFSET) EACH(n, TILE / 8) if (total_rows[n] != NONE) {
-            total[n] = totals[(stage * (s.rows / s.repeats) + total_rows[n]) * SPANS + lane % SPANS];
+    for (word split = blockIdx.z; stage < end; ++split) {
+        float sums[TILE / 8][2][4] = {};
+#pragma unroll 1
+        for (const word last = begin(split + 1); stage < last; ++stage) {
+            uint2 total[TILE / 8] = {};
+            if (OFFSET) EACH(n, TILE / 8) if (total_rows[n] != NONE) {
+                total[n] = totals[(stage * (s.rows / s.repeats) + total_rows[n]) * SPANS + lane % SPANS];
+            }
+            await_copies<STAGES - 2>();
+            fetch(stage + STAGES - 1);
+            if (lowest >= half) continue;
+            float scale[4];
+            word offset[4];
+            EACH(i, 4) scale[i] = scale_of(coming[i]) * RESTORED, offset[i] = lane % 4 < SPANS ? offset_of(coming[i]) : 0;
+            fetch_scales(stage + 1);
+            if (OFFSET) EACH(n, TILE / 8) EACH(h, 2) EACH(part, CODING == EXACT ? 2 : 1) {
+                const word top = part ? trailing(offset[2 * h]) : leading(offset[2 * h]);
+                const word bottom = part ? trailing(offset[2 * h + 1]) : leading(offset[2 * h + 1]);
+                multiply_tf32(sums[n][h], {top, bottom, top, bottom}, total[n].x, total[n].y);
+            }
+            multiply_stage(sums, shared + stage % STAGES * STAGE_BYTES, scale);
         }
-        await_copies<STAGES - 2>();
-        fetch(stage + STAGES - 1);
-        if (lowest >= half) continue;
-        float scale[4];
-        word offset[4];
-        EACH(i, 4) scale[i] = scale_of(coming[i]) * RESTORED, offset[i] = lane % 4 < SPANS ? offset_of(coming[i]) : 0;
-        fetch_scales(stage + 1);
-        if (OFFSET) EACH(n, TILE / 8) EACH(h, 2) EACH(part, CODING == EXACT ? 2 : 1) {
-            const word top = part ? trailing(offset[2 * h]) : leading(offset[2 * h]);
-            const word bottom = part ? trailing(offset[2 * h + 1]) : leading(offset[2 * h + 1]);
-            multiply_tf32(sums[n][h], {top, bottom, top, bottom}, total[n].x, total[n].y);
-        }
-        multiply_stage(sums, shared + stage % STAGES * STAGE_BYTES, scale);
-    }
 
-    out += (size_t)blockIdx.z * s.rows * s.outputs;
-    // A loop keeps the epilogue's code short. Registers have no index, so the sums move up instead.
+        // A loop keeps the epilogue's code short. Registers have no index, so the sums move up instead.
 #pragma unroll 1
-    for (word r = lane % 4 * 2; r < TILE; r += 8) {
-        EACH(i, 4) {
-            const word row = row_of(table, tile, r + i % 2, s), output = lowest + i / 2 * 8 + lane / 4;
-            if (row < s.rows && output < half) finish(sums[0][0][i], sums[0][1][i], row, output, bias, residual, out, s);
+        for (word r = lane % 4 * 2; r < TILE; r += 8) {
+            EACH(i, 4) {
+                const word row = row_of(table, tile, r + i % 2, s), output = lowest + i / 2 * 8 + lane / 4;
+                if (row >= s.rows || output >= half) continue;
+                float* own = partials + ((size_t)blockIdx.z * s.rows + row) * s.outputs + output;
+                float both[2] = {sums[0][0][i], sums[0][1][i]};
+                const bool is_last = is_whole && stage == end;
+                EACH(h, 2) if (h * half + output < s.outputs) {
+                    if (split > blockIdx.z) both[h] += own[h * half];
+                    if (!is_last) own[h * half] = both[h];
+                }
+                if (is_last) finish(both[0], both[1], row, output, bias, residual, out, s);
+            }
+            EACH(n, TILE / 8 - 1) EACH(h, 2) EACH(i, 4) sums[n][h][i] = sums[n + 1][h][i];
         }
-        EACH(n, TILE / 8 - 1) EACH(h, 2) EACH(i, 4) sums[n][h][i] = sums[n + 1][h][i];
     }
 }
 #endif

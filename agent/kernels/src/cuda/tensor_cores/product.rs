@@ -5,6 +5,7 @@
 //! f32, and its offset to the sum of its inputs. So no weight is rounded a second time.
 //!
 //! A matrix with too few outputs for the whole card is split along its inputs, at every size of batch.
+//! With enough rows, one block does all splits in their order, which gives the same bits.
 //!
 //! Source: Frantar et al. 2024, "MARLIN".
 
@@ -72,7 +73,7 @@ impl Matrix {
         let (gain, epsilon) = x.norm.unzip();
         let (x, gain) = (Buffer::of(x.rows), gain.map(Buffer::of));
         let (residual, limit, outputs) = epilogue.parts(self.outputs);
-        let sizes = |is_last: bool| {
+        let sizes = {
             let after = [self.bias.is_some(), residual.is_some(), limit.is_some()];
             [
                 &[rows, repeats, width, self.inputs, self.outputs][..],
@@ -87,7 +88,7 @@ impl Matrix {
                     stages,
                 ],
                 &[splits, tile, gain.is_some().into(), table.is_some().into()],
-                &after.map(|is_there| (is_last && is_there).into()),
+                &after.map(usize::from),
                 &[epsilon, limit].map(|number| number.unwrap_or(0.0).to_bits() as usize),
             ]
             .concat()
@@ -95,11 +96,14 @@ impl Matrix {
         let factors = card.empty(sources * padded * coding.bits().max(16) / 32);
         let totals = card.empty(2 * sources * padded / span(coding));
         let out = card.empty(rows * outputs);
-        let sums = if splits == 1 {
-            out.clone()
-        } else {
-            card.empty(splits * rows * self.outputs)
+        // Most tiles of a table are empty if the experts are spread over many cards.
+        let is_whole = splits == 1 || blocks * table.map_or(tiles, |_| tiles / 8) >= PROCESSORS;
+        let depth = if is_whole { 1 } else { splits };
+        let sums = match splits == 1 || (is_whole && limit.is_none()) {
+            true => out.clone(),
+            false => card.empty(depth * rows * self.outputs),
         };
+        let listed = table.map_or(rows, |_| tiles * tile);
         let weights = self.bytes() / self.count * self.count.min(rows);
         ledger::moved(
             weights + x.bytes + residual.as_ref().map_or(0, |own| own.bytes),
@@ -118,10 +122,10 @@ impl Matrix {
         unsafe {
             source("factors", THREADS, constants(coding, 0)).launch(
                 card,
-                grid(sources, parts, 1),
-                &[&x, gains],
+                grid(if repeats == 1 { listed } else { sources }, parts, 1),
+                &[&x, gains, places],
                 &[&factors, &totals],
-                &sizes(false),
+                &sizes,
             );
             let read = [
                 &factors,
@@ -135,23 +139,19 @@ impl Matrix {
             ];
             source("matmul", OUTPUTS, constants(coding, tile)).launch(
                 card,
-                grid(tiles, blocks, splits),
+                grid(tiles, blocks, depth),
                 &read,
-                &[&sums],
-                &sizes(splits == 1),
+                &[&sums, &out],
+                &sizes,
             );
-            if splits > 1 {
-                let all = grid(
-                    table.map_or(rows, |_| tiles * tile),
-                    half.div_ceil(THREADS),
-                    1,
-                );
+            if !is_whole {
+                let all = grid(listed, half.div_ceil(THREADS), 1);
                 source("conclude", THREADS, Vec::new()).launch(
                     card,
                     all,
                     &[&sums, places, bias, added],
                     &[&out],
-                    &sizes(true),
+                    &sizes,
                 );
             }
         }

@@ -121,6 +121,22 @@ fn norms_gates_and_residuals_agree_within_the_rounding_of_the_input() {
 }
 
 #[test]
+fn one_block_for_all_splits_gives_the_same_bits_as_a_block_for_each() {
+    let (_turn, ops) = card(true);
+    for outputs in [5, 6] {
+        let linear = coded(&ops, Coding::Int8, [outputs, 770]);
+        let first_row = |rows| {
+            let x = matrix(&ops, [rows, 770], 2);
+            values(match outputs {
+                5 => linear.forward_onto(x, matrix(&ops, [rows, outputs], 3)),
+                _ => linear.gated(&ops, x.into(), None),
+            })
+        };
+        assert!(first_row(108 * 64).starts_with(&first_row(1)));
+    }
+}
+
+#[test]
 fn activations_beyond_the_range_of_f16_do_not_overflow_with_integer_weights() {
     for coding in [Coding::Int8, Coding::Int4] {
         compare(1e-2, |ops| {
@@ -161,7 +177,7 @@ fn grouped_attention_agrees_in_prompts_and_decoding() {
 #[test]
 fn attention_has_the_same_bits_alone_and_among_rows_that_fill_the_card() {
     // The first shape has more chunks than splits.
-    for (heads, width, rank, count, rows) in [(3, 8, 8, 16_700, 217), (35, 576, 512, 150, 3)] {
+    for (heads, width, rank, count, rows) in [(3, 8, 8, 8_300, 217), (35, 576, 512, 150, 3)] {
         compare(2e-3, |ops| {
             let (card, shape) = (
                 ops.card().unwrap(),
