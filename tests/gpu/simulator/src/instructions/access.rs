@@ -52,7 +52,6 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
         ["atom", ref space @ .., "add", "u32" | "s32"] => {
             atomic(operands, space, u32::wrapping_add)
         }
-        ["atom", ref space @ .., "exch", "b32"] => atomic(operands, space, |_, new: u32| new),
         ["atom", ref space @ .., "add", "f32"] => atomic(operands, space, |a: f32, b| a + b),
         ["cp", "async", "shared" | "shared::cta", "global"] => match operands.constant(2)? {
             4 => start_copy::<4>(operands),
