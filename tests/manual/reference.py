@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the pages in docs/reference: `cargo build && tests/manual/reference.py`.
+"""Writes the pages in docs/reference, and the admin API's OpenAPI: `cargo build && tests/manual/reference.py`.
 
 IZAR_PROGRAMS names the folder of the programs, if that is not target/debug.
 """
@@ -18,12 +18,13 @@ REFRESH = "cargo build && tests/manual/reference.py"
 
 
 def pages() -> dict[Path, str]:
+    workspace = Workspace.at(ROOT)
     sources = (
         ("Commands", "`--help`", commands.blocks(PROGRAMS)),
-        ("Settings", "the doc comments of the configuration", settings.blocks(Workspace.at(ROOT))),
-        ("Admin API", "the router", admin_api.blocks(ROOT)),
+        ("Settings", "the doc comments of the configuration", settings.blocks(workspace)),
+        ("Admin API", "the router", admin_api.blocks(workspace)),
     )
-    texts = {}
+    texts = {ROOT / "controller/api/src/openapi/admin.json": admin_api.openapi(workspace)}
     for title, source, blocks in sources:
         page = [f"# {title}", f"Generated from {source} by `{REFRESH}`.", *filter(None, blocks)]
         texts[ROOT / f"docs/reference/{title.lower().replace(' ', '-')}.md"] = "\n\n".join(page) + "\n"
@@ -32,4 +33,6 @@ def pages() -> dict[Path, str]:
 
 if __name__ == "__main__":
     for file, text in pages().items():
-        file.write_text(text, encoding="utf-8")
+        # Touching admin.json would rebuild the controller.
+        if not file.exists() or file.read_text(encoding="utf-8") != text:
+            file.write_text(text, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Finds a struct of the workspace by its Rust path, through modules, imports and re-exports.
+"""Finds a type of the workspace by its Rust path, through modules, imports and re-exports.
 
 This is no parser. It relies on rustfmt, which puts a module's items in the first column, and on `x.rs` beside `x/`.
 test_manual.py compares the result with the settings that the daemons accept.
@@ -13,6 +13,8 @@ from pathlib import Path
 
 RustPath = tuple[str, ...]
 STRUCT = r"^((?:(?:///|#\[).*\n)*)(?:pub\S* )?struct {} \{{\n((?s:.*?))^\}}"
+# Types, and those that the macros `names!` and `words!` define.
+DEFINITION = r"^(?:pub\S* )?(?:struct|enum|type) {0}\b|^(?:names|words)! \{{\n(?: .*\n)*?    {0}\b"
 FIELD = re.compile(r"(.*?)^    (?:pub\S* )?(\w+): ([^\n]+),\n", re.MULTILINE | re.DOTALL)
 
 
@@ -48,9 +50,17 @@ class Workspace:
 
     def find(self, module: RustPath, written: str) -> Struct | None:
         """The struct with named fields that `written` means in `module`, if the workspace defines it."""
+        path = self.locate(module, written)
+        if not path or not (found := re.search(STRUCT.format(path[-1]), self.source(path[:-1]), re.MULTILINE)):
+            return None
+        fields = [Field(name, type_, preamble) for preamble, name, type_ in FIELD.findall(found[2])]
+        return Struct(path[:-1], found[1], fields)
+
+    def locate(self, module: RustPath, written: str) -> RustPath | None:
+        """Where the workspace defines the type that `written` means in `module`."""
         return self.resolve(module, tuple(written.split("::")), set())
 
-    def resolve(self, module: RustPath, path: RustPath, seen: set[tuple[RustPath, RustPath]]) -> Struct | None:
+    def resolve(self, module: RustPath, path: RustPath, seen: set[tuple[RustPath, RustPath]]) -> RustPath | None:
         # Modules may import everything from each other.
         if not path or (module, path) in seen:
             return None
@@ -66,9 +76,8 @@ class Workspace:
             return self.resolve((*module, first), rest, seen)
 
         source = self.source(module)
-        if found := re.search(STRUCT.format(re.escape(first)), source, re.MULTILINE):
-            fields = [Field(name, type_, preamble) for preamble, name, type_ in FIELD.findall(found[2])]
-            return Struct(module, found[1], fields)
+        if re.search(DEFINITION.format(re.escape(first)), source, re.MULTILINE):
+            return (*module, first)
 
         imported = list(imports(source))
         named = [target + rest for name, target in imported if name == first and target != (first,)]

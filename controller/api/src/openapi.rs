@@ -3,6 +3,8 @@
 //! It is written from what runs: bodies from the types that read them (`shape`), answers and errors
 //! from the dialects that write them (`samples`, `errors`). Only texts and ranges are written down
 //! by hand, next to each dialect. utoipa has the types of the document.
+//!
+//! The admin API's part, `admin.json`, is generated from its sources by `tests/manual/reference.py`.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +22,9 @@ use utoipa::openapi::path::{
 };
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::schema::{ComponentsBuilder, ObjectBuilder};
-use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
+use utoipa::openapi::security::{
+    ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
+};
 use utoipa::openapi::{
     ContentBuilder, Header, HttpMethod, InfoBuilder, OpenApiBuilder, Ref, RefOr, Required,
     ResponseBuilder, Schema, Server, Type,
@@ -43,6 +47,26 @@ const EVENTS: &str = "text/event-stream";
 /// The security scheme of API keys, and that of the token for metrics.
 const KEY: &str = "key";
 const METRICS_TOKEN: &str = "metrics_token";
+
+/// The security schemes of the signed API, which are all needed together.
+const SIGNATURE: &[Note] = &[
+    note(
+        "X-DS-AccessKey",
+        "The access key of a pair (`izar keys create --pair`).",
+    ),
+    note(
+        "X-DS-Timestamp",
+        "Unix seconds or RFC 3339, within 300 s of the server's clock.",
+    ),
+    note(
+        "X-DS-Nonce",
+        "16 to 64 ASCII characters, new for every attempt.",
+    ),
+    note(
+        "X-DS-Signature",
+        "HMAC-SHA256 under the secret key, of six lines: the method, the path, the sorted and percent-encoded query, the timestamp, the nonce, and the body's SHA-256. Both hashes are in lower-case hexadecimal.",
+    ),
+];
 
 /// Headers that every route with a model reads.
 const URGENCY: &[Note] = &[
@@ -86,6 +110,8 @@ pub enum Errors {
     Model,
     /// Also all those of running a model.
     Run,
+    /// The same with a signature instead of a key.
+    Signed,
     /// Those about the token for metrics.
     Metrics,
 }
@@ -97,6 +123,7 @@ pub struct Route {
     summary: &'static str,
     /// Which API it belongs to. Its errors have the same form on every route.
     api: &'static str,
+    query: &'static [Note],
     body: Option<(RefOr<Schema>, Value)>,
     answers: Vec<(&'static str, Option<RefOr<Schema>>, Value)>,
     /// A status other than 200 that is no error, and what it means.
@@ -118,6 +145,7 @@ impl Route {
             path,
             summary,
             api: OWN,
+            query: &[],
             body: None,
             answers: Vec::new(),
             other: None,
@@ -166,6 +194,19 @@ impl Route {
         }
     }
 
+    /// Adds optional parameters.
+    pub fn query(self, query: &'static [Note]) -> Self {
+        Self { query, ..self }
+    }
+
+    /// Makes it a route that needs a signature.
+    pub fn signed(self) -> Self {
+        Self {
+            errors: Errors::Signed,
+            ..self
+        }
+    }
+
     /// Moves it to another path.
     pub fn at(self, path: &'static str) -> Self {
         Self { path, ..self }
@@ -203,6 +244,9 @@ impl Route {
                 .schema(Some(ObjectBuilder::new().schema_type(Type::String)));
             operation = operation.parameter(parameter);
         }
+        for note in self.query {
+            operation = operation.parameter(parameter(note, ParameterIn::Query));
+        }
         if let Some((schema, example)) = &self.body {
             let content = ContentBuilder::new().schema(Some(schema.clone()));
             let content = content.example(Some(example.clone())).build();
@@ -210,12 +254,19 @@ impl Route {
             operation = operation.request_body(Some(body.required(Some(Required::True)).build()));
             let repeating = if self.api == OWN { &[] } else { REPEATING };
             for note in URGENCY.iter().chain(repeating) {
-                operation = operation.parameter(header(note));
+                operation = operation.parameter(parameter(note, ParameterIn::Header));
             }
         }
         operation = match self.errors {
             Errors::Never => operation.securities(Some([])),
             Errors::Metrics => operation.security(requires(METRICS_TOKEN)),
+            Errors::Signed => operation.security(
+                SIGNATURE
+                    .iter()
+                    .fold(SecurityRequirement::default(), |all, note| {
+                        all.add(note.field, [""; 0])
+                    }),
+            ),
             _ => operation.security(requires(KEY)),
         };
         let mut answer = ResponseBuilder::new().description("The answer.");
@@ -251,6 +302,7 @@ impl Route {
     /// The name of an error's form. Routes that belong to no dialect can have any form.
     fn error_name(&self, status: u16) -> String {
         match self.api {
+            _ if self.errors == Errors::Signed => format!("signed_{status}"),
             OWN => format!("{}_{status}", self.id()),
             api => format!("{api}_{status}"),
         }
@@ -260,7 +312,7 @@ impl Route {
     fn errors(&self) -> BTreeMap<u16, Vec<Error>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for error in errors::of(self.errors) {
-            let status = error.row().status;
+            let status = (self.write_error)(&error).status().as_u16();
             all.entry(status).or_default().push(error);
         }
         all
@@ -298,7 +350,7 @@ impl Route {
     }
 }
 
-fn header(note: &Note) -> ParameterBuilder {
+fn parameter(note: &Note, place: ParameterIn) -> ParameterBuilder {
     let is_number = matches!(note.limits, [Limit::Range(..)]);
     let shape = Shape {
         integer: is_number,
@@ -312,7 +364,7 @@ fn header(note: &Note) -> ParameterBuilder {
     };
     ParameterBuilder::new()
         .name(note.field)
-        .parameter_in(ParameterIn::Header)
+        .parameter_in(place)
         .required(Required::False)
         .description(Some(note.text))
         .schema(Some(schema::schema(&shape, &[value])))
@@ -371,6 +423,10 @@ pub fn document(routes: &[Route]) -> Vec<u8> {
             components = components.response(route.error_name(status), route.error(&errors));
         }
     }
+    for note in SIGNATURE {
+        let header = ApiKey::Header(ApiKeyValue::with_description(note.field, note.text));
+        components = components.security_scheme(note.field, SecurityScheme::ApiKey(header));
+    }
     let components = components
         .security_scheme(KEY, bearer("An API key (`izar keys create`)."))
         .security_scheme(METRICS_TOKEN, bearer("The token for metrics."));
@@ -378,14 +434,28 @@ pub fn document(routes: &[Route]) -> Vec<u8> {
         .title("Izar")
         .version(env!("CARGO_PKG_VERSION"))
         .description(Some(
-            "Language models on your own servers, with the APIs of OpenAI and Anthropic.",
+            "Language models on your own servers, with the APIs of OpenAI and Anthropic, a signed API under `/api`, and the admin API under `/admin`.",
         ));
     let document = OpenApiBuilder::new()
         .info(info)
         .servers(Some([Server::new("/")]))
         .paths(paths)
         .components(Some(components.build()));
-    serde_json::to_vec(&document.build()).expect("the document is JSON")
+    let mut document = json!(document.build());
+    let admin = serde_json::from_str(include_str!("openapi/admin.json"));
+    merge(&mut document, admin.expect("it is generated as JSON"));
+    document.to_string().into()
+}
+
+fn merge(into: &mut Value, more: Value) {
+    match more {
+        Value::Object(fields) if into.is_object() => {
+            for (name, field) in fields {
+                merge(&mut into[name], field);
+            }
+        }
+        _ => *into = more,
+    }
 }
 
 #[cfg(test)]
@@ -395,7 +465,6 @@ mod tests {
 
     use super::*;
     use crate::routes::{DIALECTS, documented};
-    use crate::signed;
 
     fn written() -> Value {
         serde_json::from_slice(&document(&documented())).unwrap()
@@ -431,9 +500,22 @@ mod tests {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
         let mut expected = BTreeSet::new();
         routes(&source.join("routes.rs"), &mut expected);
-        for module in ["openai.rs", "openai", "anthropic.rs", "anthropic"] {
+        for module in [
+            "openai.rs",
+            "openai",
+            "anthropic.rs",
+            "anthropic",
+            "signed.rs",
+            "signed",
+        ] {
             routes(&source.join(module), &mut expected);
         }
+        let mut admin = BTreeSet::new();
+        routes(
+            &source.join("../../admin/src/control/routes.rs"),
+            &mut admin,
+        );
+        expected.extend(admin.iter().map(|path| format!("/admin{path}")));
         let document = written();
         let paths = document["paths"].as_object().unwrap().keys();
         assert_eq!(paths.cloned().collect::<BTreeSet<_>>(), expected);
@@ -474,11 +556,10 @@ mod tests {
     fn the_ranges_in_the_document_are_those_that_requests_are_checked_for() {
         let document = written();
         let mut checked = 0;
-        // Generated clients cannot sign, so the document leaves out the signed API.
-        for dialect in DIALECTS.iter().filter(|d| d.name() != signed::NAME) {
+        for dialect in DIALECTS {
             let body = &document["paths"][dialect.route()]["post"]["requestBody"]["content"][JSON];
             let mut request = body["example"].clone();
-            if dialect.route().contains("chat") {
+            if dialect.route().ends_with("chat/completions") {
                 request["logprobs"] = true.into();
             }
             let refused = |field: &str, value: f64| {

@@ -203,5 +203,6 @@ pub fn documented() -> Vec<openapi::Route> {
     let mut routes = openapi::operating(write_error);
     routes.extend(openai::documented());
     routes.extend(anthropic::documented());
+    routes.extend(signed::documented());
     routes
 }

@@ -27,8 +27,10 @@ use serde_json::{Value, json};
 
 use crate::content::Content;
 pub use chat::Chat;
+pub use document::documented;
 
 mod chat;
+mod document;
 
 /// The name of this API in metrics.
 pub const NAME: &str = "signed";

@@ -18,6 +18,18 @@ pub fn of(routes: Errors) -> Vec<Error> {
             },
         ],
         Errors::Model => [of(Errors::Key), vec![unknown_model()]].concat(),
+        Errors::Signed => {
+            let mut all = of(Errors::Run);
+            all.retain(|error| *error != Error::NoKey);
+            all.extend([
+                Error::WrongSignature,
+                Error::Skewed {
+                    now_ms: 1_766_000_000_000,
+                },
+                Error::Replayed,
+            ]);
+            all
+        }
         Errors::Metrics => vec![Error::NoMetrics, Error::WrongMetricsToken],
         Errors::Run => [of(Errors::Model), run()].concat(),
     }
@@ -131,18 +143,10 @@ mod tests {
         let mut codes: Vec<&str> = table.split('"').skip(1).step_by(2).collect();
         // A type, and the errors of paths and methods that have no route.
         let others = ["rate_limit_error", "unknown_url", "method_not_supported"];
-        // Only the signed API has these, and `docs/signed-api.md` lists them.
-        let signed = [
-            "invalid_signature",
-            "clock_skew",
-            "nonce_used",
-            "storage_full",
-            "context_not_found",
-            "context_busy",
-        ];
-        codes.retain(|code| !others.contains(code) && !signed.contains(code));
+        codes.retain(|code| !others.contains(code));
         assert!(codes.len() > 20, "{codes:?}");
-        let documented: Vec<_> = [of(Errors::Run), of(Errors::Metrics)]
+        let documented: Vec<_> = [Errors::Run, Errors::Signed, Errors::Metrics]
+            .map(of)
             .concat()
             .iter()
             .map(|error| error.row().code)

@@ -3,7 +3,7 @@
 
 use bytes::BytesMut;
 use izar_common::chat::{Finish, Usage};
-use izar_common::id::{DeploymentId, TurnId};
+use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_gateway::dialect::Dialect;
 use izar_inference::generation::Scored;
 use izar_inference::output::{Answer, Call, Choice, Ending, EventIds, Head, Progress};
@@ -118,6 +118,11 @@ pub fn answers(dialect: &dyn Dialect) -> Vec<Value> {
     let mut answers: Vec<_> = [text(), all(), first, cut]
         .map(|choice| write(&usual, choice))
         .into();
+    let stored = Head {
+        context: Some(ContextId(usual.turn)),
+        ..usual.clone()
+    };
+    answers.push(write(&stored, text()));
     answers.extend(head(dialect, &REPEATED).map(|head| write(&head, text())));
     let failed = Progress::Stopped(Stop::Failed {
         reason: "the worker stopped".into(),

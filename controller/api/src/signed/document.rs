@@ -1,0 +1,157 @@
+//! The signed API in `/openapi.json`.
+//!
+//! `Shape::read_by` cannot probe a field with an alias, so bodies come from examples, which a test
+//! compares with the fields that are read.
+
+use izar_common::chat::INPUTS;
+use izar_state::reports::ContextPage;
+use serde_json::{Value, json};
+
+use super::{CONTEXT, CONTEXTS, Chat, EMBEDDINGS, MODELS, USAGE, error_response};
+use crate::openapi::{Errors, Limit, Note, Route, Shape, note};
+
+const MODEL: Note = note(
+    "model_id",
+    "A deployment or an alias. The field may also be called `model`.",
+);
+
+const CHAT: &[Note] = &[
+    MODEL,
+    note(
+        "prompt",
+        "What the user says. Send either this or `messages`.",
+    ),
+    note("messages[].role", "Who says it.").within(&[Limit::Texts(&[
+        "system",
+        "user",
+        "assistant",
+    ])]),
+    note("temperature", "0 always takes the likeliest token.").within(&[Limit::Range(0.0, 2.0)]),
+    note(
+        "top_p",
+        "The share of probability that tokens are drawn from.",
+    )
+    .within(&[Limit::Range(0.0, 1.0)]),
+    note("max_tokens", "The longest answer.").within(&[Limit::Range(1.0, f64::INFINITY)]),
+    note(
+        "context_id",
+        "Continues this conversation instead of starting one.",
+    ),
+    note("store", "If false, the conversation is not stored."),
+];
+
+const VECTORS: &[Note] = &[
+    MODEL,
+    note("input", "One text or several.").within(&[Limit::Count(1, INPUTS)]),
+];
+
+const DAYS: &[Note] = &[
+    note("from", "The first day, such as 2026-12-01."),
+    note("to", "The last day."),
+];
+
+const PAGE: &[Note] = &[note("after", "The `next` of the previous page.")];
+
+/// Describes every route of this API.
+pub fn documented() -> Vec<Route> {
+    let get = |path, summary, data: &[Value]| {
+        let answers = data
+            .iter()
+            .map(|data| json!({"code": 0, "message": "ok", "data": data}));
+        Route::get(path, summary, Errors::Signed, error_response).answers(answers.collect(), &[])
+    };
+    let usage = json!({"usage": [{
+        "day": "2026-12-01", "project": "risk", "key": "key-…", "model": "smollm2-135m",
+        "calls": 1, "prompt_tokens": 14, "completion_tokens": 3, "reserved_tokens": 0,
+    }]});
+    let page = json!({
+        "contexts": [{"context_id": "ctx_…", "turns": 1, "created_ms": 0, "expires_ms": 0}], "next": "ctx_…",
+    });
+    let last_page = json!(ContextPage {
+        contexts: Vec::new(),
+        next: None
+    });
+    let said = [None, Some("turn_…")].map(|parent| json!({"role": "user", "content": "Hello!", "request_id": "turn_…", "parent_id": parent}));
+    let vectors = json!({
+        "embeddings": [[0.6, 0.8]], "model_id": "embedder", "request_id": "turn_…",
+        "usage": {"prompt_tokens": 3, "total_tokens": 3},
+    });
+
+    let chat = Route::of(
+        &Chat,
+        "Answers a turn of a stored conversation",
+        &[],
+        error_response,
+    );
+    vec![
+        reads(chat.signed(), CHAT, &chat_bodies()),
+        reads(
+            get(EMBEDDINGS, "Makes a vector of each text", &[vectors]),
+            VECTORS,
+            &embedding_bodies(),
+        ),
+        get(
+            MODELS,
+            "Lists the models",
+            &[json!({"models": [{"model_id": "smollm2-135m", "context_length": 8192}]})],
+        ),
+        get(USAGE, "Lists the project's usage", &[usage]).query(DAYS),
+        get(CONTEXTS, "Lists the conversations", &[page, last_page]).query(PAGE),
+        get(
+            CONTEXT,
+            "Returns a conversation",
+            &[json!({"context_id": "ctx_…", "messages": said})],
+        ),
+        get(
+            CONTEXT,
+            "Erases a conversation",
+            &[json!({"context_id": "ctx_…", "deleted": true})],
+        )
+        .delete(),
+    ]
+}
+
+fn reads(route: Route, notes: &[Note], [short, long]: &[Value; 2]) -> Route {
+    route.reads(&Shape::of(short).or(Shape::of(long)), notes, short.clone())
+}
+
+/// The example, and a body with all other fields.
+fn chat_bodies() -> [Value; 2] {
+    [
+        json!({"model_id": "smollm2-135m", "prompt": "Hello!", "max_tokens": 50}),
+        json!({
+            "model_id": "", "messages": [{"role": "", "content": ""}], "temperature": 0.5, "top_p": 0.5,
+            "stop": [""], "seed": 1, "stream": true, "context_id": "", "store": true,
+        }),
+    ]
+}
+
+fn embedding_bodies() -> [Value; 2] {
+    [
+        json!({"model_id": "embedder", "input": "Hello!"}),
+        json!({"model_id": "", "input": [""], "dimensions": 1, "truncate_prompt_tokens": 1}),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use izar_gateway::dialect::Dialect;
+
+    use super::*;
+
+    #[test]
+    fn the_bodies_have_every_field_that_is_read() {
+        let unknown = br#"{"unknown": 0}"#;
+        for (refusal, bodies) in [
+            (Chat.parse(unknown).err(), chat_bodies()),
+            (crate::signed::embeddings(unknown).err(), embedding_bodies()),
+        ] {
+            let refusal = refusal.unwrap().to_string();
+            let (_, fields) = refusal.split_once("expected one of").unwrap();
+            for field in fields.split('`').skip(1).step_by(2) {
+                let is_described = bodies.iter().any(|body| body.get(field).is_some());
+                assert!(is_described || field == "model", "{field}");
+            }
+        }
+    }
+}
