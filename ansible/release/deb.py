@@ -4,6 +4,7 @@ There is one package for all three programs, because `izar` runs the daemons tha
 nothing: a daemon needs a configuration and certificates first. The same files and time give the same bytes.
 """
 
+import gzip
 import os
 import pathlib
 import re
@@ -14,6 +15,8 @@ SCRIPTS = pathlib.Path(__file__).resolve().parent / "debian"
 # Where the files of a release go; the first matching prefix wins. The others are left out.
 PLACES = (
     ("bin/", "usr/bin/"),
+    ("share/zsh/site-functions/", "usr/share/zsh/vendor-completions/"),
+    ("share/", "usr/share/"),
     ("docs/", "usr/share/doc/izar/docs/"),
     ("README", "usr/share/doc/izar/README"),
     ("CONTRIBUTING", "usr/share/doc/izar/CONTRIBUTING"),
@@ -54,6 +57,8 @@ def pack(files, version, when, out, glibc):
             if name.startswith("systemd/"):
                 for old, new in PATHS:
                     content = content.replace(old, new)
+            if name.startswith("share/man/"):
+                name, content = f"{name}.gz", gzip.compress(content, mtime=0)
             if path := place(name):
                 write(root / path, content, executable)
 

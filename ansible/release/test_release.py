@@ -43,7 +43,7 @@ class Release(unittest.TestCase):
         cls.programs = cls.folder / "bin"
         cls.programs.mkdir()
         for name in build.PROGRAMS:
-            (cls.programs / name).write_text(f"#!/bin/sh\necho {name}\n")
+            (cls.programs / name).write_text(f'#!/bin/sh\necho {name} $2\n[ "$1" != man-pages ] || echo page >"$2/izar.1"\n')
             (cls.programs / name).chmod(0o755)
         cls.key, cls.signers = make_key(cls.folder, "release-key")
         cls.package, cls.tarball = build.release(cls.programs, cls.folder / "one", cls.key)
@@ -129,6 +129,13 @@ class Release(unittest.TestCase):
         named = set(re.findall(r"/(usr/(?:bin|share/doc)/izar\S*)", units))
         self.assertLessEqual({f"usr/bin/{name}" for name in build.PROGRAMS}, named)
         self.assertEqual([name for name in named if not (root / name).is_file()], [])
+
+    def test_both_packages_have_completions_and_man_pages(self):
+        self.assertEqual(self.member("share/zsh/site-functions/_izar"), b"izar zsh\n")
+        self.assertEqual(self.member("share/man/man1/izar.1"), b"page\n")
+        listed = build.output("dpkg-deb", "--contents", self.package).split()
+        for name in ("man/man1/izar.1.gz", "bash-completion/completions/izar", "zsh/vendor-completions/_izar", "fish/vendor_completions.d/izar.fish"):
+            self.assertIn(f"./usr/share/{name}", listed)
 
     def test_every_file_has_its_sum_and_an_owner_of_zero(self):
         sums = dict(reversed(line.split("  ")) for line in self.member("SHA256SUMS").decode().splitlines())

@@ -23,7 +23,7 @@ pub enum Command {
         #[command(flatten)]
         target: Target,
         /// How long, such as 30m, 2h or 7d; at most 30 days
-        #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = seconds)]
+        #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = crate::duration::seconds)]
         seconds: u32,
         /// Why, for your colleagues and the audit trail
         #[arg(long, default_value = "")]
@@ -160,17 +160,4 @@ fn describe(name: &Name) -> String {
     format!("{} {}", name.rule, name.subject)
         .trim_end()
         .to_owned()
-}
-
-/// Reads a time such as `30m`.
-pub fn seconds(text: &str) -> Result<u32, &'static str> {
-    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
-    let read = |(unit, seconds)| {
-        text.strip_suffix(unit)?
-            .parse::<u32>()
-            .ok()?
-            .checked_mul(seconds)
-    };
-    let found = units.into_iter().find_map(read);
-    found.ok_or("use a whole number and a unit, such as 90s, 30m, 2h or 7d")
 }

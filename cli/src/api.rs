@@ -10,6 +10,7 @@ use hyper::Method;
 use izar_client::http::Endpoint;
 use serde_json::Value;
 
+use crate::Common;
 use crate::chat::{Access, error_text};
 
 pub struct Api {
@@ -26,8 +27,8 @@ pub struct Refused {
 }
 
 impl Api {
-    pub fn new(access: &Access) -> anyhow::Result<Self> {
-        let (endpoints, key) = access.resolve()?;
+    pub fn new(access: &Access, common: &Common) -> anyhow::Result<Self> {
+        let (endpoints, key) = access.resolve(common)?;
         Ok(Self { endpoints, key })
     }
 

@@ -16,13 +16,18 @@ use izar_cluster::audit::texts::Texts;
 use izar_common::blob;
 use izar_common::id::{Hash, HoldId, TenantId};
 use izar_state::audit::{Event, LegalHold, Position};
+use izar_terminal::sheet;
 use serde_json::{Value, json};
 
+use crate::names::warn_if_unknown;
 use crate::{Common, show};
 
 /// How often `tail` asks for new records, and how many old ones it shows first.
 const POLL: Duration = Duration::from_millis(500);
 const TAIL: usize = 10;
+
+/// How many records a search shows by default.
+const SHOWN: usize = 50;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -30,9 +35,12 @@ pub enum Command {
     Search {
         #[command(flatten)]
         filter: Filter,
-        /// Maximum number of records to show
-        #[arg(long, default_value_t = 50)]
-        limit: usize,
+        /// Maximum number of records to show [default: 50; with --csv, all]
+        #[arg(long)]
+        limit: Option<usize>,
+        /// Print CSV for a spreadsheet
+        #[arg(long)]
+        csv: bool,
     },
     /// Show the last records, and new ones as they are written, until Ctrl-C
     Tail {
@@ -129,7 +137,10 @@ struct Period {
 
 pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
     match command {
-        Command::Search { filter, limit } => search(&filter, limit, common).await,
+        Command::Search { filter, limit, csv } => match csv {
+            true => search_csv(&filter, limit.unwrap_or(usize::MAX), common).await,
+            false => search(&filter, limit.unwrap_or(SHOWN), common).await,
+        },
         Command::Tail { filter, cef } => tail(&filter, cef, common).await,
         Command::Export(options) => export::run(options, common).await,
         Command::Verify { path, key } => export::verify(&path, key, common.json),
@@ -150,6 +161,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             })
         }
         Command::Digest { file, tenant } => {
+            warn_if_unknown("tenant", Some(tenant.as_str()), common).await;
             let (sha256, _) =
                 blob::hash_file(&file).with_context(|| format!("read {}", file.display()))?;
             field(
@@ -189,18 +201,12 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
 }
 
 async fn search(filter: &Filter, limit: usize, common: &Common) -> anyhow::Result<()> {
-    let (mut records, mut next) = (Vec::new(), Some(Position::END));
-    while let Some(before) = next.filter(|_| records.len() < limit) {
-        let count = (limit - records.len()).min(PAGE_LIMIT as usize);
-        let page = filter
-            .page(&format!("before={before}&limit={count}"), common)
-            .await?;
-        next = page.next();
-        records.extend(page.records);
-    }
-    if records.is_empty() {
-        filter.warn_of_unknown_names(common).await;
-    }
+    let mut records = Vec::new();
+    let keep = |page| {
+        records.extend(page);
+        Ok(())
+    };
+    filter.find(limit, common, keep).await?;
     const HEADERS: [&str; 7] = [
         "TIME (UTC)",
         "EVENT",
@@ -213,6 +219,19 @@ async fn search(filter: &Filter, limit: usize, common: &Common) -> anyhow::Resul
     show::print(common.json, &json!({"records": records}), |_| {
         show::table(&HEADERS, &records.iter().map(row).collect::<Vec<_>>())
     })
+}
+
+/// Prints page by page, because a trail can be larger than the memory.
+async fn search_csv(filter: &Filter, limit: usize, common: &Common) -> anyhow::Result<()> {
+    let mut header = sheet::header(&[
+        "time", "site", "seq", "event", "request", "project", "key", "address", "status",
+        "summary", "record",
+    ]);
+    let print = |page: Vec<Entry>| {
+        let rows: Vec<_> = page.into_iter().map(csv_row).collect();
+        show::write(&(std::mem::take(&mut header) + &sheet::lines(&rows)?))
+    };
+    filter.find(limit, common, print).await
 }
 
 async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<()> {
@@ -246,7 +265,29 @@ async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<
 }
 
 impl Filter {
-    /// A mistyped name must not pass for proof that nothing happened.
+    /// Passes up to `limit` records to `take`, newest first and a page at a time.
+    async fn find(
+        &self,
+        limit: usize,
+        common: &Common,
+        mut take: impl FnMut(Vec<Entry>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let (mut found, mut next) = (0, Some(Position::END));
+        while let Some(before) = next.filter(|_| found < limit) {
+            let count = (limit - found).min(PAGE_LIMIT as usize);
+            let page = self
+                .page(&format!("before={before}&limit={count}"), common)
+                .await?;
+            next = page.next();
+            found += page.records.len();
+            take(page.records)?;
+        }
+        if found == 0 {
+            self.warn_of_unknown_names(common).await;
+        }
+        Ok(())
+    }
+
     async fn warn_of_unknown_names(&self, common: &Common) {
         // Serde's error lists all events.
         if let Some(event) = &self.event
@@ -255,19 +296,12 @@ impl Filter {
         {
             eprintln!("warning: there is no event {choices}");
         }
-        for (kind, name) in [("key", &self.key), ("project", &self.project)] {
-            if let Some(name) = name
-                && let Ok(listing) = common
-                    .admin()
-                    .get::<Value>(&format!("/v1/{kind}s?stale=true"))
-                    .await
-                && let Some(all) = listing[format!("{kind}s")].as_array()
-                && !all
-                    .iter()
-                    .any(|one| one["id"] == *name || one["access_key"] == *name)
-            {
-                eprintln!("warning: there is no such {kind}; see izar {kind}s list");
-            }
+        for (kind, name) in [
+            ("key", &self.key),
+            ("project", &self.project),
+            ("site", &self.site),
+        ] {
+            warn_if_unknown(kind, name.as_deref(), common).await;
         }
     }
 
@@ -322,6 +356,23 @@ fn row(entry: &Entry) -> Vec<String> {
             Some(address) => format!("{}, from {address}", entry.summary),
             None => entry.summary.clone(),
         },
+    ]
+}
+
+fn csv_row(entry: Entry) -> Vec<String> {
+    let time = show::time(entry.at_ms).replace(' ', "T");
+    vec![
+        format!("{time}.{:03}Z", entry.at_ms % 1000),
+        entry.site,
+        entry.seq.to_string(),
+        entry.event,
+        entry.request.map(|id| id.to_string()).unwrap_or_default(),
+        entry.project.unwrap_or_default(),
+        entry.key.unwrap_or_default(),
+        entry.address.map(|ip| ip.to_string()).unwrap_or_default(),
+        entry.status.map(|n| n.to_string()).unwrap_or_default(),
+        entry.summary,
+        entry.record.get().to_owned(),
     ]
 }
 

@@ -5,11 +5,7 @@
 //! For regular backups, `systemd/izar-backup.timer` runs this program on every controller, and
 //! `--if-leader` makes one of them do the work.
 
-mod bucket;
 pub mod coverage;
-pub mod place;
-mod prune;
-mod transport;
 mod verify;
 
 use std::collections::BTreeSet;
@@ -28,12 +24,13 @@ use izar_config::Config;
 use izar_consensus::backup::coverage::Coverage;
 use izar_consensus::backup::{Header, erasures};
 use izar_state::last_backup::LastBackup;
+use izar_store::place::{Place, Stored, Upload};
+use izar_store::prune;
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{Common, show};
-use place::{Place, Stored, Upload};
 pub use verify::{missing_trail, models};
 
 /// Longest wait for the next piece, which the controller reads from its disk.

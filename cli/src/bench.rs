@@ -25,6 +25,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
+use crate::duration::fractional_seconds;
 use crate::ready::Ready;
 use crate::show;
 use report::{About, Report};
@@ -124,14 +125,14 @@ pub struct Options {
     /// Number of requests to measure
     #[arg(long, conflicts_with = "duration")]
     requests: Option<u64>,
-    /// Seconds to measure [default: 10]
-    #[arg(long)]
+    /// Seconds to measure, or a duration such as 5m [default: 10]
+    #[arg(long, value_parser = fractional_seconds)]
     duration: Option<f64>,
     /// Seconds of load before measuring starts
-    #[arg(long, default_value_t = 2.0)]
+    #[arg(long, default_value_t = 2.0, value_parser = fractional_seconds)]
     warmup: f64,
     /// Request timeout, in seconds
-    #[arg(long, default_value_t = 60.0)]
+    #[arg(long, default_value_t = 60.0, value_parser = fractional_seconds)]
     timeout: f64,
     /// Also show latencies minus this many milliseconds, for example the worker's own time
     #[arg(long, value_name = "MS")]

@@ -72,7 +72,7 @@ pub async fn run(bundle: Bundle, common: &Common) -> anyhow::Result<()> {
         Some(config) => common.admin_of(&config.admin.socket),
         None => common.admin(),
     };
-    if doctor::stopped(admin.socket()) {
+    if admin.socket().is_some_and(doctor::stopped) {
         let reason = "The controller is stopped. Listings and metrics are missing, because asking for them would start it.\n";
         files.push(("stopped.txt".into(), reason.to_owned()));
     } else {

@@ -11,12 +11,14 @@ use http_body_util::{BodyExt, Limited};
 use hyper::Method;
 use izar_client::http::Endpoint;
 use izar_client::sse::Scanner;
+use izar_cluster::outbound::system_ca;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
+use crate::common::variable;
 use crate::ready::Ready;
-use crate::running;
+use crate::{Common, running, show};
 
 /// Largest answer that is not a stream, such as an error or the list of models.
 const ANSWER_LIMIT: usize = 1 << 20;
@@ -30,18 +32,18 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 pub struct Access {
     /// URL of the API, or several separated by commas; if one fails, the next is used [default:
-    /// $IZAR_ENDPOINT, else from the ready file]
-    #[arg(long, global = true)]
+    /// --address, else $IZAR_ENDPOINT, else $IZAR_ADDRESS, else from the ready file]
+    #[arg(long, global = true, help_heading = "Connection")]
     endpoint: Option<String>,
     /// CA certificate for https [default: $IZAR_CA, else from the ready file]
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Connection")]
     ca: Option<PathBuf>,
     /// API key [default: $IZAR_KEY, else from the ready file]
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Connection")]
     key: Option<String>,
     /// File written by `izar dev --ready-file` [default: $IZAR_READY_FILE, else the file of the
     /// running `izar dev`]
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Connection")]
     ready_file: Option<PathBuf>,
 }
 
@@ -126,10 +128,12 @@ struct Chat {
     max_tokens: u32,
     temperature: Option<f32>,
     messages: Vec<Message>,
+    /// With `--json`: what the events have said about the current answer.
+    details: Option<Value>,
 }
 
-pub async fn run(options: Options) -> anyhow::Result<()> {
-    let (endpoints, key, model) = options.target.resolve().await?;
+pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
+    let (endpoints, key, model) = options.target.resolve(common).await?;
     let messages = options
         .system
         .iter()
@@ -146,6 +150,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         max_tokens,
         temperature,
         messages,
+        details: common.json.then(|| json!({})),
     };
     match options.once {
         Some(question) => chat.ask(question).await,
@@ -155,8 +160,11 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 
 impl Target {
     /// Returns the endpoints, the key and the model.
-    pub async fn resolve(&self) -> anyhow::Result<(Vec<Endpoint>, String, String)> {
-        let (endpoints, key) = self.access.resolve()?;
+    pub async fn resolve(
+        &self,
+        common: &Common,
+    ) -> anyhow::Result<(Vec<Endpoint>, String, String)> {
+        let (endpoints, key) = self.access.resolve(common)?;
         let model = match &self.model {
             Some(model) => model.clone(),
             None => {
@@ -176,23 +184,25 @@ impl Target {
 impl Access {
     /// Returns the endpoints and the key. Flags take precedence over environment variables, and
     /// these over the ready file.
-    pub fn resolve(&self) -> anyhow::Result<(Vec<Endpoint>, String)> {
-        let variable = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
+    pub fn resolve(&self, common: &Common) -> anyhow::Result<(Vec<Endpoint>, String)> {
         let file = self
             .ready_file
             .clone()
             .or_else(|| variable("IZAR_READY_FILE").map(PathBuf::from));
-        let named = self.endpoint.is_some() || variable("IZAR_ENDPOINT").is_some();
+        let named = self
+            .endpoint
+            .clone()
+            .or_else(|| common.url().filter(|_| common.address.is_some()))
+            .or_else(|| variable("IZAR_ENDPOINT"))
+            // The key in a ready file belongs to that file's cluster.
+            .or_else(|| common.url().filter(|_| file.is_none()));
         let ready = match file {
             Some(file) => Some(Ready::read(&file)?),
-            None if named => None,
+            None if named.is_some() => None,
             None => running::ready(),
         };
         let from_file = |part: fn(&Ready) -> String| ready.as_ref().map(part);
-        let endpoint = self
-            .endpoint
-            .clone()
-            .or_else(|| variable("IZAR_ENDPOINT"))
+        let endpoint = named
             .or_else(|| from_file(|r| r.endpoints().join(",")))
             .context(
                 "no endpoint: use --endpoint, IZAR_ENDPOINT or --ready-file, or start `izar dev`",
@@ -200,14 +210,17 @@ impl Access {
         let key = self
             .key
             .clone()
+            .or_else(|| common.key.clone())
             .or_else(|| variable("IZAR_KEY"))
             .or_else(|| from_file(|r| r.key.clone()))
             .context("no key: use --key, IZAR_KEY or --ready-file")?;
         let ca = self
             .ca
             .clone()
+            .or_else(|| common.ca.clone())
             .or_else(|| variable("IZAR_CA").map(PathBuf::from))
-            .or_else(|| ready.as_ref().map(|r| r.ca.clone()));
+            .or_else(|| ready.as_ref().map(|r| r.ca.clone()))
+            .or_else(|| common.url().map(|_| system_ca()));
         let endpoints = endpoint
             .split(',')
             .map(|url| Endpoint::new(url.trim(), ca.as_deref()));
@@ -270,7 +283,7 @@ impl Chat {
                 Line::Unknown(command) => eprintln!("izar: unknown command {command}\n{HELP}"),
                 Line::Question(question) => {
                     if let Err(error) = self.ask(question.to_owned()).await {
-                        crate::show::error(&error);
+                        show::error(&error);
                     }
                 }
             }
@@ -290,8 +303,13 @@ impl Chat {
             // Dropping the connection cancels the computation.
             _ = tokio::signal::ctrl_c() => Ok(()),
         };
-        if !answer.is_empty() {
-            println!();
+        match self.details.as_mut().map(Value::take) {
+            Some(mut details) if result.is_ok() => {
+                details["content"] = answer.as_str().into();
+                show::json_line(&details)?;
+            }
+            None if !answer.is_empty() => println!(),
+            _ => {}
         }
         if answer.is_empty() || result.is_err() {
             self.messages.pop();
@@ -315,11 +333,13 @@ impl Chat {
         if let Some(temperature) = self.temperature {
             body["temperature"] = json!(temperature);
         }
+        if self.details.is_some() {
+            body["stream_options"] = json!({"include_usage": true});
+        }
         let body = serde_json::to_vec(&body)?;
         let (mut heard, mut tries) = (Scanner::with_ids(), 0);
         loop {
-            let endpoint = &self.endpoints[0];
-            let cut = match self.read(endpoint, &body, &mut heard, answer).await {
+            let cut = match self.read(&body, &mut heard, answer).await {
                 Ok(End::Done) => return Ok(()),
                 Ok(End::Error(text)) => bail!(text),
                 Ok(End::Cut) => anyhow::anyhow!("the answer was cut off"),
@@ -339,14 +359,13 @@ impl Chat {
 
     /// Reads an answer, or the rest of one, until the stream ends.
     async fn read(
-        &self,
-        endpoint: &Endpoint,
+        &mut self,
         body: &[u8],
         heard: &mut Scanner,
         answer: &mut String,
     ) -> anyhow::Result<End> {
         let (path, key) = ("/v1/chat/completions", Some(self.key.as_str()));
-        let response = endpoint
+        let response = self.endpoints[0]
             .send_after(heard.last_id(), Method::POST, path, key, body.to_vec())
             .await?;
         let status = response.status();
@@ -371,11 +390,32 @@ impl Chat {
                 continue;
             };
             let from = answer.len();
-            heard.push(&data, |event| end.see(event, answer))?;
-            print!("{}", crate::printable::text(&answer[from..]));
-            std::io::stdout().flush().context("write to the terminal")?;
+            heard.push(&data, |event| {
+                end.see(event, answer);
+                if let Some(details) = &mut self.details {
+                    note_details(event, details);
+                }
+            })?;
+            if self.details.is_none() {
+                print!("{}", crate::printable::text(&answer[from..]));
+                std::io::stdout().flush().context("write to the terminal")?;
+            }
         }
         Ok(end)
+    }
+}
+
+fn note_details(event: &[u8], details: &mut Value) {
+    let mut event: Value = serde_json::from_slice(event).unwrap_or_default();
+    for (name, pointer) in [
+        ("id", "/id"),
+        ("model", "/model"),
+        ("finish_reason", "/choices/0/finish_reason"),
+        ("usage", "/usage"),
+    ] {
+        if let Some(value) = event.pointer_mut(pointer).filter(|value| !value.is_null()) {
+            details[name] = value.take();
+        }
     }
 }
 

@@ -24,7 +24,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::ready::Ready;
-use crate::running;
+use crate::{running, show};
 use children::Children;
 use layout::Layout;
 pub use model::{Model, SMOLLM2};
@@ -186,7 +186,7 @@ impl Options {
     }
 }
 
-pub async fn run(options: Options) -> anyhow::Result<()> {
+pub async fn run(options: Options, json: bool) -> anyhow::Result<()> {
     options.check()?;
     let model = options.model()?;
     // From here on, Ctrl-C stops the whole cluster, not only this process.
@@ -210,7 +210,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     let layout = Layout::prepare(&folder, &options.plan())?;
     let children = Children::start(layout.specs()?, link(&layout).await?)?;
     let result = tokio::select! {
-        result = serve(&options, &layout, &model, &children) => result,
+        result = serve(&options, &layout, &model, &children, json) => result,
         () = &mut stop_signal => Ok(()),
     };
     eprintln!("izar dev: stopping");
@@ -253,6 +253,7 @@ async fn serve(
     layout: &Layout,
     model: &Model,
     children: &Children,
+    json: bool,
 ) -> anyhow::Result<()> {
     let wanted = bring_up::Wanted {
         model,
@@ -286,19 +287,22 @@ async fn serve(
         sites: layout.first_controllers().map(site).collect(),
         processes: Vec::new(),
     };
-    let printed = ready.clone();
-    let written = || {
+    let written = |ready: &Ready| {
         if let Err(error) = running::note(&file) {
             eprintln!("izar: other commands cannot find this cluster by themselves: {error:#}");
         }
-        print(&printed, layout);
+        if json {
+            return show::json_line(ready);
+        }
+        print(ready, layout);
+        Ok(())
     };
     let embeddings = async {
         if options.embeddings && !matches!(model, Model::Echo { .. }) {
-            extras::serve(layout, &extras::ENCODERS).await;
+            extras::serve(layout, &extras::ENCODERS, json).await;
         }
         if options.speech {
-            extras::serve(layout, &extras::SPEECH).await;
+            extras::serve(layout, &extras::SPEECH, json).await;
         }
         std::future::pending().await
     };

@@ -25,6 +25,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use izar_admin_types::WithOldNames;
+use izar_client::admin::Admin;
 use izar_config::Config;
 use serde::Serialize;
 
@@ -127,10 +128,14 @@ pub fn stopped(socket: &std::path::Path) -> bool {
 
 /// Runs every check that applies here.
 pub async fn examine(doctor: &Doctor, common: &Common) -> Vec<Finding> {
+    let admin = common.admin();
+    let Some(socket) = admin.socket() else {
+        return cluster::examine(&admin).await.0;
+    };
     let mut findings = vec![machine::clock()];
     let (controller, agent) = (doctor.config.exists(), doctor.agent_config.exists());
     if !controller {
-        findings.extend(without_configuration(doctor, common, agent).await);
+        findings.extend(without_configuration(doctor, socket, agent).await);
     }
     if controller && let Err(hidden) = readable("configuration", &doctor.config) {
         findings.push(hidden);
@@ -167,10 +172,10 @@ pub async fn examine(doctor: &Doctor, common: &Common) -> Vec<Finding> {
 
 /// There may still be a controller, with its files elsewhere: one of `izar dev`, or one behind
 /// `--socket`. If there is nothing at all, a file name is probably wrong.
-async fn without_configuration(doctor: &Doctor, common: &Common, agent: bool) -> Vec<Finding> {
-    let (admin, config) = (common.admin(), doctor.config.display());
-    let socket = admin.socket().display();
-    if cluster::is_there(&admin).await {
+async fn without_configuration(doctor: &Doctor, path: &Path, agent: bool) -> Vec<Finding> {
+    let (admin, config) = (Admin::new(path.to_owned()), doctor.config.display());
+    let socket = path.display();
+    if cluster::is_there(path).await {
         let found = format!("{config} does not exist; checking the controller behind {socket}");
         let mut findings = vec![Finding::ok("configuration", found)];
         findings.extend(cluster::examine(&admin).await.0);

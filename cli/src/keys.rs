@@ -77,8 +77,9 @@ pub enum Command {
         #[arg(long)]
         strict: bool,
     },
-    /// Delete a revoked key from the list; the records of its requests remain
-    Delete(Target),
+    /// Remove a revoked key from the list; the records of its requests remain
+    #[command(visible_alias = "delete")]
+    Remove(Target),
 }
 
 /// The key of a command that cannot be undone.
@@ -158,7 +159,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             let rotated = admin.post(&path(&id, "rotate"), &json!({})).await?;
             show::print(common.json, &rotated, secret)
         }
-        Command::Retire(target) | Command::Revoke { target, .. } | Command::Delete(target)
+        Command::Retire(target) | Command::Revoke { target, .. } | Command::Remove(target)
             if target.dry_run =>
         {
             let Keys { keys, .. } = admin.get("/v1/keys").await?;
@@ -202,7 +203,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             );
             Ok(())
         }
-        Command::Delete(Target { id, .. }) => {
+        Command::Remove(Target { id, .. }) => {
             let view: KeyView = admin.delete(&format!("/v1/keys/{}", escape(&id))).await?;
             show::print(common.json, &view, |v| format!("key {} is deleted\n", v.id))
         }

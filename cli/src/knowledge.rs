@@ -125,11 +125,12 @@ struct Only {
     conditions: Vec<(String, String)>,
 }
 
-pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
+pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()> {
+    let as_json = common.json;
     if let Command::Read { file } = &options.command {
         return read::run(file, as_json).await;
     }
-    let api = Api::new(&options.access)?;
+    let api = Api::new(&options.access, common)?;
     match options.command {
         Command::Read { .. } => unreachable!("it needs no API, and has run above"),
         Command::Create {

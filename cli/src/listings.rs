@@ -29,7 +29,8 @@ pub enum Agents {
         agent: String,
     },
     /// Remove an agent that is gone for good from this controller's list; run it on each controller
-    Forget {
+    #[command(visible_alias = "forget")]
+    Remove {
         /// Name of the agent
         agent: String,
     },
@@ -64,7 +65,7 @@ pub async fn agents(command: Agents, common: &Common) -> anyhow::Result<()> {
                 human_agents(&agents)
             });
         }
-        Agents::Forget { agent } => {
+        Agents::Remove { agent } => {
             let said: Value = common
                 .admin()
                 .delete(&format!("/v1/agents/{}", escape(&agent)))

@@ -1,4 +1,4 @@
-//! `izar`: the operator's command line. It is a thin client of a controller's admin socket, and it
+//! `izar`: the operator's command line. It is a thin client of a controller's admin API, and it
 //! also runs a whole cluster on one machine (`izar dev`, `izar chat`, `izar bench`).
 //!
 //! Controllers make the decisions. This program asks them and shows the answer as a short table or,
@@ -14,9 +14,11 @@ mod bench;
 mod bundle;
 mod cache;
 mod chat;
+mod common;
 mod dev;
 mod doctor;
 mod drain;
+mod duration;
 mod erase;
 mod filters;
 mod gpus;
@@ -25,8 +27,11 @@ mod keys;
 mod knowledge;
 mod level;
 mod listings;
+mod manual;
+mod metrics;
 mod migrate;
 mod models;
+mod names;
 mod pki;
 mod policy;
 mod programs;
@@ -40,14 +45,17 @@ mod top;
 mod tune;
 mod usage;
 
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::{Args, Parser, Subcommand};
-use izar_client::admin;
+use clap::error::ErrorKind;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use izar_documents::reader;
 use izar_terminal::{printable, show};
+
+use common::Common;
 
 /// Operate an Izar cluster, or run one on this machine (`izar dev`).
 #[derive(Debug, Parser)]
@@ -57,50 +65,6 @@ struct Arguments {
     common: Common,
     #[command(subcommand)]
     command: Command,
-}
-
-/// Options of every command.
-#[derive(Debug, Clone, Args)]
-pub struct Common {
-    /// Admin socket of the controller [default: $IZAR_SOCKET, else /run/izar/admin.sock, else the
-    /// socket of `izar dev`]
-    #[arg(long, global = true, value_name = "PATH")]
-    socket: Option<PathBuf>,
-    /// Print JSON instead of a table
-    #[arg(long, global = true)]
-    pub json: bool,
-    /// Show this controller's own data, which may be out of date but needs no quorum
-    #[arg(long, global = true)]
-    stale: bool,
-}
-
-impl Common {
-    /// Adds `--stale` to the path of a listing, if it was given.
-    pub fn listing(&self, path: &str) -> String {
-        let separator = if path.contains('?') { '&' } else { '?' };
-        if self.stale {
-            format!("{path}{separator}stale=true")
-        } else {
-            path.to_owned()
-        }
-    }
-
-    /// A client of the chosen controller.
-    pub fn admin(&self) -> admin::Admin {
-        let service = Path::new(admin::DEFAULT_SOCKET);
-        // Without the service, the user means the cluster of `izar dev`.
-        let dev = (!service.exists()).then(running::socket).flatten();
-        self.admin_of(dev.as_deref().unwrap_or(service))
-    }
-
-    /// Like `admin`, with another default socket, for example from a configuration file.
-    pub fn admin_of(&self, default: &Path) -> admin::Admin {
-        let socket = self
-            .socket
-            .clone()
-            .or_else(|| std::env::var_os("IZAR_SOCKET").map(PathBuf::from));
-        admin::Admin::new(socket.unwrap_or_else(|| default.to_owned()))
-    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -128,7 +92,7 @@ enum Command {
     Filters(filters::Command),
     /// Show calls and tokens by day, project, key and model
     Usage(usage::Options),
-    /// List and delete stored conversations
+    /// List and erase stored conversations
     #[command(subcommand)]
     Contexts(usage::Contexts),
     /// Show your name and roles as an administrator
@@ -196,13 +160,23 @@ enum Command {
     Bench(bench::Command),
     /// Run a whole cluster on this machine until Ctrl-C
     Dev(dev::Options),
+    /// Print the script that completes commands in a shell
+    Completions {
+        /// The shell; in bash, try `source <(izar completions bash)`
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command
+    ManPages {
+        /// Folder for the pages, such as /usr/local/share/man/man1
+        dir: PathBuf,
+    },
 }
 
 fn main() -> ExitCode {
     izar_common::secrecy::no_core_files();
     let result = match std::env::args_os().next() {
         Some(name) if name == reader::PROGRAM => reader::main().map(|()| ExitCode::SUCCESS),
-        _ => run(Arguments::parse()),
+        _ => run(parse(std::env::args_os()).unwrap_or_else(|error| error.exit())),
     };
     match result {
         Ok(code) => code,
@@ -210,6 +184,39 @@ fn main() -> ExitCode {
             show::error(&error);
             ExitCode::FAILURE
         }
+    }
+}
+
+fn command() -> clap::Command {
+    manual::grouped(Common::add_credentials(Arguments::command()))
+}
+
+fn parse(words: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {
+    let matches = command().try_get_matches_from(words)?;
+    let mut arguments = Arguments::from_arg_matches(&matches)?;
+    arguments.common.read_credentials(&matches);
+    match conflict(&arguments) {
+        Some(message) => Err(command().error(ErrorKind::ArgumentConflict, message)),
+        None => Ok(arguments),
+    }
+}
+
+/// clap does not compare the options before a command with those after it.
+fn conflict(Arguments { common, command }: &Arguments) -> Option<&'static str> {
+    match command {
+        Command::Usage(usage::Options { csv: true, .. })
+        | Command::Audit(audit::Command::Search { csv: true, .. })
+            if common.json =>
+        {
+            Some("use either --csv or --json")
+        }
+        _ if common.address.is_none() => None,
+        _ if common.socket.is_some() => Some("use either --address or --socket"),
+        Command::Dev(_) | Command::Restore(_) | Command::Recover(_) | Command::Migrate(_) => {
+            Some("this command works only on this machine; leave out --address")
+        }
+        Command::Bench(_) => Some("izar bench takes no --address; izar bench api has --endpoint"),
+        _ => None,
     }
 }
 
@@ -251,7 +258,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Requests(command) => listings::requests(command, &common).await,
             Command::Explain { request } => listings::explain(&request, &common).await,
             Command::Turns(command) => listings::turns(command, &common).await,
-            Command::Metrics => common.admin().metrics().await.map(|page| print!("{page}")),
+            Command::Metrics => metrics::run(&common).await,
             Command::Drain { force } => drain::drain(force, &common).await,
             Command::Cache(command) => cache::run(command, &common).await,
             Command::Level { command } => level::run(command, &common).await,
@@ -260,10 +267,14 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Restore(command) => restore::restore(command, &common).await,
             Command::Recover(command) => restore::recover(command, &common).await,
             Command::Migrate(command) => migrate::run(&command, &common),
-            Command::Chat(options) => chat::run(options).await,
-            Command::Knowledge(options) => knowledge::run(options, common.json).await,
-            Command::Tune(options) => tune::run(options, common.json).await,
-            Command::Dev(options) => dev::run(options).await,
+            Command::Chat(options) => chat::run(options, &common).await,
+            Command::Knowledge(options) => knowledge::run(options, &common).await,
+            Command::Tune(options) => tune::run(options, &common).await,
+            Command::Dev(options) => dev::run(options, common.json).await,
+            Command::Completions { shell } => {
+                manual::completions(self::command(), shell, common.json)
+            }
+            Command::ManPages { dir } => manual::man_pages(self::command(), &dir, common.json),
             Command::Bench(_) => unreachable!("returned above"),
         };
         done.map(|()| ExitCode::SUCCESS)
@@ -275,18 +286,16 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
     fn the_command_line_is_consistent() {
-        Arguments::command().debug_assert();
+        command().debug_assert();
     }
 
     #[test]
     fn every_command_and_argument_has_help() {
-        let mut commands = vec![Arguments::command()];
+        let mut commands = vec![command()];
         let mut missing = Vec::new();
         while let Some(command) = commands.pop() {
             assert!(command.get_about().is_some(), "{command}");
@@ -305,26 +314,30 @@ mod tests {
     }
 
     #[test]
-    fn global_flags_work_in_any_position() {
-        let arguments =
-            Arguments::try_parse_from(["izar", "keys", "list", "--json", "--socket", "/s"])
-                .unwrap();
-        assert!(arguments.common.json);
-        assert_eq!(arguments.common.socket.unwrap(), PathBuf::from("/s"));
+    fn every_command_is_in_one_group() {
+        let root = command();
+        let mut all: Vec<_> = root.get_subcommands().map(|one| one.get_name()).collect();
+        let mut grouped: Vec<_> = manual::GROUPS
+            .iter()
+            .flat_map(|(_, names)| names.split(' '))
+            .collect();
+        all.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(all, grouped);
     }
 
     #[test]
-    fn listings_are_stale_only_on_request() {
-        let common = |stale| Common {
-            socket: None,
-            json: false,
-            stale,
-        };
-        assert_eq!(common(false).listing("/v1/keys"), "/v1/keys");
-        assert_eq!(common(true).listing("/v1/keys"), "/v1/keys?stale=true");
+    fn global_flags_work_in_any_position() {
+        let common = |line: &str| parse(line.split(' ').map(Into::into)).unwrap().common;
+        let late = common("izar keys list --json --socket /s --key k");
         assert_eq!(
-            common(true).listing("/v1/turns?limit=5"),
-            "/v1/turns?limit=5&stale=true"
+            (late.json, late.socket, late.key),
+            (true, Some("/s".into()), Some("k".into()))
         );
+        assert_eq!(
+            common("izar --key k audit search --key other").key.unwrap(),
+            "k"
+        );
+        assert_eq!(common("izar audit search --key other").key, None);
     }
 }

@@ -18,9 +18,9 @@ use izar_consensus::backup::restore::{Restored, restore as restore_member};
 use izar_consensus::backup::{erasures, segment};
 use izar_consensus::raft::rebuild::{Reach, remains};
 use izar_state::store::Sealed;
+use izar_store::place::{self, Place, erasure_lists};
 use serde::Serialize;
 
-use crate::backup::place::{self, Place, erasure_lists};
 use crate::backup::{KeySource, coverage, missing_trail, models};
 use crate::{Common, show};
 
@@ -43,8 +43,9 @@ pub struct Restore {
     without_erasures: bool,
 }
 
-/// After a majority is lost for good: create a backup from one stopped controller, and show what
-/// may be lost. Copy its data directory first, because this removes incomplete entries
+/// After a majority is lost for good: create a backup from one stopped controller
+///
+/// It also shows what may be lost. Copy its data directory first, because this removes incomplete entries
 #[derive(Debug, Args)]
 pub struct Recover {
     #[command(flatten)]

@@ -12,10 +12,11 @@ use izar_common::clock::wall_ms;
 use izar_common::id::TenantId;
 use izar_consensus::backup::tenant;
 use izar_state::{Project, Tenant};
+use izar_store::place::Place;
 use serde_json::{Value, json};
 
 use crate::backup::download;
-use crate::backup::place::Place;
+use crate::duration::{HOUR_MS, count};
 use crate::{Common, erase, policy, show};
 
 /// The values of `--replicated`, in the order of `Replication`.
@@ -26,6 +27,7 @@ const CACHE: [&str; 3] = ["off", "repeatable", "all"];
 #[derive(Debug, Subcommand)]
 pub enum Tenants {
     /// Create a tenant, or change it; options that are not given stay unchanged
+    #[command(visible_alias = "create")]
     Set {
         /// Name of the tenant
         name: String,
@@ -36,8 +38,8 @@ pub enum Tenants {
         /// Time zone in which daily quotas reset, such as Asia/Shanghai [default: UTC]
         #[arg(long)]
         time_zone: Option<String>,
-        /// Hours to keep a conversation after its last turn [default: 24]
-        #[arg(long)]
+        /// Hours to keep a conversation after its last turn, or a duration such as 30d [default: 24]
+        #[arg(long, value_parser = count::<HOUR_MS, u32>)]
         context_hours: Option<u32>,
         /// Space for stored conversations on each controller, in MiB [default: 1024]
         #[arg(long)]
@@ -91,6 +93,7 @@ pub enum Tenants {
 #[derive(Debug, Subcommand)]
 pub enum Projects {
     /// Create a project, or change it; options that are not given stay unchanged
+    #[command(visible_alias = "create")]
     Set {
         /// Name of the project
         name: String,
@@ -101,8 +104,8 @@ pub enum Projects {
         /// interactive]
         #[arg(long)]
         class: Option<String>,
-        /// Deadline for answers, in milliseconds; 0 means none [default: 0]
-        #[arg(long)]
+        /// Deadline for answers, in milliseconds or such as 30s; 0 means none [default: 0]
+        #[arg(long, value_parser = count::<1, u32>)]
         deadline_ms: Option<u32>,
         /// Answer even while the cluster has no quorum, and record the requests later [default:
         /// false]

@@ -35,7 +35,8 @@ pub struct Options {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Train an adapter, and show its loss until it is ready
-    Start(Start),
+    #[command(visible_alias = "start")]
+    Create(Start),
     /// List the jobs
     List,
     /// Show the loss of a job until it ends
@@ -111,10 +112,11 @@ struct Start {
     detach: bool,
 }
 
-pub async fn run(options: Options, as_json: bool) -> anyhow::Result<()> {
-    let api = || Api::new(&options.access);
+pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()> {
+    let as_json = common.json;
+    let api = || Api::new(&options.access, common);
     match options.command {
-        Command::Start(start) => self::start(&api()?, start, as_json).await,
+        Command::Create(start) => self::start(&api()?, start, as_json).await,
         Command::List => {
             let columns = [
                 ("JOB", "/id"),

@@ -1,24 +1,58 @@
 //! `izar usage` and `izar contexts`: what projects have used, and the conversations they have stored.
 
-use clap::{Args, Subcommand};
-use izar_admin_types::Usage;
-use izar_admin_types::storage::Progress;
-use izar_client::admin::escape;
-use izar_state::reports::{ContextLine, ContextPage, UsageLine};
+use std::collections::HashMap;
 
+use anyhow::ensure;
+use clap::{Args, Subcommand};
+use izar_admin_types::storage::Progress;
+use izar_admin_types::{Keys, Usage};
+use izar_client::admin::escape;
+use izar_common::clock::wall_ms;
+use izar_state::calendar;
+use izar_state::keys::access_key;
+use izar_state::reports::{ContextLine, ContextPage, UsageLine};
+use izar_terminal::sheet;
+use serde_json::json;
+
+use crate::names::warn_if_unknown;
 use crate::{Common, erase, show};
+
+const CSV_COLUMNS: [&str; 10] = [
+    "day",
+    "tenant",
+    "project",
+    "key",
+    "note",
+    "model",
+    "calls",
+    "prompt_tokens",
+    "completion_tokens",
+    "reserved_tokens",
+];
 
 #[derive(Debug, Args)]
 pub struct Options {
     /// Show only this project
     #[arg(long)]
     project: Option<String>,
-    /// First day, such as 2026-12-01, in each tenant's time zone
+    /// Show only this tenant
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Show only this key id or access key
+    #[arg(long)]
+    key: Option<String>,
+    /// Show only this deployment
+    #[arg(long)]
+    model: Option<String>,
+    /// First day, such as 2026-12-01, in each tenant's time zone; 30d is the UTC date that long ago
     #[arg(long, value_name = "DATE")]
     from: Option<String>,
     /// Last day
     #[arg(long, value_name = "DATE")]
     to: Option<String>,
+    /// Print CSV for a spreadsheet, with tenants and the notes of keys
+    #[arg(long)]
+    pub csv: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -31,8 +65,9 @@ pub enum Contexts {
         #[arg(long, value_name = "CONTEXT")]
         after: Option<String>,
     },
-    /// Delete one of a project's conversations, or all of them
-    Delete {
+    /// Erase one of a project's conversations, or all of them
+    #[command(visible_alias = "delete")]
+    Remove {
         /// Name of the project
         project: String,
         /// Id of the conversation, from `izar contexts list`
@@ -52,6 +87,68 @@ pub enum Contexts {
 }
 
 pub async fn usage(options: Options, common: &Common) -> anyhow::Result<()> {
+    let query = query(&[
+        ("project", options.project),
+        ("from", options.from.map(day)),
+        ("to", options.to.map(day)),
+    ]);
+    let (admin, path) = (
+        common.admin(),
+        common.listing(&format!("/v1/usage?{query}")),
+    );
+    let Usage { mut usage, tenants } = admin.get(&path).await?;
+    if let Some(tenant) = &options.tenant {
+        ensure!(
+            usage.is_empty() || !tenants.is_empty(),
+            "--tenant needs a newer controller; use --project"
+        );
+        usage.retain(|line| tenants.get(line.project.as_str()) == Some(tenant));
+    }
+    if let Some(key) = &options.key {
+        usage.retain(|line| line.key.as_str() == key || access_key(&line.key) == *key);
+    }
+    if let Some(model) = &options.model {
+        usage.retain(|line| line.model.as_str() == model);
+    }
+    if usage.is_empty() {
+        for (kind, name) in [
+            ("tenant", options.tenant),
+            ("key", options.key),
+            ("model", options.model),
+        ] {
+            warn_if_unknown(kind, name.as_deref(), common).await;
+        }
+    }
+    if !options.csv {
+        return show::print(common.json, &json!({"usage": usage}), |_| table(&usage));
+    }
+
+    let Keys { keys, .. } = admin.get(&common.listing("/v1/keys")).await?;
+    let notes: HashMap<_, _> = keys.into_iter().map(|key| (key.id, key.note)).collect();
+    let rows = with_counts(&usage, |line| {
+        [
+            line.day.clone(),
+            tenants
+                .get(line.project.as_str())
+                .cloned()
+                .unwrap_or_default(),
+            line.project.to_string(),
+            line.key.to_string(),
+            notes.get(&line.key).cloned().unwrap_or_default(),
+            line.model.to_string(),
+        ]
+    });
+    show::write(&(sheet::header(&CSV_COLUMNS) + &sheet::lines(&rows)?))
+}
+
+/// Makes a date of a duration. The controller checks anything else.
+fn day(text: String) -> String {
+    calendar::parse_duration(&text).map_or(text, |ms| {
+        show::time(wall_ms().saturating_sub(ms))[..10].to_owned()
+    })
+}
+
+fn table(usage: &[UsageLine]) -> String {
     const HEADERS: [&str; 8] = [
         "DAY",
         "PROJECT",
@@ -62,28 +159,38 @@ pub async fn usage(options: Options, common: &Common) -> anyhow::Result<()> {
         "COMPLETION",
         "RESERVED",
     ];
-    let query = query(&[
-        ("project", options.project),
-        ("from", options.from),
-        ("to", options.to),
-    ]);
-    let path = common.listing(&format!("/v1/usage?{query}"));
-    let usage: Usage = common.admin().get(&path).await?;
-    let row = |line: &UsageLine| {
-        vec![
+    let rows = with_counts(usage, |line| {
+        [
             line.day.clone(),
             line.project.to_string(),
             line.key.to_string(),
             line.model.to_string(),
-            line.calls.to_string(),
-            line.prompt_tokens.to_string(),
-            line.completion_tokens.to_string(),
-            line.reserved_tokens.to_string(),
+        ]
+    });
+    show::table(&HEADERS, &rows)
+}
+
+/// A row for each line, with its `labels` and its counts, and then a row with the totals.
+fn with_counts<const N: usize>(
+    usage: &[UsageLine],
+    labels: impl Fn(&UsageLine) -> [String; N],
+) -> Vec<Vec<String>> {
+    let counts = |line: &UsageLine| {
+        [
+            line.calls,
+            line.prompt_tokens,
+            line.completion_tokens,
+            line.reserved_tokens,
         ]
     };
-    show::print(common.json, &usage, |all| {
-        show::table(&HEADERS, &all.usage.iter().map(row).collect::<Vec<_>>())
-    })
+    let mut total = [const { String::new() }; N];
+    total[0] = "total".into();
+    let sums = std::array::from_fn(|at| usage.iter().map(|line| counts(line)[at]).sum());
+
+    let rows = usage.iter().map(|line| (labels(line), counts(line)));
+    rows.chain([(total, sums)])
+        .map(|(labels, counts)| [&labels[..], &counts.map(|n| n.to_string())].concat())
+        .collect()
 }
 
 pub async fn contexts(command: Contexts, common: &Common) -> anyhow::Result<()> {
@@ -93,7 +200,7 @@ pub async fn contexts(command: Contexts, common: &Common) -> anyhow::Result<()> 
             let path = common.listing(&path(&project, query(&[("after", after)])));
             show::print(common.json, &common.admin().get(&path).await?, page)
         }
-        Contexts::Delete {
+        Contexts::Remove {
             project,
             context,
             dry_run,

@@ -61,8 +61,8 @@ def openapi(workspace: Workspace) -> str:
 
     error = {"description": ERRORS, "content": {"application/json": {"schema": one_field("error", {"type": "string"})}}}
     scheme = {"type": "http", "scheme": "bearer", "description": "An API key with roles, or an OIDC token."}
-    parts = {"responses": {"admin_error": error}, "securitySchemes": {"admin": scheme}, "schemas": schemas.named}
-    return lines({"paths": lines(paths), "components": lines({key: lines(part) for key, part in parts.items()})}) + "\n"
+    parts = {"responses": {"admin_error": error}, "securitySchemes": {"admin": scheme}, "schemas": lines(schemas.named)}
+    return lines({"paths": lines(paths), "components": lines(parts)}) + "\n"
 
 
 def routes(workspace: Workspace) -> Iterator[Route]:

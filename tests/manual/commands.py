@@ -15,7 +15,7 @@ Entry = tuple[str, str]
 def blocks(folder: Path) -> Iterator[str]:
     yield (
         "A failure exits with 1, wrong usage with 2. Options that a command shares with its subcommands are listed "
-        "once. `izar chat`, `izar metrics` and `izar dev` ignore `--json`."
+        "once. See also [the command line](../command-line.md)."
     )
     for program in PROGRAMS:
         yield from describe(folder, [program], set())
@@ -26,9 +26,9 @@ def describe(folder: Path, command: list[str], inherited: set[Entry]) -> Iterato
     text = subprocess.check_output([str(folder / command[0]), *command[1:], "--help"], env={}, encoding="utf-8")
     about, _, rest = text.partition("Usage: ")
     usage, *sections = re.split(r"^(\S.*):\n", rest, flags=re.MULTILINE)
-    groups = {title: entries(body) for title, body in zip(sections[::2], sections[1::2], strict=True)}
-    subcommands = [name for name, _ in groups.pop("Commands", []) if name != "help"]
-    options = [entry for group in groups.values() for entry in group if entry[0] != "-h, --help"]
+    listed = [entry for body in sections[1::2] for entry in entries(body) if entry[0] not in ("help", "-h, --help")]
+    subcommands = [name for name, _ in listed if name[0].isalpha()]
+    options = [entry for entry in listed if entry[0] not in subcommands]
 
     yield f"{'##' if len(command) <= 2 else '###'} {' '.join(command)}"
     yield prose(about)

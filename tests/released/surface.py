@@ -13,7 +13,7 @@ NODE = "b-c1"
 DAEMONS = ("izar-controller", "izar-agent")
 # Help texts leave it out, but a systemd unit runs it.
 HIDDEN_COMMAND = "izar-agent repair-helper"
-# The routes that /openapi.json leaves out are in these files of controller/.
+# The routes that an earlier /openapi.json leaves out are in these files of controller/.
 API_SOURCES = ("api/src/routes.rs", "api/src/signed.rs", "api/src/signed/chat.rs")
 ADMIN_SOURCES = ("admin/src/control/routes.rs",)
 
@@ -83,7 +83,8 @@ class Build:
         return False
 
     def documented_paths(self) -> list[str]:
-        return list(self.testbed.api(self.key, "GET /openapi.json", node=NODE)["paths"])
+        paths = self.testbed.api(self.key, "GET /openapi.json", node=NODE)["paths"]
+        return [path for path in paths if not path.startswith("/admin/")]
 
     def commands(self, command: str) -> Iterator[str]:
         text = self.output(f"{command} --help")
@@ -92,8 +93,8 @@ class Build:
         yield f"command {command}"
         for flags in re.findall(r"^  (?:(-\w), |    )(--[\w-]+)", text, re.MULTILINE):
             yield from (f"command {command} {flag}" for flag in flags if flag not in ("", "-h", "--help"))
-        section = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
-        for subcommand in re.findall(r"^  ([\w-]+)", section, re.MULTILINE):
+        section = text.partition("Usage: ")[2]
+        for subcommand in re.findall(r"^  (\w[\w-]*)", section, re.MULTILINE):
             if subcommand != "help":
                 yield from self.commands(f"{command} {subcommand}")
 

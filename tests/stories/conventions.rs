@@ -252,7 +252,7 @@ fn each_library_has_one_home() {
         ),
         ("raft", &["controller/consensus/src/raft"]),
         ("slog", &["controller/consensus/src/raft"]),
-        ("object_store", &["cli/src/backup"]),
+        ("object_store", &["cli/store/src"]),
         ("prometheus_client", &["controller/cluster/src/metrics"]),
         ("tar", &["cli/src/bundle"]),
         (

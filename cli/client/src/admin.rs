@@ -1,21 +1,24 @@
-//! A client of the admin socket: one JSON answer for each request.
+//! A client of the admin API, on its socket or over HTTPS: one JSON answer for each request.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Frame;
 use hyper::body::{Bytes, Incoming};
+use hyper::http::{HeaderValue, request};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
+
+use crate::http::{Endpoint, Io};
 
 /// The admin socket of a controller that systemd started.
 pub const DEFAULT_SOCKET: &str = "/run/izar/admin.sock";
@@ -45,19 +48,33 @@ impl std::fmt::Display for NotFound {
     }
 }
 
-/// A controller's admin socket.
-#[derive(Debug, Clone)]
-pub struct Admin {
-    socket: PathBuf,
+/// A controller's admin API.
+#[derive(Clone)]
+pub enum Admin {
+    Socket(PathBuf),
+    Remote(Remote),
+}
+
+/// A controller's API address. It is checked at the first call, because some commands make none.
+#[derive(Clone)]
+pub struct Remote {
+    pub address: Option<String>,
+    /// An API key with roles, or an OIDC token.
+    pub key: Option<String>,
+    pub ca: PathBuf,
 }
 
 impl Admin {
     pub fn new(socket: PathBuf) -> Self {
-        Self { socket }
+        Self::Socket(socket)
     }
 
-    pub fn socket(&self) -> &Path {
-        &self.socket
+    /// `None` if the controller may be on another machine.
+    pub fn socket(&self) -> Option<&Path> {
+        match self {
+            Self::Socket(socket) => Some(socket),
+            Self::Remote(_) => None,
+        }
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
@@ -226,20 +243,21 @@ impl Admin {
         path: &str,
         body: Outgoing,
     ) -> anyhow::Result<(Response<Incoming>, Driver)> {
-        let stream = UnixStream::connect(&self.socket).await.with_context(|| {
-            format!(
-                "connect to the admin socket {} (--socket selects another)",
-                self.socket.display()
-            )
-        })?;
+        let (stream, request): (Box<dyn Io>, _) = match self {
+            Self::Remote(remote) => remote.connect(path).await?,
+            Self::Socket(socket) => {
+                let stream = UnixStream::connect(socket).await.with_context(|| {
+                    format!("connect to the admin socket {} (--socket selects another, and --address another machine)", socket.display())
+                })?;
+                (Box::new(stream), Request::get(path).header("host", "izar"))
+            }
+        };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
-            .context("start HTTP on the admin socket")?;
+            .context("start HTTP")?;
         let driver = tokio::spawn(connection);
-        let request = Request::builder()
+        let request = request
             .method(method)
-            .uri(path)
-            .header("host", "izar")
             .header("content-type", "application/json")
             .body(body)
             .context("build the request")?;
@@ -248,6 +266,32 @@ impl Admin {
             .await
             .context("send the request to the controller")?;
         Ok((response, driver))
+    }
+}
+
+impl Remote {
+    /// Returns a connection, and the head of a request for a path of the admin socket.
+    async fn connect(&self, path: &str) -> anyhow::Result<(Box<dyn Io>, request::Builder)> {
+        let address = self
+            .address
+            .as_ref()
+            .context("the admin socket takes no key; add --address, or set IZAR_ADDRESS")?;
+        let key = self.key.as_ref().with_context(|| {
+            format!("{address} needs a key with roles (izar keys create --roles); set IZAR_KEY, or put --key before the command")
+        })?;
+        let bearer = HeaderValue::try_from(format!("Bearer {}", key.trim()))
+            .context("the key must be one line of text")?;
+        let endpoint = Endpoint::new(address, Some(&self.ca))?.for_uploads();
+        ensure!(
+            endpoint.is_private(),
+            "{address} would send the key unencrypted; use https://"
+        );
+
+        let stream = endpoint.connect().await.map_err(|error| {
+            anyhow!("{error:#}; check --address or IZAR_ADDRESS, and that --ca or IZAR_CA is the cluster's ca.pem")
+        })?;
+        let request = Request::get(format!("/admin{path}")).header("host", endpoint.authority());
+        Ok((stream, request.header("authorization", bearer)))
     }
 }
 

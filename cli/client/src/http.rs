@@ -1,6 +1,7 @@
 //! An API client for `chat`, `dev` and `bench`: connections over TLS or plain TCP, and single
 //! requests through hyper.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +76,13 @@ impl Endpoint {
             silence: UPLOAD_SILENCE,
             ..self.clone()
         }
+    }
+
+    /// Whether nobody on the network can read what is sent.
+    pub fn is_private(&self) -> bool {
+        self.tls.is_some()
+            || self.host == "localhost"
+            || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 
     /// The value of the `host` header.
@@ -247,6 +255,25 @@ mod tests {
             let (secure, host, port) = parse(url).unwrap();
             assert_eq!((secure, host.as_str(), port), expected, "{url}");
         }
+    }
+
+    #[test]
+    fn plain_http_is_private_only_on_loopback() {
+        let is_private = |host| {
+            Endpoint::new(&format!("http://{host}"), None)
+                .unwrap()
+                .is_private()
+        };
+        assert!(
+            ["localhost", "127.0.0.1:80", "[::1]"]
+                .into_iter()
+                .all(is_private)
+        );
+        assert!(
+            !["192.0.2.1", "localhost.example.org"]
+                .into_iter()
+                .any(is_private)
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Talks to a running cluster: to its admin socket (`admin`), to its API (`http`, `sse`), and to any
+//! Talks to a running cluster: to its admin API (`admin`), to its API (`http`, `sse`), and to any
 //! OpenAI-compatible server under load (`generator`).
 //!
 //! Uses only `izar-common`. It knows no commands.

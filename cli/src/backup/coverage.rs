@@ -6,8 +6,7 @@ use anyhow::ensure;
 use izar_client::admin::Admin;
 use izar_consensus::backup::Header;
 use izar_consensus::backup::coverage::{Coverage, Sent};
-
-use super::place::Place;
+use izar_store::place::Place;
 
 /// Asks the controller about a backup that it has just sent.
 pub async fn ask(admin: &Admin, header: &Header, place: &Place) -> anyhow::Result<Coverage> {

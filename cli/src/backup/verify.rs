@@ -6,9 +6,9 @@ use izar_consensus::backup::archive::Reader;
 use izar_consensus::backup::coverage::Coverage;
 use izar_consensus::backup::load::{NeededModel, load};
 use izar_consensus::backup::{Header, erasures, segment};
+use izar_store::place::{self, erasure_lists};
 use serde::Serialize;
 
-use super::place::{self, erasure_lists};
 use super::{KeySource, coverage};
 use crate::{Common, show};
 

@@ -45,9 +45,10 @@ pub const SPEECH: [Extra; 1] = [Extra {
 }];
 
 /// Serves the models, and prints one line for each when it is ready or cannot be served.
-pub async fn serve(layout: &Layout, models: &[Extra]) {
+pub async fn serve(layout: &Layout, models: &[Extra], json: bool) {
     for extra @ Extra { name, purpose, .. } in models {
         match deploy(layout, extra).await {
+            Ok(()) if json => eprintln!("{name} is ready, for {purpose}."),
             Ok(()) => println!("{name} is ready, for {purpose}."),
             Err(error) => eprintln!("izar dev: there is no model for {purpose}: {error:#}"),
         }

@@ -25,7 +25,7 @@ pub async fn follow(
     children: &Children,
     mut ready: Ready,
     file: &Path,
-    written: impl FnOnce(),
+    written: impl FnOnce(&Ready) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut states = children.states();
     let mut interval = tokio::time::interval(INTERVAL);
@@ -52,7 +52,7 @@ pub async fn follow(
             ready.write(file)?;
         }
         if let Some(written) = written.take() {
-            written();
+            written(&ready)?;
         }
         tokio::select! {
             _ = interval.tick() => {}

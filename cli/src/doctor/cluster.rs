@@ -2,6 +2,7 @@
 //! age of the last backup, and problems with agents and deployments.
 
 use std::io::ErrorKind;
+use std::path::Path;
 
 use izar_admin_types::gpus::{Gpu, Gpus};
 use izar_admin_types::{AgentDetail, Agents, Keys, Peers, Status};
@@ -27,19 +28,23 @@ const AHEAD_MS: u64 = 500;
 const BACKUP_OLD_MS: u64 = 4 * 60 * 60 * 1000;
 
 /// Whether a controller is behind a socket. This does not start a stopped one.
-pub async fn is_there(admin: &Admin) -> bool {
-    if Unit::behind(admin.socket()).stopped {
+pub async fn is_there(socket: &Path) -> bool {
+    if Unit::behind(socket).stopped {
         return true;
     }
-    match UnixStream::connect(admin.socket()).await {
+    match UnixStream::connect(socket).await {
         Ok(_) => true,
         Err(error) => error.kind() == ErrorKind::PermissionDenied,
     }
 }
 
-/// Runs every check for the controller behind a socket. Also returns the state of its process.
+/// Runs every check for a controller. Also returns the state of its process.
 pub async fn examine(admin: &Admin) -> (Vec<Finding>, Daemon) {
-    let unit = Unit::behind(admin.socket());
+    let Some(socket) = admin.socket() else {
+        let fix = "check the address and the key, or run izar doctor on the controller's machine";
+        return (ask(admin, fix).await, Daemon::Unseen);
+    };
+    let unit = Unit::behind(socket);
     if unit.stopped {
         let fix = "unless a backup is being restored here, start it: systemctl start izar-controller.socket izar-controller.service. journalctl --namespace=+izar -u izar-controller shows why it stopped";
         let found = "stopped; the cluster was not checked, because that would start it";
@@ -48,28 +53,27 @@ pub async fn examine(admin: &Admin) -> (Vec<Finding>, Daemon) {
             Daemon::Stopped,
         );
     }
-    let daemon = match UnixStream::connect(admin.socket()).await {
+    let daemon = match UnixStream::connect(socket).await {
         Ok(stream) => process(&stream, unit.pid).map_or(Daemon::Unseen, Daemon::Runs),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let fix = "run this as root, or as a member of the socket's group (izar-admin); other checks were skipped, too";
-            let found = format!("cannot connect to {}: {error}", admin.socket().display());
+            let found = format!("cannot connect to {}: {error}", socket.display());
             let daemon = unit.pid.map_or(Daemon::Unseen, Daemon::Runs);
             return (vec![Finding::warning("controller", found, fix)], daemon);
         }
         Err(_) => Daemon::Stopped,
     };
+    let fix = "start it (systemctl start izar-controller), or see why it stopped (journalctl --namespace=+izar -u izar-controller)";
+    (ask(admin, fix).await, daemon)
+}
+
+/// The checks that need only the admin API. `fix` is for a controller that does not answer.
+async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
     let status: Status = match admin.get("/v1/status").await {
         Ok(status) => status,
         Err(error) => {
-            let fix = "start it (systemctl start izar-controller), or see why it stopped (journalctl --namespace=+izar -u izar-controller)";
-            return (
-                vec![Finding::failure(
-                    "controller",
-                    format!("does not answer: {error:#}"),
-                    fix,
-                )],
-                daemon,
-            );
+            let found = format!("does not answer: {error:#}");
+            return vec![Finding::failure("controller", found, fix)];
         }
     };
     let mut findings = judge(&status, wall_ms());
@@ -124,7 +128,7 @@ pub async fn examine(admin: &Admin) -> (Vec<Finding>, Daemon) {
             "try again: izar agents list",
         )),
     }
-    (findings, daemon)
+    findings
 }
 
 /// The process at the other end of the socket. If systemd created the socket, the kernel names

@@ -9,6 +9,7 @@ use izar_state::Standing;
 use serde_json::Value;
 
 use super::set_standing;
+use crate::duration::{SECOND_MS, count};
 use crate::{Common, show};
 
 /// How often the progress is checked.
@@ -20,15 +21,15 @@ const NO_ROOM_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Options {
     /// Name of the agent
     agent: String,
-    /// Seconds that running answers may take to finish once replacements are ready; after that,
+    /// Time (seconds, or such as 5m) that running answers may take to finish once replacements are ready; after that,
     /// they move
-    #[arg(long, default_value_t = 30)]
+    #[arg(long, value_name = "TIME", default_value_t = 30, value_parser = count::<SECOND_MS, u64>)]
     within: u64,
     /// Return at once, without waiting until the agent is empty
     #[arg(long, conflicts_with_all = ["timeout", "force"])]
     no_wait: bool,
     /// Fail if the agent is not empty after this time [default: after 60 s in which no other agent has room]
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "TIME", value_parser = count::<SECOND_MS, u64>)]
     timeout: Option<u64>,
     /// Instead of failing, stop the remaining workers, even if that leaves a model without a replica; without
     /// --timeout, workers that fit nowhere else are stopped after --within

@@ -129,7 +129,7 @@ fn sampling(text: &str) -> Result<Defaults, String> {
 pub fn idle_seconds(text: &str) -> Result<u32, &'static str> {
     match text {
         "0" | "never" => Ok(0),
-        _ => crate::alerts::seconds(text),
+        _ => crate::duration::seconds(text),
     }
 }
 

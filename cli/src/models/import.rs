@@ -65,7 +65,7 @@ pub struct Import {
 pub async fn run(import: &Import, common: &Common) -> anyhow::Result<()> {
     register(
         &common.admin(),
-        &import_body(import)?,
+        &import_body(import, common.url().is_some())?,
         "copied",
         common.json,
     )
@@ -129,7 +129,7 @@ async fn show_progress(admin: &Admin, verb: &str, shown: &Cell<u64>) -> std::con
     }
 }
 
-fn import_body(import: &Import) -> anyhow::Result<Value> {
+fn import_body(import: &Import, is_remote: bool) -> anyhow::Result<Value> {
     let name = &import.name;
     let Some(path) = &import.path else {
         let us = |ms: f64, flag: &str| -> anyhow::Result<u64> {
@@ -145,7 +145,13 @@ fn import_body(import: &Import) -> anyhow::Result<Value> {
         });
         return Ok(json!({ "name": name, "echo": echo }));
     };
-    let path = locate(path)?;
+    let path = match is_remote {
+        false => locate(path)?,
+        true if path.is_absolute() => path.clone(),
+        true => bail!(
+            "with --address, give the absolute path on the controller's machine, or use izar models pull"
+        ),
+    };
     let mut body = json!({ "name": name, "path": path, "sha256": import.sha256, "pre_tokenizer": import.pre_tokenizer, "encrypt": import.encrypt });
     // A controller of the first release refuses the field, even if it is null.
     if let Some(engine) = &import.engine {
@@ -177,19 +183,19 @@ mod tests {
         assert!(import(&["/p", "--first-ms", "1", "--name", "m"]).is_err());
         let echo = import(&["--echo", "--first-ms", "2.5", "--name", "m"]).unwrap();
         assert_eq!(
-            import_body(&echo).unwrap(),
+            import_body(&echo, false).unwrap(),
             json!({ "name": "m", "echo": { "first_token_us": 2500, "next_token_us": 0 } })
         );
         let slow = import(&["--echo", "--first-ms", "1e9", "--name", "m"]).unwrap();
         assert!(
-            import_body(&slow)
+            import_body(&slow, false)
                 .unwrap_err()
                 .to_string()
                 .contains("--first-ms")
         );
         let missing = import(&["/no/such/file", "--name", "m"]).unwrap();
         assert!(
-            import_body(&missing)
+            import_body(&missing, false)
                 .unwrap_err()
                 .to_string()
                 .contains("/no/such/file")

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::chat::Target;
+use crate::duration::{self, SECOND_MS};
 use crate::{Common, show};
 
 /// Load before the fault, which also collects undisturbed answers.
@@ -41,8 +42,8 @@ pub struct Options {
     /// What fails: the other site's controllers, the link, or the delivery of one row
     #[arg(long, default_value = "site", value_parser = ["site", "link", "row"])]
     fault: String,
-    /// Duration of the fault
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(3..=LONGEST_DRILL_S))]
+    /// Duration of the fault: seconds, or such as 1m
+    #[arg(long, default_value_t = 10, value_parser = fault_seconds)]
     seconds: u64,
     #[command(flatten)]
     target: Target,
@@ -93,7 +94,7 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
     if options.fault == "row" {
         return lose_row(&admin, common).await;
     }
-    let (count, targets) = targets(&options.target).await?;
+    let (count, targets) = targets(&options.target, common).await?;
     let (probes, is_over) = (RefCell::default(), Cell::new(false));
 
     let fault = async {
@@ -161,8 +162,8 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
 }
 
 /// Returns the number of endpoints, and the endpoints with the request to send.
-async fn targets(target: &Target) -> anyhow::Result<(usize, Arc<Targets>)> {
-    let (endpoints, key, model) = target.resolve().await?;
+async fn targets(target: &Target, common: &Common) -> anyhow::Result<(usize, Arc<Targets>)> {
+    let (endpoints, key, model) = target.resolve(common).await?;
     ensure!(
         endpoints.len() > 1,
         "--endpoint: list the controllers of both sites"
@@ -179,6 +180,13 @@ async fn targets(target: &Target) -> anyhow::Result<(usize, Arc<Targets>)> {
         endpoints.len(),
         Targets::new(endpoints.into_iter().map(with_request).collect()).into(),
     ))
+}
+
+fn fault_seconds(text: &str) -> Result<u64, String> {
+    match duration::count::<SECOND_MS, _>(text)? {
+        seconds @ 3..=LONGEST_DRILL_S => Ok(seconds),
+        _ => Err(format!("use 3 to {LONGEST_DRILL_S} seconds")),
+    }
 }
 
 /// Injects the fault. Returns when it began, and the finished turns that this site knew shortly before it ended.

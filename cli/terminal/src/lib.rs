@@ -4,4 +4,5 @@
 #![forbid(unsafe_code)]
 
 pub mod printable;
+pub mod sheet;
 pub mod show;

@@ -108,13 +108,23 @@ pub fn print<T: serde::Serialize>(
     value: &T,
     human: impl FnOnce(&T) -> String,
 ) -> anyhow::Result<()> {
-    use std::io::Write;
     let text = if json {
         serde_json::to_string_pretty(value)? + "\n"
     } else {
         human(value)
     };
-    let text = printable::text(&text);
+    write(&text)
+}
+
+/// Prints JSON on one line, for a command that keeps running.
+pub fn json_line(value: &impl serde::Serialize) -> anyhow::Result<()> {
+    write(&(serde_json::to_string(value)? + "\n"))
+}
+
+/// Prints text.
+pub fn write(text: &str) -> anyhow::Result<()> {
+    use std::io::Write;
+    let text = printable::text(text);
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         // The reader closed the pipe (`izar turns list | head`).

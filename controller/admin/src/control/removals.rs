@@ -70,7 +70,7 @@ fn obstacle(
     }
     if state.erasable(tenant, id) > 0 {
         return Some(format!(
-            "it has conversations; run izar contexts delete {id} --all"
+            "it has conversations; run izar contexts remove {id} --all"
         ));
     }
     config

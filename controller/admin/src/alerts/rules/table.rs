@@ -82,8 +82,8 @@ pub static RULES: &[Rule] = &[
         threshold: Threshold::None,
         title: ["An agent is disconnected", "节点代理失联"],
         advice: [
-            "Check its server and its log. If it is gone for good, run `izar agents forget` on each controller.",
-            "检查该服务器及其日志；如已永久下线，在每台控制器上执行 `izar agents forget`。",
+            "Check its server and its log. If it is gone for good, run `izar agents remove` on each controller.",
+            "检查该服务器及其日志；如已永久下线，在每台控制器上执行 `izar agents remove`。",
         ],
         check: disconnected_agent,
     },

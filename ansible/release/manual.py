@@ -1,0 +1,20 @@
+"""The man pages and shell completions of a release, as its own `izar` writes them."""
+
+import subprocess
+import tempfile
+from pathlib import Path
+
+COMPLETIONS = {
+    "bash": "share/bash-completion/completions/izar",
+    "fish": "share/fish/vendor_completions.d/izar.fish",
+    "zsh": "share/zsh/site-functions/_izar",
+}
+
+
+def files(izar: Path) -> list[tuple[str, bytes, bool]]:
+    """Each file's name in the release, its content, and that it is not executable."""
+    found = {name: subprocess.check_output([izar, "completions", shell]) for shell, name in COMPLETIONS.items()}
+    with tempfile.TemporaryDirectory(prefix="izar-man-") as folder:
+        subprocess.check_output([izar, "man-pages", folder])
+        found |= {f"share/man/man1/{page.name}": page.read_bytes() for page in Path(folder).iterdir()}
+    return [(name, content, False) for name, content in sorted(found.items())]

@@ -1,0 +1,56 @@
+//! Writes CSV that spreadsheets open correctly, and in which no text is a formula. Pure.
+
+use crate::printable;
+
+/// Excel's limit for a cell is 32,767 UTF-16 units. It would put the rest into a new row.
+const CELL_BYTES: usize = 32_000;
+
+/// The first line. Without a byte order mark, Excel reads the file in the system's code page.
+pub fn header(names: &[&str]) -> String {
+    format!("\u{feff}{}\r\n", names.join(","))
+}
+
+/// A line for each row. All rows must have the same length.
+pub fn lines(rows: &[Vec<String>]) -> anyhow::Result<String> {
+    let mut writer = csv::WriterBuilder::new()
+        .terminator(csv::Terminator::CRLF)
+        .from_writer(Vec::new());
+    for row in rows {
+        writer.write_record(row.iter().map(|text| cell(text)))?;
+    }
+    Ok(String::from_utf8(writer.into_inner()?)?)
+}
+
+fn cell(text: &str) -> String {
+    let mut text = printable::line(text);
+    if text.len() > CELL_BYTES {
+        text.replace_range(text.floor_char_boundary(CELL_BYTES).., "…");
+    }
+    // East Asian editions also accept the full-width signs.
+    if text
+        .trim_start()
+        .starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
+    {
+        text.insert(0, '\'');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_text_becomes_a_formula_or_leaves_its_cell() {
+        for text in ["=1+1", "+1", "-1", "@A1", " =1", "＝1"] {
+            assert_eq!(cell(text), format!("'{text}"));
+        }
+        let row = ["药房", "7", "a\",=1", "\t=1\r\n=2", ""].map(String::from);
+        let expected = "药房,7,\"a\"\",=1\",\\u0009=1\\u000d\\u000a=2,\r\n";
+        assert_eq!(lines(&[row.into()]).unwrap(), expected);
+        assert_eq!(
+            cell(&"药".repeat(40_000)),
+            "药".repeat(CELL_BYTES / 3) + "…"
+        );
+    }
+}
