@@ -90,7 +90,7 @@ function sites({ site, partner }) {
     [t("Name"), (row) => row.site],
     [t("State"), (row) => badge(row.state)],
     partner && [t("Behind"), (row) => row.outgoing && withUnit(row.outgoing.lag_ms / 1000, "s"), "number"],
-    partner && [t("Detail"), (row) => row.problems?.[0], "text"],
+    partner && [t("Detail"), (row) => row.problems?.[0], "wrap"],
   ]);
 }
 
@@ -139,7 +139,7 @@ export function agents(state) {
     [t("Memory"), (row) => gibibytes(row.memory_bytes), "number"],
     [t("GPUs"), (row) => number(row.gpus), "number"],
     [t("Version"), (row) => row.version],
-    [t("Detail"), (row) => row.detail, "text"],
+    [t("Detail"), (row) => row.detail, "wrap"],
     state.may("system") && [t("Actions"), actions, "actions"],
   ]);
 }

@@ -125,7 +125,7 @@ class User:
             self.page.context.new_cdp_session(self.page).send("Runtime.evaluate", {"expression": AXE.read_text()})
         found: list[str] = self.page.evaluate(MOUSE_ONLY)
         found += re.findall(r"undefined|\bnull|NaN|\[object|\{\d\}", self.page.inner_text("body"))
-        for theme, rules in (("dark", {"runOnly": ["cat.color"]}), ("light", {})):
+        for theme, rules in (("dark", {"runOnly": ["color-contrast", "link-in-text-block"]}), ("light", {})):
             self.page.evaluate("(theme) => document.documentElement.dataset.theme = theme", theme)
             found += self.page.evaluate(SERIOUS, rules)
             if folder := os.environ.get("SCREENSHOTS"):

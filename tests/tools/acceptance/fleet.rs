@@ -21,6 +21,9 @@ use tokio::task::JoinSet;
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// The pause between two new agents.
 const STAGGER: Duration = Duration::from_millis(3);
+/// On a busy machine, some handshakes time out. Like real agents, these try again, but not for ever.
+const RECONNECTS: usize = 10;
+const RECONNECT_WITHIN: Duration = Duration::from_secs(10);
 const GPUS: u32 = 8;
 const GPU_BYTES: u64 = 80 << 30;
 
@@ -77,10 +80,18 @@ fn issue(ca: &Path, node: &NodeId, out: &Path) -> Result<NodeTls> {
 
 async fn agent(node: NodeId, tls: NodeTls, controller: SocketAddr) -> Result<()> {
     let endpoint = Endpoint::bind("127.0.0.1:0".parse()?, &tls)?;
+    for _ in 0..RECONNECTS {
+        let _ = session(&node, &endpoint, controller).await;
+        tokio::time::sleep(RECONNECT_WITHIN.mul_f64(rand::random())).await;
+    }
+    session(&node, &endpoint, controller).await
+}
+
+async fn session(node: &NodeId, endpoint: &Endpoint, controller: SocketAddr) -> Result<()> {
     let connecting = endpoint.connect(controller, Role::Controller, None, Profile::Requests);
     let connection = connecting.await?;
     let (mut up, mut down) = connection.open_bi(Open::Session).await?;
-    let report = watch::Sender::new(empty_report(&node)?);
+    let report = watch::Sender::new(empty_report(node)?);
 
     let following = async {
         while let Some(order) = down.next().await? {

@@ -4,6 +4,7 @@ It prints each page's processor time, which does not depend on what else the mac
 """
 
 import os
+import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
@@ -46,10 +47,16 @@ class Scale(Single):
             if number % 50 == 0:
                 self.ask(key=key["key"]).raise_for_status()
 
-        with ThreadPoolExecutor(8) as threads:
+        with ThreadPoolExecutor(16) as threads:
             list(threads.map(create, range(len(self.izar("keys list")["keys"]), KEYS)))
         quic = tomllib.loads(self.config(0).read_text())["quic"]["listen"]
         line = ["fleet", "--dir", self.folder / "cluster", "--controller", quic, "--agents", AGENTS]
-        self.launch([os.environ["ACCEPTANCE"], *line])
-        until(lambda: self.admin("GET", "overview").json()["counts"]["agents"][0] > AGENTS, 300)
+        fleet = self.launch([os.environ["ACCEPTANCE"], *line])
+
+        def are_connected():
+            time.sleep(1)
+            self.assertIsNone(fleet.poll(), "the simulated agents have ended")
+            return self.admin("GET", "overview").json()["counts"]["agents"][0] > AGENTS
+
+        until(are_connected, 120)
         self.izar(f"models deploy echo --name large --replicas {AGENTS}")
