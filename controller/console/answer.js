@@ -73,7 +73,14 @@ export class Answer {
     this.#ending ||= ENDINGS[choices[0]?.finish_reason ?? ""];
     if (sources) {
       const files = [...new Set(sources.map((source) => source.filename))].join(", ");
-      this.#body.after(h("details", { class: "sources" }, h("summary", null, t("Sources: {0}", files || t("none"))), sources.map(passage)));
+      this.#body.after(
+        h(
+          "details",
+          { class: "sources" },
+          h("summary", null, t("Sources: {0}", files || t("none"))),
+          sources.map(passage),
+        ),
+      );
     }
   }
 
@@ -83,11 +90,23 @@ export class Answer {
     const { sent, first, last } = this.#times;
     const rate = last > first ? (1000 * (this.#tokens - 1)) / (last - first) : null;
     patch(this.#body, markdown(this.text));
-    patch(this.#figures, this.#request && h("span", null,
-      t("{0} tokens · {1} tokens/s · first token after {2} ms", this.#tokens, number(rate), number(first ? Math.round(first - sent) : null)),
-      this.#ending && ` · ${this.#ending}`,
-      " · ",
-      this.mayExplain ? h("a", { href: `#requests/${this.#request}` }, t("Explain")) : this.#request));
+    patch(
+      this.#figures,
+      this.#request &&
+        h(
+          "span",
+          null,
+          t(
+            "{0} tokens · {1} tokens/s · first token after {2} ms",
+            this.#tokens,
+            number(rate),
+            number(first ? Math.round(first - sent) : null),
+          ),
+          this.#ending && ` · ${this.#ending}`,
+          " · ",
+          this.mayExplain ? h("a", { href: `#requests/${this.#request}` }, t("Explain")) : this.#request,
+        ),
+    );
     this.drawn();
   }
 }

@@ -13,10 +13,15 @@ const BLOCK = 512;
 
 const encoder = new TextEncoder();
 
-/** Returns the number of records. @param {Record<string, string>} period */
+/**
+ * Returns the number of records.
+ * @param {Record<string, string>} period
+ */
 export async function saveSigned(period) {
   const controller = new AbortController();
-  const response = await send("GET", `/admin/v1/audit/export?${new URLSearchParams(period)}`, { signal: controller.signal });
+  const response = await send("GET", `/admin/v1/audit/export?${new URLSearchParams(period)}`, {
+    signal: controller.signal,
+  });
   /** @type {Record<string, BlobPart[]>} */
   const files = {};
   let [trail, records, bytes] = ["", 0, 0];
@@ -29,7 +34,9 @@ export async function saveSigned(period) {
       bytes += leaf.length;
       if (bytes <= LIMIT_BYTES) continue;
       controller.abort();
-      throw new Error(t("The export is larger than {0}. Choose a shorter period, or use izar audit export.", size(LIMIT_BYTES)));
+      throw new Error(
+        t("The export is larger than {0}. Choose a shorter period, or use izar audit export.", size(LIMIT_BYTES)),
+      );
     }
     const note = JSON.parse(line.slice(1));
     if (note.Failed) throw new Error(note.Failed);
@@ -45,7 +52,11 @@ export async function saveSigned(period) {
   throw new Error(t("The controller stopped before the end of the export. Try again."));
 }
 
-/** A file in POSIX's ustar format. @param {string} name @param {Blob} content */
+/**
+ * A file in POSIX's ustar format.
+ * @param {string} name
+ * @param {Blob} content
+ */
 function entry(name, content) {
   const header = new Uint8Array(BLOCK);
   /** @param {number} offset @param {string} text */
@@ -54,9 +65,18 @@ function entry(name, content) {
   const octal = (value, digits) => `${value.toString(8).padStart(digits, "0")}\0`;
   put(0, `izar-audit/${name}`);
   // Mode, owner, group, size and time; then blanks in place of the checksum, and the type of a plain file.
-  put(100, octal(0o644, 7) + octal(0, 7) + octal(0, 7) + octal(content.size, 11) + octal(Math.floor(Date.now() / 1000), 11));
+  put(
+    100,
+    octal(0o644, 7) + octal(0, 7) + octal(0, 7) + octal(content.size, 11) + octal(Math.floor(Date.now() / 1000), 11),
+  );
   put(148, "        0");
   put(257, "ustar\u000000");
-  put(148, octal(header.reduce((sum, byte) => sum + byte), 6));
+  put(
+    148,
+    octal(
+      header.reduce((sum, byte) => sum + byte),
+      6,
+    ),
+  );
   return [header, content, new Uint8Array((BLOCK - (content.size % BLOCK)) % BLOCK)];
 }

@@ -17,8 +17,27 @@ const PAGE_LIMIT = 1_000;
 const CSV_LIMIT = 100_000;
 
 /** The events that people look for most. Any other can be typed. */
-const EVENTS = ["administered", "turn_opened", "turn_closed", "called", "key_created", "key_revoked", "deployed", "erased"];
-const COLUMNS = /** @type {const} */ (["site", "seq", "event", "request", "project", "key", "address", "status", "summary"]);
+const EVENTS = [
+  "administered",
+  "turn_opened",
+  "turn_closed",
+  "called",
+  "key_created",
+  "key_revoked",
+  "deployed",
+  "erased",
+];
+const COLUMNS = /** @type {const} */ ([
+  "site",
+  "seq",
+  "event",
+  "request",
+  "project",
+  "key",
+  "address",
+  "status",
+  "summary",
+]);
 
 /** @param {State} state @returns {Page} */
 export function audit(state) {
@@ -45,31 +64,47 @@ export function audit(state) {
     pages = wanted;
     result.replace();
   }
-  const result = panel(() => search(pages[pages.length - 1]), ({ records, before }) => [
-    recordTable(records),
-    h("div", { class: "row toolbar" },
-      pages.length > 1 && button(t("Newer records"), () => show(pages.slice(0, -1))),
-      before && button(t("Older records"), () => show([...pages, { ...pages[0], before }]))),
-  ]);
+  const result = panel(
+    () => search(pages[pages.length - 1]),
+    ({ records, before }) => [
+      recordTable(records),
+      h(
+        "div",
+        { class: "row toolbar" },
+        pages.length > 1 && button(t("Newer records"), () => show(pages.slice(0, -1))),
+        before && button(t("Older records"), () => show([...pages, { ...pages[0], before }])),
+      ),
+    ],
+  );
 
   /** @param {string} label @param {() => Promise<number>} save Returns the number of records. */
-  const exporting = (label, save) => action(state, label, async () => {
-    if (!asking.reportValidity()) return;
-    state.notify(t("Exporting…"));
-    state.notify(t("Records exported: {0}", number(await save())));
-  });
-  const asking = form({ class: "card stack" }, () => show([queryOf({ ...filters, limit })]),
+  const exporting = (label, save) =>
+    action(state, label, async () => {
+      if (!asking.reportValidity()) return;
+      state.notify(t("Exporting…"));
+      state.notify(t("Records exported: {0}", number(await save())));
+    });
+  const asking = form(
+    { class: "card stack" },
+    () => show([queryOf({ ...filters, limit })]),
     grid(filters),
-    h("div", { class: "row" },
+    h(
+      "div",
+      { class: "row" },
       h("button", { class: "primary" }, t("Search")),
       exporting(t("Export matches (CSV)"), () => saveMatches(queryOf(filters))),
       exporting(t("Export the period, signed"), () => saveSigned(queryOf(period))),
       muted(t("Times are in {0}.", new Intl.DateTimeFormat().resolvedOptions().timeZone)),
-      h("div", { class: "inline" }, limit.element)));
+      h("div", { class: "inline" }, limit.element),
+    ),
+  );
   return { fixed: [asking, result.element] };
 }
 
-/** One page, and where the next begins. @param {Query} query */
+/**
+ * One page, and where the next begins.
+ * @param {Query} query
+ */
 async function search(query) {
   // A secret must not end up in a URL.
   if (/sk-izar-|SK_/.test(Object.values(query).join())) throw new Error(t("Enter the key's id, not the key itself."));
@@ -86,7 +121,9 @@ async function saveMatches(query) {
     const { records, before } = await search({ ...query, limit: `${PAGE_LIMIT}` });
     rows.push(...records.map((record) => [localTime(record.at_ms), ...COLUMNS.map((name) => record[name])]));
     if (rows.length > CSV_LIMIT) {
-      throw new Error(t("More than {0} records match. Narrow the search, or use izar audit search --csv.", number(CSV_LIMIT)));
+      throw new Error(
+        t("More than {0} records match. Narrow the search, or use izar audit search --csv.", number(CSV_LIMIT)),
+      );
     }
     if (!before) break;
     query = { ...query, before };
@@ -98,15 +135,24 @@ async function saveMatches(query) {
 /** @param {AuditRecord[]} rows */
 function recordTable(rows) {
   /** @param {AuditRecord} row */
-  const details = (row) => h("details", null,
-    h("summary", null, row.summary || row.event),
-    row.request && row.event.startsWith("turn_") && h("a", { href: `#requests/${row.request}` }, t("Explain")),
-    preformatted(JSON.stringify(row.record.what, null, 2)));
-  return table(t("Audit records"), { rows }, [
-    [t("Time"), (row) => [localTime(row.at_ms).replace("T", " "), muted(`${row.site} #${row.seq}`)]],
-    [t("Event"), (row) => row.event],
-    [t("Project and key"), (row) => [row.project ?? "–", muted(h("code", null, row.key))]],
-    [t("Status"), (row) => row.status ?? "–", "number"],
-    [t("Detail"), details, "text"],
-  ], t("No record matches. Names must be spelled exactly."));
+  const details = (row) =>
+    h(
+      "details",
+      null,
+      h("summary", null, row.summary || row.event),
+      row.request && row.event.startsWith("turn_") && h("a", { href: `#requests/${row.request}` }, t("Explain")),
+      preformatted(JSON.stringify(row.record.what, null, 2)),
+    );
+  return table(
+    t("Audit records"),
+    { rows },
+    [
+      [t("Time"), (row) => [localTime(row.at_ms).replace("T", " "), muted(`${row.site} #${row.seq}`)]],
+      [t("Event"), (row) => row.event],
+      [t("Project and key"), (row) => [row.project ?? "–", muted(h("code", null, row.key))]],
+      [t("Status"), (row) => row.status ?? "–", "number"],
+      [t("Detail"), details, "text"],
+    ],
+    t("No record matches. Names must be spelled exactly."),
+  );
 }

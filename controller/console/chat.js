@@ -13,19 +13,28 @@ import { t } from "./text.js";
 /** The default length of answers under a token quota. Without one, a request would reserve the whole context. */
 const QUOTA_TOKENS = 512;
 
-/** A chat outlasts visits to other pages, but not its key or its session. @type {WeakMap<State, ReturnType<typeof playground>>} */
+/**
+ * A chat outlasts visits to other pages, but not its key or its session.
+ * @type {WeakMap<State, ReturnType<typeof playground>>}
+ */
 const kept = new WeakMap();
 
 /** @param {State} state @param {string} [store] The knowledge base to ask. */
-export const chat = (state, store) => withKey(state, "chat", (key) => {
-  const last = kept.get(state);
-  const box = last?.key === key.id ? last : playground(key, state.roles.length > 0);
-  kept.set(state, box);
-  return { fixed: panel(() => box.offer(key, store), (hasModels) => [
-    !hasModels && h("p", { class: "warning" }, t("No language model is deployed for this key.")),
-    box.element,
-  ]).element };
-});
+export const chat = (state, store) =>
+  withKey(state, "chat", (key) => {
+    const last = kept.get(state);
+    const box = last?.key === key.id ? last : playground(key, state.roles.length > 0);
+    kept.set(state, box);
+    return {
+      fixed: panel(
+        () => box.offer(key, store),
+        (hasModels) => [
+          !hasModels && h("p", { class: "warning" }, t("No language model is deployed for this key.")),
+          box.element,
+        ],
+      ).element,
+    };
+  });
 
 /** @param {OwnKey} key @param {boolean} mayExplain */
 function playground(key, mayExplain) {
@@ -35,7 +44,11 @@ function playground(key, mayExplain) {
   let running = null;
   const [settings, images] = [parameters(key), attachments()];
   const log = h("div", { class: "log", role: "log", tabindex: 0, "aria-label": t("Conversation") });
-  const prompt = lines(t("Message"), "", { rows: 2, required: true, placeholder: t("Enter sends, Shift+Enter starts a new line") });
+  const prompt = lines(t("Message"), "", {
+    rows: 2,
+    required: true,
+    placeholder: t("Enter sends, Shift+Enter starts a new line"),
+  });
   const start = h("button", { class: "primary" }, t("Send"));
   const stop = button(t("Stop"), () => running?.abort(), { hidden: true });
   prompt.input.onpaste = ({ clipboardData }) => {
@@ -63,7 +76,10 @@ function playground(key, mayExplain) {
     const parts = pictures.map(({ url }) => ({ type: "image_url", image_url: { url } }));
     const question = { role: "user", content: parts.length > 0 ? [{ type: "text", text: words }, ...parts] : words };
     const [answer, controller] = [new Answer(mayExplain, follow), new AbortController()];
-    log.append(h("div", { class: "question" }, h("div", { class: "row" }, pictures.map(preview)), words), answer.element);
+    log.append(
+      h("div", { class: "question" }, h("div", { class: "row" }, pictures.map(preview)), words),
+      answer.element,
+    );
     [running, start.hidden, stop.hidden, prompt.input.value, followed] = [controller, true, false, "", 0];
     prompt.input.focus();
     follow();
@@ -71,7 +87,8 @@ function playground(key, mayExplain) {
       await answer.stream(settings.request([...history, question]), controller);
       history.push(question, { role: "assistant", content: answer.text });
     } catch (error) {
-      if (controller.signal.reason?.name !== "AbortError") answer.element.append(failure(explanation(error, parts.length > 0)));
+      if (controller.signal.reason?.name !== "AbortError")
+        answer.element.append(failure(explanation(error, parts.length > 0)));
       if (history === messages) prompt.input.value ||= words;
       follow();
     }
@@ -84,10 +101,19 @@ function playground(key, mayExplain) {
     log.replaceChildren();
   }
 
-  const element = form({ class: "playground" }, submit,
-    h("div", { class: "card chat" },
-      log, images.element, prompt.element, h("div", { class: "row end" }, button(t("New chat"), clear), images.picker, start, stop)),
-    settings.element);
+  const element = form(
+    { class: "playground" },
+    submit,
+    h(
+      "div",
+      { class: "card chat" },
+      log,
+      images.element,
+      prompt.element,
+      h("div", { class: "row end" }, button(t("New chat"), clear), images.picker, start, stop),
+    ),
+    settings.element,
+  );
   return { key: key.id, element, offer: settings.offer };
 }
 
@@ -108,7 +134,11 @@ function parameters(key) {
   const system = lines(t("System prompt"), "", { rows: 4 });
   const usual = { placeholder: t("default") };
   const hasQuota = (key.policy.tokens_per_day ?? key.project.policy.tokens_per_day) !== null;
-  const thinking = choice(t("Thinking"), [["", t("default")], ["on", t("on")], ["off", t("off")]]);
+  const thinking = choice(t("Thinking"), [
+    ["", t("default")],
+    ["on", t("on")],
+    ["off", t("off")],
+  ]);
   const basic = {
     max_tokens: amount(t("Token limit"), hasQuota ? QUOTA_TOKENS : null, { ...usual, min: 1 }),
     thinking: converted(thinking, (value) => (value ? value === "on" : null)),
@@ -131,18 +161,34 @@ function parameters(key) {
     ...(store.read() && { file_search: { vector_store_ids: [store.read()] } }),
   });
 
-  /** Fills the lists. Returns whether there may be a model. @param {OwnKey} now @param {string} [chosen] */
+  /**
+   * Fills the lists. Returns whether there may be a model.
+   * @param {OwnKey} now
+   * @param {string} [chosen]
+   */
   async function offer(now, chosen) {
     const usable = (await servedModels(now)).filter((one) => one.ready !== undefined || one.parent);
-    models.offer(usable.map((one) => one.id), models.read() || usable.find((one) => one.ready)?.id);
+    models.offer(
+      usable.map((one) => one.id),
+      models.read() || usable.find((one) => one.ready)?.id,
+    );
     store.element.hidden = !may(now, "search");
     /** @param {Store[]} all */
     const fill = (all) => stores.offer([["", t("none")], ...all.map((one) => [one.id, one.name || one.id])], chosen);
     // This list needs a quorum, which a chat may not, so only a chosen knowledge base waits for it.
-    const listed = may(now, "files") && everything("/v1/vector_stores").then(fill, () => stores.offer([["", t("unavailable")]]));
+    const listed =
+      may(now, "files") && everything("/v1/vector_stores").then(fill, () => stores.offer([["", t("unavailable")]]));
     if (chosen) await listed;
     return usable.length > 0 || model !== models;
   }
-  const element = h("div", { class: "card stack parameters" }, model.element, store.element, system.element, grid(basic), more(rare));
+  const element = h(
+    "div",
+    { class: "card stack parameters" },
+    model.element,
+    store.element,
+    system.element,
+    grid(basic),
+    more(rare),
+  );
   return { element, request, offer };
 }

@@ -11,14 +11,21 @@ import { badge, table } from "./views.js";
 const PRECISIONS = ["native", "f32", "f16", "int16", "int8", "int4"];
 const MIB = 2 ** 20;
 
-/** @param {State} state @param {Model[]} models @param {Partial<Deployment>} was Has no name if it is new. */
+/**
+ * @param {State} state
+ * @param {Model[]} models
+ * @param {Partial<Deployment>} was Has no name if it is new.
+ */
 export function deploy(state, models, was) {
   const onchange = () => fit.reload();
   const revisions = models.map((one) => [one.revision, `${one.name} (${one.revision.slice(0, 6)})`]);
   const model = choice(t("Model"), revisions, was.revision, { onchange, disabled: !was.name });
   const chosen = () => models[model.input.selectedIndex];
-  const name = text(t("Name"), was.name ?? chosen().name,
-    { required: true, disabled: Boolean(was.name), hint: t("Requests name this as their model") });
+  const name = text(t("Name"), was.name ?? chosen().name, {
+    required: true,
+    disabled: Boolean(was.name),
+    hint: t("Requests name this as their model"),
+  });
 
   const automatic = { placeholder: t("automatic"), min: 1, required: Boolean(was.name) };
   const device = was.device ?? (state.site.counts.gpus[0] > 0 && chosen().has_plan ? "cuda" : "cpu");
@@ -26,8 +33,12 @@ export function deploy(state, models, was) {
   const basic = {
     replicas: amount(t("Replicas"), was.wanted ?? 1, { required: true }),
     device: choice(t("Device"), [...new Set(["cpu", "cuda", "wgpu", device])], device),
-    quant: choice(t("Precision"), was.quant ? [...new Set([...PRECISIONS, was.quant])] : [["", t("automatic")], ...PRECISIONS],
-      was.quant, { onchange }),
+    quant: choice(
+      t("Precision"),
+      was.quant ? [...new Set([...PRECISIONS, was.quant])] : [["", t("automatic")], ...PRECISIONS],
+      was.quant,
+      { onchange },
+    ),
     max_context: converted(context, Number),
   };
   const cache = amount(t("Cache (MiB)"), was.cache_bytes && Math.round(was.cache_bytes / MIB), automatic);
@@ -35,36 +46,55 @@ export function deploy(state, models, was) {
     max_batch: amount(t("Requests at once"), was.max_batch, { ...automatic, onchange }),
     split: amount(t("GPUs or processes per replica"), was.split, automatic),
     cache_bytes: converted(cache, (mib) => mib && mib * MIB),
-    idle_after_s: converted(amount(t("Unload when idle for (s)"), was.options?.idle_after_s, { placeholder: t("never") }), Number),
+    idle_after_s: converted(
+      amount(t("Unload when idle for (s)"), was.options?.idle_after_s, { placeholder: t("never") }),
+      Number,
+    ),
     engine: text(t("Engine"), was.name && (was.engine?.name ?? "izar"), { ...automatic, min: null }),
     nodes: amount(t("Servers per replica"), was.engine?.nodes, { placeholder: 1, min: 1 }),
   };
   const fit = fitOf(chosen, () => filled({ quant: basic.quant, max_context: context, max_batch: rare.max_batch }));
 
-  confirm({
-    title: was.name ? t("Edit {0}", was.name) : t("Deploy {0}", chosen().name),
-    verb: was.name ? t("Save") : t("Deploy"),
-    fields: [grid({ model, name, ...basic }), more(rare), fit.element],
-    wide: true,
-  }, async () => {
-    // The same call creates and changes.
-    if (!was.name && (await list("deployments")).some((/** @type {Deployment} */ one) => one.name === name.read())) {
-      throw new Error(t("{0} exists already. Choose another name, or edit it.", name.read()));
-    }
-    const order = { ...(!was.name && { device }), ...changed({ ...basic, ...rare }), model: model.read(), name: name.read() };
-    await report(state, await change("POST", "deployments", order, SLOW_MS));
-  });
+  confirm(
+    {
+      title: was.name ? t("Edit {0}", was.name) : t("Deploy {0}", chosen().name),
+      verb: was.name ? t("Save") : t("Deploy"),
+      fields: [grid({ model, name, ...basic }), more(rare), fit.element],
+      wide: true,
+    },
+    async () => {
+      // The same call creates and changes.
+      if (!was.name && (await list("deployments")).some((/** @type {Deployment} */ one) => one.name === name.read())) {
+        throw new Error(t("{0} exists already. Choose another name, or edit it.", name.read()));
+      }
+      const order = {
+        ...(!was.name && { device }),
+        ...changed({ ...basic, ...rare }),
+        model: model.read(),
+        name: name.read(),
+      };
+      await report(state, await change("POST", "deployments", order, SLOW_MS));
+    },
+  );
 }
 
 /** @param {State} state @param {Deployment} deployment */
 export function scale(state, { name, wanted }) {
-  const replicas = amount(t("Replicas"), wanted, { required: true, hint: t("0 stops serving, but keeps the settings") });
+  const replicas = amount(t("Replicas"), wanted, {
+    required: true,
+    hint: t("0 stops serving, but keeps the settings"),
+  });
   const path = `deployments/${encodeURIComponent(name)}/replicas`;
-  confirm({ title: t("Scale {0}", name), verb: t("Scale"), fields: replicas.element },
-    async () => report(state, await change("PUT", path, { replicas: replicas.read() })));
+  confirm({ title: t("Scale {0}", name), verb: t("Scale"), fields: replicas.element }, async () =>
+    report(state, await change("PUT", path, { replicas: replicas.read() })),
+  );
 }
 
-/** Where a model of the library fits. @param {() => Model} chosen @param {() => Fields} given */
+/**
+ * Where a model of the library fits.
+ * @param {() => Model} chosen
+ * @param {() => Fields} given
+ */
 export function fitOf(chosen, given = () => ({})) {
   /** @returns {Promise<Plan | null>} */
   async function load() {

@@ -27,21 +27,32 @@ function storeList(state, key) {
   /** @type {Loaded<Store[]>} */
   const data = new Loaded(() => everything(STORES), state.redraw);
   /** @param {Store} store */
-  const remove = (store) => confirm({
-    title: t("Remove {0}?", store.name || store.id),
-    effect: t("Its uploaded files stay in the project. To erase them too, remove its documents first."),
-    verb: t("Remove"),
-    danger: true,
-  }, () => call("DELETE", `${STORES}/${store.id}`).then(data.reload));
+  const remove = (store) =>
+    confirm(
+      {
+        title: t("Remove {0}?", store.name || store.id),
+        effect: t("Its uploaded files stay in the project. To erase them too, remove its documents first."),
+        verb: t("Remove"),
+        danger: true,
+      },
+      () => call("DELETE", `${STORES}/${store.id}`).then(data.reload),
+    );
   const empty = t("None yet. A knowledge base holds documents that models answer from.");
-  const live = () => data.show((rows) => listing(state, { title: t("Knowledge bases"), rows, words: (row) => [row.name, row.id], empty }, [
-    [t("Name"), (row) => h("a", { href: `#documents/${row.id}` }, row.name || row.id), "wrap"],
-    [t("Embedding model"), (row) => row.model],
-    [t("Documents"), (row) => number(row.file_counts.total), "number"],
-    [t("Size"), (row) => size(row.usage_bytes), "number"],
-    [t("Actions"), (row) => button(t("Remove"), () => remove(row)), "actions"],
-  ]));
-  const fixed = h("div", { class: "row toolbar" }, action(state, t("New knowledge base"), () => create(key), { class: "primary" }));
+  const live = () =>
+    data.show((rows) =>
+      listing(state, { title: t("Knowledge bases"), rows, words: (row) => [row.name, row.id], empty }, [
+        [t("Name"), (row) => h("a", { href: `#documents/${row.id}` }, row.name || row.id), "wrap"],
+        [t("Embedding model"), (row) => row.model],
+        [t("Documents"), (row) => number(row.file_counts.total), "number"],
+        [t("Size"), (row) => size(row.usage_bytes), "number"],
+        [t("Actions"), (row) => button(t("Remove"), () => remove(row)), "actions"],
+      ]),
+    );
+  const fixed = h(
+    "div",
+    { class: "row toolbar" },
+    action(state, t("New knowledge base"), () => create(key), { class: "primary" }),
+  );
   return { fixed, live };
 }
 
@@ -50,15 +61,25 @@ async function create(key) {
   const offers = (await servedModels(key)).filter((one) => one.ready === undefined && !one.parent).map((one) => one.id);
   const basic = {
     name: text(t("Name"), "", { required: true }),
-    model: text(t("Embedding model"), "",
-      { offers, placeholder: t("automatic"), hint: t("It must know the documents' language, and cannot be changed later") }),
+    model: text(t("Embedding model"), "", {
+      offers,
+      placeholder: t("automatic"),
+      hint: t("It must know the documents' language, and cannot be changed later"),
+    }),
   };
   const [query, stored] = [text(t("Prefix of queries")), text(t("Prefix of passages"))];
-  confirm({ title: t("New knowledge base"), verb: t("Create"), fields: [grid(basic), more({ query, stored })] }, async () => {
-    // A prefix often ends with a space.
-    const store = await call("POST", STORES, { ...filled(basic), query_prefix: query.input.value, passage_prefix: stored.input.value });
-    location.hash = `documents/${store.id}`;
-  });
+  confirm(
+    { title: t("New knowledge base"), verb: t("Create"), fields: [grid(basic), more({ query, stored })] },
+    async () => {
+      // A prefix often ends with a space.
+      const store = await call("POST", STORES, {
+        ...filled(basic),
+        query_prefix: query.input.value,
+        passage_prefix: stored.input.value,
+      });
+      location.hash = `documents/${store.id}`;
+    },
+  );
 }
 
 /** @param {State} state @param {OwnKey} key @param {string} id @returns {Page} */
@@ -72,32 +93,58 @@ function storePage(state, key, id) {
   }, state.redraw);
   const adding = uploads(state, path, data.reload);
   /** @param {StoredFile} file */
-  const remove = (file) => confirm({
-    title: t("Remove {0}?", file.filename),
-    effect: t("This erases the file from every knowledge base, with the stored conversations that used it."),
-    verb: t("Remove"),
-    danger: true,
-  }, () => call("DELETE", `/v1/files/${file.id}`).then(data.reload));
+  const remove = (file) =>
+    confirm(
+      {
+        title: t("Remove {0}?", file.filename),
+        effect: t("This erases the file from every knowledge base, with the stored conversations that used it."),
+        verb: t("Remove"),
+        danger: true,
+      },
+      () => call("DELETE", `/v1/files/${file.id}`).then(data.reload),
+    );
 
-  const head = panel(() => call("GET", path), (/** @type {Store} */ store) => [
-    h("div", { class: "row toolbar" },
-      h("h2", null, store.name || store.id), muted(h("code", null, store.id)),
-      may(key, "chat") && may(key, "search") && h("a", { href: `#chat/${store.id}` }, t("Ask in the playground"))),
-    adding.zone,
-    may(key, "search") && searchBox(path),
-  ]);
+  const head = panel(
+    () => call("GET", path),
+    (/** @type {Store} */ store) => [
+      h(
+        "div",
+        { class: "row toolbar" },
+        h("h2", null, store.name || store.id),
+        muted(h("code", null, store.id)),
+        may(key, "chat") && may(key, "search") && h("a", { href: `#chat/${store.id}` }, t("Ask in the playground")),
+      ),
+      adding.zone,
+      may(key, "search") && searchBox(path),
+    ],
+  );
   const live = () => [
     h("div", null, adding.live()),
-    data.show((rows) => listing(state, { title: t("Documents"), rows, words: (file) => [file.filename, t(STATES[file.status] ?? file.status)] }, [
-      [t("Name"), (file) => file.filename, "wrap"],
-      [t("State"), (file) => badge(STATES[file.status] ?? file.status)],
-      [t("Size"), (file) => size(file.file_bytes), "number"],
-      [t("Not read"), (file) => problems(file).map(({ message }) => h("div", { class: "warning" }, message)), "text"],
-      [t("Actions"), (file) => [
-        file.status === "completed" && button(t("What was read"), () => inform(file.filename, passages(`${path}/files/${file.id}`))),
-        button(t("Remove"), () => remove(file)),
-      ], "actions"],
-    ])),
+    data.show((rows) =>
+      listing(
+        state,
+        { title: t("Documents"), rows, words: (file) => [file.filename, t(STATES[file.status] ?? file.status)] },
+        [
+          [t("Name"), (file) => file.filename, "wrap"],
+          [t("State"), (file) => badge(STATES[file.status] ?? file.status)],
+          [t("Size"), (file) => size(file.file_bytes), "number"],
+          [
+            t("Not read"),
+            (file) => problems(file).map(({ message }) => h("div", { class: "warning" }, message)),
+            "text",
+          ],
+          [
+            t("Actions"),
+            (file) => [
+              file.status === "completed" &&
+                button(t("What was read"), () => inform(file.filename, passages(`${path}/files/${file.id}`))),
+              button(t("Remove"), () => remove(file)),
+            ],
+            "actions",
+          ],
+        ],
+      ),
+    ),
   ];
   // Every call is audited and counts against rate limits, so a list in which nothing happens is left alone.
   const poll = () => (adding.isBusy() || data.value?.some((file) => file.status === "in_progress")) && data.poll();
@@ -119,7 +166,18 @@ function searchBox(path) {
   const [query, found] = [text(t("Try a search"), "", { required: true }), h("div", { role: "status" })];
   /** @type {() => Promise<{data: (Passage & {content: {text: string}[]})[]}>} */
   const load = () => call("POST", `${path}/search`, { query: query.read(), max_num_results: 5 });
-  const search = () => found.replaceChildren(panel(load, ({ data }) =>
-    data.length > 0 ? data.map((hit) => passage({ ...hit, text: hit.content[0].text })) : muted(t("Nothing to show."))).element);
-  return form({ class: "card" }, search, h("div", { class: "row" }, query.element, h("button", null, t("Search"))), found);
+  const search = () =>
+    found.replaceChildren(
+      panel(load, ({ data }) =>
+        data.length > 0
+          ? data.map((hit) => passage({ ...hit, text: hit.content[0].text }))
+          : muted(t("Nothing to show.")),
+      ).element,
+    );
+  return form(
+    { class: "card" },
+    search,
+    h("div", { class: "row" }, query.element, h("button", null, t("Search"))),
+    found,
+  );
 }

@@ -15,12 +15,19 @@ export function save(name, parts, type) {
   setTimeout(() => URL.revokeObjectURL(href), KEEP_MS);
 }
 
-/** Without the byte order mark, Excel would not read it as UTF-8. @param {string} name @param {Cell[][]} rows */
+/**
+ * Without the byte order mark, Excel would not read it as UTF-8.
+ * @param {string} name
+ * @param {Cell[][]} rows
+ */
 export function saveCsv(name, rows) {
   save(`${name}.csv`, ["\ufeff", rows.map((row) => `${row.map(cell).join(",")}\r\n`).join("")], "text/csv");
 }
 
-/** An apostrophe keeps a spreadsheet from running a text as a formula. @param {Cell} value */
+/**
+ * An apostrophe keeps a spreadsheet from running a text as a formula.
+ * @param {Cell} value
+ */
 function cell(value) {
   if (typeof value !== "string") return value ?? "";
   // Where lists are separated by semicolons, Excel begins a cell after each, whatever the quotes say.

@@ -20,8 +20,13 @@ export function attachments() {
   /** @param {Picture[]} wanted */
   function set(wanted) {
     pictures = wanted;
-    element.replaceChildren(...pictures.map((one) =>
-      button([preview(one), " ✕"], () => set(pictures.filter((other) => other !== one)), { "aria-label": t("Remove {0}", one.name) })));
+    element.replaceChildren(
+      ...pictures.map((one) =>
+        button([preview(one), " ✕"], () => set(pictures.filter((other) => other !== one)), {
+          "aria-label": t("Remove {0}", one.name),
+        }),
+      ),
+    );
   }
 
   /** @param {File[]} files */
@@ -39,7 +44,10 @@ export function attachments() {
   return { element, add, take, picker: filePicker(t("Add images"), add, { multiple: true, accept: "image/*" }) };
 }
 
-/** A canvas, because the security policy lets `img` show only the console's own files. @param {Picture} picture */
+/**
+ * A canvas, because the security policy lets `img` show only the console's own files.
+ * @param {Picture} picture
+ */
 export function preview({ name, thumbnail }) {
   const canvas = h("canvas", { width: thumbnail.width, height: thumbnail.height, role: "img", "aria-label": name });
   canvas.getContext("2d")?.drawImage(thumbnail, 0, 0);
@@ -48,7 +56,8 @@ export function preview({ name, thumbnail }) {
 
 /** @param {File} file @returns {Promise<Picture>} */
 async function read(file) {
-  if (file.size > LIMIT_BYTES) throw new Error(t("{0} is larger than {1}. Scale it down.", file.name, size(LIMIT_BYTES)));
+  if (file.size > LIMIT_BYTES)
+    throw new Error(t("{0} is larger than {1}. Scale it down.", file.name, size(LIMIT_BYTES)));
   const thumbnail = await createImageBitmap(file, { resizeHeight: THUMBNAIL_PIXELS }).catch(() => {
     throw new Error(t("{0} is not an image. Use PNG, JPEG, WebP or GIF.", file.name));
   });

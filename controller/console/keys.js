@@ -25,34 +25,47 @@ export function keys(state, project) {
   const data = new Loaded(async () => {
     /** @type {[Key[], Project[], {enabled: boolean}]} */
     const [all, projects, separation] = await Promise.all([list("keys"), list("projects"), get("separation")]);
-    const rows = all.filter((key) => !project || key.project === project).map((key) => ({ ...key, status: status(key) }));
+    const rows = all
+      .filter((key) => !project || key.project === project)
+      .map((key) => ({ ...key, status: status(key) }));
     rows.sort((a, b) => ORDER.indexOf(a.status) - ORDER.indexOf(b.status) || b.created_ms - a.created_ms);
     return { rows, projects, needsApproval: separation.enabled && !state.roles.includes("audit") };
   }, state.redraw);
 
   const words = (/** @type {Key} */ key) => [key.id, key.access_key, key.note, key.project, t(key.status), key.roles];
-  const live = () => data.show(({ rows, ...rest }) => {
-    const context = { ...rest, state, reload: data.reload };
-    const mayAct = state.may("security") || (state.roles.includes("audit") && rows[0]?.status === "awaits approval");
-    return [
-      toolbar(state, "security",
-        button(t("New key"), () => create(context, project), { class: "primary" }),
-        button(t("New administrator key"), () => createAdministrator(context))),
-      listing(state, { title: project ? t("Keys of {0}", project) : t("Keys"), rows, words }, [
-        [t("Key"), (key) => [h("b", null, key.note), muted(h("code", null, key.id)), muted(h("code", null, key.access_key))], "wrap"],
-        [t("Project"), (key) => key.project],
-        [t("State"), (key) => [
-          badge(key.status),
-          key.secrets > 1 && muted(t("two secrets")),
-          state.caller === `key:${key.id}` && muted(t("your sign-in")),
-        ]],
-        [t("Created"), (key) => [localTime(key.created_ms).slice(0, 10), muted(time(key.created_ms))]],
-        [t("Scope"), (key) => [roles(key), scope(key.policy)], "wrap"],
-        [t("Quota"), (key) => quota(key.policy)],
-        mayAct && [t("Actions"), (key) => actions(context, key), "actions"],
-      ]),
-    ];
-  });
+  const live = () =>
+    data.show(({ rows, ...rest }) => {
+      const context = { ...rest, state, reload: data.reload };
+      const mayAct = state.may("security") || (state.roles.includes("audit") && rows[0]?.status === "awaits approval");
+      return [
+        toolbar(
+          state,
+          "security",
+          button(t("New key"), () => create(context, project), { class: "primary" }),
+          button(t("New administrator key"), () => createAdministrator(context)),
+        ),
+        listing(state, { title: project ? t("Keys of {0}", project) : t("Keys"), rows, words }, [
+          [
+            t("Key"),
+            (key) => [h("b", null, key.note), muted(h("code", null, key.id)), muted(h("code", null, key.access_key))],
+            "wrap",
+          ],
+          [t("Project"), (key) => key.project],
+          [
+            t("State"),
+            (key) => [
+              badge(key.status),
+              key.secrets > 1 && muted(t("two secrets")),
+              state.caller === `key:${key.id}` && muted(t("your sign-in")),
+            ],
+          ],
+          [t("Created"), (key) => [localTime(key.created_ms).slice(0, 10), muted(time(key.created_ms))]],
+          [t("Scope"), (key) => [roles(key), scope(key.policy)], "wrap"],
+          [t("Quota"), (key) => quota(key.policy)],
+          mayAct && [t("Actions"), (key) => actions(context, key), "actions"],
+        ]),
+      ];
+    });
   return { live };
 }
 
@@ -64,7 +77,8 @@ function status({ status, policy }) {
 }
 
 /** @param {Key} key */
-const roles = (key) => key.roles.length > 0 && h("b", null, t("Roles: {0}", key.roles.map((role) => t(role)).join(", ")));
+const roles = (key) =>
+  key.roles.length > 0 && h("b", null, t("Roles: {0}", key.roles.map((role) => t(role)).join(", ")));
 
 /** @param {Key} key */
 const named = (key) => (key.note ? `${key.id} (${key.note})` : key.id);
@@ -78,88 +92,165 @@ const noteField = (value) => text(t("Note"), value, { hint: t("Who or what uses 
 /** @param {Context} context @param {Key} key */
 function actions(context, key) {
   const { state } = context;
-  const approval = key.status === "awaits approval" && state.roles.includes("audit") &&
+  const approval =
+    key.status === "awaits approval" &&
+    state.roles.includes("audit") &&
     button(t("Approve"), () => approve(context, key));
   if (!state.may("security")) return approval;
 
-  /** @param {string} verb @param {string} title @param {string} effect @param {string} method @param {string} path */
-  const withdraw = (verb, title, effect, method, path) => button(verb, () => confirm({ verb, title, effect, danger: true }, async () => {
-    /** @type {Key} */
-    const { pending_at } = await change(method, `keys/${key.id}${path}`);
-    if (pending_at) state.notify(t("Site {0} has not confirmed this, and may accept the old secret until it does.", pending_at), true);
-    await context.reload();
-  }));
+  /**
+   * @param {string} verb
+   * @param {string} title
+   * @param {string} effect
+   * @param {string} method
+   * @param {string} path
+   */
+  const withdraw = (verb, title, effect, method, path) =>
+    button(verb, () =>
+      confirm({ verb, title, effect, danger: true }, async () => {
+        /** @type {Key} */
+        const { pending_at } = await change(method, `keys/${key.id}${path}`);
+        if (pending_at)
+          state.notify(
+            t("Site {0} has not confirmed this, and may accept the old secret until it does.", pending_at),
+            true,
+          );
+        await context.reload();
+      }),
+    );
   if (key.status === "revoked") {
     return withdraw(t("Remove"), t("Remove {0}?", named(key)), t("Its usage and audit records stay."), "DELETE", "");
   }
-  const mayGrant = key.roles.every((role) => state.roles.includes(role) && !(context.needsApproval && reachesData(key.policy)));
+  const mayGrant = key.roles.every(
+    (role) => state.roles.includes(role) && !(context.needsApproval && reachesData(key.policy)),
+  );
   return [
     approval,
     button(t("Edit"), () => edit(context, key)),
     key.secrets > 1
-      ? withdraw(t("Retire old secret"), t("Retire the old secret of {0}?", named(key)), t("Only the new secret will work."), "POST", "/retire")
+      ? withdraw(
+          t("Retire old secret"),
+          t("Retire the old secret of {0}?", named(key)),
+          t("Only the new secret will work."),
+          "POST",
+          "/retire",
+        )
       : key.status === "active" && mayGrant && button(t("Rotate"), () => rotate(context, key)),
-    withdraw(t("Revoke"), t("Revoke {0}?", named(key)), t("It stops working at once. This cannot be undone."), "POST", "/revoke"),
+    withdraw(
+      t("Revoke"),
+      t("Revoke {0}?", named(key)),
+      t("It stops working at once. This cannot be undone."),
+      "POST",
+      "/revoke",
+    ),
   ];
 }
 
-/** Makes a secret, and shows it once the asking dialog has closed. @param {Context} context @param {string} path @param {Fields} [order] */
+/**
+ * Makes a secret, and shows it once the asking dialog has closed.
+ * @param {Context} context
+ * @param {string} path
+ * @param {Fields} [order]
+ */
 async function issue({ projects, reload }, path, order) {
   /** @type {Key & {key: string}} */
   const key = await change("POST", path, order);
   reload();
-  return () => showSecret(key, projects.find((one) => one.id === key.project));
+  return () =>
+    showSecret(
+      key,
+      projects.find((one) => one.id === key.project),
+    );
 }
 
 /** @param {Context} context */
 function create(context, chosen = "default") {
   const pending = context.needsApproval;
-  const [project, note] = [choice(t("Project"), context.projects.map((one) => one.id), chosen), noteField()];
-  const kind = choice(t("Kind"), [["", t("Bearer key")], ["pair", t("Key pair, for the signed API")]], "",
-    { hint: t("By default, a pair has 100,000 calls a day and 200 a second") });
+  const [project, note] = [
+    choice(
+      t("Project"),
+      context.projects.map((one) => one.id),
+      chosen,
+    ),
+    noteField(),
+  ];
+  const kind = choice(
+    t("Kind"),
+    [
+      ["", t("Bearer key")],
+      ["pair", t("Key pair, for the signed API")],
+    ],
+    "",
+    { hint: t("By default, a pair has 100,000 calls a day and 200 a second") },
+  );
   const policy = policyForm(context.state, pending ? { operations: [] } : {});
-  confirm({
-    title: t("New key"),
-    effect: [t("A request must satisfy the scope and quota of both the key and its project."), " ",
-      pending && t("It works once an auditor has approved it under Keys.")],
-    verb: t("Create"),
-    fields: [grid({ project, note, kind }), policy.fields],
-    wide: true,
-  }, () => issue(context, "keys",
-    { project: project.read(), note: note.read(), pair: kind.read() === "pair", pending, policy: policy.changes() }));
+  confirm(
+    {
+      title: t("New key"),
+      effect: [
+        t("A request must satisfy the scope and quota of both the key and its project."),
+        " ",
+        pending && t("It works once an auditor has approved it under Keys."),
+      ],
+      verb: t("Create"),
+      fields: [grid({ project, note, kind }), policy.fields],
+      wide: true,
+    },
+    () =>
+      issue(context, "keys", {
+        project: project.read(),
+        note: note.read(),
+        pair: kind.read() === "pair",
+        pending,
+        policy: policy.changes(),
+      }),
+  );
 }
 
 /** @param {Context} context */
 function createAdministrator(context) {
   const [granted, note, policy] = [several(t("Roles"), context.state.roles, []), noteField(), validity({})];
-  confirm({
-    title: t("New administrator key"),
-    effect: t("It signs in to this console and to the admin API. You can pass on only your own roles."),
-    verb: t("Create"),
-    fields: grid({ granted, note, ...policy }),
-    wide: true,
-  }, async () => {
-    if (granted.read().length === 0) throw new Error(t("Choose at least one role."));
-    return issue(context, "keys",
-      { roles: granted.read(), note: note.read(), policy: { ...changed(policy), operations: ["models", "usage"] } });
-  });
+  confirm(
+    {
+      title: t("New administrator key"),
+      effect: t("It signs in to this console and to the admin API. You can pass on only your own roles."),
+      verb: t("Create"),
+      fields: grid({ granted, note, ...policy }),
+      wide: true,
+    },
+    async () => {
+      if (granted.read().length === 0) throw new Error(t("Choose at least one role."));
+      return issue(context, "keys", {
+        roles: granted.read(),
+        note: note.read(),
+        policy: { ...changed(policy), operations: ["models", "usage"] },
+      });
+    },
+  );
 }
 
 /** @param {Context} context @param {Key} key */
 function edit({ state, reload }, key) {
   const [note, policy] = [noteField(key.note), policyForm(state, key.policy)];
-  confirm({ title: t("Edit {0}", key.id), verb: t("Save"), fields: [grid({ note }), policy.fields], wide: true }, async () => {
-    const changes = policy.changes();
-    try {
-      if (Object.keys(changes).length > 0) await change("PUT", `keys/${key.id}/policy`, changes);
-      if (note.isChanged()) await change("PUT", `keys/${key.id}/note`, { note: note.read() });
-    } finally {
-      await reload();
-    }
-  });
+  confirm(
+    { title: t("Edit {0}", key.id), verb: t("Save"), fields: [grid({ note }), policy.fields], wide: true },
+    async () => {
+      const changes = policy.changes();
+      try {
+        if (Object.keys(changes).length > 0) await change("PUT", `keys/${key.id}/policy`, changes);
+        if (note.isChanged()) await change("PUT", `keys/${key.id}/note`, { note: note.read() });
+      } finally {
+        await reload();
+      }
+    },
+  );
 }
 
-/** A pair gets a second secret. Other keys, and those that need approval, get a successor. @param {Context} context @param {Key} key */
+/**
+ * A pair gets a second secret. Other keys, and those that need approval, get a successor.
+ * @param {Context} context
+ * @param {Key} key
+ */
 function rotate(context, key) {
   const question = { title: t("Rotate {0}?", named(key)), verb: t("Rotate") };
   const [pair, pending] = [key.access_key !== null, context.needsApproval && reachesData(key.policy)];
@@ -170,16 +261,21 @@ function rotate(context, key) {
   const { project, note, max_concurrent, roles } = key;
   const policy = { ...key.policy, ...(pending && { operations: undefined }) };
   const effect = t("This creates a key with the same settings. Both work until you revoke the old one.");
-  confirm({ ...question, effect }, () => issue(context, "keys", { project, note, max_concurrent, roles, pair, pending, policy }));
+  confirm({ ...question, effect }, () =>
+    issue(context, "keys", { project, note, max_concurrent, roles, pair, pending, policy }),
+  );
 }
 
 /** @param {Context} context @param {Key} key */
 function approve({ reload }, key) {
   const allowed = operations();
-  confirm({
-    title: t("Approve {0}?", named(key)),
-    effect: t("Whoever has its secret gets this access to the data of project {0}.", key.project),
-    verb: t("Approve"),
-    fields: allowed.element,
-  }, () => change("POST", `keys/${key.id}/approve`, { operations: allowed.read() }).then(reload));
+  confirm(
+    {
+      title: t("Approve {0}?", named(key)),
+      effect: t("Whoever has its secret gets this access to the data of project {0}.", key.project),
+      verb: t("Approve"),
+      fields: allowed.element,
+    },
+    () => change("POST", `keys/${key.id}/approve`, { operations: allowed.read() }).then(reload),
+  );
 }

@@ -66,9 +66,10 @@ async function open(settings) {
     toggleChanges, notify, redraw, refresh, expire, reopen: navigate,
   };
   const groups = menu(caller);
-  const [header, nav, banners, fixed, live] = [h("header"), h("nav"), h("div", { role: "status" }), h("div"), h("div", { id: "live" })];
-  const [title, notice] = [h("h2", { tabindex: -1 }), h("div", { id: "notice", role: "status" })];
-  const search = h("input", { type: "search", placeholder: t("Filter"), "aria-label": t("Filter"), oninput: () => filter(search.value) });
+  const [header, banners, fixed, live] = [h("header"), h("div", { role: "status" }), h("div"), h("div", { id: "live" })];
+  const [nav, title, notice] = [h("nav"), h("h2", { tabindex: -1 }), h("div", { id: "notice", role: "status" })];
+  const search = h("input", { type: "search", placeholder: t("Filter"), "aria-label": t("Filter") });
+  search.oninput = () => filter(search.value);
   let [timer, round, entry, page] = [null, 0, null, null];
 
   function redraw() {
@@ -138,8 +139,8 @@ async function open(settings) {
     schedule(REFRESH_MS);
   }
 
-  document.body.replaceChildren(header,
-    h("div", { class: "frame" }, nav, h("main", null, banners, h("div", { class: "row title" }, title, search), notice, fixed, live)));
+  const main = h("main", null, banners, h("div", { class: "row title" }, title, search), notice, fixed, live);
+  document.body.replaceChildren(header, h("div", { class: "frame" }, nav, main));
   window.onhashchange = navigate;
   navigate();
   schedule(REFRESH_MS);
@@ -182,7 +183,9 @@ function head(state, { name, roles, key }) {
     session.end();
     location.reload();
   }
-  const source = key ? `${key.tenant} / ${key.project.id}` : t("{0} / {1}, via {2}", state.site.cluster, state.site.site, state.site.node);
+  const source = key
+    ? `${key.tenant} / ${key.project.id}`
+    : t("{0} / {1}, via {2}", state.site.cluster, state.site.site, state.site.node);
   return h("div", { class: "row" },
     logo(),
     h("span", { id: "source", class: "muted" }, source),
@@ -196,7 +199,8 @@ function warnings({ site, error }) {
   return [
     site.partner && !site.partner.connected && (site.partner.declared_lost
       ? t("Site {0} was declared lost. This site serves alone.", site.partner.site)
-      : t("Site {0} is unreachable, so nothing is replicated to it. Check its controllers and the network, and see izar sites.", site.partner.site)),
+      : t("Site {0} is unreachable, so nothing is replicated to it. Check its controllers and the network, and see izar sites.",
+          site.partner.site)),
     error && t("Showing data from {0}. {1}", time(site.now_ms), error),
     !site.leader && t("There is no leader, so nothing can be changed. Start the controllers that are down."),
     ...site.problems,

@@ -17,17 +17,22 @@ const QUOTE = /^ {0,3}> ?/;
 const ITEM = /^( {0,3})(?:[-*+]|(\d{1,9})[.)]) {1,4}/;
 
 /** Each has a longest length, so that marks without an end cannot make the time quadratic. */
-const SPAN = new RegExp([
-  /\\(?<escaped>[\\`*_~|#<>!+.-])/,
-  /(?<ticks>``?)(?<code>[^`].{0,500}?)\k<ticks>/,
-  /!?\[(?<label>[^[\]\n]{0,300})\]\((?<href>https?:\/\/[^\s()]{1,2000})\)/,
-  /\*\*(?=\*?[^\s*])(?<strong>.{0,500}?[^\s*]\*?)\*\*/,
-  /~~(?<del>[^~\n]{1,500})~~/,
-  /\B\*(?=\S)(?<em>[^*\n]{0,500}[^\s*])\*\B/,
-  /\b_(?<i>[^_\n]{1,500})_\b/,
-  // The word filter masks with stars.
-  /\*+/,
-].map((part) => part.source).join("|"), "g");
+const SPAN = new RegExp(
+  [
+    /\\(?<escaped>[\\`*_~|#<>!+.-])/,
+    /(?<ticks>``?)(?<code>[^`].{0,500}?)\k<ticks>/,
+    /!?\[(?<label>[^[\]\n]{0,300})\]\((?<href>https?:\/\/[^\s()]{1,2000})\)/,
+    /\*\*(?=\*?[^\s*])(?<strong>.{0,500}?[^\s*]\*?)\*\*/,
+    /~~(?<del>[^~\n]{1,500})~~/,
+    /\B\*(?=\S)(?<em>[^*\n]{0,500}[^\s*])\*\B/,
+    /\b_(?<i>[^_\n]{1,500})_\b/,
+    // The word filter masks with stars.
+    /\*+/,
+  ]
+    .map((part) => part.source)
+    .join("|"),
+  "g",
+);
 
 /** @param {string} text */
 export const markdown = (text) => blocks(text.split(/\r?\n/), 0);
@@ -36,19 +41,24 @@ export const markdown = (text) => blocks(text.split(/\r?\n/), 0);
 function blocks(lines, depth) {
   if (depth > DEPTH) return [h("p", null, lines.join("\n"))];
   let at = 0;
-  /** Takes the current line, and those that follow while they `belong`. @param {(line: string) => unknown} belong */
+  /**
+   * Takes the current line, and those that follow while they `belong`.
+   * @param {(line: string) => unknown} belong
+   */
   function take(belong) {
     const start = at++;
     while (at < lines.length && belong(lines[at])) at++;
     return lines.slice(start, at);
   }
-  const isTable = () => lines[at].includes("|") && lines[at + 1]?.includes("|") &&
+  const isTable = () =>
+    lines[at].includes("|") &&
+    lines[at + 1]?.includes("|") &&
     cells(lines[at + 1]).every((cell) => /^:?-+:?$/.test(cell));
 
   /** @param {string} [start] The first number. */
   function list(start) {
     const items = [];
-    for (let item; (item = ITEM.exec(lines[at] ?? "")) && !item[2] === !start; ) {
+    for (let item; (item = ITEM.exec(lines[at] ?? "")) && !item[2] === !start;) {
       const [marker, indent] = item;
       const [first, ...rest] = take((line) => !line.trim() || line.startsWith(`${indent}  `));
       const inner = rest.map((line) => line.slice(Math.min(marker.length, line.search(/[^ ]|$/))));
@@ -68,10 +78,20 @@ function blocks(lines, depth) {
       at++;
       return heading ? h(heading[1].length < 3 ? "h3" : "h4", null, spans(heading[2])) : h("hr");
     }
-    if (quote) return h("blockquote", null, blocks(take((line) => QUOTE.test(line)).map((line) => line.replace(QUOTE, "")), depth + 1));
+    if (quote)
+      return h(
+        "blockquote",
+        null,
+        blocks(
+          take((line) => QUOTE.test(line)).map((line) => line.replace(QUOTE, "")),
+          depth + 1,
+        ),
+      );
     if (item) return list(item[2]);
     if (isTable()) return table(take((line) => line.includes("|")));
-    const paragraph = take((line) => line.trim() && ![FENCE, HEADING, RULE, QUOTE, ITEM].some((kind) => kind.test(line)) && !isTable());
+    const paragraph = take(
+      (line) => line.trim() && ![FENCE, HEADING, RULE, QUOTE, ITEM].some((kind) => kind.test(line)) && !isTable(),
+    );
     return h("p", null, spans(paragraph.join("\n").trim()));
   }
 
@@ -84,15 +104,38 @@ function blocks(lines, depth) {
 }
 
 /** @param {string} line */
-const cells = (line) => (line.trim().replace(/^\|/, "").replace(/\|?$/, "|").match(/(?:\\\||[^|])*\|/g) ?? [])
-  .map((cell) => cell.slice(0, -1).trim());
+const cells = (line) =>
+  (
+    line
+      .trim()
+      .replace(/^\|/, "")
+      .replace(/\|?$/, "|")
+      .match(/(?:\\\||[^|])*\|/g) ?? []
+  ).map((cell) => cell.slice(0, -1).trim());
 
 /** @param {string[]} lines */
 function table([head, , ...body]) {
   /** @param {string} line @param {"th" | "td"} tag */
-  const row = (line, tag) => h("tr", null, cells(line).map((cell) => h(tag, null, spans(cell))));
-  return h("div", { class: "scroll", tabindex: 0 },
-    h("table", null, h("thead", null, row(head, "th")), h("tbody", null, body.map((line) => row(line, "td")))));
+  const row = (line, tag) =>
+    h(
+      "tr",
+      null,
+      cells(line).map((cell) => h(tag, null, spans(cell))),
+    );
+  return h(
+    "div",
+    { class: "scroll", tabindex: 0 },
+    h(
+      "table",
+      null,
+      h("thead", null, row(head, "th")),
+      h(
+        "tbody",
+        null,
+        body.map((line) => row(line, "td")),
+      ),
+    ),
+  );
 }
 
 /** @param {string} text @returns {Child[]} */

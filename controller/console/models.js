@@ -15,9 +15,12 @@ export function models(state) {
   const data = new Loaded(() => Promise.all([list("models"), get("download")]), state.redraw);
 
   /** @param {string} name @param {string} path @param {string} effect */
-  const remove = (name, path, effect) => button(t("Remove"), () =>
-    confirm({ title: t("Remove {0}?", name), effect, verb: t("Remove"), danger: true },
-      () => change("DELETE", path).then(state.refresh)));
+  const remove = (name, path, effect) =>
+    button(t("Remove"), () =>
+      confirm({ title: t("Remove {0}?", name), effect, verb: t("Remove"), danger: true }, () =>
+        change("DELETE", path).then(state.refresh),
+      ),
+    );
 
   /** @param {string} name */
   async function current(name) {
@@ -32,7 +35,11 @@ export function models(state) {
   const deploymentActions = ({ name }) => [
     action(state, t("Scale"), async () => scale(state, await current(name))),
     action(state, t("Edit"), async () => deploy(state, await list("models"), await current(name))),
-    remove(name, `deployments/${encodeURIComponent(name)}`, t("Requests for it will fail. The model stays in the library.")),
+    remove(
+      name,
+      `deployments/${encodeURIComponent(name)}`,
+      t("Requests for it will fail. The model stays in the library."),
+    ),
   ];
 
   /** @param {Model} model @param {Model[]} all */
@@ -40,35 +47,56 @@ export function models(state) {
     button(t("Does it fit?"), () => inform(model.name, fitOf(() => model).element)),
     state.may("system") && [
       button(t("Deploy"), () => deploy(state, all, { revision: model.revision })),
-      model.deployments.length === 0 && remove(model.name, `models/${model.revision}`, t("Every server deletes its files.")),
+      model.deployments.length === 0 &&
+        remove(model.name, `models/${model.revision}`, t("Every server deletes its files.")),
     ],
   ];
 
   /** @param {Model[]} rows */
-  const library = (rows) => listing(state, {
-    title: t("Library"),
-    rows,
-    words: (row) => [row.name, row.revision, row.architecture],
-    empty: t("No models yet. Pull one from a hub, or import its files."),
-  }, [
-    [t("Name"), (row) => row.name, "wrap"],
-    [t("Revision"), (row) => h("code", null, row.revision.slice(0, 12))],
-    [t("Architecture"), (row) => row.architecture],
-    [t("Context"), (row) => number(row.context), "number"],
-    [t("Size"), (row) => (row.here ? size(row.bytes) : views.meter(row.bytes_here, row.bytes, size(row.bytes))), "number"],
-    [t("Actions"), (row) => modelActions(row, rows), "actions"],
-  ]);
+  const library = (rows) =>
+    listing(
+      state,
+      {
+        title: t("Library"),
+        rows,
+        words: (row) => [row.name, row.revision, row.architecture],
+        empty: t("No models yet. Pull one from a hub, or import its files."),
+      },
+      [
+        [t("Name"), (row) => row.name, "wrap"],
+        [t("Revision"), (row) => h("code", null, row.revision.slice(0, 12))],
+        [t("Architecture"), (row) => row.architecture],
+        [t("Context"), (row) => number(row.context), "number"],
+        [
+          t("Size"),
+          (row) => (row.here ? size(row.bytes) : views.meter(row.bytes_here, row.bytes, size(row.bytes))),
+          "number",
+        ],
+        [t("Actions"), (row) => modelActions(row, rows), "actions"],
+      ],
+    );
 
   function live() {
     const logs = (/** @type {{worker: string}} */ row) => button(t("Log"), () => showLog(row.worker));
-    const [deployments, workers] = views.models(state, state.may("system") && deploymentActions, state.roles.includes("system") && logs);
+    const [deployments, workers] = views.models(
+      state,
+      state.may("system") && deploymentActions,
+      state.roles.includes("system") && logs,
+    );
     return [
-      toolbar(state, "system",
+      toolbar(
+        state,
+        "system",
         button(t("Pull from a hub"), () => pull(state), { class: "primary" }),
-        button(t("Import"), () => importModel(state))),
+        button(t("Import"), () => importModel(state)),
+      ),
       h("div", null, downloadTable(state, data.value?.[1].download)),
       deployments,
-      h("div", null, data.show(([all]) => library(all))),
+      h(
+        "div",
+        null,
+        data.show(([all]) => library(all)),
+      ),
       workers,
     ];
   }
@@ -79,10 +107,12 @@ export function models(state) {
 function showLog(worker) {
   /** @type {() => Promise<{workers: {agent: string, lines: string[], error?: string}[]}>} */
   const load = () => get(`deployments/${encodeURIComponent(worker)}/logs`, SLOW_MS);
-  const log = panel(load, ({ workers }) => workers.map(({ agent, lines, error }) => {
-    const block = preformatted(lines.join("\n") || t("Nothing to show."));
-    requestAnimationFrame(() => (block.scrollTop = block.scrollHeight));
-    return [muted(t("On agent {0}", agent)), error ? failure(error) : block];
-  }));
+  const log = panel(load, ({ workers }) =>
+    workers.map(({ agent, lines, error }) => {
+      const block = preformatted(lines.join("\n") || t("Nothing to show."));
+      requestAnimationFrame(() => (block.scrollTop = block.scrollHeight));
+      return [muted(t("On agent {0}", agent)), error ? failure(error) : block];
+    }),
+  );
   inform(t("Last lines of {0}", worker), log.element, button(t("Refresh"), log.reload));
 }

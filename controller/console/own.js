@@ -12,22 +12,36 @@ import { report } from "./usage.js";
 import { badge, meter, table } from "./views.js";
 
 /** @param {State} state */
-export const own = (state) => withKey(state, null, (key) => {
-  const usage = may(key, "usage") ? report(state, ["model", "key"], async (query) => {
-    /** @type {{data: UsageLine[]}} */
-    const { data } = await call("GET", `/v1/usage?${query}`);
-    return { lines: data.map((line) => ({ ...line, tenant: key.tenant })), notes: new Map() };
-  }) : {};
-  const models = panel(() => servedModels(key), (rows) => [
-    may(key, "models") && table(t("Models"), { rows }, [
-      [t("Name"), (row) => row.id],
-      [t("State"), (row) => (row.ready === undefined ? "–" : badge(row.ready ? "ready" : "not ready"))],
-      [t("Context"), (row) => number(row.max_model_len), "number"],
-    ]),
-    h("section", { class: "card" }, example(curl("$IZAR_KEY", rows.find((row) => row.ready && may(key, "chat"))?.id))),
-  ]);
-  return { fixed: [accounts(key), models.element, usage.fixed && h("h2", { class: "toolbar" }, t("Usage")), usage.fixed], live: usage.live };
-});
+export const own = (state) =>
+  withKey(state, null, (key) => {
+    const usage = may(key, "usage")
+      ? report(state, ["model", "key"], async (query) => {
+          /** @type {{data: UsageLine[]}} */
+          const { data } = await call("GET", `/v1/usage?${query}`);
+          return { lines: data.map((line) => ({ ...line, tenant: key.tenant })), notes: new Map() };
+        })
+      : {};
+    const models = panel(
+      () => servedModels(key),
+      (rows) => [
+        may(key, "models") &&
+          table(t("Models"), { rows }, [
+            [t("Name"), (row) => row.id],
+            [t("State"), (row) => (row.ready === undefined ? "–" : badge(row.ready ? "ready" : "not ready"))],
+            [t("Context"), (row) => number(row.max_model_len), "number"],
+          ]),
+        h(
+          "section",
+          { class: "card" },
+          example(curl("$IZAR_KEY", rows.find((row) => row.ready && may(key, "chat"))?.id)),
+        ),
+      ],
+    );
+    return {
+      fixed: [accounts(key), models.element, usage.fixed && h("h2", { class: "toolbar" }, t("Usage")), usage.fixed],
+      live: usage.live,
+    };
+  });
 
 /** @param {OwnKey} key */
 function accounts(key) {

@@ -35,7 +35,11 @@ const CLUSTER = [
   { name: "agents", title: t("Agents"), open: watching(views.agents) },
   { name: "gpus", title: t("GPUs"), open: watching(views.gpus) },
   { name: "alerts", title: t("Alerts"), open: watching(views.alerts) },
-  { name: "requests", title: t("Requests"), open: (state, id) => ({ fixed: explain(id), live: () => views.requests(state) }) },
+  {
+    name: "requests",
+    title: t("Requests"),
+    open: (state, id) => ({ fixed: explain(id), live: () => views.requests(state) }),
+  },
 ];
 
 /** @type {Entry[]} */
@@ -54,9 +58,15 @@ const PROJECT = [
   { name: "documents", title: t("Knowledge bases"), open: documents, operation: "files" },
 ];
 
-/** A caller's pages, in groups. @param {{roles: Role[], key?: OwnKey}} caller Only one without roles has `key`. */
+/**
+ * A caller's pages, in groups.
+ * @param {{roles: Role[], key?: OwnKey}} caller Only one without roles has `key`.
+ */
 export function menu({ roles, key }) {
-  const project = { title: t("Workspace"), pages: PROJECT.filter(({ operation }) => !key || !operation || may(key, operation)) };
+  const project = {
+    title: t("Workspace"),
+    pages: PROJECT.filter(({ operation }) => !key || !operation || may(key, operation)),
+  };
   if (key) return [project];
   return [
     { title: t("Cluster"), pages: CLUSTER },

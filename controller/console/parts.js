@@ -8,7 +8,10 @@ import { table } from "./views.js";
 /** How many rows "Show more" adds. */
 const MORE_ROWS = 100;
 
-/** Data from a controller. It keeps its last value while it is loaded again. @template Value */
+/**
+ * Data from a controller. It keeps its last value while it is loaded again.
+ * @template Value
+ */
 export class Loaded {
   /** @type {Value | undefined} */
   value;
@@ -28,7 +31,10 @@ export class Loaded {
   reload = async () => {
     const mine = ++this.#round;
     this.isLoading = true;
-    const result = await this.load().then((value) => ({ value, error: undefined }), (error) => ({ error }));
+    const result = await this.load().then(
+      (value) => ({ value, error: undefined }),
+      (error) => ({ error }),
+    );
     if (mine !== this.#round) return;
     Object.assign(this, result, { isLoading: false });
     this.redraw();
@@ -53,7 +59,9 @@ export class Loaded {
 
 /**
  * An element that is drawn when its data arrives, and not in between, so that what was unfolded in it stays open.
- * @template Value @param {() => Promise<Value>} load @param {(value: Value) => Child} draw
+ * @template Value
+ * @param {() => Promise<Value>} load
+ * @param {(value: Value) => Child} draw
  */
 export function panel(load, draw) {
   const element = h("div");
@@ -75,13 +83,20 @@ export const muted = (...children) => h("div", { class: "muted" }, children);
 
 /**
  * The first rows whose `words` contain the text of the filter box.
- * @template Row @param {State} state
- * @param {{title: string, rows: Row[], words: (row: Row) => unknown[], empty?: string}} what @param {Column<Row>[]} columns
+ * @template Row
+ * @param {State} state
+ * @param {{title: string, rows: Row[], words: (row: Row) => unknown[], empty?: string}} what
+ * @param {Column<Row>[]} columns
  */
 export function listing(state, { title, rows, words, empty }, columns) {
   const find = state.find.trim().toLowerCase();
   const found = find ? rows.filter((row) => words(row).join(" ").toLowerCase().includes(find)) : rows;
-  const element = table(title, { rows: found.slice(0, state.rows), total: found.length }, columns, find ? undefined : empty);
+  const element = table(
+    title,
+    { rows: found.slice(0, state.rows), total: found.length },
+    columns,
+    find ? undefined : empty,
+  );
   function showMore() {
     state.rows += MORE_ROWS;
     state.redraw();
@@ -92,30 +107,51 @@ export function listing(state, { title, rows, words, empty }, columns) {
 
 /**
  * A button whose failure is shown on the page.
- * @param {State} state @param {string} label @param {() => unknown} act @param {Fields} [attributes]
+ * @param {State} state
+ * @param {string} label
+ * @param {() => unknown} act
+ * @param {Fields} [attributes]
  */
 export function action(state, label, act, attributes) {
   const run = async () => act();
   return button(label, () => run().catch((error) => state.notify(reason(error), true)), attributes);
 }
 
-/** A page's main buttons, or why there are none. @param {State} state @param {Role} role @param {Child[]} buttons */
+/**
+ * A page's main buttons, or why there are none.
+ * @param {State} state
+ * @param {Role} role
+ * @param {Child[]} buttons
+ */
 export function toolbar(state, role, ...buttons) {
   const locked = state.roles.includes(role)
-    ? [button(t("Allow changes"), state.toggleChanges, { class: "primary" }), muted(t("This page is read-only until you allow changes."))]
+    ? [
+        button(t("Allow changes"), state.toggleChanges, { class: "primary" }),
+        muted(t("This page is read-only until you allow changes.")),
+      ]
     : muted(t("Changes here need the {0} role.", t(role)));
   return h("div", { class: "row toolbar" }, state.may(role) ? buttons : locked);
 }
 
-/** A dialog that changes nothing. @param {string} title @param {Child} content @param {Child} [buttons] */
+/**
+ * A dialog that changes nothing.
+ * @param {string} title
+ * @param {Child} content
+ * @param {Child} [buttons]
+ */
 export function inform(title, content, buttons) {
   const close = button(t("Close"), () => dialog.close());
-  const dialog = modal(title, h("div", { class: "stack wide" },
-    h("h2", null, title), content, h("div", { class: "row end" }, buttons, close)));
+  const dialog = modal(
+    title,
+    h("div", { class: "stack wide" }, h("h2", null, title), content, h("div", { class: "row end" }, buttons, close)),
+  );
   return dialog;
 }
 
-/** Text that keeps its lines, and that the keyboard can scroll. @param {string} text */
+/**
+ * Text that keeps its lines, and that the keyboard can scroll.
+ * @param {string} text
+ */
 export const preformatted = (text) => h("pre", { tabindex: 0 }, h("code", null, text));
 
 /** @param {string} title @param {string} text */
@@ -134,9 +170,17 @@ export function copyable(title, text) {
   return h("div", { class: "copyable" }, h("div", { class: "row" }, h("b", null, title), copy), block);
 }
 
-/** A passage of a document, and where it is from. @param {Passage} one */
+/**
+ * A passage of a document, and where it is from.
+ * @param {Passage} one
+ */
 export function passage({ index, filename, heading, page, score, text }) {
-  const about = [filename, heading, page && t("page {0}", page), score !== undefined && t("score {0}", score.toFixed(2))];
+  const about = [
+    filename,
+    heading,
+    page && t("page {0}", page),
+    score !== undefined && t("score {0}", score.toFixed(2)),
+  ];
   const body = text.startsWith(`${heading}\n`) ? text.slice(heading.length + 1) : text;
   return h("div", { class: "passage" }, muted(index && `[${index}] `, about.filter(Boolean).join(" · ")), body);
 }

@@ -8,16 +8,24 @@ import { date, number, t } from "./text.js";
 
 const OPERATIONS = ["chat", "completions", "embeddings", "models", "usage", "files", "search", "audio", "tuning"];
 
-/** With all boxes ticked, there is no restriction. @param {string[] | null} [allowed] */
+/**
+ * With all boxes ticked, there is no restriction.
+ * @param {string[] | null} [allowed]
+ */
 export function operations(allowed) {
   const boxes = several(t("Operations"), OPERATIONS, allowed ?? OPERATIONS);
   return converted(boxes, (chosen) => (chosen.length === OPERATIONS.length ? null : chosen));
 }
 
-/** Where and until when it works. @param {Partial<Policy>} policy */
+/**
+ * Where and until when it works.
+ * @param {Partial<Policy>} policy
+ */
 export const validity = (policy) => ({
-  networks: converted(names(t("Networks"), policy.networks, { placeholder: t("any"), hint: t("Such as 192.0.2.0/24") }),
-    (all) => all && all.map((one) => (one.includes("/") ? one : `${one}/${one.includes(":") ? 128 : 32}`))),
+  networks: converted(
+    names(t("Networks"), policy.networks, { placeholder: t("any"), hint: t("Such as 192.0.2.0/24") }),
+    (all) => all && all.map((one) => (one.includes("/") ? one : `${one}/${one.includes(":") ? 128 : 32}`)),
+  ),
   expires_ms: moment(t("Expires"), policy.expires_ms, { hint: t("In your time zone. Empty means never.") }),
 });
 
@@ -43,7 +51,10 @@ export function policyForm(state, policy = {}) {
   };
 }
 
-/** Whether it waits for an auditor. @param {Partial<Policy>} policy */
+/**
+ * Whether it waits for an auditor.
+ * @param {Partial<Policy>} policy
+ */
 export const isPending = (policy) => policy.operations?.length === 0;
 
 /** @param {Policy} policy */

@@ -8,17 +8,25 @@ import { failure, muted, panel, reason } from "./parts.js";
 import { t } from "./text.js";
 
 /** @param {Policy[]} policies @param {string} operation */
-export const allows = (policies, operation) => policies.every((policy) => policy.operations?.includes(operation) ?? true);
+export const allows = (policies, operation) =>
+  policies.every((policy) => policy.operations?.includes(operation) ?? true);
 
 /** @param {OwnKey} key @param {string} operation */
 export const may = (key, operation) => allows([key.policy, key.project.policy], operation);
 
-/** The key's models, if it may list them. @param {OwnKey} key @returns {Promise<ServedModel[]>} */
+/**
+ * The key's models, if it may list them.
+ * @param {OwnKey} key
+ * @returns {Promise<ServedModel[]>}
+ */
 export const servedModels = async (key) => (may(key, "models") ? (await call("GET", "/v1/models")).data : []);
 
 /**
  * Builds a page once there is a key that has the operation.
- * @param {State} state @param {string | null} operation @param {(key: OwnKey) => Page} build @returns {Page}
+ * @param {State} state
+ * @param {string | null} operation
+ * @param {(key: OwnKey) => Page} build
+ * @returns {Page}
  */
 export function withKey(state, operation, build) {
   const isAdministrator = state.roles.length > 0;
@@ -47,8 +55,12 @@ export function withKey(state, operation, build) {
       bar.replaceWith(asking);
       asking.querySelector("input")?.focus();
     }
-    const bar = h("div", { class: "row toolbar" },
-      muted(t("Project {0}, key {1}", key.project.id, key.id)), button(t("Use another key"), askForAnother, { class: "small" }));
+    const bar = h(
+      "div",
+      { class: "row toolbar" },
+      muted(t("Project {0}, key {1}", key.project.id, key.id)),
+      button(t("Use another key"), askForAnother, { class: "small" }),
+    );
     return [isAdministrator && bar, page.fixed];
   });
   return { fixed: element, live: () => page.live?.(), poll: () => page.poll?.() };
@@ -66,8 +78,17 @@ function keyForm(state, problem) {
       error.textContent = reason(mistake);
     }
   }
-  return form({ class: "card stack" }, use,
-    h("p", null, t("This page needs a project's key, because a role gives no access to data. The tab forgets the key when it is closed.")),
+  return form(
+    { class: "card stack" },
+    use,
+    h(
+      "p",
+      null,
+      t(
+        "This page needs a project's key, because a role gives no access to data. The tab forgets the key when it is closed.",
+      ),
+    ),
     h("div", { class: "row" }, key.element, h("button", { class: "primary" }, t("Use this key"))),
-    error);
+    error,
+  );
 }

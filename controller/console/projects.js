@@ -29,65 +29,90 @@ export function projects(state) {
   /** @param {Tenant[]} tenants @param {Project} [was] */
   function editProject(tenants, was) {
     const name = nameField(was?.id);
-    const tenant = choice(t("Tenant"), tenants.map((one) => one.id), was?.tenant ?? "default", { disabled: Boolean(was) });
+    const tenant = choice(
+      t("Tenant"),
+      tenants.map((one) => one.id),
+      was?.tenant ?? "default",
+      { disabled: Boolean(was) },
+    );
     const [policy, settings] = [policyForm(state, was?.policy), projectSettings(state, was)];
-    confirm({
-      title: was ? t("Edit {0}", was.id) : t("New project"),
-      effect: t("A project's keys share its quota and its knowledge bases."),
-      verb: was ? t("Save") : t("Create"),
-      fields: [grid({ name, tenant }), policy.fields, more(settings)],
-      wide: true,
-    }, () => store("projects", name.read(), !was, { ...changed({ tenant, ...settings }), policy: policy.changes() }));
+    confirm(
+      {
+        title: was ? t("Edit {0}", was.id) : t("New project"),
+        effect: t("A project's keys share its quota and its knowledge bases."),
+        verb: was ? t("Save") : t("Create"),
+        fields: [grid({ name, tenant }), policy.fields, more(settings)],
+        wide: true,
+      },
+      () => store("projects", name.read(), !was, { ...changed({ tenant, ...settings }), policy: policy.changes() }),
+    );
   }
 
   /** @param {Tenant} [was] */
   function editTenant(was) {
     const [name, settings] = [nameField(was?.id), tenantSettings(was)];
-    confirm({
-      title: was ? t("Edit {0}", was.id) : t("New tenant"),
-      effect: t("A tenant is a department or a customer. Its data is kept apart from that of others."),
-      verb: was ? t("Save") : t("Create"),
-      fields: grid({ name, ...settings }),
-      wide: true,
-    }, () => store("tenants", name.read(), !was, was ? changed(settings) : filled(settings)));
+    confirm(
+      {
+        title: was ? t("Edit {0}", was.id) : t("New tenant"),
+        effect: t("A tenant is a department or a customer. Its data is kept apart from that of others."),
+        verb: was ? t("Save") : t("Create"),
+        fields: grid({ name, ...settings }),
+        wide: true,
+      },
+      () => store("tenants", name.read(), !was, was ? changed(settings) : filled(settings)),
+    );
   }
 
   /** @param {Kind} kind @param {string} name @param {() => void} edit */
   function actions(kind, name, edit) {
     const effect = t("It must be empty. Its usage and audit records stay.");
-    const remove = () => confirm({ title: t("Remove {0}?", name), effect, verb: t("Remove"), danger: true },
-      () => change("DELETE", `${kind}/${name}`).then(data.reload));
+    const remove = () =>
+      confirm({ title: t("Remove {0}?", name), effect, verb: t("Remove"), danger: true }, () =>
+        change("DELETE", `${kind}/${name}`).then(data.reload),
+      );
     return [button(t("Edit"), edit), name !== "default" && button(t("Remove"), remove)];
   }
 
-  const live = () => data.show(([all, tenants]) => [
-    toolbar(state, "security",
-      button(t("New project"), () => editProject(tenants), { class: "primary" }),
-      button(t("New tenant"), () => editTenant())),
-    listing(state, { title: t("Projects"), rows: all, words: (row) => [row.id, row.tenant] }, [
-      [t("Name"), (row) => h("b", null, row.id)],
-      [t("Tenant"), (row) => row.tenant],
-      [t("Priority"), (row) => t(row.class)],
-      [t("Quota"), (row) => quota(row.policy)],
-      [t("Scope"), (row) => scope(row.policy), "wrap"],
-      [t("Keys"), (row) => h("a", { href: `#keys/${row.id}` }, t("Show keys"))],
-      state.may("security") && [t("Actions"), (row) => actions("projects", row.id, () => editProject(tenants, row)), "actions"],
-    ]),
-    listing(state, { title: t("Tenants"), rows: tenants, words: (row) => [row.id] }, [
-      [t("Name"), (row) => h("b", null, row.id)],
-      [t("Time zone"), (row) => row.time_zone],
-      [t("Weight"), (row) => number(row.weight), "number"],
-      [t("Conversations kept"), (row) => t("{0} h", number(row.context_hours)), "number"],
-      [t("Storage"), (row) => size(row.context_mib * 2 ** 20), "number"],
-      state.may("security") && [t("Actions"), (row) => actions("tenants", row.id, () => editTenant(row)), "actions"],
-    ]),
-  ]);
+  const live = () =>
+    data.show(([all, tenants]) => [
+      toolbar(
+        state,
+        "security",
+        button(t("New project"), () => editProject(tenants), { class: "primary" }),
+        button(t("New tenant"), () => editTenant()),
+      ),
+      listing(state, { title: t("Projects"), rows: all, words: (row) => [row.id, row.tenant] }, [
+        [t("Name"), (row) => h("b", null, row.id)],
+        [t("Tenant"), (row) => row.tenant],
+        [t("Priority"), (row) => t(row.class)],
+        [t("Quota"), (row) => quota(row.policy)],
+        [t("Scope"), (row) => scope(row.policy), "wrap"],
+        [t("Keys"), (row) => h("a", { href: `#keys/${row.id}` }, t("Show keys"))],
+        state.may("security") && [
+          t("Actions"),
+          (row) => actions("projects", row.id, () => editProject(tenants, row)),
+          "actions",
+        ],
+      ]),
+      listing(state, { title: t("Tenants"), rows: tenants, words: (row) => [row.id] }, [
+        [t("Name"), (row) => h("b", null, row.id)],
+        [t("Time zone"), (row) => row.time_zone],
+        [t("Weight"), (row) => number(row.weight), "number"],
+        [t("Conversations kept"), (row) => t("{0} h", number(row.context_hours)), "number"],
+        [t("Storage"), (row) => size(row.context_mib * 2 ** 20), "number"],
+        state.may("security") && [t("Actions"), (row) => actions("tenants", row.id, () => editTenant(row)), "actions"],
+      ]),
+    ]);
   return { live };
 }
 
 /** @param {string} [name] */
 function nameField(name) {
-  return text(t("Name"), name, name ? { disabled: true } : { required: true, hint: t("Lower-case letters, digits and hyphens") });
+  return text(
+    t("Name"),
+    name,
+    name ? { disabled: true } : { required: true, hint: t("Lower-case letters, digits and hyphens") },
+  );
 }
 
 /** @param {State} state @param {Project} [was] */
@@ -97,7 +122,9 @@ function projectSettings(state, was) {
     class: choice(t("Priority"), translated("interactive", "urgent", "batch"), was?.class),
     deadline_ms: converted(amount(t("Deadline (ms)"), was?.deadline_ms || null, { placeholder: t("none") }), Number),
     cache: choice(t("Answer cache"), translated("off", "repeatable", "all"), was?.cache),
-    ...(state.site.partner && { replicated: choice(t("Replication"), ["async", "available", "strict"], was?.replicated) }),
+    ...(state.site.partner && {
+      replicated: choice(t("Replication"), ["async", "available", "strict"], was?.replicated),
+    }),
     available: flag(t("Answer even without a quorum"), was?.available),
     audit_texts: flag(t("Keep prompts and answers in the audit trail"), was?.audit_texts),
   };
@@ -107,10 +134,16 @@ function projectSettings(state, was) {
 function tenantSettings(was) {
   const [zone, required] = [was?.time_zone ?? new Intl.DateTimeFormat().resolvedOptions().timeZone, true];
   return {
-    time_zone: text(t("Time zone"), zone,
-      { required, offers: Intl.supportedValuesOf("timeZone"), hint: t("Daily quotas reset at midnight there") }),
+    time_zone: text(t("Time zone"), zone, {
+      required,
+      offers: Intl.supportedValuesOf("timeZone"),
+      hint: t("Daily quotas reset at midnight there"),
+    }),
     weight: amount(t("Weight"), was?.weight ?? 1, { required, hint: t("Its share when capacity is scarce") }),
     context_hours: amount(t("Hours to keep conversations"), was?.context_hours ?? 24, { required }),
-    context_mib: amount(t("Storage (MiB)"), was?.context_mib ?? 1024, { required, hint: t("For conversations and files") }),
+    context_mib: amount(t("Storage (MiB)"), was?.context_mib ?? 1024, {
+      required,
+      hint: t("For conversations and files"),
+    }),
   };
 }

@@ -13,31 +13,55 @@ export function showSecret(key, project) {
   const policies = project ? [key.policy, project.policy] : [key.policy];
   // What a pending key may do is not known yet.
   const expected = policies.filter((policy) => !isPending(policy));
-  const snippet = panel(() => chatModel(policies), (model) => {
-    const usable = allows(expected, "chat") ? model : null;
-    const path = key.roles.length > 0 ? "/admin/v1/whoami" : "/v1/key";
-    return example(key.access_key ? python(key.access_key, key.key, usable) : curl(key.key, usable, path));
-  });
+  const snippet = panel(
+    () => chatModel(policies),
+    (model) => {
+      const usable = allows(expected, "chat") ? model : null;
+      const path = key.roles.length > 0 ? "/admin/v1/whoami" : "/v1/key";
+      return example(key.access_key ? python(key.access_key, key.key, usable) : curl(key.key, usable, path));
+    },
+  );
   function tryIt() {
     session.useProjectKey(key.key);
     dialog.close();
     location.hash = "chat";
   }
-  const dialog = inform(t("Copy the secret now"), [
-    h("p", null, t("Izar cannot show it again."), " ", isPending(key.policy) && t("It works once an auditor has approved it under Keys.")),
-    key.access_key && copyable(t("Access key"), key.access_key),
-    h("div", { id: "secret" }, copyable(t("Secret of {0}", key.id), key.key)),
-    snippet.element,
-  ], !key.access_key && allows(policies, "chat") && button(t("Use in the playground"), tryIt, { class: "primary" }));
+  const dialog = inform(
+    t("Copy the secret now"),
+    [
+      h(
+        "p",
+        null,
+        t("Izar cannot show it again."),
+        " ",
+        isPending(key.policy) && t("It works once an auditor has approved it under Keys."),
+      ),
+      key.access_key && copyable(t("Access key"), key.access_key),
+      h("div", { id: "secret" }, copyable(t("Secret of {0}", key.id), key.key)),
+      snippet.element,
+    ],
+    !key.access_key && allows(policies, "chat") && button(t("Use in the playground"), tryIt, { class: "primary" }),
+  );
 }
 
 /** @param {string} command */
 export function example(command) {
-  const hint = t("If your system does not trust the cluster's CA, first set SSL_CERT_FILE to the CA's certificate file.");
-  return h("div", { id: "snippet" }, copyable(t("Try it in a shell"), command), location.protocol === "https:" && muted(hint));
+  const hint = t(
+    "If your system does not trust the cluster's CA, first set SSL_CERT_FILE to the CA's certificate file.",
+  );
+  return h(
+    "div",
+    { id: "snippet" },
+    copyable(t("Try it in a shell"), command),
+    location.protocol === "https:" && muted(hint),
+  );
 }
 
-/** Chats with `model`, or else reads `path`. @param {string} secret @param {string | null} [model] */
+/**
+ * Chats with `model`, or else reads `path`.
+ * @param {string} secret
+ * @param {string | null} [model]
+ */
 export function curl(secret, model, path = "/v1/key") {
   const lines = [`curl ${endpoint()}${model ? "/v1/chat/completions" : path}`, `-H "Authorization: Bearer ${secret}"`];
   // Without `max_tokens`, a request reserves the model's whole context from the quota.
@@ -57,12 +81,18 @@ function python(accessKey, secret, model) {
   ].join("\n");
 }
 
-/** A language model that these scopes allow, preferably one that is ready. @param {Policy[]} policies */
+/**
+ * A language model that these scopes allow, preferably one that is ready.
+ * @param {Policy[]} policies
+ */
 async function chatModel(policies) {
   /** @type {[Deployment[], Model[]]} */
   const [deployments, models] = await Promise.all([list("deployments"), list("models")]);
   const chatting = new Set(models.filter((model) => model.chats).map((model) => model.revision));
-  const allowed = deployments.filter(({ name, aliases, revision }) =>
-    chatting.has(revision) && policies.every((policy) => policy.models?.some((one) => one === name || aliases.includes(one)) ?? true));
+  const allowed = deployments.filter(
+    ({ name, aliases, revision }) =>
+      chatting.has(revision) &&
+      policies.every((policy) => policy.models?.some((one) => one === name || aliases.includes(one)) ?? true),
+  );
   return (allowed.find((one) => one.ready > 0) ?? allowed.at(0))?.name ?? null;
 }

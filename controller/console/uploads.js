@@ -10,11 +10,18 @@ import { meter } from "./views.js";
 
 /** @typedef {{file: File, sent: number, error?: unknown}} Upload */
 
-/** What is not added yet, by knowledge base. Uploads go on while another page is open. @type {Map<string, Set<Upload>>} */
+/**
+ * What is not added yet, by knowledge base. Uploads go on while another page is open.
+ * @type {Map<string, Set<Upload>>}
+ */
 const unfinished = new Map();
 let queue = Promise.resolve();
 
-/** @param {State} state @param {string} store Its path. @param {() => void} ended Called after the last file. */
+/**
+ * @param {State} state
+ * @param {string} store Its path.
+ * @param {() => void} ended Called after the last file.
+ */
 export function uploads(state, store, ended) {
   const [all, secret] = [unfinished.get(store) ?? new Set(), session.projectSecret];
   unfinished.set(store, all);
@@ -30,7 +37,8 @@ export function uploads(state, store, ended) {
     } catch (error) {
       upload.error = error;
       // No page would show a refused file, but it would count as storage.
-      if (file_id && error instanceof Refusal) await call("DELETE", `/v1/files/${file_id}`, undefined, secret).catch(() => {});
+      if (file_id && error instanceof Refusal)
+        await call("DELETE", `/v1/files/${file_id}`, undefined, secret).catch(() => {});
     }
     if (!isBusy()) ended();
   }
@@ -45,25 +53,36 @@ export function uploads(state, store, ended) {
     state.redraw();
   }
 
-  const zone = h("div", { class: "card drop" },
+  const zone = h(
+    "div",
+    { class: "card drop" },
     h("b", null, t("Drop files here")),
     muted(t("PDF, Word, Excel, PowerPoint, CSV, HTML, Markdown or text")),
-    filePicker(t("Choose files"), take, { multiple: true }));
-  zone.ondragover = zone.ondragleave = zone.ondrop = (event) => {
-    event.preventDefault();
-    zone.classList.toggle("over", event.type === "dragover");
-    if (event.type === "drop") take([...(event.dataTransfer?.files ?? [])]);
-  };
-  const live = () => all.size > 0 && listing(state, { title: t("Uploads"), rows: [...all], words: (row) => [row.file.name] }, [
-    [t("Name"), (row) => row.file.name, "wrap"],
-    [t("Progress"), (row) => (row.error ? failure(row.error) : meter(row.sent, 1, size(row.file.size))), "text"],
-  ]);
+    filePicker(t("Choose files"), take, { multiple: true }),
+  );
+  zone.ondragover =
+    zone.ondragleave =
+    zone.ondrop =
+      (event) => {
+        event.preventDefault();
+        zone.classList.toggle("over", event.type === "dragover");
+        if (event.type === "drop") take([...(event.dataTransfer?.files ?? [])]);
+      };
+  const live = () =>
+    all.size > 0 &&
+    listing(state, { title: t("Uploads"), rows: [...all], words: (row) => [row.file.name] }, [
+      [t("Name"), (row) => row.file.name, "wrap"],
+      [t("Progress"), (row) => (row.error ? failure(row.error) : meter(row.sent, 1, size(row.file.size))), "text"],
+    ]);
   return { zone, live, isBusy };
 }
 
 /**
  * Returns the id of the stored file. `fetch` would not report progress.
- * @param {Upload} upload @param {string} secret @param {() => void} redraw @returns {Promise<string>}
+ * @param {Upload} upload
+ * @param {string} secret
+ * @param {() => void} redraw
+ * @returns {Promise<string>}
  */
 function transmit(upload, secret, redraw) {
   const [request, body] = [new XMLHttpRequest(), new FormData()];
@@ -82,7 +101,12 @@ function transmit(upload, secret, redraw) {
       const { id, error } = request.response ?? {};
       if (id) resolve(id);
       else if (error) reject(new Refusal(request.status, error.message, request.getResponseHeader("Retry-After")));
-      else reject(new Error(t("The upload broke off. Check the network, and that this is a file of at most 64 MiB, not a folder.")));
+      else
+        reject(
+          new Error(
+            t("The upload broke off. Check the network, and that this is a file of at most 64 MiB, not a folder."),
+          ),
+        );
     };
   });
 }

@@ -11,7 +11,8 @@ import { table } from "./views.js";
 /** @typedef {{project: string, version: string, bytes: number}} Summary */
 /** @typedef {{passed: string, hits: {category: string, verdict: string, count: number}[]}} Trial */
 
-const EXAMPLE = '[projects] block\nnightingale\n夜莺计划\n\n[advice] refuse input "Please ask your adviser."\nstock tip\n\n[places] mask\nParis';
+const EXAMPLE =
+  '[projects] block\nnightingale\n夜莺计划\n\n[advice] refuse input "Please ask your adviser."\nstock tip\n\n[places] mask\nParis';
 
 /** @param {State} state @param {string} [project] @returns {Page} */
 export function words(state, project) {
@@ -22,28 +23,47 @@ export function words(state, project) {
     const rows = projects.map(({ id }) => ({ id, filter: filters.find((one) => one.project === id) }));
     return rows.sort((a, b) => Number(!a.filter) - Number(!b.filter));
   }, state.redraw);
-  const live = () => data.show((rows) => listing(state, { title: t("Choose a project"), rows, words: (row) => [row.id] }, [
-    [t("Project"), (row) => h("a", { href: `#words/${row.id}` }, row.id)],
-    [t("Version"), ({ filter }) => (filter ? h("code", null, filter.version.slice(0, 12)) : muted(t("no list")))],
-    [t("Size"), ({ filter }) => filter && size(filter.bytes), "number"],
-  ]));
+  const live = () =>
+    data.show((rows) =>
+      listing(state, { title: t("Choose a project"), rows, words: (row) => [row.id] }, [
+        [t("Project"), (row) => h("a", { href: `#words/${row.id}` }, row.id)],
+        [t("Version"), ({ filter }) => (filter ? h("code", null, filter.version.slice(0, 12)) : muted(t("no list")))],
+        [t("Size"), ({ filter }) => filter && size(filter.bytes), "number"],
+      ]),
+    );
   return { live };
 }
 
 /** @param {State} state @param {string} project @returns {Page} */
 function editor(state, project) {
   const path = `filters/${encodeURIComponent(project)}`;
-  const hint = t("A heading is [NAME] and block, refuse, mask or flag. Each line below it is a term. [allow] lists exceptions.");
-  const terms = lines(t("Word list of {0}", project), "", { rows: 16, class: "code", spellcheck: "false", placeholder: EXAMPLE, hint });
+  const hint = t(
+    "A heading is [NAME] and block, refuse, mask or flag. Each line below it is a term. [allow] lists exceptions.",
+  );
+  const terms = lines(t("Word list of {0}", project), "", {
+    rows: 16,
+    class: "code",
+    spellcheck: "false",
+    placeholder: EXAMPLE,
+    hint,
+  });
   const sample = lines(t("Text to try"), "", { rows: 4, hint: t("Uses the list as you see it here, saved or not") });
   const result = h("div", { role: "status" });
   function test() {
     const load = () => change("POST", "filter-test", { list: terms.read(), text: sample.read() });
     result.replaceChildren(panel(load, outcome).element);
   }
-  const fixed = h("div", { class: "pairs", hidden: true },
+  const fixed = h(
+    "div",
+    { class: "pairs", hidden: true },
     h("section", { class: "card" }, terms.element),
-    h("div", null, form({ class: "card stack" }, test, sample.element, h("div", null, h("button", null, t("Try")))), result));
+    h(
+      "div",
+      null,
+      form({ class: "card stack" }, test, sample.element, h("div", null, h("button", null, t("Try")))),
+      result,
+    ),
+  );
 
   const exists = new Loaded(async () => {
     const isStored = (await list("filters")).some((/** @type {Summary} */ one) => one.project === project);
@@ -51,19 +71,34 @@ function editor(state, project) {
     fixed.hidden = false;
     return isStored;
   }, state.redraw);
-  const save = () => confirm({ title: t("Save the word list of {0}?", project), effect: t("New requests use it at once."), verb: t("Save") }, async () => {
-    const { warnings = [] } = await change("PUT", path, { text: terms.read() });
-    state.notify([t("Saved {0}.", project), ...warnings].join("\n"));
-    await exists.reload();
-  });
-  const remove = () => confirm({
-    title: t("Remove the word list of {0}?", project),
-    effect: t("Its prompts and answers will not be filtered."),
-    verb: t("Remove"),
-    danger: true,
-  }, () => change("DELETE", path).then(exists.reload));
-  const live = () => exists.show((isStored) =>
-    toolbar(state, "security", button(t("Save"), save, { class: "primary" }), isStored && button(t("Remove"), remove)));
+  const save = () =>
+    confirm(
+      { title: t("Save the word list of {0}?", project), effect: t("New requests use it at once."), verb: t("Save") },
+      async () => {
+        const { warnings = [] } = await change("PUT", path, { text: terms.read() });
+        state.notify([t("Saved {0}.", project), ...warnings].join("\n"));
+        await exists.reload();
+      },
+    );
+  const remove = () =>
+    confirm(
+      {
+        title: t("Remove the word list of {0}?", project),
+        effect: t("Its prompts and answers will not be filtered."),
+        verb: t("Remove"),
+        danger: true,
+      },
+      () => change("DELETE", path).then(exists.reload),
+    );
+  const live = () =>
+    exists.show((isStored) =>
+      toolbar(
+        state,
+        "security",
+        button(t("Save"), save, { class: "primary" }),
+        isStored && button(t("Remove"), remove),
+      ),
+    );
   return { fixed, live };
 }
 

@@ -247,5 +247,5 @@ class Texts(unittest.TestCase):
     def test_every_text_is_translated(self):
         sources = {file.name: file.read_text() for file in (ROOT / "controller/console").glob("*.js")}
         translated = sources.pop("zh-CN.js").partition("// States")[0]
-        used = set(re.findall(r'\bt\("([^"]+)"', "".join(sources.values())))
+        used = set(re.findall(r'\bt\(\s*"([^"]+)"', "".join(sources.values())))
         self.assertEqual(set(re.findall(r'^  "([^"]+)":', translated, re.MULTILINE)), used)

@@ -27,7 +27,7 @@ class Scale(Single):
             metrics = tools.send("Performance.getMetrics")["metrics"]
             return 1000 * next(one["value"] for one in metrics if one["name"] == "TaskDuration")
 
-        sought = {"agents": "gpu-0987", "gpus": "gpu-0987", "keys": "application 4711"}
+        sought = {"agents": f"gpu-{AGENTS - 1:04}", "gpus": f"gpu-{AGENTS - 1:04}", "keys": "application 4711"}
         for link in user.page.locator("nav a").all():
             name, before = link.get_attribute("href")[1:], busy_ms()
             user.visit(name)
