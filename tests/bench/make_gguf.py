@@ -50,11 +50,11 @@ def byte_letters():
     return [letters[b] for b in range(256)]
 
 
-def tokenizer(writer, gguf):
+def tokenizer(writer, gguf, vocabulary=VOCABULARY):
     letters = byte_letters()
     special = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
     tokens, merges = list(letters), []
-    wanted = VOCABULARY - len(special)
+    wanted = vocabulary - len(special)
     # Pairs of bytes, then pairs with one more byte.
     for left in [*letters, *(a + b for a in letters for b in letters)]:
         for right in letters:
@@ -67,8 +67,8 @@ def tokenizer(writer, gguf):
     writer.add_token_list(tokens + special)
     writer.add_token_types(types)
     writer.add_token_merges(merges)
-    writer.add_eos_token_id(VOCABULARY - 1)
-    writer.add_bos_token_id(VOCABULARY - 3)
+    writer.add_eos_token_id(vocabulary - 1)
+    writer.add_bos_token_id(vocabulary - 3)
     writer.add_add_bos_token(False)
 
 

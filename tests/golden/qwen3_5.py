@@ -4,7 +4,8 @@
     pip install torch transformers
     tests/golden/qwen3_5.py [FOLDER]
 
-They are laid out like the published ones, beside vision layers and with stacked experts. ggml/convert.py makes a GGUF twin.
+They are laid out like the published ones, beside vision layers and with stacked experts. ggml/convert.py
+makes a GGUF twin.
 """
 
 import json
@@ -18,7 +19,15 @@ torch, transformers = import_module("torch"), import_module("transformers")
 
 GOLDEN = pathlib.Path(__file__).resolve().parent
 PROMPT_LENGTHS, ANSWER_LENGTH = (1, 7, 33, 75), 24
-VISION = {"depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 2, "patch_size": 2, "num_position_embeddings": 4, "out_hidden_size": 64}
+VISION = {
+    "depth": 1,
+    "hidden_size": 8,
+    "intermediate_size": 8,
+    "num_heads": 2,
+    "patch_size": 2,
+    "num_position_embeddings": 4,
+    "out_hidden_size": 64,
+}
 ROPE = {"rope_theta": 5000.0, "partial_rotary_factor": 0.25, "mrope_section": [1, 1, 1], "mrope_interleaved": True}
 COMMON = {
     "vocab_size": 512,
@@ -86,8 +95,12 @@ def case(model: Any, length: int) -> dict[str, Any]:
 
 def write(folder: pathlib.Path, kind: str, text: dict[str, Any]) -> None:
     torch.manual_seed(1)
-    config = transformers.AutoConfig.for_model(kind, text_config=COMMON | text, vision_config=VISION, tie_word_embeddings=text["tie_word_embeddings"])
-    model = transformers.AutoModelForImageTextToText.from_config(config, attn_implementation="eager", experts_implementation="eager").eval()
+    config = transformers.AutoConfig.for_model(
+        kind, text_config=COMMON | text, vision_config=VISION, tie_word_embeddings=text["tie_word_embeddings"]
+    )
+    model = transformers.AutoModelForImageTextToText.from_config(
+        config, attn_implementation="eager", experts_implementation="eager"
+    ).eval()
     randomize(model)
     reference = f"transformers {transformers.__version__}, torch {torch.__version__}, float32, eager"
     golden = {"reference": reference, "cases": [case(model, length) for length in PROMPT_LENGTHS]}

@@ -193,6 +193,8 @@ NAMED = {
         "than {} parameters",
         lambda t, n: t.plan(hidden_size=1 << 20, moe_intermediate_size=1 << 20, n_routed_experts=8 * (n >> 40)),
     ),
+    "width of a recurrent head": ("more than {}", lambda t, n: t.plan("qwen3.5", linear_key_head_dim=n)),
+    "tokens of a convolution": ("more than {}", lambda t, n: t.plan("qwen3.5", linear_conv_kernel_dim=n)),
     "examples of a tuning job": ("limit is {}", lambda t, n: t.tune(examples=n)),
     "unfinished tuning jobs of a tenant": ("limit of {}", lambda t, n: t.queue_jobs(n)),
 }
@@ -355,9 +357,9 @@ class Calls(Cluster):
         self.admin.delete("/deployments/unplaced")
         return error
 
-    def plan(self, **changes: object) -> str:
-        config = json.loads((ROOT / "tests/golden/deepseek-v3/config.json").read_text())
-        (self.folder / "config.json").write_text(json.dumps(config | changes))
+    def plan(self, model: str = "deepseek-v3", **changes: object) -> str:
+        config = json.loads((ROOT / f"tests/golden/{model}/config.json").read_text())
+        (self.folder / "config.json").write_text(json.dumps(config.get("text_config", config) | changes))
         return str(self.command(f"models plan {self.folder}/config.json --gpus 1x80GB"))
 
     def word_list(self, text, project="listed"):

@@ -134,6 +134,7 @@ fn check_rows(name: &str, case: &Case, rows: &[Vec<f32>]) {
         "{name}: best token at each position"
     );
     let off = distance(rows.last().unwrap(), &case.last_logits);
+    println!("{name}: {off:e}");
     assert!(
         off <= TOLERANCE,
         "{name}: logits differ by {off} of the largest"

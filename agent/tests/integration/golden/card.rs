@@ -94,6 +94,25 @@ fn median_distance(got: &[Vec<f32>], expected: &[Vec<f32>]) -> f32 {
 }
 
 #[test]
+fn recurrent_layers_from_gguf_pass_the_check_and_agree_with_the_reference() {
+    let (_turn, options) = card();
+    let (folder, case, _) = recurrent::checkpoint();
+    let twin = folder.with_file_name("ggml/qwen3.5-moe.gguf");
+    let source = Source::open(&twin).unwrap();
+    let options = Options {
+        max_context: 80,
+        max_batch: 1,
+        ..options
+    };
+    izar_models::check_device(&source.config().unwrap(), &source, &options).unwrap();
+    let rows = step(
+        load(&twin, &options).model.as_mut(),
+        &[(0, 0, &case.prompt)],
+    );
+    check_rows("GGUF", &case, &rows[0]);
+}
+
+#[test]
 fn greedy_continuations_agree_through_the_engine() {
     let (_turn, options) = card();
     for (folder, golden) in checkpoints() {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::*;
 
-fn checkpoint() -> (PathBuf, Case, Options) {
+pub fn checkpoint() -> (PathBuf, Case, Options) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/qwen3.5-moe");
     let text = std::fs::read(folder.join("golden.json")).unwrap();
     let mut golden: Golden = serde_json::from_slice(&text).unwrap();
