@@ -188,9 +188,10 @@ fn route(
     scale: f32,
     #[comptime] rule: Rule,
 ) {
-    let mut scores = Shared::<[f32]>::new_slice(rule.count);
-    let mut ranks = Shared::<[f32]>::new_slice(rule.count);
-    let mut times = Shared::<[u32]>::new_slice(rule.count);
+    // NVRTC reads shared memory four numbers at a time, even past the end of an array.
+    let mut scores = Shared::<[f32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
+    let mut ranks = Shared::<[f32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
+    let mut times = Shared::<[u32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
     let (row, own, step) = (CUBE_POS_X as usize, UNIT_POS as usize, CUBE_DIM as usize);
 
     for expert in range_stepped(own, rule.count, step) {
@@ -263,7 +264,7 @@ fn score(logits: &[f32], start: usize, expert: usize, #[comptime] rule: Rule) ->
 /// Excludes the experts outside of the best groups.
 #[cube]
 fn keep_groups(ranks: &mut [f32], #[comptime] rule: Rule) {
-    let mut groups = Shared::<[f32]>::new_slice(rule.groups);
+    let mut groups = Shared::<[f32]>::new_slice(comptime!(rule.groups.next_multiple_of(4)));
     let size = comptime!(rule.count / rule.groups);
     for group in range_stepped(UNIT_POS as usize, rule.groups, CUBE_DIM as usize) {
         let mut best = LOWEST.runtime();
@@ -309,7 +310,7 @@ fn sort(
     #[comptime] lanes: usize,
 ) {
     claim_registers();
-    let mut tiles = Shared::<[u32]>::new_slice(experts);
+    let mut tiles = Shared::<[u32]>::new_slice(comptime!(experts.next_multiple_of(4)));
     let (plane, lane) = (UNIT_POS as usize / lanes, UNIT_POS as usize % lanes);
     for word in range_stepped(UNIT_POS as usize, table.len(), CUBE_DIM as usize) {
         table[word] = NONE;
