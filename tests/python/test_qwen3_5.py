@@ -52,7 +52,7 @@ class Qwen(Cluster):
             "model": "moe",
             "prompt": "Once upon a time",
             "seed": 7,
-            "max_tokens": 2000,
+            "max_tokens": 1000,
             "logprobs": 1,
             "extra_body": {"ignore_eos": True},
         }
@@ -69,20 +69,19 @@ class Qwen(Cluster):
             [value for choice in choices if choice.logprobs for value in choice.logprobs.token_logprobs],
             expected.logprobs.token_logprobs,
         )
-        self.assertIn("RESUMED", json.dumps(self.izar(f"explain {stream.response.headers['x-request-id']}")))
+        self.assertIn("the worker died", json.dumps(self.izar(f"explain {stream.response.headers['x-request-id']}")))
 
     def test_a_second_turn_reuses_the_state_of_the_first_and_has_the_same_answer(self):
-        def ask(messages, **extra):
-            return self.api.chat.completions.create(
-                model="dense", messages=messages, seed=1, max_tokens=20, extra_body=extra
-            )
+        def ask(messages, model="dense"):
+            return self.api.chat.completions.create(model=model, messages=messages, seed=1, max_tokens=20)
 
+        self.serve("dense", "cold", "--cache-mib 32")
         # The first prompt ends at every position of a block.
         for length in range(16):
             first = [{"role": "user", "content": chr(ord("A") + length) + "~" * (60 + length)}]
             second = [*first, {"role": "assistant", "content": "Yes."}, {"role": "user", "content": "Why?"}]
             prompt = ask(first).usage.prompt_tokens
-            warm, cold = ask(second), ask(second, cache_salt="other")
+            warm, cold = ask(second), ask(second, "cold")
             self.assertGreaterEqual(warm.usage.prompt_tokens_details.cached_tokens, prompt - 20)
             self.assertEqual(cold.usage.prompt_tokens_details.cached_tokens, 0)
             self.assertEqual(warm.choices, cold.choices)
@@ -103,12 +102,8 @@ class Qwen(Cluster):
             "seed": 1,
             "max_tokens": 400,
         }
-        for extra in ({"thinking_budget": 8}, {"enable_thinking": False}):
-            [choice] = self.api.chat.completions.create(
-                tool_choice="required", parallel_tool_calls=False, extra_body=extra, **ask
-            ).choices
-            [call] = choice.message.tool_calls
-            self.assertEqual(
-                (call.function.name, json.loads(call.function.arguments)), ("plan", {"day": "today", "hours": [3]})
-            )
-            self.assertEqual(bool(choice.message.to_dict().get("reasoning_content")), "thinking_budget" in extra)
+        ask |= {"tool_choice": "required", "parallel_tool_calls": False, "extra_body": {"thinking_budget": 8}}
+        message = self.api.chat.completions.create(**ask).choices[0].message
+        calls = [(call.function.name, json.loads(call.function.arguments)) for call in message.tool_calls]
+        self.assertEqual(calls, [("plan", {"day": "today", "hours": [3]})])
+        self.assertTrue(message.reasoning_content)

@@ -245,7 +245,8 @@ mod tests {
             &["It", "'s", " ", "123", "4", "!\n", " x"],
         );
         check("qwen2", "12 (a)", &["1", "2", " (", "a", ")"]);
-        check("qwen35", "हिन्दी 12", &["हिन्दी", " ", "1", "2"]);
+        // A vowel sign stays with its letter. Words are shown as bytes.
+        check("qwen35", "हि 12", &["à¤¹à¤¿", " ", "1", "2"]);
         // This rule's punctuation includes ASCII letters next to other characters.
         check(
             "deepseek-llm",

@@ -72,7 +72,7 @@ fn what_is_not_supported_is_refused_by_its_key() {
     assert!(refused("layer_types", json!(["sliding_attention"])).contains("`layer_types`"));
     assert!(
         refused("model_type", json!("mamba"))
-            .contains("supported are llama, qwen2, qwen3, qwen3_moe, deepseek_v2")
+            .contains("supported are llama, qwen2, qwen3, qwen3_moe, qwen3_5")
     );
     assert!(
         refused("rope_scaling", json!({"type": "ntk", "factor": 2}))
@@ -691,7 +691,7 @@ fn gguf_metadata_that_changes_the_computation_is_refused_by_its_key() {
     let error = gguf("mamba", &[]).unwrap_err();
     assert!(
         error.contains("`general.architecture` is \"mamba\"")
-            && error.contains("qwen3moe, deepseek2"),
+            && error.contains("qwen35moe, deepseek2"),
         "{error}"
     );
 }
