@@ -93,12 +93,18 @@ export function audit(state) {
       { class: "row" },
       h("button", { class: "primary" }, t("Search")),
       exporting(t("Export matches (CSV)"), () => saveMatches(queryOf(filters))),
-      exporting(t("Export the period, signed"), () => saveSigned(queryOf(period))),
+      exporting(t("Export the period, signed"), () => saveSigned(checkedPeriod(queryOf(period)))),
       muted(t("Times are in {0}.", new Intl.DateTimeFormat().resolvedOptions().timeZone)),
       h("div", { class: "inline" }, limit.element),
     ),
   );
   return { fixed: [asking, result.element] };
+}
+
+/** @param {Query} query */
+function checkedPeriod(query) {
+  if (query.since > query.until) throw new Error(t("The period ends before it begins."));
+  return query;
 }
 
 /**
@@ -108,7 +114,7 @@ export function audit(state) {
 async function search(query) {
   // A secret must not end up in a URL.
   if (/sk-izar-|SK_/.test(Object.values(query).join())) throw new Error(t("Enter the key's id, not the key itself."));
-  if (query.since > query.until) throw new Error(t("The period ends before it begins."));
+  checkedPeriod(query);
   /** @type {{records: AuditRecord[], is_full: boolean}} */
   const { records, is_full } = await get(`audit/records?${new URLSearchParams(query)}`, SLOW_MS);
   return { records, before: is_full && records[records.length - 1].position };

@@ -25,6 +25,7 @@ export function keys(state, project) {
   const data = new Loaded(async () => {
     /** @type {[Key[], Project[], {enabled: boolean}]} */
     const [all, projects, separation] = await Promise.all([list("keys"), list("projects"), get("separation")]);
+    if (project && !projects.some((one) => one.id === project)) throw new Error(t("There is no project {0}.", project));
     const rows = all
       .filter((key) => !project || key.project === project)
       .map((key) => ({ ...key, status: status(key) }));

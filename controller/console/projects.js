@@ -17,6 +17,8 @@ export function projects(state) {
 
   /** @param {Kind} kind @param {string} name @param {boolean} isNew @param {Fields} order */
   async function store(kind, name, isNew, order) {
+    // These would vanish from the URL, so the controller could not explain them.
+    if (["", ".", ".."].includes(name)) throw new Error(t("The name must begin with a letter or digit."));
     // The same call creates and changes.
     if (isNew && (await list(kind)).some((/** @type {{id: string}} */ one) => one.id === name)) {
       throw new Error(t("{0} exists already. Choose another name, or edit it.", name));

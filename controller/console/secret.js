@@ -13,12 +13,16 @@ export function showSecret(key, project) {
   const policies = project ? [key.policy, project.policy] : [key.policy];
   // What a pending key may do is not known yet.
   const expected = policies.filter((policy) => !isPending(policy));
+  const hasExpired = policies.some((policy) => (policy.expires_ms ?? Infinity) <= Date.now());
   const snippet = panel(
     () => chatModel(policies),
     (model) => {
       const usable = allows(expected, "chat") ? model : null;
       const path = key.roles.length > 0 ? "/admin/v1/whoami" : "/v1/key";
-      return example(key.access_key ? python(key.access_key, key.key, usable) : curl(key.key, usable, path));
+      return [
+        !model && allows(expected, "chat") && warning(t("No language model is deployed for this key.")),
+        example(key.access_key ? python(key.access_key, key.key, usable) : curl(key.key, usable, path)),
+      ];
     },
   );
   function tryIt() {
@@ -36,6 +40,7 @@ export function showSecret(key, project) {
         " ",
         isPending(key.policy) && t("It works once an auditor has approved it under Keys."),
       ),
+      hasExpired && warning(t("This key or its project has already expired.")),
       key.access_key && copyable(t("Access key"), key.access_key),
       h("div", { id: "secret" }, copyable(t("Secret of {0}", key.id), key.key)),
       snippet.element,
@@ -43,6 +48,9 @@ export function showSecret(key, project) {
     !key.access_key && allows(policies, "chat") && button(t("Use in the playground"), tryIt, { class: "primary" }),
   );
 }
+
+/** @param {string} text */
+const warning = (text) => h("p", { class: "warning" }, text);
 
 /** @param {string} command */
 export function example(command) {

@@ -335,6 +335,7 @@ export default {
   "The identity provider refused the sign-in: {0}": "身份提供方拒绝了本次登录：{0}",
   "The key or token was not accepted. Check it, or create a new key.":
     "API Key 或令牌无效。请核对，或创建新的 API Key。",
+  "The name must begin with a letter or digit.": "名称须以字母或数字开头。",
   "The pair gets a second secret. Both work until you retire the old one.":
     "将新增一个 Secret。停用旧 Secret 之前，两者都有效。",
   "The period ends before it begins.": "结束时间早于起始时间。",
@@ -345,11 +346,13 @@ export default {
   "The whole project": "整个项目",
   "There is no leader, so nothing can be changed. Start the controllers that are down.":
     "当前没有 Leader，无法进行任何变更。请启动宕机的控制器。",
+  "There is no project {0}.": "项目 {0} 不存在。",
   "Thinking": "深度思考",
   "This creates a key with the same settings. Both work until you revoke the old one.":
     "将创建配置相同的新 API Key。吊销旧的之前，两者都有效。",
   "This erases the file from every knowledge base, with the stored conversations that used it.":
     "将从所有知识库中擦除该文件，引用过它的已存对话也会一并擦除。",
+  "This key or its project has already expired.": "此 API Key 或其所属项目已过期。",
   "This key": "此 API Key",
   "This month": "本月",
   "This page is read-only until you allow changes.": "本页当前只读，允许变更后才能修改。",
