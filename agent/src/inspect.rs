@@ -103,13 +103,10 @@ pub fn summarize(path: &Path) -> anyhow::Result<Summary> {
     let mut tensors = BTreeMap::<String, Tensors>::new();
     let mut total = Tensors::default();
     let mut table_bytes = 0;
-    for mut entry in source.entries() {
+    for entry in source.entries() {
         if entry.name.contains(".engram.embed.") || entry.name.starts_with("per_layer_token_embd.")
         {
             table_bytes += entry.bytes;
-        }
-        if entry.name.ends_with(".scale") || entry.name.ends_with("_scale_inv") {
-            entry.elements = 0;
         }
         for sum in [tensors.entry(entry.kind).or_default(), &mut total] {
             sum.count += 1;

@@ -1,13 +1,18 @@
 //! The agent's CPU kernels with their own tests, which compare every instruction set with the portable one.
 
-// These kernels use one module of `izar-common`, and one type of `izar-formats` that only a card reads.
+// These kernels use one module of `izar-common`, two of `izar-formats`, and a type that only a card reads.
 extern crate self as izar_common;
 extern crate self as izar_formats;
 
 #[path = "../../common/src/priority.rs"]
 pub mod priority;
 
+#[path = "../../common/formats/src/model"]
+#[allow(dead_code)]
 pub mod model {
+    pub mod minifloat;
+    pub mod quantized;
+
     pub mod weights {
         #[derive(Debug, Clone, Copy)]
         pub enum Number {}
@@ -19,6 +24,7 @@ pub mod cpu {
     pub mod attention;
     pub mod integers;
     pub mod isa;
+    pub mod kept;
     pub mod linear;
     pub mod memory;
     pub mod pack;

@@ -8,7 +8,7 @@
 //! instruction set gives the same bits as `portable`.
 
 #[cfg(target_arch = "x86_64")]
-mod avx2;
+pub(super) mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
 #[cfg(target_arch = "aarch64")]
@@ -27,10 +27,12 @@ const WIDE_LIMIT: f32 = 32_639.0;
 #[repr(C)]
 pub struct Narrow {
     /// From -127 to 127.
-    values: [i8; BLOCK],
-    scale: f32,
+    pub(super) values: [i8; BLOCK],
+    pub(super) scale: f32,
     /// The scale times the sum of the values.
     sum: f32,
+    /// The same for each half of them.
+    half_sums: [f32; 2],
 }
 
 /// A block of 16-bit activations.
@@ -133,6 +135,16 @@ pub unsafe fn int8<const M: usize>(
 }
 
 impl Narrow {
+    /// The scaled sum of one of the runs with this `length`: a block, or half of it.
+    #[inline(always)]
+    pub(super) fn sum_of(&self, length: usize, run: usize) -> f32 {
+        if length == BLOCK {
+            self.sum
+        } else {
+            self.half_sums[run]
+        }
+    }
+
     /// Rounds a block, and leaves the errors in it.
     #[inline(always)]
     fn take(rest: &mut [f32; BLOCK]) -> Self {
@@ -144,10 +156,15 @@ impl Narrow {
             *value = rounded as i8;
             *x = (-scale).mul_add(rounded as f32, *x);
         }
+        let first: i32 = values[..BLOCK / 2]
+            .iter()
+            .map(|value| i32::from(*value))
+            .sum();
         Self {
             values,
             scale,
             sum: scale * sum as f32,
+            half_sums: [scale * first as f32, scale * sum.wrapping_sub(first) as f32],
         }
     }
 }
@@ -205,10 +222,18 @@ fn each_row<T: Clone + Default + Send>(
 
 /// The first `M` rows of activations.
 #[inline(always)]
-fn rows<T, const M: usize>(acts: &[T], blocks: usize) -> [&[T]; M] {
+pub(super) fn rows<T, const M: usize>(acts: &[T], blocks: usize) -> [&[T]; M] {
     let mut rows = [&acts[..blocks]; M];
     for (m, row) in rows.iter_mut().enumerate() {
         *row = &acts[m * blocks..][..blocks];
     }
     rows
+}
+
+/// The bytes `4 * at` to `4 * at + 3` of some integers.
+#[inline(always)]
+pub(super) fn four_bytes<T: Into<i16>>(values: &[T], at: usize) -> i32 {
+    assert!(at < size_of_val(values) / 4, "the bytes are in the block");
+    // SAFETY: in bounds by the check, and integers have no padding.
+    unsafe { values.as_ptr().cast::<i32>().add(at).read_unaligned() }
 }

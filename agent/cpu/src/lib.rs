@@ -14,6 +14,7 @@
 pub mod attention;
 pub mod integers;
 pub mod isa;
+mod kept;
 pub mod linear;
 pub mod machine;
 pub mod memory;

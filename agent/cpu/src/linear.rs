@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use super::integers::{self, Narrow, Wide};
 use super::isa::{INT4_BYTES, Isa, LANES, Lanes, SYMMETRIC_BYTES, Simd, dispatch};
+use super::kept::Layout;
 use super::pack::{Format, Packed};
 use super::pool::{self, Parts};
 use super::rounding::padded;
@@ -35,7 +36,7 @@ pub struct Epilogue<'a> {
 
 /// Computes `out = x W + bias + residual`. `x` is `[rows, inputs]`; `out` is `[rows, outputs]`.
 ///
-/// For int4 weights, each activation is rounded to a sum of `terms` 8-bit integers, each with a
+/// For int4 and kept integers, each activation is rounded to a sum of `terms` 8-bit integers, each with a
 /// scale for its block. With one term, the error is at most 1/254 of the largest activation in the
 /// block. With two terms it is 1/64,516, for up to twice the work. int8 weights always get that
 /// precision.
@@ -63,12 +64,17 @@ pub fn linear(
             .is_none_or(|residual| residual.len() == out.len()),
         "the residual has the shape of the result"
     );
+    let gathered = weights
+        .kept()
+        .and_then(|layout| layout.gather(x, weights.inputs()));
+    let x = gathered.as_deref().unwrap_or(x);
+    let columns = weights.kept().map_or(weights.inputs(), Layout::columns);
     let (acts, terms) = match weights.format() {
         Format::F32 | Format::F16 => (Acts::Floats, 1),
         Format::Int16 => (Acts::Words(Rounded::new(isa, x, weights.inputs())), 1),
         Format::Int8 => (Acts::Wide(integers::wide(isa, x, weights.inputs())), 1),
         Format::Int4 => (
-            Acts::Narrow(integers::narrow(isa, x, weights.inputs(), terms)),
+            Acts::Narrow(integers::narrow(isa, x, columns, terms)),
             terms,
         ),
     };
@@ -176,6 +182,14 @@ impl Product<'_> {
     fn tile<S: Simd, const M: usize>(&self, simd: S, group: usize, row: usize) {
         self.prefetch::<S, M>(simd, group, row);
         let (isa, weights) = (self.isa, self.weights.group(group));
+        if let Some(layout) = self.weights.kept() {
+            let sums: [Lanes; M] = match &self.acts {
+                // SAFETY: `dispatch!` has checked that the processor has the instruction set.
+                Acts::Narrow(acts) => unsafe { layout.integers(isa, weights, acts, row) },
+                _ => layout.fp8(simd, weights, &self.x[row * layout.columns()..]),
+            };
+            return self.store(simd, &sums, group, row);
+        }
         let sums: [Lanes; M] = match &self.acts {
             Acts::Words(rounded) => simd.int16(weights, &rounded.words(), row),
             // SAFETY: `dispatch!` has checked that the processor has the instruction set.

@@ -10,13 +10,16 @@
 //!   the high ones to the second. If all minima are -8 times their scale, as in Q4_0 files, they
 //!   are not stored.
 //! - int16: see `words`.
+//! - as a checkpoint has quantized them: see `kept`.
 //!
 //! The last group and the last block are padded with zeros.
 
 use half::f16;
+use izar_formats::model::quantized::Quantized;
 use izar_formats::model::weights::Number;
 
 use super::isa::{BLOCK, INT4_BYTES, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
+use super::kept::Layout;
 use super::memory::Memory;
 use super::rounding::{padded, round};
 use super::{pool, words};
@@ -77,6 +80,9 @@ pub struct Packed {
     inputs: usize,
     /// For int4: whether minima follow from the scales and are not stored.
     symmetric: bool,
+    /// For weights that are kept. `format` then only says how activations are rounded.
+    kept: Option<Layout>,
+    group_bytes: usize,
     memory: Memory,
 }
 
@@ -102,33 +108,48 @@ impl Packed {
         let symmetric = format == Format::Int4
             && (0..outputs).all(|output| matches!(row(output), Row::Q4_0(_)));
         let group_bytes = format.group_bytes(inputs, symmetric);
-        let groups = outputs.div_ceil(LANES);
-        let mut memory = Memory::zeroed(groups * group_bytes);
-        let parts = pool::Parts::new(&mut memory);
-        pool::split(groups, 1, |from, to| {
-            for group in from..to {
-                // SAFETY: groups do not overlap.
-                let bytes = unsafe { parts.part(group * group_bytes, group_bytes) };
-                for output in group * LANES..outputs.min((group + 1) * LANES) {
-                    put(
-                        format,
-                        symmetric,
-                        bytes,
-                        output % LANES,
-                        inputs,
-                        row(output),
-                    );
-                }
-            }
+        let memory = fill(outputs, group_bytes, |group, output| {
+            put(
+                format,
+                symmetric,
+                group,
+                output % LANES,
+                inputs,
+                row(output),
+            );
         });
         Self {
             format,
             outputs,
             inputs,
             symmetric,
+            kept: None,
+            group_bytes,
             memory,
         }
     }
+
+    /// Packs a result of [`Quantized::cut`] without changing any weight.
+    pub fn keep(matrix: &Quantized) -> Self {
+        let layout = Layout::of(matrix);
+        let group_bytes = layout.group_bytes();
+        Self {
+            format: if layout.is_fp8() {
+                Format::F32
+            } else {
+                Format::Int4
+            },
+            outputs: matrix.rows(),
+            inputs: matrix.inputs(),
+            symmetric: false,
+            group_bytes,
+            memory: fill(matrix.rows(), group_bytes, |group, output| {
+                layout.put(group, matrix, output)
+            }),
+            kept: Some(layout),
+        }
+    }
+
     /// Packs `[outputs, inputs]` row-major weights.
     pub fn from_rows(format: Format, rows: &[f32], outputs: usize, inputs: usize) -> Self {
         assert_eq!(rows.len(), outputs * inputs, "weights fill their shape");
@@ -143,6 +164,9 @@ impl Packed {
     /// Returns whether int4 weights are stored without minima.
     pub fn symmetric(&self) -> bool {
         self.symmetric
+    }
+    pub(super) fn kept(&self) -> Option<&Layout> {
+        self.kept.as_ref()
     }
     pub fn outputs(&self) -> usize {
         self.outputs
@@ -160,8 +184,7 @@ impl Packed {
     /// The bytes of a group.
     #[inline]
     pub fn group(&self, group: usize) -> &[u8] {
-        let size = self.format.group_bytes(self.inputs, self.symmetric);
-        &self.memory[group * size..][..size]
+        &self.memory[group * self.group_bytes..][..self.group_bytes]
     }
     /// A group of f16 weights, `[inputs, LANES]`.
     pub fn group_f16(&self, group: usize) -> &[[f16; LANES]] {
@@ -187,6 +210,9 @@ impl Packed {
             "a row of the weights"
         );
         let (group, lane) = (output / LANES, output % LANES);
+        if let Some(layout) = &self.kept {
+            return layout.row(self.group(group), lane, out);
+        }
         match self.format {
             Format::F32 => out
                 .iter_mut()
@@ -236,6 +262,23 @@ impl Packed {
             .for_each(|(i, out)| self.row(i, out));
         out
     }
+}
+
+/// Allocates groups, and lets `put` write each output to its group, on all threads.
+fn fill(outputs: usize, group_bytes: usize, put: impl Fn(&mut [u8], usize) + Sync) -> Memory {
+    let groups = outputs.div_ceil(LANES);
+    let mut memory = Memory::zeroed(groups * group_bytes);
+    let parts = pool::Parts::new(&mut memory);
+    pool::split(groups, 1, |from, to| {
+        for group in from..to {
+            // SAFETY: groups do not overlap.
+            let bytes = unsafe { parts.part(group * group_bytes, group_bytes) };
+            for output in group * LANES..outputs.min((group + 1) * LANES) {
+                put(bytes, output);
+            }
+        }
+    });
+    memory
 }
 
 /// Returns the index in a block of the weight for input `k` and output `lane`.

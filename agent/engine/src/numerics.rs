@@ -1,7 +1,7 @@
 //! The numerics id of a worker. Workers with the same id continue each other's answers exactly.
 
 use izar_common::id::NumericsId;
-use izar_common::manifest::Manifest;
+use izar_common::manifest::{Kind, Manifest};
 use izar_common::wire::agent::{Device, EngineOptions, Kernels, Quant};
 
 /// Returns the id of everything that affects results to the last bit: the revision, the formats of
@@ -27,6 +27,11 @@ pub fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
     let operations = match options.split {
         0 | 1 => operations,
         split => format!("{operations} split {split}"),
+    };
+    // Version 0.1.0 rounded most of ggml's types a second time.
+    let operations = match (&manifest.kind, options.quant) {
+        (Kind::Gguf, Quant::Int4 | Quant::Int8 | Quant::Native) => format!("{operations} kept"),
+        _ => operations,
     };
     NumericsId::of(&[&manifest.revision().to_string(), quant, cache, &operations])
 }

@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 use burn::tensor::{Device, Tensor, s};
 use izar_common::wire::agent;
+use izar_formats::model::quantized::Quantized;
 
 pub use cpu::attention::{Grouped, Latent, Span, TOKENS};
 use cpu::isa::Isa;
@@ -170,7 +171,20 @@ impl Ops {
         terms: usize,
     ) -> Linear {
         on_card!(self, card => Linear::Card(cuda::Matrix::new(card, format, [outputs, inputs], row, bias).into()));
-        let packed = Packed::new(format, outputs, inputs, row);
+        self.packed(Packed::new(format, outputs, inputs, row), bias, terms)
+    }
+
+    /// Creates a linear layer that keeps the weights of a result of [`Quantized::cut`].
+    pub fn keep(&self, matrix: &Quantized, bias: Option<Vec<f32>>, terms: usize) -> Linear {
+        if self.has_card() {
+            let (floats, inputs) = (Packed::keep(matrix).unpacked(), matrix.inputs());
+            let row = |output: usize| Row::F32(&floats[output * inputs..][..inputs]);
+            return self.linear(Format::F16, matrix.rows(), inputs, row, bias, terms);
+        }
+        self.packed(Packed::keep(matrix), bias, terms)
+    }
+
+    fn packed(&self, packed: Packed, bias: Option<Vec<f32>>, terms: usize) -> Linear {
         match self.path {
             Path::Kernels(isa) => Linear::Kernels {
                 isa,
@@ -188,8 +202,8 @@ impl Ops {
                 };
                 let linear = reference::Linear::new(
                     &packed.unpacked(),
-                    outputs,
-                    inputs,
+                    packed.outputs(),
+                    packed.inputs(),
                     shape,
                     &self.device,
                 );

@@ -26,6 +26,8 @@ pub enum Linear {
     },
     #[cfg(feature = "gpu")]
     Card(Box<cuda::Matrix>),
+    /// Layers in different formats, whose outputs follow each other.
+    Joined(Vec<Linear>),
 }
 
 /// The input of a linear layer: a tensor, or the result of [`Ops::normed`].
@@ -56,6 +58,14 @@ pub struct Mlp {
 }
 
 impl Linear {
+    /// Joins the outputs of layers with the same inputs, at least one.
+    pub fn join(mut layers: Vec<Self>) -> Self {
+        match layers.len() {
+            1 => layers.remove(0),
+            _ => Self::Joined(layers),
+        }
+    }
+
     /// Applies the layer. Returns `[rows, outputs]`.
     pub fn forward(&self, x: impl Into<Input>) -> Tensor<2> {
         let x = x.into();
@@ -64,6 +74,10 @@ impl Linear {
             Self::Reference { linear, .. } => linear.forward(x.rows),
             #[cfg(feature = "gpu")]
             Self::Card(matrix) => matrix.forward(x, Epilogue::None),
+            Self::Joined(layers) => {
+                let each = layers.iter().map(|layer| layer.forward(x.clone()));
+                Tensor::cat(each.collect(), 1)
+            }
         }
     }
 
@@ -72,9 +86,7 @@ impl Linear {
         let inputs = match self {
             _ if x.is_empty() => return Vec::new(),
             Self::Kernels { isa, layer } => return layer.product(*isa, x, None),
-            Self::Reference { rows, .. } => rows.inputs(),
-            #[cfg(feature = "gpu")]
-            Self::Card(matrix) => matrix.inputs(),
+            _ => self.inputs(),
         };
         values(self.forward(ops.tensor(x.to_vec(), [x.len() / inputs, inputs])))
     }
@@ -86,6 +98,7 @@ impl Linear {
             Self::Reference { linear, .. } => linear.forward(x) + residual,
             #[cfg(feature = "gpu")]
             Self::Card(matrix) => matrix.forward(x.into(), Epilogue::Residual(residual)),
+            Self::Joined(_) => self.forward(x) + residual,
         }
     }
 
@@ -115,6 +128,7 @@ impl Linear {
         let weights = match self {
             Self::Kernels { layer, .. } => &layer.weights,
             Self::Reference { rows, .. } => rows,
+            Self::Joined(_) => unreachable!("a table is one matrix"),
             #[cfg(feature = "gpu")]
             Self::Card(matrix) => {
                 let indices = indices.map(|index| index as u32).collect();
@@ -178,6 +192,17 @@ impl Linear {
             Self::Reference { linear, .. } => linear.bytes(),
             #[cfg(feature = "gpu")]
             Self::Card(matrix) => matrix.bytes(),
+            Self::Joined(layers) => layers.iter().map(Self::bytes).sum(),
+        }
+    }
+
+    fn inputs(&self) -> usize {
+        match self {
+            Self::Kernels { layer, .. } => layer.weights.inputs(),
+            Self::Reference { rows, .. } => rows.inputs(),
+            #[cfg(feature = "gpu")]
+            Self::Card(matrix) => matrix.inputs(),
+            Self::Joined(layers) => layers[0].inputs(),
         }
     }
 }

@@ -263,6 +263,7 @@ impl LatentAttention {
         };
         let (nope, rank, value) = (sizes.nope_dim, sizes.kv_rank, sizes.value_dim);
         let kv_b = loading.rows(&named("kv_b_proj.weight"), &[heads * (nope + value), rank])?;
+        let derived = super::format_of(loading.storage.derived());
         let (mut absorb, mut expand) = (Vec::with_capacity(heads), Vec::with_capacity(heads));
         for head in kv_b
             .chunks_exact((nope + value) * rank)
@@ -273,8 +274,8 @@ impl LatentAttention {
             let turned: Vec<f32> = (0..rank)
                 .flat_map(|r| (0..nope).map(move |n| keys[n * rank + r]))
                 .collect();
-            absorb.push(loading.linear_of(format, &turned, rank, nope));
-            expand.push(loading.linear_of(format, values, value, rank));
+            absorb.push(loading.linear_of(derived, &turned, rank, nope));
+            expand.push(loading.linear_of(derived, values, value, rank));
         }
         Ok(Self {
             sizes,

@@ -1,19 +1,20 @@
 //! The layers of decoders, and how they are read from a checkpoint.
 
+mod part;
+
 use std::ops::Range;
 
 use burn::tensor::Tensor;
 use izar_common::chat::Token;
-use izar_common::wire::agent::Activations;
-use izar_formats::gguf::GgmlType;
 use izar_formats::model::config::Config;
-use izar_formats::model::weights::{Number, Raw, Source};
-use izar_kernels::cpu::isa::BLOCK;
+use izar_formats::model::weights::Source;
 use izar_kernels::sparse::Entries;
 use izar_kernels::{Format, Input, Linear, Mlp, Ops, Plan, Row, Steps};
+use izar_sizing::Storage;
 
 use super::group::{Group, scaled};
 use super::{Error, Options};
+use part::Role;
 
 /// The embedding and the output layer, for this process's part of the vocabulary.
 #[derive(Debug)]
@@ -103,6 +104,7 @@ pub struct Loading<'a> {
     pub config: &'a Config,
     pub source: &'a Source,
     pub options: &'a Options,
+    pub storage: Storage,
     pub ops: Ops,
     /// The number of blocks in the cache.
     pub blocks: usize,
@@ -110,54 +112,6 @@ pub struct Loading<'a> {
     pub slots: usize,
     /// The most tokens of a sequence.
     pub context: usize,
-}
-
-/// Some outputs of a linear layer, as stored in the checkpoint.
-enum Part {
-    Rows(Vec<f32>),
-    /// Quantized blocks of ggml that are used without conversion.
-    Blocks(GgmlType, Vec<u8>),
-    /// Floats that a card uses without conversion.
-    Raw(Raw),
-}
-
-impl Part {
-    fn row(&self, index: usize, inputs: &Cut) -> Row<'_> {
-        match self {
-            Self::Rows(rows) => Row::F32(&rows[index * inputs.of..][inputs.kept.clone()]),
-            Self::Blocks(kind, bytes) => {
-                let at = |input| (index * inputs.of + input) / BLOCK * kind.block_bytes() as usize;
-                let row = &bytes[at(inputs.kept.start)..at(inputs.kept.end)];
-                match kind {
-                    GgmlType::Q4_0 => Row::Q4_0(row),
-                    GgmlType::Q4_1 => Row::Q4_1(row),
-                    _ => Row::Q8_0(row),
-                }
-            }
-            Self::Raw(raw) => {
-                let (kept, [height, width]) = (&inputs.kept, raw.tile);
-                let at = |input| (index * inputs.of + input) * raw.number.bits() / 8;
-                let first = index / height * inputs.of.div_ceil(width);
-                let scales = first + kept.start / width..first + kept.end.div_ceil(width);
-                Row::Raw {
-                    number: raw.number,
-                    bytes: &raw.bytes[at(kept.start)..at(kept.end)],
-                    scales: raw.scales.get(scales).unwrap_or_default(),
-                    group: width,
-                }
-            }
-        }
-    }
-
-    /// What the parts of one layer must have in common.
-    fn kind(&self) -> (Option<(Number, usize)>, Option<Format>) {
-        match self {
-            Self::Rows(_) => (None, None),
-            Self::Blocks(GgmlType::Q8_0, _) => (None, Some(Format::Int8)),
-            Self::Blocks(..) => (None, Some(Format::Int4)),
-            Self::Raw(raw) => (Some((raw.number, raw.tile[1])), None),
-        }
-    }
 }
 
 impl Loading<'_> {
@@ -220,134 +174,23 @@ impl Loading<'_> {
         inputs: &Cut,
         biased: bool,
     ) -> Result<Linear, Error> {
-        let terms = match self.options.activations {
-            Activations::Int16 => 2,
-            Activations::Auto | Activations::Int8 => 1,
+        let role = match format == self.options.format {
+            true => Role::Projection,
+            false => Role::Fixed(format),
         };
-        self.layer(format, terms, projections, inputs, biased)
+        self.layer(role, projections, inputs, biased)
     }
 
-    fn layer(
-        &self,
-        format: Format,
-        terms: usize,
-        projections: &[(&str, Cut)],
-        inputs: &Cut,
-        biased: bool,
-    ) -> Result<Linear, Error> {
-        let mut parts = Vec::with_capacity(projections.len());
-        let mut bias = Vec::new();
-        for (name, outputs) in projections {
-            parts.push((
-                &outputs.kept,
-                self.part(format, &format!("{name}.weight"), outputs.of, inputs)?,
-            ));
-            if biased {
-                bias.extend(
-                    &self.rows(&format!("{name}.bias"), &[outputs.of])?[outputs.kept.clone()],
-                );
-            }
-        }
-        // A card keeps the checkpoint's own format only if the projections have the same.
-        let kind = parts[0].1.kind();
-        let format = match format {
-            Format::F16 if parts.iter().all(|(_, part)| part.kind() == kind) => {
-                kind.1.unwrap_or(format)
-            }
-            Format::F16 => {
-                for ((name, outputs), (_, part)) in projections.iter().zip(&mut parts) {
-                    *part =
-                        Part::Rows(self.rows(&format!("{name}.weight"), &[outputs.of, inputs.of])?);
-                }
-                format
-            }
-            _ => format,
-        };
-        let row = |mut output: usize| {
-            for (outputs, part) in &parts {
-                match output.checked_sub(outputs.len()) {
-                    Some(rest) => output = rest,
-                    None => return part.row(outputs.start + output, inputs),
-                }
-            }
-            unreachable!("an output belongs to a projection")
-        };
-        let total = projections
-            .iter()
-            .map(|(_, outputs)| outputs.kept.len())
-            .sum();
-        Ok(self.ops.linear(
-            format,
-            total,
-            inputs.kept.len(),
-            row,
-            biased.then_some(bias),
-            terms,
-        ))
-    }
-
-    /// Reads a table with a row for each token: the embedding or the output layer. Rounding errors
-    /// matter most in these two, because one is the input of everything, and the other decides
-    /// between tokens. So int4 models store them as int8, unless the checkpoint itself has them in
-    /// 4 bits, and activations have two terms.
+    /// Reads a table with a row for each token: the embedding or the output layer.
     fn table(&self, name: &str, tokens: &Cut) -> Result<Linear, Error> {
-        let (config, mut format) = (self.config, self.options.format);
-        let shape = [config.vocabulary, config.hidden];
-        if format == Format::Int4 {
-            let blocks = self
-                .source
-                .blocks(config, &format!("{name}.weight"), &shape)?;
-            let rounded =
-                blocks.is_some_and(|blocks| matches!(blocks.kind, GgmlType::Q4_0 | GgmlType::Q4_1));
-            format = if rounded { Format::Int4 } else { Format::Int8 };
-        }
-        self.layer(
-            format,
-            2,
-            &[(name, tokens.clone())],
-            &Cut::whole(config.hidden),
-            false,
-        )
-    }
-
-    fn part(
-        &self,
-        format: Format,
-        name: &str,
-        outputs: usize,
-        inputs: &Cut,
-    ) -> Result<Part, Error> {
-        let shape = [outputs, inputs.of];
-        let is_native = self.options.is_native && format == Format::F16;
-        if is_native && let Some(raw) = self.source.raw(name, shape)? {
-            // Kernels read eight weights at once, with one scale.
-            let width = raw.tile[1];
-            let is_aligned = raw.scales.is_empty()
-                || width.is_multiple_of(8) && inputs.kept.start.is_multiple_of(width);
-            if is_aligned {
-                return Ok(Part::Raw(raw));
-            }
-        }
-        if inputs.kept.start.is_multiple_of(BLOCK)
-            && inputs.kept.end.is_multiple_of(BLOCK)
-            && (is_native || matches!(format, Format::Int8 | Format::Int4))
-            && let Some(blocks) = self.source.blocks(self.config, name, &shape)?
-        {
-            match (format, blocks.kind) {
-                (Format::Int4, GgmlType::Q4_0 | GgmlType::Q4_1)
-                | (Format::Int8, GgmlType::Q8_0)
-                | (Format::F16, _) => {
-                    return Ok(Part::Blocks(blocks.kind, blocks.bytes));
-                }
-                _ => {}
-            }
-        }
-        Ok(Part::Rows(self.rows(name, &shape)?))
+        let hidden = Cut::whole(self.config.hidden);
+        self.layer(Role::Table, &[(name, tokens.clone())], &hidden, false)
     }
 
     /// Reads this process's part of a feed-forward block that every token uses.
     pub fn dense(&self, name: &str, intermediate: usize, limit: Option<f32>) -> Result<Mlp, Error> {
-        self.mlp(
+        self.block(
+            Role::Projection,
             name,
             Cut {
                 kept: self.options.group.channels(intermediate)?,
@@ -357,8 +200,12 @@ impl Loading<'_> {
         )
     }
 
-    /// Reads a feed-forward block.
+    /// Reads the feed-forward block of a routed expert.
     pub fn mlp(&self, name: &str, inner: Cut, limit: Option<f32>) -> Result<Mlp, Error> {
+        self.block(Role::Expert, name, inner, limit)
+    }
+
+    fn block(&self, role: Role, name: &str, inner: Cut, limit: Option<f32>) -> Result<Mlp, Error> {
         let hidden = Cut::whole(self.config.hidden);
         let [gate, up, down] = self
             .config
@@ -367,13 +214,13 @@ impl Loading<'_> {
             .mlp_names
             .map(|part| format!("{name}.{part}"));
         Ok(Mlp {
-            gate_up: self.cut(
-                self.options.format,
+            gate_up: self.layer(
+                role,
                 &[(&gate, inner.clone()), (&up, inner.clone())],
                 &hidden,
                 false,
             )?,
-            down: self.projection(&down, hidden, inner)?,
+            down: self.layer(role, &[(&down, hidden)], &inner, false)?,
             limit,
         })
     }

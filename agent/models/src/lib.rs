@@ -227,13 +227,7 @@ impl Options {
                 && options.kernels == Kernels::Auto
                 && options.quant != Quant::F32,
             graphs: true,
-            format: match options.quant {
-                Quant::F32 => Format::F32,
-                Quant::F16 | Quant::Native => Format::F16,
-                Quant::Int16 => Format::Int16,
-                Quant::Int8 => Format::Int8,
-                Quant::Int4 => Format::Int4,
-            },
+            format: format_of(options.quant),
             path: match options.kernels {
                 Kernels::Auto => izar_kernels::Path::Kernels(Isa::best()),
                 Kernels::Reference => izar_kernels::Path::Reference,
@@ -388,6 +382,17 @@ pub fn check_device(config: &Config, source: &Source, options: &Options) -> Resu
         .map_err(Error::Device)
 }
 
+/// The format to which floats are converted.
+fn format_of(quant: Quant) -> Format {
+    match quant {
+        Quant::F32 => Format::F32,
+        Quant::F16 | Quant::Native => Format::F16,
+        Quant::Int16 => Format::Int16,
+        Quant::Int8 => Format::Int8,
+        Quant::Int4 => Format::Int4,
+    }
+}
+
 /// Builds the decoder for a configuration. Leaves `eos` empty.
 pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Loaded, Error> {
     let ops = options.ops()?;
@@ -398,6 +403,7 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
         slots,
     } = memory::room(config, source, options, &ops)?;
     let loading = Loading {
+        storage: izar_sizing::Storage::new(config, source, &memory::engine(options)),
         config,
         source,
         options,

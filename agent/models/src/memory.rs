@@ -122,7 +122,7 @@ pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64
 }
 
 /// The options that affect memory, as a deployment states them.
-fn engine(options: &Options) -> EngineOptions {
+pub(super) fn engine(options: &Options) -> EngineOptions {
     EngineOptions {
         device: options.device,
         quant: match options.format {

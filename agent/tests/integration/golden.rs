@@ -11,6 +11,7 @@ mod card;
 mod memory;
 #[cfg(feature = "wgpu-tests")]
 mod pairs;
+mod quantized;
 mod recurrent;
 #[cfg(feature = "wgpu-tests")]
 mod sparse;
@@ -56,8 +57,12 @@ fn checkpoints() -> Vec<(PathBuf, Golden)> {
     let given = std::env::var_os("IZAR_GOLDEN").map(PathBuf::from);
     let root =
         given.unwrap_or_else(|| concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden").into());
+    checkpoints_in(&root)
+}
+
+fn checkpoints_in(root: &Path) -> Vec<(PathBuf, Golden)> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(&root).expect("the folder of checkpoints") {
+    for entry in std::fs::read_dir(root).expect("the folder of checkpoints") {
         let folder = entry.unwrap().path();
         let Ok(text) = std::fs::read(folder.join("golden.json")) else {
             continue;

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod cache;
+mod storage;
 mod weights;
 mod windows;
 
@@ -17,6 +18,8 @@ use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 
 pub use cache::{Cache, EXTRA_SEQUENCES};
+use storage::Precision;
+pub use storage::Storage;
 use weights::{Checkpoint, Weights};
 pub use windows::Lookback;
 
@@ -42,7 +45,6 @@ const STEP_ROWS: usize = 2048;
 pub struct Footprint {
     config: Config,
     weights: Weights,
-    is_int4: bool,
 }
 
 // The floats of a configuration come from JSON, or were checked to be finite.
@@ -87,17 +89,16 @@ impl Footprint {
         Ok(Self::of(config, &Checkpoint::declared(text)))
     }
 
-    fn of(config: Config, checkpoint: &Checkpoint) -> Self {
+    fn of(config: Config, checkpoint: &Checkpoint<'_>) -> Self {
         Self {
             weights: Weights::new(&config, checkpoint),
-            is_int4: matches!(checkpoint, Checkpoint::Gguf { is_int4: true, .. }),
             config,
         }
     }
 
     /// Whether int4 holds the checkpoint's layers without rounding them.
     pub fn is_int4(&self) -> bool {
-        self.is_int4
+        self.weights.precision == Precision::FourBits
     }
 
     /// The most parts of a split: each needs a head.
@@ -139,7 +140,8 @@ impl Footprint {
             Kernels::Reference => Quant::F32,
             _ => engine.quant,
         };
-        self.weights.bytes(quant, engine.split.max(1) as usize)
+        self.weights
+            .bytes(quant, engine.device, engine.split.max(1) as usize)
     }
 
     /// The memory that computing needs. On a host, all but recurrent states is part of the system's share.

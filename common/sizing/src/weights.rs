@@ -1,20 +1,15 @@
 //! The memory of a model's weights in each format, and the share of it that one part of a split has.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use izar_common::wire::agent::Quant;
+use izar_common::wire::agent::{Device, Quant};
+use izar_formats::model::config::quantization::{Method, Quantization, Rule};
 use izar_formats::model::config::{Attention, Config};
+use izar_formats::model::quantized::{Factors, Scheme};
 use izar_formats::model::weights::{Entry, Source};
 use serde_json::Value;
 
-const QUANTS: [Quant; 6] = [
-    Quant::F32,
-    Quant::F16,
-    Quant::Int16,
-    Quant::Int8,
-    Quant::Int4,
-    Quant::Native,
-];
+use super::storage::{INT4_BITS, INT8_BITS, Precision, Storage};
 
 /// The small projections that stay in f32: routers, and what controls a recurrent state.
 const UNROUNDED: [&str; 4] = [
@@ -32,13 +27,39 @@ const LANES: usize = 16;
 
 /// Bits of a weight in memory, with its share of the scales.
 const INT16_BITS: f64 = 16.25;
-const INT8_BITS: f64 = 8.5;
-const INT4_BITS: f64 = 5.0;
 const FP4_BITS: f64 = 4.25;
 
-/// The bytes in each of [`QUANTS`], summed over the tensors that a split divides in the same way.
+/// The tensors of a model, summed up.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Weights(BTreeMap<Division, [u64; QUANTS.len()]>);
+pub struct Weights {
+    pub precision: Precision,
+    /// How many there are of each kind.
+    matrices: BTreeMap<Matrix, u64>,
+    /// Routers, norms and the like stay in f32, and every part has them.
+    other_bytes: u64,
+}
+
+/// Everything that decides the memory of a matrix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Matrix {
+    role: Role,
+    division: Division,
+    outputs: usize,
+    inputs: usize,
+    scheme: Option<Scheme>,
+    /// The bits of a row in `native`, if it has no scheme.
+    native_row_bits: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Table,
+    /// Latent attention derives other matrices from it.
+    Derived,
+    /// The last matrix of a block. A split divides its inputs.
+    Last,
+    Other,
+}
 
 /// A tensor consists of equal units, such as heads or experts. A split keeps groups of them together
 /// if there are enough groups; see `izar_models::group`.
@@ -49,87 +70,105 @@ struct Division {
 }
 
 /// What is known about the formats in a model's files.
-pub enum Checkpoint {
+pub enum Checkpoint<'a> {
     /// The bits of each tensor's weights on a card, and the width of an FP8 tile, to which rows are padded.
-    Tensors(HashMap<String, f64>, Option<usize>),
-    /// Its tensors have other names, so `bits` is their average.
-    Gguf { bits: f64, is_int4: bool },
+    Tensors(&'a Source, HashMap<String, f64>, Option<usize>),
     /// The bits that `config.json` implies.
     Declared {
         floats: f64,
         layers: f64,
         experts: f64,
         tile: Option<usize>,
+        /// How layers are quantized, unless they are `ignored`.
+        rule: Option<Rule>,
+        ignored: HashSet<String>,
     },
 }
 
 impl Weights {
-    pub fn new(config: &Config, checkpoint: &Checkpoint) -> Self {
-        let mut sums = BTreeMap::<_, [u64; QUANTS.len()]>::new();
+    pub fn new(config: &Config, checkpoint: &Checkpoint<'_>) -> Self {
+        let mut weights = Self {
+            precision: Precision::of(config, |name, shape| checkpoint.scheme(config, name, shape)),
+            matrices: BTreeMap::new(),
+            other_bytes: 0,
+        };
         for tensor in config.tensors() {
             let name = &tensor.name;
             let is_projection =
                 name.ends_with(".weight") && !UNROUNDED.iter().any(|end| name.ends_with(end));
-            let (division, bytes) = match tensor.shape[..] {
-                [outputs, inputs] if is_projection => (
-                    Division::of(config, name, outputs, inputs),
-                    QUANTS.map(|quant| matrix_bytes(checkpoint, name, quant, outputs, inputs)),
-                ),
-                // Routers, norms and the like stay in f32.
-                _ => {
-                    let bytes = 4 * tensor.shape.iter().product::<usize>() as u64;
-                    (Division::COPIED, QUANTS.map(|_| bytes))
+            match tensor.shape[..] {
+                [outputs, inputs] if is_projection => {
+                    let matrix = Matrix {
+                        role: Role::of(name),
+                        division: Division::of(config, name, outputs, inputs),
+                        outputs,
+                        inputs,
+                        scheme: checkpoint.scheme(config, name, [outputs, inputs]),
+                        native_row_bits: checkpoint.native_row_bits(name, inputs),
+                    };
+                    *weights.matrices.entry(matrix).or_default() += 1;
                 }
-            };
-            for (sum, bytes) in sums.entry(division).or_default().iter_mut().zip(bytes) {
-                *sum += bytes;
+                _ => weights.other_bytes += 4 * tensor.shape.iter().product::<usize>() as u64,
             }
         }
-        Self(sums)
+        weights
     }
 
     /// The memory of the largest of `split` parts.
-    pub fn bytes(&self, quant: Quant, split: usize) -> u64 {
-        let column = QUANTS.iter().position(|known| *known == quant);
-        let column = column.expect("every format is listed");
-        let parts = self
-            .0
+    pub fn bytes(&self, quant: Quant, device: Device, split: usize) -> u64 {
+        let storage = Storage::of(self.precision, quant, device);
+        let each = self
+            .matrices
             .iter()
-            .map(|(division, bytes)| bytes[column] as f64 * division.largest_share(split));
-        parts.sum::<f64>().ceil() as u64
+            .map(|(matrix, count)| *count as f64 * matrix.bits(storage, split));
+        self.other_bytes + (each.sum::<f64>() / 8.0).ceil() as u64
     }
 }
 
-fn matrix_bytes(
-    checkpoint: &Checkpoint,
-    name: &str,
-    quant: Quant,
-    outputs: usize,
-    inputs: usize,
-) -> u64 {
-    let bits = match quant {
-        Quant::F32 => 32.0,
-        Quant::F16 => 16.0,
-        Quant::Int16 => INT16_BITS,
-        Quant::Int4 if name.contains("layers.") => INT4_BITS,
-        // The embedding and the output layer are not rounded to 4 bits.
-        Quant::Int4 | Quant::Int8 => INT8_BITS,
-        // Latent attention rearranges this matrix, and stores it in f16.
-        Quant::Native if name.contains(".kv_b_proj.") => 16.0,
-        Quant::Native => checkpoint.native_bits(name),
-    };
-    let inputs = match (quant, checkpoint) {
-        (
-            Quant::Native,
-            Checkpoint::Tensors(_, Some(width))
-            | Checkpoint::Declared {
-                tile: Some(width), ..
-            },
-        ) if bits < 16.0 && bits == fp8_bits(*width as u64) => inputs.next_multiple_of(*width),
-        _ if bits < 16.0 => inputs.next_multiple_of(GROUP),
-        _ => inputs,
-    };
-    ((outputs.next_multiple_of(LANES) * inputs) as f64 * bits / 8.0).ceil() as u64
+impl Matrix {
+    /// The memory of the largest of `split` parts.
+    fn bits(self, storage: Storage, split: usize) -> f64 {
+        let Self { role, inputs, .. } = self;
+        let storage = if role == Role::Table {
+            storage.for_tables()
+        } else {
+            storage
+        };
+        let share = self.division.largest_share(split);
+        let rows = self.outputs.next_multiple_of(LANES) as f64;
+        let kept = self.scheme.filter(|scheme| storage.keeps(*scheme, inputs));
+        let quant = match (role, kept) {
+            (Role::Derived, _) => storage.derived(),
+            (Role::Last, Some(scheme)) => {
+                let own = (inputs as f64 * share).round().max(1.0) as usize;
+                return rows * storage.row_bits(scheme, inputs, own);
+            }
+            (_, Some(scheme)) => return share * rows * storage.row_bits(scheme, inputs, inputs),
+            (_, None) => storage.others(),
+        };
+        let padded = inputs.next_multiple_of(GROUP) as f64;
+        let row_bits = match quant {
+            Quant::Native if self.scheme.is_none() => self.native_row_bits as f64,
+            Quant::F32 => 32.0 * inputs as f64,
+            Quant::F16 | Quant::Native => 16.0 * inputs as f64,
+            Quant::Int16 => INT16_BITS * inputs as f64,
+            Quant::Int8 => INT8_BITS * padded,
+            Quant::Int4 => INT4_BITS * padded,
+        };
+        share * rows * row_bits
+    }
+}
+
+impl Role {
+    fn of(name: &str) -> Self {
+        match name.rsplit('.').nth(1).unwrap_or_default() {
+            _ if !name.contains("layers.") => Self::Table,
+            _ if name.contains(".experts.") => Self::Other,
+            "kv_b_proj" => Self::Derived,
+            "down_proj" | "w2" | "o_proj" | "out_proj" | "wo_b" => Self::Last,
+            _ => Self::Other,
+        }
+    }
 }
 
 impl Division {
@@ -184,47 +223,26 @@ pub fn largest_part(groups: usize, units: usize, split: usize) -> usize {
     }
 }
 
-impl Checkpoint {
-    pub fn read(source: &Source) -> Self {
+impl<'a> Checkpoint<'a> {
+    pub fn read(source: &'a Source) -> Self {
         let Source::Safetensors(folder) = source else {
-            return Self::gguf(source.entries());
+            // What has no scheme becomes f16.
+            return Self::Tensors(source, HashMap::new(), None);
         };
         let bits = |entry: Entry| {
             let bits = match (&entry.kind[..], folder.tile()) {
                 ("F32", _) => 32.0,
-                ("F8_E4M3", Some([_, width])) => fp8_bits(width as u64),
+                ("F8_E4M3", Some([_, width])) => fp8_bits(width),
                 ("F4_E2M1", _) => FP4_BITS,
                 _ => 16.0,
             };
             (entry.name, bits)
         };
         Self::Tensors(
+            source,
             source.entries().into_iter().map(bits).collect(),
             folder.tile().map(|[_, width]| width),
         )
-    }
-
-    fn gguf(mut entries: Vec<Entry>) -> Self {
-        // N-gram tables stay on disk.
-        entries.retain(|entry| !entry.name.starts_with("per_layer_token_embd."));
-        let bits = |entry: &Entry| match &entry.kind[..] {
-            "Q4_0" | "Q4_1" => INT4_BITS,
-            "Q8_0" => INT8_BITS,
-            _ => 16.0,
-        };
-        let total: f64 = entries
-            .iter()
-            .map(|entry| entry.elements as f64 * bits(entry))
-            .sum();
-        let elements: f64 = entries.iter().map(|entry| entry.elements as f64).sum();
-        // Norms and routers are in f32.
-        let is_projection = |entry: &&Entry| entry.name.starts_with("blk.") && entry.kind != "F32";
-        let mut projections = entries.iter().filter(is_projection).peekable();
-        Self::Gguf {
-            bits: total / elements.max(1.0),
-            is_int4: projections.peek().is_some()
-                && projections.all(|entry| bits(entry) == INT4_BITS),
-        }
     }
 
     /// Reads a `config.json` that has been checked.
@@ -238,9 +256,11 @@ impl Checkpoint {
         };
         let is_f32 = says("dtype", "float32") || says("torch_dtype", "float32");
         let floats = if is_f32 { 32.0 } else { 16.0 };
-        let tile = quantization["weight_block_size"][1]
-            .as_u64()
-            .filter(|&width| width > 0);
+        let declared = Quantization::from_json(text);
+        let tile = declared
+            .as_ref()
+            .and_then(Quantization::fp8_tile)
+            .map(|[_, width]| width);
         let layers = tile.map_or(floats, fp8_bits);
         let experts = if says("expert_dtype", "fp4") {
             FP4_BITS
@@ -251,8 +271,38 @@ impl Checkpoint {
             floats,
             layers,
             experts,
-            tile: tile.map(|width| width as usize),
+            tile,
+            ignored: declared
+                .iter()
+                .flat_map(|declared| &declared.ignored)
+                .map(|pattern| literal(pattern))
+                .collect(),
+            rule: declared
+                .filter(|declared| declared.method != Method::Fp8)
+                .map(|declared| declared.rules[0]),
         }
+    }
+
+    fn scheme(&self, config: &Config, name: &str, shape: [usize; 2]) -> Option<Scheme> {
+        let (rule, ignored) = match self {
+            Self::Tensors(source, ..) => return source.scheme(config, name, shape),
+            Self::Declared { rule, ignored, .. } => ((*rule)?, ignored),
+        };
+        let words: Vec<_> = name.split('.').collect();
+        let mut phrases = (1..=words.len()).flat_map(|length| words.windows(length));
+        let is_ignored = phrases.any(|phrase| ignored.contains(&phrase.join(".")));
+        (name.contains("layers.") && !is_ignored).then(|| rule.scheme(shape[1], Factors::Short))
+    }
+
+    fn native_row_bits(&self, name: &str, inputs: usize) -> u64 {
+        let bits = self.native_bits(name);
+        let (Self::Tensors(_, _, tile) | Self::Declared { tile, .. }) = self;
+        let unit = match tile {
+            _ if bits >= 16.0 => 1,
+            Some(width) if bits == fp8_bits(*width) => *width,
+            _ => GROUP,
+        };
+        (inputs.next_multiple_of(unit) as f64 * bits).round() as u64
     }
 
     fn native_bits(&self, name: &str) -> f64 {
@@ -262,8 +312,7 @@ impl Checkpoint {
                 || name.contains(".weights_proj.")
         };
         match self {
-            Self::Tensors(bits, _) => bits.get(name).copied().unwrap_or(16.0),
-            Self::Gguf { bits, .. } => *bits,
+            Self::Tensors(_, bits, _) => bits.get(name).copied().unwrap_or(16.0),
             Self::Declared { experts, .. } if name.contains(".experts.") => *experts,
             Self::Declared { floats, .. } if stays_float() => *floats,
             Self::Declared { layers, .. } => *layers,
@@ -271,9 +320,19 @@ impl Checkpoint {
     }
 }
 
+/// The part of a name that a pattern such as `re:.*self_attn.*` stands for. More elaborate ones then
+/// match nothing, which is good enough for a plan.
+fn literal(pattern: &str) -> String {
+    let plain = pattern
+        .trim_start_matches("re:")
+        .replace('\\', "")
+        .replace("language_model.", "");
+    plain.trim_matches(['.', '*', '^', '$']).to_owned()
+}
+
 /// A card has an f32 scale for each row of a tile, and converts tiles that its kernels cannot read.
-fn fp8_bits(tile_width: u64) -> f64 {
-    match tile_width > 0 && tile_width.is_multiple_of(8) {
+fn fp8_bits(tile_width: usize) -> f64 {
+    match tile_width.is_multiple_of(8) {
         true => 8.0 + 32.0 / tile_width as f64,
         false => 16.0,
     }

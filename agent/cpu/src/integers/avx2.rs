@@ -6,7 +6,7 @@
 use std::arch::asm;
 use std::arch::x86_64::*;
 
-use super::{Narrow, Wide, rows};
+use super::{Narrow, Wide, four_bytes, rows};
 use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
 
 /// Adds products to sums. This is assembly, because the compiler would first compute all products of a
@@ -151,18 +151,21 @@ pub unsafe fn int8<D: Dot, const M: usize>(
 /// Asks for the weights a few blocks ahead. The processor does not look that far by itself.
 #[inline(always)]
 pub fn prefetch<const BYTES: usize>(block: &[u8; BYTES]) {
-    for line in (0..BYTES).step_by(64) {
-        // SAFETY: a hint, which cannot fault, wherever it points.
-        unsafe { _mm_prefetch(block.as_ptr().wrapping_add(2048 + line).cast(), _MM_HINT_T0) }
-    }
+    prefetch_lines(block, BYTES.div_ceil(64));
 }
 
-/// The bytes `4 * at` to `4 * at + 3` of some integers.
+/// The same for a number of cache lines.
 #[inline(always)]
-pub fn four_bytes<T: Into<i16>>(values: &[T], at: usize) -> i32 {
-    assert!(at < size_of_val(values) / 4, "the bytes are in the block");
-    // SAFETY: in bounds by the check, and integers have no padding.
-    unsafe { values.as_ptr().cast::<i32>().add(at).read_unaligned() }
+pub fn prefetch_lines(block: &[u8], lines: usize) {
+    for line in 0..lines {
+        // SAFETY: a hint, which cannot fault, wherever it points.
+        unsafe {
+            _mm_prefetch(
+                block.as_ptr().wrapping_add(2048 + 64 * line).cast(),
+                _MM_HINT_T0,
+            )
+        }
+    }
 }
 
 #[inline(always)]

@@ -3,8 +3,8 @@
 
 use std::arch::x86_64::*;
 
-use super::avx2::{four_bytes, prefetch};
-use super::{Narrow, Wide, rows};
+use super::avx2::prefetch;
+use super::{Narrow, Wide, four_bytes, rows};
 use crate::isa::x86::add_pairs;
 use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
 

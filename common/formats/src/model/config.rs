@@ -10,6 +10,7 @@ mod gguf;
 mod json;
 pub(super) mod keys;
 mod layer;
+pub mod quantization;
 mod reader;
 mod rope;
 pub(super) mod tensors;

@@ -1,4 +1,4 @@
-//! Reads weights by their canonical names, as f32 rows or as ggml's blocks, from any supported file
+//! Reads weights by their canonical names, as f32 rows or as they are quantized, from any supported file
 //! format.
 //!
 //! Canonical names and row orders are those of Hugging Face checkpoints. Each tensor is read only
@@ -9,6 +9,7 @@
 mod canonical;
 mod container;
 mod folder;
+mod packed;
 mod stored;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use izar_common::seal::DataKey;
 use super::Error;
 use super::config::{Config, Engram};
 use super::encoder::Encoder;
+use super::quantized::{Quantized, Scheme};
 use super::whisper::Whisper;
 use crate::gguf::{self, GgmlType};
 use container::Container;
@@ -48,6 +50,7 @@ pub struct Blocks {
 pub struct Entry {
     pub name: String,
     pub kind: String,
+    /// The parameters in it. Scales and zero points are none.
     pub elements: u64,
     pub bytes: u64,
 }
@@ -130,7 +133,9 @@ impl Source {
                     Container { name, file }.check(&config, &wanted.name, &wanted.shape)?
                 }
                 Self::Safetensors(folder) => {
-                    folder.check(&wanted.name, &wanted.shape).map(|_| ())?
+                    if folder.packed(&wanted.name, &wanted.shape)?.is_none() {
+                        folder.check(&wanted.name, &wanted.shape)?;
+                    }
                 }
             }
         }
@@ -241,6 +246,39 @@ impl Source {
             return Ok(None);
         };
         Container { name: of, file }.blocks(config, name, shape)
+    }
+
+    /// How a matrix is quantized. Returns `None` for floats, for DeepSeek's FP8 and FP4, and for what
+    /// [`Source::check`] refuses.
+    pub fn scheme(&self, config: &Config, name: &str, shape: [usize; 2]) -> Option<Scheme> {
+        match self {
+            Self::Gguf { name: of, file } => Container { name: of, file }.scheme(config, name),
+            Self::Safetensors(folder) => Some(folder.packed(name, &shape).ok()??.scheme()),
+        }
+    }
+
+    /// Reads a matrix that has a [scheme](Source::scheme), unless [`Source::blocks`] does.
+    pub fn quantized(
+        &self,
+        config: &Config,
+        name: &str,
+        shape: [usize; 2],
+    ) -> Result<Option<Quantized>, Error> {
+        let matrix = match self {
+            Self::Gguf { name: of, file } => {
+                Container { name: of, file }.quantized(config, name, shape)?
+            }
+            Self::Safetensors(folder) => folder
+                .packed(name, &shape)?
+                .map(|packed| packed.read())
+                .transpose()?,
+        };
+        match matrix {
+            Some(matrix) if !matrix.is_finite() => {
+                Err(self.bad(name, "has a scale or a weight that is not finite".into()))
+            }
+            matrix => Ok(matrix),
+        }
     }
 
     /// Reads a matrix without converting it. Returns `None` if it is not in a safetensors file, or has

@@ -142,6 +142,10 @@ impl Checkpoint {
         let (file_name, file) = &self.files[*self.by_name.get(name)?];
         file.tensor(name).map(|tensor| (file_name.as_str(), tensor))
     }
+    /// The file that contains a tensor, for error messages; `*.safetensors` if none does.
+    pub fn file_of(&self, name: &str) -> &str {
+        self.tensor(name).map_or("*.safetensors", |(file, _)| file)
+    }
     pub(crate) fn extent(&self, tensor: &Tensor) -> Extent {
         let (_, file) = &self.files[self.by_name[&tensor.name]];
         Extent {

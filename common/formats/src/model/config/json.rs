@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use super::family::{Architecture, Family};
 use super::keys::Keys;
+use super::quantization::Quantization;
 use super::reader::{Reader, layer_count};
 use super::rope::{Scaling, Yarn, sharpening};
 use super::{Attention, Config, Names};
@@ -43,6 +44,7 @@ const HARMLESS: &[&str] = &[
     "prefix",
     "pretraining_tp",
     "problem_type",
+    "quantization_config",
     "return_dict",
     "router_aux_loss_coef",
     "sep_token_id",
@@ -105,7 +107,7 @@ impl Config {
         };
         let keys = Keys::new(file, String::new(), &map);
         let family = family(&keys)?;
-        check_quantization(&keys)?;
+        Quantization::read(&keys)?;
         let outer_tied = keys.boolean("tie_word_embeddings")?;
         let keys = if family.layout.has_text_config
             && let Some(text) = keys.object("text_config")?
@@ -119,7 +121,6 @@ impl Config {
                     return Err(keys.bad(key, "has no effect here; move it into text_config"));
                 }
             }
-            check_quantization(&text)?;
             text
         } else {
             keys
@@ -174,27 +175,6 @@ fn family(keys: &Keys<'_>) -> Result<&'static Family, Error> {
     let known = |reason: String| format!("{reason}, and {BERT} for embeddings");
     Family::find(name, Family::name, |_| true)
         .map_err(|reason| keys.bad("model_type", &known(reason)))
-}
-
-/// Refuses quantized checkpoints, except for FP8 in tiles.
-fn check_quantization(keys: &Keys<'_>) -> Result<(), Error> {
-    // MLX writes the second key.
-    for key in ["quantization_config", "quantization"] {
-        let Some(quantization) = keys.object(key)? else {
-            continue;
-        };
-        let method = quantization
-            .text("quant_method")?
-            .unwrap_or("an unnamed method");
-        if method == "fp8" && quantization.get("weight_block_size").is_some() {
-            continue;
-        }
-        let reason = format!(
-            "asks for \"{method}\", and only checkpoints in f32, f16, bf16, and fp8 with weight_block_size are supported"
-        );
-        return Err(keys.bad(key, &reason));
-    }
-    Ok(())
 }
 
 /// Refuses sliding windows: every layer must see the whole context.

@@ -56,6 +56,13 @@ impl<'a> Keys<'a> {
             map,
         )))
     }
+    /// The values that are objects, whatever their keys.
+    pub fn objects(&self) -> impl Iterator<Item = Keys<'a>> {
+        self.map.iter().filter_map(|(key, value)| {
+            let prefix = format!("{}{}.", self.prefix, key.escape_debug());
+            Some(Keys::new(self.file, prefix, value.as_object()?))
+        })
+    }
     pub fn optional_size(&self, key: &'static str) -> Result<Option<usize>, Error> {
         let Some(value) = self.get(key) else {
             return Ok(None);

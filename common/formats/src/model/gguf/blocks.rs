@@ -1,4 +1,4 @@
-//! Converts ggml's blocks to f32: one function for each type, working on blocks of fixed size so
+//! Decodes ggml's blocks: one function for each type, working on blocks of fixed size so
 //! that the compiler can unroll the loops.
 //!
 //! Blocks of 32 values have one scale. Those of 256 (K-quants) have one for each 32 or 16 values,
@@ -8,6 +8,7 @@
 
 use crate::gguf::GgmlType;
 use crate::model::minifloat;
+use crate::model::quantized::{Code, Factor, Factors, Quantized, Scheme, even_groups};
 use half::slice::HalfFloatSliceExt;
 use half::{bf16, f16};
 
@@ -32,19 +33,73 @@ pub fn dequantize(kind: GgmlType, bytes: &[u8]) -> Vec<f32> {
             .collect(),
         GgmlType::Q4_0 => each(bytes, q4_0),
         GgmlType::Q4_1 => each(bytes, q4_1),
-        GgmlType::Q5_0 => each(bytes, q5_0),
-        GgmlType::Q5_1 => each(bytes, q5_1),
         GgmlType::Q8_0 => each(bytes, q8_0),
-        GgmlType::Q2_K => each(bytes, q2_k),
-        GgmlType::Q3_K => each(bytes, q3_k),
-        GgmlType::Q4_K => each(bytes, q4_k),
-        GgmlType::Q5_K => each(bytes, q5_k),
-        GgmlType::Q6_K => each(bytes, q6_k),
-        GgmlType::IQ4_NL => each(bytes, iq4_nl),
-        GgmlType::IQ4_XS => each(bytes, iq4_xs),
         GgmlType::MXFP4 => each(bytes, mxfp4),
         GgmlType::I32 => each(bytes, |b, out| *out = [i32::from_le_bytes(*b) as f32]),
+        _ => unpack(kind, bytes, kind.block_elements() as usize)
+            .expect("all other types have codes")
+            .values(),
     }
+}
+
+/// How a type quantizes, unless it consists of floats.
+pub fn scheme(kind: GgmlType) -> Option<Scheme> {
+    let (bits, run, factors) = match kind {
+        GgmlType::Q4_0 | GgmlType::Q4_1 => (4, None, Factors::Own),
+        GgmlType::Q8_0 => (8, None, Factors::Own),
+        GgmlType::Q5_0 => (5, None, Factors::Short),
+        GgmlType::Q5_1 => (5, None, Factors::Long),
+        GgmlType::Q2_K => (4, Some(16), Factors::Long),
+        GgmlType::Q3_K => (4, Some(16), Factors::Short),
+        GgmlType::Q4_K => (4, Some(32), Factors::Long),
+        GgmlType::Q5_K => (5, Some(32), Factors::Long),
+        GgmlType::Q6_K => (6, Some(16), Factors::Short),
+        GgmlType::IQ4_NL => (8, None, Factors::Short),
+        GgmlType::IQ4_XS => (8, Some(32), Factors::Short),
+        GgmlType::F32 | GgmlType::F16 | GgmlType::BF16 | GgmlType::I32 | GgmlType::MXFP4 => {
+            return None;
+        }
+    };
+    Some(Scheme {
+        code: Code::Integer(bits),
+        group: kind.block_elements() as usize,
+        run,
+        factors,
+        is_scattered: false,
+    })
+}
+
+/// Separates the codes and factors of rows with `inputs` weights. Returns `None` for floats, and for
+/// the types that kernels take as they are.
+pub fn unpack(kind: GgmlType, bytes: &[u8], inputs: usize) -> Option<Quantized> {
+    let decode = match kind {
+        GgmlType::Q5_0 => q5_0,
+        GgmlType::Q5_1 => q5_1,
+        GgmlType::Q2_K => q2_k,
+        GgmlType::Q3_K => q3_k,
+        GgmlType::Q4_K => q4_k,
+        GgmlType::Q5_K => q5_k,
+        GgmlType::Q6_K => q6_k,
+        GgmlType::IQ4_NL => iq4_nl,
+        GgmlType::IQ4_XS => iq4_xs,
+        _ => return None,
+    };
+    let scheme = scheme(kind)?;
+    let blocks = bytes.chunks_exact(kind.block_bytes() as usize);
+    let mut codes = vec![0; blocks.len() * scheme.group];
+    let mut multipliers = Vec::new();
+    let factors = blocks
+        .zip(codes.chunks_exact_mut(scheme.group))
+        .map(|(block, codes)| decode(block, codes, &mut multipliers))
+        .collect();
+    Some(Quantized {
+        scheme,
+        codes,
+        groups: even_groups(inputs, scheme.group),
+        factors,
+        multipliers,
+        order: None,
+    })
 }
 
 /// Converts little-endian f16 to f32, several at a time if the processor supports it.
@@ -102,29 +157,6 @@ fn q4_1(b: &[u8; 20], out: &mut [f32; 32]) {
     }
 }
 
-/// The fifth bits of 32 values, packed one per bit, as 0 or 16.
-fn fifth_bits(packed: &[u8]) -> [u8; 32] {
-    std::array::from_fn(|i| (packed[i / 8] >> (i % 8) & 1) << 4)
-}
-
-fn q5_0(b: &[u8; 22], out: &mut [f32; 32]) {
-    let (scale, high) = (half_at(b, 0), fifth_bits(&b[2..6]));
-    for i in 0..16 {
-        let byte = b[6 + i];
-        out[i] = ((byte & 15 | high[i]) as f32 - 16.0) * scale;
-        out[16 + i] = ((byte >> 4 | high[16 + i]) as f32 - 16.0) * scale;
-    }
-}
-
-fn q5_1(b: &[u8; 24], out: &mut [f32; 32]) {
-    let (scale, minimum, high) = (half_at(b, 0), half_at(b, 2), fifth_bits(&b[4..8]));
-    for i in 0..16 {
-        let byte = b[8 + i];
-        out[i] = (byte & 15 | high[i]) as f32 * scale + minimum;
-        out[16 + i] = (byte >> 4 | high[16 + i]) as f32 * scale + minimum;
-    }
-}
-
 fn q8_0(b: &[u8; 34], out: &mut [f32; 32]) {
     let scale = half_at(b, 0);
     for i in 0..32 {
@@ -132,38 +164,77 @@ fn q8_0(b: &[u8; 34], out: &mut [f32; 32]) {
     }
 }
 
-fn q2_k(b: &[u8; 84], out: &mut [f32; 256]) {
-    let (scale, minimum) = (half_at(b, 80), half_at(b, 82));
-    for (run, values) in out.as_chunks_mut::<16>().0.iter_mut().enumerate() {
-        let (run_scale, run_minimum) =
-            (scale * (b[run] & 15) as f32, minimum * (b[run] >> 4) as f32);
-        let (packed, shift) = two_bits(&b[16..80], run);
-        for (value, byte) in values.iter_mut().zip(packed) {
-            *value = run_scale * (byte >> shift & 3) as f32 - run_minimum;
-        }
+/// The multipliers of all runs so far.
+type Multipliers = Vec<[i8; 2]>;
+
+/// Takes `count` bits from `shift` on out of each byte, and puts them into its code from bit `to` on.
+#[inline(always)]
+fn take_bits(codes: &mut [u8], bytes: &[u8], shift: usize, count: usize, to: usize) {
+    for (code, byte) in codes.iter_mut().zip(bytes) {
+        *code |= (byte >> shift & ((1 << count) - 1)) << to;
     }
 }
 
-fn q3_k(b: &[u8; 110], out: &mut [f32; 256]) {
-    let scale = half_at(b, 108);
+/// Fills the first half of `codes` with low nibbles, and the second with high ones.
+#[inline(always)]
+fn take_nibbles(codes: &mut [u8], bytes: &[u8]) {
+    let (low, high) = codes.split_at_mut(codes.len() / 2);
+    take_bits(low, bytes, 0, 4, 0);
+    take_bits(high, bytes, 4, 4, 0);
+}
+
+/// Reads 32 fifth bits, followed by 32 nibbles.
+fn take_five_bits(codes: &mut [u8], bytes: &[u8]) {
+    take_nibbles(codes, &bytes[4..]);
+    for (i, code) in codes[..32].iter_mut().enumerate() {
+        *code |= (bytes[i / 8] >> (i % 8) & 1) << 4;
+    }
+}
+
+fn centered(block: &[u8], at: usize, zero: u8) -> Factor {
+    let scale = half_at(block, at);
+    Factor::Centered { scale, zero }
+}
+
+/// A scale, followed by a minimum that counts with this `sign`.
+fn shifted(block: &[u8], at: usize, sign: f32) -> Factor {
+    Factor::Shifted {
+        scale: half_at(block, at),
+        minimum: sign * half_at(block, at + 2),
+    }
+}
+
+fn q5_0(b: &[u8], codes: &mut [u8], _: &mut Multipliers) -> Factor {
+    take_five_bits(codes, &b[2..]);
+    centered(b, 0, 16)
+}
+
+fn q5_1(b: &[u8], codes: &mut [u8], _: &mut Multipliers) -> Factor {
+    take_five_bits(codes, &b[4..]);
+    shifted(b, 0, 1.0)
+}
+
+fn q2_k(b: &[u8], codes: &mut [u8], multipliers: &mut Multipliers) -> Factor {
+    for (run, codes) in codes.chunks_exact_mut(16).enumerate() {
+        multipliers.push([b[run] & 15, b[run] >> 4].map(u8::cast_signed));
+        let (packed, shift) = two_bits(&b[16..80], run);
+        take_bits(codes, packed, shift, 2, 0);
+    }
+    shifted(b, 80, -1.0)
+}
+
+fn q3_k(b: &[u8], codes: &mut [u8], multipliers: &mut Multipliers) -> Factor {
     let packed_scales = &b[96..108];
-    for (run, values) in out.as_chunks_mut::<16>().0.iter_mut().enumerate() {
+    for (run, codes) in codes.chunks_exact_mut(16).enumerate() {
         // Each scale has six bits: four in the first eight bytes and two in the last four.
         let low = packed_scales[run % 8] >> (run / 8 * 4) & 15;
         let high = packed_scales[8 + run % 4] >> (run / 4 * 2) & 3;
-        let run_scale = scale * (f32::from(low | high << 4) - 32.0);
+        multipliers.push([(low | high << 4).cast_signed() - 32; 2]);
         let (packed, shift) = two_bits(&b[32..96], run);
-        let thirds = &b[run % 2 * 16..][..16];
-        for ((value, byte), third) in values.iter_mut().zip(packed).zip(thirds) {
-            // The third bit of each value is inverted.
-            let missing = if third >> (run / 2) & 1 == 0 {
-                4.0
-            } else {
-                0.0
-            };
-            *value = run_scale * ((byte >> shift & 3) as f32 - missing);
-        }
+        take_bits(codes, packed, shift, 2, 0);
+        take_bits(codes, &b[run % 2 * 16..][..16], run / 2, 1, 2);
     }
+    centered(b, 108, 4)
 }
 
 /// Where 64 bytes store the two low bits of a run of 16 values: returns its 16 bytes and the shift.
@@ -179,94 +250,71 @@ fn two_bits(packed: &[u8], run: usize) -> (&[u8], usize) {
 
 /// The values that the four bits of IQ4 stand for. They are not evenly spaced, but closer where
 /// weights are dense.
-const IQ4_VALUES: [f32; 16] = [
-    -127.0, -104.0, -83.0, -65.0, -49.0, -35.0, -22.0, -10.0, 1.0, 13.0, 25.0, 38.0, 53.0, 69.0,
-    89.0, 113.0,
+const IQ4_VALUES: [i8; 16] = [
+    -127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113,
 ];
 
-fn iq4_nl(b: &[u8; 18], out: &mut [f32; 32]) {
-    iq4(half_at(b, 0), &b[2..], out);
+fn iq4_nl(b: &[u8], codes: &mut [u8], _: &mut Multipliers) -> Factor {
+    take_iq4(codes, &b[2..]);
+    centered(b, 0, 128)
 }
 
-fn iq4_xs(b: &[u8; 136], out: &mut [f32; 256]) {
-    let (scale, high) = (half_at(b, 0), u16::from_le_bytes([b[2], b[3]]));
-    for (run, values) in out.as_chunks_mut::<32>().0.iter_mut().enumerate() {
+fn iq4_xs(b: &[u8], codes: &mut [u8], multipliers: &mut Multipliers) -> Factor {
+    for (run, codes) in codes.chunks_exact_mut(32).enumerate() {
         let low = b[4 + run / 2] >> (run % 2 * 4) & 15;
-        let high = (high >> (2 * run) & 3) as u8;
-        let run_scale = scale * (f32::from(low | high << 4) - 32.0);
-        iq4(run_scale, &b[8 + 16 * run..][..16], values);
+        let high = b[2 + run / 4] >> (run % 4 * 2) & 3;
+        multipliers.push([(low | high << 4).cast_signed() - 32; 2]);
+        take_iq4(codes, &b[8 + 16 * run..]);
+    }
+    centered(b, 0, 128)
+}
+
+fn take_iq4(codes: &mut [u8], bytes: &[u8]) {
+    take_nibbles(codes, bytes);
+    for code in codes {
+        *code = IQ4_VALUES[usize::from(*code)].cast_unsigned() ^ 128;
     }
 }
 
-fn iq4(scale: f32, packed: &[u8], out: &mut [f32; 32]) {
-    for (i, byte) in packed.iter().enumerate() {
-        out[i] = scale * IQ4_VALUES[usize::from(byte & 15)];
-        out[16 + i] = scale * IQ4_VALUES[usize::from(byte >> 4)];
-    }
-}
-
-/// Scale and minimum of each run of 32 values, in pairs of runs whose nibbles share bytes.
-///
-/// They are 6-bit integers, multiplied by the block's own scale and minimum. Four pairs are stored
-/// whole, the other four in pieces.
-fn runs(block: &[u8]) -> [[(f32, f32); 2]; 4] {
-    let (scale, minimum) = (half_at(block, 0), half_at(block, 2));
-    let packed = &block[4..16];
-    let one = |run: usize| {
-        let (s, m) = match run {
-            0..4 => (packed[run] & 63, packed[run + 4] & 63),
-            _ => {
-                let (low, scale_top, minimum_top) =
-                    (packed[run + 4], packed[run - 4] >> 6, packed[run] >> 6);
-                (low & 15 | scale_top << 4, low >> 4 | minimum_top << 4)
-            }
+/// The multipliers have six bits. Four pairs are stored whole, the other four in pieces. The nibbles
+/// end the block, as in Q5_K.
+fn q4_k(b: &[u8], codes: &mut [u8], multipliers: &mut Multipliers) -> Factor {
+    let packed = &b[4..16];
+    for run in 0..8 {
+        let pair = match run {
+            0..4 => [packed[run] & 63, packed[run + 4] & 63],
+            _ => [
+                packed[run + 4] & 15 | (packed[run - 4] >> 6) << 4,
+                packed[run + 4] >> 4 | (packed[run] >> 6) << 4,
+            ],
         };
-        (scale * f32::from(s), minimum * f32::from(m))
-    };
-    std::array::from_fn(|pair| [one(2 * pair), one(2 * pair + 1)])
+        multipliers.push(pair.map(u8::cast_signed));
+    }
+    for (codes, bytes) in codes
+        .chunks_exact_mut(64)
+        .zip(b[b.len() - 128..].chunks_exact(32))
+    {
+        take_nibbles(codes, bytes);
+    }
+    shifted(b, 0, -1.0)
 }
 
-fn q4_k(b: &[u8; 144], out: &mut [f32; 256]) {
-    let runs = runs(b);
-    let packed = b[16..].as_chunks::<32>().0;
-    for (pair, (bytes, values)) in packed.iter().zip(out.as_chunks_mut::<64>().0).enumerate() {
-        let [(low, low_min), (high, high_min)] = runs[pair];
-        for i in 0..32 {
-            values[i] = low * (bytes[i] & 15) as f32 - low_min;
-            values[32 + i] = high * (bytes[i] >> 4) as f32 - high_min;
-        }
+fn q5_k(b: &[u8], codes: &mut [u8], multipliers: &mut Multipliers) -> Factor {
+    for (run, codes) in codes.chunks_exact_mut(32).enumerate() {
+        take_bits(codes, &b[16..48], run, 1, 4);
     }
+    q4_k(b, codes, multipliers)
 }
 
-fn q5_k(b: &[u8; 176], out: &mut [f32; 256]) {
-    let runs = runs(b);
-    let fifths: &[u8; 32] = b[16..48].first_chunk().expect("32 bytes");
-    let packed = b[48..].as_chunks::<32>().0;
-    for (pair, (bytes, values)) in packed.iter().zip(out.as_chunks_mut::<64>().0).enumerate() {
-        let [(low, low_min), (high, high_min)] = runs[pair];
-        for i in 0..32 {
-            let bits = fifths[i] >> (2 * pair);
-            values[i] = low * (bytes[i] & 15 | (bits & 1) << 4) as f32 - low_min;
-            values[32 + i] = high * (bytes[i] >> 4 | (bits >> 1 & 1) << 4) as f32 - high_min;
+fn q6_k(b: &[u8], codes: &mut [u8], multipliers: &mut Multipliers) -> Factor {
+    multipliers.extend(b[192..208].iter().map(|scale| [scale.cast_signed(); 2]));
+    for (half, codes) in codes.chunks_exact_mut(128).enumerate() {
+        take_nibbles(codes, &b[64 * half..][..64]);
+        for (quarter, codes) in codes.chunks_exact_mut(32).enumerate() {
+            take_bits(codes, &b[128 + 32 * half..][..32], 2 * quarter, 2, 4);
         }
     }
-}
-
-fn q6_k(b: &[u8; 210], out: &mut [f32; 256]) {
-    let scale = half_at(b, 208);
-    for (half, values) in out.as_chunks_mut::<128>().0.iter_mut().enumerate() {
-        let low: &[u8; 64] = b[64 * half..].first_chunk().expect("64 bytes");
-        let high: &[u8; 32] = b[128 + 32 * half..].first_chunk().expect("32 bytes");
-        // One scale for each 16 values.
-        let scales: [f32; 8] = std::array::from_fn(|i| scale * b[192 + 8 * half + i] as i8 as f32);
-        for i in 0..32 {
-            let value = |nibble: u8, at: u32| (nibble | (high[i] >> at & 3) << 4) as f32 - 32.0;
-            values[i] = scales[i / 16] * value(low[i] & 15, 0);
-            values[32 + i] = scales[2 + i / 16] * value(low[32 + i] & 15, 2);
-            values[64 + i] = scales[4 + i / 16] * value(low[i] >> 4, 4);
-            values[96 + i] = scales[6 + i / 16] * value(low[32 + i] >> 4, 6);
-        }
-    }
+    centered(b, 208, 32)
 }
 
 #[cfg(test)]

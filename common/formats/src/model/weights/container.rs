@@ -7,8 +7,9 @@ use super::stored::{Form, Stored};
 use crate::gguf::{self, GgmlType};
 use crate::model::Error;
 use crate::model::config::{Attention, Config, Engram, LayerSpec, family};
-use crate::model::gguf::blocks::dequantize;
+use crate::model::gguf::blocks::{self, dequantize};
 use crate::model::gguf::{Place, uninterleave};
+use crate::model::quantized::{Quantized, Scheme};
 
 /// A GGUF file, and its name in errors.
 pub(super) struct Container<'a> {
@@ -53,6 +54,21 @@ impl Container<'_> {
         }
         let (kind, bytes) = self.stored(config, canonical, shape)?;
         Ok(dequantize(kind, &bytes))
+    }
+
+    pub fn scheme(&self, config: &Config, canonical: &str) -> Option<Scheme> {
+        let place = (config.family.layout.gguf_place)(canonical)?;
+        blocks::scheme(self.file.tensor(&place.name)?.ggml_type)
+    }
+
+    pub fn quantized(
+        &self,
+        config: &Config,
+        canonical: &str,
+        shape: [usize; 2],
+    ) -> Result<Option<Quantized>, Error> {
+        let (kind, bytes) = self.stored(config, canonical, &shape)?;
+        Ok(blocks::unpack(kind, &bytes, shape[1]))
     }
 
     pub fn blocks(

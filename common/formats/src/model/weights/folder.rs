@@ -9,8 +9,10 @@ use izar_common::seal::DataKey;
 use serde_json::Value;
 
 use super::Entry;
+use super::packed::Packed;
 use super::stored::{Form, Stored};
 use crate::gguf::GgmlType;
+use crate::model::config::quantization::Quantization;
 use crate::model::config::{self, Config};
 use crate::model::encoder::Encoder;
 use crate::model::whisper::Whisper;
@@ -29,12 +31,14 @@ const TOKENIZER: &str = "tokenizer.json";
 /// The tile of FP4 weights and of n-gram tables, which no configuration states.
 const ROW_TILE: [usize; 2] = [1, 32];
 
+/// Tensors that only describe quantized weights, as those do that begin with `weight_`.
+const NO_PARAMETERS: [&str; 5] = ["scale", "scales", "qzeros", "g_idx", "input_scale"];
+
 /// A checkpoint's folder, opened and checked.
 pub struct Folder {
     json: HashMap<String, Vec<u8>>,
     tensors: Checkpoint,
-    /// The tile of FP8 weights, if the checkpoint is quantized.
-    tile: Option<[usize; 2]>,
+    quantization: Quantization,
     tokenizer: Option<PathBuf>,
     key: Option<DataKey>,
 }
@@ -59,8 +63,11 @@ impl Folder {
         }
         let index = json.remove(INDEX);
         let tokenizer = files.iter().find(|(name, _)| *name == TOKENIZER);
+        let declared = json
+            .get(CONFIG)
+            .and_then(|text| Quantization::from_json(text));
         Ok(Self {
-            tile: json.get(CONFIG).and_then(|config| tile(config)),
+            quantization: declared.unwrap_or_else(Quantization::channel_int8),
             tokenizer: tokenizer.map(|(_, path)| path.to_path_buf()),
             json,
             key: key.cloned(),
@@ -118,18 +125,22 @@ impl Folder {
 
     /// The rows and columns of FP8 weights that share a scale.
     pub fn tile(&self) -> Option<[usize; 2]> {
-        self.tile
+        self.quantization.fp8_tile()
     }
 
     pub fn has(&self, name: &str) -> bool {
         self.tensors.tensor(name).is_some()
     }
-    /// The file that contains a tensor, for error messages; `*.safetensors` if none does.
+    /// See [`Checkpoint::file_of`].
     pub fn file_of(&self, tensor: &str) -> &str {
-        self.tensors
-            .tensor(tensor)
-            .map_or("*.safetensors", |(file, _)| file)
+        self.tensors.file_of(tensor)
     }
+
+    /// See [`Packed::find`]. For other tensors there is [`Folder::check`].
+    pub(super) fn packed(&self, name: &str, shape: &[usize]) -> Result<Option<Packed<'_>>, Error> {
+        Packed::find(&self.tensors, &self.quantization, name, shape)
+    }
+
     /// Checks that a tensor exists and has the requested shape and a supported format.
     pub fn check(&self, name: &str, shape: &[usize]) -> Result<Stored, Error> {
         let bad = |reason: String| {
@@ -147,13 +158,13 @@ impl Folder {
         let is_usable = |form: &Form| match form {
             Form::I64 | Form::Ggml(GgmlType::I32) => name.ends_with(".tid2eid"),
             Form::E4m3 | Form::E2m1 => {
-                self.tile.is_some() && shape.len() == 2 && name.ends_with(".weight")
+                self.tile().is_some() && shape.len() == 2 && name.ends_with(".weight")
             }
             Form::E8m0 => !name.ends_with(".weight"),
             Form::Ggml(_) => true,
         };
         let form = Form::of(tensor.dtype).filter(is_usable).ok_or_else(|| {
-            bad(format!("is stored as {}, which is not supported; supported are F32, F16, BF16, and FP8 or FP4 with a quantization_config", tensor.dtype))
+            bad(format!("is stored as {}, which is not supported; supported are F32, F16, BF16, and what quantization_config declares", tensor.dtype))
         })?;
         let mut found: Vec<_> = tensor.shape.iter().map(|n| *n as usize).collect();
         if let (Form::E2m1, [_, columns]) = (form, &mut found[..]) {
@@ -166,7 +177,7 @@ impl Folder {
         }
 
         let tile = match form {
-            Form::E4m3 if !name.ends_with(".engram.embed.weight") => self.tile,
+            Form::E4m3 if !name.ends_with(".engram.embed.weight") => self.tile(),
             Form::E4m3 | Form::E2m1 => Some(ROW_TILE),
             _ => None,
         };
@@ -190,6 +201,9 @@ impl Folder {
     }
 
     pub fn rows(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
+        if let Some(packed) = self.packed(name, shape)? {
+            return Ok(packed.read()?.values());
+        }
         let values = self.check(name, shape)?.all(shape[0]);
         values.map_err(|source| Error::Read {
             file: self.file_of(name).to_owned(),
@@ -213,8 +227,18 @@ impl Folder {
 
     pub fn entries(&self) -> Vec<Entry> {
         let entry = |t: &crate::safetensors::Tensor| {
+            let part = t.name.rsplit('.').next().unwrap_or_default();
             let (kind, elements) = match t.dtype {
-                Dtype::I8 if self.tile.is_some() => ("F4_E2M1", 2 * t.elements()),
+                Dtype::I8 if self.tile().is_some() => ("F4_E2M1", 2 * t.elements()),
+                Dtype::I32 if matches!(part, "qweight" | "weight_packed") => {
+                    match self.quantization.rules[0].code.bits() {
+                        4 => ("I4", 8 * t.elements()),
+                        _ => ("I8", 4 * t.elements()),
+                    }
+                }
+                other if part.starts_with("weight_") || NO_PARAMETERS.contains(&part) => {
+                    (other.name(), 0)
+                }
                 other => (other.name(), t.elements()),
             };
             Entry {
@@ -226,13 +250,6 @@ impl Folder {
         };
         self.tensors.tensors().map(entry).collect()
     }
-}
-
-fn tile(config: &[u8]) -> Option<[usize; 2]> {
-    let config: Value = serde_json::from_slice(config).ok()?;
-    let tile: [usize; 2] =
-        serde_json::from_value(config["quantization_config"]["weight_block_size"].clone()).ok()?;
-    (!tile.contains(&0)).then_some(tile)
 }
 
 fn safetensors(fault: Fault) -> Error {
