@@ -30,7 +30,7 @@ def main() -> None:
     options = parser.parse_args()
 
     def report(program: str, arguments: str, model: Path) -> Any:
-        common = ["--model", model, "--quant", "int4", "--threads", str(options.threads), "--json"]
+        common = ["--model", str(model), "--quant", "int4", "--threads", str(options.threads), "--json"]
         return json.loads(subprocess.check_output([options.programs / program, *arguments.split(), *common]))
 
     file = q4_k_m(options.folder)

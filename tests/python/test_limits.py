@@ -188,6 +188,12 @@ NAMED = {
         lambda t, n: t.ask(f"vector_stores/{t.store().json()['id']}/files", attributes={"a": "x" * (n - 8)}),
     ),
     "size of a planned config.json": ("than {} bytes", lambda t, n: t.plan(_name_or_path="x" * n)),
+    "quantization schemes of a model": (
+        "than {} different",
+        lambda t, n: t.plan(
+            quantization_config={"quant_method": "gptq", "dynamic": {i: {"group_size": i} for i in range(1, n)}}
+        ),
+    ),
     "experts of a planned model": ("than {} experts", lambda t, n: t.plan(n_routed_experts=n, n_group=1, topk_group=1)),
     "parameters of a planned model": (
         "than {} parameters",

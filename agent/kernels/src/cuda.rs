@@ -37,6 +37,8 @@ mod gates;
 #[cfg(feature = "gpu")]
 mod inputs;
 #[cfg(feature = "gpu")]
+mod kept;
+#[cfg(feature = "gpu")]
 mod linear;
 #[cfg(feature = "gpu")]
 mod matrix;

@@ -176,11 +176,7 @@ impl Ops {
 
     /// Creates a linear layer that keeps the weights of a result of [`Quantized::cut`].
     pub fn keep(&self, matrix: &Quantized, bias: Option<Vec<f32>>, terms: usize) -> Linear {
-        if self.has_card() {
-            let (floats, inputs) = (Packed::keep(matrix).unpacked(), matrix.inputs());
-            let row = |output: usize| Row::F32(&floats[output * inputs..][..inputs]);
-            return self.linear(Format::F16, matrix.rows(), inputs, row, bias, terms);
-        }
+        on_card!(self, card => Linear::Card(cuda::Matrix::keep(card, matrix, bias).into()));
         self.packed(Packed::keep(matrix), bias, terms)
     }
 

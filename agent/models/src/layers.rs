@@ -189,8 +189,9 @@ impl Loading<'_> {
 
     /// Reads this process's part of a feed-forward block that every token uses.
     pub fn dense(&self, name: &str, intermediate: usize, limit: Option<f32>) -> Result<Mlp, Error> {
+        let role = limit.map_or(Role::Projection, |_| Role::Expert);
         self.block(
-            Role::Projection,
+            role,
             name,
             Cut {
                 kept: self.options.group.channels(intermediate)?,

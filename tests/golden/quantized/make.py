@@ -37,8 +37,9 @@ Packer = Callable[[Any], tuple[Tensors, Any]]
 
 COMMON = {"vocab_size": 70, "hidden_size": 64, "num_hidden_layers": 1, "max_position_embeddings": 64}
 COMMON |= {"num_attention_heads": 4, "num_key_value_heads": 2, "intermediate_size": 192}
-QWEN = {"model_type": "qwen2"}
-MIXTURE = {"model_type": "qwen3_moe", "num_experts": 3, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+QWEN: dict[str, Any] = {"model_type": "qwen2"}
+MIXTURE: dict[str, Any] = {"model_type": "qwen3_moe", "num_experts": 3}
+MIXTURE |= {"num_experts_per_tok": 2, "moe_intermediate_size": 64}
 DEEPSEEK = {"model_type": "deepseek_v3", "first_k_dense_replace": 0, "num_key_value_heads": 4, "q_lora_rank": 40}
 DEEPSEEK |= {"kv_lora_rank": 16, "qk_nope_head_dim": 16, "qk_rope_head_dim": 8, "v_head_dim": 16, "n_group": 1}
 DEEPSEEK |= {"topk_group": 1, "n_routed_experts": 3, "num_experts_per_tok": 2, "moe_intermediate_size": 32}

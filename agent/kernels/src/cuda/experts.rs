@@ -91,7 +91,9 @@ impl Experts {
         let (card, [rows, hidden]) = (&self.card, residual.dims());
         let (picks, weights) = self.route(logits, tokens);
         let mut tables = std::collections::HashMap::new();
-        let mut multiply = |stack: &Matrix, x: Input, repeats, epilogue| {
+        let mut multiply = |stack: &Matrix, x: Input, epilogue| {
+            let x = stack.reordered(x, Some((&picks, self.first)));
+            let repeats = rows * self.rule.per_token / x.rows.dims()[0];
             let each = (rows * self.rule.per_token).div_ceil(self.rule.count);
             let kernel = stack.kernel(each, true, Usage::of(&x, &epilogue));
             let size = kernel.tile;
@@ -109,8 +111,8 @@ impl Experts {
                 epilogue,
             )
         };
-        let inner = multiply(gate_up, x, self.rule.per_token, Epilogue::Gate(self.limit));
-        let results = Buffer::of(multiply(down, inner.into(), 1, Epilogue::None));
+        let inner = multiply(gate_up, x, Epilogue::Gate(self.limit));
+        let results = Buffer::of(multiply(down, inner.into(), Epilogue::None));
         let out = card.empty(rows * hidden);
         ledger::moved(results.bytes + out.bytes, out.bytes);
         combine::launch(

@@ -73,10 +73,7 @@ impl Matrix {
     /// Applies the layer. `x` is `[rows, inputs]`. Returns `[rows, outputs]`, or half as many outputs
     /// after a gate.
     pub fn forward(&self, x: Input, epilogue: Epilogue) -> Tensor<2> {
-        let x = match &self.order {
-            Some(order) => self.card.reordered(x, order),
-            None => x,
-        };
+        let x = self.reordered(x, None);
         self.multiply(x, epilogue)
     }
 
@@ -84,7 +81,7 @@ impl Matrix {
     pub fn per_head(&self, x: Tensor<3>) -> Tensor<3> {
         let [rows, heads, width] = x.dims();
         let x = x.reshape([rows * heads, width]).into();
-        let y = self.multiply(x, Epilogue::None);
+        let y = self.multiply(self.reordered(x, None), Epilogue::None);
         y.reshape([rows, heads, self.outputs])
     }
 

@@ -12,6 +12,7 @@ use izar_formats::model::weights::Number;
 use rayon::prelude::*;
 
 use super::card::{Buffer, Card, element, grid};
+use super::kept::Order;
 use crate::cpu::isa::BLOCK;
 use crate::cpu::pack::Packed;
 use crate::{Format, Row};
@@ -37,7 +38,7 @@ pub struct Matrix {
     pub(super) scales: Buffer,
     pub(super) bias: Option<Buffer>,
     /// The input that each column meets, unless they are in order.
-    pub(super) order: Option<Buffer>,
+    pub(super) order: Option<Order>,
 }
 
 /// Collects matrices of one shape and coding in one buffer, so that one launch can use them all.
@@ -62,10 +63,10 @@ pub enum Coding {
     Fp8(usize),
     /// E2M1, and an E8M0 scale for every 32.
     Fp4,
-    /// Nibbles, and an f32 scale and offset for every 32.
-    Nibbles,
-    /// Bytes without a sign, and an f32 scale and offset for every 16.
-    Bytes,
+    /// Nibbles, and an f32 scale and offset for this many.
+    Nibbles(usize),
+    /// Bytes without a sign, and an f32 scale and offset for this many.
+    Bytes(usize),
 }
 
 /// Writes the codes and the scales of an output.
@@ -104,20 +105,12 @@ impl Matrix {
             let mut values = vec![0; factors.len() * coding.group()];
             row(output, &mut values[..shape[1]], &mut factors);
             match coding {
-                Coding::Nibbles => put_nibbles(&values, codes),
+                Coding::Nibbles(_) => put_nibbles(&values, codes),
                 _ => codes.copy_from_slice(&values),
             }
             scales.copy_from_slice(f32::as_bytes(factors.as_flattened()));
         };
         Self::encoded(card, coding, shape, &put, bias)
-    }
-
-    /// Makes column `j` of the weights meet the input `order[j]`.
-    pub fn with_order(self, order: &[u32]) -> Self {
-        Self {
-            order: Some(self.card.upload(u32::as_bytes(order))),
-            ..self
-        }
     }
 
     fn encoded(
@@ -173,7 +166,9 @@ impl Matrix {
     }
 
     pub fn inputs(&self) -> usize {
-        self.inputs
+        self.order
+            .as_ref()
+            .map_or(self.inputs, |order| order.inputs)
     }
 
     /// Octets in a stored row.
@@ -224,20 +219,28 @@ impl Stack {
                 "are too large for one buffer of the device; use a smaller format or a split",
             );
         }
-        if one.order.is_some() {
-            return Err("each have their own order of inputs; use another quant than native");
-        }
         let all = self.all.get_or_insert_with(|| Matrix {
             count: self.count,
             busy: self.count,
             codes: vec![card.lasting(self.count * one.codes[0].bytes)],
             scales: card.lasting(self.count * one.scales.bytes),
+            order: one.order.as_ref().map(|order| Order {
+                sources: card.lasting(self.count * order.sources.bytes),
+                inputs: order.inputs,
+            }),
             ..one.clone()
         });
-        if all.coding != one.coding {
-            return Err("are stored in different formats; use another quant than native");
+        let form = |matrix: &Matrix| (matrix.coding, matrix.inputs, matrix.order.is_some());
+        if form(all) != form(one) {
+            return Err("are stored in different formats; use the quant f16");
         }
-        for (from, to) in [(&one.codes[0], &all.codes[0]), (&one.scales, &all.scales)] {
+        let orders = one
+            .order
+            .iter()
+            .zip(&all.order)
+            .map(|(from, to)| (&from.sources, &to.sources));
+        for (from, to) in orders.chain([(&one.codes[0], &all.codes[0]), (&one.scales, &all.scales)])
+        {
             let words = from.bytes / 4;
             append::launch(
                 &card.client,
@@ -283,7 +286,7 @@ impl Coding {
             Self::F16 => [DType::F16, DType::U32],
             Self::Bf16 | Self::Fp4 => [DType::U32, DType::U32],
             Self::Int8 | Self::Int4 => [DType::U32, DType::F16],
-            Self::Fp8(_) | Self::Nibbles | Self::Bytes => [DType::U32, DType::F32],
+            Self::Fp8(_) | Self::Nibbles(_) | Self::Bytes(_) => [DType::U32, DType::F32],
         };
         types.map(element)
     }
@@ -297,8 +300,8 @@ impl Coding {
         match self {
             Self::F32 => 32,
             Self::F16 | Self::Bf16 => 16,
-            Self::Int8 | Self::Fp8(_) | Self::Bytes => 8,
-            Self::Int4 | Self::Fp4 | Self::Nibbles => 4,
+            Self::Int8 | Self::Fp8(_) | Self::Bytes(_) => 8,
+            Self::Int4 | Self::Fp4 | Self::Nibbles(_) => 4,
         }
     }
 
@@ -306,9 +309,8 @@ impl Coding {
     pub(super) fn group(self) -> usize {
         match self {
             Self::F32 | Self::F16 | Self::Bf16 => OCTET,
-            Self::Int8 | Self::Int4 | Self::Fp4 | Self::Nibbles => BLOCK,
-            Self::Bytes => BLOCK / 2,
-            Self::Fp8(group) => group,
+            Self::Int8 | Self::Int4 | Self::Fp4 => BLOCK,
+            Self::Fp8(group) | Self::Nibbles(group) | Self::Bytes(group) => group,
         }
     }
 
@@ -318,7 +320,7 @@ impl Coding {
             Self::Fp4 => 1,
             Self::Int8 => 2,
             Self::Int4 | Self::Fp8(_) => 4,
-            Self::Nibbles | Self::Bytes => 8,
+            Self::Nibbles(_) | Self::Bytes(_) => 8,
         }
     }
 }
@@ -429,7 +431,7 @@ pub fn decode<W: Numeric, N: Size, S: Numeric>(
             let shifted = f32::reinterpret((field(code, k, 4usize) << 19) | 0x3f80_0000);
             weights[k] = fma(shifted, scale, minimum);
         }
-    } else if comptime!(matches!(coding, Coding::Nibbles | Coding::Bytes)) {
+    } else if comptime!(matches!(coding, Coding::Nibbles(_) | Coding::Bytes(_))) {
         let scale = f32::cast_from(scales[2 * group]);
         let offset = f32::cast_from(scales[2 * group + 1]);
         #[unroll]

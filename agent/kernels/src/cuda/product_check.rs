@@ -237,8 +237,8 @@ impl Matrix {
                 Coding::Bf16 => bf16::from_le_bytes(codes.as_chunks().0[at]).to_f32(),
                 Coding::Int8 => (f32::from(codes[at]) - 128.0) * half(&scales, group),
                 Coding::Int4 => nibble() * half(&scales, 2 * group) + half(&scales, 2 * group + 1),
-                Coding::Nibbles => exact(nibble()),
-                Coding::Bytes => exact(codes[at].into()),
+                Coding::Nibbles(_) => exact(nibble()),
+                Coding::Bytes(_) => exact(codes[at].into()),
                 Coding::Fp8(_) => e4m3(codes[at]) * single(&scales, group),
                 Coding::Fp4 => {
                     e2m1(codes[at / 2])[at % 2] * f32::from_bits(u32::from(scales[group]) << 23)

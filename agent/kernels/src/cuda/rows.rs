@@ -6,7 +6,6 @@ use burn::tensor::{DType, Tensor};
 use cubecl::prelude::*;
 
 use super::card::{Buffer, Card, element, grid};
-use super::check::Subject;
 use super::linear::inverse_rms;
 use super::nvidia::converge;
 use super::step::{Plan, bucket};
@@ -83,43 +82,6 @@ impl Card {
             width,
         );
         self.wrap(out, [rows, width])
-    }
-
-    /// Puts the column `order[j]` of the input, and of its norm, in place `j`.
-    pub(super) fn reordered(&self, x: Input, order: &Buffer) -> Input {
-        let shape @ [_, width] = x.rows.dims();
-        let apply = |x: Buffer| {
-            let out = self.empty(x.bytes / 4);
-            let cubes = grid(
-                width.div_ceil(self.cube().x as usize),
-                x.bytes / 4 / width,
-                1,
-            );
-            reorder::launch(
-                &self.client,
-                cubes,
-                self.cube(),
-                x.arg(),
-                order.arg(),
-                out.arg(),
-            );
-            out
-        };
-        let check = || match self.read(&apply(self.words((0..width as u32).collect())))
-            == self.read(order)
-        {
-            true => Ok(()),
-            false => Err("they are in other places".to_owned()),
-        };
-        if let Err(why) = self.check_once(Subject::Order(width), check) {
-            self.refuse(format!("reordering {width} inputs"), why);
-        }
-        Input {
-            rows: self.wrap(apply(Buffer::of(x.rows)), shape),
-            norm: x
-                .norm
-                .map(|(gain, epsilon)| (self.wrap(apply(Buffer::of(gain)), [width]), epsilon)),
-        }
     }
 
     /// Applies the input's norm, if it has one, and rounds to `dtype`.
@@ -263,14 +225,6 @@ fn gather(x: &[f32], indexes: &[u32], out: &mut [f32], width: usize) {
     let row = CUBE_POS_X as usize;
     for column in range_stepped(UNIT_POS as usize, width, CUBE_DIM as usize) {
         out[row * width + column] = x[indexes[row] as usize * width + column];
-    }
-}
-
-#[cube(launch)]
-fn reorder(x: &[u32], order: &[u32], out: &mut [u32]) {
-    let (start, column) = (CUBE_POS_Y as usize * order.len(), ABSOLUTE_POS_X as usize);
-    if column < order.len() {
-        out[start + column] = x[start + order[column] as usize];
     }
 }
 

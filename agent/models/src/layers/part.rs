@@ -16,7 +16,7 @@ use crate::{Error, format_of};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Projection,
-    /// A card stacks these, so there each must be one matrix.
+    /// On a card each must be one matrix, to be stacked, or for the limit of its gate.
     Expert,
     /// The embedding or the output layer.
     Table,

@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use izar_common::wire::agent::Device;
+use izar_common::wire::agent::{Device, EngineOptions, Quant};
 
 use super::*;
 
@@ -174,5 +174,38 @@ fn every_format_agrees_with_the_same_weights_on_the_cpu() {
             let (name, median) = (folder.display(), median_distance(&got, &expected));
             assert!(median < bound, "{name} {format:?}: {median}");
         }
+    }
+}
+
+/// Latent attention derives matrices in f16, and tensor cores round activations.
+#[test]
+fn quantized_checkpoints_agree_and_take_the_calculated_memory() {
+    let (_turn, options) = card();
+    for (path, cases) in quantized::models() {
+        let native = |tensor_cores| Options {
+            format: Format::F16,
+            is_native: true,
+            tensor_cores,
+            ..options.clone()
+        };
+        let source = Source::open(&path).unwrap();
+        let is_latent = source.config().unwrap().family.name() == "deepseek_v3";
+        let bytes = quantized::check(
+            &path,
+            &cases,
+            &native(false),
+            if is_latent { 2e-3 } else { TOLERANCE },
+        );
+        quantized::check(&path, &cases, &native(true), 0.02);
+
+        let engine = EngineOptions {
+            quant: Quant::Native,
+            ..EngineOptions::default()
+        };
+        let planned = izar_sizing::Footprint::read(&source)
+            .unwrap()
+            .weight_bytes(&engine);
+        let ratio = planned as f64 / bytes as f64;
+        assert!((0.97..1.15).contains(&ratio), "{}: {ratio}", path.display());
     }
 }

@@ -41,6 +41,7 @@ fn every_pair_of_options_agrees_with_the_reference() {
         }
         _ => {}
     });
+    let _turn = card::turn();
     izar_kernels::cuda::configure(true);
     let folders: Vec<_> = checkpoints()
         .into_iter()
@@ -75,6 +76,33 @@ fn every_pair_of_options_agrees_with_the_reference() {
     }
     wrong.append(&mut EVENTS.lock().unwrap());
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn quantized_checkpoints_agree_on_two_cards() {
+    let _turn = card::turn();
+    izar_kernels::cuda::configure(true);
+    let engine = EngineOptions {
+        device: Device::Cuda(0),
+        quant: Quant::Native,
+        cache_bytes: 8 << 20,
+        max_context: 32,
+        max_batch: 1,
+        split: 2,
+        ..EngineOptions::default()
+    };
+    for name in [
+        "gptq-act-order",
+        "gptq-act-order-experts",
+        "k-quants/model.gguf",
+    ] {
+        let (path, _) = quantized::models()
+            .find(|(path, _)| path.ends_with(name))
+            .unwrap();
+        let (error, _) = compare(&path, &engine, true, 1);
+        println!("{name}: median error {error:.5}");
+        assert!(error < 0.02);
+    }
 }
 
 /// The largest median error. Random weights amplify rounding, and bf16 has three bits less than f16.

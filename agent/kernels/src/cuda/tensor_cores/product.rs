@@ -175,7 +175,7 @@ fn constants(coding: Coding, tile: usize) -> Vec<(&'static str, usize)> {
         Coding::Int4 => 2,
         Coding::Fp8(_) => 3,
         Coding::Fp4 => 4,
-        Coding::Nibbles | Coding::Bytes => 5,
+        Coding::Nibbles(_) | Coding::Bytes(_) => 5,
     };
     vec![
         ("CODING", number),

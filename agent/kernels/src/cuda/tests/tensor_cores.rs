@@ -29,7 +29,7 @@ fn coded(ops: &Ops, coding: Coding, shape @ [outputs, inputs]: [usize; 2]) -> Li
         Coding::F16 => return layer(ops, Format::F16, shape, true),
         Coding::Int8 => return layer(ops, Format::Int8, shape, true),
         Coding::Int4 => return layer(ops, Format::Int4, shape, false),
-        Coding::Nibbles | Coding::Bytes => {
+        Coding::Nibbles(_) | Coding::Bytes(_) => {
             let row = |output: usize, own: &mut [u8], factors: &mut [[f32; 2]]| {
                 own.iter_mut()
                     .zip(&codes[output * inputs..])
@@ -80,8 +80,8 @@ const CODINGS: [Coding; 10] = [
     Coding::Fp8(32),
     Coding::Fp8(128),
     Coding::Fp4,
-    Coding::Nibbles,
-    Coding::Bytes,
+    Coding::Nibbles(32),
+    Coding::Bytes(16),
 ];
 
 #[test]
