@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -10,7 +11,7 @@ import unittest
 from cards import GOLDEN, PROGRAMS, ROOT, Simulated
 
 SLOW, FAST = 2.0**20, 2.0**-30
-SMALL = "--long 4 --prompt 5 --tokens 3 --batch 2 1 --rounds 1"
+SMALL = "--long 2 --prompt 3 --tokens 2 --batch 2 1 --rounds 1"
 
 
 class Bench(unittest.TestCase):
@@ -26,7 +27,11 @@ class Bench(unittest.TestCase):
             "VLLM_PYTHON": sys.executable,
             "MOCK_SECONDS": json.dumps(seconds),
         }
-        line = [ROOT / "tests/bench/card", "--model", GOLDEN / "llama", "--json", self.report]
+        # With so short a context, there are few kernels to compile.
+        model = shutil.copytree(GOLDEN / "llama", folder / "model")
+        config = model / "config.json"
+        config.write_text(json.dumps(json.loads(config.read_text()) | {"max_position_embeddings": 8}))
+        line = [ROOT / "tests/bench/card", "--model", model, "--json", self.report]
         return subprocess.run([*line, *f"{SMALL} {options}".split()], env=environment, capture_output=True, text=True)
 
     def column(self, name):
@@ -45,7 +50,7 @@ class Bench(unittest.TestCase):
         done = self.compare([FAST, SLOW])
         self.assertEqual(done.returncode, 1, done.stderr)
         self.assertEqual(self.column("is_met"), [False, True, True])
-        self.assertRegex(done.stdout, "prompt of 4 tokens .* missed")
+        self.assertRegex(done.stdout, "prompt of 2 tokens .* missed")
 
     def test_what_cannot_be_measured_is_named_and_gets_no_verdict(self):
         for said, seconds, options, has_card in (

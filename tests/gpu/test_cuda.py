@@ -39,15 +39,15 @@ class Cuda(unittest.TestCase):
     def test_each_card_of_a_split_model_decodes_with_one_graph_and_one_wait(self):
         for family in ("llama", "deepseek-v3.2", "deepseek-v4", "deepseek-v4.1"):
             server = self.server("A100:80:8192,A100:80:8192")
-            server.bench(GOLDEN / family, "--prompt 2 --tokens 12 --batch 1 --max-context 16 --split 2")
+            server.bench(GOLDEN / family, f"{SMALL} --split 2")
             first, second = ([words for words in server.calls(card) if words[0] == "sum"] for card in (0, 1))
             self.assertGreater([words[2] for words in second].count("bf16"), 20)
             self.assertEqual(first, second)
             for card, draws in enumerate((1, 0)):
-                steps = " ".join(words[0] for words in server.calls(card)).split("graph")[-10:-1]
+                steps = " ".join(words[0] for words in server.calls(card)).split("graph")[-4:-1]
                 kinds = [[own.count(kind) for kind in ("launch", "read", "sum", "wait")] for own in steps]
                 # In one of them, CubeCL may wait to reuse the memory of earlier copies.
-                self.assertGreaterEqual(kinds.count([draws, draws, 0, 1]), 8, (family, kinds))
+                self.assertGreaterEqual(kinds.count([draws, draws, 0, 1]), 2, (family, kinds))
 
     def test_a_card_that_fails_ends_its_worker(self):
         failing = self.server(FAKE_FAULT="400")

@@ -9,7 +9,6 @@
 //! a deadlock. So the threads meet before and after each launch, and no other call comes in between.
 //! They wait only for each other, never for the cards.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Barrier, Mutex, PoisonError};
 
 use burn::tensor::{DType, Tensor};
@@ -41,7 +40,8 @@ pub struct Ring {
 struct Members {
     cards: Vec<Card>,
     meeting: Barrier,
-    votes: Vec<AtomicBool>,
+    /// Why each card has failed at its last piece of work, if it has.
+    failures: Mutex<Vec<Option<String>>>,
     /// What each card gives to a gather.
     parts: Mutex<Vec<Option<Buffer>>>,
 }
@@ -56,7 +56,7 @@ impl Ring {
         };
         let members = Arc::new(Members {
             meeting: Barrier::new(cards.len()),
-            votes: cards.iter().map(|_| AtomicBool::new(false)).collect(),
+            failures: Mutex::new(vec![None; cards.len()]),
             parts: Mutex::new(vec![None; cards.len()]),
             cards,
         });
@@ -83,7 +83,7 @@ impl Ring {
     }
 
     /// Sums the result of a block over all cards, without waiting. The `residual` is added afterwards,
-    /// in f32. Each card's thread must call this.
+    /// in f32. Each card's thread must call this. `part` may be overwritten.
     pub fn sum(&self, part: Tensor<2>, residual: Option<Tensor<2>>) -> Tensor<2> {
         self.sum_in(self.dtype, part, residual)
     }
@@ -123,14 +123,18 @@ impl Ring {
         }
     }
 
-    /// Meets the other cards, and returns whether something `holds` for any.
-    pub(super) fn any(&self, holds: bool) -> bool {
-        let Members { votes, meeting, .. } = &*self.members;
-        votes[self.rank].store(holds, Relaxed);
+    /// Meets the other cards. If any has a failure, all return one: their own, or the first card's.
+    pub(super) fn agree<T>(&self, own: Result<T, String>) -> Result<T, String> {
+        let Members {
+            failures, meeting, ..
+        } = &*self.members;
+        let failures = || failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let named = |why| format!("on {}, {why}", self.card().name);
+        failures()[self.rank] = own.as_ref().err().map(named);
         self.meet();
-        let result = votes.iter().any(|vote| vote.load(Relaxed));
+        let first = failures().iter().flatten().next().cloned();
         meeting.wait();
-        result
+        first.map_or(Ok(own?), Err)
     }
 
     pub fn card(&self) -> &Card {
@@ -140,15 +144,19 @@ impl Ring {
     fn sum_in(&self, dtype: DType, part: Tensor<2>, residual: Option<Tensor<2>>) -> Tensor<2> {
         let (card, shape) = (self.card(), part.dims());
         let count = self.members.cards.len();
-        let sum = self.convert(&Buffer::of(part), None, shape, [DType::F32, dtype]);
+        let mut sum = Buffer::of(part);
+        if dtype != DType::F32 {
+            sum = self.convert(&sum, None, shape, [DType::F32, dtype]);
+        }
         let zeros = (!count.is_power_of_two()).then(|| Buffer::of(card.zeros([1, sum.bytes / 4])));
         self.meet();
         for round in 0..count.next_power_of_two().ilog2() {
             self.add_round(1 << round, &sum, zeros.as_ref().unwrap_or(&sum), dtype);
         }
         card.client.sync_collective();
-        let residual = residual.map(Buffer::of);
-        let sum = self.convert(&sum, residual, shape, [dtype, DType::F32]);
+        if dtype != DType::F32 || residual.is_some() {
+            sum = self.convert(&sum, residual.map(Buffer::of), shape, [dtype, DType::F32]);
+        }
         card.wrap(sum, shape)
     }
 
@@ -230,12 +238,12 @@ impl Ring {
         let term = |rank: usize, at: usize| ((rank + at % 1021) % period + 1) as f32;
         let own: Vec<_> = (0..rows * width).map(|at| term(self.rank, at)).collect();
         let results = attempt(|| {
-            let part = card.tensor(own.clone(), shape);
+            let part = || card.tensor(own.clone(), shape);
             let results = [
-                self.sum_in(DType::F32, part.clone(), None),
-                self.sum(part.clone(), None),
-                self.sum(card.zeros(shape), Some(part.clone())),
-                self.gather(part),
+                self.sum_in(DType::F32, part(), None),
+                self.sum(part(), None),
+                self.sum(card.zeros(shape), Some(part())),
+                self.gather(part()),
             ];
             results.map(values)
         });

@@ -244,15 +244,19 @@ impl Steps {
 
     /// Runs `work` and meets the other cards. Fails if any of them has panicked in it.
     fn together<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
-        let result = attempt(work);
-        match self.on_any_card(result.is_err()) {
-            true => result.and(Err("it failed on another card".to_owned())),
-            false => result,
-        }
+        self.agree(attempt(work))
     }
 
     fn on_any_card(&self, holds: bool) -> bool {
-        self.ring.as_ref().map_or(holds, |ring| ring.any(holds))
+        self.agree(if holds { Err(String::new()) } else { Ok(()) })
+            .is_err()
+    }
+
+    fn agree<T>(&self, own: Result<T, String>) -> Result<T, String> {
+        match &self.ring {
+            Some(ring) => ring.agree(own),
+            None => own,
+        }
     }
 }
 

@@ -42,6 +42,42 @@ fn logits_agree_and_have_the_same_bits_in_any_batch() {
     }
 }
 
+/// The first chunk skips the later layers wholly, and the second in part.
+#[test]
+fn early_rows_of_a_prompt_skip_layers_without_changing_its_logits() {
+    let (_turn, options) = card();
+    let folder = Path::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../tests/golden/deepseek-v4.1"
+    ));
+    let prompt: Vec<Token> = (3..67).collect();
+    let last = |options: &Options| {
+        let source = Source::open(folder).unwrap();
+        izar_models::check_device(&source.config().unwrap(), &source, options).unwrap();
+        let mut model = load(folder, options).model;
+        let mut rows: Vec<f32> = Vec::new();
+        for (start, end, wants) in [
+            (0, 12, Wants::Nothing),
+            (12, 24, Wants::Nothing),
+            (24, 63, Wants::Nothing),
+            (63, 64, Wants::Last),
+        ] {
+            let mut batch = Batch::default();
+            batch.push(start, &prompt[start..end], wants, &[3, 1, 0, 2]);
+            batch.chunks[0].state.needed_from = 63;
+            rows.extend(model.forward(&batch).rows().flatten());
+        }
+        rows
+    };
+    let got = last(&Options {
+        max_batch: 1,
+        max_context: 64,
+        ..options.clone()
+    });
+    assert!(got.iter().all(|logit| logit.is_finite()));
+    assert!(distance(&got, &last(&exact(options.path))) <= TOLERANCE);
+}
+
 #[test]
 fn tensor_cores_agree_and_have_the_same_bits_in_any_batch() {
     let (_turn, exact) = card();

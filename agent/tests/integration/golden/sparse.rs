@@ -23,7 +23,7 @@ fn logits_agree_in_any_batch_and_a_decode_step_waits_once() {
     }
 }
 
-/// Ours have the pairs of a tree, whereas NCCL's order depends on a number's place.
+/// One sum over all four cards would fail this, because NCCL's order depends on a number's place.
 #[test]
 fn sums_in_bf16_are_near_and_have_the_same_bits_in_any_batch() {
     let _turn = card::turn();

@@ -77,25 +77,12 @@ impl Check<'_> {
 
     /// The indexer's scores and its choice.
     pub(super) fn sparse(&self) -> Verdict {
-        let Indexer { heads, dim, top_k } = self.layer.indexer.expect("the model has an indexer");
-        let (card, count) = (self.card, top_k + LISTED);
-        let (cache, stored) = self.filled(count, dim, 1);
-        let keys = self.entry_keys(count);
-        let (queries, weights) = (
-            tensor(self.ops, [1, heads, dim], 2),
-            tensor(self.ops, [1, heads], 3),
-        );
-        let scores = cache.index_scores(queries, weights, &keys);
-        let expected = self
-            .cpu
-            .index_scores(&seeded(heads * dim, 2), &seeded(heads, 3), &stored);
-        compare(&values(scores.clone()), &expected, ROUNDING)?;
-        let best = largest(&values(scores.clone()), top_k);
-        self.compare_choice(&card.choose(scores, &keys, top_k), &best)?;
+        self.choice(Entries::run(ratio(self.layer)))?;
         if self.layer.windowed().is_some() {
             return Ok(());
         }
 
+        let dim = self.layer.index_width();
         self.both(ROUNDING, |ops| {
             let norm = LayerNorm {
                 weight: tensor(ops, [dim], 1),
@@ -112,9 +99,23 @@ impl Check<'_> {
         self.listed(false)
     }
 
-    /// One row with the first `count` entries of the layer.
-    pub(super) fn entry_keys(&self, count: usize) -> Keys {
-        Keys::first(self.card, count, Entries::run(ratio(self.layer)))
+    /// Scores keys that lie in blocks of `run`, and chooses among them.
+    pub(super) fn choice(&self, run: usize) -> Verdict {
+        let Indexer { heads, dim, top_k } = self.layer.indexer.expect("the model has an indexer");
+        let (card, count) = (self.card, top_k + LISTED);
+        let (cache, stored) = self.filled(count, dim, 1);
+        let keys = Keys::first(card, count, run);
+        let (queries, weights) = (
+            tensor(self.ops, [1, heads, dim], 2),
+            tensor(self.ops, [1, heads], 3),
+        );
+        let scores = cache.index_scores(queries, weights, &keys);
+        let expected = self
+            .cpu
+            .index_scores(&seeded(heads * dim, 2), &seeded(heads, 3), &stored);
+        compare(&values(scores.clone()), &expected, ROUNDING)?;
+        let best = largest(&values(scores.clone()), top_k);
+        self.compare_choice(&card.choose(scores, &keys, top_k), &best)
     }
 
     pub(super) fn compare_choice(&self, chosen: &Keys, expected: &[usize]) -> Verdict {

@@ -2,11 +2,12 @@
 
 use izar_formats::model::config::Windowed;
 
-use super::{Check, ROUNDING, Verdict, tensor};
+use super::{Check, ROUNDING, Verdict, ratio, tensor};
 use crate::cuda::check::{compare, seeded};
 use crate::cuda::{Cache, Keys, Turn};
 use crate::host::streams::{Weights, remember};
 use crate::host::{Angles, add_scaled, entries, rms_norm};
+use crate::sparse::Entries;
 use crate::{CacheFormat, values};
 
 const ROWS: usize = 2;
@@ -126,9 +127,11 @@ impl Check<'_> {
         let room = rule.blocks * rule.block_size;
         for count in [room, room + 1, 2 * room] {
             let scores = tensor(self.ops, [1, count], 1);
-            let chosen = self.card.candidates(scores, &self.entry_keys(count), rule);
+            let keys = Keys::first(self.card, count, Entries::run(ratio(self.layer)));
+            let chosen = self.card.candidates(scores, &keys, rule);
             self.compare_choice(&chosen, &entries::candidates(&seeded(count, 1), rule))?;
         }
-        Ok(())
+        // Later indexers get the candidates one by one.
+        self.choice(1)
     }
 }
