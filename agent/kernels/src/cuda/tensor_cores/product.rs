@@ -164,6 +164,8 @@ fn span(coding: Coding) -> usize {
     let stage = STAGE_BITS / coding.bits();
     match coding.scale_bytes() {
         0 => stage,
+        // For the offsets, one warp sums the inputs of a span.
+        _ if matches!(coding, Coding::Nibbles(_) | Coding::Bytes(_)) => coding.group().min(32),
         _ => stage.min(1 << coding.group().trailing_zeros()),
     }
 }

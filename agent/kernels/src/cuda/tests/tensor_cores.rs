@@ -71,7 +71,7 @@ fn coded(ops: &Ops, coding: Coding, shape @ [outputs, inputs]: [usize; 2]) -> Li
     ops.linear(Format::F16, outputs, inputs, row, None, 1)
 }
 
-const CODINGS: [Coding; 10] = [
+const CODINGS: [Coding; 12] = [
     Coding::F32,
     Coding::F16,
     Coding::Bf16,
@@ -82,6 +82,8 @@ const CODINGS: [Coding; 10] = [
     Coding::Fp4,
     Coding::Nibbles(32),
     Coding::Bytes(16),
+    Coding::Nibbles(128),
+    Coding::Bytes(64),
 ];
 
 #[test]
