@@ -324,6 +324,7 @@ impl Filter {
 
 impl Period {
     fn parameters(&self) -> String {
+        crate::names::warn_if_reversed(&self.since, &self.until);
         parameters(&[("since", &self.since), ("until", &self.until)])
     }
 }

@@ -1,6 +1,8 @@
 //! Warns of names that the cluster does not know. A mistyped name must not pass for proof that nothing
 //! happened. It is no error, because records outlast what they name.
 
+use izar_common::clock::wall_ms;
+use izar_state::calendar;
 use serde_json::Value;
 
 use crate::Common;
@@ -32,5 +34,20 @@ pub async fn warn_if_unknown(kind: &str, name: Option<&str>, common: &Common) {
     };
     if !all.iter().any(is_named) {
         eprintln!("warning: there is no such {kind}; see izar {kind}s{verb}");
+    }
+}
+
+/// Warns, once, of a period that ends before it begins, which finds nothing either.
+pub fn warn_if_reversed(begin: &Option<String>, end: &Option<String>) {
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    let time = |text: &str| {
+        calendar::parse_time(text)
+            .or_else(|| calendar::parse_time(&format!("{text}T00:00:00Z")))
+            .or_else(|| wall_ms().checked_sub(calendar::parse_duration(text)?))
+    };
+    if let [Some(begin), Some(end)] = [begin, end].map(|text| text.as_deref().and_then(time))
+        && end < begin
+    {
+        ONCE.call_once(|| eprintln!("warning: the period ends before it begins"));
     }
 }

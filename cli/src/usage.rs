@@ -14,7 +14,7 @@ use izar_state::reports::{ContextLine, ContextPage, UsageLine};
 use izar_terminal::sheet;
 use serde_json::json;
 
-use crate::names::warn_if_unknown;
+use crate::names::{warn_if_reversed, warn_if_unknown};
 use crate::{Common, erase, show};
 
 const CSV_COLUMNS: [&str; 10] = [
@@ -87,11 +87,9 @@ pub enum Contexts {
 }
 
 pub async fn usage(options: Options, common: &Common) -> anyhow::Result<()> {
-    let query = query(&[
-        ("project", options.project),
-        ("from", options.from.map(day)),
-        ("to", options.to.map(day)),
-    ]);
+    let (from, to) = (options.from.map(day), options.to.map(day));
+    warn_if_reversed(&from, &to);
+    let query = query(&[("project", options.project), ("from", from), ("to", to)]);
     let (admin, path) = (
         common.admin(),
         common.listing(&format!("/v1/usage?{query}")),

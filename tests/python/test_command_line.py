@@ -131,3 +131,7 @@ class Remote(Cluster):
         ):
             self.assertIn(f"no such {kind}", self.remote(f"{command} --{kind} typo").stderr)
             self.assertEqual(self.remote(f"{command} --{kind} {known}").stderr, "")
+
+    def test_a_reversed_period_gets_a_warning(self):
+        for command in ("usage --from 2026-12-30 --to 2026-12-01", "audit search --since 1h --until 2d"):
+            self.assertIn("ends before it begins", self.remote(command).stderr)

@@ -175,7 +175,10 @@ impl Admin {
         if status == StatusCode::NOT_FOUND {
             let mut message = refusal(status.as_u16(), &bytes);
             if message.starts_with(&unknown_route) {
-                message += "; the controller may be older than this command";
+                message += match message.ends_with('/') {
+                    true => "; the name is empty",
+                    false => "; the controller may be older than this command",
+                };
             }
             bail!(NotFound(message));
         }

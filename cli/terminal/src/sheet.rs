@@ -22,18 +22,21 @@ pub fn lines(rows: &[Vec<String>]) -> anyhow::Result<String> {
 }
 
 fn cell(text: &str) -> String {
-    let mut text = printable::line(text);
+    // Where lists are separated by semicolons, Excel begins a cell after each, whatever the quotes say.
+    let mut text: String = printable::line(text)
+        .split_inclusive(';')
+        .flat_map(|part| [if is_formula(part) { "'" } else { "" }, part])
+        .collect();
     if text.len() > CELL_BYTES {
         text.replace_range(text.floor_char_boundary(CELL_BYTES).., "…");
     }
-    // East Asian editions also accept the full-width signs.
-    if text
-        .trim_start()
-        .starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
-    {
-        text.insert(0, '\'');
-    }
     text
+}
+
+/// East Asian editions also accept the full-width signs.
+fn is_formula(text: &str) -> bool {
+    text.trim_start_matches(|c: char| c.is_whitespace() || c == '"')
+        .starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
 }
 
 #[cfg(test)]
@@ -45,6 +48,7 @@ mod tests {
         for text in ["=1+1", "+1", "-1", "@A1", " =1", "＝1"] {
             assert_eq!(cell(text), format!("'{text}"));
         }
+        assert_eq!(cell("x;=1;y"), "x;'=1;y");
         let row = ["药房", "7", "a\",=1", "\t=1\r\n=2", ""].map(String::from);
         let expected = "药房,7,\"a\"\",=1\",\\u0009=1\\u000d\\u000a=2,\r\n";
         assert_eq!(lines(&[row.into()]).unwrap(), expected);

@@ -43,7 +43,8 @@ async fn identify(
 ) -> Result<Administrator, Error> {
     let Some(token) = bearer(&head.headers) else {
         return Err(Error::Token(
-            "the key or token is missing; send `Authorization: Bearer <key or token>`".into(),
+            "the key or token is missing or malformed; send `Authorization: Bearer <key or token>`"
+                .into(),
         ));
     };
     match oidc.filter(|_| !token.starts_with(KEY_PREFIX)) {
