@@ -188,11 +188,19 @@ NAMED = {
         lambda t, n: t.ask(f"vector_stores/{t.store().json()['id']}/files", attributes={"a": "x" * (n - 8)}),
     ),
     "size of a planned config.json": ("than {} bytes", lambda t, n: t.plan(_name_or_path="x" * n)),
+    "quantization schemes of a model": (
+        "than {} different",
+        lambda t, n: t.plan(
+            quantization_config={"quant_method": "gptq", "dynamic": {i: {"group_size": i} for i in range(1, n)}}
+        ),
+    ),
     "experts of a planned model": ("than {} experts", lambda t, n: t.plan(n_routed_experts=n, n_group=1, topk_group=1)),
     "parameters of a planned model": (
         "than {} parameters",
         lambda t, n: t.plan(hidden_size=1 << 20, moe_intermediate_size=1 << 20, n_routed_experts=8 * (n >> 40)),
     ),
+    "width of a recurrent head": ("more than {}", lambda t, n: t.plan("qwen3.5", linear_key_head_dim=n)),
+    "tokens of a convolution": ("more than {}", lambda t, n: t.plan("qwen3.5", linear_conv_kernel_dim=n)),
     "examples of a tuning job": ("limit is {}", lambda t, n: t.tune(examples=n)),
     "unfinished tuning jobs of a tenant": ("limit of {}", lambda t, n: t.queue_jobs(n)),
 }
@@ -355,9 +363,9 @@ class Calls(Cluster):
         self.admin.delete("/deployments/unplaced")
         return error
 
-    def plan(self, **changes: object) -> str:
-        config = json.loads((ROOT / "tests/golden/deepseek-v3/config.json").read_text())
-        (self.folder / "config.json").write_text(json.dumps(config | changes))
+    def plan(self, model: str = "deepseek-v3", **changes: object) -> str:
+        config = json.loads((ROOT / f"tests/golden/{model}/config.json").read_text())
+        (self.folder / "config.json").write_text(json.dumps(config.get("text_config", config) | changes))
         return str(self.command(f"models plan {self.folder}/config.json --gpus 1x80GB"))
 
     def word_list(self, text, project="listed"):

@@ -91,7 +91,9 @@ impl Experts {
         let (card, [rows, hidden]) = (&self.card, residual.dims());
         let (picks, weights) = self.route(logits, tokens);
         let mut tables = std::collections::HashMap::new();
-        let mut multiply = |stack: &Matrix, x: Input, repeats, epilogue| {
+        let mut multiply = |stack: &Matrix, x: Input, epilogue| {
+            let x = stack.reordered(x, Some((&picks, self.first)));
+            let repeats = rows * self.rule.per_token / x.rows.dims()[0];
             let each = (rows * self.rule.per_token).div_ceil(self.rule.count);
             let kernel = stack.kernel(each, true, Usage::of(&x, &epilogue));
             let size = kernel.tile;
@@ -109,8 +111,8 @@ impl Experts {
                 epilogue,
             )
         };
-        let inner = multiply(gate_up, x, self.rule.per_token, Epilogue::Gate(self.limit));
-        let results = Buffer::of(multiply(down, inner.into(), 1, Epilogue::None));
+        let inner = multiply(gate_up, x, Epilogue::Gate(self.limit));
+        let results = Buffer::of(multiply(down, inner.into(), Epilogue::None));
         let out = card.empty(rows * hidden);
         ledger::moved(results.bytes + out.bytes, out.bytes);
         combine::launch(
@@ -188,9 +190,10 @@ fn route(
     scale: f32,
     #[comptime] rule: Rule,
 ) {
-    let mut scores = Shared::<[f32]>::new_slice(rule.count);
-    let mut ranks = Shared::<[f32]>::new_slice(rule.count);
-    let mut times = Shared::<[u32]>::new_slice(rule.count);
+    // NVRTC reads shared memory four numbers at a time, even past the end of an array.
+    let mut scores = Shared::<[f32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
+    let mut ranks = Shared::<[f32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
+    let mut times = Shared::<[u32]>::new_slice(comptime!(rule.count.next_multiple_of(4)));
     let (row, own, step) = (CUBE_POS_X as usize, UNIT_POS as usize, CUBE_DIM as usize);
 
     for expert in range_stepped(own, rule.count, step) {
@@ -263,7 +266,7 @@ fn score(logits: &[f32], start: usize, expert: usize, #[comptime] rule: Rule) ->
 /// Excludes the experts outside of the best groups.
 #[cube]
 fn keep_groups(ranks: &mut [f32], #[comptime] rule: Rule) {
-    let mut groups = Shared::<[f32]>::new_slice(rule.groups);
+    let mut groups = Shared::<[f32]>::new_slice(comptime!(rule.groups.next_multiple_of(4)));
     let size = comptime!(rule.count / rule.groups);
     for group in range_stepped(UNIT_POS as usize, rule.groups, CUBE_DIM as usize) {
         let mut best = LOWEST.runtime();
@@ -309,7 +312,7 @@ fn sort(
     #[comptime] lanes: usize,
 ) {
     claim_registers();
-    let mut tiles = Shared::<[u32]>::new_slice(experts);
+    let mut tiles = Shared::<[u32]>::new_slice(comptime!(experts.next_multiple_of(4)));
     let (plane, lane) = (UNIT_POS as usize / lanes, UNIT_POS as usize % lanes);
     for word in range_stepped(UNIT_POS as usize, table.len(), CUBE_DIM as usize) {
         table[word] = NONE;

@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use izar_common::wire::agent::Device;
+use izar_common::wire::agent::{Device, EngineOptions, Quant};
 
 use super::*;
 
@@ -40,6 +40,42 @@ fn logits_agree_and_have_the_same_bits_in_any_batch() {
         let alone = alone(model, &golden.cases.last().unwrap().prompt);
         assert!(Some(&alone) == together.last(), "{}", folder.display());
     }
+}
+
+/// The first chunk skips the later layers wholly, and the second in part.
+#[test]
+fn early_rows_of_a_prompt_skip_layers_without_changing_its_logits() {
+    let (_turn, options) = card();
+    let folder = Path::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../tests/golden/deepseek-v4.1"
+    ));
+    let prompt: Vec<Token> = (3..67).collect();
+    let last = |options: &Options| {
+        let source = Source::open(folder).unwrap();
+        izar_models::check_device(&source.config().unwrap(), &source, options).unwrap();
+        let mut model = load(folder, options).model;
+        let mut rows: Vec<f32> = Vec::new();
+        for (start, end, wants) in [
+            (0, 12, Wants::Nothing),
+            (12, 24, Wants::Nothing),
+            (24, 63, Wants::Nothing),
+            (63, 64, Wants::Last),
+        ] {
+            let mut batch = Batch::default();
+            batch.push(start, &prompt[start..end], wants, &[3, 1, 0, 2]);
+            batch.chunks[0].state.needed_from = 63;
+            rows.extend(model.forward(&batch).rows().flatten());
+        }
+        rows
+    };
+    let got = last(&Options {
+        max_batch: 1,
+        max_context: 64,
+        ..options.clone()
+    });
+    assert!(got.iter().all(|logit| logit.is_finite()));
+    assert!(distance(&got, &last(&exact(options.path))) <= TOLERANCE);
 }
 
 #[test]
@@ -91,6 +127,25 @@ fn median_distance(got: &[Vec<f32>], expected: &[Vec<f32>]) -> f32 {
         .collect();
     errors.sort_by(f32::total_cmp);
     errors[errors.len() / 2]
+}
+
+#[test]
+fn recurrent_layers_from_gguf_pass_the_check_and_agree_with_the_reference() {
+    let (_turn, options) = card();
+    let (folder, case, _) = recurrent::checkpoint();
+    let twin = folder.with_file_name("ggml/qwen3.5-moe.gguf");
+    let source = Source::open(&twin).unwrap();
+    let options = Options {
+        max_context: 80,
+        max_batch: 1,
+        ..options
+    };
+    izar_models::check_device(&source.config().unwrap(), &source, &options).unwrap();
+    let rows = step(
+        load(&twin, &options).model.as_mut(),
+        &[(0, 0, &case.prompt)],
+    );
+    check_rows("GGUF", &case, &rows[0]);
 }
 
 #[test]
@@ -155,5 +210,38 @@ fn every_format_agrees_with_the_same_weights_on_the_cpu() {
             let (name, median) = (folder.display(), median_distance(&got, &expected));
             assert!(median < bound, "{name} {format:?}: {median}");
         }
+    }
+}
+
+/// Latent attention derives matrices in f16, and tensor cores round activations.
+#[test]
+fn quantized_checkpoints_agree_and_take_the_calculated_memory() {
+    let (_turn, options) = card();
+    for (path, cases) in quantized::models() {
+        let native = |tensor_cores| Options {
+            format: Format::F16,
+            is_native: true,
+            tensor_cores,
+            ..options.clone()
+        };
+        let source = Source::open(&path).unwrap();
+        let is_latent = source.config().unwrap().family.name() == "deepseek_v3";
+        let bytes = quantized::check(
+            &path,
+            &cases,
+            &native(false),
+            if is_latent { 2e-3 } else { TOLERANCE },
+        );
+        quantized::check(&path, &cases, &native(true), 0.02);
+
+        let engine = EngineOptions {
+            quant: Quant::Native,
+            ..EngineOptions::default()
+        };
+        let planned = izar_sizing::Footprint::read(&source)
+            .unwrap()
+            .weight_bytes(&engine);
+        let ratio = planned as f64 / bytes as f64;
+        assert!((0.97..1.15).contains(&ratio), "{}: {ratio}", path.display());
     }
 }

@@ -164,6 +164,8 @@ fn span(coding: Coding) -> usize {
     let stage = STAGE_BITS / coding.bits();
     match coding.scale_bytes() {
         0 => stage,
+        // For the offsets, one warp sums the inputs of a span.
+        _ if matches!(coding, Coding::Nibbles(_) | Coding::Bytes(_)) => coding.group().min(32),
         _ => stage.min(1 << coding.group().trailing_zeros()),
     }
 }
@@ -175,7 +177,7 @@ fn constants(coding: Coding, tile: usize) -> Vec<(&'static str, usize)> {
         Coding::Int4 => 2,
         Coding::Fp8(_) => 3,
         Coding::Fp4 => 4,
-        Coding::Nibbles | Coding::Bytes => 5,
+        Coding::Nibbles(_) | Coding::Bytes(_) => 5,
     };
     vec![
         ("CODING", number),

@@ -28,7 +28,7 @@ fn coded(ops: &Ops, coding: Coding, shape @ [outputs, inputs]: [usize; 2]) -> Li
         Coding::F16 => return layer(ops, Format::F16, shape, true),
         Coding::Int8 => return layer(ops, Format::Int8, shape, true),
         Coding::Int4 => return layer(ops, Format::Int4, shape, false),
-        Coding::Nibbles | Coding::Bytes => {
+        Coding::Nibbles(_) | Coding::Bytes(_) => {
             let row = |output: usize, own: &mut [u8], factors: &mut [[f32; 2]]| {
                 own.iter_mut()
                     .zip(&codes[output * inputs..])
@@ -70,7 +70,7 @@ fn coded(ops: &Ops, coding: Coding, shape @ [outputs, inputs]: [usize; 2]) -> Li
     ops.linear(Format::F16, outputs, inputs, row, None, 1)
 }
 
-const CODINGS: [Coding; 10] = [
+const CODINGS: [Coding; 12] = [
     Coding::F32,
     Coding::F16,
     Coding::Bf16,
@@ -79,8 +79,10 @@ const CODINGS: [Coding; 10] = [
     Coding::Fp8(32),
     Coding::Fp8(128),
     Coding::Fp4,
-    Coding::Nibbles,
-    Coding::Bytes,
+    Coding::Nibbles(32),
+    Coding::Bytes(16),
+    Coding::Nibbles(128),
+    Coding::Bytes(64),
 ];
 
 #[test]
