@@ -133,39 +133,48 @@ pub fn summarize(path: &Path) -> anyhow::Result<Summary> {
 
 /// The summary of a model without its tensors.
 fn shape(source: &Source, path: &Path) -> Result<Summary, izar_models::Error> {
-    let (parameters, quantization, bytes, tensors) = (0, String::new(), 0, BTreeMap::new());
-    if let Some(encoder) = source.check_encoder()? {
+    let bundle = match source {
+        Source::Gguf { file, .. } => Bundle::from_gguf(file),
+        _ if Bundle::is_encoder_folder(path).unwrap_or(false) => Bundle::from_encoder_folder(path),
+        Source::Safetensors(_) => Bundle::from_folder(path),
+    };
+    let encoder = match bundle.as_ref().ok().and_then(|bundle| bundle.embedding) {
+        Some(embedding) => Some(embedding.check(source)?),
+        None => source.check_encoder()?,
+    };
+    if let Some(encoder) = encoder {
+        source.refuse_surplus(&encoder.tensors())?;
         return Ok(Summary {
-            architecture: encoder.architecture().to_owned(),
+            architecture: encoder.architecture(),
             context: encoder.context,
             vocabulary: encoder.vocabulary,
             layers: encoder.layers,
             hidden: encoder.hidden,
             heads: encoder.heads,
             kv_heads: encoder.heads,
-            cache_bytes_per_token: 0,
-            window_bytes: 0,
-            table_bytes: 0,
-            memory: Vec::new(),
-            experts: 0,
-            experts_per_token: 0,
-            parameters,
-            quantization,
-            bytes,
-            tensors,
-            tokenizer: tokenizer(Bundle::from_encoder_folder(path)),
+            ..blank(bundle)
+        });
+    }
+    if let Some(whisper) = source.check_whisper()? {
+        source.refuse_surplus(&whisper.tensors())?;
+        return Ok(Summary {
+            architecture: izar_common::manifest::WHISPER.to_owned(),
+            context: whisper.context,
+            vocabulary: whisper.vocabulary,
+            layers: whisper.encoder.layers + whisper.decoder.layers,
+            hidden: whisper.hidden,
+            heads: whisper.decoder.heads,
+            kv_heads: whisper.decoder.heads,
+            ..blank(bundle)
         });
     }
     let config = source.check()?;
-    let bundle = match source {
-        Source::Gguf { file, .. } => Bundle::from_gguf(file),
-        Source::Safetensors(_) => Bundle::from_folder(path),
-    };
     let attending = config
         .layers
         .iter()
         .find(|layer| layer.recurrent().is_none());
     let layer = attending.unwrap_or(&config.layers[0]);
+    source.refuse_surplus(&config.tensors())?;
     Ok(Summary {
         architecture: config.family.name().to_owned(),
         context: config.context,
@@ -177,16 +186,35 @@ fn shape(source: &Source, path: &Path) -> Result<Summary, izar_models::Error> {
         cache_bytes_per_token: Cache::new(&config, &EngineOptions::default()).token_bytes()
             as usize,
         window_bytes: config.state_bytes().unwrap_or(0),
-        table_bytes: 0,
         memory: memory(&Footprint::new(&config, source)),
         experts: config.mixture().map_or(0, |experts| experts.count),
         experts_per_token: config.mixture().map_or(0, |experts| experts.per_token),
-        parameters,
-        quantization,
-        bytes,
-        tensors,
-        tokenizer: tokenizer(bundle),
+        ..blank(bundle)
     })
+}
+
+/// A summary of only the tokenizer.
+fn blank(bundle: Result<Bundle, izar_text::Error>) -> Summary {
+    Summary {
+        architecture: String::new(),
+        context: 0,
+        vocabulary: 0,
+        layers: 0,
+        hidden: 0,
+        heads: 0,
+        kv_heads: 0,
+        cache_bytes_per_token: 0,
+        window_bytes: 0,
+        table_bytes: 0,
+        memory: Vec::new(),
+        experts: 0,
+        experts_per_token: 0,
+        parameters: 0,
+        quantization: String::new(),
+        bytes: 0,
+        tensors: BTreeMap::new(),
+        tokenizer: tokenizer(bundle),
+    }
 }
 
 fn memory(footprint: &Footprint) -> Vec<Memory> {

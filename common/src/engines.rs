@@ -25,7 +25,6 @@ pub struct Capabilities {
     /// It makes embeddings or rankings.
     pub embeds: bool,
     pub transcribes: bool,
-    pub runs_on_cards: bool,
     /// One replica can use several processes or cards.
     pub splits: bool,
 }
@@ -37,19 +36,16 @@ impl EngineKind {
             generates: false,
             embeds: false,
             transcribes: false,
-            runs_on_cards: false,
             splits: false,
         };
         match self {
             Self::Echo => Capabilities {
                 generates: true,
                 embeds: true,
-                runs_on_cards: true,
                 ..none("echo models")
             },
             Self::Decoder => Capabilities {
                 generates: true,
-                runs_on_cards: true,
                 splits: true,
                 ..none("language models")
             },
@@ -59,7 +55,6 @@ impl EngineKind {
             },
             Self::Encoder => Capabilities {
                 embeds: true,
-                runs_on_cards: true,
                 ..none("encoders")
             },
             Self::Speech => Capabilities {

@@ -5,12 +5,17 @@ use serde::{Deserialize, Serialize};
 use crate::engines::EngineKind;
 use crate::id::Hash;
 use crate::seal::WrappedKey;
+use crate::wire::level;
 
 /// The name of the architecture, `model_type` in `config.json`.
 pub const BERT: &str = "bert";
+pub const XLM_ROBERTA: &str = "xlm-roberta";
 
-/// The architecture of a BERT encoder with a classifier, in manifests.
-pub const CROSS_ENCODER: &str = "bert-cross-encoder";
+/// In manifests, these follow the architecture of a model that ranks documents, and of one that makes
+/// embeddings although its architecture alone does not say how.
+pub const CROSS_ENCODER_SUFFIX: &str = "-cross-encoder";
+pub const EMBEDDING_SUFFIX: &str = "-embedding";
+
 /// The name of the architecture, `model_type` in `config.json`.
 pub const WHISPER: &str = "whisper";
 
@@ -63,7 +68,10 @@ impl Manifest {
     pub fn engine(&self) -> EngineKind {
         match (&self.architecture[..], &self.kind) {
             _ if self.imported_for().is_some() => EngineKind::External,
-            (BERT | CROSS_ENCODER, _) => EngineKind::Encoder,
+            (BERT | XLM_ROBERTA, _) => EngineKind::Encoder,
+            (name, _) if name.ends_with(EMBEDDING_SUFFIX) || self.is_cross_encoder() => {
+                EngineKind::Encoder
+            }
             (WHISPER, _) => EngineKind::Speech,
             (_, Kind::Echo { .. }) => EngineKind::Echo,
             (_, Kind::Gguf | Kind::Safetensors) => EngineKind::Decoder,
@@ -93,8 +101,19 @@ impl Manifest {
 
     /// Whether the model only ranks documents.
     pub fn is_cross_encoder(&self) -> bool {
-        self.architecture == CROSS_ENCODER
+        self.architecture.ends_with(CROSS_ENCODER_SUFFIX)
     }
+
+    /// The feature level that registering it needs. Version 0.1.0 would take newer encoders for
+    /// language models, and cannot read their text bundles.
+    pub fn level(&self) -> u16 {
+        match self.is_encoder() && self.architecture.trim_end_matches(CROSS_ENCODER_SUFFIX) != BERT
+        {
+            true => level::SECOND,
+            false => level::FIRST,
+        }
+    }
+
     /// The id of this revision: SHA-256 of its JSON.
     pub fn revision(&self) -> Hash {
         let mut json = serde_json::json!(self);

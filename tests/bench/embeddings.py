@@ -2,8 +2,9 @@
 
     cargo build --release -p izar-agent && python3 tests/bench/embeddings.py            # texts of 128 tokens
     python3 tests/bench/embeddings.py --tokens 16,128,256
+    python3 tests/bench/embeddings.py --model FacebookAI/xlm-roberta-base --texts 16
 
-The first run installs sentence-transformers and the model all-MiniLM-L6-v2 into the user's cache folder (PyTorch takes
+Unless Python has it, the first run installs sentence-transformers into the user's cache folder (PyTorch takes
 some gigabytes; `PIP_INDEX_URL` and similar variables apply). Both sides start from texts and end with vectors.
 sentence-transformers runs with the batch size that is fastest for it, which is determined before the measurement.
 
@@ -12,6 +13,8 @@ which have different lengths. The exit status is 1 if a cosine is below 0.9999.
 """
 
 import argparse
+import importlib.metadata
+import importlib.util
 import json
 import os
 import pathlib
@@ -43,7 +46,7 @@ def enter():
     folder = environment()
     python, stamp = folder / "bin" / "python", folder / "built-for"
     key = "\n".join([*PACKAGES, sys.version])
-    if pathlib.Path(sys.prefix).resolve() == folder.resolve():
+    if importlib.util.find_spec("sentence_transformers"):
         return
     if not stamp.exists() or stamp.read_text() != key:
         print(f"installing sentence-transformers in {folder} (once, some minutes)", file=sys.stderr)
@@ -58,7 +61,7 @@ def enter():
 
 def arguments():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=pathlib.Path, help="a folder [default: all-MiniLM-L6-v2]")
+    parser.add_argument("--model", type=pathlib.Path, default=MODEL, help="a folder or a repository [default: all-MiniLM-L6-v2]")
     parser.add_argument("--tokens", default="128", help="lengths of the texts")
     parser.add_argument("--texts", type=int, default=64, help="texts in a run")
     parser.add_argument("--threads", type=int, default=2)
@@ -74,7 +77,9 @@ def arguments():
 def make_texts(tokenizer, count, tokens):
     """Random words, each of which is one token."""
     draw = random.Random(1)
-    words = sorted(word for word in tokenizer.get_vocab() if word.isascii() and word.isalpha() and len(word) > 2)
+    words = {word.removeprefix("▁") for word in tokenizer.get_vocab()}
+    words = sorted(word for word in words if word.isascii() and word.isalpha() and len(word) > 2)
+    words = [word for word, ids in zip(words, tokenizer(words)["input_ids"]) if len(ids) == 3]
     texts = [" ".join(draw.choices(words, k=tokens - 2)) for _ in range(count)]
     lengths = {len(ids) for ids in tokenizer(texts, truncation=False, padding=False)["input_ids"]}
     assert lengths == {tokens}, lengths
@@ -115,10 +120,10 @@ def main():
     import torch
     from sentence_transformers import SentenceTransformer
 
-    if options.model is None:
+    if not options.model.is_dir():
         import huggingface_hub
 
-        options.model = pathlib.Path(huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"]))
+        options.model = pathlib.Path(huggingface_hub.snapshot_download(str(options.model), allow_patterns=["*.json", "*.safetensors"]))
     torch.set_num_threads(options.threads)
     model = SentenceTransformer(str(options.model), device="cpu")
     rows = []
@@ -138,7 +143,8 @@ def main():
     prose = [line for line in (HERE / "prompts.txt").read_text().splitlines() if line.strip()]
     cosine = smallest_cosine(izar(prose, options)[1], model.encode(prose))
     result = {
-        "packages": PACKAGES, "instruction_sets": llamacpp.instruction_sets(), "threads": options.threads,
+        "packages": [f"{name}=={importlib.metadata.version(name)}" for name, _ in (one.split("==") for one in PACKAGES)],
+        "instruction_sets": llamacpp.instruction_sets(), "threads": options.threads,
         "load_average": os.getloadavg(), "rows": rows, "cosine_of_prompts": cosine,
     }
     if options.json:

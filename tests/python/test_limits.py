@@ -23,6 +23,7 @@ import ssl
 import subprocess
 import time
 import wave
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -187,6 +188,7 @@ NAMED = {
         "than {} bytes",
         lambda t, n: t.ask(f"vector_stores/{t.store().json()['id']}/files", attributes={"a": "x" * (n - 8)}),
     ),
+    "list of tensors in pytorch_model.bin": ("than {} bytes", lambda t, n: t.import_pickle(n)),
     "size of a planned config.json": ("than {} bytes", lambda t, n: t.plan(_name_or_path="x" * n)),
     "experts of a planned model": ("than {} experts", lambda t, n: t.plan(n_routed_experts=n, n_group=1, topk_group=1)),
     "parameters of a planned model": (
@@ -361,6 +363,12 @@ class Calls(Cluster):
         config = json.loads((ROOT / f"tests/golden/{model}/config.json").read_text())
         (self.folder / "config.json").write_text(json.dumps(config.get("text_config", config) | changes))
         return str(self.command(f"models plan {self.folder}/config.json --gpus 1x80GB"))
+
+    def import_pickle(self, size: int) -> str:
+        folder = shutil.copytree(ROOT / "tests/golden/xlm-roberta", self.folder / f"pickle-{size}")
+        with zipfile.ZipFile(folder / "pytorch_model.bin", "w") as archive:
+            archive.writestr("model/data.pkl", bytes(size))
+        return str(self.command(f"models import {folder} --name pickle"))
 
     def word_list(self, text, project="listed"):
         self.admin.put(f"/projects/{project}", json={}).raise_for_status()

@@ -12,7 +12,7 @@ use izar_models::encoder::Encoder;
 
 use super::executor::{Executor, Outcome};
 use super::inputs::{Limits, Most, Queue};
-use super::{Engine, Events, State};
+use super::{Engine, Events, State, Watch};
 
 /// The most tokens of a step. More would not be faster, because their activations would no longer
 /// fit into the processor's caches, and other jobs would wait longer.
@@ -38,7 +38,8 @@ pub struct Embedder {
     max_batch: usize,
     /// Whether the executor is computing a step.
     stepping: bool,
-    steps: u64,
+    /// On a CPU, the step of a long input takes minutes.
+    watch: Watch,
     /// Events of jobs that ended at their submission, for the next poll.
     answers: Events,
 }
@@ -53,13 +54,10 @@ impl Embedder {
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
         let load = move || {
-            let (encoder, facts) = load()?;
-            // No request pays for what is set up at first use.
-            encoder.embed(&[&[0, 0]]);
-            // A step takes a fraction of a second, so it is never stopped.
-            let one = move |inputs: Vec<Vec<Token>>, _stop: &AtomicBool| {
+            let (mut encoder, facts) = load()?;
+            let one = move |inputs: Vec<Vec<Token>>, stop: &AtomicBool| {
                 let inputs: Vec<&[Token]> = inputs.iter().map(Vec::as_slice).collect();
-                Some(encoder.embed(&inputs))
+                encoder.embed_unless(&inputs, stop)
             };
             Ok((one, facts))
         };
@@ -70,7 +68,7 @@ impl Embedder {
             queue: Queue::default(),
             max_batch,
             stepping: false,
-            steps: 0,
+            watch: Watch::default(),
             answers: Vec::new(),
         })
     }
@@ -84,10 +82,13 @@ impl Embedder {
             Outcome::Unloadable(reason) => self.state = State::Unloadable(reason),
             Outcome::Stepped { results, .. } => {
                 self.stepping = false;
-                self.steps += 1;
+                self.watch.steps += 1;
                 events.extend(self.queue.finish(results));
             }
-            Outcome::Aborted => unreachable!("a step is never stopped"),
+            Outcome::Aborted => {
+                self.stepping = false;
+                self.queue.finish(Vec::new());
+            }
             Outcome::Broken(reason) => {
                 self.stepping = false;
                 let why = "the engine failed and is being restarted";
@@ -111,8 +112,12 @@ impl Engine for Embedder {
     }
     fn cancel(&mut self, number: u64) {
         self.queue.cancel(number);
+        if self.stepping && !self.queue.wants_step() {
+            self.executor.abort();
+        }
     }
-    fn poll(&mut self, _now: Instant) -> Events {
+    fn poll(&mut self, now: Instant) -> Events {
+        self.watch.look(now);
         let mut events = std::mem::take(&mut self.answers);
         while let Some(outcome) = self.executor.poll() {
             self.take(outcome, &mut events);
@@ -130,7 +135,7 @@ impl Engine for Embedder {
         events
     }
     fn due(&self) -> Option<Instant> {
-        None
+        self.stepping.then_some(self.watch.due)
     }
     fn state(&self) -> &State {
         &self.state
@@ -151,6 +156,6 @@ impl Engine for Embedder {
         Sketch::default()
     }
     fn steps(&self) -> u64 {
-        self.steps
+        self.watch.steps
     }
 }

@@ -130,6 +130,13 @@ impl Queue {
         self.jobs.remove(&number);
     }
 
+    /// Whether any job still waits for the current step.
+    pub fn wants_step(&self) -> bool {
+        self.step
+            .iter()
+            .any(|number| self.jobs.contains_key(number))
+    }
+
     /// The number of jobs.
     pub fn len(&self) -> usize {
         self.jobs.len()

@@ -138,22 +138,20 @@ fn load_encoder(
     struct Made {
         embedding: Embedding,
     }
-    let options = model.options()?;
+    let mut options = model.options()?;
     let manifest = &model.manifest;
     let text = text.ok_or_else(|| Error::NoFile(manifest.text.name.clone()))?;
     let Made { embedding } = part_of(text)?;
-    let _step = startup::reading_weights(options.device);
     let source = model.source()?;
-    let shape = source
-        .check_encoder()?
-        .ok_or_else(|| Error::NoFile("config.json of an encoder".into()))?;
+    let shape = embedding.check(&source)?;
     let context = match model.engine.max_context {
         0 => manifest.context,
         asked => asked.min(manifest.context),
     };
+    options.max_context = shape.context.min(context as usize);
     let facts = Facts {
         limits: Limits {
-            context: shape.context.min(context as usize),
+            context: options.max_context,
             vocabulary: shape.vocabulary,
         },
         dimensions: shape.hidden,

@@ -94,11 +94,6 @@ impl Load {
     pub fn options(&self) -> Result<Options, Error> {
         let capabilities = self.manifest.engine().capabilities();
         let models = capabilities.models;
-        if self.engine.device != Device::Cpu && !capabilities.runs_on_cards {
-            return Err(Error::Options(format!(
-                "device: {models} run only on a CPU"
-            )));
-        }
         if self.size() > 1 && !capabilities.splits {
             return Err(Error::Split(format!("{models} cannot be split; use 1")));
         }

@@ -1,6 +1,6 @@
 //! Adds adapters to the engine of a language model: it keeps those that jobs name, and trains new ones.
 //!
-//! Training has a thread of its own, which pauses whenever the engine has a job. So it gets only the
+//! Training has a thread of its own, on the CPU even if the model is on a card, which pauses whenever the engine has a job. So it gets only the
 //! time that requests leave, and delays one by at most a single product. Its priority makes it give way
 //! to other processes too.
 
@@ -16,7 +16,6 @@ use izar_common::health::Load;
 use izar_common::id::ItemId;
 use izar_common::prefix::Sketch;
 use izar_common::tune::{BYTE_LIMIT, Order, RANK_LIMIT, Reply, Step};
-use izar_common::wire::agent::Device;
 use izar_models::adapter::Base;
 use izar_models::training::Run;
 
@@ -60,10 +59,8 @@ impl Tunable {
 
     /// Returns the reply, or `None` if it comes later.
     fn obey(&mut self, now: Instant, number: u64, order: Order) -> Result<Option<Reply>, String> {
-        if self.model.engine.device != Device::Cpu || self.model.engine.split > 1 {
-            return Err(
-                "adapters need a deployment that runs on a CPU and is not split".to_owned(),
-            );
+        if self.model.engine.split > 1 {
+            return Err("adapters need a deployment that is not split".to_owned());
         }
         let base = match &mut self.base {
             Some(base) => base,

@@ -31,6 +31,8 @@ mod compiled;
 #[cfg(feature = "cuda")]
 mod driver;
 #[cfg(feature = "gpu")]
+mod encoder;
+#[cfg(feature = "gpu")]
 mod experts;
 #[cfg(feature = "gpu")]
 mod gates;
@@ -38,6 +40,8 @@ mod gates;
 mod inputs;
 #[cfg(feature = "gpu")]
 mod linear;
+#[cfg(feature = "gpu")]
+mod low_rank;
 #[cfg(feature = "gpu")]
 mod matrix;
 #[cfg(feature = "gpu")]

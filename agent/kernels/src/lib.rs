@@ -18,7 +18,9 @@ pub mod host;
 pub mod ledger;
 mod linear;
 mod logits;
+mod low_rank;
 pub mod probe;
+mod recall;
 pub mod recurrent;
 pub mod reference;
 pub mod self_test;
@@ -40,6 +42,8 @@ pub use cpu::{CacheFormat, HeadNorms};
 pub use izar_cpu as cpu;
 pub use linear::{Heads, Input, Linear, Mlp};
 pub use logits::Logits;
+pub use low_rank::LowRank;
+pub use recall::Recall;
 pub use reference::{tensor, values};
 pub use steps::Steps;
 
@@ -146,6 +150,12 @@ impl Ops {
         tensor(values, shape, &self.device)
     }
 
+    /// The rows that a step with this many tokens should have. A card checks each new size of a product.
+    pub fn padded(&self, rows: usize) -> usize {
+        on_card!(self, _card => cuda::bucket(rows));
+        rows
+    }
+
     /// Returns the rows of `x` with these indexes. A card adds rows until they fill a bucket.
     pub fn select(&self, x: Tensor<2>, rows: &[usize]) -> Tensor<2> {
         on_card!(self, card => card.select(x, rows));
@@ -224,6 +234,7 @@ impl Ops {
     /// Computes the gated activation `silu(gate) * up`. `gate_up` is `[rows, 2 * width]`, gates
     /// first.
     pub fn swiglu(&self, gate_up: Tensor<2>) -> Tensor<2> {
+        on_card!(self, card => card.swiglu(gate_up));
         match self.path {
             Path::Kernels(isa) => cpu::swiglu(isa, gate_up),
             Path::Reference => reference::swiglu(gate_up),
@@ -247,6 +258,7 @@ impl Ops {
 
     /// Computes the activation x Φ(x), with the normal distribution's Φ.
     pub fn gelu(&self, x: Tensor<2>) -> Tensor<2> {
+        on_card!(self, card => card.gelu(x));
         match self.path {
             Path::Kernels(isa) => cpu::gelu(isa, x),
             Path::Reference => reference::gelu(x),
@@ -258,6 +270,7 @@ impl Ops {
     /// `qkv` is `[rows, 3 * heads * dim]`, and `lengths` are the rows of each input. Returns `[rows,
     /// heads * dim]`.
     pub fn encode(&self, shape: Grouped, qkv: Tensor<2>, lengths: &Arc<Vec<usize>>) -> Tensor<2> {
+        on_card!(self, card => card.encode(shape, qkv, lengths));
         match self.path {
             Path::Kernels(isa) => cpu::encode(isa, shape, qkv, lengths),
             Path::Reference => reference::encode(shape, qkv, lengths),

@@ -9,7 +9,7 @@ pub mod card;
 use izar_common::wire::agent::Device;
 use izar_formats::model::config::{HyperConnections, LayerSpec};
 
-use super::{CacheFormat, Format, Ops, cuda, on_card};
+use super::{CacheFormat, Format, Grouped, Ops, cuda, on_card};
 
 /// What decides which kernels one card runs for a model.
 #[derive(Debug, Clone)]
@@ -32,6 +32,18 @@ impl Ops {
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn self_test(&self, device: Device, shapes: &Shapes) -> Result<(), cuda::Error> {
         on_card!(self, _card => shapes.check(device, self).collect());
+        Ok(())
+    }
+
+    /// The same for an encoder with this attention, in steps of up to `rows` rows.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    pub fn self_test_encoder(
+        &self,
+        device: Device,
+        shape: Grouped,
+        rows: usize,
+    ) -> Result<(), cuda::Error> {
+        on_card!(self, _card => card::encoder::check(device, self, shape, rows));
         Ok(())
     }
 }

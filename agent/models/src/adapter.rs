@@ -3,25 +3,18 @@
 //! An adapter adds to the rows of its own sequences, after the shared product. So a sequence's result is
 //! the same to the last bit in any batch, and sequences without an adapter are not affected at all.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use burn::tensor::Tensor;
 use half::f16;
 use izar_common::blob;
 use izar_common::id::Hash;
-use izar_formats::adapter::{Adapter, SCALE};
+use izar_formats::adapter::Adapter;
 use izar_formats::model::config::{Attention, Config};
 use izar_formats::model::weights::Source;
-use izar_kernels::cpu::isa::Isa;
-use izar_kernels::cpu::pool;
-use izar_kernels::cpu::small::{View, add_product, dots};
-use izar_kernels::{Input, Linear, Mlp, Ops, values};
+use izar_kernels::{Input, Linear, LowRank, Mlp, Ops};
 
 use super::{Batch, Error};
-
-/// The most rows in one task.
-const ROWS: usize = 8;
 
 /// A product in a layer of the decoder.
 #[derive(Debug, Clone, Copy)]
@@ -42,18 +35,7 @@ pub struct Base {
 
 /// An adapter, ready to be served. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Lora(Arc<Vec<[Vec<Part>; 4]>>);
-
-/// The matrices for some outputs of a [`Site`].
-#[derive(Debug)]
-struct Part {
-    rank: usize,
-    outputs: Range<usize>,
-    /// `[rank, inputs]`.
-    a: Vec<f16>,
-    /// `[rank, outputs]`.
-    b: Vec<f16>,
-}
+pub struct Lora(Arc<Vec<[Vec<LowRank>; 4]>>);
 
 /// The adapter of each row in a step. Empty if no row has one.
 #[derive(Debug, Default)]
@@ -161,17 +143,12 @@ impl Lora {
                 "the adapter has weights beyond 65504, so its training has diverged".to_owned(),
             );
         }
-        let halves = |values: &[f32]| values.iter().copied().map(f16::from_f32).collect();
         let parts = |layer, site: Site| {
             let (mut parts, mut end) = (Vec::new(), 0);
             for (name, outputs) in site.shape(&base.config, layer).1 {
                 end += outputs;
-                parts.extend(adapter.pairs.get(&name).map(|pair| Part {
-                    rank: pair.rank,
-                    outputs: end - outputs..end,
-                    a: halves(&pair.a),
-                    b: halves(&View::new(&pair.b, pair.rank).transposed().to_vec()),
-                }));
+                let pair = adapter.pairs.get(&name);
+                parts.extend(pair.map(|pair| LowRank::new(end - outputs..end, &pair.a, &pair.b)));
             }
             parts
         };
@@ -232,43 +209,18 @@ impl Adapted<'_> {
         x: Input,
         residual: Option<Tensor<2>>,
     ) -> Tensor<2> {
-        let x = x.into_tensor();
         let shared = match residual {
-            Some(residual) => linear.forward_onto(x.clone(), residual),
+            Some(residual) => linear.forward_onto(x.clone().into_tensor(), residual),
             None => linear.forward(x.clone()),
         };
-        let (isa, inputs, [rows, outputs]) = (Isa::best(), x.dims()[1], shared.dims());
-        let (x, mut y) = (values(x), values(shared));
-
-        let (mut tasks, mut rest, mut first) = (Vec::new(), &mut y[..], 0);
-        for run in self
-            .rows
-            .0
-            .chunk_by(|a, b| a == b)
-            .flat_map(|run| run.chunks(ROWS))
-        {
-            let out = rest
-                .split_off_mut(..run.len() * outputs)
-                .expect("each row has a result");
-            let x = View::new(&x, inputs).rows(first..first + run.len());
-            tasks.extend(
-                run[0]
-                    .as_ref()
-                    .map(|lora| (&lora.0[self.layer][site as usize], x, out)),
-            );
-            first += run.len();
-        }
-        pool::each(&mut tasks, |_, (parts, x, out)| {
-            for part in parts.iter() {
-                let mut low = dots(isa, *x, View::new(&part.a, inputs));
-                low.iter_mut().for_each(|x| *x *= SCALE);
-                let (low, b) = (
-                    View::new(&low, part.rank),
-                    View::new(&part.b, part.outputs.len()),
-                );
-                add_product(isa, low, b, &mut out[part.outputs.start..], outputs);
+        let mut runs = Vec::new();
+        let mut end = 0;
+        for run in self.rows.0.chunk_by(|a, b| a == b) {
+            end += run.len();
+            if let Some(lora) = &run[0] {
+                runs.push((end - run.len()..end, &lora.0[self.layer][site as usize][..]));
             }
-        });
-        ops.tensor(y, [rows, outputs])
+        }
+        ops.add_low_rank(x, shared, &runs)
     }
 }

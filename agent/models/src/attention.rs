@@ -86,7 +86,7 @@ impl Attention {
     }
 }
 
-fn grouped(config: &Config, spec: &LayerSpec) -> Grouped {
+pub(super) fn grouped(config: &Config, spec: &LayerSpec) -> Grouped {
     Grouped {
         heads: spec.heads,
         kv_heads: spec.kv_heads(),

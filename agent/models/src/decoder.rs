@@ -254,7 +254,9 @@ impl Decoder {
         // On a card, launching takes so little time that there is nothing to stop.
         let never = AtomicBool::new(false);
         let stop = if network.ops.has_card() { &never } else { stop };
-        let is_regular = wanted.len() == rows;
+        // A graph would keep the adapters of the step that it has recorded.
+        let is_regular =
+            wanted.len() == rows && batch.chunks.iter().all(|chunk| chunk.adapter.is_none());
         let logits = self
             .steps
             .run(&plan, &batch.tokens, is_regular, &mut |plan| {

@@ -18,6 +18,7 @@
 
 pub mod adapter;
 pub mod attention;
+mod biased;
 pub mod decoder;
 pub mod encoder;
 pub mod experts;
@@ -84,7 +85,7 @@ pub struct Chunk {
     /// that this one writes.
     pub blocks: Vec<u32>,
     pub state: StateUse,
-    /// Only on a CPU, in a model that is not split.
+    /// Only in a model that is not split.
     #[serde(skip)]
     pub adapter: Option<adapter::Lora>,
 }
@@ -248,6 +249,11 @@ impl Options {
             group: Group::default(),
         })
     }
+    /// Like `ops`, for the first use of a device, which has a deadline.
+    fn open(&self) -> Result<Ops, Error> {
+        let _step = startup::step(self.device, "opening the card");
+        self.ops()
+    }
     pub(crate) fn ops(&self) -> Result<Ops, Error> {
         Ops::open(self.device, self.path, self.tensor_cores).map_err(Error::Device)
     }
@@ -314,8 +320,7 @@ pub fn load(
 ) -> Result<Loaded, Error> {
     // Fail before reading gigabytes if the device cannot be used.
     if options.group.is_alone() {
-        let _step = startup::step(options.device, "opening the card");
-        options.ops()?;
+        options.open()?;
     }
     let source = Source::of(manifest, files, key)?;
     let config = source.check()?;

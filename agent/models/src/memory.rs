@@ -5,7 +5,7 @@
 //! the planner preempts.
 
 use izar_common::wire::agent::{CACHE_BYTES, CacheType, EngineOptions, Kernels, Quant};
-use izar_formats::model::config::Config;
+use izar_formats::model::config::{Config, Wanted};
 use izar_formats::model::weights::Source;
 use izar_kernels::{CacheFormat, Format, Ops, TOKENS, cuda};
 pub use izar_sizing::EXTRA_SEQUENCES;
@@ -118,6 +118,36 @@ pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64
             mib(bytes),
             mib(left)
         ))),
+    }
+}
+
+/// Checks that an NVIDIA card holds a model that keeps nothing between its steps.
+pub(super) fn check_fixed(
+    options: &Options,
+    tensors: &[Wanted],
+    step_bytes: usize,
+) -> Result<(), Error> {
+    let bits = match options.format {
+        Format::F32 => 32,
+        Format::F16 | Format::Int16 => 16,
+        Format::Int8 => 9,
+        Format::Int4 => 5,
+    };
+    let weights: usize = tensors
+        .iter()
+        .map(|tensor| tensor.shape.iter().product::<usize>())
+        .sum();
+    let bytes = (weights * bits / 8 + step_bytes) as u64;
+    match cuda::memory(options.device) {
+        Some(cuda::Memory { free_bytes, .. }) if free_bytes < bytes => Err(Error::Memory {
+            device: options.device,
+            reason: format!(
+                "the model needs {} MiB, but {} MiB are free; free the card, or use a smaller --quant",
+                bytes >> 20,
+                free_bytes >> 20
+            ),
+        }),
+        _ => Ok(()),
     }
 }
 

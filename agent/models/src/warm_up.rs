@@ -75,6 +75,21 @@ impl WarmUp {
     }
 }
 
+/// Runs a first step of an encoder or of Whisper, in which a card checks its products.
+pub(crate) fn once(
+    device: Device,
+    action: &str,
+    step: impl FnOnce() -> Vec<f32>,
+) -> Result<(), Error> {
+    let _step = startup::step(device, action);
+    let numbers = cuda::checked(step).map_err(Error::Device)?;
+    if device != Device::Cpu && !numbers.iter().all(|x| x.is_finite()) {
+        return Err(Error::Device(cuda::Error::NotFinite(device)));
+    }
+    cuda::save_kernels();
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,14 +13,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use burn::tensor::Tensor;
 use izar_common::chat::{Logprobs, Token};
 use izar_formats::model::weights::Source;
-use izar_formats::model::whisper::{self as shape, POSITIONS};
-use izar_kernels::cpu::attention::Recall;
+use izar_formats::model::whisper::{self as shape, POSITIONS, Stack};
 use izar_kernels::cpu::isa::Isa;
 use izar_kernels::cpu::small::View;
-use izar_kernels::{Format, Grouped, LayerNorm, Linear, Ops, Row, values};
+use izar_kernels::{LayerNorm, Linear, Ops, Recall, startup, values};
 use izar_text::Speech;
 
-use super::{Error, LAYERS, Options};
+use super::biased::{Reader, attention};
+use super::{Error, LAYERS, Options, memory, warm_up};
 use mel::Mel;
 
 /// A piece counts as silent if the model thinks so with this probability, and the mean log-probability
@@ -38,7 +38,6 @@ pub struct Transcript {
 /// A loaded model.
 pub struct Whisper {
     ops: Ops,
-    isa: Isa,
     shape: shape::Whisper,
     speech: Speech,
     mel: Mel,
@@ -80,26 +79,49 @@ struct Memory {
     tokens: Recall,
 }
 
-struct Loading<'a> {
-    source: &'a Source,
-    ops: &'a Ops,
-    format: Format,
-    hidden: usize,
-}
-
 impl Whisper {
+    /// Reads the weights. A card is checked first, and warmed up last.
     pub fn load(
         shape: shape::Whisper,
         speech: Speech,
         source: &Source,
         options: &Options,
     ) -> Result<Self, Error> {
-        let (ops, hidden, isa) = (options.ops()?, shape.hidden, Isa::best());
-        let loading = Loading {
+        let ops = options.open()?;
+        let Stack { layers, heads, .. } = shape.decoder;
+        let recall_bytes = 8 * layers * (POSITIONS + shape.context) * shape.hidden;
+        memory::check_fixed(options, &shape.tensors(), recall_bytes)?;
+        for (heads, rows) in [(shape.encoder.heads, POSITIONS), (heads, 1)] {
+            ops.self_test_encoder(options.device, attention(shape.hidden, heads), rows)
+                .map_err(Error::Device)?;
+        }
+        let whisper = Self::read(ops, shape, speech, source, options)?;
+        if whisper.ops.has_card() {
+            warm_up::once(options.device, "warming up with silence", || {
+                let x = whisper.decode(whisper.speech.start, 0, &mut whisper.listen(&[]));
+                values(whisper.words.forward(x))
+            })?;
+        }
+        Ok(whisper)
+    }
+
+    fn read(
+        ops: Ops,
+        shape: shape::Whisper,
+        speech: Speech,
+        source: &Source,
+        options: &Options,
+    ) -> Result<Self, Error> {
+        let _step = startup::reading_weights(options.device);
+        let hidden = shape.hidden;
+        let loading = Reader {
             source,
             ops: &ops,
+            prefix: "model.",
             format: options.format,
+            terms: 2,
             hidden,
+            epsilon: 1e-5,
         };
         let encoder =
             |at| loading.layer(&format!("encoder.layers.{at}"), shape.encoder.intermediate);
@@ -113,7 +135,7 @@ impl Whisper {
         let times = loading.read("encoder.embed_positions.weight", &[POSITIONS, hidden])?;
         let words = loading.read("decoder.embed_tokens.weight", &[shape.vocabulary, hidden])?;
         Ok(Self {
-            mel: Mel::new(isa, shape.mels),
+            mel: Mel::new(Isa::best(), shape.mels),
             convolutions: [
                 loading.convolution("conv1", shape.mels)?,
                 loading.convolution("conv2", hidden)?,
@@ -130,7 +152,6 @@ impl Whisper {
                 .collect::<Result<_, _>>()?,
             decoder_norm: loading.norm("decoder.layer_norm")?,
             ops,
-            isa,
             shape,
             speech,
         })
@@ -198,13 +219,6 @@ impl Whisper {
         let x = self.convolve(first, &self.mel.spectrogram(samples), self.shape.mels, 1);
         let mut x = self.convolve(second, &values(x), hidden, 2) + self.times.clone();
 
-        let dim = hidden / heads;
-        let attention = Grouped {
-            heads,
-            kv_heads: heads,
-            dim,
-            scale: 1.0 / (dim as f32).sqrt(),
-        };
         let lengths = Arc::new(vec![POSITIONS]);
         for layer in &self.encoder {
             let qkv = layer
@@ -212,18 +226,19 @@ impl Whisper {
                 .forward(ops.layer_norm(x.clone(), &layer.attention_norm));
             x = layer
                 .output
-                .forward_onto(ops.encode(attention, qkv, &lengths), x);
+                .forward_onto(ops.encode(attention(hidden, heads), qkv, &lengths), x);
             x = layer.feed_forward(ops, x);
         }
         let x = ops.layer_norm(x, &self.encoder_norm);
 
-        let empty = || Recall::new(self.shape.decoder.heads, hidden / self.shape.decoder.heads);
+        let empty =
+            |positions| Recall::new(ops, attention(hidden, self.shape.decoder.heads), positions);
         let memory = |(_, cross): &(Layer, Cross)| {
-            let mut sound = empty();
-            sound.extend(&values(cross.kv.forward(x.clone())));
+            let mut sound = empty(POSITIONS);
+            sound.extend(cross.kv.forward(x.clone()));
             Memory {
                 sound,
-                tokens: empty(),
+                tokens: empty(self.shape.context),
             }
         };
         self.decoder.iter().map(memory).collect()
@@ -247,20 +262,16 @@ impl Whisper {
         let x = self.words.embed(ops, [token as usize].into_iter());
         let mut x = x + row(self.positions[position * hidden..][..hidden].to_vec());
         for ((layer, cross), memory) in self.decoder.iter().zip(memories) {
-            let qkv = values(
-                layer
-                    .qkv
-                    .forward(ops.layer_norm(x.clone(), &layer.attention_norm)),
-            );
-            memory.tokens.extend(&qkv[hidden..]);
-            x = layer
-                .output
-                .forward_onto(row(memory.tokens.attend(self.isa, &qkv[..hidden])), x);
+            let qkv = layer
+                .qkv
+                .forward(ops.layer_norm(x.clone(), &layer.attention_norm));
+            memory.tokens.extend(qkv.clone());
+            x = layer.output.forward_onto(memory.tokens.attend(ops, qkv), x);
 
-            let query = values(cross.query.forward(ops.layer_norm(x.clone(), &cross.norm)));
+            let query = cross.query.forward(ops.layer_norm(x.clone(), &cross.norm));
             x = cross
                 .output
-                .forward_onto(row(memory.sound.attend(self.isa, &query)), x);
+                .forward_onto(memory.sound.attend(ops, query), x);
             x = layer.feed_forward(ops, x);
         }
         ops.layer_norm(x, &self.decoder_norm)
@@ -275,48 +286,7 @@ impl Layer {
     }
 }
 
-impl Loading<'_> {
-    fn read(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
-        Ok(self.source.encoder_rows(&format!("model.{name}"), shape)?)
-    }
-
-    fn pack(&self, weights: &[f32], inputs: usize, bias: Option<Vec<f32>>) -> Linear {
-        let row = |output: usize| Row::F32(&weights[output * inputs..][..inputs]);
-        self.ops
-            .linear(self.format, weights.len() / inputs, inputs, row, bias, 2)
-    }
-
-    fn norm(&self, name: &str) -> Result<LayerNorm, Error> {
-        let part = |part: &str| {
-            let values = self.read(&format!("{name}.{part}"), &[self.hidden])?;
-            Ok::<_, Error>(self.ops.tensor(values, [self.hidden]))
-        };
-        Ok(LayerNorm {
-            weight: part("weight")?,
-            bias: part("bias")?,
-            epsilon: 1e-5,
-        })
-    }
-
-    /// Reads projections of the same input as one layer. Those of keys have no bias.
-    fn linear(
-        &self,
-        prefix: &str,
-        parts: &[&str],
-        outputs: usize,
-        inputs: usize,
-    ) -> Result<Linear, Error> {
-        let (mut weights, mut bias) = (Vec::new(), Vec::new());
-        for part in parts {
-            weights.extend(self.read(&format!("{prefix}.{part}.weight"), &[outputs, inputs])?);
-            bias.extend(match *part {
-                "k_proj" => vec![0.0; outputs],
-                _ => self.read(&format!("{prefix}.{part}.bias"), &[outputs])?,
-            });
-        }
-        Ok(self.pack(&weights, inputs, Some(bias)))
-    }
-
+impl Reader<'_> {
     /// Reads a convolution as a layer whose input is three rows in succession.
     fn convolution(&self, name: &str, channels: usize) -> Result<Linear, Error> {
         let weights = self.read(
@@ -333,22 +303,22 @@ impl Loading<'_> {
     }
 
     fn layer(&self, name: &str, intermediate: usize) -> Result<Layer, Error> {
-        let (attention, hidden) = (format!("{name}.self_attn"), self.hidden);
+        let (attention, hidden) = (format!("{name}.self_attn."), self.hidden);
         Ok(Layer {
-            attention_norm: self.norm(&format!("{attention}_layer_norm"))?,
+            attention_norm: self.norm(&format!("{name}.self_attn_layer_norm"))?,
             qkv: self.linear(&attention, &["q_proj", "k_proj", "v_proj"], hidden, hidden)?,
             output: self.linear(&attention, &["out_proj"], hidden, hidden)?,
             norm: self.norm(&format!("{name}.final_layer_norm"))?,
-            up: self.linear(name, &["fc1"], intermediate, hidden)?,
-            down: self.linear(name, &["fc2"], hidden, intermediate)?,
+            up: self.linear(name, &[".fc1"], intermediate, hidden)?,
+            down: self.linear(name, &[".fc2"], hidden, intermediate)?,
         })
     }
 
     fn cross(&self, name: &str) -> Result<Cross, Error> {
-        let attention = format!("{name}.encoder_attn");
+        let attention = format!("{name}.encoder_attn.");
         let linear = |parts| self.linear(&attention, parts, self.hidden, self.hidden);
         Ok(Cross {
-            norm: self.norm(&format!("{attention}_layer_norm"))?,
+            norm: self.norm(&format!("{name}.encoder_attn_layer_norm"))?,
             query: linear(&["q_proj"])?,
             kv: linear(&["k_proj", "v_proj"])?,
             output: linear(&["out_proj"])?,

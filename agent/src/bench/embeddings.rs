@@ -7,7 +7,6 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_common::chat::{INPUTS, JobEvent};
-use izar_common::manifest::BERT;
 use izar_common::wire::agent::Quant;
 use izar_engine::embedder::{Embedder, Facts};
 use izar_engine::inputs::Limits;
@@ -103,9 +102,8 @@ fn start(options: &Options) -> anyhow::Result<(Text, Drive)> {
     let bundle = Bundle::from_encoder_folder(&options.model).with_context(context)?;
     let text = Text::new(&bundle).with_context(context)?;
     let source = Source::open(&options.model).with_context(context)?;
-    let shape = source.check_encoder().with_context(context)?;
-    let shape = shape.with_context(|| format!("the model is not a {BERT} encoder"))?;
     let embedding = bundle.embedding.context("the model makes no embeddings")?;
+    let shape = embedding.check(&source).with_context(context)?;
     let how = izar_models::Options::of(&options.engine.options(options.quant, 1))?;
     let facts = Facts {
         limits: Limits {

@@ -1,6 +1,8 @@
 //! Compares the BERT encoder with sentence-transformers, using a small random checkpoint
 //! (`tests/golden/bert`, whose `make.py` describes it), and checks that a vector depends only on its
-//! own text.
+//! own text. `published` does the same for the other families.
+
+mod published;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +20,7 @@ use izar_kernels::Format;
 use izar_kernels::cpu::isa::Isa;
 use izar_models::Options;
 use izar_models::encoder::Encoder;
-use izar_text::{Bundle, Embedding, Pooling, Text, pair};
+use izar_text::{Bundle, Embedding, Pooling, Text};
 use serde::Deserialize;
 
 /// The largest accepted error of a number in a vector of length 1.
@@ -148,7 +150,7 @@ fn a_vector_has_the_same_bits_alone_and_in_any_batch_and_with_every_instruction_
         let portable =
             load(made, izar_kernels::Path::Kernels(Isa::Portable), format).embed(&inputs);
         for isa in Isa::ALL.into_iter().filter(|isa| isa.available()) {
-            let encoder = load(made, izar_kernels::Path::Kernels(isa), format);
+            let mut encoder = load(made, izar_kernels::Path::Kernels(isa), format);
             let alone: Vec<Vec<f32>> = inputs.iter().flat_map(|i| encoder.embed(&[i])).collect();
             assert_eq!(bits(&alone), bits(&portable), "{isa:?} {format:?}");
             let mut reversed: Vec<&[Token]> = inputs.iter().rev().copied().collect();
@@ -177,13 +179,26 @@ fn a_cross_encoder_cuts_and_scores_pairs_like_transformers() {
     let bundle = Bundle::from_encoder_folder(&folder).unwrap();
     let text = Text::new(&bundle).unwrap();
     for case in &cases {
-        let query = text.encode(&case.query).unwrap();
-        let document = text.encode(&case.document).unwrap();
+        let query = text.query(&case.query, usize::MAX, None).unwrap();
         assert_eq!(
-            pair(&query, &document, text.separator().unwrap(), case.most),
+            query
+                .pair(&case.document, usize::MAX, case.most)
+                .unwrap()
+                .tokens,
             case.tokens
         );
     }
+    let pair = |query| {
+        text.query(query, 40, None)
+            .unwrap()
+            .pair("a", 40, 40)
+            .unwrap()
+    };
+    assert_eq!(
+        pair("the [SEP] cat"),
+        pair("the cat"),
+        "only one separator begins the document"
+    );
 
     let source = Source::open(&folder).unwrap();
     let inputs: Vec<&[Token]> = cases.iter().map(|case| &case.tokens[..]).collect();
@@ -195,7 +210,8 @@ fn a_cross_encoder_cuts_and_scores_pairs_like_transformers() {
             path,
             ..Options::default()
         };
-        let encoder = Encoder::load(shape, bundle.embedding.unwrap(), &source, &options).unwrap();
+        let mut encoder =
+            Encoder::load(shape, bundle.embedding.unwrap(), &source, &options).unwrap();
         close(
             &encoder.embed(&inputs).concat(),
             &expected,

@@ -7,7 +7,7 @@
 //! name another folder with such checkpoints. `card` does the same with the kernels for cards.
 
 #[cfg(feature = "wgpu-tests")]
-mod card;
+pub mod card;
 mod memory;
 #[cfg(feature = "wgpu-tests")]
 mod pairs;
@@ -91,7 +91,7 @@ fn paths() -> Vec<izar_kernels::Path> {
     kernels.chain([izar_kernels::Path::Reference]).collect()
 }
 
-fn load(folder: &Path, options: &Options) -> Loaded {
+pub fn load(folder: &Path, options: &Options) -> Loaded {
     let source = Source::open(folder).unwrap();
     izar_models::build(&source.config().unwrap(), &source, options).unwrap()
 }

@@ -128,6 +128,11 @@ fn a_run_that_continues_from_a_checkpoint_ends_with_the_same_bits() {
 
 #[test]
 fn a_sequence_has_the_same_logits_whatever_adapters_share_its_batch() {
+    mixed_batch(served("qwen3", Format::Int4));
+}
+
+/// Checks a batch with several adapters against its sequences alone, and returns its logits.
+fn mixed_batch(mut model: Box<dyn CausalLm>) -> Vec<f32> {
     let (network, mut run, examples) = (
         network("qwen3"),
         Run::new(&base("qwen3"), 4),
@@ -142,8 +147,8 @@ fn a_sequence_has_the_same_logits_whatever_adapters_share_its_batch() {
         (&examples[0], None),
         (&examples[1], Some(&second)),
         (&examples[2], Some(&second)),
+        (&examples[1], Some(&first)),
     ];
-    let mut model = served("qwen3", Format::Int4);
     for wants in [Wants::All, Wants::Last] {
         let alone: Vec<_> = all
             .iter()
@@ -152,6 +157,7 @@ fn a_sequence_has_the_same_logits_whatever_adapters_share_its_batch() {
         assert!(alone[0] != alone[1], "the adapter matters");
         assert!(logits(model.as_mut(), wants, &all) == alone.concat());
     }
+    logits(model.as_mut(), Wants::Last, &all).concat()
 }
 
 #[test]
@@ -174,4 +180,27 @@ fn an_adapter_for_another_model_is_refused() {
             .to_string()
             .contains("dense Llama and Qwen")
     );
+}
+
+#[cfg(feature = "wgpu-tests")]
+mod card {
+    use super::*;
+
+    #[test]
+    fn adapters_agree_with_the_cpu_and_do_not_affect_each_other() {
+        let (_turn, options) = crate::golden::card::card();
+        let [got, expected] = [options.device, Default::default()].map(|device| {
+            mixed_batch(
+                crate::golden::load(
+                    &path("qwen3"),
+                    &Options {
+                        device,
+                        ..options.clone()
+                    },
+                )
+                .model,
+            )
+        });
+        izar_kernels::cuda::check::compare(&got, &expected, 1e-5).unwrap();
+    }
 }

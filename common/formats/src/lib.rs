@@ -1,6 +1,7 @@
 //! Reads and checks model files, for the controller at import and for workers when they load.
 //!
-//! - `gguf`, `safetensors`: the containers.
+//! - `gguf`, `safetensors`, `pytorch`: the containers.
+//! - `published`: which files of a downloaded folder count.
 //! - `model`: a model's shape, and its weights by canonical names.
 //! - `adapter`: LoRA adapters.
 //!
@@ -10,5 +11,7 @@
 pub mod adapter;
 pub mod gguf;
 pub mod model;
+pub mod published;
+mod pytorch;
 pub mod safetensors;
 mod source;

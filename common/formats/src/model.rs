@@ -10,6 +10,7 @@ pub mod config;
 pub mod encoder;
 pub mod gguf;
 pub mod minifloat;
+mod surplus;
 pub mod weights;
 pub mod whisper;
 

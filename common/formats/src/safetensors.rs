@@ -14,7 +14,8 @@ use std::path::Path;
 
 use izar_common::seal::DataKey;
 
-use crate::source::Source;
+use crate::pytorch;
+use crate::source::{Extent, Source, Transposed};
 pub use checkpoint::{Checkpoint, Fault, INDEX};
 pub use header::Dtype;
 
@@ -27,6 +28,8 @@ pub enum Error {
     Corrupt(String),
     #[error("tensor `{tensor}` is stored as {kind}, which is not supported")]
     Unsupported { tensor: String, kind: String },
+    #[error("{0}; download it again, or convert it to safetensors")]
+    Pytorch(String),
     #[error("there is no tensor `{0}`")]
     NoTensor(String),
     /// The files contradict each other or the index.
@@ -44,6 +47,8 @@ pub struct Tensor {
     /// Where its bytes begin in the file.
     pub offset: u64,
     pub bytes: u64,
+    /// It is a matrix that is stored column by column. Only PyTorch does that.
+    pub(crate) is_transposed: bool,
 }
 
 impl Tensor {
@@ -66,6 +71,12 @@ impl File {
     pub fn open(path: &Path, key: Option<&DataKey>) -> Result<Self, Error> {
         let (source, length) = Source::open(path, key).map_err(Error::Read)?;
         let tensors = header::read(source.reader(length), length)?;
+        Ok(Self::new(source, tensors))
+    }
+    /// Like [`File::open`], for a file that `torch.save` has written.
+    fn open_pytorch(path: &Path, key: Option<&DataKey>) -> Result<Self, Error> {
+        let (source, length) = Source::open(path, key).map_err(Error::Read)?;
+        let tensors = pytorch::read(&source, length).map_err(Error::Pytorch)?;
         Ok(Self::new(source, tensors))
     }
     /// Reads a file that is already in memory (for tests).
@@ -98,9 +109,29 @@ impl File {
         let tensor = self
             .tensor(name)
             .ok_or_else(|| Error::NoTensor(name.to_owned()))?;
-        self.source
-            .read(tensor.offset, tensor.bytes)
+        self.extent(tensor)
+            .row(0, tensor.bytes)
             .map_err(Error::Read)
+    }
+
+    fn extent(&self, tensor: &Tensor) -> Extent {
+        let stored = Extent {
+            source: self.source.clone(),
+            offset: tensor.offset,
+        };
+        if !tensor.is_transposed {
+            return stored;
+        }
+        let matrix = Transposed {
+            stored,
+            rows: tensor.shape[0],
+            columns: tensor.shape[1],
+            number_bytes: tensor.dtype.bits() / 8,
+        };
+        Extent {
+            source: Source::Transposed(matrix.into()),
+            offset: 0,
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! needs unsafe code.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,6 +12,8 @@ use std::sync::Arc;
 use izar_common::seal::DataKey;
 use izar_common::seal::file::SealedFile;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+
+use crate::published;
 
 /// How much of a file's header is read at once.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -21,6 +23,16 @@ pub(crate) enum Source {
     Disk(Arc<File>),
     Sealed(Arc<SealedFile>),
     Memory(Arc<Vec<u8>>),
+    Transposed(Arc<Transposed>),
+}
+
+/// A matrix that is stored column by column, and read as if it were stored row by row.
+#[derive(Debug)]
+pub(crate) struct Transposed {
+    pub stored: Extent,
+    pub rows: u64,
+    pub columns: u64,
+    pub number_bytes: u64,
 }
 
 /// A tensor's bytes. They stay readable after the rest of the file is dropped.
@@ -49,7 +61,7 @@ impl Extent {
         let (file, at, bytes) = match &self.source {
             Source::Disk(file) => (&**file, offset, bytes),
             Source::Sealed(file) => file.locate(offset),
-            Source::Memory(_) => return,
+            Source::Memory(_) | Source::Transposed(_) => return,
         };
         // Only a hint: reading the row reports any error.
         let _ = posix_fadvise(
@@ -67,7 +79,11 @@ impl Source {
         let file = File::open(path)?;
         let Some(key) = key else {
             let length = file.metadata()?.len();
-            return Ok((Self::Disk(file.into()), length));
+            let source = Self::Disk(file.into());
+            published::refuse_pointer(
+                &source.read(0, length.min(published::POINTER.len() as u64))?,
+            )?;
+            return Ok((source, length));
         };
         let file = Arc::new(SealedFile::open(file, key)?);
         Ok((Self::Sealed(file.clone()), file.bytes))
@@ -79,6 +95,7 @@ impl Source {
         match self {
             Self::Memory(all) => Ok(all[offset as usize..(offset + bytes) as usize].to_vec()),
             Self::Sealed(file) => file.read(offset, bytes),
+            Self::Transposed(matrix) => matrix.read(offset, bytes),
             Self::Disk(file) => {
                 let mut into = vec![0; bytes as usize];
                 file.read_exact_at(&mut into, offset)?;
@@ -88,13 +105,41 @@ impl Source {
     }
 
     /// Reads the first `length` bytes in order.
-    pub(crate) fn reader(&self, length: u64) -> impl Read {
+    pub(crate) fn reader(&self, length: u64) -> impl Read + Seek {
         let reader = Reader {
             source: self,
             at: 0,
             length,
         };
         BufReader::with_capacity(BUFFER_BYTES, reader)
+    }
+}
+
+impl Transposed {
+    /// Reads whole numbers. Each call reads all of the matrix.
+    fn read(&self, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
+        let size = self.number_bytes;
+        let all = self.stored.row(0, self.rows * self.columns * size)?;
+        let mut wanted = Vec::with_capacity(bytes as usize);
+        for index in offset / size..(offset + bytes) / size {
+            let stored = index % self.columns * self.rows + index / self.columns;
+            wanted.extend_from_slice(&all[(stored * size) as usize..][..size as usize]);
+        }
+        Ok(wanted)
+    }
+}
+
+impl Seek for Reader<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let at = match to {
+            SeekFrom::Start(at) => Some(at),
+            SeekFrom::End(distance) => self.length.checked_add_signed(distance),
+            SeekFrom::Current(distance) => self.at.checked_add_signed(distance),
+        };
+        self.at = at
+            .filter(|at| *at <= self.length)
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok(self.at)
     }
 }
 

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use izar_common::chat::Token;
 use izar_formats::gguf::{self, vocabulary};
-use izar_formats::model::encoder;
+use izar_formats::published;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::embedding::Embedding;
+use crate::embedding::{Embedding, Prompts};
 use crate::reply::{Format, harmony};
 use crate::{DeepSeek, Error, Speech, ggml, tiktoken};
 
@@ -47,6 +47,9 @@ pub struct Bundle {
     /// What the model returns for a text, if it makes embeddings. Such a model writes no text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub embedding: Option<Embedding>,
+    /// What such a model expects around its texts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prompts: Option<Prompts>,
     /// Set if the model transcribes speech.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub speech: Option<Speech>,
@@ -165,6 +168,7 @@ impl Bundle {
             add_bos: false,
             defaults: Defaults::default(),
             embedding: None,
+            prompts: None,
             speech: None,
         }
     }
@@ -203,6 +207,7 @@ impl Bundle {
             tokenizer: Some(found.json),
             defaults: Defaults::from_gguf(file)?.or_careful(),
             embedding: None,
+            prompts: None,
             speech: None,
             deepseek: None,
         }
@@ -273,6 +278,7 @@ impl Bundle {
             tokenizer: Some(tokenizer),
             defaults: Defaults::read("generation_config.json", &generation)?.or_careful(),
             embedding: None,
+            prompts: None,
             speech: None,
             chat_template,
             tool_template,
@@ -337,25 +343,6 @@ impl Bundle {
             ..bundle
         })
     }
-
-    /// Reads that of an encoder from a folder in the format of sentence-transformers.
-    pub fn from_encoder_folder(folder: &Path) -> Result<Self, Error> {
-        let tokenizer = json(folder, "tokenizer.json")?.ok_or(Error::Missing {
-            name: "tokenizer.json",
-        })?;
-        let lowercase = tokenizer["normalizer"]["lowercase"] == Value::Bool(true);
-        let config = json(folder, "config.json")?.unwrap_or_default();
-        let embedding = if encoder::is_cross(&config) {
-            Embedding::of_cross_encoder(folder, id_of(&tokenizer, "[SEP]"))?
-        } else {
-            Embedding::from_folder(folder, lowercase)?
-        };
-        Ok(Self {
-            embedding: Some(embedding),
-            tokenizer: Some(tokenizer),
-            ..Self::echo()
-        })
-    }
 }
 
 fn add(ids: &mut Vec<Token>, id: Token) {
@@ -375,17 +362,17 @@ pub(super) fn read(folder: &Path, name: &str) -> Result<Option<String>, Error> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error)),
     };
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     file.take(FILE_LIMIT + 1)
-        .read_to_string(&mut text)
+        .read_to_end(&mut bytes)
         .map_err(failed)?;
-    if text.len() as u64 > FILE_LIMIT {
+    if bytes.len() as u64 > FILE_LIMIT {
         return Err(Error::Malformed {
             name: name.to_owned(),
             reason: format!("it is larger than {FILE_LIMIT} bytes"),
         });
     }
-    Ok(Some(text))
+    Ok(Some(published::text(&bytes).map_err(failed)?.to_owned()))
 }
 
 pub(super) fn json(folder: &Path, name: &str) -> Result<Option<Value>, Error> {
@@ -447,7 +434,7 @@ fn first_id(value: &Value) -> Option<Token> {
     ids(value)?.first().copied()
 }
 
-fn id_of(tokenizer: &Value, text: &str) -> Option<Token> {
+pub(super) fn id_of(tokenizer: &Value, text: &str) -> Option<Token> {
     let added = tokenizer["added_tokens"]
         .as_array()?
         .iter()

@@ -7,9 +7,6 @@ use izar_common::chat::Token;
 
 use crate::{Error, Text};
 
-/// The tokens that a pair has in addition to its texts: `[CLS]`, and `[SEP]` twice.
-pub const PAIR_MARKERS: usize = 3;
-
 impl Text {
     /// Encodes a text like [`Text::encode`], and keeps at most `most` tokens: its first ones, and
     /// those that the model expects at the end of every input, such as `[SEP]`.
@@ -47,28 +44,6 @@ impl Text {
     }
 }
 
-/// Joins a query and a document, each encoded as `[CLS] text [SEP]`, into a cross-encoder's input of
-/// at most `most` tokens. The longer text is cut first, as by `longest_first` in transformers.
-///
-/// Workers find the document by the first separator, so any inside the query are left out.
-pub fn pair(query: &[Token], document: &[Token], separator: Token, most: usize) -> Vec<Token> {
-    let ([first, query @ .., _], [_, document @ .., _]) = (query, document) else {
-        return Vec::new();
-    };
-    let mut query = query.to_vec();
-    query.retain(|token| *token != separator);
-
-    let room = most.saturating_sub(PAIR_MARKERS);
-    let shorter = query.len().min(document.len()).min(room / 2);
-    query.truncate(if query.len() > document.len() {
-        room - shorter
-    } else {
-        shorter
-    });
-    let document = &document[..document.len().min(room - query.len())];
-    [&[*first], &query[..], &[separator], document, &[separator]].concat()
-}
-
 /// Removes tokens before the `last` ones until `most` are left.
 fn cut(mut tokens: Vec<Token>, last: usize, most: usize) -> Vec<Token> {
     let last = last.min(most);
@@ -104,13 +79,5 @@ mod tests {
         let text = Arc::new(Text::new(&Bundle::echo()).unwrap());
         assert_eq!(text.decode(&echo::encode("naïve €")), "naïve €");
         assert_eq!(text.decode(&echo::encode("€")[..2]), "\u{fffd}");
-    }
-
-    #[test]
-    fn a_separator_inside_a_query_does_not_begin_the_document() {
-        assert_eq!(
-            pair(&[1, 7, 2, 8, 2], &[1, 9, 2], 2, 99),
-            [1, 7, 8, 2, 9, 2]
-        );
     }
 }

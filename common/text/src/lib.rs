@@ -12,10 +12,12 @@ mod decode;
 mod deepseek;
 pub mod echo;
 mod embedding;
+mod encoder_folder;
 mod ggml;
 pub mod grammar;
 mod infill;
 mod input;
+mod pair;
 pub mod reply;
 mod special;
 mod speech;
@@ -23,6 +25,7 @@ mod spm;
 mod stop;
 mod template;
 mod tiktoken;
+mod wordpiece;
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,9 +37,9 @@ pub use bundle::{Bundle, Defaults};
 pub use decode::Detokenizer;
 use decode::Table;
 pub use deepseek::DeepSeek;
-pub use embedding::{Embedding, Pooling};
+pub use embedding::{Embedding, Pooling, Prompts};
 use grammar::calls::{Marker, Style};
-pub use input::{PAIR_MARKERS, pair};
+pub use pair::{Pair, Query};
 use reply::{Format, Markers, Reader, Thinking, harmony};
 use special::Guard;
 pub use speech::Speech;
@@ -107,6 +110,7 @@ pub struct Text {
     table: Table,
     eos: Vec<Token>,
     defaults: Defaults,
+    prompts: Prompts,
 }
 
 enum Language {
@@ -120,6 +124,8 @@ struct Model {
     template: Option<Template>,
     /// The template for conversations with tools, if the model has one of its own for them.
     tool_template: Option<Template>,
+    /// The template of a language model that ranks documents.
+    pair_template: Option<Template>,
     deepseek: Option<DeepSeek>,
     guard: Guard,
     /// The token that starts every plain prompt, if the model expects one.
@@ -147,12 +153,14 @@ impl Text {
     /// Builds the tokenizer, its table of bytes and the template; may take some hundred
     /// milliseconds.
     pub fn new(bundle: &Bundle) -> Result<Self, Error> {
+        let prompts = bundle.prompts.clone().unwrap_or_default();
         let Some(json) = &bundle.tokenizer else {
             return Ok(Self {
                 language: Language::Echo,
                 table: echo::table(),
                 eos: Vec::new(),
                 defaults: bundle.defaults,
+                prompts,
             });
         };
         // By way of text, because deserializing a value would compile the library's large parser again.
@@ -209,6 +217,11 @@ impl Text {
             tokenizer,
             template,
             tool_template,
+            pair_template: prompts
+                .pair_template
+                .as_deref()
+                .map(Template::for_pairs)
+                .transpose()?,
             guard,
             bos,
             deepseek: bundle.deepseek,
@@ -223,6 +236,7 @@ impl Text {
             table,
             eos: bundle.eos.clone(),
             defaults: bundle.defaults,
+            prompts,
         })
     }
 
@@ -495,15 +509,14 @@ impl Text {
             Language::Model(model) => Some(model.embedding?.dimensions),
         }
     }
-    /// The token between query and document, if the model is a cross-encoder.
-    pub fn separator(&self) -> Option<Token> {
-        let Language::Model(model) = &self.language else {
-            return None;
-        };
-        match model.embedding?.pooling {
-            Pooling::Score { separator } => Some(separator),
-            Pooling::Mean | Pooling::First => None,
-        }
+    /// Whether the model reads a query together with a document, and returns a score.
+    pub fn is_cross_encoder(&self) -> bool {
+        matches!(&self.language, Language::Model(model) if model.embedding.is_some_and(|made| made.pooling.is_score()))
+    }
+
+    /// What an embedding model expects before its texts.
+    pub fn prompts(&self) -> &Prompts {
+        &self.prompts
     }
 
     /// One more than the highest token that the tokenizer knows. The model itself may have more

@@ -96,6 +96,48 @@ struct Raised;
 
 impl Template {
     pub(super) fn new(source: &str, bos: Option<&str>, eos: Option<&str>) -> Result<Self, Error> {
+        let mut template = Self::compile(source, bos, eos)?;
+        template.findings = habits::study(&template)?;
+        template.environment.set_fuel(Some(FUEL));
+        Ok(template)
+    }
+
+    /// Compiles the template of a reranker, which must show both texts.
+    pub(super) fn for_pairs(source: &str) -> Result<Self, Error> {
+        let template = Self::compile(source, None, None)?;
+        let [query, document] = ["a first text", "a second text"];
+        let rendered = template.render_pair("", query, document)?;
+        match rendered.contains(query) && rendered.contains(document) {
+            true => Ok(template),
+            false => Err(Error::Template(
+                "a reranker's must show the roles `query` and `document`".into(),
+            )),
+        }
+    }
+
+    /// Renders a pair as sentence-transformers and vLLM do. An empty instruction means the template's own.
+    pub(super) fn render_pair(
+        &self,
+        instruction: &str,
+        query: &str,
+        document: &str,
+    ) -> Result<String, Error> {
+        let all = [
+            ("system", instruction),
+            ("query", query),
+            ("document", document),
+        ];
+        let shown = all.into_iter().skip(usize::from(instruction.is_empty()));
+        let messages: Vec<_> = shown
+            .map(|(role, content)| context! { role, content })
+            .collect();
+        self.run(match instruction {
+            "" => context! { messages },
+            _ => context! { messages, instruction },
+        })
+    }
+
+    fn compile(source: &str, bos: Option<&str>, eos: Option<&str>) -> Result<Self, Error> {
         let mut environment = jinja2::environment();
         environment.set_fuel(Some(STUDY_FUEL));
         environment.add_function(
@@ -108,15 +150,12 @@ impl Template {
         environment
             .add_template_owned(NAME, source)
             .map_err(|e| Error::Template(e.to_string()))?;
-        let mut template = Self {
+        Ok(Self {
             environment,
             bos: bos.map(str::to_owned),
             eos: eos.map(str::to_owned),
             findings: Findings::default(),
-        };
-        template.findings = habits::study(&template)?;
-        template.environment.set_fuel(Some(FUEL));
-        Ok(template)
+        })
     }
 
     /// Renders a conversation, ready for the assistant's answer or inside the message that it

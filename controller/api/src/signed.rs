@@ -181,6 +181,7 @@ fn embeddings(json: &[u8]) -> Result<Asked, Error> {
     let inputs = Inputs {
         model: fields.model_id,
         wanted: Wanted::Embeddings,
+        prompting: Default::default(),
         shares: Default::default(),
         texts: texts.into_iter().map(Prompt::Text).collect(),
         field: |at| format!("input[{at}]"),

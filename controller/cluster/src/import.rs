@@ -16,15 +16,15 @@ use std::path::{Path, PathBuf};
 use izar_common::blob;
 use izar_common::chat::{DIMENSIONS, Message, Role};
 use izar_common::id::{self, DeploymentId, Hash};
-use izar_common::manifest::{File, Kind, Manifest, WHISPER};
+use izar_common::manifest::{BERT, EMBEDDING_SUFFIX, File, Kind, Manifest, WHISPER};
 use izar_common::seal::{DataKey, WrappedKey};
 use izar_formats::model::config::Config;
 use izar_formats::model::encoder::Encoder;
 use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 use izar_formats::safetensors::{self, Checkpoint, Fault, INDEX};
-use izar_formats::{gguf, model};
-use izar_text::{Bundle, Text};
+use izar_formats::{gguf, model, published};
+use izar_text::{Bundle, Pooling, Text};
 use tokio::sync::watch;
 
 /// The name of the text bundle in a manifest.
@@ -256,35 +256,40 @@ fn import_folder(
     }
     names.extend(weights(folder)?);
     let mut paths: Vec<PathBuf> = names.iter().map(|name| folder.join(name)).collect();
-    let source = Source::open(folder).map_err(|source| Error::Model {
+    let unsupported = |source| Error::Model {
         path: folder.to_owned(),
         source,
-    })?;
-    let encoder = source.check_encoder().map_err(|source| Error::Model {
-        path: folder.to_owned(),
-        source,
-    })?;
+    };
+    let source = Source::open(folder).map_err(unsupported)?;
+    let whisper = source.check_whisper().map_err(unsupported)?;
+    // A wrong architecture or setting is reported first: no other file would help.
+    if whisper.is_none() && source.check_encoder().map_err(unsupported)?.is_none() {
+        source.config().map_err(unsupported)?;
+    }
     let unusable = |source| match source {
         izar_text::Error::Missing { name } => Error::Missing {
             folder: folder.to_owned(),
             name: name.to_owned(),
+        },
+        izar_text::Error::Unsupported(_) => Error::Malformed {
+            path: folder.to_owned(),
+            reason: source.to_string(),
         },
         source => Error::Text {
             path: folder.to_owned(),
             source,
         },
     };
-    let (bundle, shape) = if let Some(encoder) = encoder {
-        let bundle = Bundle::from_encoder_folder(folder).map_err(unusable)?;
-        let shape = Shape::of_encoder(folder, &encoder, &bundle)?;
-        (bundle, shape)
-    } else if let Some(whisper) = source.check_whisper().map_err(|source| Error::Model {
-        path: folder.to_owned(),
-        source,
-    })? {
+    let (bundle, shape, tensors) = if let Some(whisper) = whisper {
         let bundle = Bundle::from_speech_folder(folder).map_err(unusable)?;
         let shape = Shape::of_whisper(folder, &whisper, &bundle)?;
-        (bundle, shape)
+        (bundle, shape, whisper.tensors())
+    } else if Bundle::is_encoder_folder(folder).map_err(unusable)? {
+        let bundle = Bundle::from_encoder_folder(folder).map_err(unusable)?;
+        let embedding = bundle.embedding.expect("it is an encoder's");
+        let encoder = embedding.check(&source).map_err(unsupported)?;
+        let shape = Shape::of_encoder(folder, &encoder, &bundle)?;
+        (bundle, shape, encoder.tensors())
     } else {
         let config = check(folder, &source)?;
         let shape = Shape::of(&config, &Kind::Safetensors);
@@ -292,8 +297,18 @@ fn import_folder(
             // Workers derive the classes of the n-gram memory from it.
             paths.push(folder.join("tokenizer.json"));
         }
-        (Bundle::from_folder(folder).map_err(unusable)?, shape)
+        (
+            Bundle::from_folder(folder).map_err(unusable)?,
+            shape,
+            config.tensors(),
+        )
     };
+    source
+        .refuse_surplus(&tensors)
+        .map_err(|error| Error::Malformed {
+            path: folder.to_owned(),
+            reason: error.to_string(),
+        })?;
     prove(folder, &bundle, &shape)?;
     let files = store_files(folder, &paths, given, store)?;
     manifest(
@@ -364,13 +379,19 @@ impl Shape {
                 encoder.hidden
             )));
         }
+        let mut architecture = encoder.architecture();
+        if architecture == BERT && (bundle.prompts.is_some() || embedding.pooling == Pooling::Last)
+        {
+            // See `Manifest::level`.
+            architecture += EMBEDDING_SUFFIX;
+        }
         let context = encoder.context as u32;
         Ok(Self {
             context: embedding
                 .context
                 .map_or(context, |limit| limit.min(context)),
             vocabulary: encoder.vocabulary as u32,
-            architecture: encoder.architecture().to_owned(),
+            architecture,
         })
     }
 }
@@ -424,19 +445,16 @@ fn weights(folder: &Path) -> Result<Vec<String>, Error> {
     let mut names = BTreeSet::new();
     for entry in std::fs::read_dir(folder).map_err(unreadable)? {
         let name = entry.map_err(unreadable)?.file_name();
-        names.extend(
-            name.to_str()
-                .filter(|n| n.ends_with(".safetensors"))
-                .map(str::to_owned),
-        );
+        names.extend(name.into_string());
     }
+    let names = published::weights(&Vec::from_iter(names.iter().map(String::as_str)));
     if names.is_empty() {
         return Err(Error::Missing {
             folder: folder.to_owned(),
             name: "model.safetensors".to_owned(),
         });
     }
-    Ok(names.into_iter().collect())
+    Ok(names.into_iter().map(str::to_owned).collect())
 }
 
 fn unusable(folder: &Path, fault: Fault) -> Error {

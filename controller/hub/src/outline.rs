@@ -8,11 +8,11 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use izar_common::blob::{self, Progress};
-use izar_formats::gguf;
 use izar_formats::model::encoder::Encoder;
 use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 use izar_formats::safetensors::INDEX;
+use izar_formats::{gguf, published};
 use izar_sizing::Footprint;
 use izar_text::Bundle;
 use tempfile::TempDir;
@@ -135,7 +135,7 @@ impl Outline {
     ) -> anyhow::Result<Vec<FilePath>> {
         let folder = self.scratch.path().to_owned();
         for path in paths.iter().filter(|path| {
-            select::is_configuration(path.as_str())
+            select::is_needed(path.as_str(), paths)
                 || (purpose.is_external && select::is_for_engines(path.as_str()))
         }) {
             let content = self.repository.read(path)?;
@@ -147,7 +147,15 @@ impl Outline {
         } else {
             self.footprint = check_checkpoint(&folder).context(UNSUPPORTED)?;
         }
-        select::shards(paths, std::fs::read(folder.join(INDEX)).ok().as_deref())
+        let shards = select::shards(paths, std::fs::read(folder.join(INDEX)).ok().as_deref())?;
+        ensure!(
+            !purpose.is_external
+                || !shards
+                    .iter()
+                    .any(|path| published::is_pytorch(path.as_str())),
+            "the repository has only PyTorch's files, which an engine would run as code; use one with safetensors"
+        );
+        Ok(shards)
     }
 
     fn fetch_gguf(&mut self, parts: &[FilePath], purpose: &Purpose) -> anyhow::Result<()> {
@@ -230,8 +238,11 @@ fn check_checkpoint(folder: &Path) -> anyhow::Result<Option<Footprint>> {
         Bundle::from_speech_folder(folder)?;
     } else {
         let footprint = Footprint::from_json(CONFIG, &config)?;
-        Bundle::from_folder(folder)?;
-        return Ok(Some(footprint));
+        if !Bundle::is_encoder_folder(folder)? {
+            Bundle::from_folder(folder)?;
+            return Ok(Some(footprint));
+        }
+        Bundle::from_encoder_folder(folder)?;
     }
     Ok(None)
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use izar_formats::published;
 use izar_formats::safetensors::{Checkpoint, INDEX};
 
 use crate::names::FilePath;
@@ -11,8 +12,8 @@ use crate::names::FilePath;
 /// The most files of one model. DeepSeek-V3 has 163 shards.
 pub const FILE_LIMIT: usize = 1000;
 
-/// What an import reads of a checkpoint, besides its weights and an encoder's pooling.
-const CONFIGURATION: [&str; 11] = [
+/// What an import reads of a checkpoint, besides its weights and an encoder's modules.
+const CONFIGURATION: [&str; 12] = [
     "additional_chat_templates/tool_use.jinja",
     "chat_template.jinja",
     "config.json",
@@ -24,12 +25,23 @@ const CONFIGURATION: [&str; 11] = [
     "tiktoken.model",
     "tokenizer.json",
     "tokenizer_config.json",
+    "vocab.txt",
 ];
 
 /// Whether an import reads this file of a checkpoint, although it holds no weights.
 pub fn is_configuration(path: &str) -> bool {
-    let module = path.strip_suffix("_Pooling/config.json");
+    let module = path
+        .strip_suffix("_Pooling/config.json")
+        .or(path.strip_suffix("_LogitScore/config.json"));
     CONFIGURATION.contains(&path) || module.is_some_and(|number| number.len() == 1)
+}
+
+/// Like [`is_configuration`], in a repository with these `paths`.
+pub(crate) fn is_needed(path: &str, paths: &[FilePath]) -> bool {
+    match path {
+        "vocab.txt" => paths.iter().all(|path| path.as_str() != "tokenizer.json"),
+        _ => is_configuration(path),
+    }
 }
 
 /// Whether an external engine may read this file beside the weights. It runs a model's Python only if its
@@ -52,7 +64,7 @@ pub fn gguf_in(folder: &Path) -> Option<PathBuf> {
 }
 
 pub(crate) fn is_model_file(path: &str) -> bool {
-    is_configuration(path) || path.ends_with(".safetensors") || path.ends_with(".gguf")
+    is_configuration(path) || published::is_weights(path) || path.ends_with(".gguf")
 }
 
 /// The parts of the GGUF model that `choice` means, or `None` if it means the checkpoint. `paths` are sorted.
@@ -60,7 +72,12 @@ pub(crate) fn gguf(
     paths: &[FilePath],
     choice: Option<&FilePath>,
 ) -> anyhow::Result<Option<Vec<FilePath>>> {
-    let mut shards = paths.iter().filter(|path| is_shard(path));
+    let has_gguf = paths
+        .iter()
+        .any(|path| stem_and_parts(path.as_str()).is_some());
+    let mut shards = paths
+        .iter()
+        .filter(|path| is_shard(path) && !(has_gguf && published::is_pytorch(path.as_str())));
     if shards.any(|shard| choice.is_none_or(|choice| choice == shard)) {
         return Ok(None);
     }
@@ -115,7 +132,15 @@ pub(crate) fn shards(paths: &[FilePath], index: Option<&[u8]>) -> anyhow::Result
     let shards = || paths.iter().filter(|path| is_shard(path)).cloned();
     let named = |name: &str| shards().find(|path| path.as_str() == name);
     let Some(index) = index else {
-        return Ok(named("model.safetensors").map_or_else(|| shards().collect(), |only| vec![only]));
+        let names: Vec<_> = paths
+            .iter()
+            .filter(|path| is_shard(path))
+            .map(FilePath::as_str)
+            .collect();
+        return Ok(published::weights(&names)
+            .into_iter()
+            .filter_map(named)
+            .collect());
     };
     let names = Checkpoint::shards(index)
         .map_err(|fault| fault.source)
@@ -130,7 +155,7 @@ pub(crate) fn shards(paths: &[FilePath], index: Option<&[u8]>) -> anyhow::Result
 }
 
 fn is_shard(path: &FilePath) -> bool {
-    path.as_str().ends_with(".safetensors") && !path.as_str().contains('/')
+    published::is_weights(path.as_str()) && !path.as_str().contains('/')
 }
 
 /// `("m", 3)` for `m-00002-of-00003.gguf`. `None` for other formats, and for the vision projectors and

@@ -42,6 +42,8 @@ pub async fn vectors(
     let inputs = Inputs {
         model: model.to_owned(),
         wanted,
+        // A knowledge base has prefixes of its own.
+        prompting: inputs::Prompting::None,
         shares: Default::default(),
         texts: texts.into_iter().map(Prompt::Text).collect(),
         field: |_| "query".to_owned(),

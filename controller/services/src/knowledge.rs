@@ -85,7 +85,7 @@ pub fn embedder(
         None => models::first_embedder(&inference.config(), caller)?,
     };
     let served = models::find(inference, caller, &name)?;
-    if served.text.dimensions().is_none() || served.text.separator().is_some() {
+    if served.text.dimensions().is_none() || served.text.is_cross_encoder() {
         return Err(models::unsuited(
             &inference.config(),
             caller,

@@ -256,7 +256,6 @@ impl Command {
         match self {
             Command::CreateKey(..)
             | Command::RevokeKey(..)
-            | Command::RegisterModel(..)
             | Command::Undeploy(..)
             | Command::SetPlan { .. }
             | Command::OpenTurn(..)
@@ -335,6 +334,7 @@ impl Command {
                 Effect::Change(command) => command.level(),
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
             },
+            Command::RegisterModel(manifest) => manifest.level(),
             Command::SetOptions { was, new } => was.level().max(new.options.level()),
             Command::Deploy(deployment) => deployment.engine.level(),
             Command::Redeploy { was, deployment } => {

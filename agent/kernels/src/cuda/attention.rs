@@ -71,6 +71,17 @@ impl Cache {
         qkv: Tensor<2>,
         plan: &Plan,
     ) -> Tensor<2> {
+        let queries = self.put_grouped(grouped, norms, qkv, plan);
+        self.attend_stored(grouped, &queries, &plan.keys)
+    }
+
+    /// Attends `queries`, `[rows, heads, dim]`, to any stored keys. Returns `[rows, heads * dim]`.
+    pub(super) fn attend_stored(
+        &self,
+        grouped: Grouped,
+        queries: &Buffer,
+        keys: &Keys,
+    ) -> Tensor<2> {
         let Grouped { heads, dim, .. } = grouped;
         let shape = Shape {
             heads,
@@ -80,9 +91,8 @@ impl Cache {
             value: dim,
             stride: 2 * dim,
         };
-        let queries = self.put_grouped(grouped, norms, qkv, plan);
-        let (out, _) = self.attend(shape, grouped.scale, &queries, &plan.keys, None);
-        self.card.wrap(out, [plan.keys.rows, heads * dim])
+        let (out, _) = self.attend(shape, grouped.scale, queries, keys, None);
+        self.card.wrap(out, [keys.rows, heads * dim])
     }
 
     /// Attends `queries`, `[rows, heads, width]`, to stored rows whose first `rank` numbers are the

@@ -20,8 +20,9 @@ pub struct Cache {
     pub(super) dtype: DType,
     pub(super) width: usize,
     block: usize,
-    /// The weights of the query norm, then those of the key norm; copied at their first use.
-    norms: Option<Buffer>,
+    /// The weights of the query norm, then those of the key norm; copied at their first use. An encoder's
+    /// layers share one cache, so there may be several.
+    norms: Vec<(HeadNorms, Buffer)>,
 }
 
 /// The slots that each row of a step attends to. The last one is the row's own.
@@ -106,7 +107,7 @@ impl Cache {
             dtype,
             width,
             block,
-            norms: None,
+            norms: Vec::new(),
         }
     }
 
@@ -119,7 +120,7 @@ impl Cache {
             dtype: DType::F32,
             width,
             block: width,
-            norms: None,
+            norms: Vec::new(),
         }
     }
 
@@ -162,10 +163,7 @@ impl Cache {
         qkv: Tensor<2>,
         plan: &Plan,
     ) -> Buffer {
-        if let (None, Some(norms)) = (&self.norms, norms) {
-            let both = [&norms.q[..], &norms.k[..]].concat();
-            self.norms = Some(self.card.upload(f32::as_bytes(&both)));
-        }
+        let gains = norms.map(|norms| self.gains(norms));
         let (card, rows, qkv) = (&self.card, plan.keys.rows, Buffer::of(qkv));
         let queries = card.empty(rows * shape.heads * shape.dim);
         ledger::moved(
@@ -177,7 +175,7 @@ impl Cache {
             grid((shape.heads + 2 * shape.kv_heads).div_ceil(PLANES), rows, 1),
             card.cube(),
             qkv.arg(),
-            norms.and(self.norms.as_ref()).map(Buffer::arg).into(),
+            gains.as_ref().map(Buffer::arg).into(),
             plan.rotation.arg(),
             plan.keys.table.arg(),
             queries.arg(),
@@ -196,6 +194,20 @@ impl Cache {
 
     pub(super) fn arg(&self) -> BufferArg {
         self.buffer.arg_of(self.dtype.size())
+    }
+
+    fn gains(&mut self, norms: &HeadNorms) -> Buffer {
+        let known = self
+            .norms
+            .iter()
+            .find(|(known, _)| std::sync::Arc::ptr_eq(&known.q, &norms.q));
+        known.map(|(_, gains)| gains.clone()).unwrap_or_else(|| {
+            let gains = self
+                .card
+                .upload(f32::as_bytes(&[&norms.q[..], &norms.k[..]].concat()));
+            self.norms.push((norms.clone(), gains.clone()));
+            gains
+        })
     }
 
     fn move_blocks(&mut self, moves: Vec<u32>) {

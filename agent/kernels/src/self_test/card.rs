@@ -1,6 +1,7 @@
 //! The checks themselves, which only a build for cards has.
 
 mod attention;
+pub(super) mod encoder;
 mod recurrent;
 pub mod survey;
 mod windowed;
@@ -146,7 +147,16 @@ impl Check<'_> {
             self.layer.attention,
             config::Attention::Latent(_) | config::Attention::Windowed(_)
         ) {
-            return Ok(());
+            // Only such layers can have adapters.
+            return self.both(ROUNDING, |ops| {
+                let parts = [crate::LowRank::new(
+                    2..8,
+                    &seeded(3 * hidden, 4),
+                    &seeded(18, 5),
+                )];
+                let x = tensor(ops, [2, hidden], 6).into();
+                values(ops.swiglu(ops.add_low_rank(x, tensor(ops, [2, 8], 7), &[(1..2, &parts)])))
+            });
         }
         self.both(ROUNDING, |ops| {
             let heads = (0..3).map(|seed| linear(ops, Format::F32, [8, 8], seed));

@@ -1,5 +1,7 @@
 //! The checkpoints on the kernels for cards: on lavapipe, or on the card in `IZAR_DEVICE`.
 
+mod whisper;
+
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use izar_common::wire::agent::Device;
@@ -13,7 +15,7 @@ pub fn turn() -> MutexGuard<'static, ()> {
 }
 
 /// Options with everything in f32.
-fn card() -> (MutexGuard<'static, ()>, Options) {
+pub fn card() -> (MutexGuard<'static, ()>, Options) {
     let options = Options {
         device: std::env::var("IZAR_DEVICE").map_or(Device::Wgpu, |word| word.parse().unwrap()),
         cache_bytes: 8 << 20,

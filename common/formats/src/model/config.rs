@@ -7,6 +7,7 @@
 mod engram;
 pub mod family;
 mod gguf;
+mod harmless;
 mod json;
 pub(super) mod keys;
 mod layer;
@@ -25,6 +26,7 @@ pub use layer::{
     Recurrent, Scoring, Windowed,
 };
 pub use rope::{Scaling, Yarn};
+pub use tensors::Wanted;
 
 /// The largest accepted size, so that products of three sizes cannot overflow.
 const SIZE_LIMIT: usize = 1 << 20;

@@ -1,103 +1,126 @@
-//! The shape of a BERT encoder, read from `config.json`. Embedding models are such encoders:
-//! all-MiniLM, bge, e5 and gte in their BERT versions. So are cross-encoders, which rank documents:
-//! they have a classifier on top.
+//! The shape of an encoder, which turns a text into a vector: BERT, XLM-RoBERTa, or the layers of a language
+//! model. A cross-encoder turns that vector into the score of a document.
 //!
 //! As in `config`, keys that might change the computation and are not supported are refused by name.
 
-use izar_common::manifest::{BERT, CROSS_ENCODER};
+use izar_common::manifest::{BERT, CROSS_ENCODER_SUFFIX, EMBEDDING_SUFFIX, XLM_ROBERTA};
 use serde_json::Value;
 
 use super::Error;
-use super::config::keys::Keys;
+use super::config::Config;
+use super::config::family::{llama, qwen};
+use super::config::keys::{self, Keys};
 use super::config::tensors::{List, Wanted};
+use super::weights::Source;
 
 /// Keys of `config.json` that do not affect the computation.
 const HARMLESS: &[&str] = &[
-    "architectures",
-    "attention_probs_dropout_prob",
-    "attn_implementation",
-    "bos_token_id",
-    "classifier_dropout",
     "directionality",
-    "dtype",
-    "eos_token_id",
-    "gradient_checkpointing",
-    "hidden_dropout_prob",
-    "id2label",
-    "initializer_range",
-    "label2id",
-    "model_type",
-    "pad_token_id",
     "pooler_fc_size",
     "pooler_num_attention_heads",
     "pooler_num_fc_layers",
     "pooler_size_per_head",
     "pooler_type",
-    "problem_type",
-    "return_dict",
     // These two name the function that sentence-transformers applies to a score. Izar always
     // applies the sigmoid, which keeps the order.
     "sbert_ce_default_activation_function",
     "sentence_transformers",
     "tie_word_embeddings",
-    "torch_dtype",
-    "transformers_version",
-    "use_cache",
 ];
 
 /// The shape of an encoder.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Encoder {
+    pub kind: Kind,
     pub vocabulary: usize,
-    /// The rows of the table of positions: the most tokens of an input.
+    /// The most tokens of an input.
     pub context: usize,
-    /// The rows of the table of token types. Only cross-encoders use the second.
+    /// The rows of the table of token types. Only BERT's cross-encoders use the second.
     pub types: usize,
     pub layers: usize,
     pub hidden: usize,
     /// Inner width of a feed-forward block.
     pub intermediate: usize,
-    /// Number of attention heads; divides `hidden`.
+    /// Number of attention heads.
     pub heads: usize,
     pub norm_epsilon: f32,
-    /// A classifier turns the first token's vector into a score.
+    /// It makes a score instead of a vector.
     pub is_cross: bool,
 }
 
+/// What an encoder's layers are.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Kind {
+    Bert,
+    /// Like BERT, but positions count from `pad + 1`, and the token `pad` has the position `pad`.
+    XlmRoberta {
+        pad: usize,
+    },
+    Causal(Box<Causal>),
+}
+
+/// A language model whose hidden states are used.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Causal {
+    pub config: Config,
+    /// What the names of its tensors begin with. Checkpoints without any head leave out `model.`.
+    pub prefix: &'static str,
+    /// The matrix that scores come from, `[rows, hidden]`.
+    pub head: Option<Wanted>,
+}
+
+/// Where a language model's score comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Head {
+    /// The logits of tokens.
+    Vocabulary,
+    /// A classifier with one label.
+    Classifier,
+}
+
 impl Encoder {
-    /// Reads `config.json`. Returns `None` if it describes another architecture.
+    /// Reads `config.json`. Returns `None` unless it describes BERT or XLM-RoBERTa.
     pub fn from_json(file: &str, text: &[u8]) -> Result<Option<Self>, Error> {
-        let value: Value = serde_json::from_slice(text).map_err(|error| Error::Format {
-            file: file.to_owned(),
-            reason: format!("not JSON: {error}"),
-        })?;
-        let Some(map) = value
-            .as_object()
-            .filter(|map| map.get("model_type") == Some(&BERT.into()))
-        else {
-            return Ok(None);
+        let map = keys::parse(file, text)?;
+        let keys = Keys::new(file, String::new(), &map);
+        let kind = match keys.text("model_type")? {
+            Some(BERT) => Kind::Bert,
+            Some(XLM_ROBERTA) => Kind::XlmRoberta {
+                pad: keys
+                    .get("pad_token_id")
+                    .map_or(Ok(1), |_| keys.count("pad_token_id"))?,
+            },
+            _ => return Ok(None),
         };
-        let keys = Keys::new(file, String::new(), map);
+        let positions = keys.size("max_position_embeddings")?;
+        if positions <= kind.first_position() {
+            return Err(keys.bad(
+                "max_position_embeddings",
+                "leaves no position after `pad_token_id`",
+            ));
+        }
         let encoder = Self {
             vocabulary: keys.size("vocab_size")?,
-            context: keys.size("max_position_embeddings")?,
+            context: positions - kind.first_position(),
             types: keys.size("type_vocab_size")?,
             layers: keys.size("num_hidden_layers")?,
             hidden: keys.size("hidden_size")?,
             intermediate: keys.size("intermediate_size")?,
             heads: keys.size("num_attention_heads")?,
             norm_epsilon: keys.positive("layer_norm_eps")?.unwrap_or(1e-12),
-            is_cross: is_cross(&value),
+            is_cross: keys.get("architectures").is_some_and(has_classifier),
+            kind,
         };
         if !encoder.hidden.is_multiple_of(encoder.heads) {
             return Err(keys.bad("num_attention_heads", "does not divide `hidden_size`"));
         }
-        if encoder.is_cross && encoder.types < 2 {
+        if encoder.is_cross && encoder.kind == Kind::Bert && encoder.types < 2 {
             return Err(keys.bad("type_vocab_size", "must be at least 2 in a cross-encoder"));
         }
         // Without this key, transformers assumes two labels.
-        let labels = value["id2label"]
-            .as_object()
+        let labels = keys
+            .get("id2label")
+            .and_then(Value::as_object)
             .map_or(2, |labels| labels.len());
         if encoder.is_cross && labels != 1 {
             return Err(keys.bad(
@@ -111,13 +134,83 @@ impl Encoder {
         Ok(Some(encoder))
     }
 
+    /// Checks, without reading weights, that a language model has all that an encoder reads of it.
+    pub fn of_decoder(source: &Source, head: Option<Head>) -> Result<Self, Error> {
+        let config = source.config()?;
+        let is_plain = [llama::LLAMA, qwen::QWEN2, qwen::QWEN3].contains(config.family);
+        let (Source::Safetensors(folder), true) = (source, is_plain) else {
+            return Err(Error::Key {
+                file: "config.json".into(),
+                key: "model_type".into(),
+                reason: format!(
+                    "is \"{}\"; embedders and rerankers must be {BERT}, {XLM_ROBERTA}, llama, qwen2 or qwen3",
+                    config.family.name()
+                ),
+            });
+        };
+        let prefix = if source.has("norm.weight") {
+            ""
+        } else {
+            "model."
+        };
+        let head = head.map(|head| {
+            let (name, rows) = match head {
+                Head::Classifier => ("score.weight".into(), 1),
+                Head::Vocabulary if config.tied => {
+                    (format!("{prefix}embed_tokens.weight"), config.vocabulary)
+                }
+                Head::Vocabulary => ("lm_head.weight".into(), config.vocabulary),
+            };
+            Wanted {
+                name,
+                shape: vec![rows, config.hidden],
+            }
+        });
+        let encoder = Self {
+            vocabulary: config.vocabulary,
+            context: config.context,
+            types: 0,
+            layers: config.layers.len(),
+            hidden: config.hidden,
+            intermediate: config.layers[0].intermediate(),
+            heads: config.layers[0].heads,
+            norm_epsilon: config.norm_epsilon,
+            is_cross: head.is_some(),
+            kind: Kind::Causal(Box::new(Causal {
+                config,
+                prefix,
+                head,
+            })),
+        };
+        for wanted in encoder.tensors() {
+            folder.check(&wanted.name, &wanted.shape)?;
+        }
+        Ok(encoder)
+    }
+
     /// Its architecture in a manifest.
-    pub fn architecture(&self) -> &'static str {
-        if self.is_cross { CROSS_ENCODER } else { BERT }
+    pub fn architecture(&self) -> String {
+        let (family, suffix) = match &self.kind {
+            Kind::Bert => (BERT, ""),
+            Kind::XlmRoberta { .. } => (XLM_ROBERTA, ""),
+            Kind::Causal(causal) => (causal.config.family.name(), EMBEDDING_SUFFIX),
+        };
+        [
+            family,
+            if self.is_cross {
+                CROSS_ENCODER_SUFFIX
+            } else {
+                suffix
+            },
+        ]
+        .concat()
     }
 
     /// Lists every tensor that the encoder reads.
     pub fn tensors(&self) -> Vec<Wanted> {
+        if let Kind::Causal(causal) = &self.kind {
+            return causal.tensors();
+        }
         let (hidden, mut list) = (self.hidden, List::default());
         let norm = |list: &mut List, name: &str| {
             list.add(format!("{name}.LayerNorm.weight"), &[hidden]);
@@ -125,7 +218,7 @@ impl Encoder {
         };
         for (table, rows) in [
             ("word", self.vocabulary),
-            ("position", self.context),
+            ("position", self.kind.first_position() + self.context),
             ("token_type", self.types),
         ] {
             list.add(
@@ -151,7 +244,7 @@ impl Encoder {
             norm(&mut list, &name("output"));
         }
         if self.is_cross {
-            for (name, outputs) in [("pooler.dense", hidden), ("classifier", 1)] {
+            for (name, outputs) in self.kind.classifier().into_iter().zip([hidden, 1]) {
                 list.add(format!("{name}.weight"), &[outputs, hidden]);
                 list.add(format!("{name}.bias"), &[outputs]);
             }
@@ -160,9 +253,40 @@ impl Encoder {
     }
 }
 
-/// Whether a `config.json` describes a cross-encoder.
-pub fn is_cross(config: &Value) -> bool {
-    config["architectures"][0] == "BertForSequenceClassification"
+impl Kind {
+    /// The row of an input's first token in the table of positions.
+    pub fn first_position(&self) -> usize {
+        match self {
+            Self::XlmRoberta { pad } => pad + 1,
+            Self::Bert | Self::Causal(_) => 0,
+        }
+    }
+
+    /// The names of the two layers of a classifier on the first token.
+    pub fn classifier(&self) -> [&'static str; 2] {
+        match self {
+            Self::XlmRoberta { .. } => ["classifier.dense", "classifier.out_proj"],
+            _ => ["pooler.dense", "classifier"],
+        }
+    }
+}
+
+impl Causal {
+    fn tensors(&self) -> Vec<Wanted> {
+        let inner = |wanted: Wanted| {
+            let name = [self.prefix, wanted.name.strip_prefix("model.")?].concat();
+            Some(Wanted { name, ..wanted })
+        };
+        let all = self.config.tensors().into_iter();
+        all.filter_map(inner).chain(self.head.clone()).collect()
+    }
+}
+
+/// Whether the `architectures` of a `config.json` name a model with a classifier.
+pub fn has_classifier(architectures: &Value) -> bool {
+    architectures[0]
+        .as_str()
+        .is_some_and(|name| name.ends_with("ForSequenceClassification"))
 }
 
 #[cfg(test)]

@@ -22,6 +22,8 @@ use super::config::{Config, Engram};
 use super::encoder::Encoder;
 use super::whisper::Whisper;
 use crate::gguf::{self, GgmlType};
+use crate::published;
+use crate::safetensors::INDEX;
 use container::Container;
 pub use folder::Folder;
 pub use stored::{Number, Raw, Stored};
@@ -105,10 +107,15 @@ impl Source {
             paths.push(entry.map_err(read)?.path());
         }
         paths.sort();
-        let named: Vec<(&str, &Path)> = paths
+        let mut named: Vec<(&str, &Path)> = paths
             .iter()
             .filter_map(|p| Some((p.file_name()?.to_str()?, p.as_path())))
             .collect();
+        let names: Vec<_> = named.iter().map(|(name, _)| *name).collect();
+        if !names.contains(&INDEX) {
+            let chosen = published::weights(&names);
+            named.retain(|(name, _)| !published::is_weights(name) || chosen.contains(name));
+        }
         Folder::open(&named, None).map(Self::Safetensors)
     }
 

@@ -1,10 +1,9 @@
 //! The shape of a Whisper model, which transcribes speech, read from `config.json`.
 
 use izar_common::manifest::WHISPER;
-use serde_json::Value;
 
 use super::Error;
-use super::config::keys::Keys;
+use super::config::keys::{self, Keys};
 use super::config::tensors::{List, Wanted};
 
 /// Samples in a second of sound.
@@ -41,11 +40,11 @@ pub struct Stack {
 impl Whisper {
     /// Reads `config.json`. Returns `None` if it describes something else.
     pub fn from_json(file: &str, text: &[u8]) -> Result<Option<Self>, Error> {
-        let value: Value = serde_json::from_slice(text).unwrap_or_default();
-        let Some(map) = value.as_object().filter(|_| value["model_type"] == WHISPER) else {
+        let map = keys::parse(file, text)?;
+        let keys = Keys::new(file, String::new(), &map);
+        if keys.text("model_type")? != Some(WHISPER) {
             return Ok(None);
-        };
-        let keys = Keys::new(file, String::new(), map);
+        }
         keys.only("activation_function", "gelu")?;
         keys.only("scale_embedding", false)?;
         keys.only("tie_word_embeddings", true)?;

@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use super::header::Unique;
 use super::{Error, File, Tensor};
+use crate::published;
 use crate::source::Extent;
 
 /// The file name of the index.
@@ -79,7 +80,12 @@ impl Checkpoint {
             .iter()
             .filter(|(name, _)| named.as_ref().is_none_or(|named| named.contains(*name)))
         {
-            let file = File::open(path, key).map_err(|source| Fault {
+            let open = if published::is_pytorch(name) {
+                File::open_pytorch
+            } else {
+                File::open
+            };
+            let file = open(path, key).map_err(|source| Fault {
                 file: (*name).to_owned(),
                 source,
             })?;
@@ -144,10 +150,7 @@ impl Checkpoint {
     }
     pub(crate) fn extent(&self, tensor: &Tensor) -> Extent {
         let (_, file) = &self.files[self.by_name[&tensor.name]];
-        Extent {
-            source: file.source.clone(),
-            offset: tensor.offset,
-        }
+        file.extent(tensor)
     }
 
     /// All tensors, file by file.
@@ -171,7 +174,8 @@ impl Checkpoint {
 }
 
 fn read_index(index: &[u8]) -> Result<Index, Fault> {
-    serde_json::from_slice(index)
+    let index = published::text(index).map_err(|error| contradiction(INDEX, error.to_string()))?;
+    serde_json::from_str(index)
         .map_err(|e| contradiction(INDEX, format!("not an index of tensors: {e}")))
 }
 

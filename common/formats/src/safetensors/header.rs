@@ -169,6 +169,7 @@ impl Entry {
             shape: self.shape,
             offset: data + begin,
             bytes,
+            is_transposed: false,
         })
     }
 }

@@ -317,13 +317,6 @@ fn check_engine(
             "split: only language models can be split; use 1".into(),
         ));
     }
-    let capabilities = model.manifest.engine().capabilities();
-    if engine.device == Device::AnyCuda && !capabilities.runs_on_cards {
-        return Err(Error::Invalid(format!(
-            "device: {} run only on a CPU; use cpu",
-            capabilities.models
-        )));
-    }
     Ok(engine)
 }
 

@@ -11,7 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use izar_common::chat::{DIMENSIONS, INPUTS};
 use izar_gateway::body;
 use izar_gateway::request::vectors::Asked;
-use izar_inference::admit::inputs::{Cut, Inputs};
+use izar_inference::admit::inputs::{Cut, Inputs, Prompting};
 use izar_inference::error::Error;
 use izar_inference::models::Wanted;
 use izar_inference::output::Head;
@@ -22,13 +22,15 @@ use super::completions::{PromptIn, prompts};
 use super::values::Whole;
 use crate::openapi::{ANY, Errors, Limit, Note, Route, Shape, note};
 
-/// The fields of OpenAI and vLLM. Others do not change the vectors.
+/// The fields of OpenAI and vLLM, and two that choose a prompt. Others do not change the vectors.
 #[derive(Debug, Deserialize)]
 struct Fields {
     model: Option<String>,
     input: Option<PromptIn>,
     encoding_format: Option<String>,
     dimensions: Option<Whole>,
+    prompt_name: Option<String>,
+    input_type: Option<String>,
     truncate_prompt_tokens: Option<Whole>,
     add_special_tokens: Option<bool>,
     normalize: Option<bool>,
@@ -63,6 +65,17 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
     let inputs = Inputs {
         model: model(fields.model)?,
         wanted: Wanted::Embeddings,
+        prompting: match (fields.prompt_name, fields.input_type) {
+            (Some(name), _) => Prompting::Named {
+                field: "prompt_name",
+                name,
+            },
+            (None, Some(name)) => Prompting::Named {
+                field: "input_type",
+                name,
+            },
+            (None, None) => Prompting::Default,
+        },
         shares: Default::default(),
         field: match texts.len() {
             1 => |_| "input".to_owned(),
@@ -136,6 +149,11 @@ const NOTES: &[Note] = &[
     .required(),
     note("encoding_format", "How vectors are written.")
         .within(&[Limit::Texts(&["float", "base64"])]),
+    note(
+        "prompt_name",
+        "Which of the model's prompts precedes each text, such as `query` or `document`.",
+    ),
+    note("input_type", "The same as `prompt_name`."),
     note("dimensions", "Keep only this many numbers of each vector.")
         .within(&[Limit::Range(1.0, DIMENSIONS as f64)]),
     note(

@@ -11,7 +11,7 @@ use axum::body::Body;
 use axum::http::Response;
 use izar_gateway::body;
 use izar_gateway::request::vectors::Asked;
-use izar_inference::admit::inputs::{Inputs, Shares};
+use izar_inference::admit::inputs::{Inputs, Prompting, Shares};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
 use izar_inference::models::Wanted;
@@ -40,6 +40,7 @@ struct Fields {
     model: Option<String>,
     query: Option<TextIn>,
     documents: Option<Vec<TextIn>>,
+    instruction: Option<String>,
     top_n: Option<Whole>,
     return_documents: Option<bool>,
     truncate_prompt_tokens: Option<Whole>,
@@ -112,6 +113,9 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
         field,
         cut: cut(fields.truncate_prompt_tokens)?,
         dimensions: None,
+        prompting: fields
+            .instruction
+            .map_or(Prompting::Default, Prompting::Instruction),
         // vLLM's default is 0, which stands for no limit.
         shares: Shares {
             query: fields.max_tokens_per_query.filter(|most| *most > 0),
@@ -138,6 +142,10 @@ const NOTES: &[Note] = &[
     note("documents", "Texts, or objects with `text`.")
         .within(&[Limit::Count(1, DOCUMENTS)])
         .required(),
+    note(
+        "instruction",
+        "What makes a document relevant, for rerankers that take instructions.",
+    ),
     note("top_n", "Return only this many documents; 0 means all."),
     note("return_documents", "Repeat the texts in the answer."),
 ];

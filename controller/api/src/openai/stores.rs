@@ -61,13 +61,22 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
         text => Ok(text),
     };
     let served = knowledge::embedder(&gateway.inference, &taken.caller, creation.model.as_deref())?;
+    let prompts = served.text.prompts();
+    let prefix = |field, given: Option<String>, own: &str| match given {
+        Some(_) => text(field, given),
+        None => Ok(own.to_owned()),
+    };
     let label = Store {
         name: text("name", creation.name)?,
         metadata: creation.metadata.unwrap_or_default(),
         model: served.deployment,
         revision: served.revision,
-        query_prefix: text("query_prefix", creation.query_prefix)?,
-        passage_prefix: text("passage_prefix", creation.passage_prefix)?,
+        query_prefix: prefix("query_prefix", creation.query_prefix, prompts.query())?,
+        passage_prefix: prefix(
+            "passage_prefix",
+            creation.passage_prefix,
+            prompts.document(),
+        )?,
         edition: readings::edition(&gateway.inference),
     };
     objects::check_pairs(

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use izar_common::blob;
 use izar_common::manifest::{Kind, Manifest};
-use izar_formats::{gguf, safetensors};
+use izar_formats::{gguf, published, safetensors};
 use izar_text::Bundle;
 use serde_json::Value;
 
@@ -35,8 +35,9 @@ pub fn import_folder(
         path: folder.to_owned(),
         source,
     })?;
+    let config = super::read_file(folder, "config.json")?;
     let config =
-        serde_json::from_slice(&super::read_file(folder, "config.json")?).unwrap_or_default();
+        serde_json::from_str(published::text(&config).unwrap_or_default()).unwrap_or_default();
     let shape = folder_shape(&config, engine).ok_or_else(|| Error::Malformed {
         path: folder.join("config.json"),
         reason: "it lacks model_type or vocab_size".to_owned(),

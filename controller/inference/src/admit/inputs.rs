@@ -4,6 +4,7 @@
 //! follow each other in the prompt.
 
 use izar_common::chat::{self, Task, Token};
+use izar_text::{Prompts, Query};
 
 use super::Admitted;
 use super::tokenize::{INLINE_BYTES, prompt_bytes};
@@ -34,8 +35,24 @@ pub struct Inputs {
     /// Longer inputs are cut instead of refused. Those of rankings always are.
     pub cut: Option<Cut>,
     pub shares: Shares,
+    pub prompting: Prompting,
     /// How many numbers of each vector the client wants; `None`: all.
     pub dimensions: Option<u32>,
+}
+
+/// What a model reads before each text. Models without prompts ignore this, and so do inputs of tokens.
+#[derive(Debug, Clone, Default)]
+pub enum Prompting {
+    /// Its default prompt; in a ranking, those for queries and documents.
+    #[default]
+    Default,
+    None,
+    Named {
+        field: &'static str,
+        name: String,
+    },
+    /// Replaces a cross-encoder's own instruction.
+    Instruction(String),
 }
 
 /// The most tokens of a ranking's query and of each document, without the model's markers.
@@ -79,7 +96,7 @@ pub async fn admit(
     let key = &caller.key.id;
     let config = inference.config();
     let served = models::find(inference, &caller, &inputs.model)?;
-    let is_suited = inputs.wanted == Wanted::Rankings || served.text.separator().is_none();
+    let is_suited = inputs.wanted == Wanted::Rankings || !served.text.is_cross_encoder();
     let Some(dimensions) = served.text.dimensions().filter(|_| is_suited) else {
         return Err(models::unsuited(
             &config,
@@ -92,7 +109,7 @@ pub async fn admit(
     check_cut(inputs.cut, served.context)?;
 
     let mut memory = inference.memory.open(&caller.tenant, key);
-    let bytes: usize = inputs.texts.iter().map(prompt_bytes).sum();
+    let bytes = bytes_to_encode(&served, &inputs)?;
     let (prompt, lengths, omitted) = if bytes <= INLINE_BYTES {
         encode(&served, inputs)?
     } else {
@@ -144,14 +161,81 @@ fn check_cut(cut: Option<Cut>, context: u32) -> Result<(), Error> {
     }
 }
 
-/// Refuses a cut that leaves no token of the query or of the document.
-fn check_pair_cut(cut: Option<usize>) -> Result<(), Error> {
-    let least = izar_text::PAIR_MARKERS + 2;
-    if cut.is_some_and(|most| most < least) {
+impl Inputs {
+    /// What precedes the text at this index.
+    fn prefix<'a>(&self, prompts: &'a Prompts, at: usize) -> Result<&'a str, Error> {
+        let (field, name) = match &self.prompting {
+            Prompting::None => return Ok(""),
+            Prompting::Named { field, name } if !prompts.named.is_empty() => (*field, name),
+            _ if self.wanted != Wanted::Rankings => return Ok(&prompts.default),
+            _ if at == 0 => return Ok(prompts.query()),
+            _ => return Ok(prompts.document()),
+        };
+        // The other names are those of Cohere's and NVIDIA's clients.
+        match (name.as_str(), prompts.named.get(name)) {
+            (_, Some(prompt)) => Ok(prompt),
+            ("query" | "search_query", None) => Ok(prompts.query()),
+            ("document" | "passage" | "search_document", None) => Ok(prompts.document()),
+            _ => {
+                let known = Vec::from_iter(prompts.named.keys().map(String::as_str)).join(", ");
+                Err(Error::invalid(
+                    field,
+                    format!("`{field}` must name a prompt of this model: {known}"),
+                ))
+            }
+        }
+    }
+
+    fn instruction(&self) -> Option<&str> {
+        match &self.prompting {
+            Prompting::Instruction(text) => Some(text),
+            _ => None,
+        }
+    }
+}
+
+/// Prompts are encoded again with each text, and so is the query in a template.
+fn bytes_to_encode(served: &Served, inputs: &Inputs) -> Result<usize, Error> {
+    let prompts = served.text.prompts();
+    let instruction = inputs.instruction().map_or(0, str::len);
+    let mut each = inputs.prefix(prompts, 1)?.len();
+    if let Some(template) = &prompts.pair_template {
+        each += template.len() + instruction + inputs.texts.first().map_or(0, prompt_bytes);
+    }
+    // Encoding stops at the limit of a request.
+    let repeated = (each * inputs.texts.len()).min(INPUT_TOKENS);
+    Ok(inputs.texts.iter().map(prompt_bytes).sum::<usize>() + instruction + repeated)
+}
+
+/// Prepares the query that a cross-encoder reads with each document, in pairs of `room` tokens.
+fn query<'a>(
+    served: &'a Served,
+    inputs: &'a Inputs,
+    room: usize,
+) -> Result<Option<Query<'a>>, Error> {
+    let Some(Prompt::Text(text)) = inputs
+        .texts
+        .first()
+        .filter(|_| served.text.is_cross_encoder())
+    else {
+        return Ok(None);
+    };
+    let query = served.text.query(
+        text,
+        inputs.shares.query.unwrap_or(usize::MAX),
+        inputs.instruction(),
+    );
+    let query = query.map_err(|error| unreadable(served, (inputs.field)(0), error))?;
+    let least = query.least_tokens();
+    if least > served.context as usize {
+        let field = inputs.instruction().map_or("query", |_| "instruction");
+        return Err(too_long(field.to_owned(), served.context));
+    }
+    if least > room {
         let message = format!("`truncate_prompt_tokens` must be at least {least} for this model");
         return Err(Error::invalid("truncate_prompt_tokens", message));
     }
-    Ok(())
+    Ok(Some(query))
 }
 
 /// Turns the inputs into tokens. Returns all of them, the length of each input, and the cuts that the
@@ -163,48 +247,39 @@ fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>, Omit
         Cut::Tokens(most) => most as usize,
     });
     let (mut all, mut lengths) = (Vec::new(), Vec::with_capacity(inputs.texts.len()));
-    let mut texts = inputs.texts.into_iter().enumerate();
-
     let mut omitted = Omitted::default();
-    let markers = served.text.encode("").map_or(0, |tokens| tokens.len());
-    let share = |at| {
-        let tokens = if at == 0 {
+    let room = cut.unwrap_or(context);
+    let query = query(served, &inputs, room)?;
+
+    for (at, input) in inputs
+        .texts
+        .iter()
+        .enumerate()
+        .skip(usize::from(query.is_some()))
+    {
+        let field = || (inputs.field)(at);
+        let share = if at == 0 {
             inputs.shares.query
         } else {
             inputs.shares.document
         };
-        tokens.unwrap_or(usize::MAX).saturating_add(markers)
-    };
-    let room = cut.unwrap_or(context);
-
-    // A cross-encoder reads the query together with each document. Neither is cut to the room before
-    // that, because their lengths decide how they share it.
-    let mut query = None;
-    if let Some(separator) = served.text.separator()
-        && let Some((at, text)) = texts.next()
-    {
-        check_pair_cut(cut)?;
-        let mut tokens = encode_one(served, text, Some(share(at)), &|| (inputs.field)(at))?;
-        // No pair can use more, and each one copies the query.
-        tokens.truncate(2 * context);
-        query = Some((tokens, separator));
-    }
-
-    for (at, input) in texts {
-        let field = || (inputs.field)(at);
-        let (tokens, is_cut) = match &query {
-            None if inputs.wanted != Wanted::Rankings => {
-                (encode_one(served, input, cut, &field)?, false)
+        let prefix = inputs.prefix(served.text.prompts(), at)?;
+        let alone = |cut| encode_one(served, prefix, input, cut, &field);
+        let (tokens, is_cut) = match (&query, input) {
+            (Some(query), Prompt::Text(document)) => {
+                let pair = query.pair(document, share.unwrap_or(usize::MAX), room);
+                let pair = pair.map_err(|error| unreadable(served, field(), error))?;
+                (pair.tokens, pair.is_cut)
             }
-            None => match encode_one(served, input.clone(), Some(share(at)), &field)? {
-                tokens if tokens.len() <= room => (tokens, false),
-                _ => (encode_one(served, input, Some(room), &field)?, true),
-            },
-            Some((query, separator)) => {
-                let document = encode_one(served, input, Some(share(at)), &field)?;
-                // The document loses its first marker.
-                let is_cut = query.len() + document.len() > room + 1;
-                (izar_text::pair(query, &document, *separator, room), is_cut)
+            _ if inputs.wanted != Wanted::Rankings => (alone(cut)?, false),
+            _ => {
+                let around = || served.text.encode(prefix).map_or(0, |tokens| tokens.len());
+                match alone(Some(
+                    share.map_or(usize::MAX, |share| share.saturating_add(around())),
+                ))? {
+                    tokens if tokens.len() <= room => (tokens, false),
+                    _ => (alone(Some(room))?, true),
+                }
             }
         };
         if is_cut && cut.is_none() {
@@ -234,24 +309,34 @@ fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>, Omit
 
 fn encode_one(
     served: &Served,
-    input: Prompt,
+    prefix: &str,
+    input: &Prompt,
     cut: Option<usize>,
     field: &dyn Fn() -> String,
 ) -> Result<Vec<Token>, Error> {
     let tokens = match (input, cut) {
-        (Prompt::Text(text), None) => served.text.encode_within(&text, served.context as usize),
-        (Prompt::Text(text), Some(most)) => served.text.encode_beginning(&text, most),
-        (Prompt::Tokens(mut tokens), cut) => {
+        (Prompt::Text(text), None) => served
+            .text
+            .encode_within(&[prefix, text].concat(), served.context as usize),
+        (Prompt::Text(text), Some(most)) => {
+            served.text.encode_beginning(&[prefix, text].concat(), most)
+        }
+        (Prompt::Tokens(tokens), cut) => {
+            let mut tokens = tokens.clone();
             tokens.truncate(cut.unwrap_or(usize::MAX));
             check_tokens(&tokens, served.vocabulary, field)?;
             Ok(tokens)
         }
-        (Prompt::Chat(chat), _) => served.text.encode_chat(&chat),
+        (Prompt::Chat(chat), _) => served.text.encode_chat(chat),
     };
-    tokens.map_err(|error| match error {
-        izar_text::Error::TooLong { .. } => too_long(field(), served.context),
-        error => Error::invalid(field(), format!("`{}`: {error}", field())),
-    })
+    tokens.map_err(|error| unreadable(served, field(), error))
+}
+
+fn unreadable(served: &Served, field: String, error: izar_text::Error) -> Error {
+    match error {
+        izar_text::Error::TooLong { .. } => too_long(field, served.context),
+        error => Error::invalid(field.clone(), format!("`{field}`: {error}")),
+    }
 }
 
 fn too_long(field: String, context: u32) -> Error {

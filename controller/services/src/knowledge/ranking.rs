@@ -63,7 +63,7 @@ fn is_letter(name: &str) -> bool {
 /// Finds a cross-encoder that the caller may use.
 pub fn reranker(inference: &Inference, caller: &Caller, name: &str) -> Result<Served, Error> {
     let served = models::find(inference, caller, name)?;
-    if served.text.separator().is_none() {
+    if !served.text.is_cross_encoder() {
         let message = format!("`reranker` must name a cross-encoder, which `{name}` is not");
         return Err(Error::invalid("reranker", message));
     }

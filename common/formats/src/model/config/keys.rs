@@ -8,8 +8,23 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::SIZE_LIMIT;
+use super::{SIZE_LIMIT, harmless};
 use crate::model::Error;
+use crate::published;
+
+/// Reads a file that holds one JSON object.
+pub(in crate::model) fn parse(file: &str, bytes: &[u8]) -> Result<Map<String, Value>, Error> {
+    let format = |reason: String| Error::Format {
+        file: file.to_owned(),
+        reason,
+    };
+    let text = published::text(bytes).map_err(|error| format(error.to_string()))?;
+    match serde_json::from_str(text) {
+        Ok(Value::Object(map)) => Ok(map),
+        Ok(_) => Err(format("not a JSON object".into())),
+        Err(error) => Err(format(format!("not JSON: {error}"))),
+    }
+}
 
 /// One object of a model description.
 pub(in crate::model) struct Keys<'a> {
@@ -148,11 +163,8 @@ impl<'a> Keys<'a> {
     /// neutral.
     pub fn refuse_unknown(&self, harmless: &[&str]) -> Result<(), Error> {
         let used = self.used.borrow();
-        // Notes that transformers and unsloth (a fine-tuning tool) write about themselves.
-        let note = |key: &str| key.starts_with('_') || key.starts_with("unsloth_");
-        // DSpark is a draft model, which is not loaded.
         let known = |key: &str| {
-            key.starts_with("dspark_") || used.contains(key) || harmless.contains(&key) || note(key)
+            used.contains(key) || harmless.contains(&key) || harmless::in_any_model(key)
         };
         match self
             .map

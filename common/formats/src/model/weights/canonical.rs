@@ -49,6 +49,7 @@ fn unstack(stack: &Tensor, room: &mut u64) -> Option<Vec<Tensor>> {
         shape: vec![rows / each, columns],
         offset: stack.offset + index * bytes,
         bytes,
+        is_transposed: false,
     };
     Some((0..count).zip(parts.iter().cycle()).map(matrix).collect())
 }

@@ -15,6 +15,7 @@ use crate::model::config::{self, Config};
 use crate::model::encoder::Encoder;
 use crate::model::whisper::Whisper;
 use crate::model::{Error, classes};
+use crate::published;
 use crate::safetensors::{Checkpoint, Dtype, Fault, INDEX};
 use crate::source::Source;
 
@@ -52,7 +53,7 @@ impl Folder {
         let tensors: Vec<_> = files
             .iter()
             .copied()
-            .filter(|(name, _)| name.ends_with(".safetensors"))
+            .filter(|(name, _)| published::is_weights(name))
             .collect();
         if tensors.is_empty() {
             return Err(Error::NoFile("*.safetensors".into()));
@@ -92,14 +93,11 @@ impl Folder {
     }
 
     /// The name under which an encoder's tensor is stored. A checkpoint with a head, such as a
-    /// classifier, has the encoder's own tensors under `bert.`.
+    /// classifier, has the encoder's own tensors under `bert.` or `roberta.`.
     pub fn encoder_name(&self, name: &str) -> String {
-        let nested = format!("bert.{name}");
-        if self.has(&nested) {
-            nested
-        } else {
-            name.to_owned()
-        }
+        let nested = ["bert", "roberta"].map(|model| format!("{model}.{name}"));
+        let found = nested.into_iter().find(|nested| self.has(nested));
+        found.unwrap_or_else(|| name.to_owned())
     }
 
     /// The tokens that end an answer, according to both JSON files.
@@ -255,5 +253,6 @@ fn read_json(name: &str, path: &Path, key: Option<&DataKey>) -> Result<Vec<u8>, 
             reason,
         });
     }
-    source.read(0, bytes).map_err(read)
+    let bytes = source.read(0, bytes).map_err(read)?;
+    Ok(published::text(&bytes).map_err(read)?.into())
 }

@@ -1,0 +1,118 @@
+//! Finds the tensors in `pytorch_model.bin`, the only form in which some models are published.
+//!
+//! Since PyTorch 1.6 that is a zip archive without compression. It has one entry for each *storage*, an
+//! array of numbers, and `data.pkl`, which says where in its storage each tensor lies. So the tensors are
+//! read in place, like those of safetensors.
+
+mod pickle;
+
+use zip::{CompressionMethod, ZipArchive};
+
+use crate::safetensors::Tensor;
+use crate::source::Source;
+use pickle::View;
+
+/// The largest `data.pkl`. A tensor takes about 150 bytes.
+const PICKLE_BYTES: u64 = 4 << 20;
+
+/// Returns the tensors of a file of `length` bytes.
+pub(crate) fn read(source: &Source, length: u64) -> Result<Vec<Tensor>, String> {
+    let mut archive = ZipArchive::new(source.reader(length))
+        .map_err(|_| "it is truncated, or from a PyTorch before 1.6")?;
+    let folder = archive
+        .file_names()
+        .flatten()
+        .find_map(|name| Some(name.strip_suffix("/data.pkl")?.to_owned()))
+        .ok_or("it has no data.pkl")?;
+    let mut locate = |name: &str| {
+        let entry = archive.by_name(&format!("{folder}/{name}")).ok()?;
+        let start = entry.data_start()?;
+        let is_whole = start.checked_add(entry.size())? <= length;
+        (is_whole && entry.compression() == CompressionMethod::Stored)
+            .then_some((start, entry.size()))
+    };
+    if locate("byteorder").is_some_and(|(_, bytes)| bytes != "little".len() as u64) {
+        return Err("its numbers are big-endian".into());
+    }
+    let (start, bytes) = locate("data.pkl")
+        .filter(|(_, bytes)| *bytes <= PICKLE_BYTES)
+        .ok_or_else(|| {
+            format!("its data.pkl is compressed, or has more than {PICKLE_BYTES} bytes")
+        })?;
+    let program = source
+        .read(start, bytes)
+        .map_err(|error| error.to_string())?;
+
+    let mut tensors = Vec::new();
+    for (name, view) in pickle::tensors(&program)? {
+        let mut tensor = locate(&format!("data/{}", view.storage))
+            .and_then(|storage| place(name, &view, storage))
+            .ok_or_else(|| format!("the numbers of tensor {name:?} are missing"))?;
+        let axes = view.shape.iter().zip(&view.strides);
+        tensor.is_transposed = !is_dense(axes.clone().rev());
+        if tensor.is_transposed && !(axes.len() == 2 && is_dense(axes)) {
+            return Err(format!("tensor {name:?} has gaps between its numbers"));
+        }
+        tensors.push(tensor);
+    }
+    Ok(tensors)
+}
+
+/// Whether axes with these sizes and strides, innermost first, leave no gaps.
+fn is_dense<'a>(mut axes: impl Iterator<Item = (&'a u64, &'a u64)>) -> bool {
+    let next = |inner: u64, (size, stride): (&u64, &u64)| {
+        inner
+            .checked_mul(*size)
+            .filter(|_| *size <= 1 || *stride == inner)
+    };
+    axes.try_fold(1, next).is_some()
+}
+
+/// `None` unless the tensor lies within its storage.
+fn place(name: &str, view: &View<'_>, (start, storage_bytes): (u64, u64)) -> Option<Tensor> {
+    let number_bytes = view.dtype.bits() / 8;
+    let bytes = view
+        .shape
+        .iter()
+        .try_fold(number_bytes, |bytes, size| bytes.checked_mul(*size))?;
+    let before = view.first.checked_mul(number_bytes)?;
+    (before.checked_add(bytes)? <= storage_bytes).then(|| Tensor {
+        name: name.to_owned(),
+        dtype: view.dtype,
+        shape: view.shape.clone(),
+        offset: start + before,
+        bytes,
+        is_transposed: false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    const FILE: &[u8] = include_bytes!("../../../tests/golden/xlm-roberta/pytorch_model.bin");
+
+    #[test]
+    fn a_pickle_that_names_other_functions_is_refused() {
+        let error = pickle::tensors(b"\x80\x02cbuiltins\nprint\n)R.").unwrap_err();
+        assert!(error.contains("builtins.print"), "{error}");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        /// The pickle is at the start of the file, and the archive's directory at its end.
+        #[test]
+        fn a_damaged_file_is_refused_or_has_its_tensors_inside(at in -3000_isize..6000, byte: u8) {
+            let mut bytes = FILE.to_vec();
+            bytes[at.rem_euclid(FILE.len() as isize) as usize] = byte;
+            let length = FILE.len() as u64;
+            for tensor in read(&Source::Memory(bytes.into()), length).unwrap_or_default() {
+                prop_assert!(tensor.offset + tensor.bytes <= length);
+            }
+        }
+    }
+}
