@@ -45,15 +45,21 @@ class Published(Cluster):
         return self.post("embeddings", model=model, input=text, **fields)["data"][0]["embedding"]
 
     def score(self, model, query, text, **fields):
-        return self.post("rerank", model=model, query=query, documents=[text], **fields)["results"][0]["relevance_score"]
+        return self.post("rerank", model=model, query=query, documents=[text], **fields)["results"][0][
+            "relevance_score"
+        ]
 
     def test_vectors_agree_with_their_prompts_and_dimensions(self):
         for model in ("xlm-roberta", "qwen3-embedding"):
             for case in reference(model):
-                self.assertLess(math.dist(self.vector(model, case["text"], truncate_prompt_tokens=-1), case["result"]), 1e-4)
+                self.assertLess(
+                    math.dist(self.vector(model, case["text"], truncate_prompt_tokens=-1), case["result"]), 1e-4
+                )
             case = reference(model)[1]
             for prompt in ({"prompt_name": "query"}, {"input_type": "search_query"}):
-                self.assertLess(math.dist(self.vector(model, case["text"], dimensions=12, **prompt), case["as_query"]), 1e-4)
+                self.assertLess(
+                    math.dist(self.vector(model, case["text"], dimensions=12, **prompt), case["as_query"]), 1e-4
+                )
         refusal = self.post("embeddings", 400, model="qwen3-embedding", input="a", prompt_name="other")
         self.assertIn("document, query", refusal["error"]["message"])
 

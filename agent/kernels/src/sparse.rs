@@ -46,15 +46,33 @@ pub struct Indexer {
     pub weights: Linear,
 }
 
-/// What V3.2 adds to latent attention, with both caches.
+/// Latent attention to chosen positions, with its cache.
 #[derive(Debug)]
 pub struct SparseLatent {
     pub shape: Latent,
+    /// Without one, the layer uses the choice of an earlier layer.
+    pub chooser: Option<Chooser>,
+    pub latents: Entries,
+}
+
+/// An indexer that makes and caches its own keys.
+#[derive(Debug)]
+pub struct Chooser {
     pub indexer: Indexer,
     pub key: Linear,
     pub key_norm: LayerNorm,
     pub keys: Entries,
-    pub latents: Entries,
+    /// How many of a head's first channels are rotated. For `neighbours` see [`Ops::rotate`].
+    pub rotary: usize,
+    pub neighbours: bool,
+}
+
+/// The positions that each row of a step attends to.
+#[derive(Debug)]
+pub enum Choice {
+    Host(Vec<Vec<usize>>),
+    #[cfg(feature = "gpu")]
+    Card(cuda::Keys),
 }
 
 impl Numbers {
@@ -179,7 +197,9 @@ impl Indexer {
 
 impl SparseLatent {
     pub fn prepare(&mut self, cleared: &[u32], copied: &[(u32, u32)]) {
-        self.keys.prepare(cleared, copied);
+        if let Some(chooser) = &mut self.chooser {
+            chooser.keys.prepare(cleared, copied);
+        }
         self.latents.prepare(cleared, copied);
     }
 
@@ -192,75 +212,20 @@ impl SparseLatent {
         queries: Tensor<3>,
         new: Tensor<2>,
         plan: &Plan,
+        choice: &mut Option<Choice>,
     ) -> Tensor<3> {
-        on_card!(ops, _card => self.attend_on_card(ops, inputs, queries, new, plan));
-        let chosen = self.choose(ops, inputs, plan);
-        self.attend_chosen(ops, queries, new, &chosen, plan)
-    }
-
-    #[cfg(feature = "gpu")]
-    fn attend_on_card(
-        &mut self,
-        ops: &Ops,
-        [x, low_rank]: [Input; 2],
-        queries: Tensor<3>,
-        new: Tensor<2>,
-        plan: &Plan,
-    ) -> Tensor<3> {
-        let config::Indexer { heads, dim, top_k } = self.indexer.shape;
-        let (rows, all) = (new.dims()[0], &plan.on_card().keys);
-        // The card's rotation leaves the channels beyond the plan's pairs alone.
-        let rotated = |x: Tensor<2>, heads| ops.rotate(x.reshape([rows, heads, dim]), plan, false);
-        let keys = self.keys.on_card();
-        let key = ops.layer_norm(self.key.forward(x.clone()), &self.key_norm);
-        keys.put(rotated(key, 1).reshape([rows, dim]), all);
-        let asking = rotated(self.indexer.query.forward(low_rank), heads);
-        let scores = keys.index_scores(asking, self.indexer.weights.forward(x), all);
-        let chosen = keys.card().choose(scores, all, top_k);
-
-        let latents = self.latents.on_card();
-        latents.put(new, all);
-        latents.attend_latent(self.shape, queries, &chosen)
-    }
-
-    /// Stores the index keys, and returns the positions that each row attends to.
-    fn choose(&mut self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Vec<Vec<usize>> {
-        let config::Indexer { heads, dim, top_k } = self.indexer.shape;
-        let (places, rotary) = (places(plan), self.shape.width - self.shape.rank);
-        // Unlike the attention itself, the indexer rotates its first channels, and pairs their two halves.
-        let rotated = |x: Tensor<2>, heads: usize| {
-            let x = x.reshape([places.len(), heads, dim]);
-            let first = ops.rotate(x.clone().slice(s![.., .., 0..rotary]), plan, false);
-            values(x.slice_assign(s![.., .., 0..rotary], first))
-        };
-        let keys = rotated(
-            ops.layer_norm(self.key.forward(x.clone()), &self.key_norm),
-            1,
-        );
-        self.keys.put(&places, &keys);
-
-        let queries = rotated(self.indexer.query.forward(low_rank), heads);
-        let weights = values(self.indexer.weights.forward(x));
-        let (mut chosen, keys) = (vec![Vec::new(); places.len()], &self.keys);
-        pool::each(&mut chosen, |row, chosen| {
-            let (blocks, position) = places[row];
-            *chosen = (0..=position).collect();
-            if chosen.len() > top_k {
-                let queries = &queries[row * heads * dim..][..heads * dim];
-                *chosen = largest(
-                    &keys.scores(
-                        ops,
-                        blocks,
-                        chosen,
-                        queries,
-                        &weights[row * heads..][..heads],
-                    ),
-                    top_k,
-                );
-                chosen.shrink_to_fit();
+        if let Some(chooser) = &mut self.chooser {
+            *choice = Some(chooser.choose(ops, inputs, plan));
+        }
+        match choice.as_ref().expect("the first layer has an indexer") {
+            Choice::Host(chosen) => self.attend_chosen(ops, queries, new, chosen, plan),
+            #[cfg(feature = "gpu")]
+            Choice::Card(chosen) => {
+                let latents = self.latents.on_card();
+                latents.put(new, &plan.on_card().keys);
+                latents.attend_latent(self.shape, queries, chosen)
             }
-        });
-        chosen
+        }
     }
 
     fn attend_chosen(
@@ -293,7 +258,71 @@ impl SparseLatent {
     }
 
     pub fn bytes(&self) -> usize {
-        self.indexer.bytes() + self.key.bytes()
+        self.chooser
+            .as_ref()
+            .map_or(0, |chooser| chooser.indexer.bytes() + chooser.key.bytes())
+    }
+}
+
+impl Chooser {
+    #[cfg(feature = "gpu")]
+    fn choose_on_card(&self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Choice {
+        let config::Indexer { heads, dim, top_k } = self.indexer.shape;
+        let (rows, all) = (x.rows.dims()[0], &plan.on_card().keys);
+        // The card's rotation leaves the channels beyond the plan's pairs alone.
+        let rotated =
+            |x: Tensor<2>, heads| ops.rotate(x.reshape([rows, heads, dim]), plan, self.neighbours);
+        let keys = self.keys.on_card();
+        let key = ops.layer_norm(self.key.forward(x.clone()), &self.key_norm);
+        keys.put(rotated(key, 1).reshape([rows, dim]), all);
+        let asking = rotated(self.indexer.query.forward(low_rank), heads);
+        let scores = keys.index_scores(asking, self.indexer.weights.forward(x), all);
+        Choice::Card(keys.card().choose(scores, all, top_k))
+    }
+
+    /// Stores the index keys, and returns the positions that each row attends to.
+    fn choose(&mut self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Choice {
+        on_card!(ops, _card => self.choose_on_card(ops, [x, low_rank], plan));
+        let config::Indexer { heads, dim, top_k } = self.indexer.shape;
+        let (places, rotary) = (places(plan), self.rotary);
+        // Unlike the attention itself, the indexer rotates its first channels.
+        let rotated = |x: Tensor<2>, heads: usize| {
+            let x = x.reshape([places.len(), heads, dim]);
+            let first = ops.rotate(
+                x.clone().slice(s![.., .., 0..rotary]),
+                plan,
+                self.neighbours,
+            );
+            values(x.slice_assign(s![.., .., 0..rotary], first))
+        };
+        let keys = rotated(
+            ops.layer_norm(self.key.forward(x.clone()), &self.key_norm),
+            1,
+        );
+        self.keys.put(&places, &keys);
+
+        let queries = rotated(self.indexer.query.forward(low_rank), heads);
+        let weights = values(self.indexer.weights.forward(x));
+        let (mut chosen, keys) = (vec![Vec::new(); places.len()], &self.keys);
+        pool::each(&mut chosen, |row, chosen| {
+            let (blocks, position) = places[row];
+            *chosen = (0..=position).collect();
+            if chosen.len() > top_k {
+                let queries = &queries[row * heads * dim..][..heads * dim];
+                *chosen = largest(
+                    &keys.scores(
+                        ops,
+                        blocks,
+                        chosen,
+                        queries,
+                        &weights[row * heads..][..heads],
+                    ),
+                    top_k,
+                );
+                chosen.shrink_to_fit();
+            }
+        });
+        Choice::Host(chosen)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use burn::tensor::Tensor;
 use izar_formats::model::config::{self, Config, LayerSpec};
 use izar_kernels::recurrent::Routes;
-use izar_kernels::sparse::SparseLatent;
+use izar_kernels::sparse::{Choice, SparseLatent};
 use izar_kernels::{
     Cache, Grouped, HeadNorms, Heads, Input, Latent, LatentParts, Linear, Ops, Plan,
 };
@@ -25,6 +25,14 @@ pub enum Attention {
     Grouped(Box<GroupedAttention>),
     Latent(Box<LatentAttention>),
     Recurrent(Box<RecurrentAttention>),
+}
+
+/// What the layers of one step share.
+pub struct Shared<'a> {
+    pub plan: &'a Plan,
+    pub routes: &'a Routes,
+    /// What the last indexer has chosen.
+    pub choice: Option<Choice>,
 }
 
 impl Attention {
@@ -67,14 +75,15 @@ impl Attention {
         ops: &Ops,
         x: Input,
         residual: Tensor<2>,
-        plan: &Plan,
-        routes: &Routes,
+        step: &mut Shared<'_>,
         adapted: Option<Adapted<'_>>,
     ) -> Tensor<2> {
         match self {
-            Self::Grouped(attention) => attention.forward_onto(ops, x, residual, plan, adapted),
-            Self::Latent(attention) => attention.forward_onto(ops, x, residual, plan),
-            Self::Recurrent(attention) => attention.forward_onto(ops, x, residual, routes),
+            Self::Grouped(attention) => {
+                attention.forward_onto(ops, x, residual, step.plan, adapted)
+            }
+            Self::Latent(attention) => attention.forward_onto(ops, x, residual, step),
+            Self::Recurrent(attention) => attention.forward_onto(ops, x, residual, step.routes),
         }
     }
     pub fn bytes(&self) -> usize {
@@ -279,11 +288,11 @@ impl LatentAttention {
         Ok(Self {
             sizes,
             shape,
-            keys: match spec.indexer.zip(sizes.q_rank) {
-                Some((indexer, q_rank)) => {
-                    Keys::Chosen(sparse::load_latent(loading, name, shape, indexer, q_rank)?.into())
+            keys: match sizes.q_rank {
+                Some(q_rank) if spec.indexer.is_some() || spec.reuses_choice => {
+                    Keys::Chosen(sparse::load_latent(loading, name, shape, spec, q_rank)?.into())
                 }
-                None => Keys::All(
+                _ => Keys::All(
                     loading
                         .ops
                         .latent_cache(shape, loading.options.cache, loading.blocks)
@@ -303,7 +312,14 @@ impl LatentAttention {
             )?,
         })
     }
-    fn forward_onto(&mut self, ops: &Ops, x: Input, residual: Tensor<2>, plan: &Plan) -> Tensor<2> {
+    fn forward_onto(
+        &mut self,
+        ops: &Ops,
+        x: Input,
+        residual: Tensor<2>,
+        step: &mut Shared<'_>,
+    ) -> Tensor<2> {
+        let plan = step.plan;
         let (rows, heads) = (residual.dims()[0], self.shape.heads);
         let kv = self.kv_a.forward(x.clone());
         let from = match &self.compress {
@@ -323,7 +339,9 @@ impl LatentAttention {
         let (queries, new) = ops.join_latent(self.shape, parts, plan);
         let mixed = match &mut self.keys {
             Keys::All(cache) => ops.attend_latent(self.shape, queries, new, cache, plan),
-            Keys::Chosen(sparse) => sparse.attend(ops, [x, from], queries, new, plan),
+            Keys::Chosen(sparse) => {
+                sparse.attend(ops, [x, from], queries, new, plan, &mut step.choice)
+            }
         };
         let mixed = self.expand.forward(mixed, self.shape.rank);
         self.output.forward_onto(

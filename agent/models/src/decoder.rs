@@ -15,7 +15,7 @@ use izar_kernels::{Format, Input, Linear, Logits, Mlp, Ops, Plan, Steps};
 use rayon::prelude::*;
 
 use super::adapter::Rows;
-use super::attention::Attention;
+use super::attention::{Attention, Shared};
 use super::group::Group;
 use super::layers::{Loading, Vocabulary};
 use super::slots::Slots;
@@ -170,6 +170,11 @@ impl Network {
         stop: &AtomicBool,
     ) -> Option<Tensor<2>> {
         let (ops, epsilon, last) = (&self.ops, self.epsilon, self.layers.len());
+        let mut step = Shared {
+            plan,
+            routes: &self.routes,
+            choice: None,
+        };
         for (number, layer) in (1..).zip(&mut self.layers) {
             if stop.load(Relaxed) {
                 return None;
@@ -177,14 +182,9 @@ impl Network {
             LAYERS.fetch_add(1, Relaxed);
             let normed = ops.normed(x.clone(), &layer.attention_norm, epsilon);
             x = self.group.sum_onto(ops, x, |x| {
-                layer.attention.forward_onto(
-                    ops,
-                    normed,
-                    x,
-                    plan,
-                    &self.routes,
-                    adapters.at(number - 1),
-                )
+                layer
+                    .attention
+                    .forward_onto(ops, normed, x, &mut step, adapters.at(number - 1))
             });
             // After the last attention, nothing depends on rows whose logits nobody wants.
             if number == last && wanted.len() < rows {

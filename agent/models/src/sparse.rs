@@ -1,7 +1,7 @@
 //! Reads the parts of sparse attention from a checkpoint.
 
 use izar_formats::model::config;
-use izar_kernels::sparse::{Indexer, SparseLatent};
+use izar_kernels::sparse::{Chooser, Indexer, SparseLatent};
 use izar_kernels::{Format, Latent, LayerNorm};
 
 use super::Error;
@@ -15,12 +15,26 @@ pub fn load_latent(
     loading: &Loading<'_>,
     name: &str,
     shape: Latent,
-    indexer: config::Indexer,
+    spec: &config::LayerSpec,
     q_rank: usize,
 ) -> Result<SparseLatent, Error> {
-    let norm = |part| loading.vector(&format!("{name}.indexer.k_norm.{part}"), indexer.dim);
+    let chooser = |indexer| load_chooser(loading, name, spec, indexer, q_rank);
     Ok(SparseLatent {
         shape,
+        chooser: spec.indexer.map(chooser).transpose()?,
+        latents: loading.entries(1, shape.width),
+    })
+}
+
+fn load_chooser(
+    loading: &Loading<'_>,
+    name: &str,
+    spec: &config::LayerSpec,
+    indexer: config::Indexer,
+    q_rank: usize,
+) -> Result<Chooser, Error> {
+    let norm = |part| loading.vector(&format!("{name}.indexer.k_norm.{part}"), indexer.dim);
+    Ok(Chooser {
         indexer: load_indexer(loading, name, indexer, q_rank)?,
         key: loading.projection(
             &format!("{name}.indexer.wk"),
@@ -33,7 +47,8 @@ pub fn load_latent(
             epsilon: KEY_EPSILON,
         },
         keys: loading.entries(1, indexer.dim),
-        latents: loading.entries(1, shape.width),
+        rotary: spec.rotary_dim(),
+        neighbours: spec.index_interleaved,
     })
 }
 

@@ -189,7 +189,7 @@ mod card {
     #[test]
     fn adapters_agree_with_the_cpu_and_do_not_affect_each_other() {
         let (_turn, options) = crate::golden::card::card();
-        let [got, expected] = [options.device, Default::default()].map(|device| {
+        let [got, expected] = [options.device, Options::default().device].map(|device| {
             mixed_batch(
                 crate::golden::load(
                     &path("qwen3"),

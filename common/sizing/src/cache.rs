@@ -162,7 +162,7 @@ fn block_numbers(layer: &LayerSpec) -> usize {
         Attention::Grouped { kv_heads, head_dim } => {
             BLOCK * kv_heads * (head_dim + head_dim.next_multiple_of(LANES))
         }
-        Attention::Latent(_) if layer.indexer.is_none() => {
+        Attention::Latent(_) if layer.indexer.is_none() && !layer.reuses_choice => {
             BLOCK * layer.entry_width().next_multiple_of(LANES)
         }
         _ => layer.block_values(),

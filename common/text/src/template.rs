@@ -16,6 +16,7 @@ mod jinja2;
 mod message;
 mod python;
 mod time;
+mod typescript;
 
 use std::borrow::Cow;
 
@@ -44,6 +45,8 @@ pub(super) struct Template {
     bos: Option<String>,
     eos: Option<String>,
     findings: Findings,
+    /// It prefers its tools as [`typescript`].
+    reads_typescript: bool,
 }
 
 /// Returns every text of a conversation that may contain the names of tokens.
@@ -146,6 +149,7 @@ impl Template {
                 Err(minijinja::Error::new(ErrorKind::InvalidOperation, message).with_source(Raised))
             },
         );
+        let reads_typescript = source.contains("tools_ts_str");
         let source = history::without_queue(&jinja2::without_generation_marks(source));
         environment
             .add_template_owned(NAME, source)
@@ -155,6 +159,7 @@ impl Template {
             bos: bos.map(str::to_owned),
             eos: eos.map(str::to_owned),
             findings: Findings::default(),
+            reads_typescript,
         })
     }
 
@@ -219,6 +224,11 @@ impl Template {
         now_ms: u64,
     ) -> Value {
         let hidden = |value: &Json| Value::from_serialize(map_strings(value, hide));
+        let definitions = tools.iter().map(|tool| map_strings(&tool.definition, hide));
+        let declared = self
+            .reads_typescript
+            .then(|| typescript::declare(definitions))
+            .flatten();
         let tools = match tools {
             [] => Value::from(()),
             tools => tools.iter().map(|tool| hidden(&tool.definition)).collect(),
@@ -235,6 +245,7 @@ impl Template {
             bos_token => text(&self.bos),
             eos_token => text(&self.eos),
             tools,
+            tools_ts_str => text(&declared),
             documents => documents.map_or(Value::from(()), hidden),
             strftime_now => Value::from_function(strftime_now),
         };

@@ -65,13 +65,15 @@ fn a_block_of_the_cache_has_the_size_that_the_kernels_allocate() {
                 .block();
                 keys + values
             }
-            Attention::Latent(latent) if layer.indexer.is_none() => Latent {
-                heads: layer.heads,
-                width: layer.entry_width(),
-                rank: latent.kv_rank,
-                scale: 1.0,
+            Attention::Latent(latent) if layer.indexer.is_none() && !layer.reuses_choice => {
+                Latent {
+                    heads: layer.heads,
+                    width: layer.entry_width(),
+                    rank: latent.kv_rank,
+                    scale: 1.0,
+                }
+                .block()
             }
-            .block(),
             _ => layer.block_values(),
         });
         let cache = Cache::new(&config, &EngineOptions::default());

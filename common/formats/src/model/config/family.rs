@@ -7,6 +7,8 @@
 
 pub mod deepseek;
 pub mod deepseek_v4;
+pub mod glm;
+pub mod kimi;
 pub mod llama;
 pub mod qwen;
 pub mod qwen3_5;
@@ -30,9 +32,12 @@ pub const ALL: &[&Family] = &[
     &qwen3_5::MOE_TEXT,
     &deepseek::V2,
     &deepseek::V3,
+    &kimi::K2,
+    &kimi::K25,
     &deepseek::V32,
     &deepseek_v4::V4,
     &deepseek_v4::V41,
+    &glm::GLM5,
 ];
 
 /// A group of models that share the same architecture.
@@ -95,7 +100,7 @@ impl Family {
         found.copied().ok_or_else(|| {
             let mut known: Vec<_> = ALL.iter().copied().map(name_of).collect();
             known.dedup();
-            format!("is \"{name}\"; supported are {}", known.join(", "))
+            format!("is {name:?}; supported are {}", known.join(", "))
         })
     }
 }

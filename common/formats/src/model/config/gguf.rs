@@ -137,13 +137,7 @@ fn scaling(keys: &Keys<'_>, context: f32, latent: bool) -> Result<Scaling, Error
 }
 
 fn yarn(keys: &Keys<'_>, factor: f32, original_context: f32, latent: bool) -> Result<Yarn, Error> {
-    for key in [
-        "rope.scaling.attn_factor",
-        "rope.scaling.yarn_attn_factor",
-        "rope.scaling.yarn_ext_factor",
-    ] {
-        keys.only(key, 1.0)?;
-    }
+    keys.only("rope.scaling.yarn_ext_factor", 1.0)?;
     let (magnitude, score_gain) = if latent {
         // The converter writes a tenth of `mscale_all_dim` and assumes that `mscale` is the same,
         // so their quotient is 1.
@@ -155,6 +149,13 @@ fn yarn(keys: &Keys<'_>, factor: f32, original_context: f32, latent: bool) -> Re
     } else {
         (sharpening(factor, 1.0), 1.0)
     };
+    let mut magnitude = magnitude * keys.positive("rope.scaling.attn_factor")?.unwrap_or(1.0);
+    // The converter writes `attn_factor` and `attention_factor` here, which differ. Only the first can
+    // cancel the sharpening.
+    match keys.positive("rope.scaling.yarn_attn_factor")? {
+        Some(factor) if (factor * magnitude - 1.0).abs() < 1e-6 => magnitude *= factor,
+        _ => keys.only("rope.scaling.yarn_attn_factor", 1.0)?,
+    }
     Ok(Yarn {
         factor,
         original_context,

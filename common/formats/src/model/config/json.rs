@@ -1,83 +1,34 @@
 //! Reads a model's shape from `config.json`, as transformers 4 and 5 write it.
 
-use izar_common::manifest::BERT;
+use izar_common::manifest::{BERT, WHISPER, XLM_ROBERTA};
 use serde_json::Value;
 
 use super::family::{Architecture, Family};
-use super::keys::Keys;
+use super::keys::{self, Keys};
 use super::reader::{Reader, layer_count};
 use super::rope::{Scaling, Yarn, sharpening};
-use super::{Attention, Config, Names};
+use super::{Attention, Config, Names, SIZE_LIMIT};
 use crate::model::Error;
 
 /// Keys of `config.json` that do not affect the computation.
 const HARMLESS: &[&str] = &[
-    "architectures",
-    "attention_dropout",
-    "attn_implementation",
-    "auto_map",
     "aux_loss_alpha",
-    "base_model_name_or_path",
-    "bos_token",
-    "bos_token_id",
-    "dtype",
-    "eos_token",
-    "eos_token_id",
+    "classifier_from_token",
     "ep_size",
-    "expert_dtype",
-    "finetuning_task",
-    "gradient_checkpointing",
-    "id2label",
-    "initializer_range",
     "is_decoder",
     "is_llama_config",
-    "label2id",
+    "is_original_qwen3_reranker",
     "max_sequence_length",
     "max_window_layers",
-    "model_type",
+    "method",
     "num_mtp_layers",
     "num_nextn_predict_layers",
     "output_router_logits",
-    "pad_token",
-    "pad_token_id",
-    "prefix",
     "pretraining_tp",
-    "problem_type",
-    "return_dict",
-    "router_aux_loss_coef",
-    "sep_token_id",
+    "sentence_transformers",
     "seq_aux",
+    "seq_length",
     "sliding_window",
-    "task_specific_params",
-    "tokenizer_class",
-    "torch_dtype",
-    "torchscript",
-    "transformers.js_config",
-    "transformers_version",
-    "use_bfloat16",
-    "use_cache",
-];
-
-/// Sampling defaults that transformers 4 writes into `config.json`. `generation_config.json`
-/// overrides them, and a deployment's settings override both.
-const GENERATION: &[&str] = &[
-    "begin_suppress_tokens",
-    "diversity_penalty",
-    "do_sample",
-    "early_stopping",
-    "length_penalty",
-    "max_length",
-    "max_new_tokens",
-    "min_length",
-    "num_beam_groups",
-    "num_beams",
-    "num_return_sequences",
-    "repetition_penalty",
-    "suppress_tokens",
-    "temperature",
-    "top_k",
-    "top_p",
-    "typical_p",
 ];
 
 const NAMES: Names = Names {
@@ -94,15 +45,7 @@ const NAMES: Names = Names {
 impl Config {
     /// Reads `config.json`.
     pub fn from_json(file: &str, text: &[u8]) -> Result<Self, Error> {
-        let format = |reason: String| Error::Format {
-            file: file.to_owned(),
-            reason,
-        };
-        let value: Value =
-            serde_json::from_slice(text).map_err(|e| format(format!("not JSON: {e}")))?;
-        let Value::Object(map) = value else {
-            return Err(format("not a JSON object".into()));
-        };
+        let map = keys::parse(file, text)?;
         let keys = Keys::new(file, String::new(), &map);
         let family = family(&keys)?;
         check_quantization(&keys)?;
@@ -145,7 +88,7 @@ impl Config {
         let config = Self {
             family,
             vocabulary: keys.size("vocab_size")?,
-            context,
+            context: usable_context(&keys, context, rope_scaling)?,
             layers,
             hidden,
             residual,
@@ -159,9 +102,10 @@ impl Config {
         };
         keys.only("hidden_act", "silu")?;
         if config.state_bytes().is_none() {
-            full_attention(&keys)?;
+            full_attention(&keys, &config)?;
+            restated(&keys, &config)?;
         }
-        keys.refuse_unknown(&[HARMLESS, GENERATION].concat())?;
+        keys.refuse_unknown(HARMLESS)?;
         config.check(&NAMES, |key, reason| keys.bad(key, reason))?;
         Ok(config)
     }
@@ -171,7 +115,7 @@ fn family(keys: &Keys<'_>) -> Result<&'static Family, Error> {
     let name = keys
         .text("model_type")?
         .ok_or_else(|| keys.bad("model_type", "is missing"))?;
-    let known = |reason: String| format!("{reason}, and {BERT} for embeddings");
+    let known = |reason: String| format!("{reason}, {BERT}, {XLM_ROBERTA}, {WHISPER}");
     Family::find(name, Family::name, |_| true)
         .map_err(|reason| keys.bad("model_type", &known(reason)))
 }
@@ -197,15 +141,64 @@ fn check_quantization(keys: &Keys<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Refuses sliding windows: every layer must see the whole context.
-fn full_attention(keys: &Keys<'_>) -> Result<(), Error> {
-    let windowed = keys.boolean("use_sliding_window")?;
-    let window = keys.get("sliding_window").is_some();
-    if windowed == Some(true) || (windowed.is_none() && window) {
+/// Qwen's instructions for long texts add YaRN, and leave `max_position_embeddings` as it is.
+fn usable_context(keys: &Keys<'_>, stated: usize, scaling: Scaling) -> Result<usize, Error> {
+    let context = match scaling {
+        Scaling::Yarn(yarn) => {
+            ((yarn.factor * yarn.original_context) as usize).clamp(stated, SIZE_LIMIT)
+        }
+        _ => stated,
+    };
+    // Within its first chunk, Qwen2.5-1M's attention is the ordinary one.
+    let Some(chunks) = keys.object("dual_chunk_attention_config")? else {
+        return Ok(context);
+    };
+    Ok(chunks
+        .size("chunk_size")?
+        .saturating_sub(chunks.count("local_size")?)
+        .clamp(1, context))
+}
+
+/// Accepts keys that only say what the family does anyway.
+fn restated(keys: &Keys<'_>, config: &Config) -> Result<(), Error> {
+    let layer = &config.layers[0];
+    for (key, is_so) in [
+        ("attention_bias", layer.qkv_bias),
+        ("qkv_bias", layer.qkv_bias),
+        ("use_qk_norm", layer.qk_norm),
+    ] {
+        if is_so {
+            keys.boolean(key)?;
+        }
+    }
+    keys.only("is_causal", true)?;
+    if layer.rotated.is_none() {
+        keys.only("partial_rotary_factor", 1.0)?;
+    }
+    Ok(())
+}
+
+/// Refuses sliding windows that take effect: every layer must see the whole context.
+fn full_attention(keys: &Keys<'_>, config: &Config) -> Result<(), Error> {
+    let is_below = |key, limit: usize| {
+        keys.get(key)
+            .and_then(Value::as_u64)
+            .map(|number| number < limit as u64)
+    };
+    if keys.boolean("use_sliding_window")? != Some(false)
+        && is_below("sliding_window", config.context) == Some(true)
+        && is_below("max_window_layers", config.layers.len()) != Some(false)
+    {
         return Err(keys.bad("sliding_window", "is not supported"));
     }
+    let is_known = |kind: &Value| match kind.as_str() {
+        Some("indexed_attention" | "deepseek_sparse_attention") => {
+            config.layers[0].indexer.is_some()
+        }
+        kind => kind == Some("full_attention"),
+    };
     let types = keys.get("layer_types").and_then(Value::as_array);
-    if types.is_some_and(|list| list.iter().any(|kind| kind != "full_attention")) {
+    if types.is_some_and(|list| !list.iter().all(is_known)) {
         return Err(keys.bad(
             "layer_types",
             "names other layers than \"full_attention\", which are not supported",
@@ -221,12 +214,17 @@ fn rope(
     context: usize,
     latent: bool,
 ) -> Result<(f32, Scaling), Error> {
-    let outer_theta = keys.number("rope_theta")?;
-    let rope = match keys.object("rope_parameters")? {
-        Some(rope) => Some(rope),
-        None => keys.object("rope_scaling")?,
-    };
-    let Some(rope) = rope else {
+    let mut outer_theta = keys.number("rope_theta")?;
+    let parameters = keys.object("rope_parameters")?;
+    if let Some(parameters) = &parameters {
+        outer_theta = parameters.number("rope_theta")?.or(outer_theta);
+    }
+    // In a newer file, `rope_scaling` was added by hand, and transformers prefers it too.
+    let scaling = keys.object("rope_scaling")?;
+    let scaling = scaling.filter(|rope| {
+        parameters.is_none() || rope.get("rope_type").or(rope.get("type")).is_some()
+    });
+    let Some(rope) = scaling.or(parameters) else {
         return Ok((outer_theta.unwrap_or(10_000.0), Scaling::None));
     };
     let theta = rope
@@ -242,7 +240,8 @@ fn rope(
         rope.only("partial_rotary_factor", 1.0)?;
     }
     let scaling = match kind {
-        "default" => Scaling::None,
+        // Dynamic scaling begins only beyond the context.
+        "default" | "dynamic" => rope.positive("factor").map(|_| Scaling::None)?,
         "linear" => Scaling::Linear {
             factor: rope.need("factor")?,
         },
@@ -254,7 +253,8 @@ fn rope(
         },
         "yarn" => Scaling::Yarn(yarn(&rope, context as f32, latent)?),
         other => {
-            let reason = format!("is \"{other}\"; supported are default, linear, llama3, yarn");
+            let reason =
+                format!("is \"{other}\"; supported are default, dynamic, linear, llama3, yarn");
             return Err(rope.bad("rope_type", &reason));
         }
     };
@@ -279,6 +279,11 @@ fn yarn(rope: &Keys<'_>, context: f32, latent: bool) -> Result<Yarn, Error> {
     let gain = all
         .filter(|_| latent)
         .map_or(1.0, |all| sharpening(factor, all));
+    rope.only("extrapolation_factor", 1.0)?;
+    rope.boolean("finetuned")?;
+    // As in YaRN's own code and in vLLM; transformers ignores it. DeepSeek-R1-0528-Qwen3-8B cancels the
+    // sharpening with it.
+    let magnitude = magnitude * rope.positive("attn_factor")?.unwrap_or(1.0);
     Ok(Yarn {
         factor,
         original_context,

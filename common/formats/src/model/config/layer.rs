@@ -22,6 +22,10 @@ pub struct LayerSpec {
     /// How many of a head's first channels grouped attention rotates; `None` means all.
     pub rotated: Option<usize>,
     pub indexer: Option<Indexer>,
+    /// Like [`Latent::interleaved`], for the indexer of latent attention.
+    pub index_interleaved: bool,
+    /// Whether latent attention sees only the keys that the last indexer before it has chosen.
+    pub reuses_choice: bool,
     pub feed_forward: FeedForward,
     /// The inner width of one more expert that every token uses, weighted by a sigmoid gate.
     pub gated_expert: Option<usize>,
@@ -222,6 +226,8 @@ impl LayerSpec {
             output_gate: false,
             rotated: None,
             indexer: None,
+            index_interleaved: false,
+            reuses_choice: false,
             feed_forward,
             gated_expert: None,
         }

@@ -1,6 +1,8 @@
 //! What families read their layers with. `config.json` and GGUF mostly have the same values under
 //! different keys, so one reader serves both.
 
+use serde_json::Value;
+
 use super::keys::Keys;
 use super::{Attention, FeedForward, Indexer, LayerSpec};
 use crate::model::Error;
@@ -28,6 +30,34 @@ impl Reader<'_> {
 
     pub fn size(&self, json: &'static str, gguf: &'static str) -> Result<usize, Error> {
         self.keys.size(self.key(json, gguf))
+    }
+
+    /// Reads which layers are of the second of two `kinds`, from a word or a letter for each.
+    pub fn layer_kinds(
+        &self,
+        key: &'static str,
+        kinds: [&str; 2],
+    ) -> Result<Option<Vec<bool>>, Error> {
+        let words: Vec<&str> = match self.keys.get(key) {
+            None => return Ok(None),
+            Some(Value::Array(list)) => list
+                .iter()
+                .map(|word| word.as_str().unwrap_or_default())
+                .collect(),
+            Some(other) => other
+                .as_str()
+                .unwrap_or_default()
+                .split_inclusive(|_| true)
+                .collect(),
+        };
+        if words.len() != self.layers || !words.iter().all(|word| kinds.contains(word)) {
+            let reason = format!(
+                "must have one of {kinds:?} for each of the {} layers",
+                self.layers
+            );
+            return Err(self.keys.bad(key, &reason));
+        }
+        Ok(Some(words.iter().map(|word| *word == kinds[1]).collect()))
     }
 
     /// A layer with this attention and a dense block.

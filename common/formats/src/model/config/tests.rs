@@ -68,7 +68,7 @@ fn what_is_not_supported_is_refused_by_its_key() {
         "{fp8}"
     );
     assert!(refused("hidden_act", json!("gelu")).contains("`hidden_act`"));
-    assert!(refused("sliding_window", json!(4096)).contains("`sliding_window`"));
+    assert!(refused("sliding_window", json!(128)).contains("`sliding_window`"));
     assert!(refused("layer_types", json!(["sliding_attention"])).contains("`layer_types`"));
     assert!(
         refused("model_type", json!("mamba"))
@@ -776,3 +776,5 @@ const STRANGE: &[&str] = &[
     "{\"rope_type\": \"yarn\", \"factor\": 1e38, \"original_max_position_embeddings\": 1e-38}",
     "{\"rope_type\": \"llama3\", \"factor\": 2, \"low_freq_factor\": 1, \"high_freq_factor\": 1, \"original_max_position_embeddings\": 1}",
 ];
+
+mod published;

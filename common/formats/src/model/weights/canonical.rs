@@ -6,8 +6,13 @@
 
 use crate::safetensors::{Checkpoint, Tensor};
 
-/// The prefixes of nested language models, and what replaces them.
-const PREFIXES: [(&str, &str); 2] = [("model.language_model.", "model."), ("language_model.", "")];
+/// The prefixes of nested language models, and what replaces them, in turn. transformers saves Kimi's
+/// layers as `blocks`.
+const PREFIXES: [(&str, &str); 3] = [
+    ("model.language_model.", "model."),
+    ("language_model.", ""),
+    ("model.blocks.", "model.layers."),
+];
 
 /// The most matrices that are cut out of stacks, because each needs memory. It is ten times what the
 /// largest models have. Further stacks stay whole, so their experts are reported as missing.

@@ -60,8 +60,14 @@ fn read(reader: &Reader<'_>, version: Version) -> Result<Architecture, Error> {
     };
     let dense = keys.count(reader.key("first_k_dense_replace", "leading_dense_block_count"))?;
     let mut layers = vec![reader.dense_layer(attention)?; reader.layers];
-    for layer in layers.iter_mut().skip(dense) {
-        layer.feed_forward = FeedForward::Experts(experts);
+    let listed = reader.layer_kinds("mlp_layer_types", ["dense", "sparse"])?;
+    for (index, layer) in layers.iter_mut().enumerate() {
+        if listed
+            .as_ref()
+            .map_or(index >= dense, |is_sparse| is_sparse[index])
+        {
+            layer.feed_forward = FeedForward::Experts(experts);
+        }
     }
     Ok(Architecture::of(layers))
 }
@@ -84,8 +90,9 @@ fn json_attention(keys: &Keys<'_>, version: Version, heads: usize) -> Result<Att
     };
     // These values follow from the sizes above, but are stated nevertheless.
     keys.only("num_key_value_heads", heads)?;
-    keys.only("head_dim", latent.rope_dim)?;
     keys.only("qk_head_dim", latent.query_dim())?;
+    // Checkpoints disagree about what this means, and no implementation uses their value.
+    keys.count("head_dim")?;
     Ok(Attention::Latent(latent))
 }
 
