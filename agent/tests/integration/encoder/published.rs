@@ -46,7 +46,7 @@ fn compare(options: &Options, tolerance: f32) {
             tolerance * largest,
             name,
         );
-        if options.path != izar_kernels::Path::Reference && !options.tensor_cores {
+        if options.path != izar_kernels::Path::Reference {
             let alone: Vec<_> = inputs
                 .iter()
                 .flat_map(|one| encoder.embed(&[one]))
