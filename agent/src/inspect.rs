@@ -103,13 +103,10 @@ pub fn summarize(path: &Path) -> anyhow::Result<Summary> {
     let mut tensors = BTreeMap::<String, Tensors>::new();
     let mut total = Tensors::default();
     let mut table_bytes = 0;
-    for mut entry in source.entries() {
+    for entry in source.entries() {
         if entry.name.contains(".engram.embed.") || entry.name.starts_with("per_layer_token_embd.")
         {
             table_bytes += entry.bytes;
-        }
-        if entry.name.ends_with(".scale") || entry.name.ends_with("_scale_inv") {
-            entry.elements = 0;
         }
         for sum in [tensors.entry(entry.kind).or_default(), &mut total] {
             sum.count += 1;
@@ -135,7 +132,7 @@ pub fn summarize(path: &Path) -> anyhow::Result<Summary> {
 fn shape(source: &Source, path: &Path) -> Result<Summary, izar_models::Error> {
     let bundle = match source {
         Source::Gguf { file, .. } => Bundle::from_gguf(file),
-        _ if Bundle::is_encoder_folder(path).unwrap_or(false) => Bundle::from_encoder_folder(path),
+        _ if Bundle::is_encoder_folder(path).unwrap_or(true) => Bundle::from_encoder_folder(path),
         Source::Safetensors(_) => Bundle::from_folder(path),
     };
     let encoder = match bundle.as_ref().ok().and_then(|bundle| bundle.embedding) {

@@ -39,6 +39,8 @@ mod gates;
 #[cfg(feature = "gpu")]
 mod inputs;
 #[cfg(feature = "gpu")]
+mod kept;
+#[cfg(feature = "gpu")]
 mod linear;
 #[cfg(feature = "gpu")]
 mod low_rank;

@@ -152,7 +152,7 @@ pub(super) fn check_fixed(
 }
 
 /// The options that affect memory, as a deployment states them.
-fn engine(options: &Options) -> EngineOptions {
+pub(super) fn engine(options: &Options) -> EngineOptions {
     EngineOptions {
         device: options.device,
         quant: match options.format {

@@ -22,7 +22,7 @@ use rayon::prelude::*;
 
 use crate::attention::grouped;
 use crate::layers::Loading;
-use crate::{Batch, CHUNK, Error, LAYERS, Options, Wants};
+use crate::{Batch, CHUNK, Error, LAYERS, Options, Wants, memory};
 
 pub struct Causal {
     ops: Ops,
@@ -97,6 +97,7 @@ impl Causal {
 
         let _step = startup::reading_weights(options.device);
         let loading = Loading {
+            storage: izar_sizing::Storage::new(config, source, &memory::engine(options)),
             config,
             source,
             options,

@@ -11,6 +11,7 @@ mod harmless;
 mod json;
 pub(super) mod keys;
 mod layer;
+pub mod quantization;
 mod reader;
 mod rope;
 pub(super) mod tensors;

@@ -137,8 +137,7 @@ impl Encoder {
     /// Checks, without reading weights, that a language model has all that an encoder reads of it.
     pub fn of_decoder(source: &Source, head: Option<Head>) -> Result<Self, Error> {
         let config = source.config()?;
-        let is_plain = [llama::LLAMA, qwen::QWEN2, qwen::QWEN3].contains(config.family);
-        let (Source::Safetensors(folder), true) = (source, is_plain) else {
+        if ![llama::LLAMA, qwen::QWEN2, qwen::QWEN3].contains(config.family) {
             return Err(Error::Key {
                 file: "config.json".into(),
                 key: "model_type".into(),
@@ -147,7 +146,7 @@ impl Encoder {
                     config.family.name()
                 ),
             });
-        };
+        }
         let prefix = if source.has("norm.weight") {
             ""
         } else {
@@ -177,14 +176,12 @@ impl Encoder {
             norm_epsilon: config.norm_epsilon,
             is_cross: head.is_some(),
             kind: Kind::Causal(Box::new(Causal {
-                config,
+                config: config.clone(),
                 prefix,
                 head,
             })),
         };
-        for wanted in encoder.tensors() {
-            folder.check(&wanted.name, &wanted.shape)?;
-        }
+        source.check_tensors(&config, encoder.tensors())?;
         Ok(encoder)
     }
 
