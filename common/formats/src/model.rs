@@ -11,6 +11,7 @@ pub mod encoder;
 pub mod gguf;
 pub mod minifloat;
 pub mod quantized;
+mod surplus;
 pub mod weights;
 pub mod whisper;
 

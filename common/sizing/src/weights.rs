@@ -247,7 +247,9 @@ impl<'a> Checkpoint<'a> {
 
     /// Reads a `config.json` that has been checked.
     pub fn declared(text: &[u8]) -> Self {
-        let json: Value = serde_json::from_slice(text).unwrap_or_default();
+        let json: Value =
+            serde_json::from_str(izar_formats::published::text(text).unwrap_or_default())
+                .unwrap_or_default();
         let quantization = &json["quantization_config"];
         let says = |key: &str, word: &str| {
             [&json, &json["text_config"], quantization]

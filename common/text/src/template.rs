@@ -16,6 +16,7 @@ mod jinja2;
 mod message;
 mod python;
 mod time;
+mod typescript;
 
 use std::borrow::Cow;
 
@@ -44,6 +45,8 @@ pub(super) struct Template {
     bos: Option<String>,
     eos: Option<String>,
     findings: Findings,
+    /// It prefers its tools as [`typescript`].
+    reads_typescript: bool,
 }
 
 /// Returns every text of a conversation that may contain the names of tokens.
@@ -96,6 +99,48 @@ struct Raised;
 
 impl Template {
     pub(super) fn new(source: &str, bos: Option<&str>, eos: Option<&str>) -> Result<Self, Error> {
+        let mut template = Self::compile(source, bos, eos)?;
+        template.findings = habits::study(&template)?;
+        template.environment.set_fuel(Some(FUEL));
+        Ok(template)
+    }
+
+    /// Compiles the template of a reranker, which must show both texts.
+    pub(super) fn for_pairs(source: &str) -> Result<Self, Error> {
+        let template = Self::compile(source, None, None)?;
+        let [query, document] = ["a first text", "a second text"];
+        let rendered = template.render_pair("", query, document)?;
+        match rendered.contains(query) && rendered.contains(document) {
+            true => Ok(template),
+            false => Err(Error::Template(
+                "a reranker's must show the roles `query` and `document`".into(),
+            )),
+        }
+    }
+
+    /// Renders a pair as sentence-transformers and vLLM do. An empty instruction means the template's own.
+    pub(super) fn render_pair(
+        &self,
+        instruction: &str,
+        query: &str,
+        document: &str,
+    ) -> Result<String, Error> {
+        let all = [
+            ("system", instruction),
+            ("query", query),
+            ("document", document),
+        ];
+        let shown = all.into_iter().skip(usize::from(instruction.is_empty()));
+        let messages: Vec<_> = shown
+            .map(|(role, content)| context! { role, content })
+            .collect();
+        self.run(match instruction {
+            "" => context! { messages },
+            _ => context! { messages, instruction },
+        })
+    }
+
+    fn compile(source: &str, bos: Option<&str>, eos: Option<&str>) -> Result<Self, Error> {
         let mut environment = jinja2::environment();
         environment.set_fuel(Some(STUDY_FUEL));
         environment.add_function(
@@ -104,19 +149,18 @@ impl Template {
                 Err(minijinja::Error::new(ErrorKind::InvalidOperation, message).with_source(Raised))
             },
         );
+        let reads_typescript = source.contains("tools_ts_str");
         let source = history::without_queue(&jinja2::without_generation_marks(source));
         environment
             .add_template_owned(NAME, source)
             .map_err(|e| Error::Template(e.to_string()))?;
-        let mut template = Self {
+        Ok(Self {
             environment,
             bos: bos.map(str::to_owned),
             eos: eos.map(str::to_owned),
             findings: Findings::default(),
-        };
-        template.findings = habits::study(&template)?;
-        template.environment.set_fuel(Some(FUEL));
-        Ok(template)
+            reads_typescript,
+        })
     }
 
     /// Renders a conversation, ready for the assistant's answer or inside the message that it
@@ -180,6 +224,11 @@ impl Template {
         now_ms: u64,
     ) -> Value {
         let hidden = |value: &Json| Value::from_serialize(map_strings(value, hide));
+        let definitions = tools.iter().map(|tool| map_strings(&tool.definition, hide));
+        let declared = self
+            .reads_typescript
+            .then(|| typescript::declare(definitions))
+            .flatten();
         let tools = match tools {
             [] => Value::from(()),
             tools => tools.iter().map(|tool| hidden(&tool.definition)).collect(),
@@ -196,6 +245,7 @@ impl Template {
             bos_token => text(&self.bos),
             eos_token => text(&self.eos),
             tools,
+            tools_ts_str => text(&declared),
             documents => documents.map_or(Value::from(()), hidden),
             strftime_now => Value::from_function(strftime_now),
         };

@@ -19,11 +19,13 @@ use izar_common::manifest::{Kind, Manifest};
 use izar_common::seal::DataKey;
 
 use super::Error;
-use super::config::{Config, Engram};
+use super::config::{Config, Engram, Wanted};
 use super::encoder::Encoder;
 use super::quantized::{Quantized, Scheme};
 use super::whisper::Whisper;
 use crate::gguf::{self, GgmlType};
+use crate::published;
+use crate::safetensors::INDEX;
 use container::Container;
 pub use folder::Folder;
 pub use stored::{Number, Raw, Stored};
@@ -108,10 +110,15 @@ impl Source {
             paths.push(entry.map_err(read)?.path());
         }
         paths.sort();
-        let named: Vec<(&str, &Path)> = paths
+        let mut named: Vec<(&str, &Path)> = paths
             .iter()
             .filter_map(|p| Some((p.file_name()?.to_str()?, p.as_path())))
             .collect();
+        let names: Vec<_> = named.iter().map(|(name, _)| *name).collect();
+        if !names.contains(&INDEX) {
+            let chosen = published::weights(&names);
+            named.retain(|(name, _)| !published::is_weights(name) || chosen.contains(name));
+        }
         Folder::open(&named, None).map(Self::Safetensors)
     }
 
@@ -127,10 +134,20 @@ impl Source {
     /// supported shape and format. Returns the model's shape.
     pub fn check(&self) -> Result<Config, Error> {
         let config = self.config()?;
-        for wanted in config.tensors() {
+        self.check_tensors(&config, config.tensors())?;
+        self.rope_divisors(config.rotary_dim() / 2)?;
+        if let Some(engram) = &config.engram {
+            self.ngram_tables(engram)?;
+            self.token_classes(engram)?;
+        }
+        Ok(config)
+    }
+
+    pub(super) fn check_tensors(&self, config: &Config, all: Vec<Wanted>) -> Result<(), Error> {
+        for wanted in all {
             match self {
                 Self::Gguf { name, file } => {
-                    Container { name, file }.check(&config, &wanted.name, &wanted.shape)?
+                    Container { name, file }.check(config, &wanted.name, &wanted.shape)?
                 }
                 Self::Safetensors(folder) => {
                     if folder.packed(&wanted.name, &wanted.shape)?.is_none() {
@@ -139,12 +156,7 @@ impl Source {
                 }
             }
         }
-        self.rope_divisors(config.rotary_dim() / 2)?;
-        if let Some(engram) = &config.engram {
-            self.ngram_tables(engram)?;
-            self.token_classes(engram)?;
-        }
-        Ok(config)
+        Ok(())
     }
 
     /// Like `check`, for encoders. Returns `None` if the model is a decoder.

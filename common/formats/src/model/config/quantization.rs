@@ -59,7 +59,7 @@ pub struct Rule {
 impl Quantization {
     /// Reads a whole `config.json`. Returns `None` also if `Config::from_json` would refuse it.
     pub fn from_json(text: &[u8]) -> Option<Self> {
-        let map = serde_json::from_slice(text).ok()?;
+        let map = super::keys::parse("config.json", text).ok()?;
         Self::read(&Keys::new("", String::new(), &map)).ok()?
     }
 
