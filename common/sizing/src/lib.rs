@@ -176,8 +176,6 @@ impl Footprint {
             Residual::Single => 0,
         };
         let row = config.vocabulary + streams + 3 * intermediate + inner + own_heads + scores;
-        // Tensor cores unpack half of the largest matrix at once.
-        let unpacked = config.hidden * config.vocabulary.max(2 * intermediate);
         // An answer's logits exist three times: as sums, as a result, and in the draw.
         let rows = STEP_ROWS + 3 * engine.max_batch as usize;
         // A matrix that a split cuts inside of a tile is converted to f16.
@@ -188,10 +186,6 @@ impl Footprint {
         };
         let connections = engine.split.max(2).next_power_of_two().ilog2();
         let spare = SPARE_BYTES + u64::from(connections - 1) * CONNECTION_BYTES;
-        spare
-            + states
-            + windows::bytes(config, engine, 0)
-            + converted
-            + (4 * rows * row + unpacked) as u64
+        spare + states + windows::bytes(config, engine, 0) + converted + (4 * rows * row) as u64
     }
 }
