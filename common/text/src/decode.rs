@@ -353,6 +353,7 @@ mod tests {
             table,
             eos: Vec::new(),
             defaults: Default::default(),
+            prompts: Default::default(),
         })
     }
     fn stream(text: &Arc<Text>, tokens: impl IntoIterator<Item = Token>) -> Vec<String> {

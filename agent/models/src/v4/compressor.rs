@@ -27,6 +27,7 @@ pub struct Index {
     pub keys: Entries,
 }
 
+#[allow(clippy::large_enum_variant, reason = "a layer has only one")]
 pub enum KeyMaker {
     /// V4 compresses the tokens a second time.
     Tokens(Compressor),
