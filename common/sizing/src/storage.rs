@@ -113,9 +113,9 @@ impl Storage {
             let is_even =
                 |size| !is_ragged && scheme.group.is_multiple_of(size) && own.is_multiple_of(size);
             let group = scheme.even_group(|size| groups == 1 || is_even(size));
+            let bits = if bits == 4 && group >= BLOCK { 4 } else { 8 };
             let factor_bits = if scheme.code == Code::E4m3 { 32 } else { 64 };
-            return (columns.div_ceil(group) * (group * bits.next_power_of_two() + factor_bits))
-                as f64;
+            return (columns.div_ceil(group) * (group * bits + factor_bits)) as f64;
         }
         let numbers = if scheme.factors == Factors::Short {
             1

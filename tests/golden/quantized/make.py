@@ -175,6 +175,8 @@ def k_quants(ggml: ctypes.CDLL) -> None:
     writer.add_head_count_kv(1)
     writer.add_layer_norm_rms_eps(config["rms_norm_eps"])
     writer.add_token_list([str(token) for token in range(config["vocab_size"])])
+    writer.add_token_types([gguf.TokenType.NORMAL] * config["vocab_size"])
+    writer.add_eos_token_id(0)
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.QWEN2, 1)
     for key in sorted(tensors):
         name = names.get_name(key, (".weight", ".bias"))

@@ -2,7 +2,7 @@
 
 use burn::tensor::DType;
 use cubecl::prelude::*;
-use izar_formats::model::quantized::{Code, Quantized};
+use izar_formats::model::quantized::{BLOCK, Code, Quantized};
 use izar_formats::model::weights::Number;
 
 use super::card::{Buffer, Card, grid};
@@ -43,7 +43,10 @@ impl Matrix {
                 .for_each(|(to, line)| *to = line);
         };
         let kept = match matrix.scheme.code {
-            Code::Integer(4) => Self::integers(card, Coding::Nibbles(group), shape, integers, bias),
+            // Tensor cores take nibbles only in whole blocks.
+            Code::Integer(4) if group >= BLOCK => {
+                Self::integers(card, Coding::Nibbles(group), shape, integers, bias)
+            }
             Code::Integer(_) => Self::integers(card, Coding::Bytes(group), shape, integers, bias),
             Code::E4m3 => {
                 let scales: Vec<_> = (0..outputs)
