@@ -26,14 +26,18 @@ import struct
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 from cards import GOLDEN, NVIDIA, PROGRAMS, WORK, Simulated
 
+Launches = list[tuple[str, dict[str, int]]]
 STEPS = PROGRAMS / "examples/counts"
 COLUMNS = ("tensor", "scalar", "sectors", "passes", "conflicts", "useful", "moved", "needed", "blocks")
 SIZES = ("hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads", "head_dim")
 COMMON = {"num_hidden_layers": 1, "vocab_size": 16, "max_position_embeddings": 16384, "layer_types": None}
+SMALLER = {"intermediate_size": 512, "n_routed_experts": 8}
 QWEN_EXPERTS = {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768, "norm_topk_prob": True}
 V4_FLASH = json.loads((GOLDEN / "deepseek-v4-fp4/config.json").read_text()) | {
     "compress_ratios": [4],
@@ -51,7 +55,7 @@ V4_FLASH = json.loads((GOLDEN / "deepseek-v4-fp4/config.json").read_text()) | {
     "num_hash_layers": 0,
 }
 # The cards, the sizes, and the rest of config.json. V4 is published in FP8 and FP4, and the others in bf16.
-MODELS = {
+MODELS: dict[str, tuple[int, tuple[int, ...], dict[str, Any]]] = {
     "R1-Distill-Qwen-32B": (1, (5120, 27648, 40, 8, 128), {"model_type": "qwen2"}),
     "Llama-70B": (4, (8192, 28672, 64, 8, 128), {"model_type": "llama"}),
     "Qwen3-30B-A3B": (1, (2048, 6144, 32, 4, 128), {"model_type": "qwen3_moe", **QWEN_EXPERTS}),
@@ -59,7 +63,7 @@ MODELS = {
 }
 
 
-def stored(name, shape):
+def stored(name: str, shape: list[int]) -> Iterator[tuple[str, str, list[int]]]:
     """Yields the name, type and shape of each tensor in which V4's vendor keeps a matrix."""
     scale = name.removesuffix("weight") + "scale"
     if ".experts." in name:
@@ -70,11 +74,12 @@ def stored(name, shape):
         yield name, "BF16", shape
 
 
-def write_checkpoint(folder, config):
+def write_checkpoint(folder: Path, config: dict[str, Any]) -> None:
     """Its weights are zeros, which take no space in the file."""
     folder.mkdir()
     (folder / "config.json").write_text(json.dumps(config))
-    header, end = {}, 0
+    header: dict[str, Any] = {}
+    end = 0
     for name, whole in map(json.loads, subprocess.check_output([STEPS, folder]).splitlines()):
         for tensor, kind, shape in stored(name, whole) if "expert_dtype" in config else [(name, "BF16", whole)]:
             start, end = end, end + math.prod(shape) * (2 if kind == "BF16" else 1)
@@ -83,26 +88,26 @@ def write_checkpoint(folder, config):
     with open(folder / "model.safetensors", "wb") as file:
         file.write(struct.pack("<Q", len(text)) + text)
         file.truncate(8 + len(text) + end)
-        for tensor in header.values():
-            if tensor["dtype"] == "F8_E8M0":
-                file.seek(8 + len(text) + tensor["data_offsets"][0])
-                file.write(bytes([127]) * math.prod(tensor["shape"]))
+        for entry in header.values():
+            if entry["dtype"] == "F8_E8M0":
+                file.seek(8 + len(text) + entry["data_offsets"][0])
+                file.write(bytes([127]) * math.prod(entry["shape"]))
 
 
-def run(model, quant, modules):
-    """Yields each step with its launches and waits, and adds the kernels to `modules`."""
+def run(model: str, quant: str, modules: set[str]) -> Iterator[tuple[str, Launches, int, list[str]]]:
+    """Yields each step with its launches, the most bytes that it can need and its calls, and adds the kernels to `modules`."""
     cards, sizes, config = MODELS[model]
     with tempfile.TemporaryDirectory(dir=WORK) as name:
         folder = Path(name)
         config = config | dict(zip(SIZES, sizes, strict=True)) | COMMON
         write_checkpoint(folder / "first", config)
-        write_checkpoint(folder / "others", config | {"intermediate_size": 512, "n_routed_experts": 8})
-        server = Simulated(folder, "A100:80:81920," * cards, FAKE_COUNT=f"{folder}/step")
+        write_checkpoint(folder / "others", config | {key: SMALLER[key] for key in SMALLER if key in config})
+        server = Simulated(folder, "A100:80:81920," * cards, FAKE_COUNT=f"{folder}/step")  # type: ignore[no-untyped-call]
         steps = subprocess.check_output([STEPS, folder, quant, str(cards)], env=server.environment)
         modules.update(file.read_text() for file in folder.glob("*.ptx"))
         launches = collections.defaultdict(list)
-        for step, kernel, *numbers in map(str.split, (folder / "counts").read_text().splitlines()):
-            launches[step].append((kernel, dict(zip(COLUMNS, map(int, numbers), strict=True))))
+        for label, kernel, *numbers in map(str.split, (folder / "counts").read_text().splitlines()):
+            launches[label].append((kernel, dict(zip(COLUMNS, map(int, numbers), strict=True))))
         for step in map(json.loads, steps.splitlines()):
             calls = (folder / "calls").read_text()[slice(*step["calls"])].splitlines()
             # Whatever else a step may read does not count as needed.
@@ -110,14 +115,14 @@ def run(model, quant, modules):
             yield step["name"], of_layer(launches[step["name"]]), most, calls
 
 
-def of_layer(launches):
+def of_layer(launches: Launches) -> Launches:
     """Leaves out the embedding, and the head of V4, which reads all of its streams."""
     names = [name.split("_")[0] for name, _ in launches]
     end = max((at + 1 for at, name in enumerate(names) if name == "spread"), default=None)
     return launches[names.index("factors") if "factors" in names else 0 : end]
 
 
-def measures(step, launches, most, calls):
+def measures(step: str, launches: Launches, most: int, calls: list[str]) -> list[tuple[str, bool]]:
     """Returns each measure as text, with whether it holds."""
     total = {column: sum(own[column] for _, own in launches) for column in COLUMNS}
     large = [own for _, own in launches if 32 * own["moved"] >= 8 << 20 or own["tensor"] + own["scalar"] >= 1e9]
@@ -137,21 +142,21 @@ def measures(step, launches, most, calls):
     ]
 
 
-def spills(module):
+def spills(module: str) -> bool:
     line = [NVIDIA / "cuda_nvcc/bin/ptxas", "-v", "-arch=sm_80", "-o", "/dev/null", "-"]
     said = subprocess.run(line, input=module, check=True, capture_output=True, text=True).stderr
-    return any(map(int, re.search(r"(\d+) bytes spill stores, (\d+)", said).groups()))
+    return any(map(int, re.findall(r"(\d+) bytes spill stores, (\d+)", said)[0]))
 
 
-def show(title, cells):
+def show(title: str, cells: Iterable[str]) -> None:
     print(f"{title:<38}" + "".join(f"{cell:>11}" for cell in cells), flush=True)
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kernels", action="store_true", help="also print the counts of each launch")
     parser.add_argument("models", nargs="*", metavar="MODEL", default=MODELS, help=", ".join(MODELS))
-    options, missed, modules = parser.parse_args(), 0, set()
+    options, missed, modules = parser.parse_args(), 0, set[str]()
     if unknown := set(options.models) - set(MODELS):
         parser.error(f"unknown model {unknown.pop()}; choose from {', '.join(MODELS)}")
     show("model, weights, streams x tokens", ("tensor", "traffic", "sectors", "banks", "blocks", "waits"))
@@ -164,7 +169,7 @@ def main():
                 missed += sum(not holds for _, holds in found)
                 for kernel, own in launches if options.kernels else ():
                     print(f"    {kernel}", *(f"{column}={count}" for column, count in own.items()))
-    spilling = [re.search(r"\.entry (\w+)", module)[1] for module in modules if spills(module)]
+    spilling = [re.findall(r"\.entry (\w+)", module)[0] for module in modules if spills(module)]
     print(f"{len(spilling)} of {len(modules)} kernels spill", *spilling)
     if missed or spilling:
         sys.exit("a target is missed")
