@@ -3,12 +3,12 @@
     tests/gpu/run counts
     tests/gpu/simulate target/gpu/bin/python tests/gpu/counts.py [--kernels] [MODEL...]
 
-The steps decode 1 to 128 streams of about 4,096 tokens (or CONTEXT), or add 512 tokens to one of them. Of a split model,
-the first card counts, without NCCL's own work. Experts and sparse keys are chosen at random. KERNELS=portable
+The steps decode 1 to 128 streams of about 4,096 tokens (or CONTEXT), or add 512 tokens to one of them. Of a split
+model, the first card counts, without NCCL's own work. Experts and sparse keys are chosen at random. KERNELS=portable
 counts the kernels without tensor cores, which takes hours.
 
 tensor    multiply-adds on tensor cores, padding included, among all fused ones
-traffic   bytes that miss an LRU cache of 40 MB or must be written back, against the weights, keys and values that are read
+traffic   bytes that miss an LRU cache of 40 MB or must be written back, against the weights, keys and values read
 sectors   useful bytes among those of the sectors that each instruction asks for
 banks     passes over shared memory that conflicts add
 blocks    the fewest blocks with work in any launch of at least 8 MiB or a billion multiply-adds
@@ -95,7 +95,7 @@ def write_checkpoint(folder: Path, config: dict[str, Any]) -> None:
 
 
 def run(model: str, quant: str, modules: set[str]) -> Iterator[tuple[str, Launches, int, list[str]]]:
-    """Yields each step with its launches, the most bytes that it can need and its calls, and adds the kernels to `modules`."""
+    """Yields each step with its launches, the most bytes that it can need and its calls. Fills `modules`."""
     cards, sizes, config = MODELS[model]
     with tempfile.TemporaryDirectory(dir=WORK) as name:
         folder = Path(name)
@@ -143,7 +143,7 @@ def measures(step: str, launches: Launches, most: int, calls: list[str]) -> list
 
 
 def spills(module: str) -> bool:
-    line = [NVIDIA / "cuda_nvcc/bin/ptxas", "-v", "-arch=sm_80", "-o", "/dev/null", "-"]
+    line = [f"{NVIDIA}/cuda_nvcc/bin/ptxas", "-v", "-arch=sm_80", "-o", "/dev/null", "-"]
     said = subprocess.run(line, input=module, check=True, capture_output=True, text=True).stderr
     return any(map(int, re.findall(r"(\d+) bytes spill stores, (\d+)", said)[0]))
 

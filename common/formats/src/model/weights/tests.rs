@@ -134,10 +134,14 @@ fn a_tensor_in_two_files_is_refused() {
         dir.path().join("more.safetensors"),
     )
     .unwrap();
+    // As in transformers, the usual name is preferred to any other.
+    assert_eq!(read(&dir, "t", &[2, 2]).unwrap(), [0.0; 4]);
+    let [usual, other] = ["model.safetensors", "a.safetensors"].map(|name| dir.path().join(name));
+    std::fs::rename(usual, other).unwrap();
     assert!(
         read(&dir, "t", &[2, 2])
             .unwrap_err()
-            .contains("more.safetensors cannot be used: tensor `t` is in model.safetensors too")
+            .contains("more.safetensors cannot be used: tensor `t` is in a.safetensors too")
     );
 }
 
