@@ -55,6 +55,9 @@ class Cluster(unittest.TestCase):
     def start(cls, seconds=60):
         cls.file.unlink(missing_ok=True)
         line = [IZAR, "dev", "--model", cls.MODEL, *cls.OPTIONS.split()]
+        # Another test's cluster would take the well-known port while this one is stopped. A restart keeps its ports.
+        if "--api-port" not in line and not (cls.folder / "cluster").exists():
+            line += ["--api-port", "0"]
         cls.dev = subprocess.Popen([*line, "--dir", cls.folder / "cluster", "--ready-file", cls.file], stdout=subprocess.DEVNULL)
         cls.addClassCleanup(cls.stop)
         until(cls.file.exists, seconds)
