@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::id::{DeploymentId, Hash, ItemId, NumericsId, TurnId};
+use crate::image::{Attachment, Image, Images};
 use crate::tune;
+use crate::wire::Tagged;
 use crate::wire::peer::raw;
 
 /// A token's id in its model's vocabulary.
@@ -34,6 +36,9 @@ pub struct Message {
     /// Where each further part begins in `content`, if the client sent several. It is not stored.
     #[serde(skip)]
     pub seams: Vec<usize>,
+    /// Its images, by their places in `content`. They are not part of its encoding.
+    #[serde(skip)]
+    pub attachments: Vec<Attachment>,
     /// What the model thought before it wrote `content`.
     #[serde(default)]
     pub reasoning: Option<String>,
@@ -61,6 +66,7 @@ impl Message {
             role,
             content: content.into(),
             seams: Vec::new(),
+            attachments: Vec::new(),
             reasoning: None,
             calls: Vec::new(),
             call_id: None,
@@ -102,6 +108,8 @@ pub enum ToolChoice {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Conversation {
     pub messages: Vec<Message>,
+    /// The decoded image of each attachment, over all messages in order.
+    pub images: Vec<Image>,
     /// The tools described in the prompt; none if the model must not call any.
     pub tools: Vec<Tool>,
     /// Variables of the template that the client sets, such as `enable_thinking`.
@@ -293,12 +301,44 @@ pub enum Task {
     Transcribe(#[serde(with = "raw")] Vec<u8>),
     /// It ignores the prompt, and returns [`JobEvent::Tuned`].
     Tune(tune::Order),
+    /// Like `Answer` or `Adapted`, for a prompt with the placeholders of images. From feature level 2 on.
+    Illustrated(Tagged<Images>),
 }
 
 impl Task {
     /// Whether a language model continues the prompt.
     pub fn is_answer(&self) -> bool {
-        matches!(self, Self::Answer | Self::Adapted(_))
+        matches!(self, Self::Answer | Self::Adapted(_) | Self::Illustrated(_))
+    }
+
+    /// The task that continues a prompt.
+    pub fn answer(adapter: Option<ItemId>, images: Vec<Image>) -> Self {
+        match images.is_empty() {
+            true => adapter.map_or(Self::Answer, Self::Adapted),
+            false => Self::Illustrated(Tagged(Images { adapter, images })),
+        }
+    }
+
+    pub fn adapter(&self) -> Option<ItemId> {
+        match self {
+            Self::Adapted(adapter) => Some(*adapter),
+            Self::Illustrated(task) => task.adapter,
+            _ => None,
+        }
+    }
+
+    pub fn images(&self) -> &[Image] {
+        match self {
+            Self::Illustrated(task) => &task.images,
+            _ => &[],
+        }
+    }
+
+    pub fn images_mut(&mut self) -> &mut [Image] {
+        match self {
+            Self::Illustrated(Tagged(task)) => &mut task.images,
+            _ => &mut [],
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //! contains no policy, and uses no other crate of Izar.
 //!
 //! - `id`, `clock`: identifiers and logical time.
-//! - `chat`, `health`: the types of requests and of agents' reports.
+//! - `chat`, `image`, `health`: the types of requests and of agents' reports.
 //! - `wire`: turns messages into bytes. `quic`, `tls`: connections between nodes that know each
 //!   other's identity.
 //! - `blob`, `seal`: files identified by their hash, and encryption.
@@ -25,6 +25,7 @@ pub mod engines;
 pub mod events;
 pub mod health;
 pub mod id;
+pub mod image;
 pub mod logging;
 pub mod manifest;
 pub mod prefix;

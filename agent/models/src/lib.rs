@@ -23,6 +23,7 @@ pub mod decoder;
 pub mod encoder;
 pub mod experts;
 pub mod group;
+pub mod images;
 pub mod layers;
 pub mod memory;
 mod recurrent;
@@ -35,6 +36,7 @@ mod warm_up;
 pub mod whisper;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use izar_common::chat::Token;
@@ -51,6 +53,7 @@ use serde::{Deserialize, Serialize};
 
 use decoder::Decoder;
 use group::Group;
+use images::{ChunkImages, Tower};
 use layers::Loading;
 use state::{StateChange, StateUse};
 pub use warm_up::WarmUp;
@@ -74,7 +77,7 @@ pub enum Wants {
 }
 
 /// The part of a step that belongs to one sequence: the next tokens that are not in the cache yet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Chunk {
     /// How many tokens of the sequence are already in the cache.
     pub start: usize,
@@ -85,13 +88,14 @@ pub struct Chunk {
     /// that this one writes.
     pub blocks: Vec<u32>,
     pub state: StateUse,
+    pub images: ChunkImages,
     /// Only in a model that is not split.
     #[serde(skip)]
     pub adapter: Option<adapter::Lora>,
 }
 
 /// The input of a step: its tokens, chunk after chunk, and the changes to the cache before it.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Batch {
     /// Blocks to clear, because they pass to another tenant.
     pub cleared: Vec<u32>,
@@ -117,6 +121,7 @@ impl Batch {
                 ..StateUse::default()
             },
             blocks,
+            images: ChunkImages::default(),
             adapter: None,
         });
     }
@@ -256,6 +261,8 @@ impl Options {
 /// A loaded model, and what the planner must know about it.
 pub struct Loaded {
     pub model: Box<dyn CausalLm>,
+    /// Set if the model reads images.
+    pub tower: Option<Arc<dyn Tower>>,
     /// Maximum number of tokens in prompt and answer together.
     pub context: usize,
     pub vocabulary: usize,
@@ -422,6 +429,7 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
             Residual::HyperConnections(shape) => v4::load(&loading, shape, checkpoints)?,
             Residual::Single => Box::new(Decoder::load(&loading)?),
         },
+        tower: None,
         checkpoints: config.state_bytes().map(|_| checkpoints),
         context,
         vocabulary: config.vocabulary,

@@ -218,7 +218,7 @@ impl Inbox {
     fn new(job: &Job) -> Self {
         let (next, limit) = match &job.task {
             Task::Tune(_) => (0, 0),
-            Task::Answer | Task::Adapted(_) | Task::Transcribe(_) => (
+            Task::Answer | Task::Adapted(_) | Task::Illustrated(_) | Task::Transcribe(_) => (
                 u32::try_from(job.delivered.len()).unwrap_or(u32::MAX),
                 job.sampling.max_tokens.saturating_add(job.echoed() as u32),
             ),

@@ -248,6 +248,7 @@ fn message(
         role,
         content,
         seams,
+        attachments: Vec::new(),
         reasoning: reasoning.filter(|text| role == Role::Assistant && !text.is_empty()),
         calls,
         call_id,
