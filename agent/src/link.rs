@@ -33,9 +33,11 @@ use crate::gpu::Gpus;
 use crate::worker::Workers;
 use crate::worker::files::Sources;
 use kept::Kept;
+use pixels::Pixels;
 
 mod job;
 mod kept;
+mod pixels;
 
 /// Waits between attempts to reach a controller.
 const DIAL_FIRST: Duration = Duration::from_millis(100);
@@ -146,6 +148,7 @@ struct Parts {
     watched: Watched,
     gpus: Gpus,
     kept: Kept,
+    pixels: Pixels,
     stop: CancellationToken,
     tasks: TaskTracker,
     /// Streams of jobs.
@@ -176,6 +179,7 @@ impl Link {
             watched,
             gpus,
             kept: Kept::default(),
+            pixels: Pixels::default(),
             stop: stop.clone(),
             tasks: tasks.clone(),
             jobs: jobs.clone(),
@@ -183,7 +187,10 @@ impl Link {
         });
         tasks.spawn(
             stop.clone()
-                .run_until_cancelled_owned(parts.kept.clone().expire()),
+                .run_until_cancelled_owned(futures_util::future::join(
+                    parts.kept.clone().expire(),
+                    parts.pixels.clone().expire(),
+                )),
         );
         for controller in controllers {
             tasks.spawn(keep(parts.clone(), *controller));
@@ -442,6 +449,7 @@ async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Resul
                 let served = job::serve(
                     parts.workers.clone(),
                     parts.kept.clone(),
+                    parts.pixels.clone(),
                     connection.clone(),
                     tx,
                     rx,

@@ -20,6 +20,7 @@ pub mod handshake;
 pub mod level;
 pub mod logs;
 pub mod peer;
+pub mod pixels;
 mod tagged;
 pub mod worker;
 

@@ -14,6 +14,8 @@
 //! blocks from others, and may abort the current step. While urgent sequences run, steps compute
 //! only them, and the others pause for a bounded number of steps.
 //!
+//! An image is encoded in the time that prompts would get, in turns with other prompts.
+//!
 //! While all sequences are decoding, the next step can be planned before the current one ends
 //! ([`Batcher::plan_ahead`]). If an answer then reaches its end token, it has computed one token too
 //! many, which is dropped.
@@ -28,6 +30,7 @@ use izar_models::{Batch, Wants};
 
 use super::blocks::{Block, Blocks};
 use super::checkpoints::Checkpoints;
+use super::images::{self, Encoded, Images};
 use super::pace::{self, Pace};
 use super::sampler::{self, Drawer, Failure, Grammars};
 use super::sequence::{self, Advance, Limits, Sequence, SequenceId, Share};
@@ -78,6 +81,8 @@ pub struct Step {
     pub scores: Vec<Score>,
     /// Whether it was planned before its tokens were known. See [`Step::follow`].
     pub is_ahead: bool,
+    /// The image of which a part is encoded after the tokens.
+    pub encode: Option<images::Order>,
 }
 
 impl Step {
@@ -125,6 +130,11 @@ pub struct Batcher {
     waiting: VecDeque<(Sequence, Option<Drawer>)>,
     /// Blocks that the current step copies.
     copying: Vec<Block>,
+    /// `None` if the model reads no images.
+    features: Option<images::Cache>,
+    /// The image that the executor has begun, and whether the current step continues it.
+    encoding: Option<images::Key>,
+    is_encoding: bool,
     pace: Pace,
     /// The numbers of answers and prompt tokens in the current step.
     under_way: (usize, usize),
@@ -152,6 +162,9 @@ impl Batcher {
             running: Vec::new(),
             waiting: VecDeque::new(),
             copying: Vec::new(),
+            features: None,
+            encoding: None,
+            is_encoding: false,
             pace: Pace::default(),
             under_way: (0, 0),
             urgent_only: false,
@@ -166,6 +179,10 @@ impl Batcher {
     /// Sets how many checkpoints are kept, if the model has state.
     pub fn with_checkpoints(mut self, limit: Option<usize>) -> Self {
         self.blocks.checkpoints = limit.map(Checkpoints::new);
+        self
+    }
+    pub fn with_images(mut self, reads_images: bool) -> Self {
+        self.features = reads_images.then(images::Cache::default);
         self
     }
 
@@ -192,8 +209,14 @@ impl Batcher {
             Ok(drawer) => drawer,
             Err(reason) => return failed(reason, false),
         };
+        let images = match Images::of(&job) {
+            Ok(images) if images.is_empty() || self.features.is_some() => images,
+            Ok(_) => return failed("the model reads no images".into(), false),
+            Err(reason) => return failed(reason, false),
+        };
         let mut sequence = Sequence::new(number, SequenceId(self.next_id), job);
         sequence.adapter = adapter;
+        sequence.images = images;
         self.next_id += 1;
         let ended = sequence.ended(&self.limits);
         if ended.is_none() {
@@ -239,6 +262,7 @@ impl Batcher {
         let mut step = Step {
             closed,
             opened,
+            encode: self.next_encoding(copied.is_empty()),
             ..Step::default()
         };
         let urgent_only = self.urgent_only;
@@ -249,6 +273,7 @@ impl Batcher {
         let (mut prompts, answers): (Vec<_>, Vec<_>) = taken.partition(|s| s.pending().len() > 1);
         prompts.sort_by_key(|s| s.class);
         let mut budget = match answers.len() {
+            _ if self.is_encoding => 0,
             0 => pace::MOST,
             _ if urgent_only => pace::MOST,
             count => self.pace.beside(count, prompts.len()),
@@ -256,8 +281,9 @@ impl Batcher {
         if catch_up {
             budget = budget.min(CATCH_UP_TOKENS);
         }
-        // A step of urgent sequences alone says nothing about the usual time between two tokens.
-        self.under_way = (if urgent_only { 0 } else { answers.len() }, budget);
+        // These steps say nothing about the usual time between two tokens.
+        let is_unusual = urgent_only || self.is_encoding;
+        self.under_way = (if is_unusual { 0 } else { answers.len() }, budget);
         self.stepping.clear();
         let mut rows = SCORED_ROWS
             .min(SCORED_LOGITS / self.limits.vocabulary.max(1))
@@ -286,7 +312,47 @@ impl Batcher {
         if !step.batch.chunks.is_empty() {
             self.add_changes(&mut step.batch);
         }
-        (!step.batch.chunks.is_empty() || !step.closed.is_empty()).then_some(step)
+        let has_work = !step.batch.chunks.is_empty() || step.encode.is_some();
+        (has_work || !step.closed.is_empty()).then_some(step)
+    }
+    /// Decides whether the next step encodes an image instead of computing prompts, and which.
+    fn next_encoding(&mut self, may_encode: bool) -> Option<images::Order> {
+        let cache = self.features.as_mut()?;
+        for sequence in &mut self.running {
+            sequence.images.prepare(sequence.computed(), cache);
+        }
+        let taken = (self.running.iter()).filter(|s| !self.urgent_only || s.class == Class::Urgent);
+        let has_prompts = (taken.clone())
+            .any(|s| s.pending().len() > 1 && s.images.wanted(s.computed()).is_none());
+        let is_due = may_encode && !(has_prompts && self.is_encoding);
+        let wanted = taken.filter_map(|s| Some((s.class, s.images.wanted(s.computed())?)));
+        // Another image would discard the work on the one that was begun.
+        let next = wanted.min_by_key(|(class, order)| (Some(order.key) != self.encoding, *class));
+        let order = next.filter(|_| is_due).map(|(_, order)| order.clone());
+        self.is_encoding = order.is_some();
+        self.encoding = order.as_ref().map(|order| order.key).or(self.encoding);
+        order
+    }
+    /// Takes a finished encoding. If it failed, so do the jobs that wait for it.
+    pub fn take_encoded(&mut self, (key, result): Encoded) -> Vec<(u64, JobEvent)> {
+        let mut events = Vec::new();
+        match (result, &mut self.features) {
+            (Ok(features), Some(cache)) => cache.insert(key, features),
+            (Ok(_), None) => unreachable!("only a model with a tower encodes"),
+            (Err(reason), _) => {
+                let waits = |s: &Sequence| {
+                    s.images
+                        .wanted(s.computed())
+                        .is_some_and(|order| order.key == key)
+                };
+                while let Some(at) = self.running.iter().position(waits) {
+                    let reason = reason.clone();
+                    events.push((self.running[at].job, JobEvent::Refused { reason }));
+                    self.close(at);
+                }
+            }
+        }
+        events
     }
     /// Plans the step after the current one, if it would only continue the same answers. It becomes
     /// the current step with the next [`Batcher::finish`].
@@ -320,6 +386,7 @@ impl Batcher {
             step.batch.push(start, &[0], Wants::Last, sequence.blocks());
             let chunk = step.batch.chunks.last_mut().expect("it was just added");
             chunk.state.sequence = sequence.id.0;
+            chunk.images = sequence.chunk_images(0);
             step.draws.push(sequence.id);
             self.ahead.push((sequence.id, start));
         }
@@ -587,6 +654,7 @@ fn add(step: &mut Step, blocks: &mut Blocks, sequence: &mut Sequence, share: Sha
     );
     let chunk = step.batch.chunks.last_mut().expect("it was just added");
     chunk.adapter = sequence.adapter.clone();
+    chunk.images = sequence.chunk_images(tokens);
     if let Some(checkpoints) = &mut blocks.checkpoints {
         chunk.state = sequence.state_use(tokens, checkpoints);
     }

@@ -17,9 +17,11 @@ use izar_common::chat::{Logprobs, Token};
 use izar_kernels::cpu::pool::{self, Threads};
 use izar_kernels::cuda::panic_message;
 use izar_kernels::ledger;
+use izar_models::images::Tower;
 use izar_models::{CausalLm, Error, Loaded};
 
 use super::batch::{Drawn, Score, Scored, Step};
+use super::images::{Encoded, Encoder};
 use super::sampler::{self, Drawer, Failure};
 use super::sequence::SequenceId;
 
@@ -32,7 +34,7 @@ const OUTCOMES: usize = 4;
 /// What the executor reports. `F` are the facts about a loaded model, and `R` are the results of a
 /// step.
 #[derive(Debug, PartialEq)]
-pub enum Outcome<F = Facts, R = Results> {
+pub enum Outcome<F = Facts, R = (Results, Option<Encoded>)> {
     Loaded(F),
     Unloadable(String),
     /// The results of a step, and its duration.
@@ -55,6 +57,7 @@ pub struct Facts {
     pub checkpoints: Option<usize>,
     pub weight_bytes: usize,
     pub plans_ahead: bool,
+    pub reads_images: bool,
 }
 
 /// The log-probabilities and the drawn tokens of a step, in the step's order.
@@ -62,7 +65,7 @@ pub type Results = (Vec<Scored>, Vec<Drawn>);
 
 /// A handle to the thread, which ends after its current step when the handle is dropped. `S` is a
 /// step; for the others see [`Outcome`].
-pub struct Executor<S = Step, F = Facts, R = Results> {
+pub struct Executor<S = Step, F = Facts, R = (Results, Option<Encoded>)> {
     steps: SyncSender<S>,
     outcomes: Receiver<Outcome<F, R>>,
     /// Set to abort the current step.
@@ -77,13 +80,16 @@ impl Executor {
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
         let load = move || {
-            let (mut model, facts) = load_warm(load)?;
+            let (mut model, tower, facts) = load_warm(load)?;
+            let mut encoder = tower.map(Encoder::new);
             let mut drawers = HashMap::new();
             let mut last_tokens = HashMap::new();
             let one = move |mut step: Step, stop: &AtomicBool| {
                 if step.is_ahead {
                     step.follow(&last_tokens);
                 }
+                let (order, has_tokens) = (step.encode.take(), !step.batch.chunks.is_empty());
+                let begun = Instant::now();
                 let ends = step
                     .batch
                     .chunks
@@ -98,7 +104,10 @@ impl Executor {
                 let token = |(id, drawn): &Drawn| Some((*id, drawn.as_ref().ok()?.token));
                 last_tokens.clear();
                 last_tokens.extend(drawn.iter().filter_map(token));
-                Some((scored, drawn))
+                let encoded = order.zip(encoder.as_mut()).and_then(|(order, encoder)| {
+                    encoder.advance(order, has_tokens.then(|| begun.elapsed()), stop)
+                });
+                Some(((scored, drawn), encoded))
             };
             Ok((one, facts))
         };
@@ -202,13 +211,14 @@ fn work<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>
     Ok(())
 }
 
+type Warm = (Box<dyn CausalLm>, Option<Arc<dyn Tower>>, Facts);
+
 /// Loads a model and computes a few steps of different sizes, so that no request pays for what is
 /// set up at first use.
-fn load_warm(
-    load: impl FnOnce() -> Result<Loaded, Error>,
-) -> Result<(Box<dyn CausalLm>, Facts), Error> {
+fn load_warm(load: impl FnOnce() -> Result<Loaded, Error>) -> Result<Warm, Error> {
     let Loaded {
         mut model,
+        tower,
         context,
         vocabulary,
         eos,
@@ -219,9 +229,12 @@ fn load_warm(
     } = load()?;
     warm_up.run(model.as_mut(), vocabulary)?;
     ledger::count(|total| *total = ledger::Ledger::default());
-    let weight_bytes = model.weight_bytes();
+    let weight_bytes =
+        model.weight_bytes() + tower.as_ref().map_or(0, |tower| tower.weight_bytes());
+    let reads_images = tower.is_some();
     Ok((
         model,
+        tower,
         Facts {
             weight_bytes,
             context,
@@ -230,6 +243,7 @@ fn load_warm(
             blocks,
             checkpoints,
             plans_ahead,
+            reads_images,
         },
     ))
 }

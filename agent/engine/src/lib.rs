@@ -21,6 +21,7 @@ pub mod checkpoints;
 pub mod echo;
 pub mod embedder;
 pub mod executor;
+pub mod images;
 pub mod inputs;
 mod numerics;
 pub mod pace;
@@ -202,6 +203,7 @@ impl Lm {
                 checkpoints,
                 weight_bytes,
                 plans_ahead,
+                reads_images,
             }) => {
                 self.weight_bytes = weight_bytes;
                 self.plans_ahead = plans_ahead;
@@ -212,19 +214,21 @@ impl Lm {
                 };
                 self.batcher = Some(
                     Batcher::new(limits, self.max_batch, blocks, self.grammars.clone())
-                        .with_checkpoints(checkpoints),
+                        .with_checkpoints(checkpoints)
+                        .with_images(reads_images),
                 );
                 self.state = State::Ready;
             }
             Outcome::Unloadable(reason) => self.state = State::Unloadable(reason),
             Outcome::Stepped {
-                results: (scored, drawn),
+                results: ((scored, drawn), encoded),
                 seconds,
             } => {
                 self.submitted -= 1;
                 self.watch.steps += 1;
                 let batcher = self.batcher.as_mut().expect("a step follows the load");
                 events.extend(batcher.finish(scored, drawn, seconds));
+                events.extend(encoded.into_iter().flat_map(|e| batcher.take_encoded(e)));
             }
             Outcome::Aborted => {
                 self.submitted -= 1;
@@ -346,6 +350,7 @@ mod tests {
             Ok(Loaded {
                 checkpoints: None,
                 model: Box::new(Counter),
+                tower: None,
                 context: 100,
                 vocabulary: 16,
                 eos: vec![9],
@@ -508,6 +513,7 @@ mod tests {
         let (mut engine, woken) = start(|| {
             Ok(Loaded {
                 model: Box::new(Stuck(stuck)),
+                tower: None,
                 context: 100,
                 vocabulary: 16,
                 eos: Vec::new(),

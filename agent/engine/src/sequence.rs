@@ -6,14 +6,17 @@
 use izar_common::chat::{
     Class, Finish, Job, JobEvent, Logprobs, Sampling, TOP_LOGPROBS, Token, Usage,
 };
+use izar_common::image::is_placeholder;
 use izar_common::prefix::{Name, Namer};
 use izar_kernels::TOKENS;
 use izar_models::Wants;
 use izar_models::adapter::Lora;
+use izar_models::images::ChunkImages;
 use izar_models::state::StateUse;
 
 use super::blocks::{Block, Blocks, Title};
 use super::checkpoints::Checkpoints;
+use super::images::Images;
 
 /// A prompt ends with up to this many tokens that the next turn does not repeat: chat templates open
 /// the answer's thinking, and drop it from the history.
@@ -41,6 +44,7 @@ pub struct Sequence {
     pub id: SequenceId,
     pub class: Class,
     pub adapter: Option<Lora>,
+    pub images: Images,
     /// The prompt, followed by the answer.
     tokens: Vec<Token>,
     prompt: usize,
@@ -108,6 +112,7 @@ pub fn check(job: &Job, limits: &Limits) -> Result<(), String> {
     if let Some(token) = job
         .prompt
         .iter()
+        .filter(|t| !is_placeholder(**t) || job.task.images().is_empty())
         .chain(&job.delivered)
         .find(|t| **t as usize >= limits.vocabulary)
     {
@@ -177,6 +182,7 @@ impl Sequence {
             id,
             class: job.class,
             adapter: None,
+            images: Images::default(),
             tokens,
             prompt,
             cached: None,
@@ -249,10 +255,17 @@ impl Sequence {
         &self.blocks
     }
 
+    /// The images of the chunk with the next `tokens` tokens.
+    pub fn chunk_images(&self, tokens: usize) -> ChunkImages {
+        let known = &self.tokens[..self.computed + tokens];
+        self.images.chunk(known, self.computed)
+    }
+
     /// Returns what the sequence computes in a step with room for `tokens` tokens and `rows` rows
     /// of prompt log-probabilities.
     pub fn share(&self, tokens: usize, rows: usize, limits: &Limits) -> Share {
         let pending = self.pending().len();
+        let tokens = tokens.min(self.images.ready(self.computed));
         if self.sent == self.echoed {
             let (tokens, draws) = (tokens.min(pending), tokens >= pending);
             return Share {
@@ -334,7 +347,8 @@ impl Sequence {
         let rest = &self.tokens[shared * TOKENS..reusable.min((shared + 1) * TOKENS)];
         let alike = blocks
             .alike(self.before(shared), rest)
-            .filter(|_| blocks.checkpoints.is_none());
+            // A copy needs a chunk in the same step, which an image may have to wait for.
+            .filter(|_| blocks.checkpoints.is_none() && !rest.iter().any(|t| is_placeholder(*t)));
         let alike = alike.and_then(|(name, count)| Some((blocks.share(name)?, count)));
         let wanted = self.tokens.len().div_ceil(TOKENS) - shared;
         if blocks.available() < wanted + reserve {

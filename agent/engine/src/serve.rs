@@ -18,6 +18,7 @@ use izar_common::chat::JobEvent;
 use izar_common::health::Load;
 use izar_common::id::NumericsId;
 use izar_common::tune::Reply;
+use izar_common::wire::pixels::Received;
 use izar_common::wire::worker::{FromWorker, REASON, REPORTS, ToWorker};
 use izar_common::wire::{self, encode};
 use izar_kernels::ledger::{self, Ledger};
@@ -99,6 +100,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
     let engine = registry::start(model, text, Arc::new(wake))?;
     let mut worker = Worker {
         engine,
+        pixels: Received::default(),
         numerics,
         reported: State::Loading,
         reported_cache: 0,
@@ -122,6 +124,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
 
 struct Worker {
     engine: Box<dyn Engine>,
+    pixels: Received,
     numerics: Box<dyn Fn() -> NumericsId>,
     /// The state that the agent was last told.
     reported: State,
@@ -187,7 +190,11 @@ impl Worker {
     }
     fn take(&mut self, frame: ToWorker) -> anyhow::Result<()> {
         match frame {
-            ToWorker::Submit { id, job } => self.engine.submit(Instant::now(), id, job),
+            ToWorker::Pixels(part) => self.pixels.push(part),
+            ToWorker::Submit { id, job } => {
+                self.engine
+                    .submit(Instant::now(), id, self.pixels.complete(job))
+            }
             ToWorker::Cancel { id } => self.engine.cancel(id),
             ToWorker::Load { .. } => bail!("a second load"),
         }

@@ -136,11 +136,10 @@ impl Engine for Tunable {
                 Ok(reply) => reply.map(JobEvent::Tuned),
                 Err(reason) => Some(JobEvent::Refused { reason }),
             },
-            Task::Adapted(name) => match self.shelf.adapter(now, name) {
-                Some(adapter) => return self.lm.submit_with(number, job, Some(adapter)),
-                None => Some(JobEvent::Tuned(Reply::Missing)),
+            _ => match job.task.adapter().map(|name| self.shelf.adapter(now, name)) {
+                Some(None) => Some(JobEvent::Tuned(Reply::Missing)),
+                adapter => return self.lm.submit_with(number, job, adapter.flatten()),
             },
-            _ => return self.lm.submit(now, number, job),
         };
         self.answers.extend(event.map(|event| (number, event)));
     }

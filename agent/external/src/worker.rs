@@ -12,6 +12,7 @@ use izar_common::health::Load;
 use izar_common::id::NumericsId;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::external::Kind;
+use izar_common::wire::pixels::Received;
 use izar_common::wire::worker::{FromWorker, REASON, ToWorker};
 use izar_common::wire::{Reader, Writer};
 use izar_text::Text;
@@ -222,13 +223,19 @@ impl Worker<'_> {
             .await?;
         let (outbox, mut answers) = mpsc::channel(QUEUE);
         let mut jobs = HashMap::new();
+        let mut pixels = Received::default();
         let mut tick = interval(Duration::from_millis(TICK_MS.into()));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let mut events = Vec::new();
             tokio::select! {
                 frame = self.inbox.recv() => match frame {
+                    Some(ToWorker::Pixels(part)) => {
+                        pixels.push(part);
+                        continue;
+                    }
                     Some(ToWorker::Submit { id, job }) => {
+                        let job = pixels.complete(job);
                         let (engine, outbox) = (engine.clone(), outbox.clone());
                         let answer = async move {
                             let last = engine.answer(id, &job, &outbox).await;

@@ -9,10 +9,11 @@ use izar_common::wire::Wire;
 use izar_common::wire::agent::{Recall, Recalled, Resume, Resumed, Submit};
 
 use super::kept::{GRACE, Kept};
+use super::pixels::Pixels;
 use crate::worker::{RunningJob, Workers};
 
-/// How long the job itself may take to arrive after its stream was opened. The largest are a few
-/// megabytes.
+/// How long the job itself, and then its images, may take to arrive. The largest jobs are a few
+/// megabytes, and their images 256 MiB.
 const SUBMIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// How long to wait until the controller has received the end of an answer. Otherwise a stopping
@@ -27,6 +28,7 @@ const FLUSH_BYTES: usize = 64 << 10;
 pub(super) async fn serve(
     workers: Workers,
     kept: Kept,
+    pixels: Pixels,
     connection: Connection,
     mut tx: Sender,
     mut rx: Receiver,
@@ -40,9 +42,16 @@ pub(super) async fn serve(
             }
             Err(_) => return quic::reset(&mut tx),
         };
+    let fetching = pixels.fetch(&mut job, &mut tx, &mut rx);
+    let Ok(fetched) = tokio::time::timeout(SUBMIT_LIMIT, fetching).await else {
+        return quic::reset(&mut tx);
+    };
     let entry = kept.begin(&mut job, &worker, workers.numerics(&worker), Instant::now());
-    let job = match workers.submit(&worker, job) {
-        Ok(job) => job,
+    let submitted = fetched
+        .map_err(|error| format!("{error:#}"))
+        .and_then(|memory| Ok((workers.submit(&worker, job)?, memory)));
+    let (job, _memory) = match submitted {
+        Ok(submitted) => submitted,
         Err(reason) => {
             let failed = JobEvent::Failed {
                 reason,

@@ -20,7 +20,7 @@ use izar_common::seal::DataKey;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker};
-use izar_common::wire::{Reader, Writer};
+use izar_common::wire::{Reader, Writer, pixels};
 use izar_external::processes::{GRACE, is_stopped};
 use izar_external::settings::Settings;
 use izar_external::worker::{SETUP, Setup};
@@ -238,10 +238,7 @@ impl Process {
         };
         let writing = async {
             loop {
-                for frame in jobs.outgoing().await {
-                    tx.put(&frame);
-                }
-                if let Err(error) = tx.flush().await {
+                if let Err(error) = write(tx, jobs.outgoing().await).await {
                     return format!("the worker died: {error}");
                 }
             }
@@ -287,6 +284,19 @@ impl Process {
             Err(error) => Some(error.to_string()),
         }
     }
+}
+
+/// Sends frames to the worker, each job after the pixels of its images.
+async fn write(tx: &mut Writer<OwnedWriteHalf>, frames: Vec<ToWorker>) -> std::io::Result<()> {
+    for frame in frames {
+        if let ToWorker::Submit { job, .. } = &frame {
+            for part in job.task.images().iter().flat_map(pixels::parts) {
+                tx.send(&ToWorker::Pixels(part)).await?;
+            }
+        }
+        tx.put(&frame);
+    }
+    tx.flush().await
 }
 
 /// Time until the next check.

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Wire;
 use super::agent::EngineOptions;
+use super::pixels::Part;
 use crate::chat::{Job, JobEvent};
 use crate::health::Load;
 use crate::id::NumericsId;
@@ -42,6 +43,8 @@ pub enum ToWorker {
     Cancel {
         id: u64,
     },
+    /// A part of the images of the next job.
+    Pixels(Part),
 }
 impl Wire for ToWorker {
     const TYPE: u16 = 32;

@@ -9,6 +9,7 @@ use izar_common::health::gpu::{
 use izar_common::health::{Generation, Load, Machine, Report, WorkerReport, WorkerState};
 use izar_common::id::{ItemId, TurnId};
 use izar_common::id::{NumericsId, WorkerId};
+use izar_common::image::{Image, Size};
 use izar_common::manifest::Kind;
 use izar_common::seal::DataKey;
 use izar_common::tune::{Content, Example, Order, Reply, Step};
@@ -20,6 +21,7 @@ use izar_common::wire::agent::{
 };
 use izar_common::wire::external::{self, External, Group, Offer, Offers};
 use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
+use izar_common::wire::pixels::{Lacking, Part};
 use izar_common::wire::worker::{FromWorker, ToWorker};
 
 use super::Frames;
@@ -292,6 +294,13 @@ pub fn agent(frames: &mut Frames) {
         total: 3,
         bytes: vec![1, 255],
     };
+    let size = Size {
+        width: 300,
+        height: 1,
+    };
+    let image = Image::new(vec![size], 64, Default::default());
+    frames.check("images", "lacking", &Lacking(vec![0, 300]));
+    frames.check("images", "part", &Part(vec![1, 255]));
     for (kind, task) in [
         ("embed", task),
         ("adapted", Task::Adapted(run)),
@@ -299,6 +308,7 @@ pub fn agent(frames: &mut Frames) {
         ("put", Task::Tune(put)),
         ("get", Task::Tune(Order::Get { run, offset: 300 })),
         ("train", Task::Tune(Order::Train(step))),
+        ("illustrated", Task::answer(Some(run), vec![image])),
     ] {
         let (worker, job) = (name("echo.1"), Job { task, ..job() });
         frames.check("submit", kind, &Submit { worker, job });
@@ -417,6 +427,7 @@ pub fn worker(frames: &mut Frames) {
         ToWorker::Load { .. } => "load",
         ToWorker::Submit { .. } => "submit",
         ToWorker::Cancel { .. } => "cancel",
+        ToWorker::Pixels(_) => "pixels",
     };
     let files = vec![PathBuf::from("/var/lib/izar/a"), PathBuf::from("b")];
     for message in [
@@ -433,6 +444,7 @@ pub fn worker(frames: &mut Frames) {
             job: job(),
         },
         ToWorker::Cancel { id: u64::MAX },
+        ToWorker::Pixels(Part(vec![1, 255])),
     ] {
         frames.check("to-worker", to(&message), &message);
     }

@@ -4,6 +4,7 @@
 //! penalties by counting them again.
 
 use izar_common::chat::{Job, Sampling, Token};
+use izar_common::image::is_placeholder;
 
 /// The request's penalties, and how often each token has occurred.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,6 +45,7 @@ impl Penalties {
         };
         if repetition != 1.0 {
             let mut tokens = job.prompt.clone();
+            tokens.retain(|token| !is_placeholder(*token));
             tokens.sort_unstable();
             tokens.dedup();
             penalties.seen = tokens

@@ -7,7 +7,11 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::JobEvent;
 use izar_common::id::{NodeId, NumericsId, WorkerId};
+use izar_common::image::Image;
 use izar_common::quic::{self, Receiver, Sender};
+use izar_common::wire;
+use izar_common::wire::agent::Submit;
+use izar_common::wire::pixels::{self, Lacking};
 use izar_scheduler::routing::Decision;
 
 use super::roster::Roster;
@@ -134,6 +138,25 @@ impl JobStream {
         self.streams.as_mut()
     }
 
+    /// Sends the job, and the images that the agent lacks.
+    pub(super) async fn submit(&mut self, submit: &Submit) {
+        let Some((tx, rx)) = &mut self.streams else {
+            return;
+        };
+        // If a write fails, reading fails too, and returns the reason.
+        if tx.send(submit).await.is_err() {
+            return;
+        }
+        match send_pixels(submit.job.task.images(), tx, rx).await {
+            Ok(()) => quic::finish(tx),
+            Err(error) => {
+                self.cancel();
+                let reason = format!("lost agent {}: {error}", self.agent);
+                self.instead = Some(Err(AgentLost(reason)));
+            }
+        }
+    }
+
     /// Waits for the next event. After the last event, or once the agent is lost, every further
     /// call returns a `Failed` that must not be retried. Cancellation-safe.
     pub async fn next(&mut self) -> Result<JobEvent, AgentLost> {
@@ -206,6 +229,25 @@ impl JobStream {
         }
         self.counted = None;
     }
+}
+
+async fn send_pixels(
+    images: &[Image],
+    tx: &mut Sender,
+    rx: &mut Receiver,
+) -> Result<(), wire::Error> {
+    if images.is_empty() {
+        return Ok(());
+    }
+    let Lacking(indexes) = rx.expect().await?;
+    for (index, image) in (0..).zip(images) {
+        if indexes.contains(&index) {
+            for part in pixels::parts(image) {
+                tx.send(&part).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 impl Drop for JobStream {

@@ -17,6 +17,7 @@ use izar_common::prefix::{BLOCK, Name, Namer, Sketch};
 use izar_common::quic::{self, Connection};
 use izar_common::wire::agent::{FellBack, Recall, Recalled, Resume, Resumed, Submit};
 use izar_common::wire::handshake::Open;
+use izar_common::wire::level;
 use izar_scheduler::fleet::{AgentView, Fleet};
 use izar_scheduler::paces::Paces;
 use izar_scheduler::prefixes::Prefixes;
@@ -500,6 +501,10 @@ async fn send(counted: Counted, connection: &Connection, job: Job) -> JobStream 
         let reason = format!("the job has {tokens} tokens, the limit is {JOB_TOKENS}");
         return JobStream::refused(counted, reason);
     }
+    if !job.task.images().is_empty() && connection.level() < level::SECOND {
+        let reason = format!("agent {} is too old for images; restart it", counted.agent);
+        return JobStream::unreached(counted, reason);
+    }
     let (tx, rx) = match connection.open_bi(Open::Job).await {
         Ok(streams) => streams,
         Err(error) => {
@@ -512,12 +517,7 @@ async fn send(counted: Counted, connection: &Connection, job: Job) -> JobStream 
         job,
     };
     let mut stream = JobStream::running(counted, tx, rx);
-    if let Some((tx, _)) = stream.streams() {
-        // If the write fails, reading fails too, and returns the reason.
-        if tx.send(&submit).await.is_ok() {
-            quic::finish(tx);
-        }
-    }
+    stream.submit(&submit).await;
     stream
 }
 
