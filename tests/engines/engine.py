@@ -38,8 +38,8 @@ class Answer:
 
 
 class Engine(ABC):
-    # The route that generates.
-    route: str
+    # The routes that generate.
+    routes: tuple[str, ...]
     keep_alive_variable: str
     default_port: int
     # Where the ranks of a multi-node engine meet.
@@ -101,7 +101,7 @@ class Engine(ABC):
             connection.reply(401, {"error": "Unauthorized"})
         elif request.method == "GET":
             self.get(request.path, connection)
-        elif (request.method, request.path, self.rank) != ("POST", self.route, 0):
+        elif (request.method, self.rank) != ("POST", 0) or request.path not in self.routes:
             connection.reply(404, {"detail": "Not Found"})
         elif not request.headers.get("content-type", "").startswith("application/json"):
             connection.reply(400, self.refusal("the content type must be application/json", False))

@@ -1,6 +1,8 @@
 """Checks flags and request fields against tables of rules."""
 
+import base64
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -52,6 +54,13 @@ def optional(rule: Rule) -> Rule:
 
 def biases(value: Any) -> bool:
     return isinstance(value, dict) and all(key.isdecimal() and number(-100, 100)(value[key]) for key in value)
+
+
+def pixmap(value: Any) -> bool:
+    """A data URL with a whole PPM file."""
+    header, _, pixels = base64.b64decode(value.removeprefix("data:image/x-portable-pixmap;base64,")).partition(b"\n")
+    size = re.fullmatch(rb"P6 (\d+) (\d+) 255", header)
+    return size is not None and len(pixels) == 3 * int(size[1]) * int(size[2])
 
 
 def json_text(value: Any) -> bool:

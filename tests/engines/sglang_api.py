@@ -78,6 +78,7 @@ SAMPLING: Table = {
 }
 FIELDS: Table = {
     "input_ids": s.list_of(s.integer(0), 1),
+    "image_data": s.list_of(s.pixmap, 1),
     "stream": s.one_of(True),
     # Its fields are checked within the stream.
     "sampling_params": lambda value: isinstance(value, dict),
@@ -97,7 +98,7 @@ def read_config(path: Path) -> Json:
 
 
 class Sglang(Engine):
-    route = "/generate"
+    routes = ("/generate",)
     keep_alive_variable = "SGLANG_TIMEOUT_KEEP_ALIVE"
     default_port = 30000
 

@@ -62,6 +62,8 @@ def check(folder: Path) -> None:
             (vllm_api.FLAGS, flags(vllm, "engine/arg_utils") | flags(vllm, "entrypoints/*/cli_args", "*FrontendArgs")),
             (vllm_api.GRAMMAR_CONFIG, fields(vllm, "config/structured_outputs", "StructuredOutputsConfig")),
             (vllm_api.FIELDS, fields(vllm, "openai/completion/protocol", "CompletionRequest")),
+            (vllm_api.GENERATE, fields(vllm, "token_in_token_out/protocol", "GenerateRequest")),
+            (vllm_api.SAMPLING, fields(vllm, "sampling_params", "SamplingParams")),
             (vllm_api.STREAM_OPTIONS, fields(vllm, "entrypoints/*/protocol", "StreamOptions")),
             (vllm_api.GRAMMARS, fields(vllm, "sampling_params", "StructuredOutputsParams")),
         ],

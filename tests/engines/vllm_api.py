@@ -1,4 +1,4 @@
-"""vLLM's flags and its streamed `/v1/completions`, with token ids in and out."""
+"""vLLM's flags and its streamed `/v1/completions` and `/inference/v1/generate`, with token ids in and out."""
 
 import os
 import re
@@ -58,6 +58,7 @@ FLAGS: Table = {
     "async-scheduling": s.boolean,
     "disable-custom-all-reduce": s.boolean,
     "language-model-only": s.boolean,
+    "enable-scale-out": s.boolean,
 }
 GRAMMARS: Table = {
     "json": lambda value: isinstance(value, dict) or s.json_text(value),
@@ -95,10 +96,18 @@ FIELDS: Table = {
     "priority": s.integer(-(2**31), 2**31 - 1),
     "cache_salt": s.optional(lambda value: s.text(value) and bool(re.fullmatch(r"[^@/\\\x00]{1,128}", value))),
 }
+SHARED = ("model", "stream", "stream_options", "priority", "cache_salt")
+ONLY_IN_COMPLETIONS = ("prompt", "return_token_ids", "return_tokens_as_token_ids")
+SAMPLING: Table = {name: rule for name, rule in FIELDS.items() if name not in SHARED + ONLY_IN_COMPLETIONS}
+GENERATE: Table = {name: FIELDS[name] for name in SHARED} | {
+    "token_ids": FIELDS["prompt"],
+    "content_parts": s.list_of(s.object_of({"type": s.one_of("image_url"), "url": s.pixmap}, "type", "url"), 1),
+    "sampling_params": s.object_of(SAMPLING, "max_tokens"),
+}
 
 
 class Vllm(Engine):
-    route = "/v1/completions"
+    routes: tuple[str, ...] = ("/v1/completions",)
     keep_alive_variable = "VLLM_HTTP_TIMEOUT_KEEP_ALIVE"
     default_port = 8000
 
@@ -110,6 +119,8 @@ class Vllm(Engine):
         require(flags.get("headless", False) == (self.rank > 0), "exactly the ranks above 0 need --headless")
         self.head = flags.get("master-addr", "127.0.0.1"), flags.get("master-port", 29501)
         self.key = flags.get("api-key", os.environ.get("VLLM_API_KEY"))
+        if flags.get("enable-scale-out"):
+            self.routes += ("/inference/v1/generate",)
 
     def guards(self, path: str) -> bool:
         return path.startswith("/v1")
@@ -118,7 +129,11 @@ class Vllm(Engine):
         return {"error": {"message": message, "type": "BadRequestError", "param": None, "code": 400}}
 
     def post(self, body: Json, connection: Connection) -> None:
-        s.object_of(FIELDS, "prompt", "stream", "return_token_ids", "max_tokens")(body)
+        if "token_ids" in body:
+            s.object_of(GENERATE, "token_ids", "stream", "sampling_params")(body)
+            body = body | body["sampling_params"] | {"prompt": body["token_ids"], "return_tokens_as_token_ids": True}
+        else:
+            s.object_of(FIELDS, "prompt", "stream", "return_token_ids", "max_tokens")(body)
         if body.get("model") in (None, self.name):
             super().post(body, connection)
         else:
@@ -141,12 +156,13 @@ class Vllm(Engine):
         identity = f"cmpl-{uuid4().hex[:16]}"
         common = {"id": identity, "object": "text_completion", "created": int(time.time()), "model": self.name}
         opening = encode(common)[:-1]
+        scores = self.logprobs_by_id if "token_ids" in body else self.logprobs
 
         def send(answer: Answer, new: list[int]) -> None:
             # Encoding a whole object for every token would make the mock the bottleneck.
             connection.event(
                 f'{opening},"choices":[{{"index":0,"text":"{" x" * len(new)}",'
-                f'"logprobs":{"null" if top is None else encode(self.logprobs(answer, new, top))},'
+                f'"logprobs":{"null" if top is None else encode(scores(answer, new, top))},'
                 f'"finish_reason":{encode(answer.finish) if answer.finish else "null"},'
                 f'"stop_reason":{new[-1] if answer.finish == "stop" else "null"},'
                 f'"prompt_token_ids":{encode(prompt) if len(new) == len(answer.tokens) else "null"},'
@@ -173,3 +189,7 @@ class Vllm(Engine):
             "tokens": [f"token_id:{token}" for token in new],
             "top_logprobs": [{f"token_id:{token}": logprob for logprob, token in row} for row in rows],
         }
+
+    def logprobs_by_id(self, answer: Answer, new: list[int], top: int) -> Json:
+        rows = [[{"token_id": one, "logprob": logprob} for logprob, one in self.candidates(n, top or 1)] for n in new]
+        return {"content": [row[0] | {"top_logprobs": [row[0], *row]} for row in rows]}

@@ -6,7 +6,9 @@ mod vllm;
 
 use std::path::Path;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use izar_common::chat::{Finish, Grammar, Job, Logprobs, Token};
+use izar_common::image::{Image, Size};
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::external::Kind;
 use izar_text::Text;
@@ -33,6 +35,7 @@ pub struct Launch<'a> {
     /// A folder that only this user can enter.
     pub private: &'a Path,
     pub context: u32,
+    pub reads_images: bool,
     pub engine: &'a EngineOptions,
     /// This server's address, for the others of its replica.
     pub address: String,
@@ -41,6 +44,8 @@ pub struct Launch<'a> {
 /// A job for a running engine.
 pub struct Ask<'a> {
     pub job: &'a Job,
+    /// The job's prompt with one marker for each image, followed by its delivered tokens.
+    pub prompt: Vec<Token>,
     /// The engine's name for the model.
     pub model: &'a str,
     /// The tokens that end the answer.
@@ -71,8 +76,10 @@ pub fn of(kind: Kind) -> &'static dyn Dialect {
 }
 
 impl Ask<'_> {
-    fn prompt(&self) -> Vec<Token> {
-        [&self.job.prompt[..], &self.job.delivered].concat()
+    /// The job's images as data URLs; `None` if it has none.
+    fn images(&self) -> Option<Vec<String>> {
+        let images = self.job.task.images();
+        (!images.is_empty()).then(|| images.iter().filter_map(data_url).collect())
     }
 
     /// What remains of a count for the whole answer.
@@ -142,6 +149,15 @@ pub fn unenforced(grammar: &Grammar, why: &str) -> anyhow::Error {
         Grammar::Lark(_) => "`tools`, `response_format`, `guided_grammar` or thinking budget",
     };
     Complaint::refusal(format!("it cannot enforce this {field}: {why}"))
+}
+
+/// The largest view of an image as a PPM file, so that an engine never decodes what a user has sent.
+fn data_url(image: &Image) -> Option<String> {
+    let (Size { width, height }, pixels) =
+        image.view_pixels().max_by_key(|(size, _)| size.pixels())?;
+    let file = [format!("P6 {width} {height} 255\n").as_bytes(), pixels].concat();
+    let data = BASE64_STANDARD.encode(file);
+    Some(format!("data:image/x-portable-pixmap;base64,{data}"))
 }
 
 fn without_nulls(mut object: Value) -> Value {

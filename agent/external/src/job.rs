@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, ensure};
-use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
+use izar_common::chat::{Finish, Job, JobEvent, Usage};
 use izar_common::wire::external::Kind;
 use izar_text::Text;
 use izar_text::grammar::{Compiler, Matcher};
@@ -86,7 +86,7 @@ impl Engine {
     /// Controllers check this too, but not while a deployment changes its engine.
     fn check(&self, job: &Job) -> anyhow::Result<()> {
         ensure!(
-            job.task == Task::Answer,
+            job.task.is_answer() && job.task.adapter().is_none(),
             Complaint::refusal("adapters and tuning need Izar's own engine".into())
         );
         if let Some(field) = self.kind.unsupported(&job.sampling) {
@@ -105,8 +105,15 @@ impl Engine {
         } else {
             self.text.eos()
         };
+        let mut prompt = match job.task.images() {
+            [] => job.prompt.clone(),
+            images => (self.text.collapse_images(&job.prompt, images))
+                .context("the prompt does not match its images")?,
+        };
+        prompt.extend(&job.delivered);
         let ask = Ask {
             job,
+            prompt,
             model: &self.model,
             ends: [eos, &job.sampling.stop_tokens].concat(),
             is_ours: self.is_ours,
@@ -123,7 +130,13 @@ impl Engine {
             body["id_slot"] = lease.number().into();
             body["cache_prompt"] = lease.may_reuse.into();
         }
-        let reply = self.server.call(path, Some(&body)).await?;
+        let reply = self.server.call(path, Some(&body)).await;
+        let reply = reply.map_err(|error| match error.downcast_ref() {
+            Some(Complaint { status: 404, .. }) if !job.task.images().is_empty() => {
+                Complaint::refusal("it takes no images; vLLM needs --enable-scale-out".into())
+            }
+            _ => error,
+        })?;
         Ok(Stream {
             ask,
             reply,

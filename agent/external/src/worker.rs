@@ -192,6 +192,7 @@ impl Worker<'_> {
                 model: &model,
                 private,
                 context,
+                reads_images: text.vision().is_some(),
                 engine: options,
                 address,
             },

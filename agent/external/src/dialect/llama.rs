@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::{Ask, Dialect, Event, Launch, check, flags, unenforced};
-use crate::http::{Address, Server};
+use crate::http::{Address, Complaint, Server};
 
 pub struct Llama;
 
@@ -92,10 +92,15 @@ impl Dialect for Llama {
     }
 
     fn request(&self, ask: &Ask<'_>) -> anyhow::Result<(&'static str, Value)> {
+        // It takes images only beside a prompt as text, in which users could write special tokens.
+        ensure!(
+            ask.job.task.images().is_empty(),
+            Complaint::refusal("images need Izar's own engine, vLLM or SGLang".into())
+        );
         let sampling = &ask.job.sampling;
         let mut body = ask.with_sampling(json!({
             "model": ask.model,
-            "prompt": ask.prompt(),
+            "prompt": ask.prompt,
             "stream": true,
             "return_tokens": true,
             "return_progress": true,

@@ -109,7 +109,8 @@ impl Dialect for Sglang {
             Some(grammar) => parameters["ebnf"] = ask.spell(grammar)?.into(),
         }
         let body = json!({
-            "input_ids": ask.prompt(),
+            "input_ids": ask.prompt,
+            "image_data": ask.images(),
             "sampling_params": parameters,
             "stream": true,
             "return_logprob": sampling.logprobs.is_some(),

@@ -1,4 +1,4 @@
-//! vLLM and its forks: `/v1/completions` over a Unix socket.
+//! vLLM and its forks: `/v1/completions` over a Unix socket, or [`WITH_IMAGES`].
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{Ask, Dialect, Event, Launch, check, flags};
+use super::{Ask, Dialect, Event, Launch, check, flags, without_nulls};
 use crate::http::{Address, Server};
+
+/// The only route that takes images beside token ids. It needs `--enable-scale-out`.
+const WITH_IMAGES: &str = "/inference/v1/generate";
 
 pub struct Vllm;
 
@@ -32,9 +35,20 @@ struct Choice {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default)]
 struct Scores {
     token_logprobs: Vec<f32>,
     top_logprobs: Vec<BTreeMap<String, f32>>,
+    /// What [`WITH_IMAGES`] returns instead.
+    content: Vec<Score>,
+}
+
+#[derive(Deserialize)]
+struct Score {
+    token_id: Token,
+    logprob: f32,
+    #[serde(default)]
+    top_logprobs: Vec<Score>,
 }
 
 impl Dialect for Vllm {
@@ -65,6 +79,7 @@ impl Dialect for Vllm {
             --enable-prompt-tokens-details --disable-uvicorn-access-log"#
             ),
         );
+        command.args(launch.reads_images.then_some("--enable-scale-out"));
         if let Some(group) = engine.group() {
             flags(
                 command,
@@ -93,13 +108,7 @@ impl Dialect for Vllm {
             Some(Grammar::JsonSchema(schema)) if !ask.is_ours => json!({ "json": schema }),
             Some(grammar) => json!({ "grammar": ask.spell(grammar)? }),
         };
-        let body = json!({
-            "model": ask.model,
-            "prompt": ask.prompt(),
-            "stream": true,
-            "stream_options": { "include_usage": true },
-            "return_token_ids": true,
-            "return_tokens_as_token_ids": true,
+        let mut parameters = ask.with_sampling(json!({
             "max_tokens": ask.rest(sampling.max_tokens),
             "min_tokens": ask.rest(sampling.min_tokens),
             "top_k": sampling.top_k,
@@ -109,10 +118,29 @@ impl Dialect for Vllm {
             "allowed_token_ids": Some(&sampling.allowed_tokens).filter(|tokens| !tokens.is_empty()),
             "logprobs": sampling.logprobs,
             "structured_outputs": structure,
-            "priority": ask.priority(),
-            "cache_salt": ask.salt(),
-        });
-        Ok(("/v1/completions", ask.with_sampling(body)))
+        }));
+        let path;
+        let mut body = match ask.images() {
+            None => {
+                path = "/v1/completions";
+                parameters["prompt"] = json!(ask.prompt);
+                parameters["return_token_ids"] = true.into();
+                parameters["return_tokens_as_token_ids"] = true.into();
+                parameters
+            }
+            Some(urls) => {
+                path = WITH_IMAGES;
+                let part = |url| json!({ "type": "image_url", "url": url });
+                let parts: Vec<Value> = urls.into_iter().map(part).collect();
+                json!({ "token_ids": ask.prompt, "content_parts": parts, "sampling_params": parameters })
+            }
+        };
+        body["model"] = ask.model.into();
+        body["stream"] = true.into();
+        body["stream_options"] = json!({ "include_usage": true });
+        body["priority"] = ask.priority().into();
+        body["cache_salt"] = ask.salt().into();
+        Ok((path, without_nulls(body)))
     }
 
     fn event(&self, data: &[u8], _: usize, _: &Text) -> anyhow::Result<Event> {
@@ -140,7 +168,9 @@ impl Dialect for Vllm {
             tokens: choice
                 .token_ids
                 .context("this vLLM does not know return_token_ids; upgrade it")?,
-            logprobs: logprobs.collect(),
+            logprobs: logprobs
+                .chain(scores.content.into_iter().map(Logprobs::from))
+                .collect(),
             finish: match choice.finish_reason.as_deref() {
                 None => None,
                 Some("stop") => Some(Finish::Stop),
@@ -149,5 +179,16 @@ impl Dialect for Vllm {
             },
             ..Event::default()
         })
+    }
+}
+
+impl From<Score> for Logprobs {
+    fn from(score: Score) -> Self {
+        // The sampled token comes first, and again at its rank.
+        let top = score.top_logprobs.iter().map(|s| (s.token_id, s.logprob));
+        Self {
+            logprob: score.logprob,
+            top: BTreeMap::from_iter(top).into_iter().collect(),
+        }
     }
 }

@@ -133,11 +133,6 @@ impl JobStream {
         }
     }
 
-    /// The QUIC streams, while the job runs.
-    pub(super) fn streams(&mut self) -> Option<&mut (Sender, Receiver)> {
-        self.streams.as_mut()
-    }
-
     /// Sends the job, and the images that the agent lacks.
     pub(super) async fn submit(&mut self, submit: &Submit) {
         let Some((tx, rx)) = &mut self.streams else {
