@@ -8,6 +8,7 @@ use std::fmt::Display;
 
 use burn::tensor::Tensor;
 use izar_common::chat::Token;
+use izar_common::image::is_placeholder;
 use izar_formats::model::config::{self, Scoring};
 
 use crate::cpu::memory::{room, spare};
@@ -31,7 +32,8 @@ pub struct Router {
     pub rule: config::Experts,
     /// Computes a score for each expert, in f32.
     pub gate: Linear,
-    /// Affects which experts are chosen, but not their weights. `[experts]`.
+    /// Affects which experts are chosen, but not their weights. `[experts]`, or `[2, experts]` if the
+    /// tokens of images have their own.
     pub bias: Option<Vec<f32>>,
     /// The experts of each token, `[vocabulary, per_token]`, in a layer that does not choose them.
     pub table: Option<Vec<u32>>,
@@ -185,7 +187,8 @@ impl Routed {
 }
 
 impl Blocks {
-    /// The weighted sum of each row's experts. Only a layer with a table needs the `tokens`.
+    /// The weighted sum of each row's experts. Only a layer with a table or two biases needs the
+    /// `tokens`.
     fn sum(&self, ops: &Ops, x: &[f32], logits: &[f32], tokens: &[Token]) -> Vec<f32> {
         let rule = &self.rule;
         let hidden = x.len() * rule.count / logits.len();
@@ -201,7 +204,16 @@ impl Blocks {
                         fixed.iter().map(|i| *i as usize).collect(),
                     )
                 }
-                None => choose(rule, self.bias.as_deref(), logits),
+                None => {
+                    let bias = self.bias.as_deref().map(|bias| bias.split_at(rule.count));
+                    let bias = bias.map(|(text, image)| {
+                        match !image.is_empty() && is_placeholder(tokens[row]) {
+                            true => image,
+                            false => text,
+                        }
+                    });
+                    choose(rule, bias, logits)
+                }
             };
             for (expert, weight) in chosen {
                 users[expert].0.push(row);

@@ -296,13 +296,20 @@ impl Ops {
         let angles: Vec<f32> = positions
             .flat_map(|p| frequencies.iter().map(move |f| p as f32 * f))
             .collect();
+        self.plan_with(spans, &angles, frequencies.len(), magnitude)
+    }
+
+    /// Like [`Ops::plan`], with any `angles`, `[rows, pairs]`.
+    pub fn plan_with(
+        &self,
+        spans: Vec<Span>,
+        angles: &[f32],
+        pairs: usize,
+        magnitude: f32,
+    ) -> Plan {
         let cos: Vec<f32> = angles.iter().map(|a| a.cos() * magnitude).collect();
         let sin: Vec<f32> = angles.iter().map(|a| a.sin() * magnitude).collect();
-        let shape = [
-            angles.len() / frequencies.len().max(1),
-            1,
-            frequencies.len(),
-        ];
+        let shape = [angles.len() / pairs.max(1), 1, pairs];
         let rotation = match self.path {
             Path::Reference if !self.has_card() => {
                 let (cos, sin) = (

@@ -17,7 +17,9 @@ use rayon::prelude::*;
 use super::adapter::Rows;
 use super::attention::{Attention, Shared};
 use super::group::Group;
+use super::images::ImageRows;
 use super::layers::{Loading, Vocabulary};
+use super::rotary::Rotary;
 use super::slots::Slots;
 use super::{Batch, CausalLm, Error, LAYERS, experts};
 
@@ -50,7 +52,7 @@ struct Layer {
 /// A loaded decoder and the cache of its sequences.
 pub struct Decoder {
     config: Config,
-    frequencies: Vec<f32>,
+    rotary: Rotary,
     network: Network,
     steps: Steps,
     /// Only with recurrent layers.
@@ -70,22 +72,15 @@ struct Network {
 impl Decoder {
     /// Reads the weights, and allocates the cache.
     pub fn load(loading: &Loading<'_>) -> Result<Self, Error> {
-        let Loading { config, source, .. } = *loading;
+        let config = loading.config;
         let vocabulary = Vocabulary::load(loading, "model.embed_tokens", "lm_head")?;
         let layer = |index| Layer::load(loading, index);
         let layers = (0..config.layers.len())
             .into_par_iter()
             .map(layer)
             .collect::<Result<_, _>>()?;
-        let mut frequencies = config.rope_frequencies();
-        if let Some(divisors) = source.rope_divisors(config.rotary_dim() / 2)? {
-            frequencies
-                .iter_mut()
-                .zip(divisors)
-                .for_each(|(f, d)| *f /= d);
-        }
         Ok(Self {
-            frequencies,
+            rotary: Rotary::load(loading)?,
             network: Network {
                 ops: loading.ops.clone(),
                 epsilon: config.norm_epsilon,
@@ -167,6 +162,7 @@ impl Network {
         plan: &Plan,
         (wanted, rows): (&[usize], usize),
         mut adapters: Rows,
+        images: &ImageRows<'_>,
         stop: &AtomicBool,
     ) -> Option<Tensor<2>> {
         let (ops, epsilon, last) = (&self.ops, self.epsilon, self.layers.len());
@@ -209,6 +205,7 @@ impl Network {
                     experts.forward_onto(ops, normed, x)
                 }
             });
+            x = images.add_after(number, ops, x);
         }
         Some(
             self.vocabulary
@@ -246,24 +243,23 @@ impl Decoder {
     fn step(&mut self, batch: &Batch, stop: &AtomicBool) -> Option<Logits> {
         let wanted = &batch.wanted()[..];
         let (network, rows) = (&mut self.network, batch.tokens.len());
-        let plan = network.ops.plan(
-            batch.spans(),
-            &self.frequencies,
-            self.config.rope_magnitude(),
-        );
+        let plan = self.rotary.plan(&network.ops, batch);
+        let images = ImageRows::of(batch);
         // On a card, launching takes so little time that there is nothing to stop.
         let never = AtomicBool::new(false);
         let stop = if network.ops.has_card() { &never } else { stop };
-        // A graph would keep the adapters of the step that it has recorded.
-        let is_regular =
-            wanted.len() == rows && batch.chunks.iter().all(|chunk| chunk.adapter.is_none());
+        // A graph would keep the adapters and images of the step that it has recorded.
+        let is_regular = wanted.len() == rows
+            && images.is_empty()
+            && batch.chunks.iter().all(|chunk| chunk.adapter.is_none());
         let logits = self
             .steps
             .run(&plan, &batch.tokens, is_regular, &mut |plan| {
                 let x = network
                     .vocabulary
                     .embed(&network.ops, &batch.tokens, Some(plan));
-                network.compute(x, plan, (wanted, rows), Rows::of(batch), stop)
+                let x = images.embed(&network.ops, x);
+                network.compute(x, plan, (wanted, rows), Rows::of(batch), &images, stop)
             });
         match logits {
             Some(logits) => Some(Logits::of(&network.ops, logits, wanted.len())),

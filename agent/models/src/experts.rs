@@ -10,7 +10,14 @@ use super::layers::{Cut, Loading};
 /// Reads this process's experts of a layer. `name` is the name of the block.
 pub fn load(loading: &Loading<'_>, name: &str, rule: &config::Experts) -> Result<Experts, Error> {
     let gate = format!("{name}.gate");
-    let bias = rule.bias_name().filter(|_| !rule.is_hashed);
+    let name_of_bias = rule.bias_name().filter(|_| !rule.is_hashed);
+    let read = |bias: &str| loading.rows(&format!("{gate}.{bias}"), &[rule.count]);
+    let mut bias = name_of_bias.map(read).transpose()?;
+    if let Some(bias) = &mut bias
+        && loading.source.has(&format!("{gate}.bias_vl"))
+    {
+        bias.extend(read("bias_vl")?);
+    }
     let router = Router {
         rule: *rule,
         gate: loading.linear(
@@ -19,9 +26,7 @@ pub fn load(loading: &Loading<'_>, name: &str, rule: &config::Experts) -> Result
             loading.config.hidden,
             false,
         )?,
-        bias: bias
-            .map(|bias| loading.rows(&format!("{gate}.{bias}"), &[rule.count]))
-            .transpose()?,
+        bias,
         table: rule
             .is_hashed
             .then(|| table(loading, name, rule))

@@ -6,12 +6,16 @@
 //! Encoding takes far longer than a step. So it is a future, which the executor polls between the steps
 //! of other sequences. Nothing wakes it: it is pending only at a [`pause`].
 
+mod rows;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
 use izar_common::image::{Image, Size};
 use serde::{Deserialize, Serialize};
+
+pub(crate) use rows::ImageRows;
 
 /// A vision encoder with its projection into the decoder.
 pub trait Tower: Send + Sync {

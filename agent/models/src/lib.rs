@@ -27,6 +27,7 @@ pub mod images;
 pub mod layers;
 pub mod memory;
 mod recurrent;
+mod rotary;
 mod slots;
 pub mod sparse;
 pub mod state;

@@ -28,6 +28,7 @@ use izar_kernels::{Logits, Ops, values};
 use rayon::prelude::*;
 
 use super::group::Group;
+use super::images::ImageRows;
 use super::layers::{Loading, Vocabulary};
 use super::state::States;
 use super::{Batch, CausalLm, Error, LAYERS, Wants, experts};
@@ -241,12 +242,9 @@ impl CausalLm for Decoder {
             .memory
             .as_ref()
             .map(|memory| memory.prefetch(&mut step));
-        let mut streams = Streams::new(
-            ops,
-            config,
-            &self.shape,
-            &values(self.vocabulary.embed(ops, &batch.tokens, None)),
-        );
+        let x = self.vocabulary.embed(ops, &batch.tokens, None);
+        let x = values(ImageRows::of(batch).embed(ops, x));
+        let mut streams = Streams::new(ops, config, &self.shape, &x);
 
         let mut source = None;
         for (index, layer) in self.layers.iter_mut().enumerate() {

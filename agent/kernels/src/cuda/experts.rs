@@ -40,10 +40,11 @@ struct Rule {
     groups: usize,
     groups_kept: usize,
     normalized: bool,
+    has_image_bias: bool,
 }
 
 impl Experts {
-    /// `bias` is `[experts]`, and `table` is `[vocabulary, per_token]`.
+    /// `bias` and `table` are as in [`crate::experts::Router`].
     pub fn new(
         card: &Card,
         rule: &config::Experts,
@@ -61,6 +62,7 @@ impl Experts {
                 groups: rule.groups,
                 groups_kept: rule.groups_kept,
                 normalized: rule.normalized,
+                has_image_bias: bias.is_some_and(|bias| bias.len() > rule.count),
             },
             scale: rule.scale,
             bias: bias.map(|bias| card.upload(f32::as_bytes(bias))),
@@ -77,7 +79,7 @@ impl Experts {
     }
 
     /// Adds the weighted sum of each row's experts to `residual`. Both it and `x` are `[rows,
-    /// hidden]`; `logits` is `[rows, experts]`. Only a layer with a table needs the `tokens`.
+    /// hidden]`; `logits` is `[rows, experts]`. Only a layer with a table or two biases needs the `tokens`.
     pub fn forward_onto(
         &self,
         x: Input,
@@ -140,7 +142,7 @@ impl Experts {
     fn route(&self, logits: Tensor<2>, tokens: Option<&Buffer>) -> (Buffer, Buffer) {
         let (card, rows, logits) = (&self.card, logits.dims()[0], Buffer::of(logits));
         let [picks, weights] = [(); 2].map(|()| card.empty(rows * self.rule.per_token));
-        let tokens = self.table.as_ref().and(tokens);
+        let tokens = tokens.filter(|_| self.table.is_some() || self.rule.has_image_bias);
         ledger::moved(logits.bytes, 2 * picks.bytes);
         route::launch(
             &card.client,
@@ -201,7 +203,13 @@ fn route(
         let mut rank = scores[expert];
         #[comptime]
         if let ComptimeOption::Some(bias) = bias {
-            rank += bias[expert];
+            if comptime!(rule.has_image_bias) {
+                // The highest bit marks a placeholder.
+                let kind = (tokens.unwrap()[row] >> 31u32) as usize;
+                rank += bias[kind * rule.count + expert];
+            } else {
+                rank += bias[expert];
+            }
         }
         ranks[expert] = select(rank > LOWEST, rank, LOWEST);
     }

@@ -19,6 +19,7 @@ use super::streams::Mixer;
 use super::vector::Vector;
 use super::windows::Update;
 use super::{Decoder, Row, Step, reach};
+use crate::images::ImageRows;
 use crate::layers::Loading;
 use crate::{Batch, CausalLm, LAYERS};
 use attention::Resident;
@@ -98,9 +99,11 @@ impl OnCard {
         };
         let memories: Vec<_> = (0..model.layers.len()).map(read).collect();
 
-        let is_regular = rows.iter().all(|row| row.is_wanted);
+        let images = ImageRows::of(batch);
+        let is_regular = images.is_empty() && rows.iter().all(|row| row.is_wanted);
         let mut compute = |staged: &Staged| {
             let x = model.vocabulary.embed_on_card(&model.ops, &staged.tokens);
+            let x = images.embed(&model.ops, x);
             let pass = Pass {
                 card: &self.card,
                 model,

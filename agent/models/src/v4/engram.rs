@@ -2,7 +2,10 @@
 //!
 //! The tables are never loaded. The rows depend only on the tokens, so the disk fetches them all at once
 //! while the earlier layers are computed. A card gets them with the tokens.
+//!
+//! The tokens of an image have no memory, and an n-gram ends before them as at the start of a text.
 
+use izar_common::image::is_placeholder;
 use izar_formats::model::config::Engram;
 use izar_formats::model::weights::Stored;
 use izar_kernels::Linear;
@@ -13,6 +16,9 @@ use super::Step;
 use super::vector::Vector;
 use crate::Error;
 use crate::layers::{Cut, Loading};
+
+/// The class of an image's tokens.
+const IMAGE: f32 = -1.0;
 
 /// The memories of all layers.
 pub struct Memory {
@@ -31,10 +37,10 @@ pub struct Table {
     pub gate: Vector,
 }
 
-/// The rows that a step needs from each table, `[tokens, columns]`.
+/// The rows that a step needs from each table, `[tokens, columns]`. Those of an image are `None`.
 pub struct Lookup<'a> {
     memory: &'a Memory,
-    rows: Vec<Vec<u64>>,
+    rows: Vec<Vec<Option<u64>>>,
 }
 
 impl Memory {
@@ -74,7 +80,10 @@ impl Memory {
         let classes: Vec<_> = step
             .rows
             .iter()
-            .map(|row| self.classes[row.token as usize] as f32)
+            .map(|row| match is_placeholder(row.token) {
+                true => IMAGE,
+                false => self.classes[row.token as usize] as f32,
+            })
             .collect();
         let histories = step
             .windows
@@ -82,14 +91,19 @@ impl Memory {
         let mut rows = vec![Vec::new(); self.tables.len()];
         for row in &step.rows {
             let last = histories[row.chunk].last(self.shape.ngram, row.position + 1);
-            let mut ngram: Vec<_> = last.iter().rev().map(|class| class[0] as u64).collect();
+            let text = last.iter().rev().take_while(|class| class[0] != IMAGE);
+            let mut ngram: Vec<_> = text.map(|class| class[0] as u64).collect();
+            let is_text = !ngram.is_empty();
             ngram.resize(self.shape.ngram, self.classes[self.shape.pad].into());
             for (table, rows) in rows.iter_mut().enumerate() {
-                rows.extend(self.shape.rows(table, &ngram));
+                let own = self.shape.rows(table, &ngram).into_iter();
+                rows.extend(own.map(|row| is_text.then_some(row)));
             }
         }
         for (table, rows) in self.tables.iter().zip(&rows) {
-            rows.iter().for_each(|row| table.rows.prefetch(*row));
+            rows.iter()
+                .flatten()
+                .for_each(|row| table.rows.prefetch(*row));
         }
         Lookup { memory: self, rows }
     }
@@ -128,7 +142,9 @@ impl Lookup<'_> {
         let (table, wanted) = (&tables[index], &self.rows[index]);
         let mut read = vec![0.0; wanted.len() * shape.dim];
         pool::chunks(&mut read, shape.dim, |at, row| {
-            match table.rows.row(wanted[at]) {
+            // Zeros are projected to zeros, which leave the streams as they are.
+            let Some(wanted) = wanted[at] else { return };
+            match table.rows.row(wanted) {
                 Ok(values) => row.copy_from_slice(&values),
                 Err(error) => panic!("cannot read the n-gram table of layer {layer}: {error}"),
             }
