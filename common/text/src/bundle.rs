@@ -7,6 +7,7 @@ use std::path::Path;
 use izar_common::chat::Token;
 use izar_formats::gguf::{self, vocabulary};
 use izar_formats::published;
+use izar_vision::{Files, Processor};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -53,6 +54,9 @@ pub struct Bundle {
     /// Set if the model transcribes speech.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub speech: Option<Speech>,
+    /// Set if the model reads images.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vision: Option<Processor>,
 }
 
 /// Sampling defaults that a model's authors recommend. They are stored here and not in the
@@ -170,6 +174,7 @@ impl Bundle {
             embedding: None,
             prompts: None,
             speech: None,
+            vision: None,
         }
     }
 
@@ -209,6 +214,7 @@ impl Bundle {
             embedding: None,
             prompts: None,
             speech: None,
+            vision: None,
             deepseek: None,
         }
         .with_ends_of_turns()
@@ -222,8 +228,8 @@ impl Bundle {
     }
 
     /// Reads it from `tokenizer.json` (or `tiktoken.model`) and `config.json`, and from `tokenizer_config.json`,
-    /// `generation_config.json`, `chat_template.jinja` and `additional_chat_templates` if they
-    /// exist.
+    /// `generation_config.json`, `chat_template.jinja`, `additional_chat_templates` and the files of an
+    /// image processor if they exist.
     pub fn from_folder(folder: &Path) -> Result<Self, Error> {
         let options = json(folder, "tokenizer_config.json")?.unwrap_or_default();
         let tokenizer = match json(folder, "tokenizer.json")? {
@@ -239,10 +245,16 @@ impl Bundle {
             name: "config.json",
         })?;
         let generation = json(folder, "generation_config.json")?.unwrap_or_default();
+        let vision = vision(folder, &config)?;
         let (chat_template, tool_template) = match read(folder, "chat_template.jinja")? {
             Some(template) => {
                 let more = format!("additional_chat_templates/{TOOL_TEMPLATE}.jinja");
                 (Some(template), read(folder, &more)?)
+            }
+            // A processor's template knows images; the tokenizer's may not.
+            None if vision.is_some() => {
+                let of_processor = json(folder, "chat_template.json")?;
+                templates_of(&of_processor.as_ref().unwrap_or(&options)["chat_template"])?
             }
             None => templates_of(&options["chat_template"])?,
         };
@@ -280,6 +292,7 @@ impl Bundle {
             embedding: None,
             prompts: None,
             speech: None,
+            vision,
             chat_template,
             tool_template,
             bos,
@@ -343,6 +356,19 @@ impl Bundle {
             ..bundle
         })
     }
+}
+
+fn vision(folder: &Path, config: &Value) -> Result<Option<Processor>, Error> {
+    const PREPROCESSOR: &str = "preprocessor_config.json";
+    let files = Files {
+        config: config.clone(),
+        preprocessor: json(folder, PREPROCESSOR)?.unwrap_or_default(),
+        processor: json(folder, "processor_config.json")?.unwrap_or_default(),
+    };
+    Processor::read(&files).map_err(|error| Error::Malformed {
+        name: PREPROCESSOR.to_owned(),
+        reason: error.to_string(),
+    })
 }
 
 fn add(ids: &mut Vec<Token>, id: Token) {

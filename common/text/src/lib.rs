@@ -1,7 +1,7 @@
 //! Converts prompts to tokens and tokens to text, without ever splitting a character. Includes chat
 //! templates, stop strings, tool calls, and grammars that constrain an answer.
 //!
-//! Uses only `izar-common` and `izar-formats`. Of each model, a controller needs only the
+//! Uses only `izar-common`, `izar-vision` and `izar-formats`. Of each model, a controller needs only the
 //! [`Bundle`], a few megabytes of JSON; weights stay on the agents. Tokens are decoded through a
 //! table of bytes that is built once, because every token of every stream passes through it.
 #![forbid(unsafe_code)]
@@ -15,6 +15,7 @@ mod embedding;
 mod encoder_folder;
 mod ggml;
 pub mod grammar;
+mod images;
 mod infill;
 mod input;
 mod pair;
@@ -31,6 +32,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use izar_common::chat::{Conversation, Grammar, Token, Tool};
+use izar_common::image::Image;
 use izar_formats::gguf;
 
 pub use bundle::{Bundle, Defaults};
@@ -39,6 +41,8 @@ use decode::Table;
 pub use deepseek::DeepSeek;
 pub use embedding::{Embedding, Pooling, Prompts};
 use grammar::calls::{Marker, Style};
+use images::{Marked, Vision};
+pub use izar_vision::Processor;
 pub use pair::{Pair, Query};
 use reply::{Format, Markers, Reader, Thinking, harmony};
 use special::Guard;
@@ -80,6 +84,8 @@ pub enum Error {
     Refused(String),
     #[error("the last message cannot be continued: {0}")]
     Continue(&'static str),
+    #[error("the images cannot be shown to the model: {0}")]
+    Image(&'static str),
     #[error("the text cannot be encoded: {0}")]
     Encode(String),
     #[error("the text has more than {least} tokens")]
@@ -138,6 +144,7 @@ struct Model {
     markers: Markers,
     embedding: Option<Embedding>,
     speech: Option<Speech>,
+    vision: Option<Vision>,
 }
 
 impl fmt::Debug for Text {
@@ -213,6 +220,8 @@ impl Text {
             .all_markers()
             .filter(|marker| thinks || calls.markers().contains(marker));
         let markers = markers.filter_map(special).collect();
+        let vision = bundle.vision.as_ref();
+        let vision = vision.map(|processor| Vision::new(processor, &tokenizer, &guard));
         let language = Language::Model(Box::new(Model {
             tokenizer,
             template,
@@ -230,6 +239,7 @@ impl Text {
             markers,
             embedding: bundle.embedding,
             speech: bundle.speech.clone(),
+            vision: vision.transpose()?,
         }));
         Ok(Self {
             language,
@@ -291,7 +301,7 @@ impl Text {
 
     /// Renders the chat template, ready for the assistant's answer, and encodes the result. Only
     /// the template decides about the first token. Markers that are written out in a message stay
-    /// text: see `text/special.rs`.
+    /// text: see `text/special.rs`. Images become placeholders, in their order.
     pub fn encode_chat(&self, chat: &Conversation) -> Result<Vec<Token>, Error> {
         self.encode_chat_within(chat, usize::MAX)
     }
@@ -308,32 +318,33 @@ impl Text {
         self.render(chat, now_ms, usize::MAX)
     }
     fn render(&self, chat: &Conversation, now_ms: u64, most: usize) -> Result<Vec<Token>, Error> {
+        let has_images = images::count(chat) > 0;
+        if has_images && self.vision().is_none() {
+            return Err(Error::Image("it reads only text"));
+        }
         let model = match &self.language {
             Language::Echo => return Ok(echo::encode_chat(&chat.messages)),
             Language::Model(model) => model,
         };
-        if let Some(deepseek) = model.deepseek {
-            return deepseek.encode(&model.tokenizer, chat, most);
+        let vision = model.vision.as_ref().filter(|_| has_images);
+        let prompt = match model.deepseek {
+            Some(deepseek) => deepseek.encode(&model.tokenizer, chat, most)?,
+            None => model.apply_template(chat, vision, now_ms, most)?,
+        };
+        match vision {
+            Some(vision) => vision.expand(&model.tokenizer, &prompt, chat),
+            None => Ok(prompt),
         }
-        let for_tools = model.tool_template.as_ref();
-        let template = for_tools
-            .filter(|_| !chat.tools.is_empty())
-            .or(model.template.as_ref())
-            .ok_or(Error::NoTemplate)?;
-        let chat = &*history::adapt(model.calls, chat);
-        let texts = template::texts(chat);
-        let disguise = model.guard.disguise(texts.iter().map(|text| &**text))?;
-        let rendered = template
-            .render(chat, &|text| disguise.hide(text), now_ms)
-            .map_err(|error| match error {
-                Error::Refused(why) => Error::Refused(disguise.reveal_all(&why)),
-                error => error,
-            })?;
-        let beginning = beginning(&rendered, most).map(|text| disguise.reveal_all(text));
-        refuse_long(&model.tokenizer, beginning.as_deref(), most)?;
-        disguise
-            .encode(&model.tokenizer, &rendered)
-            .map_err(|e| Error::Encode(e.to_string()))
+    }
+
+    /// Turns each image of an encoded chat back into the one marker that the template wrote, for
+    /// engines that expand images themselves. `None` if the prompt has other images than these.
+    pub fn collapse_images(&self, prompt: &[Token], images: &[Image]) -> Option<Vec<Token>> {
+        let Language::Model(model) = &self.language else {
+            return None;
+        };
+        let vision = model.vision.as_ref()?;
+        vision.collapse(&model.tokenizer, prompt, images)
     }
 
     /// Divides an answer into its parts. `tools` are those that the prompt names. `None` if there is
@@ -501,6 +512,13 @@ impl Text {
             Language::Model(model) => model.speech.as_ref(),
         }
     }
+    /// How the model wants its images, if it reads any.
+    pub fn vision(&self) -> Option<&Processor> {
+        match &self.language {
+            Language::Echo => None,
+            Language::Model(model) => Some(&model.vision.as_ref()?.processor),
+        }
+    }
     /// The length of the model's embeddings, if it makes any. The echo model does both: it writes
     /// text and makes embeddings.
     pub fn dimensions(&self) -> Option<u32> {
@@ -552,6 +570,44 @@ impl Text {
     /// Starts decoding an answer.
     pub fn decoder(self: &Arc<Self>) -> Detokenizer {
         Detokenizer::new(self.clone())
+    }
+}
+
+impl Model {
+    /// Encodes a chat with its template. `vision` is given if the chat has images.
+    fn apply_template(
+        &self,
+        chat: &Conversation,
+        vision: Option<&Vision>,
+        now_ms: u64,
+        most: usize,
+    ) -> Result<Vec<Token>, Error> {
+        let for_tools = self.tool_template.as_ref();
+        let template = for_tools
+            .filter(|_| !chat.tools.is_empty())
+            .or(self.template.as_ref())
+            .ok_or(Error::NoTemplate)?;
+        let marked = vision.map(|_| Marked::new(chat)).transpose()?;
+        let chat = marked.as_ref().map_or(chat, |marked| &marked.chat);
+        let chat = &*history::adapt(self.calls, chat);
+        let texts = template::texts(chat);
+        let disguise = self.guard.disguise(texts.iter().map(|text| &**text))?;
+
+        let render =
+            |images: &[char]| template.render(chat, &|text| disguise.hide(text), images, now_ms);
+        let rendered = match vision.zip(marked.as_ref()) {
+            Some((vision, marked)) => vision.render(marked, render),
+            None => render(&[]),
+        };
+        let rendered = rendered.map_err(|error| match error {
+            Error::Refused(why) => Error::Refused(disguise.reveal_all(&why)),
+            error => error,
+        })?;
+        let beginning = beginning(&rendered, most).map(|text| disguise.reveal_all(text));
+        refuse_long(&self.tokenizer, beginning.as_deref(), most)?;
+        disguise
+            .encode(&self.tokenizer, &rendered)
+            .map_err(|e| Error::Encode(e.to_string()))
     }
 }
 

@@ -146,16 +146,9 @@ impl Guard {
                 stand_ins: Vec::new(),
             });
         }
-        let taken: HashSet<char> = texts
-            .flat_map(str::chars)
-            .filter(|c| *c >= FIRST_STAND_IN)
-            .collect();
-        let free = (FIRST_STAND_IN..=LAST_STAND_IN).filter(|c| !taken.contains(c));
-        let stand_ins: Vec<char> = free.take(self.starts.len()).collect();
+        let stand_ins: Vec<char> = free_characters(texts).take(self.starts.len()).collect();
         if stand_ins.len() < self.starts.len() {
-            return Err(Error::Encode(
-                "the messages use every private character".to_owned(),
-            ));
+            return Err(exhausted());
         }
         Ok(Disguise {
             guard: self,
@@ -178,6 +171,21 @@ impl Guard {
             .partition_point(|visible| visible.as_str() <= text);
         after > 0 && text.starts_with(&self.visible[after - 1])
     }
+}
+
+/// The private-use characters that occur in none of the texts.
+pub(super) fn free_characters<'a>(
+    texts: impl Iterator<Item = &'a str>,
+) -> impl Iterator<Item = char> {
+    let taken: HashSet<char> = texts
+        .flat_map(str::chars)
+        .filter(|c| *c >= FIRST_STAND_IN)
+        .collect();
+    (FIRST_STAND_IN..=LAST_STAND_IN).filter(move |c| !taken.contains(c))
+}
+
+pub(super) fn exhausted() -> Error {
+    Error::Encode("the messages use every private character".to_owned())
 }
 
 /// Whether an added token controls the model. All others are text that the vocabulary stores as one

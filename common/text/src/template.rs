@@ -27,7 +27,7 @@ use serde_json::Value as Json;
 
 use crate::Error;
 use habits::Findings;
-use message::{Shown, map_strings};
+use message::map_strings;
 
 /// The template's name in minijinja's error messages.
 const NAME: &str = "chat_template";
@@ -47,6 +47,8 @@ pub(super) struct Template {
     findings: Findings,
     /// It prefers its tools as [`typescript`].
     reads_typescript: bool,
+    /// It shows a message's content only if that is a list of parts.
+    needs_parts: bool,
 }
 
 /// Returns every text of a conversation that may contain the names of tokens.
@@ -100,6 +102,7 @@ struct Raised;
 impl Template {
     pub(super) fn new(source: &str, bos: Option<&str>, eos: Option<&str>) -> Result<Self, Error> {
         let mut template = Self::compile(source, bos, eos)?;
+        template.needs_parts = habits::needs_parts(&template);
         template.findings = habits::study(&template)?;
         template.environment.set_fuel(Some(FUEL));
         Ok(template)
@@ -160,15 +163,18 @@ impl Template {
             eos: eos.map(str::to_owned),
             findings: Findings::default(),
             reads_typescript,
+            needs_parts: false,
         })
     }
 
     /// Renders a conversation, ready for the assistant's answer or inside the message that it
-    /// continues. `hide` changes every text of the client before the template sees it.
+    /// continues. `hide` changes every text of the client before the template sees it. The
+    /// characters in `images` become image parts.
     pub(super) fn render(
         &self,
         chat: &Conversation,
         hide: Hide<'_>,
+        images: &[char],
         now_ms: u64,
     ) -> Result<String, Error> {
         let Findings {
@@ -186,7 +192,8 @@ impl Template {
             false => None,
         };
         let tools: &[Tool] = if habits.tools { &chat.tools } else { &[] };
-        let rendered = self.run(self.values(&messages, tools, chat, hide, now_ms))?;
+        let messages = message::values(&messages, images, self.needs_parts);
+        let rendered = self.run(self.values(messages, tools, chat, hide, now_ms))?;
         match begun {
             Some(begun) => continued::cut(rendered, &begun),
             None => Ok(rendered),
@@ -217,7 +224,7 @@ impl Template {
     /// Everything that the template can read.
     fn values(
         &self,
-        messages: &[Shown<'_>],
+        messages: Value,
         tools: &[Tool],
         chat: &Conversation,
         hide: Hide<'_>,
@@ -283,7 +290,7 @@ fn explain(error: minijinja::Error) -> Error {
 /// Renders a conversation with a template that has no names for the first and the last token.
 #[cfg(test)]
 fn prompt(source: &str, chat: &Conversation) -> Result<String, Error> {
-    Template::new(source, None, None)?.render(chat, &|text| Cow::Borrowed(text), 0)
+    Template::new(source, None, None)?.render(chat, &|text| Cow::Borrowed(text), &[], 0)
 }
 
 #[cfg(test)]
@@ -300,7 +307,12 @@ mod tests {
             .iter()
             .map(|(role, text)| Message::new(*role, *text));
         let chat = messages.collect::<Vec<_>>().into();
-        Template::new(source, Some("<s>"), None)?.render(&chat, &|text| Cow::Borrowed(text), NOW_MS)
+        Template::new(source, Some("<s>"), None)?.render(
+            &chat,
+            &|text| Cow::Borrowed(text),
+            &[],
+            NOW_MS,
+        )
     }
     fn check(source: &str, messages: &[(Role, &str)], expected: &str) {
         assert_eq!(render(source, messages).unwrap(), expected);

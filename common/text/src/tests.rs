@@ -1,6 +1,7 @@
 //! Tests encoding and decoding with the small vocabulary of the golden checkpoints.
 
 mod families;
+mod images;
 
 use std::path::Path;
 

@@ -10,7 +10,7 @@ use super::sources;
 const CRATE_LINES: usize = 15_000;
 
 /// A crate may use those before it in its own list, and those of `COMMON`.
-const COMMON: &str = "common formats sizing text";
+const COMMON: &str = "common vision formats sizing text";
 const CONTROLLER: &str = "state scheduler consensus hub cluster documents inference services gateway admin-types admin config api controller";
 const AGENT: &str = "cpu kernels models engine external agent";
 

@@ -84,6 +84,17 @@ const EXAMPLE: &str = "tool_name";
 /// The date of the samples: 2026-01-01.
 const STUDY_MS: u64 = 1_767_225_600_000;
 
+/// Whether a template shows a message's content only if that is a list of parts, as SmolVLM's does.
+pub(super) fn needs_parts(template: &Template) -> bool {
+    let shows = |as_parts: bool| {
+        let messages = message::values(&[message::Shown::new("user", ARGUMENT)], &[], as_parts);
+        let chat = Conversation::default();
+        let prompt = template.run(template.values(messages, &[], &chat, &as_it_is, STUDY_MS));
+        prompt.is_ok_and(|prompt| prompt.contains(ARGUMENT))
+    };
+    !shows(false) && shows(true)
+}
+
 /// Learns how to use a template.
 pub(super) fn study(template: &Template) -> Result<Findings, Error> {
     let probe = Probe {
@@ -121,9 +132,10 @@ impl Probe<'_> {
     /// Returns nothing if the template fails.
     fn render(&self, chat: &Conversation, habits: &Habits) -> String {
         let messages = message::all(&chat.messages, &as_it_is, habits);
+        let messages = message::values(&messages, &[], self.template.needs_parts);
         let values = self
             .template
-            .values(&messages, &chat.tools, chat, &as_it_is, STUDY_MS);
+            .values(messages, &chat.tools, chat, &as_it_is, STUDY_MS);
         let read = self.read.clone();
         let watched = Value::from_object(Watched { values, read });
         self.template.run(watched).unwrap_or_default()

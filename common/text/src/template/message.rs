@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 
 use izar_common::chat::{Message, Role, ToolCall};
+use minijinja::value::Value;
 use serde::Serialize;
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use super::Hide;
 use super::habits::{Arguments, Habits};
@@ -71,6 +72,30 @@ pub(super) fn all<'a>(messages: &'a [Message], hide: Hide<'_>, habits: &Habits) 
         ..plain(message, hide)
     };
     messages.iter().map(one).collect()
+}
+
+/// The variable `messages`. A content is a list of parts if it has one of the characters in `images`,
+/// or if the template `needs_parts`.
+pub(super) fn values(messages: &[Shown<'_>], images: &[char], needs_parts: bool) -> Value {
+    let value = |message: &Shown<'_>| {
+        let has_images = !images.is_empty() && message.content.contains(images);
+        if !has_images && !needs_parts {
+            return Value::from_serialize(message);
+        }
+        let mut parts = Vec::new();
+        for (index, text) in message.content.split(images).enumerate() {
+            if index > 0 {
+                parts.push(json!({"type": "image"}));
+            }
+            if !text.is_empty() || !has_images {
+                parts.push(json!({"type": "text", "text": text}));
+            }
+        }
+        let mut fields = json!(message);
+        fields["content"] = parts.into();
+        Value::from_serialize(fields)
+    };
+    messages.iter().map(value).collect()
 }
 
 /// A message without its calls.

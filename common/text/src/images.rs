@@ -1,0 +1,160 @@
+//! Puts the images of a conversation into its prompt.
+//!
+//! The chat template gets an image as a part of a message, and writes one marker for it. After the
+//! prompt is encoded, each marker is replaced by the placeholders of its image and the tokens between
+//! them.
+//!
+//! Templates may leave out images or whole messages, or move them, and a marker does not say which
+//! image it stands for. So the template first sees each image as a private character in the text, which
+//! shows where it ends up.
+
+use izar_common::chat::{Conversation, Token};
+use izar_common::image::{Image, is_placeholder};
+use izar_vision::Processor;
+use tokenizers::Tokenizer;
+
+use crate::special::{self, Guard};
+use crate::{Error, template};
+
+/// How a model's prompts show images.
+pub(super) struct Vision {
+    pub processor: Processor,
+    marker: Token,
+}
+
+/// A conversation whose messages have a private character in the place of each image.
+pub(super) struct Marked {
+    pub chat: Conversation,
+    /// In the order of the images.
+    marks: Vec<char>,
+}
+
+pub(super) fn count(chat: &Conversation) -> usize {
+    let messages = chat.messages.iter();
+    messages.map(|message| message.attachments.len()).sum()
+}
+
+impl Vision {
+    pub(super) fn new(
+        processor: &Processor,
+        tokenizer: &Tokenizer,
+        guard: &Guard,
+    ) -> Result<Self, Error> {
+        let name = processor.marker();
+        // Otherwise a message could contain it.
+        let marker = tokenizer.token_to_id(name);
+        let marker = marker.filter(|token| guard.is_marker(*token));
+        Ok(Self {
+            processor: processor.clone(),
+            marker: marker.ok_or_else(|| {
+                Error::Tokenizer(format!("it lacks `{name}`, the special token for images"))
+            })?,
+        })
+    }
+
+    /// Returns the prompt with one marker for each image. `render` runs the template, and turns the
+    /// characters that it is given into image parts.
+    pub(super) fn render(
+        &self,
+        marked: &Marked,
+        render: impl Fn(&[char]) -> Result<String, Error>,
+    ) -> Result<String, Error> {
+        let marks = &marked.marks[..];
+        let as_text = render(&[])?;
+        let shown = as_text.chars().filter(|c| marks.contains(c));
+        if !shown.eq(marks.iter().copied()) {
+            return Err(Error::Image(
+                "the chat template leaves out, repeats or moves a message that has one; put images \
+                 into messages of the user",
+            ));
+        }
+        match render(marks) {
+            Ok(prompt) if prompt.matches(self.processor.marker()).count() == marks.len() => {
+                Ok(prompt)
+            }
+            Err(refusal @ Error::Refused(_)) => Err(refusal),
+            // The template expects only text in some role, such as a tool's.
+            _ => Ok(as_text.replace(marks, self.processor.written())),
+        }
+    }
+
+    /// Replaces the marker of each image in an encoded prompt.
+    pub(super) fn expand(
+        &self,
+        tokenizer: &Tokenizer,
+        prompt: &[Token],
+        chat: &Conversation,
+    ) -> Result<Vec<Token>, Error> {
+        let markers = prompt.iter().filter(|t| **t == self.marker).count();
+        if count(chat) != chat.images.len() || markers != chat.images.len() {
+            return Err(Error::Image("the prompt has no place for one of them"));
+        }
+
+        let mut texts = prompt.split(|token| *token == self.marker);
+        let mut tokens = texts.next().unwrap_or_default().to_vec();
+        for (image, text) in chat.images.iter().zip(texts) {
+            tokens.extend(self.tokens_of(tokenizer, image)?);
+            tokens.extend(text);
+        }
+        Ok(tokens)
+    }
+
+    /// Undoes [`Self::expand`].
+    pub(super) fn collapse(
+        &self,
+        tokenizer: &Tokenizer,
+        mut prompt: &[Token],
+        images: &[Image],
+    ) -> Option<Vec<Token>> {
+        let first = |tokens: &[Token]| tokens.iter().copied().position(is_placeholder);
+        let mut tokens = Vec::new();
+        for image in images {
+            let expanded = self.tokens_of(tokenizer, image).ok()?;
+            let start = first(prompt)?.checked_sub(first(&expanded)?)?;
+            tokens.extend(&prompt[..start]);
+            tokens.push(self.marker);
+            prompt = prompt[start..].strip_prefix(&expanded[..])?;
+        }
+        tokens.extend(prompt);
+        first(prompt).is_none().then_some(tokens)
+    }
+
+    /// The placeholders of an image, with the tokens around and between them.
+    fn tokens_of(&self, tokenizer: &Tokenizer, image: &Image) -> Result<Vec<Token>, Error> {
+        let spelled = tokenizer.encode_fast(self.processor.spell(image), false);
+        let spelled = spelled.map_err(|e| Error::Encode(e.to_string()))?;
+        let mut tokens = spelled.get_ids().to_vec();
+        let markers: Vec<_> = tokens.iter_mut().filter(|t| **t == self.marker).collect();
+        if markers.len() != image.tokens as usize {
+            return Err(Error::Image("one was prepared for another model"));
+        }
+        for (marker, placeholder) in markers.into_iter().zip(image.placeholders()) {
+            *marker = placeholder;
+        }
+        Ok(tokens)
+    }
+}
+
+impl Marked {
+    pub(super) fn new(chat: &Conversation) -> Result<Self, Error> {
+        let texts = template::texts(chat);
+        let mut free = special::free_characters(texts.iter().map(|text| &**text));
+
+        let mut chat = chat.clone();
+        let mut marks = Vec::new();
+        for message in &mut chat.messages {
+            let text = std::mem::take(&mut message.content);
+            let mut done = 0;
+            for attachment in &message.attachments {
+                let before = text.get(done..attachment.at);
+                message.content += before.ok_or(Error::Image("one is outside its message"))?;
+                let mark = free.next().ok_or_else(special::exhausted)?;
+                message.content.push(mark);
+                marks.push(mark);
+                done = attachment.at;
+            }
+            message.content += &text[done..];
+        }
+        Ok(Self { chat, marks })
+    }
+}

@@ -1,0 +1,119 @@
+//! Tests prompts with images, with the tokenizer of `tests/golden/idefics3`.
+
+use izar_common::image::{Attachment, Image, Size, Source, is_placeholder};
+
+use super::*;
+
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/idefics3");
+/// Where a test's message has an image.
+const HERE: char = '▣';
+
+fn model(template: Option<&str>) -> Arc<Text> {
+    let mut bundle = Bundle::from_folder(Path::new(FOLDER)).unwrap();
+    bundle.chat_template = template.map(str::to_owned).or(bundle.chat_template);
+    text(&bundle)
+}
+
+/// Each image is a single tile of another colour.
+fn chat(messages: &[(Role, &str)]) -> Conversation {
+    let mut chat = Conversation::default();
+    for (role, content) in messages {
+        let mut message = message(*role, "");
+        for c in content.chars() {
+            if c != HERE {
+                message.content.push(c);
+                continue;
+            }
+            message.attachments.push(Attachment {
+                at: message.content.len(),
+                field: String::new(),
+                source: Source::File(String::new()),
+            });
+            let (width, height) = (38, 38);
+            let pixels = vec![chat.images.len() as u8; 3 * 38 * 38].into();
+            let image = Image::new(vec![Size { width, height }], 9, pixels);
+            chat.images.push(image);
+        }
+        chat.messages.push(message);
+    }
+    chat
+}
+
+/// The prompt as text, with each image as `HERE`. Checks its placeholders.
+fn shown(text: &Text, chat: &Conversation) -> Result<String, Error> {
+    let prompt = text.encode_chat(chat)?;
+    let placeholders = prompt.iter().copied().filter(|t| is_placeholder(*t));
+    assert!(placeholders.eq(chat.images.iter().flat_map(Image::placeholders)));
+
+    let names = prompt.iter().flat_map(|t| match is_placeholder(*t) {
+        true => b"#".to_vec(),
+        false => text.token_name(*t),
+    });
+    let image = "<fake_token_around_image><global-img>#########<fake_token_around_image>";
+    let names = String::from_utf8(names.collect()).unwrap();
+    Ok(names.replace(image, &HERE.to_string()))
+}
+
+#[test]
+fn images_are_parts_and_a_written_marker_stays_text() {
+    let chat = chat(&[
+        (Role::System, "Be brief."),
+        (Role::User, "▣▣是 <image>?\u{f0000}▣"),
+    ]);
+    assert_eq!(
+        shown(&model(None), &chat).unwrap(),
+        "<|bos|>System: Be brief.<|eos|>\nUser:▣▣是 <image>?\u{f0000}▣<|eos|>\nAssistant:"
+    );
+}
+
+#[test]
+fn an_image_in_a_tool_result_reaches_the_model() {
+    let chat = chat(&[(Role::User, "▣Look"), (Role::Tool, "See ▣")]);
+    let generic = shown(&model(None), &chat).unwrap();
+    assert!(generic.contains("<tool_response>\nSee ▣\n"), "{generic}");
+
+    let only_text = "{% for m in messages %}{{ m.content + '.' }}{% endfor %}";
+    let prompt = shown(&model(Some(only_text)), &chat).unwrap();
+    assert_eq!(prompt.matches(HERE).count(), 2, "{prompt}");
+}
+
+#[test]
+fn an_image_that_the_template_drops_or_moves_is_refused() {
+    let chat = chat(&[(Role::System, "▣"), (Role::User, "▣")]);
+    for messages in ["messages[1:]", "messages | reverse", "messages + messages"] {
+        let template = format!("{{% for m in {messages} %}}{{{{ m.content }}}}{{% endfor %}}");
+        let error = shown(&model(Some(&template)), &chat).unwrap_err();
+        assert!(error.to_string().contains("repeats or moves"), "{error}");
+    }
+}
+
+#[test]
+fn images_that_do_not_fit_the_model_or_their_message_are_refused() {
+    let check = |text: &Text, change: fn(&mut Conversation), reason: &str| {
+        let mut chat = chat(&[(Role::User, "是▣")]);
+        change(&mut chat);
+        let error = text.encode_chat(&chat).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    };
+    check(&text(&golden()), |_| {}, "only text");
+    check(&text(&Bundle::echo()), |_| {}, "only text");
+    let model = model(None);
+    check(&model, |chat| chat.images.clear(), "no place");
+    check(&model, |chat| chat.images[0].tokens = 8, "another model");
+    let inside_a_character = |chat: &mut Conversation| chat.messages[0].attachments[0].at = 1;
+    check(&model, inside_a_character, "outside its message");
+}
+
+#[test]
+fn collapsed_images_are_the_markers_that_the_template_wrote() {
+    let (model, chat) = (model(None), chat(&[(Role::User, "▣▣ and ▣?")]));
+    let prompt = model.encode_chat(&chat).unwrap();
+    let written = "<|bos|>User:<image><image> and <image>?<|eos|>\nAssistant:";
+    assert_eq!(
+        model.collapse_images(&prompt, &chat.images),
+        model.encode_part(written).ok()
+    );
+    for others in [&chat.images[..2], &chat.images[1..]] {
+        assert_eq!(model.collapse_images(&prompt, others), None);
+    }
+}
