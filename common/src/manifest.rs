@@ -15,6 +15,8 @@ pub const XLM_ROBERTA: &str = "xlm-roberta";
 /// embeddings although its architecture alone does not say how.
 pub const CROSS_ENCODER_SUFFIX: &str = "-cross-encoder";
 pub const EMBEDDING_SUFFIX: &str = "-embedding";
+/// This follows the architecture of a language model that was imported with its vision layers.
+pub const VISION_SUFFIX: &str = "-vision";
 
 /// The name of the architecture, `model_type` in `config.json`.
 pub const WHISPER: &str = "whisper";
@@ -104,11 +106,16 @@ impl Manifest {
         self.architecture.ends_with(CROSS_ENCODER_SUFFIX)
     }
 
+    /// Whether the model reads images.
+    pub fn has_vision(&self) -> bool {
+        self.architecture.ends_with(VISION_SUFFIX)
+    }
+
     /// The feature level that registering it needs. Version 0.1.0 would take newer encoders for
-    /// language models, and cannot read their text bundles.
+    /// language models, and cannot read their text bundles, or those of models with vision.
     pub fn level(&self) -> u16 {
-        match self.is_encoder() && self.architecture.trim_end_matches(CROSS_ENCODER_SUFFIX) != BERT
-        {
+        let is_bert = self.architecture.trim_end_matches(CROSS_ENCODER_SUFFIX) == BERT;
+        match self.is_encoder() && !is_bert || self.has_vision() {
             true => level::SECOND,
             false => level::FIRST,
         }

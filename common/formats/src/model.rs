@@ -12,6 +12,7 @@ pub mod gguf;
 pub mod minifloat;
 pub mod quantized;
 mod surplus;
+pub mod vision;
 pub mod weights;
 pub mod whisper;
 

@@ -7,6 +7,7 @@
 
 mod cache;
 mod storage;
+mod vision;
 mod weights;
 mod windows;
 
@@ -14,12 +15,14 @@ use izar_common::wire::agent::{CACHE_BYTES, Device, EngineOptions, Kernels, Quan
 use izar_formats::model::Error;
 use izar_formats::model::config::{Attention, Config, LayerSpec, Residual};
 use izar_formats::model::encoder::Encoder;
+use izar_formats::model::vision::Vision;
 use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 
 pub use cache::{Cache, EXTRA_SEQUENCES};
 use storage::Precision;
 pub use storage::Storage;
+pub use vision::quant_of_vision;
 use weights::{Checkpoint, Weights};
 pub use windows::Lookback;
 
@@ -45,6 +48,7 @@ const STEP_ROWS: usize = 2048;
 pub struct Footprint {
     config: Config,
     weights: Weights,
+    vision: Option<Vision>,
 }
 
 // The floats of a configuration come from JSON, or were checked to be finite.
@@ -53,12 +57,16 @@ impl Eq for Footprint {}
 impl Footprint {
     /// Reads the headers of a checkpoint.
     pub fn read(source: &Source) -> Result<Self, Error> {
+        source.check_vision()?;
         Ok(Self::new(&source.check()?, source))
     }
 
     /// Like `read`, for a checkpoint that has been checked.
     pub fn new(config: &Config, source: &Source) -> Self {
-        Self::of(config.clone(), &Checkpoint::read(source))
+        Self {
+            vision: source.check_vision().ok().flatten(),
+            ..Self::of(config.clone(), &Checkpoint::read(source))
+        }
     }
 
     /// Reads `config.json` alone, and assumes that tensors have the formats that it declares.
@@ -86,12 +94,17 @@ impl Footprint {
         if parameters > PARAMETER_LIMIT as f64 {
             return Err(too_large(PARAMETER_LIMIT, "parameters"));
         }
-        Ok(Self::of(config, &Checkpoint::declared(text)))
+        Ok(Self {
+            // If they are unsupported, the model can still be served as text.
+            vision: Vision::from_json(file, text).ok().flatten(),
+            ..Self::of(config, &Checkpoint::declared(text))
+        })
     }
 
     fn of(config: Config, checkpoint: &Checkpoint<'_>) -> Self {
         Self {
             weights: Weights::new(&config, checkpoint),
+            vision: None,
             config,
         }
     }
@@ -140,8 +153,12 @@ impl Footprint {
             Kernels::Reference => Quant::F32,
             _ => engine.quant,
         };
-        self.weights
-            .bytes(quant, engine.device, engine.split.max(1) as usize)
+        let vision = self.vision.as_ref();
+        let vision = vision.map_or(0, |vision| {
+            vision::weight_bytes(vision, quant, engine.device)
+        });
+        let split = engine.split.max(1) as usize;
+        vision + self.weights.bytes(quant, engine.device, split)
     }
 
     /// The memory that computing needs. On a host, all but recurrent states is part of the system's share.
@@ -185,7 +202,9 @@ impl Footprint {
             0
         };
         let connections = engine.split.max(2).next_power_of_two().ilog2();
-        let spare = SPARE_BYTES + u64::from(connections - 1) * CONNECTION_BYTES;
+        let spare = SPARE_BYTES
+            + u64::from(connections - 1) * CONNECTION_BYTES
+            + self.vision.as_ref().map_or(0, vision::step_bytes);
         spare + states + windows::bytes(config, engine, 0) + converted + (4 * rows * row) as u64
     }
 }

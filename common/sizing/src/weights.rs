@@ -26,7 +26,7 @@ const GROUP: usize = 32;
 const LANES: usize = 16;
 
 /// Bits of a weight in memory, with its share of the scales.
-const INT16_BITS: f64 = 16.25;
+pub const INT16_BITS: f64 = 16.25;
 const FP4_BITS: f64 = 4.25;
 
 /// The tensors of a model, summed up.

@@ -19,7 +19,7 @@ use crate::{Error, template};
 /// How a model's prompts show images.
 pub(super) struct Vision {
     pub processor: Processor,
-    marker: Token,
+    pub marker: Token,
 }
 
 /// A conversation whose messages have a private character in the place of each image.

@@ -519,6 +519,13 @@ impl Text {
             Language::Model(model) => Some(&model.vision.as_ref()?.processor),
         }
     }
+    /// The token of the vocabulary that stands for each placeholder of an image.
+    pub fn image_token(&self) -> Option<Token> {
+        match &self.language {
+            Language::Echo => None,
+            Language::Model(model) => Some(model.vision.as_ref()?.marker),
+        }
+    }
     /// The length of the model's embeddings, if it makes any. The echo model does both: it writes
     /// text and makes embeddings.
     pub fn dimensions(&self) -> Option<u32> {

@@ -24,7 +24,8 @@ fn size(pair: &Value) -> Size {
 
 /// As in `tests/golden/pictures.py`.
 fn draw(Size { width, height }: Size) -> Vec<u8> {
-    let byte = |x, y, c| (x * (3 + 2 * c) + y * (7 - c) + x * y / 5 + width + 40 * c) as u8;
+    let byte =
+        |x: u32, y: u32, c: u32| (x * (3 + 2 * c) + y * (7 - c) + x * y / 5 + width + 40 * c) as u8;
     let pixel = |at: u32| [0, 1, 2].map(|colour| byte(at % width, at / width, colour));
     (0..width * height).flat_map(pixel).collect()
 }

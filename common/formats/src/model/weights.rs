@@ -22,6 +22,7 @@ use super::Error;
 use super::config::{Config, Engram, Wanted};
 use super::encoder::Encoder;
 use super::quantized::{Quantized, Scheme};
+use super::vision::Vision;
 use super::whisper::Whisper;
 use crate::gguf::{self, GgmlType};
 use crate::published;
@@ -29,6 +30,9 @@ use crate::safetensors::INDEX;
 use container::Container;
 pub use folder::Folder;
 pub use stored::{Number, Raw, Stored};
+
+/// A folder without any of these does not say how to scale images, and is served as text.
+const PROCESSOR_FILES: [&str; 2] = ["preprocessor_config.json", "processor_config.json"];
 
 /// The files with a model's weights and configuration.
 pub enum Source {
@@ -70,7 +74,9 @@ impl Source {
         match manifest.kind {
             Kind::Gguf => Self::gguf(named.first().map_or("*.gguf", |(name, _)| name), paths, key),
             Kind::Safetensors | Kind::Echo { .. } => {
-                Folder::open(&named, key).map(Self::Safetensors)
+                let mut folder = Folder::open(&named, key)?;
+                folder.reads_images = manifest.has_vision();
+                Ok(Self::Safetensors(folder))
             }
         }
     }
@@ -119,7 +125,9 @@ impl Source {
             let chosen = published::weights(&names);
             named.retain(|(name, _)| !published::is_weights(name) || chosen.contains(name));
         }
-        Folder::open(&named, None).map(Self::Safetensors)
+        let mut folder = Folder::open(&named, None)?;
+        folder.reads_images = PROCESSOR_FILES.iter().any(|name| names.contains(name));
+        Ok(Self::Safetensors(folder))
     }
 
     /// Reads the model's shape.
@@ -196,6 +204,20 @@ impl Source {
             folder.check(&wanted.name, &wanted.shape)?;
         }
         Ok(whisper)
+    }
+
+    /// Like `check`, for the vision layers of a decoder. Returns `None` if it is served as text.
+    pub fn check_vision(&self) -> Result<Option<Vision>, Error> {
+        let Self::Safetensors(folder) = self else {
+            return Ok(None);
+        };
+        let vision = folder.vision()?;
+        for wanted in vision.iter().flat_map(Vision::tensors) {
+            if folder.packed(&wanted.name, &wanted.shape)?.is_none() {
+                folder.check(&wanted.name, &wanted.shape)?;
+            }
+        }
+        Ok(vision)
     }
 
     /// The tokens that end an answer.

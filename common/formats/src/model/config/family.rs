@@ -8,10 +8,13 @@
 pub mod deepseek;
 pub mod deepseek_v4;
 pub mod glm;
+pub mod idefics3;
 pub mod kimi;
 pub mod llama;
 pub mod qwen;
 pub mod qwen3_5;
+
+use std::collections::HashSet;
 
 use super::keys::Keys;
 use super::reader::Reader;
@@ -38,6 +41,8 @@ pub const ALL: &[&Family] = &[
     &deepseek_v4::V4,
     &deepseek_v4::V41,
     &glm::GLM5,
+    &idefics3::IDEFICS3,
+    &idefics3::SMOLVLM,
 ];
 
 /// A group of models that share the same architecture.
@@ -99,7 +104,8 @@ impl Family {
             .find(|family| name_of(family) == name && matches(family));
         found.copied().ok_or_else(|| {
             let mut known: Vec<_> = ALL.iter().copied().map(name_of).collect();
-            known.dedup();
+            let mut seen = HashSet::new();
+            known.retain(|name| seen.insert(*name));
             format!("is {name:?}; supported are {}", known.join(", "))
         })
     }

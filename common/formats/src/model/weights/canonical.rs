@@ -8,7 +8,8 @@ use crate::safetensors::{Checkpoint, Tensor};
 
 /// The prefixes of nested language models, and what replaces them, in turn. transformers saves Kimi's
 /// layers as `blocks`.
-const PREFIXES: [(&str, &str); 3] = [
+const PREFIXES: [(&str, &str); 4] = [
+    ("model.text_model.", "model."),
     ("model.language_model.", "model."),
     ("language_model.", ""),
     ("model.blocks.", "model.layers."),

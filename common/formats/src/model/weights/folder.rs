@@ -15,6 +15,7 @@ use crate::gguf::GgmlType;
 use crate::model::config::quantization::Quantization;
 use crate::model::config::{self, Config};
 use crate::model::encoder::Encoder;
+use crate::model::vision::Vision;
 use crate::model::whisper::Whisper;
 use crate::model::{Error, classes};
 use crate::published;
@@ -42,6 +43,8 @@ pub struct Folder {
     quantization: Quantization,
     tokenizer: Option<PathBuf>,
     key: Option<DataKey>,
+    /// Whether its vision layers are used, if it has any.
+    pub(super) reads_images: bool,
 }
 
 impl Folder {
@@ -72,6 +75,7 @@ impl Folder {
             tokenizer: tokenizer.map(|(_, path)| path.to_path_buf()),
             json,
             key: key.cloned(),
+            reads_images: false,
             tensors: Checkpoint::open(&tensors, index.as_deref(), key)
                 .map(super::canonical::rename)
                 .map_err(safetensors)?,
@@ -97,6 +101,15 @@ impl Folder {
     pub fn whisper(&self) -> Result<Option<Whisper>, Error> {
         let text = self.json.get(CONFIG);
         text.map_or(Ok(None), |text| Whisper::from_json(CONFIG, text))
+    }
+
+    /// The shape of the vision layers, if they are used and the files have any of their tensors.
+    pub(super) fn vision(&self) -> Result<Option<Vision>, Error> {
+        let Some(text) = self.json.get(CONFIG).filter(|_| self.reads_images) else {
+            return Ok(None);
+        };
+        let is_stored = |vision: &Vision| vision.tensors().iter().any(|one| self.has(&one.name));
+        Ok(Vision::from_json(CONFIG, text)?.filter(is_stored))
     }
 
     /// The name under which an encoder's tensor is stored. A checkpoint with a head, such as a
