@@ -13,6 +13,7 @@
 //! value.
 
 mod encoder;
+mod patches;
 mod recall;
 mod tile;
 
@@ -24,6 +25,7 @@ use super::isa::{Isa, LANES, Lanes, Simd, dispatch};
 use super::pool::{self, Parts};
 use super::rows::{norm, rotate};
 pub use encoder::encode;
+pub use patches::Patches;
 pub use recall::Recall;
 use tile::{GroupedBlocks, LatentBlocks, Query, tile};
 

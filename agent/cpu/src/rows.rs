@@ -10,6 +10,10 @@ use super::pool::{self, Parts};
 /// Fewest numbers for a thread.
 const SHARE: usize = 16 << 10;
 
+/// The sigmoid in [`gelu_tanh`] is that of `GELU_LINEAR x + GELU_CUBIC x³`. The first is 2 √(2 / π).
+pub const GELU_LINEAR: f32 = 1.595_769;
+pub const GELU_CUBIC: f32 = GELU_LINEAR * 0.044_715;
+
 /// Returns e to the power of x, with a relative error below 3e-7 and without branches. Returns 0
 /// below -87, and e^88 above 88.
 ///
@@ -154,6 +158,15 @@ pub fn gelu(isa: Isa, x: &[f32], out: &mut [f32]) {
             for (out, x) in out.iter_mut().zip(&x[from..to]) {
                 *out = 0.5 * x * (1.0 + erf(x * std::f32::consts::FRAC_1_SQRT_2));
             }
+        });
+    });
+}
+
+/// Computes in place the approximation of [`gelu`] that uses tanh, written as a sigmoid.
+pub fn gelu_tanh(isa: Isa, x: &mut [f32]) {
+    pool::chunks(x, SHARE, |_, x| {
+        dispatch!(isa, _simd => for x in x {
+            *x /= 1.0 + exp(-*x * (*x * *x).mul_add(GELU_CUBIC, GELU_LINEAR));
         });
     });
 }

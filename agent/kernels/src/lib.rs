@@ -19,6 +19,7 @@ pub mod ledger;
 mod linear;
 mod logits;
 mod low_rank;
+pub mod patches;
 pub mod probe;
 mod recall;
 pub mod recurrent;

@@ -417,7 +417,7 @@ fn causal_mask(span: &Span, group: usize, device: &Device) -> Option<Tensor<3, B
 
 /// Softmax attention for scaled queries. `q` is `[kv_heads, group * rows, dim]`; `keys` and
 /// `values` are `[context, kv_heads, dim]`.
-fn mixed(
+pub(crate) fn mixed(
     q: Tensor<3>,
     keys: Tensor<3>,
     values: Tensor<3>,

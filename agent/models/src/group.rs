@@ -95,6 +95,10 @@ impl Group {
         self.size
     }
 
+    pub fn is_first(&self) -> bool {
+        self.rank == 0
+    }
+
     pub fn is_alone(&self) -> bool {
         self.size == 1
     }

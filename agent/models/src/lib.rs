@@ -32,6 +32,7 @@ pub mod sparse;
 pub mod state;
 pub mod training;
 pub mod v4;
+mod vision;
 mod warm_up;
 pub mod whisper;
 
@@ -40,7 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use izar_common::chat::Token;
-use izar_common::manifest::{Kind, Manifest};
+use izar_common::manifest::{Kind, Manifest, VISION_SUFFIX};
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{Activations, CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
 use izar_formats::model::config::{Attention, Config, Residual};
@@ -336,6 +337,8 @@ pub fn load(
         Kind::Gguf => config.family.ggml_name(),
         Kind::Safetensors | Kind::Echo { .. } => config.family.name(),
     };
+    let suffix = source.check_vision()?.map_or("", |_| VISION_SUFFIX);
+    let architecture = format!("{architecture}{suffix}");
     if manifest.architecture != architecture {
         return refused("architecture", &manifest.architecture, &architecture);
     }
@@ -414,6 +417,9 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
         checkpoints,
         slots,
     } = memory::room(config, source, options, &ops)?;
+    let vision = source.check_vision()?.filter(|_| options.group.is_first());
+    let tower = vision.map(|vision| vision::load(&vision, source, &ops, options));
+    let tower = tower.transpose()?;
     let loading = Loading {
         storage: izar_sizing::Storage::new(config, source, &memory::engine(options)),
         config,
@@ -429,7 +435,7 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
             Residual::HyperConnections(shape) => v4::load(&loading, shape, checkpoints)?,
             Residual::Single => Box::new(Decoder::load(&loading)?),
         },
-        tower: None,
+        tower,
         checkpoints: config.state_bytes().map(|_| checkpoints),
         context,
         vocabulary: config.vocabulary,

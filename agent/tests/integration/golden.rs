@@ -8,6 +8,7 @@
 
 #[cfg(feature = "wgpu-tests")]
 pub mod card;
+mod images;
 mod memory;
 #[cfg(feature = "wgpu-tests")]
 mod pairs;

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use izar_common::blob;
 use izar_common::chat::{DIMENSIONS, Message, Role};
 use izar_common::id::{self, DeploymentId, Hash};
-use izar_common::manifest::{BERT, EMBEDDING_SUFFIX, File, Kind, Manifest, WHISPER};
+use izar_common::manifest::{BERT, EMBEDDING_SUFFIX, File, Kind, Manifest, VISION_SUFFIX, WHISPER};
 use izar_common::seal::{DataKey, WrappedKey};
 use izar_formats::model::config::Config;
 use izar_formats::model::encoder::Encoder;
@@ -303,11 +303,13 @@ fn import_folder(
             // Workers derive the classes of the n-gram memory from it.
             paths.push(folder.join("tokenizer.json"));
         }
-        (
-            Bundle::from_folder(folder).map_err(unusable)?,
-            shape,
-            config.tensors(),
-        )
+        let mut bundle = Bundle::from_folder(folder).map_err(unusable)?;
+        let mut tensors = config.tensors();
+        match source.check_vision().map_err(unsupported)? {
+            Some(vision) => tensors.extend(vision.tensors()),
+            None => bundle.vision = None,
+        }
+        (bundle, shape, tensors)
     };
     source
         .refuse_surplus(&tensors)
@@ -427,7 +429,7 @@ fn manifest(
         text: store_text(path, bundle, store)?,
         context: shape.context,
         vocabulary: shape.vocabulary,
-        architecture: shape.architecture,
+        architecture: shape.architecture + bundle.vision.as_ref().map_or("", |_| VISION_SUFFIX),
         encryption: None,
     })
 }

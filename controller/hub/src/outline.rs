@@ -11,6 +11,7 @@ use izar_common::blob::{self, Progress};
 use izar_formats::model::config::Config;
 use izar_formats::model::config::quantization::Quantization;
 use izar_formats::model::encoder::Encoder;
+use izar_formats::model::vision::Vision;
 use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 use izar_formats::safetensors::INDEX;
@@ -265,7 +266,9 @@ fn check_checkpoint(folder: &Path) -> anyhow::Result<Option<Footprint>> {
     } else {
         let footprint = Footprint::from_json(CONFIG, &config)?;
         if !Bundle::is_encoder_folder(folder)? {
-            Bundle::from_folder(folder)?;
+            if Bundle::from_folder(folder)?.vision.is_some() {
+                Vision::from_json(CONFIG, &config)?;
+            }
             return Ok(Some(footprint));
         }
         Bundle::from_encoder_folder(folder)?;

@@ -13,14 +13,17 @@ use crate::names::FilePath;
 pub const FILE_LIMIT: usize = 1000;
 
 /// What an import reads of a checkpoint, besides its weights and an encoder's modules.
-const CONFIGURATION: [&str; 13] = [
+const CONFIGURATION: [&str; 16] = [
     "additional_chat_templates/tool_use.jinja",
     "chat_template.jinja",
+    "chat_template.json",
     "config.json",
     "config_sentence_transformers.json",
     "generation_config.json",
     INDEX,
     "modules.json",
+    "preprocessor_config.json",
+    "processor_config.json",
     "sentence_bert_config.json",
     "sentence_xlm-roberta_config.json",
     "tiktoken.model",

@@ -44,6 +44,12 @@ fn logits_agree_and_have_the_same_bits_in_any_batch() {
     }
 }
 
+#[test]
+fn answers_about_images_agree() {
+    let (_turn, options) = card();
+    images::check_answers(&options);
+}
+
 /// The first chunk skips the later layers wholly, and the second in part.
 #[test]
 fn early_rows_of_a_prompt_skip_layers_without_changing_its_logits() {

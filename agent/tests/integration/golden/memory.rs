@@ -32,7 +32,8 @@ fn the_largest_part_of_a_model_takes_the_calculated_memory() {
                     group,
                     ..Options::of(&engine).unwrap()
                 };
-                load(&folder, &options).model.weight_bytes()
+                let loaded = load(&folder, &options);
+                loaded.model.weight_bytes() + loaded.tower.map_or(0, |tower| tower.weight_bytes())
             });
             let ratio = footprint.weight_bytes(&engine) as f64 / loaded.max().unwrap() as f64;
             // In such small models, norms and the padding of narrow matrices are noticeable.

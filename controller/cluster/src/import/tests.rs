@@ -1,6 +1,8 @@
 //! Imports the golden checkpoint and small GGUF files, and refuses everything that can be wrong
 //! with them.
 
+mod vision;
+
 use serde_json::Value;
 
 use super::*;
@@ -17,11 +19,14 @@ struct Case {
 impl Case {
     /// A copy of the golden folder and an empty store.
     fn new() -> Self {
+        Self::of(&golden())
+    }
+    fn of(checkpoint: &Path) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = blob::Store::open(dir.path().join("blobs")).unwrap();
         let folder = dir.path().join("model");
         std::fs::create_dir(&folder).unwrap();
-        for entry in std::fs::read_dir(golden()).unwrap() {
+        for entry in std::fs::read_dir(checkpoint).unwrap() {
             let entry = entry.unwrap();
             std::fs::copy(entry.path(), folder.join(entry.file_name())).unwrap();
         }

@@ -1,0 +1,47 @@
+//! Cuts the pixels of a view into patches.
+
+use izar_common::image::{Image, Size};
+
+use super::FOREIGN;
+
+/// The pixels of one view of an image.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    pub width: usize,
+    pub height: usize,
+    rgb: &'a [u8],
+}
+
+impl<'a> View<'a> {
+    /// Fails if the pixels do not fill the views.
+    pub fn all(image: &'a Image) -> Result<Vec<Self>, String> {
+        if image.pixels.len() != image.bytes() || image.views.iter().any(|v| v.pixels() == 0) {
+            return Err(FOREIGN.to_owned());
+        }
+        let view = |(size, rgb): (Size, _)| Self {
+            width: size.width as usize,
+            height: size.height as usize,
+            rgb,
+        };
+        Ok(image.view_pixels().map(view).collect())
+    }
+
+    /// The rows of the square with this top left corner.
+    pub fn square(&self, [x, y]: [usize; 2], side: usize) -> impl Iterator<Item = &'a [u8]> {
+        (y..y + side).map(move |row| &self.rgb[3 * (row * self.width + x)..][..3 * side])
+    }
+
+    /// Appends such a square as a convolution reads it: `[3, side, side]`, from -1 to 1.
+    pub fn patch(&self, corner: [usize; 2], side: usize, out: &mut Vec<f32>) {
+        for colour in 0..3 {
+            for row in self.square(corner, side) {
+                let (pixels, _) = row.as_chunks::<3>();
+                out.extend(
+                    pixels
+                        .iter()
+                        .map(|rgb| (f32::from(rgb[colour]) - 127.5) / 127.5),
+                );
+            }
+        }
+    }
+}
