@@ -8,7 +8,7 @@
 
 Accepts the same arguments as `openai.OpenAI` and `chat.completions.create`, and yields the package's own chunks, each exactly
 once. If a connection breaks, it repeats the request on the next controller, with the id of the last event. After `patience_s`
-seconds it gives up and raises the last exception. Errors that a retry cannot fix (a status below 500) are raised at once.
+seconds without progress it gives up and raises the last exception. Errors that a retry cannot fix (a status below 500) are raised at once.
 Needs Python 3.9 and `openai` 2.
 """
 
@@ -36,14 +36,17 @@ class Streams:
 
     def chat(self, **request):
         """Yields the chunks of an answer."""
-        place, begun, tries = Place(), time.monotonic(), 0
+        place, stuck, tries = Place(), None, 0
         while True:
             try:
                 yield from place.read(self.clients[tries % len(self.clients)], request)
                 return
             except PASSING:
                 tries += 1
-                if time.monotonic() - begun > self.patience_s:
+                # A long prompt or an image may have taken minutes before the first failure.
+                if stuck is None or stuck[0] != place.last_id:
+                    stuck = (place.last_id, time.monotonic())
+                if time.monotonic() - stuck[1] >= self.patience_s:
                     raise
                 time.sleep(self.pause_s)
 

@@ -28,6 +28,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import drawn
 import httpx
 import hubs
 import limits_page
@@ -40,6 +41,9 @@ PAGE = limits_page.rows("limits.md")
 ROWS = {row.name: row for row in PAGE}
 # This model's first token takes a minute, and so does each further one.
 SLOW = chat(model="slow", tokens=100)
+
+# The model `fine` scales every image to a square of this size, which is a whole number of its tiles.
+FINE_EDGE = 38 * 32
 
 
 def words(count):
@@ -70,6 +74,8 @@ def tool(name="f", **parameters):
 # The words of the error, in which {} is the limit, and a call that sends input of size n.
 EXACT = {
     "body of a request": ("limit of {} bytes", lambda t, n: t.post(CHAT, b" " * n)),
+    "body with images": ("limit of {} bytes", lambda t, n: t.post(CHAT, padded(n, '{"a":"data:@"}').encode())),
+    "images of a request": ("at most {} images", lambda t, n: t.show("sight", n)),
     "body of an upload": ("limit of {} bytes", lambda t, n: t.post("/v1/files", bytes(n))),
     "n": ("1 to {}", lambda t, n: t.chat(n=n)),
     "top_logprobs": ("0 to {}", lambda t, n: t.chat(logprobs=True, top_logprobs=n)),
@@ -171,6 +177,10 @@ NAMED = {
     "age of a signature": (
         "than {s} s",
         lambda t, n: t.send(t.signed(t.izar("keys create --pair"), timestamp=int(time.time() - n / 1000))),
+    ),
+    "pixels of all images, scaled for the model": (
+        "than {mib} MiB",
+        lambda t, n: t.show("fine", -(-n // (3 * FINE_EDGE**2))),
     ),
     "stored turn": ("limited to {mib} MiB", lambda t, n: t.ask("responses", input="x" * n, store=True)),
     "turns of a conversation": ("limit of {:,} turns", lambda t, n: t.converse(n)),
@@ -294,6 +304,9 @@ class Calls(Cluster):
     def post(self, path, body, headers=None):
         content = body if isinstance(body, bytes) else json.dumps(body, separators=(",", ":"))
         return self.api.post(path, content=content, headers=headers)
+
+    def show(self, model, images):
+        return self.chat(model=model, messages=[drawn.user(*[drawn.noise(1, 1, 1)] * images)])
 
     def ask(self, route, **fields):
         return self.post(f"/v1/{route}", {"model": "echo", **fields})
@@ -430,6 +443,11 @@ class Inputs(Calls):
         # The echo model follows no grammar and cannot be tuned.
         self.izar(f"models import {ROOT / 'tests/golden/llama'} --name tiny")
         self.izar("models deploy tiny --quant f32")
+        fine = shutil.copytree(drawn.TINY, self.folder / "fine") / "processor_config.json"
+        fine.write_text(fine.read_text().replace('"longest_edge": 100', f'"longest_edge": {FINE_EDGE}'))
+        for name, folder in (("sight", drawn.TINY), ("fine", fine.parent)):
+            self.izar(f"models import {folder} --name {name}")
+            self.izar(f"models deploy {name} --replicas 0")
         until(lambda: self.form().is_success)
         for name, (error, send) in (EXACT | NAMED).items():
             with self.subTest(name):

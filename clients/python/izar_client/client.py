@@ -134,7 +134,10 @@ class AsyncClient(Base[Coroutine[Any, Any, Answer]]):
 
 
 class Chat(Generic[Result]):
-    """`options` are the other fields of a request, such as `messages`, `context_id` and `max_tokens`."""
+    """`options` are the other fields of a request, such as `messages`, `context_id` and `max_tokens`.
+
+    Each of `images` is bytes, a `pathlib.Path`, a data URL, or the id of an uploaded file.
+    """
 
     def __init__(self, client: Base[Result]) -> None:
         self._client = client
@@ -160,8 +163,9 @@ class Contexts(Generic[Result]):
     def list(self, after: str | None = None) -> Result:
         return self._client._call("GET", "contexts", {"after": after})
 
-    def get(self, context_id: str) -> Result:
-        return self._client._call("GET", f"contexts/{quote(context_id, safe='')}", {})
+    def get(self, context_id: str, image: int | None = None) -> Result:
+        """Returns its messages, or the image with this number."""
+        return self._client._call("GET", f"contexts/{quote(context_id, safe='')}", {"image": image})
 
     def delete(self, context_id: str) -> Result:
         return self._client._call("DELETE", f"contexts/{quote(context_id, safe='')}", {})

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import hmac
 import json
+import os
 import random
 import secrets
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, TypedDict
 from urllib.parse import parse_qsl, quote, urlencode
 
@@ -77,7 +80,7 @@ class Call:
         # A retry must not add the same turn to a conversation again.
         once = given.pop("idempotency_key", "context_id" in given and secrets.token_hex(16))
         self.settings, self.method, self.path = settings, method, f"/api/v1/{route}"
-        self.query, self.body = ("", json.dumps(given).encode()) if method == "POST" else (urlencode(given), b"")
+        self.query, self.body = ("", json.dumps(given, default=encode_image).encode()) if method == "POST" else (urlencode(given), b"")
         self.headers = {"Content-Type": "application/json", "X-DS-AccessKey": settings.access_key}
         if once:
             self.headers["Idempotency-Key"] = once
@@ -129,6 +132,15 @@ class Call:
         if not (is_down or error.code in PASSING) or self.failures > self.settings.max_retries or pause > LONGEST_WAIT_S:
             raise error
         return pause * random.uniform(1, 1.25)
+
+
+def encode_image(image: object) -> str:
+    """Writes bytes, or the file at a path, as a data URL. The server finds out its format."""
+    if isinstance(image, os.PathLike):
+        image = Path(image).read_bytes()
+    if not isinstance(image, (bytes, bytearray)):
+        raise TypeError(f"{type(image).__name__} is neither JSON nor an image")
+    return f"data:;base64,{base64.b64encode(image).decode()}"
 
 
 def read(response: httpx.Response, text: bytes) -> Answer:

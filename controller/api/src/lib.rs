@@ -6,6 +6,7 @@
 
 mod anthropic;
 mod content;
+mod images;
 mod listener;
 mod openai;
 mod openapi;

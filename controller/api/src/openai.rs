@@ -120,7 +120,11 @@ pub fn routes() -> Router<Gateway> {
     router
         .route(
             "/tokenize",
-            post(Endpoint::new(&Chat, Operation::Models, tokens::tokenize).counted()),
+            post(
+                Endpoint::new(&Chat, Operation::Models, tokens::tokenize)
+                    .for_images()
+                    .counted(),
+            ),
         )
         .route(
             "/detokenize",

@@ -47,6 +47,7 @@ pub fn router(gateway: &Gateway, access: &Access, traces: &Traces) -> Router {
                     Operation::Chat,
                     anthropic::count::count,
                 )
+                .for_images()
                 .counted(),
             ),
         )

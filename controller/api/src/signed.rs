@@ -8,18 +8,24 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{Response, header};
 use axum::routing::{get, post};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use izar_common::chat::INPUTS;
 use izar_common::id::ContextId;
+use izar_documents::image::check_start;
 use izar_gateway::request::vectors::{self, Asked};
 use izar_gateway::request::{Endpoint, Taken, count_request, query};
 use izar_gateway::response::{status_code, typed};
 use izar_gateway::{Gateway, body};
+use izar_inference::admit::images::{attachments, item_id};
 use izar_inference::admit::inputs::{Cut, Inputs};
+use izar_inference::aside::at_length;
+use izar_inference::contexts::{self, Past};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
+use izar_inference::memory::{BODY_COPIES, Charge};
 use izar_inference::models::{self, Wanted};
 use izar_inference::output::Head;
-use izar_inference::{contexts, quota};
+use izar_inference::{items, quota};
 use izar_state::policy::Operation;
 use izar_state::reports;
 use serde::{Deserialize, Serialize};
@@ -92,7 +98,10 @@ async fn list_models(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
     for (name, deployment) in models::listed(&config, &taken.caller) {
         if let Some(model) = config.models.get(&deployment.revision) {
             let length = models::context(model, deployment);
-            listed.push(json!({"model_id": name, "context_length": length}));
+            let reads = models::modalities(&gateway.inference, deployment);
+            listed.push(
+                json!({"model_id": name, "context_length": length, "input_modalities": reads}),
+            );
         }
     }
     Ok(json!({"models": listed}))
@@ -120,23 +129,62 @@ async fn list_contexts(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
 }
 
 async fn export_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
-    let id = context_id(&taken)?;
-    let mut messages = Vec::new();
+    #[derive(Deserialize)]
+    struct Wanted {
+        image: Option<usize>,
+    }
+    let (id, Wanted { image }) = (context_id(&taken)?, query(&taken.head.uri)?);
     let chain = contexts::chain(&gateway.inference, &taken.caller, id)?;
     let mut memory = gateway
         .inference
         .memory
         .open(&taken.caller.tenant, &taken.caller.key.id);
     let pasts = contexts::read(&gateway.inference, &chain, &mut memory).await?;
+    if let Some(number) = image {
+        let image = export_image(&gateway, &taken, &pasts, number, memory).await?;
+        return Ok(json!({"context_id": id.to_string(), "image": image}));
+    }
+
+    let (mut messages, mut numbers) = (Vec::new(), 0_usize..);
     for (past, exchange) in pasts.into_iter().zip(&chain) {
         for said in past.messages {
-            messages.push(json!({
+            let mut message = json!({
                 "role": said.role, "content": said.content,
                 "request_id": past.turn, "parent_id": exchange.link.parent,
-            }));
+            });
+            if !said.attachments.is_empty() {
+                message["images"] = numbers.by_ref().take(said.attachments.len()).collect();
+            }
+            messages.push(message);
         }
     }
     Ok(json!({"context_id": id.to_string(), "messages": messages}))
+}
+
+/// One image of a context, as a data URL. All together might not fit into memory.
+async fn export_image(
+    gateway: &Gateway,
+    taken: &Taken,
+    pasts: &[Past],
+    number: usize,
+    mut memory: Charge,
+) -> Result<String, Error> {
+    let image = pasts
+        .iter()
+        .flat_map(|past| attachments(&past.messages))
+        .nth(number);
+    let id = image.and_then(item_id).ok_or_else(|| {
+        Error::invalid(
+            "image",
+            "`image` must be a number from the `images` of a message",
+        )
+    })?;
+    let item = items::find(&gateway.inference, &taken.caller.project.id, id, |_| true)?;
+    memory.reserve(BODY_COPIES * item.bytes as usize)?;
+    let file = items::content(&gateway.inference, &item).await?;
+    let media_type = check_start(&file).unwrap_or("application/octet-stream");
+    let data = at_length(file.len(), || BASE64_STANDARD.encode(&file));
+    Ok(format!("data:{media_type};base64,{data}"))
 }
 
 async fn delete_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> {

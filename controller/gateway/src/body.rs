@@ -48,6 +48,27 @@ pub async fn read(
     Ok(charged(bytes, charge))
 }
 
+/// Whether JSON has at most `limit` bytes apart from its images. Only that rest can take far more memory
+/// than its size when it is parsed.
+pub fn is_within(json: &[u8], limit: usize) -> bool {
+    json.len() <= limit || text_bytes(json) <= limit
+}
+
+/// The size of JSON without its images: the strings that begin with `data:`, or are named `data`.
+fn text_bytes(json: &[u8]) -> usize {
+    let image_bytes = || {
+        let (mut bytes, mut before) = (0, ["", ""]);
+        for piece in str::from_utf8(json).unwrap_or_default().split('"') {
+            if piece.starts_with("data:") || (before[0] == "data" && before[1].trim() == ":") {
+                bytes += piece.len();
+            }
+            before = [before[1], piece];
+        }
+        bytes
+    };
+    json.len() - at_length(json.len(), image_bytes)
+}
+
 /// Keeps memory charged for as long as any of these bytes are kept.
 pub fn charged(bytes: Bytes, charge: Charge) -> Bytes {
     Bytes::from_owner(Charged {
@@ -241,6 +262,22 @@ mod tests {
             parse::<Sheet>(br#"{"rows":[{"height":7}]}"#).unwrap().rows[0].height,
             7
         );
+    }
+
+    #[test]
+    fn only_images_do_not_count_against_the_limit() {
+        let long = "A".repeat(100);
+        for (json, is_image) in [
+            (r#"{"url":"data:image/png;base64,@"}"#, true),
+            (r#"{"data" : "@", "a": "\""}"#, true),
+            (r#"{"content": "@"}"#, false),
+            (r#"{"data": ["@"]}"#, false),
+            (r#"["data", "@"]"#, false),
+            (r#"{"a": "\"data:", "b": [@]}"#, false),
+        ] {
+            let body = json.replace('@', &long);
+            assert_eq!(is_within(body.as_bytes(), 50), is_image, "{json}");
+        }
     }
 
     #[tokio::test]

@@ -14,13 +14,14 @@ use bytes::Bytes;
 use izar_common::chat::CAPSULE_BYTES;
 use izar_common::id::{ItemId, KeyId, TurnId};
 use izar_common::seal::MasterKey;
+use izar_inference::admit::images::{attachments, item_id};
 use izar_inference::admit::{Admitted, Claim, Query, admit};
 use izar_inference::aside::at_length;
 use izar_inference::auth::{self, Caller};
 use izar_inference::cursor::Cursor;
 use izar_inference::error::Error;
 use izar_inference::evidence::Asked;
-use izar_inference::input::{Options, Prompt, Request};
+use izar_inference::input::{Prompt, Request};
 use izar_inference::output::{EventIds, Grounds, Head};
 use izar_inference::permits::Permit;
 use izar_inference::request_context::RequestContext;
@@ -358,7 +359,7 @@ async fn prepare(
         }
         _ => None,
     };
-    let sources = sources(gateway, &claim, &request.options, grounds.as_deref())?;
+    let sources = sources(gateway, &claim, &request, grounds.as_deref())?;
     let query = Query {
         asked: Asked::new(&gateway.inference, &caller, &body),
         ctx,
@@ -385,7 +386,7 @@ async fn prepare(
     }
 
     admitted.memory.grow(repeated.len())?;
-    admitted.sources = sources;
+    admitted.sources.extend(sources);
     let head = Head {
         turn,
         background,
@@ -418,10 +419,10 @@ async fn prepare(
 fn sources(
     gateway: &Gateway,
     claim: &Claim,
-    options: &Options,
+    request: &Request,
     grounds: Option<&Grounds>,
 ) -> Result<BTreeSet<ItemId>, Error> {
-    let (Some(retrieval), Some(grounds)) = (&options.retrieval, grounds) else {
+    let (Some(retrieval), Some(grounds)) = (&request.options.retrieval, grounds) else {
         return Ok(BTreeSet::new());
     };
     let items = grounds
@@ -429,7 +430,17 @@ fn sources(
         .iter()
         .flat_map(|source| [source.file, source.document]);
     let sources: BTreeSet<_> = items.chain(retrieval.stores.iter().copied()).collect();
-    let differs = |turn: &Turn| !turn.opening.details.sources.iter().eq(&sources);
+    // The record also has the uploaded files that the request shows as images.
+    let shown: BTreeSet<_> = match &request.prompts[0] {
+        Prompt::Chat(chat) => attachments(&chat.messages).filter_map(item_id).collect(),
+        Prompt::Text(_) | Prompt::Tokens(_) => BTreeSet::new(),
+    };
+    let differs = |turn: &Turn| {
+        let recorded = turn.opening.details.sources.iter();
+        !recorded
+            .filter(|id| !shown.contains(id))
+            .eq(sources.difference(&shown))
+    };
     let is_changed = gateway.inference.raft.state().read(|state| {
         claim
             .turn()

@@ -8,6 +8,7 @@
 mod adapt;
 mod grammars;
 pub mod history;
+pub mod images;
 mod references;
 mod screen;
 mod tokenize;
@@ -41,6 +42,7 @@ use crate::request_context::RequestContext;
 use crate::reuse::{self, Identity, Reuse};
 use crate::screening::Screening;
 use crate::{Inference, variables};
+pub use tokenize::prompt_bytes;
 use tokenize::{tokenize, truncate};
 
 pub mod inputs;
@@ -107,8 +109,10 @@ pub struct Admitted {
     /// What workers do with the prompt.
     pub task: Task,
     pub prompt: Vec<Token>,
-    /// The items whose passages are in the prompt.
+    /// The items whose passages or images are in the prompt.
     pub sources: BTreeSet<ItemId>,
+    /// The keyed digests of the images in the request.
+    pub image_digests: Vec<Hash>,
     /// What was left out of the request.
     pub omitted: Omitted,
     /// The answer continues the text of the prompt.
@@ -173,6 +177,7 @@ impl Admitted {
             task,
             prompt: Vec::new(),
             sources: BTreeSet::new(),
+            image_digests: Vec::new(),
             reader: None,
             omitted: Omitted::default(),
             hides_reasoning: false,
@@ -281,6 +286,14 @@ pub async fn admit(inference: &Inference, mut query: Query) -> Result<Box<Admitt
         Box::pin(references::resolve(inference, &mut query, &mut memory)).await?;
     }
     let screening = screen::screen(inference, &served, &mut query).await?;
+    let images = images::Reader {
+        inference,
+        served: &served,
+        caller: &query.caller,
+    };
+    let seen = images
+        .read(&mut query.prompt, &mut query.options, &mut memory)
+        .await?;
     let pending = history::recall(inference, &served, &mut query, &mut memory).await?;
 
     let Query {
@@ -308,6 +321,10 @@ pub async fn admit(inference: &Inference, mut query: Query) -> Result<Box<Admitt
     fit_to_model(&served, &mut prompt, &mut options)?;
     // Models that never learned to call tools repeat a call until their limit ends it.
     options.parallel_calls &= served.text.learned_tools();
+    let images = match &prompt {
+        Prompt::Chat(chat) => chat.images.clone(),
+        Prompt::Text(_) | Prompt::Tokens(_) => Vec::new(),
+    };
     let given = Arc::new(prompt);
     let longest = match options.truncation {
         Some(_) => usize::MAX,
@@ -323,7 +340,12 @@ pub async fn admit(inference: &Inference, mut query: Query) -> Result<Box<Admitt
         &memory,
     )
     .await?;
+    let whole = prompt.len();
     let prompt = truncate(prompt, options.truncation, served.context);
+    if prompt.len() < whole && !images.is_empty() {
+        let detail = "it would cut a prompt that has images";
+        return Err(Error::unsupported("truncate_prompt_tokens", detail));
+    }
 
     let max_tokens = max_tokens(served.context, prompt.len(), options.max_tokens)?;
     let max_tokens = max_tokens.min(served.max_answer_tokens.unwrap_or(u32::MAX));
@@ -407,10 +429,11 @@ pub async fn admit(inference: &Inference, mut query: Query) -> Result<Box<Admitt
     Ok(Box::new(Admitted {
         ctx,
         caller,
-        task: served.adapter_id().map_or(Task::Answer, Task::Adapted),
+        task: Task::answer(served.adapter_id(), images),
         served,
         prompt,
-        sources: BTreeSet::new(),
+        sources: seen.uploads,
+        image_digests: seen.digests,
         reader,
         omitted: options.omitted,
         hides_reasoning: options.reasoning == Reasoning::Hidden,
@@ -452,11 +475,17 @@ pub async fn count(
     let mut served = models::find(inference, caller, &model)?;
     served.context = u32::MAX;
     let mut prompt = prompts.remove(0);
+    let key = &caller.key.id;
+    let mut memory = inference.memory.open(&caller.tenant, key);
+    let images = images::Reader {
+        inference,
+        served: &served,
+        caller,
+    };
+    images.read(&mut prompt, &mut options, &mut memory).await?;
     fit_to_model(&served, &mut prompt, &mut options)?;
     // Models that never learned to call tools repeat a call until their limit ends it.
     options.parallel_calls &= served.text.learned_tools();
-    let key = &caller.key.id;
-    let memory = inference.memory.open(&caller.tenant, key);
     let prompt = Arc::new(prompt);
     let longest = served.context as usize;
     let tokens = tokenize(
@@ -682,7 +711,7 @@ mod tests {
     use izar_common::chat::{Message, Role};
 
     use super::*;
-    use crate::admit::tokenize::{INLINE_BYTES, prompt_bytes};
+    use crate::admit::tokenize::INLINE_BYTES;
     use crate::input::Truncation;
 
     #[test]

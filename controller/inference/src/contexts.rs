@@ -2,6 +2,8 @@
 //!
 //! Each text is bound to its tenant and its turn, so it cannot be opened anywhere else.
 
+mod images;
+
 use izar_common::chat::{Message, Role, ToolCall, Usage};
 use izar_common::clock::wall_ms;
 use izar_common::id::{ContextId, TenantId, TurnId};
@@ -40,6 +42,8 @@ pub struct Stored {
     pub answer: Pieces,
     /// What else it takes to write the answer again.
     pub receipt: Option<(Head, Ending, Usage)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    images: Vec<images::Kept>,
 }
 
 /// An earlier turn: what the client said, followed by the answer.
@@ -68,6 +72,7 @@ impl Pending {
             messages: self.messages,
             answer,
             receipt: self.head.map(|head| (head, ending.clone(), usage)),
+            images: Vec::new(),
         }
     }
 }
@@ -90,6 +95,7 @@ impl Pieces {
 
 impl Stored {
     fn into_past(mut self, turn: TurnId) -> Past {
+        self.attach_images();
         let Choice {
             text,
             reasoning,

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use izar_cluster::audit::texts::Owner;
 use izar_common::blob::{self, Hasher};
 use izar_common::chat::Sampling;
-use izar_common::id::{Hash, TurnId};
+use izar_common::id::{Hash, TenantId, TurnId};
 use serde_json::{Value, json};
 
 use crate::Inference;
+use crate::aside::at_length;
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::generation::Piece;
@@ -76,6 +77,12 @@ impl Answered {
     }
 }
 
+/// The keyed digest of an image's file, as an upload of it would have.
+pub fn file_digest(inference: &Inference, tenant: &TenantId, file: &[u8]) -> Hash {
+    let sha256 = at_length(file.len(), || blob::hash(file));
+    inference.audit.key().digest(tenant, sha256)
+}
+
 /// Returns once a request's body, or its answer, is in the trail.
 pub async fn record_text(
     inference: &Inference,
@@ -96,8 +103,14 @@ pub async fn record_text(
 }
 
 /// Lists the temperature and every other parameter that has an effect. Of those that can hold a client's
-/// words, it has only the number.
-pub fn parameters(sampling: &Sampling, turn: TurnId, choices: u32, stops: usize) -> String {
+/// words, it has only the number, and of images their digests.
+pub fn parameters(
+    sampling: &Sampling,
+    turn: TurnId,
+    choices: u32,
+    stops: usize,
+    images: &[Hash],
+) -> String {
     let mut text = format!("temperature={}", sampling.temperature);
     let numbers = [
         ("top_p", sampling.top_p, 1.0),
@@ -121,6 +134,9 @@ pub fn parameters(sampling: &Sampling, turn: TurnId, choices: u32, stops: usize)
     }
     if sampling.seed != turn.seed() {
         write!(text, " seed={}", sampling.seed).expect("writing to a string succeeds");
+    }
+    for digest in images {
+        write!(text, " image={digest}").expect("writing to a string succeeds");
     }
     text
 }

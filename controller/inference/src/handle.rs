@@ -32,7 +32,7 @@ use crate::provisional::Provisional;
 use crate::queues::Queues;
 use crate::ready::{self, Readiness};
 use crate::running::{self, Running};
-use crate::{auth, screening, shares, trace};
+use crate::{auth, decoded, screening, shares, trace};
 
 /// How long a controller that has just started waits for a leader and for replicas before it
 /// accepts requests. Agents reconnect within a second and report at once.
@@ -88,6 +88,7 @@ pub struct Shared {
     pub(crate) sites: Sites,
     pub(crate) catalog: Catalog,
     pub(crate) cache: Cache,
+    pub(crate) decoded: Arc<decoded::Cache>,
     pub(crate) keyring: Keyring,
     pub(crate) calendar: Calendar,
     pub(crate) queues: Queues,
@@ -117,6 +118,13 @@ impl Inference {
             measured.used() as f64
         });
 
+        let decoded = Arc::new(decoded::Cache::new(limits.memory_bytes));
+        let measured = decoded.clone();
+        let help = "Bytes of decoded images that are kept for later turns.";
+        metrics.number("izar_decoded_images_bytes", help, Kind::Gauge, move || {
+            measured.bytes() as f64
+        });
+
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         Self(Arc::new(Shared {
             queues: Queues::new(parts.agents.clone(), metrics.clone(), limits.replica_wait()),
@@ -133,6 +141,7 @@ impl Inference {
             provisional: parts.provisional,
             metrics,
             memory,
+            decoded,
             word_lists: screening::Lists::default(),
             requests: running::List::default(),
             calendar: Calendar::default(),
@@ -147,9 +156,12 @@ impl Inference {
         }))
     }
 
-    /// Lets waiting requests run when workers have room, until it is dropped.
+    /// Lets waiting requests run when workers have room, and sweeps decoded images, until it is dropped.
     pub async fn dispatch(self) {
-        self.queues.clone().run().await;
+        tokio::select! {
+            () = self.queues.clone().run() => {}
+            () = decoded::sweep(&self) => {}
+        }
     }
 
     /// The turns that run here now, oldest first.

@@ -4,12 +4,13 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use izar_common::chat::{Conversation, Grammar, Token, ToolChoice};
+use izar_common::chat::{Conversation, Grammar, Message, Token, ToolChoice};
 use izar_common::id::{ContextId, ItemId, TurnId};
 use izar_text::reply::Kind;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::attached::Attached;
 use crate::error::Error;
 use crate::omitted::Omitted;
 
@@ -36,14 +37,16 @@ pub enum Prompt {
 impl Prompt {
     pub fn is_empty(&self) -> bool {
         match self {
-            Prompt::Chat(chat) => {
-                let mut messages = chat.messages.iter();
-                messages.all(|message| message.content.is_empty() && message.calls.is_empty())
-            }
+            Prompt::Chat(chat) => chat.messages.iter().all(is_blank),
             Prompt::Text(text) => text.is_empty(),
             Prompt::Tokens(tokens) => tokens.is_empty(),
         }
     }
+}
+
+/// Whether a message gives the model nothing to read.
+pub fn is_blank(message: &Message) -> bool {
+    message.content.is_empty() && message.calls.is_empty() && message.attachments.is_empty()
 }
 
 /// What is kept of a prompt that is too long.
@@ -83,6 +86,7 @@ pub struct Options {
     pub tool_paths: HashMap<String, String>,
     /// What has been left out of the request so far.
     pub omitted: Omitted,
+    pub attached: Attached,
     /// The text after the answer, for a model that fills in the middle. Usually empty.
     pub suffix: String,
     /// The most tokens of thinking.
@@ -150,6 +154,7 @@ impl Default for Options {
             schema_field: "function.parameters",
             tool_paths: HashMap::new(),
             omitted: Omitted::default(),
+            attached: Attached::default(),
             suffix: String::new(),
             budget: None,
             references: Vec::new(),

@@ -16,6 +16,9 @@ use crate::auth::Caller;
 use crate::error::Error;
 use crate::{Inference, contexts};
 
+/// What the id of an uploaded file begins with.
+pub const FILE_PREFIX: &str = "file-";
+
 /// A part of more bytes waits for its tenant's share of the log.
 const SMALL_PART_BYTES: usize = 64 << 10;
 

@@ -33,6 +33,9 @@ pub struct Limits {
     /// Size limit for the body of a request, in bytes; a larger one gets status 413.
     /// Default 4194304.
     pub body_bytes: usize,
+    /// The same for a body together with the images in it, as base64. The rest of it is still limited by
+    /// `body_bytes`. Default 33554432.
+    pub image_body_bytes: usize,
     /// The same for the upload of a file or a recording, which may take ten minutes. An upload counts
     /// three times its size against `memory_bytes`. Default 67108864.
     /// An adapter may have a tenth of `memory_bytes` if that is more.
@@ -102,6 +105,7 @@ impl Default for Limits {
             header_ms: 15_000,
             header_bytes: 32 << 10,
             body_bytes: 4 << 20,
+            image_body_bytes: 32 << 20,
             upload_bytes: 64 << 20,
             body_ms: 30_000,
             body_bytes_per_s: 16 << 10,
@@ -135,6 +139,7 @@ impl Limits {
             ("handshake_ms", self.handshake_ms),
             ("header_ms", self.header_ms),
             ("body_bytes", self.body_bytes as u64),
+            ("image_body_bytes", self.image_body_bytes as u64),
             ("upload_bytes", self.upload_bytes as u64),
             ("body_ms", self.body_ms),
             ("body_bytes_per_s", self.body_bytes_per_s),
@@ -165,6 +170,14 @@ impl Limits {
             ));
         }
         Ok(())
+    }
+
+    /// The limits for a body that may have images.
+    pub fn of_images(&self) -> Self {
+        Self {
+            body_bytes: self.body_bytes.max(self.image_body_bytes),
+            ..self.clone()
+        }
     }
 
     /// The limits for a body that has a file.

@@ -93,6 +93,20 @@ pub fn context(model: &Model, deployment: &Deployment) -> u32 {
     }
 }
 
+/// What a deployment reads, for lists of models.
+pub fn modalities(inference: &Inference, deployment: &Deployment) -> &'static [&'static str] {
+    let config = inference.config();
+    let model = config.models.get(&deployment.revision);
+    let text = inference.catalog.text(&deployment.revision);
+    if model.is_some_and(|model| model.manifest.is_speech()) {
+        &["audio"]
+    } else if text.is_some_and(|text| text.vision().is_some()) {
+        &["text", "image"]
+    } else {
+        &["text"]
+    }
+}
+
 /// Finds the model that a name stands for. During a rollout, that is the old revision until workers
 /// of the new one are ready.
 pub fn find(inference: &Inference, caller: &Caller, name: &str) -> Result<Served, Error> {

@@ -150,7 +150,7 @@ impl Screening {
         } else {
             Syntax::Plain
         };
-        match message.seams.is_empty() {
+        match message.seams.is_empty() && message.attachments.is_empty() {
             true => self.text(&mut message.content, syntax),
             false => self.parts(message, syntax),
         }
@@ -165,19 +165,28 @@ impl Screening {
     }
 
     /// Some templates join the parts of a message directly, and others with blank lines. So a seam ends a
-    /// word, and a term may still span it. A line break does both, and masking keeps line breaks.
+    /// word, and a term may still span it. A line break does both, and masking keeps line breaks. The place
+    /// of an image is treated like a seam.
     fn parts(&mut self, message: &mut Message, syntax: Syntax) {
-        let parts = message.parts();
+        let images = message.attachments.iter_mut().map(|image| &mut image.at);
+        let mut places: Vec<_> = message.seams.iter_mut().chain(images).collect();
+        places.sort_unstable();
+        let mut bounds = vec![0];
+        bounds.extend(places.iter().map(|place| **place));
+        bounds.push(message.content.len());
+
+        let part = |bounds: &[usize]| &message.content[bounds[0]..bounds[1]];
+        let parts: Vec<_> = bounds.windows(2).map(part).collect();
         let counts: Vec<_> = parts.iter().map(|part| part.split('\n').count()).collect();
         let mut joined = parts.join("\n");
         self.text(&mut joined, syntax);
 
         let mut lines = joined.split('\n');
         message.content.clear();
-        for (place, count) in counts.into_iter().enumerate() {
+        for (index, count) in counts.into_iter().enumerate() {
             message.content += &lines.by_ref().take(count).collect::<Vec<_>>().join("\n");
-            if let Some(seam) = message.seams.get_mut(place) {
-                *seam = message.content.len();
+            if let Some(place) = places.get_mut(index) {
+                **place = message.content.len();
             }
         }
     }
@@ -189,6 +198,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::attached::tests::illustrated;
 
     #[test]
     fn parts_results_and_descriptions_of_tools_are_masked() {
@@ -205,7 +215,7 @@ mod tests {
         let result = Message::new(Role::Tool, r#"["\u591c\u83ba", "to\nAnn"]"#);
         let definition =
             |text| json!({"name": "ann", "properties": {"description": {"description": text}}});
-        let mut chat = Conversation::from(vec![parted, result]);
+        let mut chat = Conversation::from(vec![parted, result, illustrated("@夜莺@问 Ann@")]);
         chat.tools.push(Tool {
             name: "ann".into(),
             definition: definition("Ask Ann."),
@@ -214,6 +224,7 @@ mod tests {
         screening.chat(&mut chat);
         assert_eq!(chat.messages[0].parts(), ["问\n*", "*ask", "***"]);
         assert_eq!(chat.messages[1].content, r#"["**", "to\n***"]"#);
+        assert_eq!(chat.messages[2], illustrated("@**@问 ***@"));
         assert_eq!(chat.tools[0].definition, definition("Ask ***."));
     }
 }

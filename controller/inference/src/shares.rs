@@ -41,6 +41,8 @@ pub struct Shares {
     /// Threads that build search indexes.
     pub indexers: Pool,
     pub readers: Pool,
+    /// Reader processes for the images of requests, which must not wait behind documents.
+    pub images: Pool,
     pub parts: Pool,
 }
 
@@ -62,6 +64,7 @@ impl Shares {
             bulk: Pool::new(threads / 2),
             indexers: Pool::new(threads / 2),
             readers: Pool::new(READERS),
+            images: Pool::new(threads / 2),
             parts: Pool::new(PARTS),
         }
     }
@@ -189,6 +192,7 @@ mod tests {
                 shares.bulk,
                 shares.indexers,
                 shares.readers,
+                shares.images,
                 shares.parts,
             ] {
                 let held: Vec<_> = (0..20)

@@ -33,7 +33,12 @@ impl Transcript {
 
     /// Adds what somebody says. A line break separates it from what they said just before.
     pub fn say(&mut self, role: Role, text: &str) {
-        append(&mut self.speaker(role).content, text);
+        self.add(Message::new(role, text));
+    }
+
+    /// Like `say`, for a text with images.
+    pub fn add(&mut self, said: Message) {
+        join(self.speaker(said.role), said);
     }
 
     /// Adds what the model thought.
@@ -56,13 +61,13 @@ impl Transcript {
     }
 
     /// Adds the result of a call.
-    pub fn result(&mut self, call_id: String, text: String) -> Result<(), UnknownCall> {
+    pub fn result(&mut self, call_id: String, result: Message) -> Result<(), UnknownCall> {
         if !self.has_past && !self.calls.contains(&call_id) {
             return Err(UnknownCall);
         }
         self.messages.push(Message {
             call_id: Some(call_id),
-            ..Message::new(Role::Tool, text)
+            ..result
         });
         Ok(())
     }
@@ -80,6 +85,21 @@ impl Transcript {
     }
 }
 
+/// Adds a text with its images to a message: on a new line, unless an image separates them.
+pub fn join(all: &mut Message, mut next: Message) {
+    let before = all.attachments.last().map(|image| image.at);
+    let after = next.attachments.first().map(|image| image.at);
+    match before == Some(all.content.len()) || after == Some(0) {
+        true => all.content.push_str(&next.content),
+        false => append(&mut all.content, &next.content),
+    }
+    let start = all.content.len() - next.content.len();
+    for image in &mut next.attachments {
+        image.at += start;
+    }
+    all.attachments.append(&mut next.attachments);
+}
+
 /// Adds a text on a new line.
 pub fn append(all: &mut String, text: &str) {
     if !all.is_empty() && !text.is_empty() {
@@ -91,6 +111,22 @@ pub fn append(all: &mut String, text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::attached::tests::illustrated;
+
+    fn result(text: &str) -> Message {
+        Message::new(Role::Tool, text)
+    }
+
+    #[test]
+    fn images_keep_their_places_in_joined_messages() {
+        let mut transcript = Transcript::default();
+        for text in ["a", "@", "b", "c@d", "@e"] {
+            transcript.add(illustrated(text));
+        }
+        let message = transcript.into_messages().remove(0);
+        let places: Vec<_> = message.attachments.iter().map(|image| image.at).collect();
+        assert_eq!((&*message.content, places), ("ab\ncde", vec![1, 4, 5]));
+    }
 
     fn call(id: &str) -> ToolCall {
         ToolCall {
@@ -109,8 +145,8 @@ mod tests {
         transcript.say(Role::Assistant, "c");
         transcript.call(call("1"));
         transcript.call(call("2"));
-        assert_eq!(transcript.result("1".into(), "x".into()), Ok(()));
-        assert_eq!(transcript.result("2".into(), "y".into()), Ok(()));
+        assert_eq!(transcript.result("1".into(), result("x")), Ok(()));
+        assert_eq!(transcript.result("2".into(), result("y")), Ok(()));
         transcript.say(Role::Assistant, "d");
 
         let messages = transcript.into_messages();
@@ -135,7 +171,7 @@ mod tests {
     fn a_result_without_a_call_is_refused() {
         let mut transcript = Transcript::default();
         transcript.call(call("1"));
-        let refused = transcript.result("2".into(), "x".into());
+        let refused = transcript.result("2".into(), result("x"));
         assert_eq!(refused, Err(UnknownCall));
     }
 }

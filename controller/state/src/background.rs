@@ -180,6 +180,7 @@ impl State {
         if let Some(request) = self.backgrounds.all.remove(&name) {
             step.delete(&request);
             step.erase_text(TextId::request(request.turn));
+            self.drop_request_body(step, &request.project, request.turn);
             self.contexts
                 .charge(&request.tenant, -OVERHEAD_BYTES - i64::from(request.bytes));
             self.backgrounds.unfinished.remove(&name);
@@ -199,7 +200,8 @@ impl State {
         self.backgrounds
             .by_expiry
             .insert((request.expires_ms, name.clone()));
-        self.backgrounds.all.insert(name, request);
+        self.backgrounds.all.insert(name.clone(), request);
+        self.claim_attachments(&name.0, name.1);
     }
 }
 

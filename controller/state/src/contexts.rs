@@ -467,8 +467,10 @@ impl State {
             self.resume_turn(step, id, &key, &origin)?;
         }
         self.close_turn(step, id, outcome.clone(), end)?;
-        self.remove_background(step, (exchange.project.clone(), id));
+        let project = exchange.project.clone();
+        self.remove_background(step, (project.clone(), id));
         self.contexts.add(step, exchange, sealed);
+        self.claim_attachments(&project, id);
         Ok(())
     }
 
@@ -516,6 +518,7 @@ impl State {
         }
         self.remove_background(step, (project.clone(), *turn));
         self.contexts.add(step, exchange, sealed);
+        self.claim_attachments(project, *turn);
         Ok(())
     }
 }
@@ -544,7 +547,9 @@ impl Replicated for Exchange {
     }
 
     fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        let (project, turn) = (self.project.clone(), self.turn);
         state.contexts.push(self);
+        state.claim_attachments(&project, turn);
         Ok(())
     }
 }

@@ -339,7 +339,7 @@ impl State {
         };
         let mut removed = BTreeSet::new();
         for first in &firsts {
-            removed.extend(self.contexts.remove(step, project, *first));
+            removed.extend(self.remove_turns(step, project, *first));
         }
         let count = removed.len() as u64;
         removed.extend(firsts);
@@ -353,6 +353,7 @@ impl State {
         self.begin_cache_epoch(step, &erasure.tenant);
         if erasure.turn.is_none() {
             self.destroy_text_keys(step, erasure);
+            self.drop_erased_attachments(step);
         }
         count + self.erase_item(step, erasure)
     }

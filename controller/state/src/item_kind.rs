@@ -39,6 +39,10 @@ pub enum Kind {
     BatchStop,
     /// How it has ended.
     BatchEnd,
+    /// An image in a stored conversation (`attachments`), with the keyed digest of its file. Its owners are turns.
+    Image { digest: Hash },
+    /// The body of a background request that is large because of its images. Its owner is that turn.
+    Request,
 }
 
 /// What an adapter was trained on, for auditors.

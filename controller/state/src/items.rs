@@ -25,6 +25,7 @@ use crate::rows::{self, Replicated};
 use crate::text::TextId;
 use crate::{State, Step};
 
+pub mod attachments;
 pub mod batches;
 
 /// The most bytes of content in a part.
@@ -90,6 +91,8 @@ pub(super) struct Items {
     owned: BTreeSet<(ItemId, ItemId)>,
     /// Those that lack parts.
     partial: BTreeSet<Name>,
+    /// Attachments whose exchange or request is not here.
+    unclaimed: BTreeSet<Name>,
     /// Documents and jobs without a result or a failure.
     unfinished: BTreeSet<Name>,
     batches: batches::Index,
@@ -114,7 +117,12 @@ impl Kind {
             | Self::Checkpoint
             | Self::Adapter { .. }
             | Self::Failure => level::FIRST,
-            Self::BatchJob | Self::BatchResults | Self::BatchStop | Self::BatchEnd => level::SECOND,
+            Self::BatchJob
+            | Self::BatchResults
+            | Self::BatchStop
+            | Self::BatchEnd
+            | Self::Image { .. }
+            | Self::Request => level::SECOND,
         }
     }
 
@@ -126,6 +134,11 @@ impl Kind {
     /// Whether it ends its parent.
     fn is_ending(&self) -> bool {
         matches!(self, Self::Passages | Self::Adapter { .. } | Self::Failure)
+    }
+
+    /// Whether it goes to the other site and into a tenant's backup.
+    fn is_lasting(&self) -> bool {
+        !self.is_scratch() && *self != Self::Request
     }
 
     /// Whether it replaces the previous one of its parent, and stays at its site.
@@ -238,11 +251,11 @@ impl Items {
             .map(|part| (&part.item.tenant, part.text()))
     }
 
-    /// The unfinished items that have waited too long for their next part.
+    /// The unfinished items that have waited too long for their next part, and unclaimed attachments.
     pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
         let is_old = move |part: &Part| part.at_ms + PATIENCE_MS <= now_ms;
         self.partial
-            .iter()
+            .union(&self.unclaimed)
             .filter(move |name| self.all[name].iter().all(is_old))
             .cloned()
     }
@@ -258,7 +271,8 @@ impl State {
     pub fn item(&self, project: &ProjectId, id: ItemId) -> Option<&Item> {
         let find = |id: &ItemId| self.items.get(&(project.clone(), *id));
         find(&id).filter(|item| {
-            self.owns(&item.tenant, project) && item.owners.iter().all(|id| find(id).is_some())
+            self.owns(&item.tenant, project)
+                && item.owning_items().iter().all(|id| find(id).is_some())
         })
     }
 
@@ -310,7 +324,7 @@ impl State {
     /// The parts that go to the other site and into a tenant's backup.
     pub fn lasting_parts(&self) -> impl Iterator<Item = &Part> {
         let is_lasting =
-            |parts: &&Vec<Part>| whole(parts).is_some_and(|item| !item.kind.is_scratch());
+            |parts: &&Vec<Part>| whole(parts).is_some_and(|item| item.kind.is_lasting());
         self.items.all.values().filter(is_lasting).flatten()
     }
 
@@ -326,7 +340,8 @@ impl State {
                         "{project} of tenant {tenant}"
                     )));
                 }
-                if self.merge_part(step, part, sealed) {
+                // A backup has the exchanges first. Images of those that were refused stay away, too.
+                if !self.is_unclaimed(&part.item) && self.merge_part(step, part, sealed) {
                     step.send(part);
                 }
             }
@@ -363,7 +378,7 @@ impl State {
         let item = &part.item;
         let parent = item.owners.last().map(|id| (item.project.clone(), *id));
         if let Some(gone) = item
-            .owners
+            .owning_items()
             .iter()
             .find(|id| self.item(&item.project, **id).is_none())
         {
@@ -378,7 +393,8 @@ impl State {
             return Err(Rejection::Finished);
         }
         self.items.check_batch(item)?;
-        if !item.kind.needs_no_room() && !self.items.is_batch_output(item) {
+        // The room for an image was checked when its turn began.
+        if !item.kind.needs_no_room() && !self.items.is_batch_output(item) && !item.is_image() {
             self.check_storage(&item.tenant)?;
         }
         if !self.merge_part(step, part, sealed) {
@@ -396,6 +412,8 @@ impl State {
             for name in older.map(Item::name).collect::<Vec<_>>() {
                 self.drop_item(step, &name);
             }
+        }
+        if !item.kind.is_lasting() {
             return Ok(());
         }
         self.items.all[&item.name()]
@@ -431,7 +449,7 @@ impl State {
         {
             return false;
         }
-        if self.items.is_late_result(item) {
+        if self.items.is_late_result(item) || self.is_erased_attachment(item) {
             return false;
         }
         if !sealed.is_empty() {
@@ -492,6 +510,7 @@ impl State {
             step.erase_text(part.text());
             self.contexts.charge(&part.item.tenant, -part.cost());
         }
+        self.items.unclaimed.remove(name);
         let item = &parts[0].item;
         for owner in &item.owners {
             self.items.owned.remove(&(*owner, item.id));
@@ -503,6 +522,9 @@ impl State {
     fn add_part(&mut self, part: Part) {
         self.contexts.charge(&part.item.tenant, part.cost());
         let item = part.item.clone();
+        if self.is_unclaimed(&item) {
+            self.items.unclaimed.insert(item.name());
+        }
         self.items
             .owned
             .extend(item.owners.iter().map(|owner| (*owner, item.id)));

@@ -386,7 +386,7 @@ impl State {
             self.nonces.forget(step, nonce);
         }
         for (project, id) in some(self.contexts.expired(now_ms)) {
-            self.contexts.remove(step, &project, id.0);
+            self.remove_turns(step, &project, id.0);
         }
         for name in some(self.expired_erasures(now_ms)) {
             self.forget_erasure(step, name);

@@ -298,6 +298,9 @@ impl State {
             {
                 step.send(Name::from(exchange));
             }
+            for part in self.attachments(project, id.0).flatten() {
+                step.send(part);
+            }
         }
         Ok(())
     }

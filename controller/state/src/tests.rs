@@ -10,6 +10,7 @@ use crate::last_backup::PLACE_BYTES;
 use crate::turns::{Opening, Outcome};
 
 mod access;
+mod attachments;
 mod items;
 
 fn check(state: &mut State, command: Command, expected: Result<(), Rejection>) {

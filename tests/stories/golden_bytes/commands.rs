@@ -137,6 +137,13 @@ pub(super) fn commands(frames: &mut Frames) {
         ("put-batch-results", items::Kind::BatchResults),
         ("put-batch-stop", items::Kind::BatchStop),
         ("put-batch-end", items::Kind::BatchEnd),
+        ("put-request", items::Kind::Request),
+        (
+            "put-image",
+            items::Kind::Image {
+                digest: izar_common::id::Hash([7; 32]),
+            },
+        ),
     ] {
         let [mut command, ..] = item_commands();
         if let Command::Items(items::Order::Put(part, _)) = &mut command {

@@ -188,7 +188,7 @@ fn count_items(state: &State, project: &ProjectId, deleted: &mut DeletedContexts
             Kind::Job => deleted.tuning_jobs += 1,
             Kind::Adapter { .. } => deleted.adapters += 1,
             Kind::BatchJob => deleted.batch_jobs += 1,
-            // Parts of a knowledge base or of a job.
+            // Parts of a knowledge base, a job or a conversation.
             Kind::Document
             | Kind::Batch
             | Kind::Passages
@@ -197,7 +197,9 @@ fn count_items(state: &State, project: &ProjectId, deleted: &mut DeletedContexts
             | Kind::Failure
             | Kind::BatchResults
             | Kind::BatchStop
-            | Kind::BatchEnd => {}
+            | Kind::BatchEnd
+            | Kind::Image { .. }
+            | Kind::Request => {}
         }
     }
 }

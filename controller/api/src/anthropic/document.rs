@@ -23,6 +23,10 @@ const NOTES: &[Note] = &[
         .within(&[Limit::Texts(&["user", "assistant", "system"])])
         .required(),
     note("messages[].content", "A text, or blocks.").required(),
+    note(
+        "messages[].content[].source",
+        "An image, as `data` or a `file_id`. Izar fetches no URL.",
+    ),
     note("system", "Instructions that come before the conversation."),
     note(
         "stop_sequences",

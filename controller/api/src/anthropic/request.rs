@@ -5,16 +5,17 @@
 //! `cache_control`; these are ignored.
 
 use izar_common::chat::{Conversation, Message, Role, Tool, ToolCall, ToolChoice};
+use izar_inference::attached::prepend;
 use izar_inference::error::Error;
 use izar_inference::input::{self, Budget, Options, Prompt, Reasoning, Request, Variable};
-use izar_inference::omitted::Omitted;
-use izar_inference::transcript::{Transcript, UnknownCall};
+use izar_inference::transcript::{self, Transcript, UnknownCall};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::content::Content;
+use crate::images::{self, Location};
 use crate::schema;
 use crate::tools::Tools;
 
@@ -141,11 +142,8 @@ impl Body {
         self.read_thinking(&mut options)?;
         self.read_format(&mut options)?;
         let tools = self.read_tools(&mut options)?;
-        let (messages, continues) = messages(
-            self.system,
-            self.messages.unwrap_or_default(),
-            &mut options.omitted,
-        )?;
+        let (messages, continues) =
+            messages(self.system, self.messages.unwrap_or_default(), &mut options)?;
         let conversation = Conversation {
             messages,
             tools,
@@ -341,6 +339,7 @@ struct Block {
     r#type: Option<String>,
     text: Option<String>,
     thinking: Option<String>,
+    source: Option<Location>,
     // A call.
     id: Option<String>,
     name: Option<String>,
@@ -357,32 +356,57 @@ struct TextBlock {
     r#type: Option<String>,
     text: Option<String>,
     tool_name: Option<String>,
+    source: Option<Location>,
 }
 
-/// The text of all blocks. `path` is where they are in the body.
-fn texts(
-    content: Content<TextBlock>,
+/// The text or image of each block. `path` is where they are in the body.
+fn pieces(
+    role: Role,
+    content: Option<Content<TextBlock>>,
     path: &str,
-    omitted: &mut Omitted,
-) -> Result<Vec<String>, Error> {
+    options: &mut Options,
+) -> Result<Vec<Message>, Error> {
     let blocks = match content {
-        Content::Text(text) => return Ok(vec![text]),
-        Content::Parts(blocks) => blocks,
+        Some(Content::Text(text)) => return Ok(vec![Message::new(role, text)]),
+        Some(Content::Parts(blocks)) => blocks,
+        None => Vec::new(),
     };
-    let text = |(i, block): (usize, TextBlock)| match block.r#type.as_deref() {
-        Some("text") => block
-            .text
-            .ok_or_else(|| Error::required(&format!("{path}[{i}].text"))),
-        // The result of a search for tools. The prompt already describes all of them.
-        Some("tool_reference") => match block.tool_name {
-            Some(name) => Ok(format!("The tool `{name}` is available.")),
-            None => Err(Error::required(&format!("{path}[{i}].tool_name"))),
-        },
-        kind => omitted
-            .medium(&format!("{path}[{i}]"), kind.unwrap_or_default())
-            .ok_or_else(|| wrong_block(&format!("{path}[{i}].type"), kind)),
+    let piece = |(i, block): (usize, TextBlock)| {
+        let path = format!("{path}[{i}]");
+        let required = |field| Error::required(&format!("{path}.{field}"));
+        let text = match block.r#type.as_deref() {
+            Some("text") => block.text.ok_or_else(|| required("text"))?,
+            // The result of a search for tools. The prompt already describes all of them.
+            Some("tool_reference") => {
+                let name = block.tool_name.ok_or_else(|| required("tool_name"))?;
+                format!("The tool `{name}` is available.")
+            }
+            Some(kind) if images::is_image(kind) => {
+                return Ok(image(role, block.source, &path, false, options));
+            }
+            kind => options
+                .omitted
+                .medium(&path, kind.unwrap_or_default())
+                .ok_or_else(|| wrong_block(&format!("{path}.type"), kind))?,
+        };
+        Ok(Message::new(role, text))
     };
-    blocks.into_iter().enumerate().map(text).collect()
+    blocks.into_iter().enumerate().map(piece).collect()
+}
+
+/// A message that has only the image of a block.
+fn image(
+    role: Role,
+    location: Option<Location>,
+    path: &str,
+    is_needed: bool,
+    options: &mut Options,
+) -> Message {
+    let (mut message, source) = (Message::new(role, ""), images::source(path, location, None));
+    options
+        .attached
+        .add(&mut message, path.to_owned(), source, is_needed);
+    message
 }
 
 fn wrong_block(field: &str, kind: Option<&str>) -> Error {
@@ -396,16 +420,18 @@ fn wrong_block(field: &str, kind: Option<&str>) -> Error {
 fn messages(
     system: Option<Content<TextBlock>>,
     messages: Vec<MessageIn>,
-    omitted: &mut Omitted,
+    options: &mut Options,
 ) -> Result<(Vec<Message>, bool), Error> {
     let mut transcript = Transcript::default();
-    for text in system.map_or(Ok(Vec::new()), |system| texts(system, "system", omitted))? {
-        let text = match text.strip_prefix(BILLING) {
-            Some(header) => header.split_once('\n').map_or("", |(_, rest)| rest),
-            None => &text,
-        };
-        if !text.is_empty() {
-            transcript.say(Role::System, text);
+    for mut piece in pieces(Role::System, system, "system", options)? {
+        if let Some(header) = piece.content.strip_prefix(BILLING) {
+            piece.content = header
+                .split_once('\n')
+                .map_or("", |(_, rest)| rest)
+                .to_owned();
+        }
+        if !input::is_blank(&piece) {
+            transcript.add(piece);
         }
     }
     if messages.is_empty() {
@@ -435,11 +461,14 @@ fn messages(
             Content::Parts(blocks) => {
                 for (j, block) in blocks.into_iter().enumerate() {
                     let path = format!("messages[{i}].content[{j}]");
-                    let kind = block.r#type.as_deref().filter(|_| Some(i) != newest);
-                    match kind.and_then(|kind| omitted.medium(&path, kind)) {
-                        Some(text) => transcript.say(role, &text),
-                        None => add(&mut transcript, role, block, &path, omitted)?,
-                    }
+                    add(
+                        &mut transcript,
+                        role,
+                        block,
+                        &path,
+                        Some(i) == newest,
+                        options,
+                    )?;
                 }
             }
         }
@@ -461,19 +490,24 @@ fn is_from_user(message: &MessageIn) -> bool {
     message.role.as_deref() == Some("user") && !only_results
 }
 
-/// Adds a content block of a message. `path` is where it is in the body.
+/// Adds a content block of a message. `path` is where it is in the body. `is_newest`: the message is the
+/// user's last one, of which nothing is left out.
 fn add(
     transcript: &mut Transcript,
     role: Role,
     block: Block,
     path: &str,
-    omitted: &mut Omitted,
+    is_newest: bool,
+    options: &mut Options,
 ) -> Result<(), Error> {
     let at = |field: &str| format!("{path}.{field}");
     match (block.r#type.as_deref(), role) {
         (Some("text"), _) => {
             let text = block.text.ok_or_else(|| Error::required(&at("text")))?;
             transcript.say(role, &text);
+        }
+        (Some(kind), _) if images::is_image(kind) => {
+            transcript.add(image(role, block.source, path, is_newest, options));
         }
         (Some("thinking"), Role::Assistant) => {
             let thinking = block
@@ -485,7 +519,7 @@ fn add(
         (Some("redacted_thinking"), Role::Assistant) => {}
         // The conversation began on a server that searches by itself.
         (Some(kind @ ("server_tool_use" | "web_search_tool_result")), Role::Assistant) => {
-            omitted.add(path, kind)
+            options.omitted.add(path, kind)
         }
         (Some("tool_use"), Role::Assistant) => transcript.call(ToolCall {
             id: block.id.ok_or_else(|| Error::required(&at("id")))?,
@@ -497,21 +531,24 @@ fn add(
         (Some("tool_result"), Role::User) => {
             let field = at("tool_use_id");
             let id = block.tool_use_id.ok_or_else(|| Error::required(&field))?;
-            let result = block
-                .content
-                .map(|content| texts(content, &at("content"), omitted));
-            let text = result.unwrap_or(Ok(Vec::new()))?.join("\n");
-            let text = match block.is_error {
+            let mut result = Message::new(Role::Tool, "");
+            for piece in pieces(Role::Tool, block.content, &at("content"), options)? {
+                transcript::join(&mut result, piece);
+            }
+            if block.is_error == Some(true) {
                 // Templates have no other way to say it.
-                Some(true) => format!("Error: {text}"),
-                _ => text,
-            };
-            transcript.result(id, text).map_err(|UnknownCall| {
+                prepend(&mut result, "Error: ");
+            }
+            transcript.result(id, result).map_err(|UnknownCall| {
                 let message = format!("`{field}` is not the id of an earlier `tool_use` block");
                 Error::invalid(&field, message)
             })?;
         }
-        (kind, _) => return Err(wrong_block(&at("type"), kind)),
+        (kind, _) => {
+            let optional = kind.filter(|_| !is_newest);
+            let note = optional.and_then(|kind| options.omitted.medium(path, kind));
+            transcript.say(role, &note.ok_or_else(|| wrong_block(&at("type"), kind))?);
+        }
     }
     Ok(())
 }

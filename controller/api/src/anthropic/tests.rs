@@ -222,7 +222,7 @@ fn errors_about_unsupported_and_invalid_fields_name_the_field() {
         (r#"[{"role": "user"}]"#, "messages[0].content"),
         (r#"[{"role": "user", "content": 5}]"#, "messages[0].content"),
         (
-            r#"[{"role": "user", "content": [{"type": "image", "source": {}}]}]"#,
+            r#"[{"role": "user", "content": [{"type": "document", "source": {}}]}]"#,
             "messages[0].content[0].type",
         ),
     ] {

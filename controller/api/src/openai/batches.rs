@@ -127,6 +127,7 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
             .ms()
             .saturating_add(gateway.inference.limits.batch_window_ms),
         line_bytes: gateway.inference.limits.body_bytes,
+        image_line_bytes: gateway.inference.limits.image_body_bytes,
     };
     job::check_access(&taken.caller, &order)?;
     match items::put(&gateway.inference, item, &order, &[]).await {

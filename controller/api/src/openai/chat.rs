@@ -11,8 +11,7 @@ use izar_common::chat::{Conversation, Message, Role, ToolCall, ToolChoice};
 use izar_common::id::TurnId;
 use izar_gateway::dialect::Dialect;
 use izar_inference::error::Error;
-use izar_inference::input::{Options, Prompt, Reasoning, Request};
-use izar_inference::omitted::Omitted;
+use izar_inference::input::{Options, Prompt, Reasoning, Request, is_blank};
 use izar_inference::output::{self, Answer, Events, Head};
 use serde::de::{self, Deserialize, Deserializer, SeqAccess, Visitor};
 use serde::{Deserialize as FromJson, Serialize};
@@ -21,6 +20,7 @@ use serde_json::Value;
 use super::parameters::Parameters;
 use super::stores::search;
 use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse, tools};
+use crate::images::{self, Location};
 use crate::openapi::Shape;
 
 /// The dialect of `POST /v1/chat/completions`.
@@ -46,8 +46,8 @@ impl Dialect for Chat {
         let mut parameters: Parameters<Vec<MessageIn>> = Parameters::parse(Kind::Chat, body)?;
         let messages = parameters.messages.take().unwrap_or_default();
         let continues = continued::is_wanted(&messages, &parameters)?;
-        let mut omitted = Omitted::default();
-        let messages = self::messages(messages, &mut omitted)?;
+        let mut media = Options::default();
+        let messages = self::messages(messages, &mut media)?;
         if continues {
             continued::check(&messages)?;
         }
@@ -55,7 +55,8 @@ impl Dialect for Chat {
         let choice = parameters.tool_choice.take();
         let model = parameters.model()?.to_owned();
         let mut options = Options {
-            omitted,
+            omitted: media.omitted,
+            attached: media.attached,
             ..parameters.options(Kind::Chat)?
         };
         let (tools, tool_choice) = tools::read(definitions, choice, &mut options)?;
@@ -158,6 +159,7 @@ enum Content {
 struct Part {
     r#type: Option<String>,
     text: Option<String>,
+    image_url: Option<Location>,
 }
 
 /// Written by hand, because the errors of an untagged enum would not name the path of the invalid
@@ -186,7 +188,7 @@ impl<'de> Deserialize<'de> for Content {
 }
 
 /// Checks the messages of a body.
-fn messages(messages: Vec<MessageIn>, omitted: &mut Omitted) -> Result<Vec<Message>, Error> {
+fn messages(messages: Vec<MessageIn>, options: &mut Options) -> Result<Vec<Message>, Error> {
     if messages.is_empty() {
         return Err(Error::invalid(
             "messages",
@@ -200,13 +202,9 @@ fn messages(messages: Vec<MessageIn>, omitted: &mut Omitted) -> Result<Vec<Messa
     let messages: Vec<_> = messages
         .into_iter()
         .enumerate()
-        .map(|(i, message)| {
-            let media = (Some(i) != newest).then_some(&mut *omitted);
-            self::message(i, message, &mut called, media)
-        })
+        .map(|(i, message)| self::message(i, message, &mut called, Some(i) == newest, options))
         .collect::<Result<_, _>>()?;
-    let is_empty = |message: &Message| message.content.is_empty() && message.calls.is_empty();
-    if messages.iter().all(is_empty) {
+    if messages.iter().all(is_blank) {
         return Err(Error::invalid(
             "messages",
             "the prompt is empty: no message in `messages` has any content",
@@ -215,13 +213,14 @@ fn messages(messages: Vec<MessageIn>, omitted: &mut Omitted) -> Result<Vec<Messa
     Ok(messages)
 }
 
-/// Checks message `i`. `called` has the ids of all tool calls before it. Without `media`, anything but
-/// text is refused.
+/// Checks message `i`. `called` has the ids of all tool calls before it. `is_newest`: it is the user's last
+/// message, of which nothing is left out.
 fn message(
     i: usize,
     message: MessageIn,
     called: &mut HashSet<String>,
-    media: Option<&mut Omitted>,
+    is_newest: bool,
+    options: &mut Options,
 ) -> Result<Message, Error> {
     let at = |field: &str| format!("messages[{i}].{field}");
     let role = role(message.role.as_deref(), &at("role"))?;
@@ -231,11 +230,10 @@ fn message(
         let message = format!("`{field}`: only messages of the assistant can have tool calls");
         return Err(Error::invalid(field, message));
     }
-    let mut seams = Vec::new();
-    let content = match message.content {
-        Some(Content::Text(text)) => text,
-        Some(Content::Parts(parts)) => join(parts, &at("content"), &mut seams, media)?,
-        None if matches!(role, Role::Assistant | Role::Tool) => String::new(),
+    let said = match message.content {
+        Some(Content::Text(text)) => Message::new(role, text),
+        Some(Content::Parts(parts)) => join(role, parts, &at("content"), is_newest, options)?,
+        None if matches!(role, Role::Assistant | Role::Tool) => Message::new(role, ""),
         None => return Err(required(at("content"))),
     };
     let call_id = match role {
@@ -245,13 +243,10 @@ fn message(
     called.extend(calls.iter().map(|call| call.id.clone()));
     let reasoning = message.reasoning_content.or(message.reasoning);
     Ok(Message {
-        role,
-        content,
-        seams,
-        attachments: Vec::new(),
         reasoning: reasoning.filter(|text| role == Role::Assistant && !text.is_empty()),
         calls,
         call_id,
+        ..said
     })
 }
 
@@ -316,31 +311,34 @@ fn call_id(id: Option<String>, field: &str, called: &HashSet<String>) -> Result<
 }
 
 fn join(
+    role: Role,
     parts: Vec<Part>,
     at: &str,
-    seams: &mut Vec<usize>,
-    mut media: Option<&mut Omitted>,
-) -> Result<String, Error> {
-    let mut all = String::new();
+    is_newest: bool,
+    options: &mut Options,
+) -> Result<Message, Error> {
+    let (mut all, mut has_text) = (Message::new(role, ""), false);
     for (j, part) in parts.into_iter().enumerate() {
-        seams.extend((j > 0).then_some(all.len()));
-        match (part.r#type.as_deref(), part.text) {
-            (Some("text"), Some(text)) => all.push_str(&text),
-            (Some("text"), None) => return Err(required(format!("{at}[{j}].text"))),
-            (kind, _) => {
-                if let (Some(kind), Some(media)) = (kind, &mut media)
-                    && let Some(text) = media.medium(&format!("{at}[{j}]"), kind)
-                {
-                    all.push_str(&text);
-                    continue;
-                }
-                let kind: String = kind.unwrap_or("none").chars().take(40).collect();
-                return Err(Error::Unsupported {
-                    field: format!("{at}[{j}].type"),
-                    detail: format!("it is `{kind}`, and the model reads only `text`"),
-                });
+        let field = || format!("{at}[{j}]");
+        let text = match part.r#type.as_deref() {
+            Some("text") => part.text.ok_or_else(|| required(field() + ".text"))?,
+            Some(kind) if images::is_image(kind) => {
+                let source = images::source(&field(), part.image_url, None);
+                options.attached.add(&mut all, field(), source, is_newest);
+                continue;
             }
-        }
+            kind => kind
+                .filter(|_| !is_newest)
+                .and_then(|kind| options.omitted.medium(&field(), kind))
+                .ok_or_else(|| {
+                    let kind = kind.unwrap_or("none");
+                    let detail = format!("it is `{kind:.40}`, and not `text` or `image_url`");
+                    Error::unsupported(&(field() + ".type"), &detail)
+                })?,
+        };
+        all.seams.extend(has_text.then_some(all.content.len()));
+        all.content.push_str(&text);
+        has_text = true;
     }
     Ok(all)
 }
@@ -475,8 +473,8 @@ mod tests {
             Some("messages[0].content"),
             "`\\ud83d` at line 1, column 47 is only half of a character",
         );
-        let image = r#"{"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {}}]}]}"#;
-        check(image, Some("messages[0].content[0].type"), "not supported");
+        let video = r#"{"messages": [{"role": "user", "content": [{"type": "video_url", "video_url": {}}]}]}"#;
+        check(video, Some("messages[0].content[0].type"), "not supported");
         let bare = r#"{"messages": [{"role": "user", "content": [{"type": "text"}]}]}"#;
         check(bare, Some("messages[0].content[0].text"), "required");
         let number =

@@ -144,10 +144,17 @@ const CHAT: &[Note] = &[
             "tool",
         ])])
         .required(),
-    note("messages[].content", "A text, or parts of type `text`."),
+    note(
+        "messages[].content",
+        "A text, or parts of type `text` and `image_url`.",
+    ),
     note("messages[].content[].type", "")
-        .within(&[Limit::Texts(&["text"])])
+        .within(&[Limit::Texts(&["text", "image_url"])])
         .required(),
+    note(
+        "messages[].content[].image_url.url",
+        "A data URL. Izar fetches no other.",
+    ),
     note(
         "messages[].prefix",
         "The answer continues this message, which is the last one.",
@@ -252,6 +259,11 @@ const RESPONSES: &[Note] = &[
     note("model", "The name of a model, as `/v1/models` lists it.")
         .within(&[Limit::Length(1, ANY)])
         .required(),
+    note(
+        "input[].content[].image_url",
+        "A data URL. Izar fetches no other.",
+    ),
+    note("input[].content[].file_id", "An uploaded image."),
     note("input", "A text, or the items of the conversation so far.")
         .within(&[Limit::Count(1, ANY)])
         .required(),
@@ -326,6 +338,7 @@ pub fn routes() -> Vec<Route> {
     });
     let mut language_model = model.clone();
     language_model["ready"] = true.into();
+    language_model["input_modalities"] = json!(["text"]);
     let usage = json!({
         "day": "2026-12-24", "project": "default", "key": "key-5f0c2a9e41d7b386", "model": "smollm2-135m",
         "calls": 2, "prompt_tokens": 62, "completion_tokens": 40, "reserved_tokens": 0,

@@ -25,7 +25,8 @@ use super::objects::{self, Answered, FILE, Page, Routes, answer};
 /// The purpose of a training file.
 pub const TRAINING: &str = "fine-tune";
 
-const PURPOSES: [&str; 4] = ["assistants", "user_data", batches::INPUT, TRAINING];
+const IMAGE: &str = "vision";
+const PURPOSES: [&str; 5] = ["assistants", "user_data", IMAGE, batches::INPUT, TRAINING];
 
 /// Larger items are sent part by part. The output of a batch can exceed the whole memory budget.
 const WHOLE_BYTES: u64 = 8 << 20;
@@ -49,11 +50,15 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
     if !PURPOSES.contains(&&*purpose) {
         return Err(Error::invalid(
             "purpose",
-            "`purpose` must be assistants, user_data, batch or fine-tune",
+            "`purpose` must be assistants, user_data, vision, batch or fine-tune",
         ));
     }
     if purpose == batches::INPUT {
         batches::check_level(&gateway)?;
+    }
+    if purpose == IMAGE {
+        let checked = izar_documents::image::check_start(&form.file);
+        checked.map_err(|error| Error::invalid("file", format!("`file`: {error}")))?;
     }
     if form.get("expires_after").is_some() {
         return Err(Error::unsupported(

@@ -33,6 +33,9 @@ pub struct Model {
     /// Whether a language model has a replica that can answer now.
     #[serde(skip_serializing_if = "Option::is_none")]
     ready: Option<bool>,
+    /// What it reads. OpenAI does not have this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    input_modalities: Option<&'static [&'static str]>,
 }
 
 fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Option<Model> {
@@ -46,11 +49,13 @@ fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Optio
         parent: None,
         examples: None,
         ready: None,
+        input_modalities: None,
     })
 }
 
 /// Like [`model`], given the deployments that are ready.
 fn with_readiness(
+    gateway: &Gateway,
     config: &Config,
     ready: &[String],
     name: &DeploymentId,
@@ -60,6 +65,7 @@ fn with_readiness(
     let is_ready = ready.iter().any(|id| id == deployment.id.as_str());
     Some(Model {
         ready: manifest.is_language_model().then_some(is_ready),
+        input_modalities: Some(models::modalities(&gateway.inference, deployment)),
         ..model(config, name, deployment)?
     })
 }
@@ -100,7 +106,7 @@ pub fn list(gateway: &Gateway, caller: &Caller) -> Vec<u8> {
     let ready = gateway.inference.readiness().deployments;
     let data = models::listed(config, caller)
         .into_iter()
-        .filter_map(|(name, deployment)| with_readiness(config, &ready, name, deployment))
+        .filter_map(|(name, deployment)| with_readiness(gateway, config, &ready, name, deployment))
         .chain(adapters)
         .collect();
     serde_json::to_vec(&List {
@@ -119,8 +125,8 @@ pub fn one(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Vec<u8>, Er
     models::check_scope(config, caller, base.map_or(name, DeploymentId::as_str))?;
     let ready = gateway.inference.readiness().deployments;
     let named = name.parse().ok().zip(models::look_up(config, name));
-    let found =
-        named.and_then(|(name, deployment)| with_readiness(config, &ready, &name, deployment));
+    let found = named
+        .and_then(|(name, deployment)| with_readiness(gateway, config, &ready, &name, deployment));
     let model = adapter
         .or(found)
         .ok_or_else(|| models::unknown(config, caller, name))?;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::Chat;
 
 /// What the ids of objects begin with.
-pub const FILE: &str = "file-";
+pub const FILE: &str = items::FILE_PREFIX;
 pub const STORE: &str = "vs_";
 pub const BATCH: &str = "vsfb_";
 pub const JOB: &str = "ftjob-";

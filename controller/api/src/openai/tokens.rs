@@ -7,6 +7,7 @@
 use axum::body::Body;
 use axum::http::Response;
 use izar_common::chat::Token;
+use izar_common::image::is_placeholder;
 use izar_gateway::dialect::Dialect;
 use izar_gateway::request::Taken;
 use izar_gateway::{Gateway, body};
@@ -114,9 +115,22 @@ pub async fn tokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>, 
         names,
     } = parse(&taken.body)?;
     let served = models::find(&gateway.inference, &taken.caller, &model)?;
+    let (inference, caller) = (&gateway.inference, &taken.caller);
+    let mut memory = inference.memory.open(&caller.tenant, &caller.key.id);
+    let images = admit::images::Reader {
+        inference,
+        served: &served,
+        caller,
+    };
+    images.read(&mut prompt, &mut options, &mut memory).await?;
     admit::fit_to_model(&served, &mut prompt, &mut options)?;
+    // Images are not tokenized, however much of the body they are.
+    let bytes = match &prompt {
+        Prompt::Chat(chat) if !chat.images.is_empty() => admit::prompt_bytes(&prompt),
+        _ => taken.body.len(),
+    };
     let work = move || encode(&served, &prompt, special, names);
-    prepare(&gateway, taken, work).await
+    prepare(&gateway, &taken, bytes, work).await
 }
 
 /// Answers `POST /detokenize`.
@@ -128,18 +142,19 @@ pub async fn detokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>
         let prompt = served.text.decode(&tokens);
         Ok(write(&Detokenized { prompt }))
     };
-    prepare(&gateway, taken, work).await
+    prepare(&gateway, &taken, taken.body.len(), work).await
 }
 
-/// Does the work on one of the threads for long prompts. Its memory depends on the body's size.
+/// Does the work on one of the threads for long prompts. Its memory depends on the `bytes` of its text.
 async fn prepare(
     gateway: &Gateway,
-    taken: Taken,
+    taken: &Taken,
+    bytes: usize,
     work: impl FnOnce() -> Result<Vec<u8>, Error> + Send + 'static,
 ) -> Result<Response<Body>, Error> {
     let key = &taken.caller.key.id;
     let memory = gateway.inference.memory.open(&taken.caller.tenant, key);
-    let charge = (memory, ENCODING_BYTES * taken.body.len());
+    let charge = (memory, ENCODING_BYTES * bytes);
     let done = compute::compute(&gateway.inference, key, Some(charge), work).await?;
     let written = done.unwrap_or_else(|| {
         let reason = "the text could not be converted".to_owned();
@@ -185,7 +200,15 @@ fn encode(served: &Served, prompt: &Prompt, special: bool, names: bool) -> Resul
         Prompt::Text(prompt) => ("prompt", text.encode_part(prompt)),
         Prompt::Tokens(tokens) => ("prompt", Ok(tokens.clone())),
     };
-    let tokens = tokens.map_err(|error| Error::invalid(field, format!("`{field}`: {error}")))?;
+    let invalid = |error: izar_text::Error| Error::invalid(field, format!("`{field}`: {error}"));
+    let mut tokens = tokens.map_err(invalid)?;
+    // Placeholders mean nothing to a client, so it gets the model's own token for images.
+    if let Some(processor) = text.vision()
+        && let [marker] = text.encode_part(processor.marker()).map_err(invalid)?[..]
+    {
+        let placeholders = tokens.iter_mut().filter(|token| is_placeholder(**token));
+        placeholders.for_each(|token| *token = marker);
+    }
     let name = |token: &Token| String::from_utf8_lossy(&text.token_name(*token)).into_owned();
     Ok(write(&Tokenized {
         count: tokens.len(),

@@ -8,19 +8,23 @@ use axum::http::{HeaderMap, Response};
 use bytes::BytesMut;
 use izar_common::chat::{Finish, Message, Role, Usage};
 use izar_common::id::TurnId;
+use izar_common::image::Source;
 use izar_gateway::body;
 use izar_gateway::dialect::{Dialect, Proof};
 use izar_gateway::signature::Signature;
+use izar_inference::attached::Attached;
 use izar_inference::cursor::Cursor;
 use izar_inference::error::Error;
 use izar_inference::generation::Piece;
 use izar_inference::input::{Options, Prompt, Request, Store, check_stops, within};
+use izar_inference::items::FILE_PREFIX;
 use izar_inference::output::{Answer, Ending, Events, Head};
 use izar_text::reply::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::{error_json, error_response, ok};
 use crate::content::Content;
+use crate::images;
 
 /// The dialect of `POST /api/v1/chat/complete`.
 pub struct Chat;
@@ -31,6 +35,7 @@ struct Fields {
     #[serde(alias = "model")]
     model_id: String,
     prompt: Option<String>,
+    images: Option<Vec<String>>,
     messages: Option<Vec<MessageIn>>,
     temperature: Option<f64>,
     top_p: Option<f64>,
@@ -47,6 +52,7 @@ struct Fields {
 struct MessageIn {
     role: String,
     content: String,
+    images: Option<Vec<String>>,
 }
 
 /// `data` of an answer or an event.
@@ -89,7 +95,10 @@ impl Dialect for Chat {
 
     fn parse(&self, body: &[u8]) -> Result<Request, Error> {
         let fields: Fields = body::parse(body)?;
-        let (prompt_field, messages) = messages(fields.prompt, fields.messages)?;
+        let mut attached = Attached::default();
+        let images = fields.images.unwrap_or_default();
+        let (prompt_field, messages) =
+            messages(fields.prompt, images, fields.messages, &mut attached)?;
         let stops = match fields.stop {
             None => Vec::new(),
             Some(Content::Text(stop)) => vec![stop],
@@ -109,6 +118,7 @@ impl Dialect for Chat {
             max_tokens: fields.max_tokens,
             seed: fields.seed,
             stops,
+            attached,
             stream: fields.stream.unwrap_or(false),
             store: store(fields.context_id, fields.store)?,
             ..Options::default()
@@ -145,8 +155,27 @@ impl Dialect for Chat {
 /// Returns what the client says, and the field that held it.
 fn messages(
     prompt: Option<String>,
+    images: Vec<String>,
     messages: Option<Vec<MessageIn>>,
+    attached: &mut Attached,
 ) -> Result<(&'static str, Vec<Message>), Error> {
+    // Images come before their text, where most models saw them in training.
+    let mut say = |role: Role, text: String, images: Vec<String>, path: &str, is_needed: bool| {
+        let mut message = Message::new(role, "");
+        for (at, image) in images.into_iter().enumerate() {
+            let field = format!("{path}[{at}]");
+            let source = match image.starts_with(FILE_PREFIX) {
+                true => Ok(Source::File(image)),
+                false => images::inline(&field, &image),
+            };
+            attached.add(&mut message, field, source, is_needed);
+        }
+        message.content = text;
+        message
+    };
+    let newest = messages
+        .as_ref()
+        .and_then(|all| all.iter().rposition(|message| message.role == "user"));
     let read = |(at, message): (usize, MessageIn)| {
         let role = match message.role.as_str() {
             "system" => Role::System,
@@ -158,12 +187,27 @@ fn messages(
                 return Err(Error::invalid(field, message));
             }
         };
-        Ok(Message::new(role, message.content))
+        let (images, path) = (
+            message.images.unwrap_or_default(),
+            format!("messages[{at}].images"),
+        );
+        Ok(say(
+            role,
+            message.content,
+            images,
+            &path,
+            Some(at) == newest,
+        ))
     };
     match (prompt, messages) {
-        (Some(text), None) if !text.is_empty() => {
-            Ok(("prompt", vec![Message::new(Role::User, text)]))
-        }
+        (Some(text), None) if !text.is_empty() || !images.is_empty() => Ok((
+            "prompt",
+            vec![say(Role::User, text, images, "images", true)],
+        )),
+        (None, Some(_)) if !images.is_empty() => Err(Error::invalid(
+            "images",
+            "`images` belongs to `prompt`; each of `messages` has its own `images`",
+        )),
         (None, Some(all)) if !all.is_empty() => {
             let all: Result<_, _> = all.into_iter().enumerate().map(read).collect();
             Ok(("messages", all?))

@@ -21,6 +21,10 @@ const CHAT: &[Note] = &[
         "prompt",
         "What the user says. Send either this or `messages`.",
     ),
+    note(
+        "images",
+        "What the user shows before `prompt`: data URLs, or ids of uploaded files.",
+    ),
     note("messages[].role", "Who says it.").within(&[Limit::Texts(&[
         "system",
         "user",
@@ -50,6 +54,11 @@ const DAYS: &[Note] = &[
     note("to", "The last day."),
 ];
 
+const IMAGE: &[Note] = &[note(
+    "image",
+    "A number from a message's `images`: returns only that image.",
+)];
+
 const PAGE: &[Note] = &[note("after", "The `next` of the previous page.")];
 
 /// Describes every route of this API.
@@ -72,6 +81,9 @@ pub fn documented() -> Vec<Route> {
         next: None
     });
     let said = [None, Some("turn_…")].map(|parent| json!({"role": "user", "content": "Hello!", "request_id": "turn_…", "parent_id": parent}));
+    let mut shown = said[0].clone();
+    shown["images"] = json!([0]);
+    let image = json!({"context_id": "ctx_…", "image": "data:image/png;base64,…"});
     let vectors = json!({
         "embeddings": [[0.6, 0.8]], "model_id": "embedder", "request_id": "turn_…",
         "usage": {"prompt_tokens": 3, "total_tokens": 3},
@@ -93,15 +105,21 @@ pub fn documented() -> Vec<Route> {
         get(
             MODELS,
             "Lists the models",
-            &[json!({"models": [{"model_id": "smollm2-135m", "context_length": 8192}]})],
+            &[
+                json!({"models": [{"model_id": "smollm2-135m", "context_length": 8192, "input_modalities": ["text"]}]}),
+            ],
         ),
         get(USAGE, "Lists the project's usage", &[usage]).query(DAYS),
         get(CONTEXTS, "Lists the conversations", &[page, last_page]).query(PAGE),
         get(
             CONTEXT,
             "Returns a conversation",
-            &[json!({"context_id": "ctx_…", "messages": said})],
-        ),
+            &[
+                json!({"context_id": "ctx_…", "messages": [said[1], said[0], shown]}),
+                image,
+            ],
+        )
+        .query(IMAGE),
         get(
             CONTEXT,
             "Erases a conversation",
@@ -120,7 +138,8 @@ fn chat_bodies() -> [Value; 2] {
     [
         json!({"model_id": "smollm2-135m", "prompt": "Hello!", "max_tokens": 50}),
         json!({
-            "model_id": "", "messages": [{"role": "", "content": ""}], "temperature": 0.5, "top_p": 0.5,
+            "model_id": "", "messages": [{"role": "", "content": ""}, {"role": "", "content": "", "images": [""]}],
+            "images": [""], "temperature": 0.5, "top_p": 0.5,
             "stop": [""], "seed": 1, "stream": true, "context_id": "", "store": true,
         }),
     ]

@@ -119,6 +119,10 @@ pub fn read(
     while let Some(frame) = next()? {
         let sealed = next()?.context("its last text is missing")?;
         if wire::type_of(&frame)? == Part::TYPE {
+            // An image comes back only after its exchange.
+            if !batch.is_empty() {
+                sink(Batch::Exchanges(std::mem::take(&mut batch)))?;
+            }
             sink(Batch::Part(Box::new(wire::decode(&frame)?.0), sealed))?;
             continue;
         }

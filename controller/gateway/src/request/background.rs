@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use izar_common::chat::Class;
 use izar_common::clock::wall_ms;
-use izar_common::id::{ProjectId, TurnId};
+use izar_common::id::{ItemId, ProjectId, TurnId};
 use izar_inference::admit::history::TURN_BYTES;
 use izar_inference::admit::{Admitted, Claim};
 use izar_inference::auth::Caller;
@@ -19,10 +19,11 @@ use izar_inference::mandate::Mandate;
 use izar_inference::omitted::Omitted;
 use izar_inference::output::{EventIds, Head};
 use izar_inference::request_context::{Label, RequestContext, Urgency};
-use izar_inference::{answer, contexts, memory};
+use izar_inference::{answer, contexts, items, memory};
 use izar_state::State;
 use izar_state::background::{Background, Stop};
 use izar_state::command::{Command, Rejection, Reply};
+use izar_state::items::Kind;
 use izar_state::policy::Operation;
 use izar_state::text::TextId;
 use izar_state::turns::Once;
@@ -32,6 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Received, parse, prepare};
 use crate::Gateway;
+use crate::body::is_within;
 use crate::front::client_address;
 
 /// Requests of a project that run at once. The others wait in the state, where they cost little.
@@ -47,7 +49,10 @@ const INTERRUPTIONS: usize = 5;
 #[derive(Serialize, Deserialize)]
 pub(super) struct Submitted {
     route: String,
+    /// Empty if an item has it.
     body: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    item: Option<ItemId>,
     address: IpAddr,
     class: Class,
     pub head: Head,
@@ -68,7 +73,7 @@ pub(super) async fn submit(
         body,
         ..
     } = received.clone();
-    if body.len() > TURN_BYTES {
+    if !is_within(&body, TURN_BYTES) {
         return Err(Error::LargeBody { limit: TURN_BYTES });
     }
     let outcome = |rejection| match rejection {
@@ -98,9 +103,22 @@ pub(super) async fn submit(
         Err(error) => return Err(error),
     }
 
+    let (body, item) = if body.len() <= TURN_BYTES {
+        (String::from_utf8_lossy(&body).into_owned(), None)
+    } else {
+        let item = items::new(
+            &gateway.inference,
+            &caller,
+            Kind::Request,
+            vec![ItemId(ctx.turn)],
+        );
+        let item = Box::pin(items::put(&gateway.inference, item, &(), &body)).await?;
+        (String::new(), Some(item.id))
+    };
     let submitted = Submitted {
         route: dialect.route().to_owned(),
-        body: String::from_utf8_lossy(&body).into_owned(),
+        body,
+        item,
         address: client_address(&ctx),
         class: ctx.urgency.class,
         // Passages must not outlive their documents here.
@@ -233,15 +251,24 @@ pub(super) async fn admit(
     let Submitted {
         route,
         body,
+        item,
         address,
         class,
         ..
     } = read(gateway, stored).await?;
+    let body = match item {
+        Some(id) => {
+            let item = items::find(&gateway.inference, &stored.project, id, |_| true)?;
+            charge.grow(memory::BODY_COPIES * item.bytes as usize)?;
+            items::content(&gateway.inference, &item).await?
+        }
+        None => body.into_bytes(),
+    };
     let dialect = gateway.dialect_at(&route).ok_or(Error::MissingText)?;
     let caller = Caller::of(&stored.key, &gateway.inference.config())?;
     caller.check(dialect.operation(), address, wall_ms())?;
 
-    let mut request = parse(dialect, body.as_bytes())?;
+    let mut request = parse(dialect, &body)?;
     request.options.stream = stream;
     let claim = match gateway
         .inference

@@ -37,9 +37,17 @@ pub struct Endpoint {
     dialect: &'static dyn Dialect,
     /// `None`: any valid key may call.
     operation: Option<Operation>,
-    takes_uploads: bool,
+    holds: Holds,
     is_counted: bool,
     answer: Arc<dyn Fn(Gateway, Taken) -> BoxFuture<'static, Answered> + Send + Sync>,
+}
+
+/// What the bodies of a route may hold besides text. It decides their limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Holds {
+    Text,
+    Images,
+    Upload,
 }
 
 /// A request whose caller is known and may use the route.
@@ -69,7 +77,7 @@ impl Endpoint {
         Self {
             dialect,
             operation: operation.into(),
-            takes_uploads: false,
+            holds: Holds::Text,
             is_counted: false,
             answer: Arc::new(move |gateway, taken| Box::pin(answer(gateway, taken))),
         }
@@ -78,7 +86,15 @@ impl Endpoint {
     /// Allows bodies as large as an upload.
     pub fn for_uploads(self) -> Self {
         Self {
-            takes_uploads: true,
+            holds: Holds::Upload,
+            ..self
+        }
+    }
+
+    /// Allows larger bodies, if what they have beyond the usual limit is images.
+    pub fn for_images(self) -> Self {
+        Self {
+            holds: Holds::Images,
             ..self
         }
     }
@@ -93,9 +109,8 @@ impl Endpoint {
 
     /// The dialect's own route, which answers with text.
     pub fn of(dialect: &'static dyn Dialect) -> Self {
-        Self::new(dialect, dialect.operation(), move |gateway, taken| {
-            receive(gateway, dialect, taken)
-        })
+        let answer = move |gateway, taken| receive(gateway, dialect, taken);
+        Self::new(dialect, dialect.operation(), answer).for_images()
     }
 
     async fn serve(self, gateway: Gateway, request: Request<Body>) -> Response<Body> {
@@ -171,17 +186,23 @@ impl Endpoint {
             .inference
             .memory
             .open(&caller.tenant, &caller.key.id);
-        let uploads = self
-            .operation
-            .filter(|_| self.takes_uploads)
-            .map(|operation| gateway.inference.limits.of_uploads(operation));
+        let usual = &gateway.inference.limits;
+        let larger = match (self.holds, self.operation) {
+            (Holds::Upload, Some(operation)) => Some(usual.of_uploads(operation)),
+            (Holds::Images, _) => Some(usual.of_images()),
+            _ => None,
+        };
         let body = body::read(
             &mut body,
-            uploads.as_ref().unwrap_or(&gateway.inference.limits),
+            larger.as_ref().unwrap_or(usual),
             charge,
             Some((&gateway.inference.shares.bodies, &caller.tenant)),
         )
         .await?;
+        if self.holds == Holds::Images && !body::is_within(&body, usual.body_bytes) {
+            let limit = usual.body_bytes;
+            return Err(Error::LargeBody { limit });
+        }
         if let Proof::Signed(signature) = proof {
             signature.verify(&caller, &gateway.master_key, &head, &body)?;
         }

@@ -4,6 +4,7 @@
 use izar_common::chat::{Conversation, Grammar, Message, Role, ToolChoice};
 use izar_text::Text;
 
+use crate::attached::prepend;
 use crate::error::Error;
 use crate::input::{Options, Prompt};
 
@@ -73,11 +74,7 @@ fn without_late_system(messages: Vec<Message>) -> Vec<Message> {
             }
             Some(last) if is_alone && is_input(&message) => {
                 let before = std::mem::take(&mut last.content) + BLANK_LINE;
-                message
-                    .seams
-                    .iter_mut()
-                    .for_each(|seam| *seam += before.len());
-                message.content.insert_str(0, &before);
+                prepend(&mut message, &before);
                 *last = message;
                 is_alone = false;
             }

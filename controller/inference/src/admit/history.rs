@@ -8,17 +8,22 @@ use std::sync::Arc;
 
 use izar_common::chat::{Conversation, Message, Role};
 use izar_common::id::{ContextId, TurnId};
+use izar_common::image::Source;
+use izar_common::wire::level;
+use izar_state::State;
+use izar_state::command::Rejection;
 use izar_state::contexts::{Exchange, Link};
 use izar_state::turns::Outcome;
 
 use super::Query;
+use super::images::{self, attachments, pixel_bytes};
 use super::tokenize::{chat_bytes, tokenize};
-use crate::Inference;
 use crate::contexts::{self, Past, Pending};
 use crate::error::Error;
 use crate::input::{Prompt, Store};
 use crate::memory::Charge;
 use crate::models::Served;
+use crate::{Inference, attached};
 
 /// More tokens than a chat template adds by itself, such as for a default system message.
 const TEMPLATE_TOKENS: usize = 1024;
@@ -52,7 +57,7 @@ pub async fn recall(
             let message = "a stored turn is limited to 1 MiB; shorten it";
             return Err(Error::invalid(query.prompt_field, message));
         }
-        memory.grow(bytes)?;
+        memory.grow(bytes + file_bytes(inference, &own.messages)?)?;
     }
     let pending = link.map(|link| Pending {
         link,
@@ -61,16 +66,44 @@ pub async fn recall(
     });
 
     let mut reading = memory.another();
-    let past = contexts::read(inference, &earlier, &mut reading).await?;
+    let mut past = contexts::read(inference, &earlier, &mut reading).await?;
+    if served.text.vision().is_none() {
+        for message in past.iter_mut().flat_map(|past| &mut past.messages) {
+            attached::omit(message, &mut query.options.omitted);
+        }
+    }
     if !past.is_empty() || !query.options.references.is_empty() {
         check_results(&past, &own.messages, query.prompt_field)?;
     }
     if !past.is_empty() {
-        query.prompt = Prompt::Chat(fit(inference, served, query, &past, own, memory).await?);
+        let chat = fit(inference, served, query, &past, own, memory).await?;
+        memory.grow(pixel_bytes(&chat.images) - pixel_bytes(&own.images))?;
+        query.prompt = Prompt::Chat(chat);
     } else if let Prompt::Chat(own) = &mut query.prompt {
         instruct(&mut own.messages, &query.options.instructions);
     }
     Ok(pending)
+}
+
+/// The size of the images that are stored with these messages.
+fn file_bytes(inference: &Inference, messages: &[Message]) -> Result<usize, Error> {
+    let mut bytes = 0;
+    for attachment in attachments(messages) {
+        // An older controller would continue the conversation without its images.
+        let level = inference.raft.state().read(State::usable_level);
+        if level < level::SECOND {
+            let needed = level::SECOND;
+            let detail = format!(
+                "it cannot be stored: {}",
+                Rejection::Level { needed, level }
+            );
+            return Err(Error::unsupported(&attachment.field, &detail));
+        }
+        if let Source::Data(file) = &attachment.source {
+            bytes += file.len();
+        }
+    }
+    Ok(bytes)
 }
 
 /// Finds the turn's place if it is to be stored, and the exchanges before it.
@@ -219,23 +252,34 @@ async fn fit(
         Some(Store::Branch { .. }) => System::All,
         _ => System::Latest,
     };
-    let cuts = cuts(past, &own.messages);
+    let mut cuts = cuts(past, &own.messages);
+    let reader = images::Reader {
+        inference,
+        served,
+        caller: &query.caller,
+    };
+    let (needed, mut copies) = (past.len() - cuts[cuts.len() - 1], memory.another());
+    let earlier = Box::pin(reader.read_past(past, needed, &own.images, room, &mut copies)).await?;
+    let first = past.len() - earlier.len();
+    cuts.retain(|cut| *cut >= first);
+
     let candidate = |cut: usize| {
         let mut messages = join(past, cuts[cut], &own.messages, system);
         instruct(&mut messages, &query.options.instructions);
+        let earlier = earlier[cuts[cut] - first..].iter().flatten();
         Conversation {
             messages,
+            images: earlier.chain(&own.images).cloned().collect(),
             ..own.clone()
         }
     };
 
     // A token has at least one byte, so most conversations fit without counting.
     let whole = candidate(0);
-    if chat_bytes(&whole) + TEMPLATE_TOKENS <= room {
+    if whole.images.is_empty() && chat_bytes(&whole) + TEMPLATE_TOKENS <= room {
         return Ok(whole);
     }
     // The turns exist three times meanwhile: as they were read, joined, and in the candidate.
-    let mut copies = memory.another();
     copies.grow(3 * chat_bytes(&whole))?;
 
     // A binary search for the number of turns to skip, which tries 0 first.

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use izar_common::id::TurnId;
 use izar_state::command::{Command, Rejection, Reply};
+use izar_state::contexts::Link;
 use izar_state::quota::Exceeded;
 use izar_state::sites::Replication;
 use izar_state::text::TextId;
-use izar_state::turns::{Details, Opening, Outcome, Terms};
+use izar_state::turns::{Details, Opening, Outcome, Terms, Turn};
 use tokio::time::Instant;
 
 use crate::admit::{Admitted, Claim};
@@ -198,6 +199,7 @@ fn opening(inference: &Inference, request: &Admitted) -> Opening {
                     request.ctx.turn,
                     request.choices,
                     request.stops.len(),
+                    &request.image_digests,
                 ),
                 inputs => format!("inputs={inputs}"),
             },
@@ -278,15 +280,21 @@ pub(super) fn is_given_up(inference: &Inference, turn: TurnId) -> bool {
 pub(super) async fn append(
     inference: &Inference,
     request: &Admitted,
-    stored: &Stored,
+    link: Link,
+    mut stored: Stored,
     outcome: Outcome,
 ) -> Result<(), Error> {
     let turn = request.ctx.turn;
+    let state = inference.raft.state();
+    // The first report counts, so a repeated request need not store its images again.
+    if !state.read(|state| state.turn(&turn).is_some_and(Turn::is_finished)) {
+        Box::pin(stored.keep_images(inference, &request.caller, turn, link)).await?;
+    }
     let sealed = contexts::seal(
         inference,
         &request.caller.tenant,
         TextId::exchange(turn),
-        stored,
+        &stored,
     )
     .await?;
     let command = Command::AppendTurn {

@@ -315,8 +315,9 @@ impl Turn {
         if let (Some(pending), Ended::Finished { pieces, ending, .. }) =
             (request.pending.take(), &mut *ended)
         {
+            let link = pending.link;
             let stored = pending.finish(std::mem::take(pieces), ending, totals.usage);
-            match record::append(inference, request, &stored, outcome).await {
+            match record::append(inference, request, link, stored, outcome).await {
                 Ok(()) => return true,
                 Err(error) => *ended = error.into(),
             }

@@ -2,9 +2,8 @@
 //!
 //! Izar always searches, instead of offering the model a tool. So it works with every model.
 
-use std::fmt::Write;
-
 use izar_common::chat::{Conversation, Role};
+use izar_inference::attached::prepend;
 use izar_inference::auth::Caller;
 use izar_inference::compute::compute;
 use izar_inference::error::Error;
@@ -68,10 +67,9 @@ pub async fn ground(
         }
         (text, Grounds { query, sources })
     });
-    let (mut text, grounds) = quoted.await?.ok_or_else(|| failed("the search failed"))?;
-    write!(text, "{INSTRUCTION}\n\nQuestion: {}", question.content)
-        .expect("writing to a string succeeds");
-    (question.content, question.seams) = (text, Vec::new());
+    let (text, grounds) = quoted.await?.ok_or_else(|| failed("the search failed"))?;
+    question.seams.clear();
+    prepend(question, &format!("{text}{INSTRUCTION}\n\nQuestion: "));
     Ok(grounds)
 }
 

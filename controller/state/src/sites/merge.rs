@@ -220,6 +220,7 @@ impl State {
         if is_new {
             self.remove_background(step, (exchange.project.clone(), exchange.turn));
             self.contexts.graft(step, exchange.clone());
+            self.claim_attachments(&exchange.project, exchange.turn);
         }
         self.contexts.prolong(step, exchange);
         true

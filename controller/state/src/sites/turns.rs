@@ -49,6 +49,15 @@ impl State {
         self.turn(&id).is_none()
             || self.is_queued(id, Name::Exchange)
             || self.is_queued(id, Name::Text)
+            || self.has_queued_image(id)
+    }
+
+    fn has_queued_image(&self, id: TurnId) -> bool {
+        let turn = self.turn(&id).filter(|_| self.lives().is_some());
+        turn.is_some_and(|turn| {
+            let mut parts = self.attachments(&turn.opening.project, id).flatten();
+            parts.any(|part| self.is_unacknowledged(&part.into()))
+        })
     }
 
     fn is_queued(&self, id: TurnId, name: fn(ProjectId, ContextId, TurnId) -> Name) -> bool {

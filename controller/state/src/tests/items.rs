@@ -9,7 +9,7 @@ fn id(number: u128) -> ItemId {
     ItemId(TurnId(number))
 }
 
-fn part(number: u128, kind: Kind, owners: &[u128], (index, parts): (u16, u16)) -> Part {
+pub(super) fn part(number: u128, kind: Kind, owners: &[u128], (index, parts): (u16, u16)) -> Part {
     let item = Item {
         tenant: name("default"),
         project: name("default"),

@@ -24,7 +24,11 @@ impl<'a> Input<'a> {
             job,
             file: file(job)?,
             next_part: 1,
-            reader: Reader::new(&job.order.endpoint, job.order.line_bytes),
+            reader: Reader::new(
+                &job.order.endpoint,
+                job.order.line_bytes,
+                job.order.image_line_bytes,
+            ),
             memory: None,
         })
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use izar_common::blob;
 use izar_common::id::Hash;
+use izar_gateway::body;
 use serde::Deserialize;
 use serde_json::error::Category;
 use serde_json::value::RawValue;
@@ -32,7 +33,9 @@ pub struct Request {
 #[derive(Default)]
 pub struct Reader {
     endpoint: String,
+    /// The longest line without its images, and with them.
     line_bytes: usize,
+    image_line_bytes: usize,
     /// The beginning of a line whose end is in a later piece.
     rest: Vec<u8>,
     /// How many lines have ended, including blank ones.
@@ -57,10 +60,11 @@ struct Fields<'a> {
 }
 
 impl Reader {
-    pub fn new(endpoint: &str, line_bytes: usize) -> Self {
+    pub fn new(endpoint: &str, line_bytes: usize, image_line_bytes: usize) -> Self {
         Self {
             endpoint: endpoint.to_owned(),
             line_bytes,
+            image_line_bytes: image_line_bytes.max(line_bytes),
             ..Self::default()
         }
     }
@@ -99,15 +103,17 @@ impl Reader {
     fn extend_line(&mut self, text: &[u8]) -> Result<Option<Request>, Fault> {
         let ended = text.strip_suffix(b"\n");
         let text = ended.unwrap_or(text);
-        if self.rest.len() + text.len() > self.line_bytes {
-            let reason = format!("it is longer than the limit of {} bytes", self.line_bytes);
-            return Err(self.give_up("line_too_long", &reason));
+        if self.rest.len() + text.len() > self.image_line_bytes {
+            return Err(self.too_long(self.image_line_bytes));
         }
         self.rest.extend_from_slice(text);
         if ended.is_none() {
             return Ok(None);
         }
         let line = std::mem::take(&mut self.rest);
+        if !body::is_within(&line, self.line_bytes) {
+            return Err(self.too_long(self.line_bytes));
+        }
         match self.decode(&line)? {
             "" => Ok(None),
             text => self.request(text).map(Some),
@@ -184,6 +190,11 @@ impl Reader {
         })
     }
 
+    fn too_long(&mut self, limit: usize) -> Fault {
+        let reason = format!("it is longer than the limit of {limit} bytes");
+        self.give_up("line_too_long", &reason)
+    }
+
     fn give_up(&mut self, code: &str, reason: &str) -> Fault {
         self.has_given_up = true;
         self.fault(code, reason)
@@ -227,7 +238,7 @@ mod tests {
     }
 
     fn read(file: &[u8], piece: usize) -> (Vec<Request>, Vec<Fault>) {
-        let mut reader = Reader::new("/u", 2000);
+        let mut reader = Reader::new("/u", 2000, 0);
         let mut requests: Vec<_> = file
             .chunks(piece)
             .flat_map(|piece| reader.push(piece, false))

@@ -24,6 +24,9 @@ pub struct Order {
     pub expires_ms: u64,
     /// The longest line. Every leader must read the file alike, whatever its own settings are.
     pub line_bytes: usize,
+    /// The same with its images.
+    #[serde(default)]
+    pub image_line_bytes: usize,
 }
 
 /// The label of a [`Kind::BatchResults`]. The content has a line of output for each entry.

@@ -4,13 +4,13 @@ use izar_common::chat::{Message, Role, ToolCall};
 use izar_common::id::TurnId;
 use izar_inference::error::Error;
 use izar_inference::input::{Options, Reference};
-use izar_inference::omitted::Omitted;
 use izar_inference::transcript::{Transcript, UnknownCall};
 use izar_text::reply::Kind;
 use serde::Deserialize;
 
 use super::tools;
 use crate::content::Content;
+use crate::images::{self, Location};
 
 /// The most references of a request. Each may cost a read from disk.
 const REFERENCES: usize = 1024;
@@ -39,6 +39,8 @@ struct Part {
     r#type: Option<String>,
     text: Option<String>,
     refusal: Option<String>,
+    image_url: Option<Location>,
+    file_id: Option<String>,
 }
 
 /// Builds the conversation.
@@ -106,8 +108,7 @@ fn add(
             let content = item
                 .content
                 .ok_or_else(|| Error::required(&at("content")))?;
-            let media = (!is_newest).then_some(&mut options.omitted);
-            transcript.say(role, &text(content, &at("content"), media)?);
+            transcript.add(join(role, content, &at("content"), is_newest, options)?);
         }
         // Agents send back all output. The passages were only for that question.
         Some("file_search_call") => {}
@@ -120,14 +121,19 @@ fn add(
             | "mcp_list_tools"),
         ) => options.omitted.add(path, kind),
         Some("reasoning") => {
-            let content = item
-                .content
-                .map(|content| text(content, &at("content"), None));
+            let mut text = |content: Content<Part>, field: &str| {
+                let joined = join(Role::Assistant, content, &at(field), true, options)?;
+                match joined.attachments.first() {
+                    Some(image) => Err(Error::unsupported(&image.field, "thinking has only text")),
+                    None => Ok(joined.content),
+                }
+            };
+            let content = item.content.map(|content| text(content, "content"));
             let thought = match content.transpose()?.filter(|text| !text.is_empty()) {
                 Some(thought) => thought,
                 None => {
                     let summary = item.summary.unwrap_or_default();
-                    text(Content::Parts(summary), &at("summary"), None)?
+                    text(Content::Parts(summary), "summary")?
                 }
             };
             if !thought.is_empty() {
@@ -150,7 +156,7 @@ fn add(
             let field = at("call_id");
             let id = item.call_id.ok_or_else(|| Error::required(&field))?;
             let output = item.output.ok_or_else(|| Error::required(&at("output")))?;
-            let output = text(output, &at("output"), Some(&mut options.omitted))?;
+            let output = join(Role::Tool, output, &at("output"), false, options)?;
             transcript.result(id, output).map_err(|UnknownCall| {
                 let message = format!("`{field}` is not the `call_id` of an earlier function call");
                 Error::invalid(&field, message)
@@ -213,37 +219,43 @@ fn place(id: &str) -> Option<(Kind, TurnId, usize)> {
     Some((kind, TurnId(turn), index.parse().ok()?))
 }
 
-/// Joins the text of all parts. Without `media`, anything but text is refused.
-fn text(
+/// Joins all parts. With `is_needed`, none may be left out.
+fn join(
+    role: Role,
     content: Content<Part>,
     path: &str,
-    mut media: Option<&mut Omitted>,
-) -> Result<String, Error> {
+    is_needed: bool,
+    options: &mut Options,
+) -> Result<Message, Error> {
     let parts = match content {
-        Content::Text(text) => return Ok(text),
+        Content::Text(text) => return Ok(Message::new(role, text)),
         Content::Parts(parts) => parts,
     };
-    let mut all = String::new();
+    let mut all = Message::new(role, "");
     for (i, part) in parts.into_iter().enumerate() {
+        let own = || format!("{path}[{i}]");
         let at = |field: &str| format!("{path}[{i}].{field}");
         let (field, text) = match part.r#type.as_deref() {
             Some("input_text" | "output_text" | "summary_text" | "reasoning_text" | "text") => {
                 ("text", part.text)
             }
             Some("refusal") => ("refusal", part.refusal),
+            Some(kind) if images::is_image(kind) => {
+                let source = images::source(&own(), part.image_url, part.file_id);
+                options.attached.add(&mut all, own(), source, is_needed);
+                continue;
+            }
             Some(kind) => {
-                if let Some(media) = &mut media
-                    && let Some(text) = media.medium(&format!("{path}[{i}]"), kind)
-                {
-                    all.push_str(&text);
+                if !is_needed && let Some(text) = options.omitted.medium(&own(), kind) {
+                    all.content.push_str(&text);
                     continue;
                 }
-                let detail = format!("it is `{}`, and only text is supported", short(kind));
+                let detail = format!("it is `{}`, and neither text nor an image", short(kind));
                 return Err(Error::unsupported(&at("type"), &detail));
             }
             None => return Err(Error::required(&at("type"))),
         };
-        all.push_str(&text.ok_or_else(|| Error::required(&at(field)))?);
+        all.content += &text.ok_or_else(|| Error::required(&at(field)))?;
     }
     Ok(all)
 }

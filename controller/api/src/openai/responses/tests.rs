@@ -134,8 +134,7 @@ fn fields_become_options() {
 #[test]
 fn what_is_not_supported_is_refused_by_name() {
     let message = |content: Value| json!([{"role": "user", "content": content}]);
-    let image =
-        json!([{"type": "input_text", "text": "a"}, {"type": "input_image", "image_url": "data:"}]);
+    let file = json!([{"type": "input_text", "text": "a"}, {"type": "input_file", "file_id": "f"}]);
     for (field, more) in [
         ("input", json!({})),
         ("conversation", json!({"conversation": "conv_1"})),
@@ -163,7 +162,7 @@ fn what_is_not_supported_is_refused_by_name() {
         ("metadata", json!({"metadata": {"a": 1}})),
         ("temperature", json!({"temperature": 3})),
         ("max_output_tokens", json!({"max_output_tokens": 0})),
-        ("input[0].content[1].type", json!({"input": message(image)})),
+        ("input[0].content[1].type", json!({"input": message(file)})),
         ("input[0].role", json!({"input": [{"content": "a"}]})),
         (
             "input[0].id",

@@ -1,0 +1,250 @@
+//! Turns the attachments of a chat into images for its model, or leaves them out if it reads only text.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use izar_common::chat::{Conversation, Message, Role};
+use izar_common::id::{Hash, ItemId};
+use izar_common::image::{Attachment, Image, JOB_BYTES, Source};
+use izar_state::items::{Item, Kind};
+
+use crate::auth::Caller;
+use crate::contexts::Past;
+use crate::error::Error;
+use crate::input::{Options, Prompt};
+use crate::memory::Charge;
+use crate::models::Served;
+use crate::{Inference, attached, decoded, evidence, items};
+
+/// The most images in a prompt. Each may need a process, and has its digest in the turn's record.
+pub const LIMIT: usize = 64;
+
+/// Reads the images of one request.
+#[derive(Clone, Copy)]
+pub struct Reader<'a> {
+    pub inference: &'a Inference,
+    pub served: &'a Served,
+    pub caller: &'a Caller,
+}
+
+/// What the record of a turn says about the images in its request.
+#[derive(Debug, Default)]
+pub struct Seen {
+    /// The keyed digest of each file.
+    pub digests: Vec<Hash>,
+    /// Those that were uploaded before.
+    pub uploads: BTreeSet<ItemId>,
+}
+
+impl Reader<'_> {
+    /// Fills in the images of a request's own messages, and charges `memory` for them.
+    pub async fn read(
+        self,
+        prompt: &mut Prompt,
+        options: &mut Options,
+        memory: &mut Charge,
+    ) -> Result<Seen, Error> {
+        match prompt {
+            Prompt::Chat(chat) if attachments(&chat.messages).next().is_some() => {
+                match self.served.text.vision() {
+                    Some(_) => Box::pin(self.read_all(chat, options, memory)).await,
+                    None => self.omit(chat, options).map(|()| Seen::default()),
+                }
+            }
+            _ => Ok(Seen::default()),
+        }
+    }
+
+    /// Returns the images of the newest stored turns, turn by turn: of the last `needed` ones, and of as
+    /// many before them as may fit beside `own` into a prompt of `room` tokens.
+    pub async fn read_past(
+        self,
+        past: &[Past],
+        needed: usize,
+        own: &[Image],
+        room: usize,
+        memory: &mut Charge,
+    ) -> Result<Vec<Vec<Image>>, Error> {
+        let (mut turns, mut all) = (Vec::new(), own.to_vec());
+        'turns: for turn in past.iter().rev() {
+            let mut images = Vec::new();
+            for attachment in attachments(&turn.messages) {
+                let item = self.find(attachment, |_| true).await;
+                // It may still be on its way from the other site.
+                let item = item.map_err(|_| Error::MissingText)?;
+                let image = self.of_item(&attachment.field, &item, memory).await?;
+                all.push(image.clone());
+                images.push(image);
+
+                let checked = check_count(&attachment.field, all.len())
+                    .and_then(|()| check_bytes(&attachment.field, &all));
+                let tokens: usize = all.iter().map(|image| image.tokens as usize).sum();
+                if turns.len() < needed {
+                    checked?;
+                } else if checked.is_err() || tokens > room {
+                    break 'turns;
+                }
+            }
+            turns.push(images);
+        }
+        turns.reverse();
+        Ok(turns)
+    }
+
+    fn omit(self, chat: &mut Conversation, options: &mut Options) -> Result<(), Error> {
+        let is_needed = |image: &&Attachment| options.attached.is_needed(image);
+        if let Some(image) = attachments(&chat.messages).find(is_needed) {
+            let name = self.served.name();
+            let detail = format!("it is an image, and the model `{name}` reads only text");
+            return Err(Error::unsupported(&image.field, &detail));
+        }
+        for message in &mut chat.messages {
+            attached::omit(message, &mut options.omitted);
+        }
+        Ok(())
+    }
+
+    async fn read_all(
+        self,
+        chat: &mut Conversation,
+        options: &Options,
+        memory: &mut Charge,
+    ) -> Result<Seen, Error> {
+        options.attached.check()?;
+        check_places(&chat.messages)?;
+
+        let mut seen = Seen::default();
+        for attachment in attachments(&chat.messages) {
+            let field = &attachment.field;
+            let (digest, image) = match &attachment.source {
+                Source::Data(file) => self.of_data(field, file, memory).await?,
+                Source::File(_) => {
+                    let is_upload = |kind: &Kind| matches!(kind, Kind::File { .. });
+                    let item = self.find(attachment, is_upload).await?;
+                    seen.uploads.insert(item.id);
+                    (digest(&item)?, self.of_item(field, &item, memory).await?)
+                }
+            };
+            seen.digests.push(digest);
+            chat.images.push(image);
+            check_bytes(field, &chat.images)?;
+        }
+        Ok(seen)
+    }
+
+    async fn of_data(
+        self,
+        field: &str,
+        file: &Bytes,
+        memory: &mut Charge,
+    ) -> Result<(Hash, Image), Error> {
+        let (inference, tenant) = (self.inference, &self.caller.tenant);
+        let digest = evidence::file_digest(inference, tenant, file);
+        let file = std::future::ready(Ok(file));
+        let image = decoded::image(
+            inference,
+            self.served,
+            tenant,
+            (field, digest),
+            file,
+            memory,
+        );
+        Ok((digest, image.await?))
+    }
+
+    async fn of_item(self, field: &str, item: &Item, memory: &mut Charge) -> Result<Image, Error> {
+        let mut reading = memory.another();
+        let file = async {
+            reading.reserve(item.bytes as usize)?;
+            items::content(self.inference, item).await
+        };
+        let named = (field, digest(item)?);
+        decoded::image(
+            self.inference,
+            self.served,
+            &item.tenant,
+            named,
+            file,
+            memory,
+        )
+        .await
+    }
+
+    async fn find(
+        self,
+        attachment: &Attachment,
+        is_wanted: fn(&Kind) -> bool,
+    ) -> Result<Item, Error> {
+        let project = &self.caller.project.id;
+        let find = || items::find(self.inference, project, item_id(attachment)?, is_wanted).ok();
+        if let Some(item) = find() {
+            return Ok(item);
+        }
+        // Another controller may have stored it a moment ago.
+        self.inference.raft.read_index().await?;
+        find().ok_or_else(|| {
+            let field = &attachment.field;
+            let message = format!("`{field}`: this project has no file with this id");
+            Error::invalid(field, message)
+        })
+    }
+}
+
+/// The attachments of all messages, in order.
+pub fn attachments(messages: &[Message]) -> impl Iterator<Item = &Attachment> {
+    messages.iter().flat_map(|message| &message.attachments)
+}
+
+/// The item that has the file of an attachment.
+pub fn item_id(attachment: &Attachment) -> Option<ItemId> {
+    match &attachment.source {
+        Source::File(id) => id.strip_prefix(items::FILE_PREFIX)?.parse().ok(),
+        Source::Data(_) => None,
+    }
+}
+
+/// The memory of decoded images.
+pub fn pixel_bytes(images: &[Image]) -> usize {
+    images.iter().map(Image::bytes).sum()
+}
+
+fn digest(item: &Item) -> Result<Hash, Error> {
+    match item.kind {
+        Kind::File { digest } | Kind::Image { digest } => Ok(digest),
+        _ => Err(Error::MissingText),
+    }
+}
+
+/// Checks what needs no decoding.
+fn check_places(messages: &[Message]) -> Result<(), Error> {
+    let misplaced = messages
+        .iter()
+        .filter(|message| !matches!(message.role, Role::User | Role::Tool))
+        .find_map(|message| message.attachments.first());
+    if let Some(image) = misplaced {
+        let detail = "only a user's message or the result of a tool can have an image";
+        return Err(Error::unsupported(&image.field, detail));
+    }
+    (1..)
+        .zip(attachments(messages))
+        .try_for_each(|(count, image)| check_count(&image.field, count))
+}
+
+fn check_count(field: &str, count: usize) -> Result<(), Error> {
+    if count <= LIMIT {
+        return Ok(());
+    }
+    let message = format!("`{field}`: a request may have at most {LIMIT} images");
+    Err(Error::invalid(field, message))
+}
+
+fn check_bytes(field: &str, images: &[Image]) -> Result<(), Error> {
+    if pixel_bytes(images) <= JOB_BYTES {
+        return Ok(());
+    }
+    let message = format!(
+        "`{field}`: scaled for this model, the images of the request have more than {} MiB of pixels; send fewer",
+        JOB_BYTES >> 20
+    );
+    Err(Error::invalid(field, message))
+}

@@ -1,0 +1,134 @@
+//! Items whose owners are turns, because they are too large for those turns' commands: the images of a
+//! stored exchange, and the body of a background request that has images.
+//!
+//! An attachment is stored before its exchange or request, and at the other site either may come first. It
+//! goes when that is erased or expires. If that does not come, it expires like an unfinished item.
+
+use std::collections::BTreeSet;
+
+use izar_common::id::{ItemId, ProjectId, TurnId};
+
+use super::{Item, Kind, Name, Part};
+use crate::contexts::Link;
+use crate::{State, Step};
+
+/// The owners of a turn's images: the first turn of its context, its parent and itself. These are the
+/// turns whose erasures cover its exchange.
+pub fn owners(turn: TurnId, link: Link) -> Vec<ItemId> {
+    let turns = [link.context.0]
+        .into_iter()
+        .chain(link.parent)
+        .chain([turn]);
+    let mut owners: Vec<_> = turns.map(ItemId).collect();
+    owners.dedup();
+    owners
+}
+
+impl Item {
+    pub(super) fn is_image(&self) -> bool {
+        matches!(self.kind, Kind::Image { .. })
+    }
+
+    /// Those of its owners that are items.
+    pub(super) fn owning_items(&self) -> &[ItemId] {
+        match self.kind {
+            Kind::Image { .. } | Kind::Request => &[],
+            _ => &self.owners,
+        }
+    }
+}
+
+impl State {
+    /// The parts of each attachment that a turn owns.
+    pub(crate) fn attachments<'a>(
+        &'a self,
+        project: &'a ProjectId,
+        turn: TurnId,
+    ) -> impl Iterator<Item = &'a [Part]> {
+        let owned = self.items.owned_by(ItemId(turn));
+        owned.filter_map(|id| Some(&self.items.all.get(&(project.clone(), id))?[..]))
+    }
+
+    /// Notes that the exchange or the request of a turn has been added.
+    pub(crate) fn claim_attachments(&mut self, project: &ProjectId, turn: TurnId) {
+        for name in self.attachments_where(project, turn, |item| !self.is_unclaimed(item)) {
+            self.items.unclaimed.remove(&name);
+        }
+    }
+
+    /// Removes a turn and all that follow from it, with their images. Returns the turns.
+    pub(crate) fn remove_turns(
+        &mut self,
+        step: &mut Step,
+        project: &ProjectId,
+        first: TurnId,
+    ) -> BTreeSet<TurnId> {
+        let removed = self.contexts.remove(step, project, first);
+        for turn in &removed {
+            for name in self.attachments_where(project, *turn, Item::is_image) {
+                self.drop_item(step, &name);
+            }
+        }
+        removed
+    }
+
+    /// Drops the body of a background request, if that is an item.
+    pub(crate) fn drop_request_body(&mut self, step: &mut Step, project: &ProjectId, turn: TurnId) {
+        for name in self.attachments_where(project, turn, |item| item.kind == Kind::Request) {
+            self.drop_item(step, &name);
+        }
+    }
+
+    /// Drops the unclaimed attachments that an erasure of their whole project covers.
+    pub(crate) fn drop_erased_attachments(&mut self, step: &mut Step) {
+        let is_erased = |name: &&Name| self.is_erased_attachment(&self.items.all[*name][0].item);
+        let erased: Vec<_> = self
+            .items
+            .unclaimed
+            .iter()
+            .filter(is_erased)
+            .cloned()
+            .collect();
+        for name in erased {
+            self.drop_item(step, &name);
+        }
+    }
+
+    /// Whether an item is an attachment whose exchange or request is not here.
+    pub(super) fn is_unclaimed(&self, item: &Item) -> bool {
+        match (&item.kind, &item.owners[..]) {
+            (Kind::Request, [turn]) => self.background(&item.project, turn.0).is_none(),
+            (Kind::Image { .. }, [first, .., turn] | [first @ turn]) => {
+                let chain = self.contexts.holding(&item.project, first.0);
+                let mut exchanges = chain.unwrap_or_default().iter().rev();
+                !exchanges.any(|exchange| exchange.turn == turn.0)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether an item is an attachment in a context that went with all others of its project. A context
+    /// that is held or running here began after that, whatever the clocks said.
+    pub(super) fn is_erased_attachment(&self, item: &Item) -> bool {
+        let ([], Some(ItemId(first))) = (item.owning_items(), item.owners.first()) else {
+            return false;
+        };
+        let erasure = self.erasures.of_project(&item.tenant, &item.project);
+        erasure.is_some_and(|all| first.ms() < all.at_ms)
+            && self.contexts.holding(&item.project, *first).is_none()
+            && self.turn(first).is_none_or(|turn| turn.closed.is_some())
+    }
+
+    fn attachments_where(
+        &self,
+        project: &ProjectId,
+        turn: TurnId,
+        is_wanted: impl Fn(&Item) -> bool,
+    ) -> Vec<Name> {
+        let items = self.attachments(project, turn).map(|parts| &parts[0].item);
+        items
+            .filter(|item| is_wanted(item))
+            .map(Item::name)
+            .collect()
+    }
+}

@@ -1,0 +1,188 @@
+//! Images and large bodies: they live exactly as long as their exchange or request.
+
+use izar_common::id::{ContextId, ItemId};
+
+use super::items::part;
+use super::*;
+use crate::background::Background;
+use crate::contexts::Link;
+use crate::items::attachments::owners;
+use crate::items::{Kind, Order, Part};
+
+const DAY_MS: u64 = 86_400_000;
+
+/// The turns 1, 2 and 3 follow each other, and 4 is another child of 1.
+fn link(turn: u128) -> Link {
+    Link {
+        context: ContextId(TurnId(1)),
+        parent: [None, Some(1), Some(2), Some(1)][turn as usize - 1].map(TurnId),
+        branches: true,
+    }
+}
+
+fn image(turn: u128) -> Part {
+    let digest = Hash([1; 32]);
+    let mut image = part(turn << 16, Kind::Image { digest }, &[], (0, 1));
+    image.item.owners = owners(TurnId(turn), link(turn));
+    image
+}
+
+/// Opens a turn and stores its image.
+fn show(state: &mut State, turn: u128) {
+    let Command::OpenTurn(mut opening) = open(turn, "k", 1) else {
+        unreachable!("it opens a turn")
+    };
+    opening.terms.link = Some(link(turn));
+    check(state, Command::OpenTurn(opening), Ok(()));
+    check(
+        state,
+        Command::Items(Order::Put(image(turn), vec![1])),
+        Ok(()),
+    );
+}
+
+fn append(state: &mut State, turn: u128) {
+    let Command::CloseTurn { turn, outcome } = close(turn) else {
+        unreachable!("it closes a turn")
+    };
+    let sealed = vec![1];
+    check(
+        state,
+        Command::AppendTurn {
+            turn,
+            outcome,
+            sealed,
+        },
+        Ok(()),
+    );
+}
+
+fn tree() -> State {
+    let mut state = state();
+    for turn in 1..=4 {
+        show(&mut state, turn);
+        append(&mut state, turn);
+    }
+    state
+}
+
+fn reloaded(state: &State) -> State {
+    let rows: Vec<_> = state.rows().map(|row| row.value).collect();
+    State::from_rows(name("east"), state.applied(), rows).unwrap()
+}
+
+fn expire(state: &mut State, now_ms: u64) {
+    let index = state.applied() + 1;
+    let batch = Batch {
+        origin: origin(1),
+        seq: index,
+        floor: index,
+        at: Hlc::from_ms(now_ms),
+        commands: vec![Command::Expire],
+    };
+    state.apply(index, &batch);
+}
+
+fn erase(state: &mut State, turn: Option<u128>) {
+    let (project, turn) = (name("default"), turn.map(TurnId));
+    check(state, Command::Erase { project, turn }, Ok(()));
+}
+
+/// The turns that have an attachment.
+fn illustrated(state: &State) -> Vec<u128> {
+    let project = name("default");
+    state
+        .items(&project)
+        .map(|item| item.id.0.0 >> 16)
+        .collect()
+}
+
+#[test]
+fn an_erased_turn_takes_the_images_of_all_that_follow_and_no_backup_brings_them_back() {
+    for (erased, left) in [(Some(2), vec![1, 4]), (Some(1), vec![]), (None, vec![])] {
+        let mut state = reloaded(&tree());
+        erase(&mut state, erased);
+        for turn in 1..=4 {
+            let import = Order::Import(image(turn), vec![1]);
+            check(&mut state, Command::Items(import), Ok(()));
+        }
+        assert_eq!(state.text_ids().len(), 2 * left.len());
+        assert_eq!(illustrated(&state), left);
+    }
+}
+
+#[test]
+fn an_image_expires_with_its_conversation_or_after_a_day_without_one() {
+    for is_reloaded in [false, true] {
+        let mut state = state();
+        let mut tenant = state.config.tenants["default"].clone();
+        tenant.context_hours = 72;
+        check(&mut state, Command::PutTenant(tenant), Ok(()));
+        show(&mut state, 1);
+        append(&mut state, 1);
+        show(&mut state, 2);
+        check(&mut state, close(2), Ok(()));
+        if is_reloaded {
+            state = reloaded(&state);
+        }
+
+        let chain = state.context(&name("default"), link(1).context, 0);
+        let expires_ms = chain.unwrap()[0].expires_ms;
+        for (now_ms, left) in [
+            (DAY_MS - 1, vec![1, 2]),
+            (expires_ms - 1, vec![1]),
+            (expires_ms, vec![]),
+        ] {
+            expire(&mut state, now_ms);
+            assert_eq!(illustrated(&state), left);
+        }
+        assert_eq!(state.context_bytes(&name("default")), 0);
+    }
+}
+
+#[test]
+fn the_image_of_an_erased_project_is_refused_when_it_arrives_late() {
+    let mut state = state();
+    let put = Command::Items(Order::Put(image(1), vec![1]));
+    check(&mut state, put.clone(), Ok(()));
+    erase(&mut state, None);
+    check(
+        &mut state,
+        put,
+        Err(Rejection::UnknownItem(image(1).item.id)),
+    );
+    assert!(state.text_ids().is_empty());
+}
+
+#[test]
+fn a_large_body_stays_at_its_site_until_its_request_is_answered() {
+    let mut state = state();
+    let body = part(9 << 16, Kind::Request, &[1], (0, 1));
+    let request = Background {
+        tenant: name("default"),
+        project: name("default"),
+        key: name("k"),
+        turn: TurnId(1),
+        parent: None,
+        once: None,
+        bytes: 1,
+        expires_ms: 0,
+        stop: None,
+    };
+    let sealed = vec![1];
+    let put = Command::Items(Order::Put(body, vec![1]));
+    apply(&mut state, vec![put, Command::Submit { request, sealed }]);
+    assert!(state.lasting_parts().next().is_none());
+    for state in [&state, &reloaded(&state)] {
+        assert!(state.items.expired(2 * DAY_MS).next().is_none());
+    }
+    assert!(
+        state
+            .item(&name("default"), ItemId(TurnId(9 << 16)))
+            .is_some()
+    );
+
+    show(&mut state, 1);
+    append(&mut state, 1);
+    assert_eq!(illustrated(&state), [1]);
+}
