@@ -4,18 +4,20 @@
 //! - `encoding`: the text of a file in any usual encoding.
 //! - `passage`: groups paragraphs into passages that an embedding model can read.
 //! - `index`: finds passages by their vectors and their words.
+//! - `image`: the pixels of photos and scans.
 //! - `audio`: the sound of recordings.
 //! - `training`: the conversations of training files.
 //! - `word_list`: the terms of word lists, as people type them.
-//! - `reader`: runs `document` and `audio` in a confined process, because they pass files from
-//!   strangers to large libraries.
+//! - `reader`: runs `document`, `image` and `audio` in a confined process, because they pass files
+//!   from strangers to large libraries.
 //!
-//! Uses only `izar-common`. Everything but `reader` works on memory and blocks.
+//! Uses only `izar-common` and `izar-vision`. Everything but `reader` works on memory and blocks.
 #![forbid(unsafe_code)]
 
 pub mod audio;
 pub mod document;
 pub mod encoding;
+pub mod image;
 pub mod index;
 pub mod passage;
 pub mod reader;

@@ -1,4 +1,4 @@
-//! Reads an uploaded document or recording in a process of its own.
+//! Reads an uploaded document, image or recording in a process of its own.
 //!
 //! The libraries for these formats are large, and a file can make one of them crash, loop, fill the
 //! memory or worse. Then only that process is affected, and it can reach neither files nor the network
@@ -15,6 +15,9 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use bytes::Bytes;
+use izar_common::image::Image;
+use izar_vision::Processor;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
@@ -64,6 +67,7 @@ pub struct Status {
 #[derive(Serialize, Deserialize)]
 enum Task {
     Document(Format, Option<Conversion>),
+    Image(Processor),
     Recording,
     Probe,
 }
@@ -114,11 +118,19 @@ pub async fn document<E: From<Error>>(
     }
     let task = Task::Document(Format::of(name).unwrap_or_default(), conversion);
     let json = run(task, file, |bytes| reserve(JSON_COPIES * bytes)).await?;
-    let parse = move || serde_json::from_slice(&json).map_err(std::io::Error::from);
-    let parsed = tokio::task::spawn_blocking(parse).await;
-    Ok(parsed
-        .unwrap_or_else(|error| Err(error.into()))
-        .map_err(Error::from)?)
+    Ok(parse(move || Ok(serde_json::from_slice(&json)?)).await?)
+}
+
+/// Decodes an image of one page, and scales it for a model. `reserve` is asked before memory is taken for
+/// the result.
+pub async fn image<E: From<Error>>(
+    file: &[u8],
+    processor: &Processor,
+    reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Image, E> {
+    crate::image::check_start(file).map_err(|error| Error::File(error.to_string()))?;
+    let output = run(Task::Image(processor.clone()), file, reserve).await?;
+    Ok(parse(move || parse_image(output.into())).await?)
 }
 
 /// Returns the samples of a recording: mono, 16 kHz, 16 bits, little-endian. `reserve` is asked before
@@ -185,4 +197,25 @@ async fn run<E: From<Error>>(
         Some(REFUSED) => refuse(&String::from_utf8_lossy(&output)),
         _ => refuse("the file is damaged or too complex to read; save it again, or split it"),
     }
+}
+
+/// Parses the output of a process, which takes too long for an asynchronous thread.
+async fn parse<T: Send + 'static>(
+    parser: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> Result<T, Error> {
+    let parsed = tokio::task::spawn_blocking(parser).await;
+    Ok(parsed.map_err(std::io::Error::from)??)
+}
+
+/// The output is a line of JSON with the views and the number of tokens, and then the pixels. The id is
+/// computed here: with that of another image, a subverted process could reach into the caches.
+fn parse_image(output: Bytes) -> std::io::Result<Image> {
+    let end = output.iter().position(|byte| *byte == b'\n');
+    let end = end.ok_or(std::io::ErrorKind::InvalidData)?;
+    let (views, tokens) = serde_json::from_slice(&output[..end])?;
+    let image = Image::new(views, tokens, output.slice(end + 1..));
+    if image.bytes() != image.pixels.len() {
+        return Err(std::io::ErrorKind::InvalidData.into());
+    }
+    Ok(image)
 }

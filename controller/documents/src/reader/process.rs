@@ -7,8 +7,8 @@ use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::{Conversion, MEMORY_BYTES, REFUSED, TIMEOUT, Task, confine, office};
-use crate::audio;
 use crate::document::{self, Format, TEXT_BYTES};
+use crate::{audio, image};
 
 /// The largest file that LibreOffice may write to its scratch folder.
 const SCRATCH_FILE_BYTES: u64 = 512 << 20;
@@ -28,7 +28,7 @@ pub fn main() -> anyhow::Result<()> {
     }
     close_inherited_files()?;
     let task = serde_json::from_str(&std::env::args().nth(1).context("the task is missing")?)?;
-    // A client waits for a recording, but not for a document.
+    // A client waits for an image or a recording, but not for a document.
     if matches!(task, Task::Document(..)) {
         izar_common::priority::lower();
     }
@@ -49,6 +49,12 @@ fn perform(task: Task, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
     let confinement = confine::fully();
     match task {
         Task::Probe => Ok(serde_json::to_vec(&confinement)?),
+        Task::Image(processor) => {
+            let picture = image::decode(&file)?;
+            let image = processor.prepare(picture.size, &picture.rgb)?;
+            let head = serde_json::to_vec(&(&image.views, image.tokens))?;
+            Ok([&head[..], b"\n", &image.pixels].concat())
+        }
         Task::Recording => audio::decode(file).map_err(|error| anyhow::anyhow!("{error}")),
         Task::Document(named, _) => {
             let json = serde_json::to_vec(&document::read(named, &file)?)?;

@@ -1,0 +1,176 @@
+//! Decodes an image file into the pixels that a person sees: upright, in RGB, on white.
+//!
+//! The content decides the format. The size is judged from the header, before memory is taken. Viewers
+//! show what is left of a damaged file, but a model would answer about the missing half too, so such a
+//! file is refused. Colour profiles are ignored, as they are when models are trained.
+
+mod codecs;
+mod picture;
+mod samples;
+#[cfg(test)]
+mod tests;
+mod tiff;
+
+use izar_common::image::Size;
+
+pub use picture::Picture;
+
+/// The longest image in a message.
+pub const FILE_BYTES: usize = 64 << 20;
+
+/// The most pixels. Phones take 108 million, and a reader's memory holds a progressive JPEG of this size.
+pub const PIXELS: usize = 128_000_000;
+
+/// The most bytes of decompressed samples: four for each of `PIXELS`.
+const SAMPLE_BYTES: usize = 512 << 20;
+
+/// The formats that are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    Png,
+    Jpeg,
+    WebP,
+    Gif,
+    Bmp,
+    Tiff,
+}
+
+/// Why an image cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("the file is no PNG, JPEG, WebP, GIF, BMP or TIFF image")]
+    Unknown,
+    #[error("the file is {0}, which is not read; convert it to PNG or JPEG")]
+    Unsupported(&'static str),
+    #[error(
+        "the file is a PDF, not an image; add it to a knowledge base, or send its pages as PNG or JPEG"
+    )]
+    Pdf,
+    #[error("the {format} is damaged or cut off ({reason:.200}); save or send it again")]
+    Damaged {
+        format: &'static str,
+        reason: String,
+    },
+    #[error("the image has {0} bytes, and the limit is 64 MiB; scale it down, or save it as JPEG")]
+    Bytes(usize),
+    #[error(
+        "the image has {} x {} pixels, and the limit is 128 million; scale it down", .0.width, .0.height
+    )]
+    Pixels(Size),
+    #[error("the image has more than 512 MiB of samples; scale it down, or save it with 8 bits")]
+    Samples,
+    #[error("the TIFF has {0} pages; send each as an image, or add the file to a knowledge base")]
+    Pages(u32),
+}
+
+/// Returns the media type of an image for a message, or refuses it by its length and its first bytes.
+/// This parses nothing, so it needs no confinement.
+pub fn check_start(file: &[u8]) -> Result<&'static str, Error> {
+    let format = Format::of(file)?;
+    if file.len() > FILE_BYTES {
+        return Err(Error::Bytes(file.len()));
+    }
+    Ok(format.media_type())
+}
+
+/// Decodes a file that has one page. Of an animation, it takes the first frame.
+pub fn decode(file: &[u8]) -> Result<Picture, Error> {
+    match count_pages(file)? {
+        1 => decode_page(file, 1),
+        pages => Err(Error::Pages(pages)),
+    }
+}
+
+/// At least one. Only a TIFF has more.
+pub(crate) fn count_pages(file: &[u8]) -> Result<u32, Error> {
+    match Format::of(file)? {
+        Format::Tiff => tiff::count_pages(file),
+        _ => Ok(1),
+    }
+}
+
+/// `page` counts from 1.
+pub(crate) fn decode_page(file: &[u8], page: u32) -> Result<Picture, Error> {
+    match Format::of(file)? {
+        Format::Png => codecs::png(file),
+        Format::Jpeg => codecs::jpeg(file),
+        Format::WebP => codecs::webp(file),
+        Format::Gif => codecs::gif(file),
+        Format::Bmp => codecs::bmp(file),
+        Format::Tiff => tiff::decode(file, page),
+    }
+}
+
+impl Format {
+    pub(crate) fn of(file: &[u8]) -> Result<Self, Error> {
+        let has = |at: usize, marks: &[&[u8]]| {
+            let rest = file.get(at..).unwrap_or_default();
+            marks.iter().any(|mark| rest.starts_with(mark))
+        };
+        if has(0, &[b"\x89PNG"]) {
+            Ok(Self::Png)
+        } else if has(0, &[b"\xff\xd8\xff"]) {
+            Ok(Self::Jpeg)
+        } else if has(0, &[b"RIFF"]) && has(8, &[b"WEBP"]) {
+            Ok(Self::WebP)
+        } else if has(0, &[b"GIF87a", b"GIF89a"]) {
+            Ok(Self::Gif)
+        } else if has(0, &[b"BM"]) && has(15, &[b"\0\0\0"]) {
+            // The zeros are in the length of its header. A text about the BMI has none.
+            Ok(Self::Bmp)
+        } else if has(0, &[b"II*\0", b"MM\0*", b"II+\0", b"MM\0+"]) {
+            Ok(Self::Tiff)
+        } else if has(4, &[b"ftypavif", b"ftypavis"]) {
+            Err(Error::Unsupported("an AVIF image"))
+        } else if has(4, &[b"ftyphei", b"ftyphev", b"ftypmif1", b"ftypmsf1"]) {
+            Err(Error::Unsupported("a HEIC image"))
+        } else if has(0, &[b"\0\0\0\x0cjP  ", b"\xff\x4f\xff\x51"]) {
+            Err(Error::Unsupported("a JPEG 2000 image"))
+        } else if has(0, &[b"\0\0\0\x0cJXL ", b"\xff\x0a"]) {
+            Err(Error::Unsupported("a JPEG XL image"))
+        } else if has(128, &[b"DICM\x02\0"]) {
+            Err(Error::Unsupported("a DICOM file"))
+        } else if has(0, &[b"%PDF-"]) {
+            Err(Error::Pdf)
+        } else if file.windows(4).take(1024).any(|bytes| bytes == b"<svg") {
+            Err(Error::Unsupported("an SVG drawing"))
+        } else {
+            Err(Error::Unknown)
+        }
+    }
+
+    fn media_type(self) -> &'static str {
+        match self {
+            Self::Png => "image/png",
+            Self::Jpeg => "image/jpeg",
+            Self::WebP => "image/webp",
+            Self::Gif => "image/gif",
+            Self::Bmp => "image/bmp",
+            Self::Tiff => "image/tiff",
+        }
+    }
+
+    fn damaged(self, reason: impl ToString) -> Error {
+        let format = match self {
+            Self::Png => "PNG",
+            Self::Jpeg => "JPEG",
+            Self::WebP => "WebP image",
+            Self::Gif => "GIF",
+            Self::Bmp => "BMP",
+            Self::Tiff => "TIFF",
+        };
+        let reason = reason.to_string().trim().to_owned();
+        Error::Damaged { format, reason }
+    }
+
+    /// Checks the size that a header states.
+    fn admit(self, (width, height): (u32, u32), pixel_bits: usize) -> Result<Size, Error> {
+        let size = Size { width, height };
+        match size.pixels() {
+            0 => Err(self.damaged("it has no pixels")),
+            pixels if pixels > PIXELS => Err(Error::Pixels(size)),
+            pixels if pixels * pixel_bits / 8 > SAMPLE_BYTES => Err(Error::Samples),
+            _ => Ok(size),
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Decoded pixels, and turning and stretching them.
+
+use izar_common::image::Size;
+
+/// An image in RGB.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Picture {
+    pub size: Size,
+    /// Row by row, with a byte each for red, green and blue.
+    pub rgb: Vec<u8>,
+}
+
+impl Picture {
+    /// Applies an orientation of EXIF or TIFF. Values other than 2 to 8 change nothing.
+    pub(super) fn upright(self, orientation: u8) -> Self {
+        let Size { width, height } = self.size;
+        let (right, bottom) = (width as usize - 1, height as usize - 1);
+        let turned = Size {
+            width: height,
+            height: width,
+        };
+        match orientation {
+            2 => self.sample(self.size, |x, y| (right - x, y)),
+            3 => self.sample(self.size, |x, y| (right - x, bottom - y)),
+            4 => self.sample(self.size, |x, y| (x, bottom - y)),
+            5 => self.sample(turned, |x, y| (y, x)),
+            6 => self.sample(turned, |x, y| (y, bottom - x)),
+            7 => self.sample(turned, |x, y| (right - y, bottom - x)),
+            8 => self.sample(turned, |x, y| (right - y, x)),
+            _ => self,
+        }
+    }
+
+    /// Repeats rows or columns to reach a larger size.
+    pub(super) fn stretch(self, size: Size) -> Self {
+        if size == self.size {
+            return self;
+        }
+        let nearest = |at: usize, from: u32, to: u32| (2 * at + 1) * from as usize / (2 * to as usize);
+        self.sample(size, |x, y| {
+            (
+                nearest(x, self.size.width, size.width),
+                nearest(y, self.size.height, size.height),
+            )
+        })
+    }
+
+    /// Makes a picture whose pixel at `(x, y)` is ours at `source(x, y)`.
+    fn sample(&self, size: Size, source: impl Fn(usize, usize) -> (usize, usize)) -> Self {
+        let (pixels, _) = self.rgb.as_chunks::<3>();
+        let mut rgb = vec![0; 3 * size.pixels()];
+        for (y, row) in rgb.chunks_exact_mut(3 * size.width as usize).enumerate() {
+            for (x, pixel) in row.as_chunks_mut().0.iter_mut().enumerate() {
+                let (x, y) = source(x, y);
+                *pixel = pixels[y * self.size.width as usize + x];
+            }
+        }
+        Self { size, rgb }
+    }
+}

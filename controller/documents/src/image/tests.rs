@@ -1,0 +1,183 @@
+//! Holds the decoders against Pillow, on the files of `tests/golden/pictures.py`, and damages those files.
+
+use std::path::Path;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+
+struct Case {
+    name: String,
+    file: Vec<u8>,
+    expected: Picture,
+    tolerance: u8,
+}
+
+fn golden(name: &str) -> Vec<u8> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/pictures");
+    std::fs::read(folder.join(name)).unwrap()
+}
+
+fn ppm(name: &str) -> Picture {
+    let file = golden(name);
+    let parts: Vec<_> = file.splitn(5, u8::is_ascii_whitespace).collect();
+    let [width, height] = [1, 2].map(|at| str::from_utf8(parts[at]).unwrap().parse().unwrap());
+    Picture {
+        size: Size { width, height },
+        rgb: parts[4].to_vec(),
+    }
+}
+
+fn cases() -> Vec<Case> {
+    let case = |line: &str| {
+        let words: Vec<_> = line.split(' ').collect();
+        Case {
+            name: words[0].to_owned(),
+            file: golden(words[0]),
+            expected: ppm(words[1]),
+            tolerance: words[2].parse().unwrap(),
+        }
+    };
+    let index = String::from_utf8(golden("index.txt")).unwrap();
+    index.lines().map(case).collect()
+}
+
+impl Case {
+    fn mismatch(&self, picture: &Picture) -> Option<String> {
+        let pairs = picture.rgb.iter().zip(&self.expected.rgb);
+        let difference = pairs.map(|(a, b)| a.abs_diff(*b)).max().unwrap();
+        (picture.size != self.expected.size || difference > self.tolerance)
+            .then(|| format!("{}: {:?}, off by {difference}", self.name, picture.size))
+    }
+}
+
+fn refusal(file: &[u8]) -> String {
+    decode(file).err().expect("it is refused").to_string()
+}
+
+/// Replaces the bytes that begin `skip` after the start of `mark`.
+fn patched(name: &str, mark: &[u8], skip: usize, bytes: &[u8]) -> Vec<u8> {
+    let mut file = golden(name);
+    let at = file.windows(mark.len()).position(|seen| seen == mark);
+    file[at.unwrap() + skip..][..bytes.len()].copy_from_slice(bytes);
+    file
+}
+
+#[test]
+fn every_kind_of_file_has_the_pixels_that_pillow_sees() {
+    let wrong = |case: &Case| match decode(&case.file) {
+        Ok(picture) => case.mismatch(&picture),
+        Err(error) => Some(format!("{}: {error}", case.name)),
+    };
+    let wrong: Vec<_> = cases().iter().filter_map(wrong).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_file_that_is_cut_off_is_refused_unless_all_of_its_pixels_are_there() {
+    let wrong = |case: &Case| {
+        let lengths = (0..case.file.len()).rev();
+        let sampled = lengths.clone().take(16).chain(lengths.step_by(13));
+        sampled.into_iter().find_map(|length| {
+            let mismatch = case.mismatch(&decode(&case.file[..length]).ok()?)?;
+            Some(format!("{length} bytes of {mismatch}"))
+        })
+    };
+    let wrong: Vec<_> = cases().iter().filter_map(wrong).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_jpeg_with_a_hole_is_refused_although_it_has_its_end() {
+    for name in ["phone.jpg", "progressive.jpg", "restarts.jpg", "L.jpg"] {
+        let mut file = golden(name);
+        file.drain(file.len() - 40..file.len() - 2);
+        assert!(refusal(&file).contains("damaged or cut off"), "{name}");
+    }
+}
+
+#[test]
+fn random_damage_causes_no_panic_and_no_wrong_pixel_in_a_png() {
+    for (seed, case) in (0..).zip(cases()) {
+        let mut random = StdRng::seed_from_u64(seed);
+        for round in 0..40 {
+            let mut file = case.file.clone();
+            let at = random.random_range(0..file.len());
+            file[at] ^= 1 << random.random_range(0..8);
+            let decoded = std::panic::catch_unwind(|| decode(&file).ok());
+            let place = format!("{}, seed {seed}, round {round}", case.name);
+            if let Some(picture) = decoded.expect(&place) {
+                assert_eq!(picture.rgb.len(), 3 * picture.size.pixels(), "{place}");
+                if case.name.ends_with(".png") {
+                    assert_eq!(case.mismatch(&picture), None, "{place}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn too_many_pixels_are_refused_by_the_header_alone() {
+    let side = 20_000_u16;
+    let (big, little) = (side.to_be_bytes(), side.to_le_bytes());
+    let mut png = patched("L.png", b"IHDR", 4, &[[0; 2], big, [0; 2], big].concat());
+    let mut checksum = flate2::Crc::new();
+    checksum.update(&png[12..29]);
+    png[29..33].copy_from_slice(&checksum.sum().to_be_bytes());
+    let mut tiff = patched("g4.tif", b"\0\x01\x03\0", 8, &little);
+    for tag in [b"\x01\x01\x03\0", b"\x16\x01\x03\0"] {
+        let at = tiff.windows(4).position(|seen| seen == tag).unwrap();
+        tiff[at + 8..][..2].copy_from_slice(&little);
+    }
+
+    for file in [
+        png,
+        tiff,
+        patched("L.jpg", b"\xff\xc0", 5, &[big, big].concat()),
+        patched("palette.gif", b"GIF", 6, &[little, little].concat()),
+        patched("L.bmp", b"BM", 18, &[little, [0; 2], little].concat()),
+        patched("animated.webp", b"VP8X", 12, b"\x1f\x4e\0\x1f\x4e\0"),
+    ] {
+        assert_eq!(
+            refusal(&file),
+            "the image has 20000 x 20000 pixels, and the limit is 128 million; scale it down"
+        );
+    }
+    assert!(Format::Jpeg.admit((12_032, 9_024), 32).is_ok());
+    let deep = Format::Png.admit((12_032, 9_024), 48);
+    assert!(matches!(deep, Err(Error::Samples)));
+}
+
+#[test]
+fn a_long_file_is_refused_by_its_length() {
+    let mut file = golden("phone.jpg");
+    file.resize(FILE_BYTES, 0);
+    assert_eq!(check_start(&file).unwrap(), "image/jpeg");
+    file.push(0);
+    assert!(matches!(check_start(&file), Err(Error::Bytes(_))));
+}
+
+#[test]
+fn each_page_of_a_tiff_can_be_read_but_not_as_one_image() {
+    let file = golden("three-pages.tif");
+    assert!(refusal(&file).starts_with("the TIFF has 3 pages"));
+    let first = ppm("1.png.ppm");
+    assert!(decode_page(&file, 1).unwrap() == first);
+    assert!(decode_page(&file, 3).unwrap() == first.upright(3));
+    assert!(decode_page(&file, 4).is_err());
+}
+
+#[test]
+fn other_formats_are_refused_by_name() {
+    for (file, name) in [
+        (&b"\0\0\0\x18ftypheic\0\0\0\0mif1heic"[..], "a HEIC image"),
+        (b"\0\0\0\x1cftypavif\0\0\0\0avifmif1", "an AVIF image"),
+        (b"<?xml version='1.0'?>\n<svg xmlns=''/>", "an SVG drawing"),
+        (b"%PDF-1.7\n", "a PDF"),
+        (b"BMI is weight by height squared", "no PNG, JPEG"),
+        (b"", "no PNG, JPEG"),
+    ] {
+        assert!(refusal(file).starts_with(&format!("the file is {name}")), "{name}");
+    }
+}
