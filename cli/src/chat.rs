@@ -1,6 +1,8 @@
 //! `izar chat`: a conversation in the terminal. This program keeps the conversation and sends all
 //! of it with each question. If a controller dies, the answer resumes from another one.
 
+mod images;
+
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -64,6 +66,9 @@ pub struct Options {
     /// System message: instructions for the model
     #[arg(long)]
     system: Option<String>,
+    /// Image for the first question: PNG, JPEG, WebP, GIF, BMP or TIFF; can be repeated
+    #[arg(long = "image", value_name = "FILE")]
+    images: Vec<PathBuf>,
     /// Maximum number of tokens in an answer
     #[arg(long, default_value_t = 512)]
     max_tokens: u32,
@@ -79,7 +84,7 @@ pub struct Options {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct Message {
     role: &'static str,
-    content: String,
+    content: Value,
 }
 
 const HELP: &str = "\
@@ -128,18 +133,23 @@ struct Chat {
     max_tokens: u32,
     temperature: Option<f32>,
     messages: Vec<Message>,
+    /// The parts that go with the first question of the conversation.
+    images: Vec<Value>,
     /// With `--json`: what the events have said about the current answer.
     details: Option<Value>,
 }
 
 pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
-    let (endpoints, key, model) = options.target.resolve(common).await?;
+    let images = options.images.iter().map(|path| images::part(path));
+    let images = images.collect::<anyhow::Result<Vec<_>>>()?;
+    let has_images = !images.is_empty();
+    let (endpoints, key, model) = options.target.resolve(common, has_images).await?;
     let messages = options
         .system
         .iter()
         .map(|s| Message {
             role: "system",
-            content: s.clone(),
+            content: s.as_str().into(),
         })
         .collect();
     let (max_tokens, temperature) = (options.max_tokens, options.temperature);
@@ -150,6 +160,7 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
         max_tokens,
         temperature,
         messages,
+        images,
         details: common.json.then(|| json!({})),
     };
     match options.once {
@@ -163,6 +174,7 @@ impl Target {
     pub async fn resolve(
         &self,
         common: &Common,
+        has_images: bool,
     ) -> anyhow::Result<(Vec<Endpoint>, String, String)> {
         let (endpoints, key) = self.access.resolve(common)?;
         let model = match &self.model {
@@ -171,7 +183,7 @@ impl Target {
                 futures_util::future::select_ok(
                     endpoints
                         .iter()
-                        .map(|endpoint| Box::pin(first_model(endpoint, &key))),
+                        .map(|endpoint| Box::pin(first_model(endpoint, &key, has_images))),
                 )
                 .await?
                 .0
@@ -228,7 +240,7 @@ impl Access {
     }
 }
 
-async fn first_model(endpoint: &Endpoint, key: &str) -> anyhow::Result<String> {
+async fn first_model(endpoint: &Endpoint, key: &str, has_images: bool) -> anyhow::Result<String> {
     let response = endpoint
         .send(Method::GET, "/v1/models", Some(key), Vec::new())
         .await?;
@@ -242,7 +254,10 @@ async fn first_model(endpoint: &Endpoint, key: &str) -> anyhow::Result<String> {
     if !status.is_success() {
         bail!(error_text(status.as_u16(), &body));
     }
-    let list: Value = serde_json::from_slice(&body).context("parse the list of models")?;
+    let mut list: Value = serde_json::from_slice(&body).context("parse the list of models")?;
+    if has_images {
+        images::keep_readers(&mut list)?;
+    }
     default_model(&list)
 }
 
@@ -293,9 +308,11 @@ impl Chat {
     /// Asks a question and prints the answer as it arrives. Both become part of the conversation,
     /// unless the answer failed.
     async fn ask(&mut self, question: String) -> anyhow::Result<()> {
+        let is_first = self.messages.iter().all(|message| message.role == "system");
+        let images = if is_first { &self.images[..] } else { &[] };
         self.messages.push(Message {
             role: "user",
-            content: question,
+            content: images::content(images, question),
         });
         let mut answer = String::new();
         let result = tokio::select! {
@@ -316,7 +333,7 @@ impl Chat {
         } else {
             self.messages.push(Message {
                 role: "assistant",
-                content: answer,
+                content: answer.into(),
             });
         }
         result

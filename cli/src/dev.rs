@@ -62,6 +62,9 @@ pub struct Options {
     /// Also serve Whisper base, which transcribes speech (a download of 290 MB)
     #[arg(long)]
     speech: bool,
+    /// Also serve SmolVLM-256M, which reads images (a download of 520 MB)
+    #[arg(long)]
+    vision: bool,
     /// Number of replicas [default: one for each agent]
     #[arg(long)]
     replicas: Option<u32>,
@@ -303,6 +306,9 @@ async fn serve(
         }
         if options.speech {
             extras::serve(layout, &extras::SPEECH, json).await;
+        }
+        if options.vision {
+            extras::serve(layout, &extras::VISION, json).await;
         }
         std::future::pending().await
     };

@@ -44,6 +44,9 @@ enum Command {
         /// Text that the model expects before a passage
         #[arg(long)]
         passage_prefix: Option<String>,
+        /// Model that reads scanned pages and image files [default: they are refused]
+        #[arg(long)]
+        vision_model: Option<String>,
     },
     /// List the knowledge bases, or the documents in one
     List {
@@ -138,13 +141,17 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             model,
             query_prefix,
             passage_prefix,
+            vision_model,
         } => {
             let stores = api.list("/v1/vector_stores").await?;
             ensure!(
                 stores.iter().all(|store| store["name"] != name),
                 "there is already a knowledge base named {name}"
             );
-            let body = json!({"name": name, "model": model, "query_prefix": query_prefix, "passage_prefix": passage_prefix});
+            let body = json!({
+                "name": name, "model": model, "query_prefix": query_prefix, "passage_prefix": passage_prefix,
+                "vision_model": vision_model,
+            });
             let store = api.post("/v1/vector_stores", &body).await?;
             show::print(as_json, &store, |store| {
                 format!(
@@ -384,14 +391,15 @@ fn passage(hit: &Value) -> String {
     whole.strip_prefix(&heading).unwrap_or(&whole).to_owned()
 }
 
-/// Where a passage is: its file, page and heading.
+/// Where a passage is: its file, page and heading, and the model that has read it from a scan.
 fn place(source: &Value) -> String {
     let page = source["page"].as_u64().map(|page| format!("page {page}"));
     let heading = source["heading"]
         .as_str()
         .filter(|heading| !heading.is_empty())
         .map(str::to_owned);
-    [Some(text(&source["filename"])), page, heading]
+    let model = source["read_by"].as_str().map(|model| format!("read by {model}"));
+    [Some(text(&source["filename"])), page, heading, model]
         .into_iter()
         .flatten()
         .map(|part| printable::line(&part))

@@ -58,13 +58,19 @@ function storeList(state, key) {
 
 /** @param {OwnKey} key */
 async function create(key) {
-  const offers = (await servedModels(key)).filter((one) => one.ready === undefined && !one.parent).map((one) => one.id);
+  const served = await servedModels(key);
+  const offers = served.filter((one) => one.ready === undefined && !one.parent).map((one) => one.id);
   const basic = {
     name: text(t("Name"), "", { required: true }),
     model: text(t("Embedding model"), "", {
       offers,
       placeholder: t("automatic"),
       hint: t("It must know the documents' language, and cannot be changed later"),
+    }),
+    vision_model: text(t("Vision model"), "", {
+      offers: served.filter((one) => one.input_modalities?.includes("image")).map((one) => one.id),
+      placeholder: t("none"),
+      hint: t("It reads scanned pages and image files"),
     }),
   };
   const [query, stored] = [text(t("Prefix of queries")), text(t("Prefix of passages"))];

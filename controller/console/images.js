@@ -6,10 +6,12 @@ import { filePicker } from "./forms.js";
 import { failure } from "./parts.js";
 import { size, t } from "./text.js";
 
-/** @typedef {{name: string, url: string, thumbnail: ImageBitmap}} Picture */
+/** @typedef {{name: string, url: string, thumbnail: ImageBitmap | null}} Picture */
 
-/** In Base64, this much fills the default limit of a request. */
-const LIMIT_BYTES = 3 * 2 ** 20;
+/** In Base64, this much nearly fills the default limit of a request with images. */
+const LIMIT_BYTES = 20 * 2 ** 20;
+/** Phones convert their HEIC photos if the list leaves that out. */
+const TYPES = "image/png,image/jpeg,image/webp,image/gif,image/bmp,image/tiff";
 const THUMBNAIL_PIXELS = 128;
 
 export function attachments() {
@@ -41,7 +43,7 @@ export function attachments() {
     set([]);
     return taken;
   }
-  return { element, add, take, picker: filePicker(t("Add images"), add, { multiple: true, accept: "image/*" }) };
+  return { element, add, take, picker: filePicker(t("Add images"), add, { multiple: true, accept: TYPES }) };
 }
 
 /**
@@ -49,6 +51,7 @@ export function attachments() {
  * @param {Picture} picture
  */
 export function preview({ name, thumbnail }) {
+  if (!thumbnail) return h("span", null, name);
   const canvas = h("canvas", { width: thumbnail.width, height: thumbnail.height, role: "img", "aria-label": name });
   canvas.getContext("2d")?.drawImage(thumbnail, 0, 0);
   return canvas;
@@ -59,7 +62,9 @@ async function read(file) {
   if (file.size > LIMIT_BYTES)
     throw new Error(t("{0} is larger than {1}. Scale it down.", file.name, size(LIMIT_BYTES)));
   const thumbnail = await createImageBitmap(file, { resizeHeight: THUMBNAIL_PIXELS }).catch(() => {
-    throw new Error(t("{0} is not an image. Use PNG, JPEG, WebP or GIF.", file.name));
+    // Most browsers cannot show it, but the server reads it.
+    if (file.type === "image/tiff") return null;
+    throw new Error(t("{0} is not an image. Use PNG, JPEG, WebP, GIF, BMP or TIFF.", file.name));
   });
   const reader = new FileReader();
   await new Promise((resolve, reject) => {

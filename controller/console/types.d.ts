@@ -131,6 +131,7 @@ interface ServedModel {
   max_model_len: number;
   ready?: boolean;
   parent?: string;
+  input_modalities?: string[];
 }
 
 interface Model {
@@ -208,6 +209,7 @@ interface Passage {
   text: string;
   heading: string;
   page: number | null;
+  read_by?: string;
   filename?: string;
   score?: number;
   index?: number;

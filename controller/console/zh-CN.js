@@ -134,6 +134,7 @@ export default {
     "不再向其分配新的 worker；仅当其他节点代理都无法处理时，才向其发送请求。",
   "It must be empty. Its usage and audit records stay.": "须先清空才能删除。其用量和审计记录会保留。",
   "It must know the documents' language, and cannot be changed later": "须支持文档所用的语言，创建后不能更改",
+  "It reads scanned pages and image files": "用于识别扫描页和图片文件",
   "It returns to normal service.": "该节点代理将恢复正常服务。",
   "It signs in to this console and to the admin API. You can pass on only your own roles.":
     "用于登录控制台和调用管理 API。只能授予您自己拥有的角色。",
@@ -396,6 +397,7 @@ export default {
   "Uses the list as you see it here, saved or not": "按当前编辑的词表测试，无需先保存",
   "Utilization": "利用率",
   "Version": "版本",
+  "Vision model": "视觉模型",
   "Waited {0} ms in the queue, behind {1} other requests.": "排队 {0} ms，前面有 {1} 个请求。",
   "Weight": "权重",
   "Weights": "权重大小",
@@ -433,6 +435,7 @@ export default {
   "others": "其他",
   "page {0}": "第 {0} 页",
   "queued": "排队中",
+  "read by {0}": "由 {0} 识别",
   "running": "运行中",
   "score {0}": "得分 {0}",
   "the model's own": "模型自身的上限",
@@ -448,8 +451,8 @@ export default {
   "{0} exists already. Choose another name, or edit it.": "{0} 已存在。请换一个名称，或直接编辑。",
   "{0} h": "{0} 小时",
   "{0} is larger than {1}. Scale it down.": "{0} 超过 {1}，请缩小后再添加。",
-  "{0} is not an image. Use PNG, JPEG, WebP or GIF.":
-    "{0} 不是图片。请使用 PNG、JPEG、WebP 或 GIF。",
+  "{0} is not an image. Use PNG, JPEG, WebP, GIF, BMP or TIFF.":
+    "{0} 不是图片。请使用 PNG、JPEG、WebP、GIF、BMP 或 TIFF。",
   "{0} min": "{0} 分钟",
   "{0} of {1}. Use the filter to find the others.": "共 {1} 条，显示 {0} 条；其余请用筛选查找。",
   "{0} requests a second": "每秒 {0} 次",

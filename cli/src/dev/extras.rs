@@ -1,5 +1,6 @@
 //! The models that `izar dev` serves beside the first one: all-MiniLM-L6-v2 for embeddings,
-//! ms-marco-MiniLM-L6-v2 for rankings, and on request Whisper base. All are licensed under Apache-2.0.
+//! ms-marco-MiniLM-L6-v2 for rankings, and on request Whisper base and SmolVLM-256M. All are
+//! licensed under Apache-2.0.
 //!
 //! They are fetched and deployed once chats are answered, and nothing depends on them. So a failure
 //! is one line of text.
@@ -42,6 +43,13 @@ pub const SPEECH: [Extra; 1] = [Extra {
     purpose: "transcriptions",
     repository: "openai/whisper-base",
     weights: "07cadb9f25677c8d50df603e66a98fbd842cce45047139baeb16e6219a1e807b",
+}];
+
+pub const VISION: [Extra; 1] = [Extra {
+    name: "smolvlm-256m",
+    purpose: "images",
+    repository: "HuggingFaceTB/SmolVLM-256M-Instruct",
+    weights: "74dea5904032e5ae99a2e0eef5179e6ac0f1dedc3ab0c7c2a5d4d387c843203e",
 }];
 
 /// Serves the models, and prints one line for each when it is ready or cannot be served.

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use izar_documents::document::Content;
+use izar_documents::document::{Content, Scans};
 use izar_documents::reader;
 use serde_json::Value;
 
@@ -42,7 +42,7 @@ async fn read(file: &Path) -> anyhow::Result<Content> {
         bytes.len() as u64 <= FILE_BYTES,
         "the file has more than 512 MiB; split it"
     );
-    reader::document(&file.to_string_lossy(), &bytes, |_| anyhow::Ok(())).await
+    reader::document(&file.to_string_lossy(), Scans::Omit, &bytes, |_| anyhow::Ok(())).await
 }
 
 fn human(content: &Content) -> String {

@@ -163,7 +163,7 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
 
 /// Returns the number of endpoints, and the endpoints with the request to send.
 async fn targets(target: &Target, common: &Common) -> anyhow::Result<(usize, Arc<Targets>)> {
-    let (endpoints, key, model) = target.resolve(common).await?;
+    let (endpoints, key, model) = target.resolve(common, false).await?;
     ensure!(
         endpoints.len() > 1,
         "--endpoint: list the controllers of both sites"

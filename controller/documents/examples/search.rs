@@ -32,6 +32,7 @@ fn main() {
                     heading,
                     page,
                     text: words(120, random),
+                    read_by: None,
                 },
                 &vector,
             );

@@ -1,8 +1,8 @@
 //! Reads the paragraphs of a document, with the headings above them and their pages.
 //!
 //! The result says what a person sees in the document. Each format's module turns its file into blocks
-//! (`outline`), and counts what it has to leave out (`gaps`). Pictures are not read: there is no optical
-//! character recognition.
+//! (`outline`), and counts what it has to leave out (`gaps`). Scanned pages and image files need a vision
+//! model (`scan`); pictures beside text are not read.
 //!
 //! Libraries parse the files, but the text is put together here, because ready-made converters discard
 //! the formatting that decides what a dose is. On a set of hard files, judged by their text alone:
@@ -32,6 +32,7 @@ mod package;
 mod pdf;
 mod plain;
 mod pptx;
+pub mod scan;
 mod script;
 mod symbols;
 mod table;
@@ -42,6 +43,7 @@ mod xlsx;
 
 use serde::{Deserialize, Serialize};
 
+use crate::image;
 pub use format::Format;
 use gaps::Gaps;
 pub use gaps::Warning;
@@ -53,9 +55,21 @@ pub(crate) const TEXT_BYTES: usize = 64 << 20;
 /// What was read from a document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// At least one.
+    /// At least one, unless there are `scans`.
     pub paragraphs: Vec<Paragraph>,
     pub warnings: Vec<Warning>,
+    /// The pages that a vision model has yet to read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub scans: Vec<u32>,
+}
+
+/// What happens to scanned pages and image files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scans {
+    /// They are left out with a warning. A file that has nothing else is refused.
+    Omit,
+    /// They are listed in [`Content::scans`].
+    List,
 }
 
 /// A paragraph, an item of a list, or a row of a table.
@@ -63,9 +77,12 @@ pub struct Content {
 pub struct Paragraph {
     /// The headings above it, outermost first, as in `Dosage > Children`. May be empty.
     pub heading: String,
-    /// Counts from 1. Only PDFs and presentations have pages.
+    /// Counts from 1. Only PDFs, presentations and images have pages.
     pub page: Option<u32>,
     pub text: String,
+    /// The vision model that has read it from a scan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_by: Option<String>,
 }
 
 /// Why a document cannot be read.
@@ -78,12 +95,20 @@ pub enum Error {
     },
     #[error("the {0} is protected by a password; upload a copy without one")]
     Password(&'static str),
-    #[error("the PDF has no text, so it is probably a scan; run it through OCR first")]
+    #[error(
+        "the PDF has no text, so it is probably a scan; add it to a knowledge base that has a `vision_model`, or run it through OCR first"
+    )]
     Scanned,
     #[error("the PDF's fonts do not say which characters they show; run it through OCR first")]
     Unmapped,
-    #[error("the file is a picture; run it through OCR first")]
+    #[error(
+        "the file is a picture; add it to a knowledge base that has a `vision_model`, or run it through OCR first"
+    )]
     Picture,
+    #[error(transparent)]
+    Image(#[from] image::Error),
+    #[error(transparent)]
+    Scaling(#[from] izar_vision::Error),
     #[error(
         "the file is {0}; a knowledge base takes PDF, Word, Excel, PowerPoint, CSV, HTML, Markdown and text"
     )]
@@ -102,11 +127,17 @@ pub enum Error {
 
 /// Reads a file. `named` is the format that its name suggests, which counts only where the content
 /// leaves a doubt.
-pub fn read(named: Format, file: &[u8]) -> Result<Content, Error> {
+pub fn read(named: Format, scans: Scans, file: &[u8]) -> Result<Content, Error> {
+    let mut scanned = Vec::new();
     let mut outline = Outline::default();
     let mut gaps = Gaps::default();
     let blocks = match Format::of_binary(file)? {
-        Some(Format::Pdf) => pdf::read(file, &mut gaps)?,
+        Some(Format::Pdf) => pdf::read(file, scans, &mut scanned, &mut gaps)?,
+        Some(Format::Image) if scans == Scans::Omit => return Err(Error::Picture),
+        Some(Format::Image) => {
+            scanned.extend(1..=image::count_pages(file)?);
+            Vec::new()
+        }
         Some(Format::Docx) => docx::read(file, &mut gaps)?,
         Some(Format::Xlsx) => xlsx::read(file, &mut gaps)?,
         Some(Format::Pptx) => pptx::read(file, &mut gaps)?,
@@ -125,15 +156,36 @@ pub fn read(named: Format, file: &[u8]) -> Result<Content, Error> {
         outline.push(block)?;
     }
 
-    let paragraphs = outline.finish()?;
-    let warnings = gaps.into_warnings();
-    match (paragraphs.first(), warnings.first()) {
-        (None, None) => Err(Error::Empty),
-        (None, Some(warning)) => Err(Error::OnlyGaps(warning.message.clone())),
-        _ => Ok(Content {
-            paragraphs,
-            warnings,
-        }),
+    if scanned.len() > scan::PAGES {
+        return Err(Error::TooLarge("2,000 scanned pages"));
+    }
+
+    let content = Content {
+        paragraphs: outline.finish()?,
+        warnings: gaps.into_warnings(),
+        scans: scanned,
+    };
+    content.unless_empty()
+}
+
+impl Content {
+    /// Adds what a model has read of its `scans`, each page after the text that was typed on it.
+    pub fn with_scans(mut self, read: Self) -> Result<Self, Error> {
+        self.scans.clear();
+        self.paragraphs.extend(read.paragraphs);
+        self.paragraphs.sort_by_key(|paragraph| paragraph.page);
+        self.warnings.splice(..0, read.warnings);
+        self.unless_empty()
+    }
+
+    fn unless_empty(self) -> Result<Self, Error> {
+        if !self.paragraphs.is_empty() || !self.scans.is_empty() {
+            return Ok(self);
+        }
+        Err(match self.warnings.first() {
+            None => Error::Empty,
+            Some(warning) => Error::OnlyGaps(warning.message.clone()),
+        })
     }
 }
 

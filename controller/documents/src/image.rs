@@ -42,6 +42,8 @@ pub enum Error {
     Unknown,
     #[error("the file is {0}, which is not read; convert it to PNG or JPEG")]
     Unsupported(&'static str),
+    #[error("the file is an SVG drawing, which is not read; convert it to PNG")]
+    Svg,
     #[error(
         "the file is a PDF, not an image; add it to a knowledge base, or send its pages as PNG or JPEG"
     )]
@@ -51,8 +53,8 @@ pub enum Error {
         format: &'static str,
         reason: String,
     },
-    #[error("the image has {0} bytes, and the limit is 64 MiB; scale it down, or save it as JPEG")]
-    Bytes(usize),
+    #[error("the image has more than 64 MiB; scale it down, or save it as JPEG")]
+    Bytes,
     #[error(
         "the image has {} x {} pixels, and the limit is 128 million; scale it down", .0.width, .0.height
     )]
@@ -68,7 +70,7 @@ pub enum Error {
 pub fn check_start(file: &[u8]) -> Result<&'static str, Error> {
     let format = Format::of(file)?;
     if file.len() > FILE_BYTES {
-        return Err(Error::Bytes(file.len()));
+        return Err(Error::Bytes);
     }
     Ok(format.media_type())
 }
@@ -133,7 +135,7 @@ impl Format {
         } else if has(0, &[b"%PDF-"]) {
             Err(Error::Pdf)
         } else if file.windows(4).take(1024).any(|bytes| bytes == b"<svg") {
-            Err(Error::Unsupported("an SVG drawing"))
+            Err(Error::Svg)
         } else {
             Err(Error::Unknown)
         }

@@ -1,7 +1,8 @@
 //! Groups the paragraphs of a document into passages.
 //!
-//! A passage never spans two sections or two pages, so that it can be cited. A paragraph that is too
-//! long is cut between sentences, and a sentence that is too long between words.
+//! A passage never spans two sections or two pages, so that it can be cited, and never mixes typed text
+//! with what a model has read. A paragraph that is too long is cut between sentences, and a sentence
+//! that is too long between words.
 
 use crate::document::Paragraph;
 
@@ -59,8 +60,11 @@ pub fn split<E>(
     count: &dyn Fn(&str) -> usize,
     mut take: impl FnMut(Passage) -> Result<(), E>,
 ) -> Result<(), E> {
-    for section in paragraphs.chunk_by(|a, b| (&a.heading, a.page) == (&b.heading, b.page)) {
-        let Paragraph { heading, page, .. } = &section[0];
+    let same_section = |a: &Paragraph, b: &Paragraph| {
+        (&a.heading, a.page, &a.read_by) == (&b.heading, b.page, &b.read_by)
+    };
+    for section in paragraphs.chunk_by(same_section) {
+        let Paragraph { heading, page, read_by, .. } = &section[0];
         let skipped = heading.chars().count().saturating_sub(HEADING_CHARS);
         let heading: String = heading.chars().skip(skipped).collect();
         let room = size
@@ -73,6 +77,7 @@ pub fn split<E>(
             false => take(Passage {
                 heading: heading.clone(),
                 page: *page,
+                read_by: read_by.clone(),
                 text,
             }),
         };
@@ -171,6 +176,7 @@ mod tests {
         let paragraph = |(heading, text): &(&str, &str)| Paragraph {
             heading: (*heading).to_owned(),
             page: None,
+read_by: None,
             text: (*text).to_owned(),
         };
         let paragraphs: Vec<_> = paragraphs.iter().map(paragraph).collect();
@@ -211,6 +217,7 @@ mod tests {
         let paragraph = Paragraph {
             heading: String::new(),
             page: None,
+read_by: None,
             text: "a. ".repeat(100_000),
         };
         let counted = std::cell::Cell::new(0);

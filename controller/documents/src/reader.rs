@@ -24,7 +24,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
-use crate::document::{Content, Format};
+use crate::document::scan::Transcript;
+use crate::document::{Content, Format, Scans};
 pub use confine::Confinement;
 pub use process::main;
 
@@ -66,7 +67,9 @@ pub struct Status {
 /// The argument of a process, as JSON.
 #[derive(Serialize, Deserialize)]
 enum Task {
-    Document(Format, Option<Conversion>),
+    Document(Format, Scans, Option<Conversion>),
+    Page(u32),
+    Transcript,
     Image(Processor),
     Recording,
     Probe,
@@ -90,15 +93,16 @@ impl Drop for Group {
 }
 
 /// Refuses a document whose start shows that it cannot be read. It is quick, and starts no process.
-pub fn check_start(named: Format, start: &[u8]) -> Result<(), crate::document::Error> {
-    named.check_start(start, || office::installation().is_some())
+pub fn check_start(named: Format, scans: Scans, start: &[u8]) -> Result<(), crate::document::Error> {
+    named.check_start(scans, start, || office::installation().is_some())
 }
 
 /// Reads a document. `reserve` is asked before memory is taken for its paragraphs.
 pub async fn document<E: From<Error>>(
     name: &str,
+    scans: Scans,
     file: &[u8],
-    mut reserve: impl FnMut(usize) -> Result<(), E>,
+    reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Content, E> {
     let scratch;
     let mut conversion = None;
@@ -116,9 +120,29 @@ pub async fn document<E: From<Error>>(
             scratch: scratch.path().to_owned(),
         });
     }
-    let task = Task::Document(Format::of(name).unwrap_or_default(), conversion);
-    let json = run(task, file, |bytes| reserve(JSON_COPIES * bytes)).await?;
-    Ok(parse(move || Ok(serde_json::from_slice(&json)?)).await?)
+    let task = Task::Document(Format::of(name).unwrap_or_default(), scans, conversion);
+    content(task, file, reserve).await
+}
+
+/// Returns one of the [`Content::scans`] of a file as a PNG, or `None` if it is blank. `reserve` is asked
+/// before memory is taken for it.
+pub async fn page<E: From<Error>>(
+    file: &[u8],
+    page: u32,
+    reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Option<Vec<u8>>, E> {
+    let png = run(Task::Page(page), file, reserve).await?;
+    Ok(Some(png).filter(|png| !png.is_empty()))
+}
+
+/// Reads a model's answers about scanned pages, for [`Content::with_scans`]. They are parsed in a process
+/// too, because a page can dictate them.
+pub async fn transcript<E: From<Error>>(
+    transcript: &Transcript,
+    reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Content, E> {
+    let json = serde_json::to_vec(transcript).expect("strings and numbers are JSON");
+    content(Task::Transcript, &json, reserve).await
 }
 
 /// Decodes an image of one page, and scales it for a model. `reserve` is asked before memory is taken for
@@ -149,6 +173,15 @@ pub async fn status() -> Result<Status, Error> {
         confinement: serde_json::from_slice(&json).map_err(std::io::Error::from)?,
         libreoffice: office::installation().is_some(),
     })
+}
+
+async fn content<E: From<Error>>(
+    task: Task,
+    file: &[u8],
+    mut reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Content, E> {
+    let json = run(task, file, |bytes| reserve(JSON_COPIES * bytes)).await?;
+    Ok(parse(move || Ok(serde_json::from_slice(&json)?)).await?)
 }
 
 async fn run<E: From<Error>>(

@@ -11,12 +11,13 @@ mod indexes;
 mod ingest;
 mod ranking;
 pub mod readings;
+mod scans;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use izar_common::id::{DeploymentId, Hash, ItemId};
-use izar_documents::document::Warning;
+use izar_documents::document::{Scans, Warning};
 use izar_inference::auth::Caller;
 use izar_inference::compute::compute;
 use izar_inference::error::Error;
@@ -33,6 +34,7 @@ use serde_json::{Map, Value};
 pub use ground::ground;
 pub use indexes::{Knowledge, forget_removed};
 pub use ingest::{check_file, ingest};
+pub use scans::vision_model;
 
 /// The longest query, in bytes. An embedding model reads less.
 const QUERY_BYTES: usize = 8 << 10;
@@ -51,6 +53,9 @@ pub struct Store {
     /// See `readings`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub edition: Option<u16>,
+    /// The model that reads scans. Its revision may change, because only its text is stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vision_model: Option<DeploymentId>,
 }
 
 /// The label of a [`Kind::Document`].
@@ -188,6 +193,13 @@ pub fn file_of(document: &Item) -> ItemId {
 }
 
 impl Store {
+    fn scans(&self) -> Scans {
+        match self.vision_model {
+            Some(_) => Scans::List,
+            None => Scans::Omit,
+        }
+    }
+
     /// Finds its model, and checks that it is still the same.
     fn embedder(&self, inference: &Inference, caller: &Caller) -> Result<Served, Error> {
         let served = models::find(inference, caller, self.model.as_str())?;

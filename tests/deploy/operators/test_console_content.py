@@ -155,9 +155,9 @@ class Content(Single):
         user = self.user(self.ready)
         user.visit("chat")
         user.fill({"System prompt": "Be brief.", "Token limit": "5", "temperature": "0", "Thinking": "off"})
-        (self.folder / "large.png").write_bytes(bytes((3 << 20) + 1))
+        (self.folder / "large.png").write_bytes(bytes((20 << 20) + 1))
         user.choose("Add images", ROOT / "docs/console.png", ROOT / "LICENSE", self.folder / "large.png")
-        expect(user.front.get_by_role("alert")).to_contain_text(["LICENSE is not an image", "larger than 3 MiB"])
+        expect(user.front.get_by_role("alert")).to_contain_text(["LICENSE is not an image", "larger than 20 MiB"])
         with user.page.expect_request("**/chat/completions") as sent:
             expect(user.say("What is this?")).to_contain_text(re.compile("refused this message with its images: .+"))
         body = sent.value.post_data_json

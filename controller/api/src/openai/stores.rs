@@ -34,6 +34,7 @@ struct Creation {
     model: Option<String>,
     query_prefix: Option<String>,
     passage_prefix: Option<String>,
+    vision_model: Option<String>,
 }
 
 pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
@@ -66,6 +67,9 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
         Some(_) => text(field, given),
         None => Ok(own.to_owned()),
     };
+    let vision_model = creation
+        .vision_model
+        .map(|name| knowledge::vision_model(&gateway.inference, &taken.caller, &name));
     let label = Store {
         name: text("name", creation.name)?,
         metadata: creation.metadata.unwrap_or_default(),
@@ -78,13 +82,14 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
             prompts.document(),
         )?,
         edition: readings::edition(&gateway.inference),
+        vision_model: vision_model.transpose()?,
     };
     objects::check_pairs(
         "metadata",
         label.metadata.iter().map(|(key, value)| (key, &**value)),
     )?;
     let additions = documents::Addition::each(creation.file_ids, None, creation.chunking_strategy);
-    let checked = documents::check(&gateway, &taken, additions).await?;
+    let checked = documents::check(&gateway, &taken, &label, additions).await?;
 
     let item = items::new(&gateway.inference, &taken.caller, Kind::Store, Vec::new());
     let item = items::put(&gateway.inference, item, &label, &[]).await?;
@@ -133,7 +138,8 @@ async fn object(gateway: &Gateway, item: &Item) -> Result<Value, Error> {
         .read(|state| state.owned(item).map(|owned| owned.bytes).sum());
     Ok(json!({
         "id": format!("{STORE}{}", item.id), "object": "vector_store", "created_at": objects::created(item),
-        "name": label.name, "metadata": label.metadata, "model": label.model, "status": status,
+        "name": label.name, "metadata": label.metadata, "model": label.model,
+        "vision_model": label.vision_model, "status": status,
         "file_counts": counts, "usage_bytes": bytes, "last_active_at": null, "expires_at": null,
     }))
 }

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::gaps::Gaps;
 use super::package::Package;
-use super::{Error, damaged, plain};
+use super::{Error, Scans, damaged, plain};
+use crate::image;
 
 const COMPOUND_FILE: &[u8] = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1";
 const RTF: &[u8] = b"{\\rtf";
 const ZIP: &[u8] = b"PK\x03\x04";
-const PICTURES: [&[u8]; 5] = [b"\x89PNG", b"\xff\xd8\xff", b"GIF89a", b"II*\0", b"MM\0*"];
 const ARCHIVES: [&[u8]; 4] = [b"\x1f\x8b", b"Rar!\x1a", b"7z\xbc\xaf", b"\xfd7zXZ"];
 
 /// How much of a file a first look takes in.
@@ -49,6 +49,8 @@ pub enum Format {
     Xls,
     /// Also the presentations of WPS and OpenDocument.
     Ppt,
+    /// A photo or a scan. Only its content shows that.
+    Image,
 }
 
 impl Format {
@@ -79,6 +81,7 @@ impl Format {
     /// Refuses a file whose start shows that it cannot be read. This parses no format either.
     pub(crate) fn check_start(
         self,
+        scans: Scans,
         file: &[u8],
         has_libreoffice: impl FnOnce() -> bool,
     ) -> Result<(), Error> {
@@ -98,9 +101,11 @@ impl Format {
             {
                 return Err(Error::Unsupported("a ZIP archive"));
             }
-        } else if Self::of_binary(start)?.is_none()
-            && !start.windows(5).any(|bytes| bytes == b"%PDF-")
-        {
+        } else if let Some(format) = Self::of_binary(start)? {
+            if format == Self::Image && scans == Scans::Omit {
+                return Err(Error::Picture);
+            }
+        } else if !start.windows(5).any(|bytes| bytes == b"%PDF-") {
             Self::of_text(self, &plain::decode(self, start, &mut Gaps::default())?)?;
         }
         Ok(())
@@ -108,7 +113,6 @@ impl Format {
 
     /// Returns `None` for what may be text.
     pub(crate) fn of_binary(file: &[u8]) -> Result<Option<Self>, Error> {
-        let starts_with_any = |marks: &[&[u8]]| marks.iter().any(|mark| file.starts_with(mark));
         if let Some(format) = open_document(file) {
             Ok(Some(format))
         } else if file.starts_with(ZIP) {
@@ -117,12 +121,14 @@ impl Format {
             compound(file).map(Some)
         } else if file.starts_with(RTF) {
             Ok(Some(Self::Doc))
-        } else if starts_with_any(&PICTURES) {
-            Err(Error::Picture)
-        } else if starts_with_any(&ARCHIVES) {
+        } else if ARCHIVES.iter().any(|mark| file.starts_with(mark)) {
             Err(Error::Unsupported("a compressed archive"))
         } else {
-            Ok(is_pdf(file).then_some(Self::Pdf))
+            match image::Format::of(file) {
+                Ok(_) => Ok(Some(Self::Image)),
+                Err(error @ image::Error::Unsupported(_)) => Err(error.into()),
+                Err(_) => Ok(is_pdf(file).then_some(Self::Pdf)),
+            }
         }
     }
 
@@ -171,6 +177,7 @@ impl Format {
             Self::Xlsx | Self::Xls => "spreadsheet",
             Self::Pptx | Self::Ppt => "presentation",
             Self::Doc => "Word file",
+            Self::Image => "image",
         }
     }
 }

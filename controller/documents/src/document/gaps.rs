@@ -20,6 +20,8 @@ pub struct Warning {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Gap {
     DamagedPages,
+    DamagedScans,
+    UnreadPages,
     ScannedPages,
     Unmapped,
     Undecodable,
@@ -36,6 +38,7 @@ pub(super) enum Gap {
     Struck,
     Hidden,
     White,
+    BlankPages,
 }
 
 #[derive(Default)]
@@ -100,10 +103,21 @@ impl Gap {
                 "pages with damaged content or fonts",
                 "text may be missing, so export the file again",
             ),
+            Self::DamagedScans => (
+                "damaged_scans",
+                "scanned pages that cannot be decoded",
+                "they are left out, so scan them again",
+            ),
+            Self::UnreadPages => (
+                "unread_pages",
+                "scanned pages for which the model's answer was empty, cut off or in a loop",
+                "they are left out, so scan them again or use another `vision_model`",
+            ),
+            Self::BlankPages => ("blank_pages", "pages that look blank", LEFT_OUT),
             Self::ScannedPages => (
                 "pages_without_text",
                 "pages with little or no text",
-                "if they are scans, run the file through OCR",
+                "if they are scans, use a knowledge base that has a `vision_model`, or run the file through OCR",
             ),
             Self::Unmapped => (
                 "unmapped_characters",

@@ -91,6 +91,7 @@ impl Outline {
             heading,
             page: self.page,
             text,
+            read_by: None,
         });
         Ok(())
     }

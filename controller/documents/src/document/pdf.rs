@@ -3,7 +3,7 @@
 //! A PDF has no paragraphs, tables or superscripts, only glyphs and lines at positions. `canvas` records
 //! them, `marks` applies the lines that change a text, `notes` finds footnotes, `spans` joins glyphs,
 //! `grid` and `aligned` find tables, and `columns` and `layout` the order of reading. Positions are in
-//! points, from the top left.
+//! points, from the top left. `paint` makes the picture of a scanned page.
 
 mod aligned;
 mod canvas;
@@ -14,6 +14,7 @@ mod grid;
 mod layout;
 mod marks;
 mod notes;
+mod paint;
 mod spans;
 mod vertical;
 
@@ -26,13 +27,18 @@ use super::gaps::{Gap, Gaps};
 use super::outline::Block;
 use super::symbols::UNKNOWN;
 use super::table::{Row, Table};
-use super::{Error, damaged};
+use super::{Error, Scans, damaged};
+use crate::image::Picture;
 use canvas::Drawing;
 use fonts::Fonts;
 use layout::Part;
 
 /// A scanner's stamp, or a page number and a running title, has fewer characters.
 const STAMP_CHARS: usize = 40;
+
+/// A picture that fills most of a page is a scan if fewer characters are typed on it: the lines of an
+/// archive or a fax server, or the entries in a form.
+const LONG_STAMP_CHARS: usize = 400;
 
 /// The share of a page, at its top and at its bottom, that running titles are in.
 const MARGIN: f64 = 0.085;
@@ -44,7 +50,22 @@ struct OpenTable {
     columns: usize,
 }
 
-pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+/// What tells a scanned page from a typed one.
+struct Look {
+    characters: usize,
+    /// The share of the page that pictures cover.
+    pictured: f64,
+    has_outlines: bool,
+    is_recognized: bool,
+}
+
+/// With `Scans::List`, it adds the numbers of scanned pages to `scanned`.
+pub(super) fn read(
+    file: &[u8],
+    scans: Scans,
+    scanned: &mut Vec<u32>,
+    gaps: &mut Gaps,
+) -> Result<Vec<Block>, Error> {
     let pdf = open(file, gaps)?;
     let cache = InterpreterCache::new();
     let mut fonts = Fonts::new(&pdf);
@@ -63,9 +84,18 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
             .filter(|c| *c != ' ')
             .collect();
         characters += text.chars().count();
-        if count_gaps(&drawing, &text, gaps) {
-            text.retain(char::is_alphabetic);
-            stamps.push(text);
+        count_characters(&text, gaps);
+        let look = Look::of(&drawing, &text);
+        match look.gap() {
+            Some(gap) if scans == Scans::List && look.suits_model(gap) => scanned.push(number),
+            Some(gap) => {
+                gaps.add(gap, 1);
+                if look.is_only_scan(gap) {
+                    text.retain(char::is_alphabetic);
+                    stamps.push(text);
+                }
+            }
+            None => {}
         }
         write_page(drawing, &mut open_table, &mut blocks, gaps)?;
     }
@@ -74,11 +104,20 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         Err(damaged("PDF", "none of its pages can be read"))
     } else if stamps.len() == pdf.pages().len() && stamps.iter().all(|stamp| *stamp == stamps[0]) {
         Err(Error::Scanned)
-    } else if 2 * gaps.count(Gap::Unmapped) > characters {
+    } else if scanned.is_empty() && 2 * gaps.count(Gap::Unmapped) > characters {
         Err(Error::Unmapped)
     } else {
         Ok(blocks)
     }
+}
+
+/// The picture of a page, which counts from 1.
+pub(super) fn picture(file: &[u8], page: u32) -> Result<Picture, Error> {
+    let pdf = open(file, &mut Gaps::default())?;
+    let cache = InterpreterCache::new();
+    let found = pdf.pages().iter().nth(page as usize - 1);
+    let picture = found.and_then(|found| paint::paint(found, &cache));
+    picture.ok_or_else(|| damaged("PDF", format!("the scan on page {page} cannot be decoded")))
 }
 
 fn open(file: &[u8], gaps: &mut Gaps) -> Result<Pdf, Error> {
@@ -122,24 +161,42 @@ fn open(file: &[u8], gaps: &mut Gaps) -> Result<Pdf, Error> {
     Ok(pdf)
 }
 
-/// Returns whether the page is nothing but a scan, perhaps with a stamp.
-fn count_gaps(drawing: &Drawing, text: &str, gaps: &mut Gaps) -> bool {
+fn count_characters(text: &str, gaps: &mut Gaps) {
     gaps.add(Gap::Unmapped, text.matches(UNKNOWN).count());
     gaps.add(Gap::RightToLeft, text.matches(|c| matches!(c, '\u{590}'..='\u{8ff}' | '\u{fb1d}'..='\u{fdcf}' | '\u{fe70}'..='\u{fefc}')).count());
-    if drawing.is_recognized {
-        return false;
+}
+
+impl Look {
+    fn of(drawing: &Drawing, text: &str) -> Self {
+        Self {
+            characters: text.chars().count(),
+            pictured: drawing.pictures.iter().map(Rect::area).sum::<f64>() / drawing.page.area(),
+            // Text that was converted to outlines has about ten curves a character.
+            has_outlines: drawing.curves > 1000,
+            is_recognized: drawing.is_recognized,
+        }
     }
-    let pictured = drawing.pictures.iter().map(Rect::area).sum::<f64>() / drawing.page.area();
-    // Text that was converted to outlines has about ten curves a character.
-    let has_outlines = drawing.curves > 1000;
-    let is_scan = text.is_empty()
-        || (text.chars().count() < STAMP_CHARS && (pictured > 0.03 || has_outlines));
-    if is_scan {
-        gaps.add(Gap::ScannedPages, 1);
-    } else if pictured > 0.08 || has_outlines {
-        gaps.add(Gap::Pictures, 1);
+
+    /// What the page's text lacks, if no model reads it.
+    fn gap(&self) -> Option<Gap> {
+        let is_pictured = |share| self.pictured > share || self.has_outlines;
+        if self.is_recognized {
+            None
+        } else if self.characters == 0 || (self.characters < STAMP_CHARS && is_pictured(0.03)) {
+            Some(Gap::ScannedPages)
+        } else {
+            is_pictured(0.08).then_some(Gap::Pictures)
+        }
     }
-    is_scan && (text.is_empty() || pictured > 0.5)
+
+    fn suits_model(&self, gap: Gap) -> bool {
+        gap == Gap::ScannedPages || (self.characters < LONG_STAMP_CHARS && self.pictured > 0.5)
+    }
+
+    /// Whether the page is nothing but a scan, perhaps with a stamp.
+    fn is_only_scan(&self, gap: Gap) -> bool {
+        gap == Gap::ScannedPages && (self.characters == 0 || self.pictured > 0.5)
+    }
 }
 
 fn write_page(

@@ -2,6 +2,7 @@
 
 mod office;
 mod pdf;
+mod scan;
 mod text;
 
 use rand::prelude::*;
@@ -10,7 +11,7 @@ use super::*;
 
 /// A line for each paragraph, after its heading if it has one, and a line for each warning.
 fn lines(named: Format, file: impl AsRef<[u8]>) -> Vec<String> {
-    let content = read(named, file.as_ref()).unwrap();
+    let content = read(named, Scans::Omit, file.as_ref()).unwrap();
     let paragraphs = content
         .paragraphs
         .into_iter()
@@ -29,7 +30,7 @@ fn lines(named: Format, file: impl AsRef<[u8]>) -> Vec<String> {
 }
 
 fn refusal(named: Format, file: impl AsRef<[u8]>) -> String {
-    read(named, file.as_ref()).unwrap_err().to_string()
+    read(named, Scans::Omit, file.as_ref()).unwrap_err().to_string()
 }
 
 #[test]
@@ -152,7 +153,7 @@ fn damaged_files_are_refused_or_give_clean_paragraphs() {
             let at = random.random_range(0..file.len());
             file[at] = *file.choose(&mut random).unwrap();
         }
-        let result = std::panic::catch_unwind(|| read(format, &file))
+        let result = std::panic::catch_unwind(|| read(format, Scans::Omit, &file))
             .unwrap_or_else(|_| panic!("seed {seed}"));
         for Paragraph { text, .. } in result.into_iter().flat_map(|content| content.paragraphs) {
             assert!(

@@ -1,6 +1,11 @@
-//! Decoded pixels, and turning and stretching them.
+//! Decoded pixels, and turning and scaling them.
 
 use izar_common::image::Size;
+use izar_vision::{Filter, Rounding};
+use zune_png::PngEncoder;
+use zune_png::zune_core::bit_depth::BitDepth;
+use zune_png::zune_core::colorspace::ColorSpace;
+use zune_png::zune_core::options::EncoderOptions;
 
 /// An image in RGB.
 #[derive(Clone, PartialEq, Eq)]
@@ -32,7 +37,7 @@ impl Picture {
     }
 
     /// Repeats rows or columns to reach a larger size.
-    pub(super) fn stretch(self, size: Size) -> Self {
+    pub(crate) fn stretch(self, size: Size) -> Self {
         if size == self.size {
             return self;
         }
@@ -43,6 +48,31 @@ impl Picture {
                 nearest(y, self.size.height, size.height),
             )
         })
+    }
+
+    /// Scales down each side that is longer than given.
+    pub(crate) fn shrink(self, width: f64, height: f64) -> Result<Self, izar_vision::Error> {
+        let source = izar_vision::Picture::new(self.size, &self.rgb)?;
+        let size = Size {
+            width: (width as u32).clamp(1, self.size.width),
+            height: (height as u32).clamp(1, self.size.height),
+        };
+        if size == self.size {
+            return Ok(self);
+        }
+        let scaled = source.resize(size, Filter::Bilinear, Rounding::Torch);
+        let rgb = scaled.rgb.into_owned();
+        Ok(Self { size, rgb })
+    }
+
+    pub(crate) fn to_png(&self) -> Vec<u8> {
+        let (width, height) = (self.size.width as usize, self.size.height as usize);
+        let options = EncoderOptions::new(width, height, ColorSpace::RGB, BitDepth::Eight);
+        let mut png = Vec::new();
+        PngEncoder::new(&self.rgb, options)
+            .encode(&mut png)
+            .expect("the pixels have this size");
+        png
     }
 
     /// Makes a picture whose pixel at `(x, y)` is ours at `source(x, y)`.

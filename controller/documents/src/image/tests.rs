@@ -1,4 +1,4 @@
-//! Holds the decoders against Pillow, on the files of `tests/golden/pictures.py`, and damages those files.
+//! Holds the decoders against Pillow, on the files of `tests/golden/image_files.py`, and damages those files.
 
 use std::path::Path;
 
@@ -6,6 +6,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
+use crate::document::scan;
 
 struct Case {
     name: String,
@@ -15,7 +16,7 @@ struct Case {
 }
 
 fn golden(name: &str) -> Vec<u8> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/pictures");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/image_files");
     std::fs::read(folder.join(name)).unwrap()
 }
 
@@ -29,7 +30,7 @@ fn ppm(name: &str) -> Picture {
     }
 }
 
-fn cases() -> Vec<Case> {
+fn cases(index: &str) -> Vec<Case> {
     let case = |line: &str| {
         let words: Vec<_> = line.split(' ').collect();
         Case {
@@ -39,7 +40,7 @@ fn cases() -> Vec<Case> {
             tolerance: words[2].parse().unwrap(),
         }
     };
-    let index = String::from_utf8(golden("index.txt")).unwrap();
+    let index = String::from_utf8(golden(index)).unwrap();
     index.lines().map(case).collect()
 }
 
@@ -70,8 +71,26 @@ fn every_kind_of_file_has_the_pixels_that_pillow_sees() {
         Ok(picture) => case.mismatch(&picture),
         Err(error) => Some(format!("{}: {error}", case.name)),
     };
-    let wrong: Vec<_> = cases().iter().filter_map(wrong).collect();
+    let wrong: Vec<_> = cases("images.txt").iter().filter_map(wrong).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_scanned_page_of_a_pdf_has_the_pixels_that_went_into_it() {
+    let wrong = |case: &Case| match scan::picture(&case.file, 1) {
+        Ok(png) => case.mismatch(&decode(&png.expect(&case.name)).unwrap()),
+        Err(error) => Some(format!("{}: {error}", case.name)),
+    };
+    let wrong: Vec<_> = cases("scans.txt").iter().filter_map(wrong).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_scan_that_is_cut_off_within_a_pdf_is_refused() {
+    let is_read = |name: &&str| scan::picture(&golden(name), 1).is_ok();
+    let mut names = vec!["cut-jpeg.pdf", "cut-ccitt.pdf", "cut-flate.pdf"];
+    names.retain(is_read);
+    assert!(names.is_empty(), "{names:?}");
 }
 
 #[test]
@@ -84,7 +103,7 @@ fn a_file_that_is_cut_off_is_refused_unless_all_of_its_pixels_are_there() {
             Some(format!("{length} bytes of {mismatch}"))
         })
     };
-    let wrong: Vec<_> = cases().iter().filter_map(wrong).collect();
+    let wrong: Vec<_> = cases("images.txt").iter().filter_map(wrong).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -99,7 +118,7 @@ fn a_jpeg_with_a_hole_is_refused_although_it_has_its_end() {
 
 #[test]
 fn random_damage_causes_no_panic_and_no_wrong_pixel_in_a_png() {
-    for (seed, case) in (0..).zip(cases()) {
+    for (seed, case) in (0..).zip(cases("images.txt")) {
         let mut random = StdRng::seed_from_u64(seed);
         for round in 0..40 {
             let mut file = case.file.clone();
@@ -155,7 +174,7 @@ fn a_long_file_is_refused_by_its_length() {
     file.resize(FILE_BYTES, 0);
     assert_eq!(check_start(&file).unwrap(), "image/jpeg");
     file.push(0);
-    assert!(matches!(check_start(&file), Err(Error::Bytes(_))));
+    assert!(matches!(check_start(&file), Err(Error::Bytes)));
 }
 
 #[test]

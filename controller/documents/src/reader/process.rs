@@ -7,7 +7,7 @@ use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::{Conversion, MEMORY_BYTES, REFUSED, TIMEOUT, Task, confine, office};
-use crate::document::{self, Format, TEXT_BYTES};
+use crate::document::{self, Content, Format, TEXT_BYTES, scan};
 use crate::{audio, image};
 
 /// The largest file that LibreOffice may write to its scratch folder.
@@ -29,7 +29,7 @@ pub fn main() -> anyhow::Result<()> {
     close_inherited_files()?;
     let task = serde_json::from_str(&std::env::args().nth(1).context("the task is missing")?)?;
     // A client waits for an image or a recording, but not for a document.
-    if matches!(task, Task::Document(..)) {
+    if matches!(task, Task::Document(..) | Task::Page(_) | Task::Transcript) {
         izar_common::priority::lower();
     }
     let mut file = Vec::new();
@@ -43,7 +43,7 @@ pub fn main() -> anyhow::Result<()> {
 }
 
 fn perform(task: Task, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
-    if let Task::Document(_, Some(conversion)) = &task {
+    if let Task::Document(_, _, Some(conversion)) = &task {
         file = convert(conversion, file)?;
     }
     let confinement = confine::fully();
@@ -56,15 +56,19 @@ fn perform(task: Task, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
             Ok([&head[..], b"\n", &image.pixels].concat())
         }
         Task::Recording => audio::decode(file).map_err(|error| anyhow::anyhow!("{error}")),
-        Task::Document(named, _) => {
-            let json = serde_json::to_vec(&document::read(named, &file)?)?;
-            anyhow::ensure!(
-                json.len() <= TEXT_BYTES,
-                document::Error::TooLarge("64 MiB of text")
-            );
-            Ok(json)
-        }
+        Task::Document(named, scans, _) => to_json(&document::read(named, scans, &file)?),
+        Task::Page(page) => Ok(scan::picture(&file, page)?.unwrap_or_default()),
+        Task::Transcript => to_json(&scan::read(&serde_json::from_slice(&file)?)?),
     }
+}
+
+fn to_json(content: &Content) -> anyhow::Result<Vec<u8>> {
+    let json = serde_json::to_vec(content)?;
+    anyhow::ensure!(
+        json.len() <= TEXT_BYTES,
+        document::Error::TooLarge("64 MiB of text")
+    );
+    Ok(json)
 }
 
 fn convert(conversion: &Conversion, file: Vec<u8>) -> anyhow::Result<Vec<u8>> {

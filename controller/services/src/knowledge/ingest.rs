@@ -17,6 +17,7 @@ use izar_inference::{Inference, internal, items};
 use izar_state::items::{Item, Kind};
 use izar_state::policy::Operation;
 
+use super::scans::Scanner;
 use super::{Document, Omissions, Store, file_of};
 
 /// Passages in one turn: a second or two of a processor's time, so that requests get their turn.
@@ -25,8 +26,8 @@ const PASSAGES_AT_ONCE: usize = 64;
 /// The most passages of a document, some 30,000 pages.
 const PASSAGE_LIMIT: usize = 100_000;
 
-/// How long a turn for passages is repeated.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// How long a turn for passages or for a page is repeated.
+pub const PATIENCE: Duration = Duration::from_secs(600);
 
 /// The tokens that a model adds to each text, with a margin for texts that are counted in pieces.
 const MARKERS: usize = 8;
@@ -35,7 +36,7 @@ const MARKERS: usize = 8;
 const LEAST_TOKENS: usize = 32;
 
 /// Refuses a file that plainly cannot be read, before it is added.
-pub async fn check_file(inference: &Inference, file: &Item, name: &str) -> Result<(), Error> {
+pub async fn check_file(inference: &Inference, store: &Store, file: &Item, name: &str) -> Result<(), Error> {
     let named = Format::of(name);
     // Version 0.1.0 accepts every file with such a name, so one bad file does not stop a batch.
     if let Some(Format::Text | Format::Markdown | Format::Html | Format::Pdf | Format::Docx) = named
@@ -46,6 +47,7 @@ pub async fn check_file(inference: &Inference, file: &Item, name: &str) -> Resul
         ..=1 => Err(izar_documents::document::Error::Empty),
         _ => reader::check_start(
             named.unwrap_or_default(),
+store.scans(),
             &items::part(inference, file, 1).await?,
         ),
     };
@@ -70,9 +72,10 @@ pub async fn ingest(inference: &Inference, document: &Item) -> Result<(), Error>
             Content {
                 paragraphs,
                 warnings,
+..
             },
             memory,
-        ) = read(inference, document, &label).await?;
+        ) = read(inference, document, &store, &label).await?;
         let (passages, memory) = threads
             .run_in_background(tenant, move || split(paragraphs, size, &served, memory))
             .await?;
@@ -112,18 +115,33 @@ fn size(served: &Served, store: &Store, label: &Document) -> Result<Size, Error>
 async fn read(
     inference: &Inference,
     document: &Item,
+    store: &Store,
     label: &Document,
 ) -> Result<(Content, Charge), Error> {
-    let _process = inference.shares.readers.enter(&document.tenant).await?;
+    let process = inference.shares.readers.enter(&document.tenant).await?;
     let file = items::find(inference, &document.project, file_of(document), |_| true)?;
     let mut memory = inference.memory.open(&document.tenant, &document.key);
     memory.reserve(file.bytes as usize)?;
-    let content = items::content(inference, &file).await?;
+    let file = items::content(inference, &file).await?;
     let reserve = |bytes| memory.reserve(bytes).map_err(Error::from);
-    Ok((
-        reader::document(&label.filename, &content, reserve).await?,
-        memory,
-    ))
+    let mut content = reader::document(&label.filename, store.scans(), &file, reserve).await?;
+    drop(process);
+
+    if let Some(model) = &store.vision_model
+        && !content.scans.is_empty()
+    {
+        let scanner = Scanner {
+            inference,
+            mandate: Mandate {
+                key: document.key.clone(),
+                operation: Operation::Files,
+                model: model.clone(),
+            },
+            file: &file,
+        };
+        content = Box::pin(scanner.complete(content, &mut memory)).await?;
+    }
+    Ok((content, memory))
 }
 
 /// Returns the passages. `memory` then pays for them, for their vectors, and for the stored form of both.
@@ -192,5 +210,6 @@ pub fn count(served: &Served, text: &str) -> usize {
 }
 
 fn bytes(paragraph: &Paragraph) -> usize {
-    size_of::<Paragraph>() + paragraph.heading.len() + paragraph.text.len()
+    let model = paragraph.read_by.as_ref().map_or(0, String::len);
+    size_of::<Paragraph>() + paragraph.heading.len() + paragraph.text.len() + model
 }

@@ -8,7 +8,7 @@ use izar_gateway::request::Taken;
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
 use izar_inference::items::{self, Failure, File};
-use izar_services::knowledge::{self, Document, file_of, readings};
+use izar_services::knowledge::{self, Document, Store, file_of, readings};
 use izar_state::items::{Item, Kind};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -157,6 +157,7 @@ fn check_attributes(attributes: &Map<String, Value>) -> Result<(), Error> {
 pub async fn check(
     gateway: &Gateway,
     taken: &Taken,
+    store: &Store,
     additions: Vec<Addition>,
 ) -> Result<Vec<(ItemId, Document)>, Error> {
     if additions.len() > FILES {
@@ -169,7 +170,7 @@ pub async fn check(
     for addition in additions {
         let file = objects::find(gateway, taken, FILE, &addition.file_id)?;
         let File { name: filename, .. } = items::label(&gateway.inference, &file).await?;
-        knowledge::check_file(&gateway.inference, &file, &filename).await?;
+        knowledge::check_file(&gateway.inference, store, &file, &filename).await?;
 
         let Attributes(attributes) = addition.attributes.unwrap_or_default();
         let (tokens, overlap) = match addition.chunking_strategy {
@@ -251,7 +252,9 @@ pub async fn add(
 
 async fn create(gateway: Gateway, taken: Taken) -> Answered {
     let store = named(&gateway, &taken)?;
-    let checked = check(&gateway, &taken, vec![body::parse(&taken.body)?]).await?;
+    let additions = vec![body::parse(&taken.body)?];
+    let label = items::label(&gateway.inference, &store).await?;
+    let checked = check(&gateway, &taken, &label, additions).await?;
     let added = add(&gateway, &taken, &store, checked).await?;
     answer(&object(&gateway, &added[0]).await?)
 }
@@ -296,11 +299,13 @@ async fn content(gateway: Gateway, taken: Taken) -> Answered {
             reason: error.to_string(),
         })?;
         drop(bytes);
-        let one = |Passage {
-                       heading,
-                       page,
-                       text,
-                   }: &Passage| json!({"type": "text", "text": text, "heading": heading, "page": page});
+        let one = |passage: &Passage| {
+            let mut part = json!({"type": "text", "text": passage.text, "heading": passage.heading, "page": passage.page});
+            if let Some(model) = &passage.read_by {
+                part["read_by"] = model.as_str().into();
+            }
+            part
+        };
         let rest = all.passages().get(skipped..).unwrap_or_default();
         let data: Value = rest.iter().take(limit).map(one).collect();
         let next = (rest.len() > limit).then(|| (skipped + limit).to_string());
@@ -347,13 +352,9 @@ async fn create_batch(gateway: Gateway, taken: Taken) -> Answered {
     if additions.is_empty() {
         return Err(Error::required("file_ids"));
     }
-    let added = add(
-        &gateway,
-        &taken,
-        &store,
-        check(&gateway, &taken, additions).await?,
-    )
-    .await?;
+    let label = items::label(&gateway.inference, &store).await?;
+    let checked = check(&gateway, &taken, &label, additions).await?;
+    let added = add(&gateway, &taken, &store, checked).await?;
     let ids: Vec<ItemId> = added.iter().map(|document| document.id).collect();
     let batch = items::new(
         &gateway.inference,

@@ -182,6 +182,9 @@ fn result(source: &Source) -> Value {
     if let Some(reranked) = source.reranked {
         result["reranked"] = reranked.into();
     }
+    if let Some(model) = &source.passage.read_by {
+        result["read_by"] = model.as_str().into();
+    }
     result
 }
 
@@ -209,7 +212,14 @@ pub fn annotations(text: &str, sources: &[Source]) -> Value {
             }
         }
     }
-    let one = |(index, source): (usize, &Source)| json!({"type": "file_citation", "file_id": format!("{FILE}{}", source.file), "filename": source.filename, "index": index});
+    let one = |(index, source): (usize, &Source)| {
+        let mut citation = json!({"type": "file_citation", "file_id": format!("{FILE}{}", source.file), "filename": source.filename, "index": index});
+        if let Some(model) = &source.passage.read_by {
+            citation["read_by"] = model.as_str().into();
+            citation["page"] = source.passage.page.into();
+        }
+        citation
+    };
     cited.into_iter().map(one).collect()
 }
 
@@ -233,6 +243,7 @@ mod tests {
             passage: Passage {
                 heading: String::new(),
                 page: None,
+read_by: None,
                 text: String::new(),
             },
         };

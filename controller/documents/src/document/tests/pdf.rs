@@ -2,7 +2,7 @@
 
 use super::{Format, lines, refusal};
 
-const SCAN: &str = "q 595 0 0 842 0 0 cm BI /W 1 /H 1 /BPC 8 /CS /G ID x EI Q ";
+pub const SCAN: &str = "q 595 0 0 842 0 0 cm BI /W 1 /H 1 /BPC 8 /CS /G ID x EI Q ";
 
 /// The font `L` is Courier, `C` is Chinese, and `U` does not say what it shows.
 pub fn file(pages: &[&str], annotations: &str) -> Vec<u8> {

@@ -1,12 +1,15 @@
-"""Writes `pictures/`: small images as phones, scanners and fax servers save them, and Pillow's pixels of each.
+"""Writes `image_files/`: small images as phones, scanners and fax servers save them, and Pillow's pixels of each.
 
-    pip install pillow tifffile imagecodecs && python tests/golden/pictures.py
+    pip install pillow tifffile imagecodecs && python tests/golden/image_files.py
 
-Each line of `index.txt` has a file, the PPM with its pixels, and by how much a sample may differ.
+Each line of `images.txt` and `scans.txt` has a file, the PPM with its pixels, and by how much a sample may differ.
 """
+
+# mypy: disable-error-code="import-not-found"
 
 import io
 import struct
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -148,23 +151,100 @@ def tiff_cases(rgb: Image.Image, rgba: Image.Image) -> Iterator[Case]:
     yield "thumbnail-first.tif", thumbnailed.getvalue(), 0, rgb
 
 
+def pdf(content: str, pictures: list[tuple[str, bytes]], rotate: int = 0) -> bytes:
+    """A page whose unit is a dot at 300 dpi. It can draw `/P0` and so on, which are the objects from 5 on."""
+    names = "".join(f"/P{index} {5 + index} 0 R" for index in range(len(pictures)))
+    streams = [("", f"0.24 0 0 0.24 0 0 cm {content}".encode())]
+    streams += [(f"/Subtype/Image{entries}", data) for entries, data in pictures]
+    objects = [
+        b"<</Type/Catalog/Pages 2 0 R>>",
+        f"<</Type/Pages/Kids[3 0 R]/Count 1/MediaBox[0 0 {0.24 * WIDTH:.2f} {0.24 * HEIGHT:.2f}]>>".encode(),
+        f"<</Type/Page/Parent 2 0 R/Contents 4 0 R/Rotate {rotate}/Resources<</XObject<<{names}>>>>>>".encode(),
+        *(f"<<{entries}/Length {len(data)}>>stream\n".encode() + data + b"\nendstream" for entries, data in streams),
+    ]
+    file, places = b"%PDF-1.7\n", f"xref\n0 {len(objects) + 1}\n0000000000 65535 f \n"
+    for number, body in enumerate(objects, 1):
+        places += f"{len(file):010} 00000 n \n"
+        file += f"{number} 0 obj\n".encode() + body + b"\nendobj\n"
+    return file + f"{places}trailer<</Root 1 0 R/Size {len(objects) + 1}>>\nstartxref\n{len(file)}\n%%EOF".encode()
+
+
+def entries(picture: Image.Image, coding: str) -> str:
+    colours = "RGB" if picture.mode == "RGB" else "Gray"
+    depth = f"/BitsPerComponent {1 if picture.mode == '1' else 8}"
+    return f"/Width {picture.width}/Height {picture.height}/ColorSpace/Device{colours}{depth}/Filter/{coding}"
+
+
+def deflated(picture: Image.Image, more: str = "") -> tuple[str, bytes]:
+    return entries(picture, "FlateDecode") + more, zlib.compress(picture.tobytes())
+
+
+def group4(page: Image.Image) -> bytes:
+    file = save(page, "TIFF", compression="group4", tiffinfo={PHOTOMETRIC: 0})
+    tags = Image.open(io.BytesIO(file)).tag_v2
+    return file[tags[273][0] :][: tags[279][0]]
+
+
+def jbig2(page: Image.Image) -> bytes:
+    """The segment that describes a page, and one region in the coding of Group 4."""
+    size = struct.pack(">II", *page.size) + bytes(8)
+    segments = [(48, size + bytes(3)), (38, size + b"\0\1" + group4(page))]
+    return b"".join(struct.pack(">IBBBI", at, kind, 0, 1, len(data)) + data for at, (kind, data) in enumerate(segments))
+
+
+def scan_cases(rgb: Image.Image) -> Iterator[Case]:
+    page, jpeg = rgb.convert("1"), save(rgb, "JPEG")
+    whole = f"q {WIDTH} 0 0 {HEIGHT} 0 0 cm /P0 Do Q "
+    fax = entries(page, f"CCITTFaxDecode/DecodeParms<</K -1/Columns {WIDTH}/Rows {HEIGHT}>>")
+    yield "jpeg.pdf", pdf(whole, [(entries(rgb, "DCTDecode"), jpeg)]), LOSSY, shown(jpeg)
+    yield "jpeg2000.pdf", pdf(whole, [(entries(rgb, "JPXDecode"), save(rgb, "JPEG2000"))]), 1, rgb
+    yield "ccitt.pdf", pdf(whole, [(fax, group4(page))]), 1, page
+    yield "jbig2.pdf", pdf(whole, [(entries(page, "JBIG2Decode"), jbig2(page))]), 1, page
+    stencil = fax.replace("/ColorSpace/DeviceGray", "/ImageMask true")
+    yield "stencil.pdf", pdf(whole, [(stencil, group4(page))]), 1, page
+    yield "turned-page.pdf", pdf(whole, [deflated(rgb)], rotate=90), 1, rgb.rotate(-90, expand=True)
+    sideways = f"0 {-HEIGHT} {WIDTH} 0 0 {HEIGHT} cm /P0 Do"
+    yield "turned-picture.pdf", pdf(sideways, [deflated(rgb.rotate(90, expand=True))]), 1, rgb
+    strips = "".join(f"q {WIDTH} 0 0 7 0 {14 - 7 * index} cm /P{index} Do Q " for index in range(3))
+    yield "strips.pdf", pdf(strips, [deflated(rgb.crop((0, top, WIDTH, top + 7))) for top in (0, 7, 14)]), 1, rgb
+    fine = rgb.resize((3 * WIDTH, 3 * HEIGHT), Image.Resampling.NEAREST)
+    yield "fine.pdf", pdf(whole, [deflated(fine)]), 2, fine.resize(rgb.size, Image.Resampling.BILINEAR)
+
+    # Copiers save the text as a mask for a coarse layer of ink, over a background.
+    ink = Image.new("RGB", (2, 2), "navy")
+    layers = [deflated(rgb), deflated(ink, "/SMask 7 0 R"), deflated(page)]
+    yield "layers.pdf", pdf(whole + whole.replace("P0", "P1"), layers), 1, Image.composite(ink.resize(rgb.size), rgb, page)
+    covered = rgb.copy()
+    covered.paste("black", (0, 4, WIDTH, 16))
+    yield "black-bar.pdf", pdf(f"{whole} 0 5 {WIDTH} 12 re f", [deflated(rgb)]), 1, covered
+
+
 def main() -> None:
     rgb = drawing()
     rgba = Image.merge("RGBA", [*rgb.split(), rgb.split()[0]])
+    page = rgb.convert("1")
+    images = [*web_cases(rgb, rgba), *jpeg_cases(rgb), *fax_cases(page), *tiff_cases(rgb, rgba)]
     FOLDER.mkdir(exist_ok=True)
     known: dict[bytes, str] = {}
-    lines = []
-    cases = [*web_cases(rgb, rgba), *jpeg_cases(rgb), *fax_cases(rgb.convert("1")), *tiff_cases(rgb, rgba)]
-    for name, file, tolerance, picture in cases:
-        pixels = save((picture or shown(file)).convert("RGB"), "PPM")
-        expected = known.setdefault(pixels, f"{name}.ppm")
-        (FOLDER / name).write_bytes(file)
-        (FOLDER / expected).write_bytes(pixels)
-        lines.append(f"{name} {expected} {tolerance}\n")
-    (FOLDER / "index.txt").write_text("".join(lines))
+    for index, cases in [("images.txt", images), ("scans.txt", list(scan_cases(rgb)))]:
+        lines = []
+        for name, file, tolerance, picture in cases:
+            pixels = save((picture or shown(file)).convert("RGB"), "PPM")
+            expected = known.setdefault(pixels, f"{name}.ppm")
+            (FOLDER / name).write_bytes(file)
+            (FOLDER / expected).write_bytes(pixels)
+            lines.append(f"{name} {expected} {tolerance}\n")
+        (FOLDER / index).write_text("".join(lines))
 
-    pages = save(rgb.convert("1"), "TIFF", compression="group4", save_all=True, append_images=[rgb.convert("1").rotate(180)] * 2)
-    (FOLDER / "three-pages.tif").write_bytes(pages)
+    more_pages = [Image.new("1", page.size, "white"), page.rotate(180)]
+    page.save(FOLDER / "three-pages.tif", compression="group4", save_all=True, append_images=more_pages)
+    for name, coding, picture, data in [
+        ("jpeg", "DCTDecode", rgb, save(rgb, "JPEG")[:-100]),
+        ("ccitt", f"CCITTFaxDecode/DecodeParms<</K -1/Columns {WIDTH}/Rows {HEIGHT}>>", page, group4(page)[:100]),
+        ("flate", "FlateDecode", rgb, deflated(rgb)[1][:500]),
+    ]:
+        cut = pdf(f"{WIDTH} 0 0 {HEIGHT} 0 0 cm /P0 Do", [(entries(picture, coding), data)])
+        (FOLDER / f"cut-{name}.pdf").write_bytes(cut)
 
 
 if __name__ == "__main__":
