@@ -398,7 +398,9 @@ fn place(source: &Value) -> String {
         .as_str()
         .filter(|heading| !heading.is_empty())
         .map(str::to_owned);
-    let model = source["read_by"].as_str().map(|model| format!("read by {model}"));
+    let model = source["read_by"]
+        .as_str()
+        .map(|model| format!("read by {model}"));
     [Some(text(&source["filename"])), page, heading, model]
         .into_iter()
         .flatten()

@@ -25,7 +25,9 @@ pub fn content(images: &[Value], text: String) -> Value {
 
 /// Leaves only the models in `/v1/models` that read images.
 pub fn keep_readers(list: &mut Value) -> anyhow::Result<()> {
-    let models = list["data"].as_array_mut().context("parse the list of models")?;
+    let models = list["data"]
+        .as_array_mut()
+        .context("parse the list of models")?;
     models.retain(|model| {
         let inputs = model["input_modalities"].as_array();
         inputs.is_some_and(|inputs| inputs.contains(&"image".into()))
@@ -43,5 +45,8 @@ fn data_url(path: &Path) -> anyhow::Result<String> {
         .take(FILE_BYTES as u64 + 1)
         .read_to_end(&mut file)?;
     let media_type = check_start(&file)?;
-    Ok(format!("data:{media_type};base64,{}", BASE64_STANDARD.encode(file)))
+    Ok(format!(
+        "data:{media_type};base64,{}",
+        BASE64_STANDARD.encode(file)
+    ))
 }

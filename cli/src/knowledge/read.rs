@@ -42,7 +42,10 @@ async fn read(file: &Path) -> anyhow::Result<Content> {
         bytes.len() as u64 <= FILE_BYTES,
         "the file has more than 512 MiB; split it"
     );
-    reader::document(&file.to_string_lossy(), Scans::Omit, &bytes, |_| anyhow::Ok(())).await
+    reader::document(&file.to_string_lossy(), Scans::Omit, &bytes, |_| {
+        anyhow::Ok(())
+    })
+    .await
 }
 
 fn human(content: &Content) -> String {

@@ -325,7 +325,7 @@ mod tests {
                 Passage {
                     heading: String::new(),
                     page: None,
-read_by: None,
+                    read_by: None,
                     text,
                 },
                 &vector,
@@ -367,7 +367,7 @@ read_by: None,
         let passage = Passage {
             heading: String::new(),
             page: None,
-read_by: None,
+            read_by: None,
             text: "ＢＸ７ 的風險".to_owned(),
         };
         folded.push(passage, &[1.0, 0.0]);

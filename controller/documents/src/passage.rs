@@ -64,7 +64,12 @@ pub fn split<E>(
         (&a.heading, a.page, &a.read_by) == (&b.heading, b.page, &b.read_by)
     };
     for section in paragraphs.chunk_by(same_section) {
-        let Paragraph { heading, page, read_by, .. } = &section[0];
+        let Paragraph {
+            heading,
+            page,
+            read_by,
+            ..
+        } = &section[0];
         let skipped = heading.chars().count().saturating_sub(HEADING_CHARS);
         let heading: String = heading.chars().skip(skipped).collect();
         let room = size
@@ -176,7 +181,7 @@ mod tests {
         let paragraph = |(heading, text): &(&str, &str)| Paragraph {
             heading: (*heading).to_owned(),
             page: None,
-read_by: None,
+            read_by: None,
             text: (*text).to_owned(),
         };
         let paragraphs: Vec<_> = paragraphs.iter().map(paragraph).collect();
@@ -217,7 +222,7 @@ read_by: None,
         let paragraph = Paragraph {
             heading: String::new(),
             page: None,
-read_by: None,
+            read_by: None,
             text: "a. ".repeat(100_000),
         };
         let counted = std::cell::Cell::new(0);

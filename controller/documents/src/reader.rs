@@ -93,7 +93,11 @@ impl Drop for Group {
 }
 
 /// Refuses a document whose start shows that it cannot be read. It is quick, and starts no process.
-pub fn check_start(named: Format, scans: Scans, start: &[u8]) -> Result<(), crate::document::Error> {
+pub fn check_start(
+    named: Format,
+    scans: Scans,
+    start: &[u8],
+) -> Result<(), crate::document::Error> {
     named.check_start(scans, start, || office::installation().is_some())
 }
 

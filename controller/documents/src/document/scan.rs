@@ -78,7 +78,9 @@ pub fn read(transcript: &Transcript) -> Result<Content, Error> {
             Page::Damaged => Err(Gap::DamagedScans),
         };
         match blocks {
-            Ok(blocks) => blocks.into_iter().try_for_each(|block| outline.push(block))?,
+            Ok(blocks) => blocks
+                .into_iter()
+                .try_for_each(|block| outline.push(block))?,
             Err(gap) => gaps.add(gap, 1),
         }
     }
@@ -105,7 +107,12 @@ fn blocks(answer: &str, gaps: &mut Gaps) -> Option<Vec<Block>> {
 /// Many models put their whole answer into a block of code.
 fn unfenced(answer: &str) -> &str {
     let answer = answer.trim();
-    let inside = || answer.strip_prefix("```")?.strip_suffix("```")?.split_once('\n');
+    let inside = || {
+        answer
+            .strip_prefix("```")?
+            .strip_suffix("```")?
+            .split_once('\n')
+    };
     inside().map_or(answer, |(_language, text)| text)
 }
 
@@ -139,7 +146,9 @@ fn is_blank(picture: &Picture) -> bool {
     }
 
     let levels = || (0_u32..).zip(counts);
-    let paper = levels().max_by_key(|(_, count)| *count).map_or(0, |(level, _)| level);
+    let paper = levels()
+        .max_by_key(|(_, count)| *count)
+        .map_or(0, |(level, _)| level);
     let inked = levels().filter(|(level, _)| level.abs_diff(paper) > INK_CONTRAST);
     inked.map(|(_, count)| count).sum::<usize>() <= counts.iter().sum::<usize>() / CELLS_PER_SPECK
 }

@@ -30,7 +30,9 @@ fn lines(named: Format, file: impl AsRef<[u8]>) -> Vec<String> {
 }
 
 fn refusal(named: Format, file: impl AsRef<[u8]>) -> String {
-    read(named, Scans::Omit, file.as_ref()).unwrap_err().to_string()
+    read(named, Scans::Omit, file.as_ref())
+        .unwrap_err()
+        .to_string()
 }
 
 #[test]

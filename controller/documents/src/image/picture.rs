@@ -41,7 +41,8 @@ impl Picture {
         if size == self.size {
             return self;
         }
-        let nearest = |at: usize, from: u32, to: u32| (2 * at + 1) * from as usize / (2 * to as usize);
+        let nearest =
+            |at: usize, from: u32, to: u32| (2 * at + 1) * from as usize / (2 * to as usize);
         self.sample(size, |x, y| {
             (
                 nearest(x, self.size.width, size.width),

@@ -44,7 +44,11 @@ impl Layout {
     /// Grey or RGB, with alpha if `channels` is even.
     pub fn plain(channels: usize, bits: usize) -> Self {
         Self {
-            colour: if channels < 3 { Colour::Grey } else { Colour::Rgb },
+            colour: if channels < 3 {
+                Colour::Grey
+            } else {
+                Colour::Rgb
+            },
             alpha: match channels % 2 {
                 0 => Alpha::Straight,
                 _ => Alpha::Opaque,
@@ -94,7 +98,10 @@ impl Layout {
     }
 
     fn is_rgb8(&self) -> bool {
-        matches!((&self.colour, self.channels, self.bits), (Colour::Rgb, 3, 8))
+        matches!(
+            (&self.colour, self.channels, self.bits),
+            (Colour::Rgb, 3, 8)
+        )
     }
 
     fn sample(&self, samples: &[u8], index: usize) -> u32 {

@@ -197,6 +197,9 @@ fn other_formats_are_refused_by_name() {
         (b"BMI is weight by height squared", "no PNG, JPEG"),
         (b"", "no PNG, JPEG"),
     ] {
-        assert!(refusal(file).starts_with(&format!("the file is {name}")), "{name}");
+        assert!(
+            refusal(file).starts_with(&format!("the file is {name}")),
+            "{name}"
+        );
     }
 }

@@ -159,7 +159,11 @@ impl<'a> Directory<'a> {
             return Err(Format::Tiff.damaged("its palette is incomplete"));
         }
         // The standard demands 16 bits, but some programs write 8.
-        let shift = if map.iter().all(|value| *value < 256) { 0 } else { 8 };
+        let shift = if map.iter().all(|value| *value < 256) {
+            0
+        } else {
+            8
+        };
         let colour = |index| [0, 1, 2].map(|part| (map[part * colours + index] >> shift) as u8);
         Ok((0..colours).map(colour).collect())
     }
@@ -169,10 +173,17 @@ impl<'a> Directory<'a> {
         let (width, height) = self.tags.chunk_dimensions();
         let (starts, lengths, height) = match are_tiles {
             true => (Tag::TileOffsets, Tag::TileByteCounts, height),
-            false => (Tag::StripOffsets, Tag::StripByteCounts, height.min(size.height)),
+            false => (
+                Tag::StripOffsets,
+                Tag::StripByteCounts,
+                height.min(size.height),
+            ),
         };
         let file = self.file;
-        let places = self.numbers(starts)?.into_iter().zip(self.numbers(lengths)?);
+        let places = self
+            .numbers(starts)?
+            .into_iter()
+            .zip(self.numbers(lengths)?);
         let data: Option<Vec<_>> = places
             .map(|(start, length)| file.get(start as usize..)?.get(..length as usize))
             .collect();

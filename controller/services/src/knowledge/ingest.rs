@@ -36,7 +36,12 @@ const MARKERS: usize = 8;
 const LEAST_TOKENS: usize = 32;
 
 /// Refuses a file that plainly cannot be read, before it is added.
-pub async fn check_file(inference: &Inference, store: &Store, file: &Item, name: &str) -> Result<(), Error> {
+pub async fn check_file(
+    inference: &Inference,
+    store: &Store,
+    file: &Item,
+    name: &str,
+) -> Result<(), Error> {
     let named = Format::of(name);
     // Version 0.1.0 accepts every file with such a name, so one bad file does not stop a batch.
     if let Some(Format::Text | Format::Markdown | Format::Html | Format::Pdf | Format::Docx) = named
@@ -47,7 +52,7 @@ pub async fn check_file(inference: &Inference, store: &Store, file: &Item, name:
         ..=1 => Err(izar_documents::document::Error::Empty),
         _ => reader::check_start(
             named.unwrap_or_default(),
-store.scans(),
+            store.scans(),
             &items::part(inference, file, 1).await?,
         ),
     };
@@ -72,7 +77,7 @@ pub async fn ingest(inference: &Inference, document: &Item) -> Result<(), Error>
             Content {
                 paragraphs,
                 warnings,
-..
+                ..
             },
             memory,
         ) = read(inference, document, &store, &label).await?;

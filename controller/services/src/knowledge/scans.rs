@@ -109,7 +109,11 @@ impl Scanner<'_> {
     async fn read_page(&self, number: u32, mut memory: Charge) -> Result<Page, Failure> {
         let caller = self.mandate.caller(self.inference)?;
         let process = self.inference.shares.readers.enter(&caller.tenant).await?;
-        let reserve = |bytes| memory.reserve(bytes).map_err(|full| Failure::Other(full.into()));
+        let reserve = |bytes| {
+            memory
+                .reserve(bytes)
+                .map_err(|full| Failure::Other(full.into()))
+        };
         let png = reader::page(self.file, number, reserve).await?;
         drop(process);
         Ok(match png {

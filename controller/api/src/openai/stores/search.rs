@@ -243,7 +243,7 @@ mod tests {
             passage: Passage {
                 heading: String::new(),
                 page: None,
-read_by: None,
+                read_by: None,
                 text: String::new(),
             },
         };

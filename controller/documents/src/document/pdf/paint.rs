@@ -115,7 +115,8 @@ impl Painter {
         brush.anti_alias = false;
         if let Some(outline) = outline(&area.to_path(0.1)) {
             let (place, clip) = (transform(props.transform), self.clips.last());
-            self.page.fill_path(&outline, &brush, skia::FillRule::Winding, place, clip);
+            self.page
+                .fill_path(&outline, &brush, skia::FillRule::Winding, place, clip);
         }
     }
 }
@@ -139,7 +140,10 @@ impl<'a> Device<'a> for Painter {
             Image::Stencil(stencil) => stencil.with_stencil(
                 |alpha, paint| {
                     let colour = Picture {
-                        size: Size { width: 1, height: 1 },
+                        size: Size {
+                            width: 1,
+                            height: 1,
+                        },
                         rgb: colour(paint).unwrap_or_default()[..3].to_vec(),
                     };
                     pixels = combine(colour, Some(alpha), shown);
@@ -163,7 +167,8 @@ impl<'a> Device<'a> for Painter {
         let brush = self.brush(skia::Shader::SolidColor(colour), props.blend_mode);
         let (place, clip) = (transform(props.transform), self.clips.last());
         if let DrawMode::Fill(rule) | DrawMode::FillAndStroke(rule, _) = mode {
-            self.page.fill_path(&path, &brush, fill_rule(*rule), place, clip);
+            self.page
+                .fill_path(&path, &brush, fill_rule(*rule), place, clip);
         }
         if let DrawMode::Stroke(line) | DrawMode::FillAndStroke(_, line) = mode {
             let stroke = skia::Stroke {
@@ -191,8 +196,8 @@ impl<'a> Device<'a> for Painter {
     }
 
     fn push_clip_path(&mut self, clip: &ClipPath) {
-        let mut mask = skia::Mask::new(self.page.width(), self.page.height())
-            .expect("the page has this size");
+        let mut mask =
+            skia::Mask::new(self.page.width(), self.page.height()).expect("the page has this size");
         if let Some(path) = outline(&clip.path) {
             let (rule, place) = (fill_rule(clip.fill), skia::Transform::identity());
             match self.clips.last() {

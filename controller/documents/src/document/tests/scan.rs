@@ -45,7 +45,11 @@ fn sheet(seed: u64, line: usize) -> Vec<u8> {
 #[test]
 fn scans_with_and_without_stamps_are_listed_and_typed_pages_are_not() {
     let typed = text(70, 700, "typed");
-    let stamp = text(70, 20, "Received by the archive of Ward 3 on 2 May, page 3 of 5");
+    let stamp = text(
+        70,
+        20,
+        "Received by the archive of Ward 3 on 2 May, page 3 of 5",
+    );
     let pages = [
         &typed,
         SCAN,
@@ -86,9 +90,14 @@ fn an_answer_is_read_as_markdown_even_inside_a_block_of_code() {
 
 #[test]
 fn answers_that_loop_or_end_early_are_left_out_but_a_monotonous_form_is_not() {
-    let form: String = (1..200).map(|day| format!("Day {day}: ______ none\n\n")).collect();
+    let form: String = (1..200)
+        .map(|day| format!("Day {day}: ______ none\n\n"))
+        .collect();
     let content = transcribed([
-        (1, answer(&format!("Dear Sir, {}", "thank you. ".repeat(40)))),
+        (
+            1,
+            answer(&format!("Dear Sir, {}", "thank you. ".repeat(40))),
+        ),
         (2, answer(&"每日两次，".repeat(60))),
         (3, Page::CutOff),
         (4, answer(" . ")),
@@ -122,7 +131,10 @@ fn grain_dust_and_shadows_leave_a_page_blank_but_a_short_faint_line_does_not() {
 
 #[test]
 fn a_page_shows_its_typed_text_but_not_what_is_clipped_away() {
-    let page = format!("q 0 0 9 9 re W n 70 400 99 99 re f Q {}", text(70, 700, "W"));
+    let page = format!(
+        "q 0 0 9 9 re W n 70 400 99 99 re f Q {}",
+        text(70, 700, "W")
+    );
     let png = scan::picture(&file(&[&page], ""), 1).unwrap().unwrap();
     let Picture { size, rgb } = image::decode(&png).unwrap();
     assert_eq!((size.width, size.height), (1681, 2379));

@@ -155,7 +155,10 @@ fn pack_bits(mut data: &[u8], bytes: usize) -> Vec<u8> {
 }
 
 fn jpeg(tables: &[u8], is_ycbcr: bool, data: &[u8], shape: Shape) -> Result<Vec<u8>, Error> {
-    let stream = match (tables.strip_suffix(b"\xff\xd9"), data.strip_prefix(b"\xff\xd8")) {
+    let stream = match (
+        tables.strip_suffix(b"\xff\xd9"),
+        data.strip_prefix(b"\xff\xd8"),
+    ) {
         (Some(tables), Some(data)) => [tables, data].concat(),
         _ => data.to_vec(),
     };
@@ -165,7 +168,8 @@ fn jpeg(tables: &[u8], is_ycbcr: bool, data: &[u8], shape: Shape) -> Result<Vec<
         true => jpeg.into_rgb()?,
         false => jpeg.into_samples()?,
     };
-    if size.width as usize != shape.columns || samples.len() != size.pixels() * shape.pixel_bits / 8 {
+    if size.width as usize != shape.columns || samples.len() != size.pixels() * shape.pixel_bits / 8
+    {
         return Err(Format::Tiff.damaged("a strip has another shape than its tags say"));
     }
     Ok(samples)
