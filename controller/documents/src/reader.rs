@@ -1,4 +1,4 @@
-//! Reads an uploaded document or recording in a process of its own.
+//! Reads an uploaded document, image or recording in a process of its own.
 //!
 //! The libraries for these formats are large, and a file can make one of them crash, loop, fill the
 //! memory or worse. Then only that process is affected, and it can reach neither files nor the network
@@ -15,13 +15,17 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use bytes::Bytes;
+use izar_common::image::Image;
+use izar_vision::Processor;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
-use crate::document::{Content, Format};
+use crate::document::scan::Transcript;
+use crate::document::{Content, Format, Scans};
 pub use confine::Confinement;
 pub use process::main;
 
@@ -63,7 +67,10 @@ pub struct Status {
 /// The argument of a process, as JSON.
 #[derive(Serialize, Deserialize)]
 enum Task {
-    Document(Format, Option<Conversion>),
+    Document(Format, Scans, Option<Conversion>),
+    Page(u32),
+    Transcript,
+    Image(Processor),
     Recording,
     Probe,
 }
@@ -86,15 +93,20 @@ impl Drop for Group {
 }
 
 /// Refuses a document whose start shows that it cannot be read. It is quick, and starts no process.
-pub fn check_start(named: Format, start: &[u8]) -> Result<(), crate::document::Error> {
-    named.check_start(start, || office::installation().is_some())
+pub fn check_start(
+    named: Format,
+    scans: Scans,
+    start: &[u8],
+) -> Result<(), crate::document::Error> {
+    named.check_start(scans, start, || office::installation().is_some())
 }
 
 /// Reads a document. `reserve` is asked before memory is taken for its paragraphs.
 pub async fn document<E: From<Error>>(
     name: &str,
+    scans: Scans,
     file: &[u8],
-    mut reserve: impl FnMut(usize) -> Result<(), E>,
+    reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Content, E> {
     let scratch;
     let mut conversion = None;
@@ -112,13 +124,41 @@ pub async fn document<E: From<Error>>(
             scratch: scratch.path().to_owned(),
         });
     }
-    let task = Task::Document(Format::of(name).unwrap_or_default(), conversion);
-    let json = run(task, file, |bytes| reserve(JSON_COPIES * bytes)).await?;
-    let parse = move || serde_json::from_slice(&json).map_err(std::io::Error::from);
-    let parsed = tokio::task::spawn_blocking(parse).await;
-    Ok(parsed
-        .unwrap_or_else(|error| Err(error.into()))
-        .map_err(Error::from)?)
+    let task = Task::Document(Format::of(name).unwrap_or_default(), scans, conversion);
+    content(task, file, reserve).await
+}
+
+/// Returns one of the [`Content::scans`] of a file as a PNG, or `None` if it is blank. `reserve` is asked
+/// before memory is taken for it.
+pub async fn page<E: From<Error>>(
+    file: &[u8],
+    page: u32,
+    reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Option<Vec<u8>>, E> {
+    let png = run(Task::Page(page), file, reserve).await?;
+    Ok(Some(png).filter(|png| !png.is_empty()))
+}
+
+/// Reads a model's answers about scanned pages, for [`Content::with_scans`]. They are parsed in a process
+/// too, because a page can dictate them.
+pub async fn transcript<E: From<Error>>(
+    transcript: &Transcript,
+    reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Content, E> {
+    let json = serde_json::to_vec(transcript).expect("strings and numbers are JSON");
+    content(Task::Transcript, &json, reserve).await
+}
+
+/// Decodes an image of one page, and scales it for a model. `reserve` is asked before memory is taken for
+/// the result.
+pub async fn image<E: From<Error>>(
+    file: &[u8],
+    processor: &Processor,
+    reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Image, E> {
+    crate::image::check_start(file).map_err(|error| Error::File(error.to_string()))?;
+    let output = run(Task::Image(processor.clone()), file, reserve).await?;
+    Ok(parse(move || parse_image(output.into())).await?)
 }
 
 /// Returns the samples of a recording: mono, 16 kHz, 16 bits, little-endian. `reserve` is asked before
@@ -137,6 +177,15 @@ pub async fn status() -> Result<Status, Error> {
         confinement: serde_json::from_slice(&json).map_err(std::io::Error::from)?,
         libreoffice: office::installation().is_some(),
     })
+}
+
+async fn content<E: From<Error>>(
+    task: Task,
+    file: &[u8],
+    mut reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Content, E> {
+    let json = run(task, file, |bytes| reserve(JSON_COPIES * bytes)).await?;
+    Ok(parse(move || Ok(serde_json::from_slice(&json)?)).await?)
 }
 
 async fn run<E: From<Error>>(
@@ -185,4 +234,25 @@ async fn run<E: From<Error>>(
         Some(REFUSED) => refuse(&String::from_utf8_lossy(&output)),
         _ => refuse("the file is damaged or too complex to read; save it again, or split it"),
     }
+}
+
+/// Parses the output of a process, which takes too long for an asynchronous thread.
+async fn parse<T: Send + 'static>(
+    parser: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> Result<T, Error> {
+    let parsed = tokio::task::spawn_blocking(parser).await;
+    Ok(parsed.map_err(std::io::Error::from)??)
+}
+
+/// The output is a line of JSON with the views and the number of tokens, and then the pixels. The id is
+/// computed here: with that of another image, a subverted process could reach into the caches.
+fn parse_image(output: Bytes) -> std::io::Result<Image> {
+    let end = output.iter().position(|byte| *byte == b'\n');
+    let end = end.ok_or(std::io::ErrorKind::InvalidData)?;
+    let (views, tokens) = serde_json::from_slice(&output[..end])?;
+    let image = Image::new(views, tokens, output.slice(end + 1..));
+    if image.bytes() != image.pixels.len() {
+        return Err(std::io::ErrorKind::InvalidData.into());
+    }
+    Ok(image)
 }
