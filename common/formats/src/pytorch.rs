@@ -49,10 +49,11 @@ pub(crate) fn read(source: &Source, length: u64) -> Result<Vec<Tensor>, String> 
             .and_then(|storage| place(name, &view, storage))
             .ok_or_else(|| format!("the numbers of tensor {name:?} are missing"))?;
         let axes = view.shape.iter().zip(&view.strides);
-        tensor.is_transposed = !is_dense(axes.clone().rev());
-        if tensor.is_transposed && !(axes.len() == 2 && is_dense(axes)) {
+        let is_transposed = !is_dense(axes.clone().rev());
+        if is_transposed && !(axes.len() == 2 && is_dense(axes)) {
             return Err(format!("tensor {name:?} has gaps between its numbers"));
         }
+        tensor.column_stride = is_transposed.then(|| view.shape[0]);
         tensors.push(tensor);
     }
     Ok(tensors)
@@ -82,7 +83,7 @@ fn place(name: &str, view: &View<'_>, (start, storage_bytes): (u64, u64)) -> Opt
         shape: view.shape.clone(),
         offset: start + before,
         bytes,
-        is_transposed: false,
+        column_stride: None,
     })
 }
 

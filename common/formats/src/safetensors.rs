@@ -47,8 +47,8 @@ pub struct Tensor {
     /// Where its bytes begin in the file.
     pub offset: u64,
     pub bytes: u64,
-    /// It is a matrix that is stored column by column. Only PyTorch does that.
-    pub(crate) is_transposed: bool,
+    /// Set for a matrix that is stored column by column: the numbers from one's beginning to the next.
+    pub(crate) column_stride: Option<u64>,
 }
 
 impl Tensor {
@@ -119,13 +119,14 @@ impl File {
             source: self.source.clone(),
             offset: tensor.offset,
         };
-        if !tensor.is_transposed {
+        let Some(stride) = tensor.column_stride else {
             return stored;
-        }
+        };
         let matrix = Transposed {
             stored,
             rows: tensor.shape[0],
             columns: tensor.shape[1],
+            stride,
             number_bytes: tensor.dtype.bits() / 8,
         };
         Extent {

@@ -32,6 +32,8 @@ pub(crate) struct Transposed {
     pub stored: Extent,
     pub rows: u64,
     pub columns: u64,
+    /// The numbers from the beginning of a column to the next, at least `rows`.
+    pub stride: u64,
     pub number_bytes: u64,
 }
 
@@ -119,10 +121,11 @@ impl Transposed {
     /// Reads whole numbers. Each call reads all of the matrix.
     fn read(&self, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
         let size = self.number_bytes;
-        let all = self.stored.row(0, self.rows * self.columns * size)?;
+        let numbers = self.columns.saturating_sub(1) * self.stride + self.rows;
+        let all = self.stored.row(0, numbers * size)?;
         let mut wanted = Vec::with_capacity(bytes as usize);
         for index in offset / size..(offset + bytes) / size {
-            let stored = index % self.columns * self.rows + index / self.columns;
+            let stored = index % self.columns * self.stride + index / self.columns;
             wanted.extend_from_slice(&all[(stored * size) as usize..][..size as usize]);
         }
         Ok(wanted)

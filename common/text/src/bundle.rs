@@ -284,7 +284,7 @@ impl Bundle {
                 reason: "none of them names an end token (`eos_token_id`)".to_owned(),
             });
         }
-        Ok(Self {
+        let mut bundle = Self {
             eos_text: token("eos_token", eos.first().copied()),
             add_bos: bos.is_some() && options["add_bos_token"] == Value::Bool(true),
             tokenizer: Some(tokenizer),
@@ -298,9 +298,13 @@ impl Bundle {
             bos,
             eos,
             deepseek: None,
+        };
+        if let Some(Processor::DeepSeekOcr2(_)) = bundle.vision {
+            crate::deepseek::ocr::complete(&mut bundle);
         }
-        .with_ends_of_turns()
-        .for_architecture(config["model_type"].as_str()))
+        Ok(bundle
+            .with_ends_of_turns()
+            .for_architecture(config["model_type"].as_str()))
     }
 
     /// Some families end a turn with one of several tokens, and their files often name only one.

@@ -4,19 +4,22 @@
 //! because it ignores or refuses fields that clients send. A prompt knows where its own markers are, so
 //! client text can never become one.
 
+pub(crate) mod ocr;
 mod v32;
 
-use std::ops::Range;
+use std::ops::{Range, RangeFrom};
 use std::sync::LazyLock;
 
 use deepseek_recipe_core::conversation::{self as vendor, ReasoningEffort, ResponseFormat};
 use deepseek_recipe_core::messages::{InputMessage, ToolCall};
+use deepseek_recipe_core::multimodal::{ImageDetail, ImageSource};
 use deepseek_recipe_core::prompt::Prompt;
 use deepseek_recipe_core::tools::{ToolChoice, ToolDefinition};
 use deepseek_recipe_encoding::PromptEncoding;
 use deepseek_recipe_encoding::v4::dsv4::DeepseekV4Encoding;
 use deepseek_recipe_encoding::v4::dsv41::DeepseekV41Encoding;
 use izar_common::chat::{Conversation, Grammar, Message, Role, Token, Tool};
+use izar_vision::DeepSeekV41;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokenizers::{AddedVocabulary, Tokenizer};
@@ -91,6 +94,12 @@ impl DeepSeek {
             Self::V4 => V4.render_conversation(&conversation),
             Self::V41 => V41.render_conversation(&conversation),
         };
+        let mut images = rendered.image_sources.iter().zip(0..);
+        if !images.all(|(image, number)| *image == numbered(number)) {
+            return Err(Error::Image(
+                "results with images must be in the order of their calls",
+            ));
+        }
         Ok((rendered.prompt, rendered.special_ranges))
     }
 }
@@ -116,10 +125,11 @@ fn convert(chat: &Conversation) -> Result<vendor::Conversation, Error> {
             )));
         }
     };
+    let mut images = 0..;
     let mut messages: Vec<_> = chat
         .messages
         .iter()
-        .filter_map(|one| message(one, thinks))
+        .filter_map(|one| message(one, thinks, &mut images))
         .collect();
     match messages.last_mut() {
         _ if !chat.continues => {}
@@ -151,8 +161,48 @@ fn convert(chat: &Conversation) -> Result<vendor::Conversation, Error> {
     })
 }
 
-fn message(message: &Message, thinks: bool) -> Option<InputMessage> {
-    let (content, image_sources) = (Prompt::plain(message.parts().join("\n\n")), Vec::new());
+/// Stands for an image, because the encoder reorders the results of tools.
+fn numbered(number: usize) -> ImageSource {
+    ImageSource::Url {
+        url: number.to_string(),
+        detail: ImageDetail::High,
+        path: String::new(),
+    }
+}
+
+/// Texts and images are parts alike, with an empty line between them.
+fn content(message: &Message) -> Prompt {
+    if message.attachments.is_empty() {
+        return Prompt::plain(message.parts().join("\n\n"));
+    }
+    let seams = message.seams.iter().map(|at| (*at, false));
+    let images = message.attachments.iter().map(|image| (image.at, true));
+    let mut cuts: Vec<_> = seams.chain(images).collect();
+    cuts.sort_unstable();
+    cuts.push((message.content.len(), false));
+
+    let (mut parts, mut done) = (Vec::new(), 0);
+    for (at, is_image) in cuts {
+        if let Some(text) = message
+            .content
+            .get(done..at)
+            .filter(|text| !text.is_empty())
+        {
+            parts.push(Prompt::plain(text));
+            done = at;
+        }
+        parts.extend(is_image.then(|| Prompt::special(DeepSeekV41::MARKER)));
+    }
+    Prompt::join(&parts, "\n\n")
+}
+
+/// `images` gives the numbers of its images.
+fn message(message: &Message, thinks: bool, images: &mut RangeFrom<usize>) -> Option<InputMessage> {
+    let content = content(message);
+    let image_sources = images
+        .take(message.attachments.len())
+        .map(numbered)
+        .collect();
     let calls = message.calls.iter().map(|call| ToolCall {
         id: call.id.clone(),
         name: call.name.clone(),

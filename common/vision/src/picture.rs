@@ -14,6 +14,9 @@ use crate::{Error, SIDE};
 /// The most bits after the point of a weight, so that a weighted sum of bytes fits into 32 bits.
 const BITS: u32 = 22;
 
+/// Each colour of the margin around a picture that does not fill a view.
+pub(crate) const GREY: u8 = 127;
+
 /// Rows of pixels, with a byte each for red, green and blue.
 pub struct Picture<'a> {
     pub size: Size,
@@ -69,6 +72,22 @@ impl<'a> Picture<'a> {
             rgb = weights.scale_columns(&rgb, size.width as usize).into();
         }
         Picture { size, rgb }
+    }
+
+    /// Lays it in the middle of a grey canvas that is no smaller. `round` makes the left and top margins whole.
+    pub(crate) fn centre(&self, canvas: Size, round: fn(f64) -> f64) -> Picture<'static> {
+        let margin = |outer: u32, inner: u32| round(f64::from(outer - inner) / 2.0) as usize;
+        let left = margin(canvas.width, self.size.width);
+        let top = margin(canvas.height, self.size.height);
+        let mut rgb = vec![GREY; 3 * canvas.pixels()];
+        let lines = rgb.chunks_exact_mut(3 * canvas.width as usize).skip(top);
+        for (line, row) in lines.zip(self.rgb.chunks_exact(3 * self.size.width as usize)) {
+            line[3 * left..][..row.len()].copy_from_slice(row);
+        }
+        Picture {
+            size: canvas,
+            rgb: rgb.into(),
+        }
     }
 
     /// The image that consists of these views.

@@ -1,5 +1,7 @@
 //! Compares scaled images with those of transformers and Pillow, from `tests/golden/idefics3.py`.
 
+mod published;
+
 use serde_json::{Value, json};
 
 use super::*;

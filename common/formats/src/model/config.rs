@@ -12,7 +12,7 @@ mod json;
 pub(super) mod keys;
 mod layer;
 pub mod quantization;
-mod reader;
+pub(super) mod reader;
 mod rope;
 pub(super) mod tensors;
 

@@ -3,12 +3,19 @@
 //! Families differ in how they cut an image into patches, and in how they project the result into the
 //! decoder. The transformer in between is a [`Stack`], which they share.
 
+pub mod deepseek_ocr2;
+pub mod deepseek_v41;
 pub mod idefics3;
+pub mod qwen;
 
 use super::Error;
+use super::config::family::deepseek_ocr2::is_vendors;
 use super::config::keys::{self, Keys};
 use super::config::tensors::{List, Wanted};
+use deepseek_ocr2::DeepSeekOcr2;
+use deepseek_v41::DeepSeekV41;
 use idefics3::Idefics3;
+use qwen::Qwen;
 
 /// The most blocks of a stack. Published ones have up to 48.
 const LAYER_LIMIT: usize = 1000;
@@ -17,6 +24,9 @@ const LAYER_LIMIT: usize = 1000;
 #[derive(Debug, Clone, PartialEq)]
 pub enum Vision {
     Idefics3(Idefics3),
+    Qwen(Qwen),
+    DeepSeekV41(DeepSeekV41),
+    DeepSeekOcr2(DeepSeekOcr2),
 }
 
 /// Transformer blocks in which every patch of a view sees all others. Each part normalizes its input.
@@ -74,6 +84,12 @@ impl Vision {
         let keys = Keys::new(file, String::new(), &map);
         let vision = match keys.text("model_type")? {
             Some("idefics3" | "smolvlm") => Idefics3::read(&keys)?.map(Self::Idefics3),
+            Some("qwen3_vl" | "qwen3_vl_moe" | "qwen3_5" | "qwen3_5_moe") => {
+                Qwen::read(&keys)?.map(Self::Qwen)
+            }
+            Some("deepseek_v41") => DeepSeekV41::read(&keys)?.map(Self::DeepSeekV41),
+            _ if is_vendors(&keys) => Some(Self::DeepSeekOcr2(DeepSeekOcr2::read_vendors(&keys)?)),
+            Some("deepseek_ocr2") => DeepSeekOcr2::read(&keys)?.map(Self::DeepSeekOcr2),
             _ => None,
         };
         let is_too_deep = |vision: &Self| vision.stack().layers > LAYER_LIMIT;
@@ -89,6 +105,9 @@ impl Vision {
     pub fn stack(&self) -> &Stack {
         match self {
             Self::Idefics3(family) => &family.stack,
+            Self::Qwen(family) => &family.stack,
+            Self::DeepSeekV41(family) => &family.stack,
+            Self::DeepSeekOcr2(family) => &family.stack,
         }
     }
 
@@ -97,8 +116,19 @@ impl Vision {
         let mut list = List::default();
         match self {
             Self::Idefics3(family) => family.tensors(&mut list),
+            Self::Qwen(family) => family.tensors(&mut list),
+            Self::DeepSeekV41(family) => family.tensors(&mut list),
+            Self::DeepSeekOcr2(family) => family.tensors(&mut list),
         }
         list.into_wanted()
+    }
+
+    /// Lists the tensors that the decoder reads only for images.
+    pub(super) fn decoder_tensors(&self) -> Vec<Wanted> {
+        match self {
+            Self::DeepSeekV41(family) => family.biases(),
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -112,6 +142,14 @@ impl Stack {
     pub fn up_shape(&self) -> [usize; 2] {
         let parts = 1 + usize::from(self.activation == Activation::Swiglu);
         [parts * self.intermediate / self.names.up.len(), self.hidden]
+    }
+
+    /// A patch's row and column each rotate half of a head's pairs.
+    fn check_rotation(&self, keys: &Keys<'_>, heads: &str) -> Result<(), Error> {
+        match self.hidden.is_multiple_of(4 * self.heads) {
+            true => Ok(()),
+            false => Err(keys.bad(heads, "must divide `hidden_size` into multiples of 4")),
+        }
     }
 
     fn tensors(&self, list: &mut List) {
@@ -161,3 +199,29 @@ impl List {
         }
     }
 }
+
+fn size_within(
+    keys: &Keys<'_>,
+    key: &'static str,
+    default: usize,
+    limit: usize,
+) -> Result<usize, Error> {
+    match keys.optional_size(key)?.unwrap_or(default) {
+        size if size <= limit => Ok(size),
+        _ => Err(keys.bad(key, &format!("is more than {limit}"))),
+    }
+}
+
+/// Reads the base of rotary positions that are of this `kind`, and not scaled.
+fn rope_theta(keys: &Keys<'_>, kind: &str) -> Result<f32, Error> {
+    let mut theta = keys.positive("rope_theta")?;
+    if let Some(rope) = keys.object("rope_parameters")? {
+        rope.only("rope_type", kind)?;
+        theta = rope.positive("rope_theta")?.or(theta);
+        rope.refuse_unknown(&[])?;
+    }
+    Ok(theta.unwrap_or(10_000.0))
+}
+
+#[cfg(test)]
+mod tests;

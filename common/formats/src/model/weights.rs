@@ -19,6 +19,8 @@ use izar_common::manifest::{Kind, Manifest};
 use izar_common::seal::DataKey;
 
 use super::Error;
+use super::config::family::deepseek_ocr2::OCR2;
+use super::config::family::deepseek_v4::V41;
 use super::config::{Config, Engram, Wanted};
 use super::encoder::Encoder;
 use super::quantized::{Quantized, Scheme};
@@ -32,6 +34,7 @@ pub use folder::Folder;
 pub use stored::{Number, Raw, Stored};
 
 /// A folder without any of these does not say how to scale images, and is served as text.
+/// DeepSeek's families need none.
 const PROCESSOR_FILES: [&str; 2] = ["preprocessor_config.json", "processor_config.json"];
 
 /// The files with a model's weights and configuration.
@@ -126,7 +129,10 @@ impl Source {
             named.retain(|(name, _)| !published::is_weights(name) || chosen.contains(name));
         }
         let mut folder = Folder::open(&named, None)?;
-        folder.reads_images = PROCESSOR_FILES.iter().any(|name| names.contains(name));
+        folder.reads_images = PROCESSOR_FILES.iter().any(|name| names.contains(name))
+            || folder
+                .config()
+                .is_ok_and(|config| [V41, OCR2].contains(config.family));
         Ok(Self::Safetensors(folder))
     }
 
@@ -212,7 +218,8 @@ impl Source {
             return Ok(None);
         };
         let vision = folder.vision()?;
-        for wanted in vision.iter().flat_map(Vision::tensors) {
+        let of_decoder = vision.iter().flat_map(Vision::decoder_tensors);
+        for wanted in vision.iter().flat_map(Vision::tensors).chain(of_decoder) {
             if folder.packed(&wanted.name, &wanted.shape)?.is_none() {
                 folder.check(&wanted.name, &wanted.shape)?;
             }

@@ -169,7 +169,7 @@ impl Entry {
             shape: self.shape,
             offset: data + begin,
             bytes,
-            is_transposed: false,
+            column_stride: None,
         })
     }
 }

@@ -117,3 +117,62 @@ fn collapsed_images_are_the_markers_that_the_template_wrote() {
         assert_eq!(model.collapse_images(&prompt, others), None);
     }
 }
+
+fn family(name: &str) -> Arc<Text> {
+    text(&Bundle::from_folder(&Path::new(FOLDER).with_file_name(name)).unwrap())
+}
+
+/// The prompt as text, with each image as `HERE`, for a family whose images are placeholders alone.
+fn plainly_shown(text: &Text, chat: &Conversation) -> Result<String, Error> {
+    let names = text
+        .encode_chat(chat)?
+        .into_iter()
+        .flat_map(|token| match is_placeholder(token) {
+            true => b"#".to_vec(),
+            false => text.token_name(token),
+        });
+    let names = String::from_utf8(names.collect()).unwrap();
+    Ok(names.replace("#########", &HERE.to_string()))
+}
+
+#[test]
+fn ocr2_gets_the_vendors_prompts_and_its_tables_keep_their_cells() {
+    let model = family("deepseek-ocr2");
+    for content in ["▣\nFree OCR. ", "Free OCR.▣"] {
+        let mut chat = chat(&[(Role::User, content)]);
+        assert_eq!(plainly_shown(&model, &chat).unwrap(), "<|bos|>▣\nFree OCR.");
+        chat.variables.insert("grounding".into(), true.into());
+        let grounded = plainly_shown(&model, &chat).unwrap();
+        assert_eq!(grounded, "<|bos|>▣\n<|grounding|>Free OCR.");
+    }
+    let answer = model.encode_part("<td>7<|grounding|>").unwrap();
+    assert_eq!(decode(&model, &answer), "<td>7");
+}
+
+#[test]
+fn v41_shows_the_images_of_tools_unless_its_encoder_would_swap_them() {
+    let model = family("deepseek-v4.1-vision");
+    let mut chat = chat(&[
+        (Role::User, "Look"),
+        (Role::Assistant, ""),
+        (Role::Tool, "One▣"),
+        (Role::Tool, "▣Two"),
+    ]);
+    for (id, result) in [("a", 2), ("b", 3)] {
+        chat.messages[result].call_id = id.into();
+        chat.messages[1].calls.push(izar_common::chat::ToolCall {
+            id: id.into(),
+            name: "look".into(),
+            arguments: "{}".into(),
+        });
+    }
+    let prompt = plainly_shown(&model, &chat).unwrap();
+    assert!(
+        prompt.contains("One\n\n▣") && prompt.contains("▣\n\nTwo"),
+        "{prompt}"
+    );
+
+    chat.messages[1].calls.reverse();
+    let error = plainly_shown(&model, &chat).unwrap_err().to_string();
+    assert!(error.contains("order of their calls"), "{error}");
+}

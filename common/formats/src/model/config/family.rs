@@ -6,6 +6,7 @@
 //! `layer`, its tensors to `tensors`, and its computation to `izar-models`.
 
 pub mod deepseek;
+pub mod deepseek_ocr2;
 pub mod deepseek_v4;
 pub mod glm;
 pub mod idefics3;
@@ -28,12 +29,15 @@ pub const ALL: &[&Family] = &[
     &llama::LLAMA,
     &qwen::QWEN2,
     &qwen::QWEN3,
+    &qwen::QWEN3_VL,
     &qwen::QWEN3_MOE,
+    &qwen::QWEN3_VL_MOE,
     &qwen3_5::DENSE,
     &qwen3_5::DENSE_TEXT,
     &qwen3_5::MOE,
     &qwen3_5::MOE_TEXT,
     &deepseek::V2,
+    &deepseek_ocr2::OCR2,
     &deepseek::V3,
     &kimi::K2,
     &kimi::K25,

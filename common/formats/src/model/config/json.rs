@@ -3,7 +3,7 @@
 use izar_common::manifest::{BERT, WHISPER, XLM_ROBERTA};
 use serde_json::Value;
 
-use super::family::{Architecture, Family};
+use super::family::{Architecture, Family, deepseek_ocr2};
 use super::keys::{self, Keys};
 use super::quantization::Quantization;
 use super::reader::{Reader, layer_count};
@@ -53,9 +53,11 @@ impl Config {
         Quantization::read(&keys)?;
         let outer_tied = keys.boolean("tie_word_embeddings")?;
         let keys = if family.layout.has_text_config
-            && let Some(text) = keys.object("text_config")?
+            && let Some(text) = keys
+                .object("text_config")?
+                .or(keys.object("language_config")?)
         {
-            // The other outer keys describe vision layers, which are skipped.
+            // The other outer keys describe vision layers.
             for key in ["rope_scaling", "rope_parameters"] {
                 if keys
                     .get(key)
@@ -113,6 +115,9 @@ impl Config {
 }
 
 fn family(keys: &Keys<'_>) -> Result<&'static Family, Error> {
+    if deepseek_ocr2::is_vendors(keys) {
+        return Ok(&deepseek_ocr2::OCR2);
+    }
     let name = keys
         .text("model_type")?
         .ok_or_else(|| keys.bad("model_type", "is missing"))?;

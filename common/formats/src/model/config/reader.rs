@@ -101,7 +101,7 @@ impl Reader<'_> {
 }
 
 /// Reads the number of layers.
-pub(super) fn layer_count(keys: &Keys<'_>, key: &'static str) -> Result<usize, Error> {
+pub(in crate::model) fn layer_count(keys: &Keys<'_>, key: &'static str) -> Result<usize, Error> {
     match keys.size(key)? {
         count @ ..=LAYER_LIMIT => Ok(count),
         _ => Err(keys.bad(key, &format!("is more than {LAYER_LIMIT}"))),

@@ -34,7 +34,7 @@ pub const V32: Family = Family {
 };
 
 #[derive(Clone, Copy, PartialEq)]
-enum Version {
+pub(super) enum Version {
     V2,
     V3,
 }
@@ -58,7 +58,18 @@ fn read(reader: &Reader<'_>, version: Version) -> Result<Architecture, Error> {
         true => gguf_experts(keys, version)?,
         false => json_experts(keys, version)?,
     };
-    let dense = keys.count(reader.key("first_k_dense_replace", "leading_dense_block_count"))?;
+    layers(reader, attention, experts)
+}
+
+/// A few dense layers, and then layers with experts.
+pub(super) fn layers(
+    reader: &Reader<'_>,
+    attention: Attention,
+    experts: Experts,
+) -> Result<Architecture, Error> {
+    let dense = reader
+        .keys
+        .count(reader.key("first_k_dense_replace", "leading_dense_block_count"))?;
     let mut layers = vec![reader.dense_layer(attention)?; reader.layers];
     let listed = reader.layer_kinds("mlp_layer_types", ["dense", "sparse"])?;
     for (index, layer) in layers.iter_mut().enumerate() {
@@ -97,7 +108,7 @@ fn json_attention(keys: &Keys<'_>, version: Version, heads: usize) -> Result<Att
 }
 
 /// Source: transformers, `modeling_deepseek_v2.py` and `modeling_deepseek_v3.py`.
-fn json_experts(keys: &Keys<'_>, version: Version) -> Result<Experts, Error> {
+pub(super) fn json_experts(keys: &Keys<'_>, version: Version) -> Result<Experts, Error> {
     keys.only("moe_layer_freq", 1)?;
     let (scoring, normalized, grouped) = match version {
         Version::V3 => {

@@ -1,4 +1,4 @@
-//! Qwen2 and Qwen3, dense or with experts.
+//! Qwen2, Qwen3 and the language model of Qwen3-VL, dense or with experts.
 
 use serde_json::Value;
 
@@ -28,6 +28,25 @@ pub const QWEN3_MOE: Family = Family {
     layout: Layout::STANDARD,
 };
 
+pub const QWEN3_VL: Family = Family {
+    name: "qwen3_vl",
+    layout: Layout {
+        has_text_config: true,
+        // `model::vision` reads them. They change nothing for text.
+        rope_keys: &["mrope_section", "mrope_interleaved"],
+        matches_gguf: |_| false,
+        ..Layout::STANDARD
+    },
+    ..QWEN3
+};
+
+pub const QWEN3_VL_MOE: Family = Family {
+    name: "qwen3_vl_moe",
+    ggml_name: "qwen3moe",
+    read: qwen3_vl_moe,
+    ..QWEN3_VL
+};
+
 fn qwen2(reader: &Reader<'_>) -> Result<Architecture, Error> {
     let mut layer = reader.dense_layer(reader.grouped_attention()?)?;
     layer.qkv_bias = true;
@@ -42,9 +61,23 @@ fn qwen3(reader: &Reader<'_>) -> Result<Architecture, Error> {
 
 /// Source: transformers, `modeling_qwen3_moe.py`.
 fn qwen3_moe(reader: &Reader<'_>) -> Result<Architecture, Error> {
+    with_experts(reader, experts(reader)?)
+}
+
+/// transformers always normalizes the weights of its experts, and no longer writes the key.
+fn qwen3_vl_moe(reader: &Reader<'_>) -> Result<Architecture, Error> {
+    reader.keys.only("norm_topk_prob", true)?;
+    let experts = Experts {
+        normalized: true,
+        ..experts(reader)?
+    };
+    with_experts(reader, experts)
+}
+
+fn with_experts(reader: &Reader<'_>, experts: Experts) -> Result<Architecture, Error> {
     let mut model = qwen3(reader)?;
     let keys = reader.keys;
-    let experts = FeedForward::Experts(experts(reader)?);
+    let experts = FeedForward::Experts(experts);
     let dense = model.layers[0].feed_forward;
 
     let step = keys.optional_size("decoder_sparse_step")?.unwrap_or(1);

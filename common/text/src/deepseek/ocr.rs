@@ -1,0 +1,37 @@
+//! The prompts and answers of DeepSeek-OCR-2, which was trained on single tasks and not on chats.
+
+use serde_json::Value;
+
+use crate::Bundle;
+
+/// The vendor's prompt is an image on a line of its own, and then the task, without roles. With
+/// `grounding`, the answer says where each part of the page is.
+const TEMPLATE: &str = "{{ bos_token }}{% for message in messages %}\
+    {% set parts = [{'type': 'text', 'text': message.content}] \
+        if message.content is string else message.content %}\
+    {% for part in parts if part.type == 'image' %}<image>{{ '\\n' }}{% endfor %}\
+    {% if grounding and message.role == 'user' %}<|grounding|>{% endif %}\
+    {{ parts | selectattr('type', 'eq', 'text') | map(attribute='text') | join | trim }}\
+    {% if message.role == 'assistant' %}{{ eos_token }}{% elif not loop.last %}{{ '\\n' }}{% endif %}\
+    {% endfor %}";
+
+/// Special tokens of the vocabulary that are part of an answer's text.
+const WRITTEN: [&str; 8] = [
+    "<td>", "</td>", "<tr>", "</tr>", "<|ref|>", "<|/ref|>", "<|det|>", "<|/det|>",
+];
+
+/// Adds what the vendor's checkpoint leaves to its code.
+pub(crate) fn complete(bundle: &mut Bundle) {
+    bundle
+        .chat_template
+        .get_or_insert_with(|| TEMPLATE.to_owned());
+    let added = bundle
+        .tokenizer
+        .as_mut()
+        .and_then(|all| all.get_mut("added_tokens"));
+    for token in added.and_then(Value::as_array_mut).into_iter().flatten() {
+        if WRITTEN.iter().any(|name| token["content"] == *name) {
+            token["special"] = false.into();
+        }
+    }
+}
