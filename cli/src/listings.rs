@@ -247,6 +247,12 @@ pub fn human_story(explained: &view::Explained) -> String {
         if trace.more > 0 {
             lines.push(format!("    and {} more events", trace.more));
         }
+        if let Some(drafted) = trace.drafted {
+            let (accepted, rejected) = (drafted.accepted, drafted.rejected);
+            lines.push(format!(
+                "    draft tokens: {accepted} accepted, {rejected} rejected"
+            ));
+        }
         if !trace.omitted.is_empty() {
             lines.push(format!("    omitted: {}", trace.omitted.join(", ")));
         }

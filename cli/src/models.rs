@@ -217,10 +217,12 @@ fn human_deployments(deployments: &Deployments) -> String {
         } else {
             String::new()
         };
+        let draft = d.draft.as_ref();
+        let draft = draft.map_or_else(String::new, |draft| format!(", draft {draft}"));
         let how = match d.engine {
             Some(_) => format!("{}, batches of {}", d.computed_by(), d.max_batch),
             None => format!(
-                "{}{split}: {}, {} kernels, {cache}, batches of {}",
+                "{}{split}: {}, {} kernels, {cache}, batches of {}{draft}",
                 d.device, d.quant, d.kernels, d.max_batch
             ),
         };

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::draft::Drafted;
 use crate::id::{DeploymentId, Hash, ItemId, NumericsId, TurnId};
 use crate::image::{Attachment, Image, Images};
 use crate::tune;
@@ -449,6 +450,9 @@ pub struct Usage {
     pub completion_tokens: u32,
     /// How many of the completion tokens are thinking. Only controllers know this.
     pub reasoning_tokens: u32,
+    /// The sum of the [`JobEvent::Drafted`] events, for the client. It is not stored.
+    #[serde(skip)]
+    pub drafted: Drafted,
 }
 
 /// How probable a token was in the model's own distribution, as natural logarithms.
@@ -491,6 +495,8 @@ pub enum JobEvent {
         reason: String,
     },
     Tuned(tune::Reply),
+    /// What became of further proposals. It comes before their tokens, and only if the deployment drafts.
+    Drafted(Tagged<Drafted>),
 }
 
 impl JobEvent {

@@ -27,6 +27,8 @@ pub struct Capabilities {
     pub transcribes: bool,
     /// One replica can use several processes or cards.
     pub splits: bool,
+    /// It checks proposed tokens, or can propose them for another model.
+    pub drafts: bool,
 }
 
 impl EngineKind {
@@ -37,6 +39,7 @@ impl EngineKind {
             embeds: false,
             transcribes: false,
             splits: false,
+            drafts: false,
         };
         match self {
             Self::Echo => Capabilities {
@@ -47,10 +50,12 @@ impl EngineKind {
             Self::Decoder => Capabilities {
                 generates: true,
                 splits: true,
+                drafts: true,
                 ..none("language models")
             },
             Self::External => Capabilities {
                 models: "models for external engines",
+                drafts: false,
                 ..Self::Decoder.capabilities()
             },
             Self::Encoder => Capabilities {

@@ -101,7 +101,10 @@ impl Image {
 
     /// The length that `pixels` has when they are present.
     pub fn bytes(&self) -> usize {
-        let bytes = self.views.iter().map(|view| view.pixels().saturating_mul(3));
+        let bytes = self
+            .views
+            .iter()
+            .map(|view| view.pixels().saturating_mul(3));
         bytes.fold(0, usize::saturating_add)
     }
 
@@ -148,7 +151,10 @@ mod tests {
     #[test]
     fn images_that_differ_in_one_byte_or_in_their_shape_share_no_placeholder() {
         let first = image(4, 2, 0);
-        assert_eq!(first.placeholders().filter(|t| is_placeholder(*t)).count(), 20);
+        assert_eq!(
+            first.placeholders().filter(|t| is_placeholder(*t)).count(),
+            20
+        );
         assert!(first.placeholders().eq(image(4, 2, 0).placeholders()));
 
         for other in [image(4, 2, 1), image(2, 4, 0)] {

@@ -2,7 +2,7 @@
 //! contains no policy, and uses no other crate of Izar.
 //!
 //! - `id`, `clock`: identifiers and logical time.
-//! - `chat`, `image`, `health`: the types of requests and of agents' reports.
+//! - `chat`, `image`, `draft`, `health`: the types of requests and of agents' reports.
 //! - `wire`: turns messages into bytes. `quic`, `tls`: connections between nodes that know each
 //!   other's identity.
 //! - `blob`, `seal`: files identified by their hash, and encryption.
@@ -21,6 +21,7 @@ pub mod checked;
 pub mod clock;
 pub mod config;
 pub mod disk;
+pub mod draft;
 pub mod engines;
 pub mod events;
 pub mod health;

@@ -300,7 +300,7 @@ fn done(prompt_tokens: u32, completion_tokens: u32) -> JobEvent {
             prompt_tokens,
             cached_tokens: 0,
             completion_tokens,
-            reasoning_tokens: 0,
+            ..Usage::default()
         },
     }
 }

@@ -544,7 +544,7 @@ impl Sequence {
                 prompt_tokens,
                 cached_tokens,
                 completion_tokens,
-                reasoning_tokens: 0,
+                ..Usage::default()
             },
         }
     }
@@ -596,7 +596,7 @@ pub mod tests {
                 prompt_tokens,
                 cached_tokens: 0,
                 completion_tokens,
-                reasoning_tokens: 0,
+                ..Usage::default()
             },
         }
     }

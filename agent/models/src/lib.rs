@@ -20,6 +20,7 @@ pub mod adapter;
 pub mod attention;
 mod biased;
 pub mod decoder;
+pub mod draft;
 pub mod encoder;
 pub mod experts;
 pub mod group;
@@ -104,6 +105,8 @@ pub struct Batch {
     pub states: Vec<StateChange>,
     pub tokens: Vec<Token>,
     pub chunks: Vec<Chunk>,
+    /// Set in a batch for the draft layers alone: its depth in their round. See [`draft`].
+    pub draft: Option<usize>,
 }
 
 impl Batch {
@@ -196,6 +199,12 @@ pub struct Options {
     pub max_batch: usize,
     /// Decides which part of the model this process computes.
     pub group: Group,
+    /// Whether steps have proposed tokens, from any source.
+    pub drafts: bool,
+    /// Whether the checkpoint's draft layers are loaded.
+    pub draft_layers: bool,
+    /// The draft model, for which memory must be left.
+    pub draft_model: Option<Arc<izar_sizing::Footprint>>,
 }
 
 impl Default for Options {
@@ -213,6 +222,9 @@ impl Default for Options {
             max_context: 0,
             max_batch: 32,
             group: Group::default(),
+            drafts: false,
+            draft_layers: false,
+            draft_model: None,
         }
     }
 }
@@ -246,6 +258,9 @@ impl Options {
             max_context: options.max_context as usize,
             max_batch: options.max_batch as usize,
             group: Group::default(),
+            drafts: options.draft.is_some(),
+            draft_layers: options.uses_draft_layers(),
+            draft_model: None,
         })
     }
     /// Like `ops`, for the first use of a device, which has a deadline.
@@ -276,6 +291,10 @@ pub struct Loaded {
     /// Whether the next step is planned while one runs. That keeps a card busy, but a new job may wait
     /// one step longer, which is too long on a CPU.
     pub plans_ahead: bool,
+    /// The most tokens that its draft layers propose in a round; 0 if none are loaded.
+    pub draft_tokens: usize,
+    /// Whether each tentative token takes the state slot of a sequence.
+    pub is_recurrent: bool,
 }
 
 /// Why a model cannot be loaded. Each message names the file, tensor or key.
@@ -437,6 +456,8 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
         blocks,
         warm_up: WarmUp::new(options, context),
         plans_ahead: options.device != Device::Cpu,
+        draft_tokens: 0,
+        is_recurrent: slots > 0,
     })
 }
 

@@ -4,6 +4,7 @@
 //! On a card, the cache takes what the weights and the steps leave. It never grows: when it is full,
 //! the planner preempts.
 
+use izar_common::draft::Draft;
 use izar_common::wire::agent::{CACHE_BYTES, CacheType, EngineOptions, Kernels, Quant};
 use izar_formats::model::config::{Config, Wanted};
 use izar_formats::model::weights::Source;
@@ -32,7 +33,8 @@ pub(super) fn room(
     ops: &Ops,
 ) -> Result<Room, Error> {
     let budget = budget(config, source, options)?;
-    let cache = Cache::new(config, &engine(options));
+    let engine = engine(options);
+    let cache = Cache::new(config, &engine).beside(options.draft_model.as_deref(), &engine);
     let blocks = cache
         .blocks(budget)
         .min(ops.block_limit(options.cache, cache.width)) as usize;
@@ -72,9 +74,9 @@ pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64
             bytes => bytes,
         });
     };
-    let footprint = Footprint::new(config, source);
+    let footprint = Footprint::new(config, source).with_draft(options.draft_model.clone());
     let engine = engine(options);
-    let weights = footprint.weight_bytes(&engine);
+    let weights = footprint.weight_bytes(&engine) + footprint.draft_bytes(&engine);
     let steps = footprint.step_bytes(&engine);
     let refused = |reason| Error::Memory {
         device: options.device,
@@ -175,6 +177,7 @@ pub(super) fn engine(options: &Options) -> EngineOptions {
         max_context: options.max_context as u32,
         max_batch: options.max_batch as u32,
         split: options.group.size() as u32,
+        draft: options.draft_layers.then_some(Draft::Mtp),
         ..EngineOptions::default()
     }
 }

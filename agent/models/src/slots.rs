@@ -23,6 +23,8 @@ pub struct Slots {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Owner {
     Sequence(u64),
+    /// A sequence at this length, before one of its tentative tokens.
+    Earlier(u64, usize),
     Checkpoint(Name),
 }
 
@@ -46,7 +48,7 @@ impl Slots {
     /// Returns the slots to copy, as `(from, to)`, in order. Panics if a state is missing, which would
     /// be a bug in the engine.
     pub fn apply(&mut self, changes: &[StateChange]) -> Vec<(u32, u32)> {
-        use Owner::{Checkpoint, Sequence};
+        use Owner::{Checkpoint, Earlier, Sequence};
         let mut copies = Vec::new();
         for change in changes {
             match *change {
@@ -56,7 +58,20 @@ impl Slots {
                 StateChange::Save(id, name) => {
                     copies.push(self.copy(Sequence(id), Checkpoint(name)))
                 }
-                StateChange::End(id) => self.release(Sequence(id)),
+                StateChange::SaveAt(id, length, name) => {
+                    let from = Some(Earlier(id, length)).filter(|at| self.owned.contains_key(at));
+                    copies.push(self.copy(from.unwrap_or(Sequence(id)), Checkpoint(name)))
+                }
+                StateChange::Keep(id, length) => {
+                    if let Some(slot) = self.owned.remove(&Earlier(id, length)) {
+                        self.free.extend(self.owned.insert(Sequence(id), slot));
+                    }
+                    self.release_earlier(id);
+                }
+                StateChange::End(id) => {
+                    self.release(Sequence(id));
+                    self.release_earlier(id);
+                }
                 StateChange::Forget(name) => self.release(Checkpoint(name)),
             }
         }
@@ -65,7 +80,8 @@ impl Slots {
 
     /// Plans a step. If it `may_abort`, it leaves the old states intact if possible.
     pub fn begin(&mut self, batch: &Batch, may_abort: bool) -> Update {
-        let written = batch.chunks.iter().map(|chunk| 1 + chunk.state.saves.len());
+        let states = batch.chunks.iter().map(|chunk| &chunk.state);
+        let written = states.map(|state| 1 + state.saves.len() + state.tentative);
         let is_in_place = !may_abort || written.sum::<usize>() > self.free.len();
         let mut update = Update::default();
         let mut first = 0;
@@ -80,15 +96,19 @@ impl Slots {
             let to = own
                 .filter(|_| is_in_place)
                 .unwrap_or_else(|| take(sequence));
-            let save = |&(end, name): &(usize, Name)| {
-                (first + end - chunk.start - 1, take(Owner::Checkpoint(name)))
-            };
+            let end = chunk.start + chunk.tokens;
+            let saves = chunk.state.saves.iter();
+            let saves = saves.map(|&(length, name)| (length, Owner::Checkpoint(name)));
+            let earlier = (end - chunk.state.tentative..end)
+                .map(|length| (length, Owner::Earlier(chunk.state.sequence, length)));
+            let save =
+                |(length, owner): (usize, Owner)| (first + length - chunk.start - 1, take(owner));
             update.routes.push(Route {
                 rows: first..first + chunk.tokens,
                 from: (chunk.start > 0)
                     .then(|| own.expect("a sequence that has begun has a state")),
                 to,
-                saves: chunk.state.saves.iter().map(save).collect(),
+                saves: saves.chain(earlier).map(save).collect(),
             });
             first += chunk.tokens;
         }
@@ -121,6 +141,13 @@ impl Slots {
 
     fn release(&mut self, owner: Owner) {
         self.free.extend(self.owned.remove(&owner));
+    }
+
+    fn release_earlier(&mut self, sequence: u64) {
+        let is_own =
+            |owner: &Owner, _: &mut u32| matches!(owner, Owner::Earlier(id, _) if *id == sequence);
+        let released = self.owned.extract_if(is_own);
+        self.free.extend(released.map(|(_, slot)| slot));
     }
 }
 

@@ -19,6 +19,17 @@ pub struct StateUse {
     pub saves: Vec<(usize, Name)>,
     /// No logits and no checkpoint are needed before this position, in this chunk or a later one.
     pub needed_from: usize,
+    /// How many of the chunk's last tokens are proposals. Such a chunk saves no checkpoint, and a
+    /// [`StateChange::Keep`] or [`StateChange::End`] follows it.
+    pub tentative: usize,
+}
+
+impl StateUse {
+    /// The lengths, ascending, at which a chunk that ends at `end` keeps a state besides its last.
+    pub fn ends(&self, end: usize) -> impl Iterator<Item = usize> {
+        let saves = self.saves.iter().map(|(length, _)| *length);
+        saves.chain(end - self.tentative..end)
+    }
 }
 
 /// A change to the states before a step.
@@ -31,12 +42,18 @@ pub enum StateChange {
     /// A sequence has ended or was preempted.
     End(u64),
     Forget(Name),
+    /// Like `Save`, for the state after this many tokens, which its last chunk has reached.
+    SaveAt(u64, usize, Name),
+    /// A sequence keeps this many tokens. The other proposals of its last chunk were rejected.
+    Keep(u64, usize),
 }
 
 /// The states of running sequences, and the checkpoints. A sequence starts with the default `S`.
 #[derive(Debug, Default)]
 pub struct States<S> {
     running: HashMap<u64, Arc<S>>,
+    /// The states before each tentative token of a sequence, by their lengths.
+    earlier: HashMap<u64, HashMap<usize, Arc<S>>>,
     checkpoints: HashMap<Name, Arc<S>>,
 }
 
@@ -44,16 +61,28 @@ impl<S: Default> States<S> {
     /// Panics if a checkpoint is missing, which would be a bug in the engine.
     pub fn apply(&mut self, changes: &[StateChange]) {
         for change in changes {
-            match change {
-                StateChange::Restore(sequence, name) => self
-                    .running
-                    .insert(*sequence, self.checkpoints[name].clone()),
-                StateChange::Save(sequence, name) => self
-                    .checkpoints
-                    .insert(*name, self.running[sequence].clone()),
-                StateChange::End(sequence) => self.running.remove(sequence),
-                StateChange::Forget(name) => self.checkpoints.remove(name),
-            };
+            match *change {
+                StateChange::Restore(sequence, name) => {
+                    self.running
+                        .insert(sequence, self.checkpoints[&name].clone());
+                }
+                StateChange::Save(sequence, name) => {
+                    self.checkpoints
+                        .insert(name, self.running[&sequence].clone());
+                }
+                StateChange::SaveAt(sequence, length, name) => {
+                    self.checkpoints.insert(name, self.at(sequence, length));
+                }
+                StateChange::Keep(sequence, length) => {
+                    self.running.insert(sequence, self.at(sequence, length));
+                    self.earlier.remove(&sequence);
+                }
+                StateChange::End(sequence) => {
+                    self.running.remove(&sequence);
+                    self.earlier.remove(&sequence);
+                }
+                StateChange::Forget(name) => drop(self.checkpoints.remove(&name)),
+            }
         }
     }
 
@@ -65,11 +94,23 @@ impl<S: Default> States<S> {
         }
     }
 
-    /// Takes the state after a chunk, and one for each of its `saves`.
-    pub fn commit(&mut self, chunk: &StateUse, after: S, saved: Vec<S>) {
+    /// Takes the state after a chunk that ends at `end`, and one for each of its [`StateUse::ends`].
+    pub fn commit(&mut self, chunk: &StateUse, end: usize, after: S, kept: Vec<S>) {
         self.running.insert(chunk.sequence, after.into());
-        for ((_, name), state) in chunk.saves.iter().zip(saved) {
-            self.checkpoints.insert(*name, state.into());
+        let mut kept = kept.into_iter().map(Arc::new);
+        for ((_, name), state) in chunk.saves.iter().zip(&mut kept) {
+            self.checkpoints.insert(*name, state);
         }
+        if chunk.tentative > 0 {
+            let lengths = end - chunk.tentative..end;
+            self.earlier
+                .insert(chunk.sequence, lengths.zip(kept).collect());
+        }
+    }
+
+    /// The state after `length` tokens, in or at the end of a sequence's last chunk.
+    fn at(&self, sequence: u64, length: usize) -> Arc<S> {
+        let earlier = self.earlier.get(&sequence).and_then(|all| all.get(&length));
+        earlier.unwrap_or(&self.running[&sequence]).clone()
     }
 }

@@ -6,7 +6,7 @@ use izar_common::wire::agent::Device;
 use izar_kernels::startup;
 use izar_kernels::{TOKENS, cuda};
 
-use super::{Batch, CausalLm, Error, Options, Wants};
+use super::{Batch, CausalLm, Error, Options, Wants, draft};
 
 /// The rows of every graph, smallest first: each keeps pages as large as the largest tensor so far.
 const GRAPHS: [usize; 22] = [
@@ -32,7 +32,11 @@ impl WarmUp {
     };
 
     pub fn new(options: &Options, context: usize) -> Self {
-        let graphs = GRAPHS.partition_point(|rows| *rows < options.max_batch) + 1;
+        let most = match options.drafts {
+            true => draft::MOST_ROWS.min(options.max_batch * (1 + draft::MOST_TOKENS)),
+            false => options.max_batch,
+        };
+        let graphs = GRAPHS.partition_point(|rows| *rows < most) + 1;
         let (decoding, chunks): (&[usize], &[usize]) = match options.device {
             Device::Cpu => (&[2], &[]),
             Device::Wgpu => (&[1, 2], &[]),

@@ -42,6 +42,7 @@ impl EngineArguments {
     pub fn options(&self, quant: Quant, streams: usize) -> EngineOptions {
         EngineOptions {
             external: None,
+            draft: None,
             max_batch: streams as u32,
             max_context: self.max_context,
             threads: self.threads,

@@ -215,7 +215,7 @@ impl Entry {
         }
         let before = log.bytes;
         match event {
-            JobEvent::Embeddings { .. } => {}
+            JobEvent::Embeddings { .. } | JobEvent::Drafted(_) => {}
             JobEvent::Tokens { .. } if !self.whole => {}
             JobEvent::Tokens {
                 tokens, logprobs, ..

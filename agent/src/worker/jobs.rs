@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use izar_common::chat::{DIMENSIONS, Inputs, Job, JobEvent, Logprobs, Task, Token};
+use izar_common::draft::Drafted;
+use izar_common::wire::Tagged;
 use izar_common::wire::worker::{REASON, ToWorker};
 use tokio::sync::Notify;
 
@@ -205,6 +207,7 @@ struct Waiting {
     tokens: Vec<Token>,
     /// One for each token if the job asks for log-probabilities, else empty.
     logprobs: Vec<Logprobs>,
+    drafted: Drafted,
     /// Whether the job asks for log-probabilities.
     scored: bool,
     /// The position of the next token or vector from the worker, and the limit that no position may
@@ -229,6 +232,7 @@ impl Inbox {
             vectors: Vec::new(),
             tokens: Vec::new(),
             logprobs: Vec::new(),
+            drafted: Drafted::NONE,
             scored: job.sampling.logprobs.is_some(),
             next,
             limit,
@@ -276,6 +280,10 @@ impl Inbox {
                     Some(astray("embeddings"))
                 }
             }
+            JobEvent::Drafted(drafted) => {
+                waiting.drafted += *drafted;
+                None
+            }
             JobEvent::Failed { reason, retryable } => Some(JobEvent::Failed {
                 reason: reason.chars().take(REASON).collect(),
                 retryable,
@@ -298,6 +306,9 @@ impl Inbox {
         let mut waiting = self.waiting();
         if !waiting.vectors.is_empty() {
             return Some(waiting.embeddings());
+        }
+        if let Some(drafted) = std::mem::take(&mut waiting.drafted).any() {
+            return Some(JobEvent::Drafted(Tagged(drafted)));
         }
         if waiting.tokens.is_empty() {
             return waiting.end.take();

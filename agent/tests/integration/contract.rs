@@ -226,6 +226,7 @@ impl Running {
                     all.extend(tokens);
                     self.logprobs.entry(number).or_default().extend(logprobs);
                 }
+                JobEvent::Drafted(_) => {}
                 JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
                     panic!("job {number} asked for text")
                 }

@@ -367,6 +367,7 @@ fn answers_with(
                     given[number as usize].0.extend(tokens);
                     given[number as usize].1.extend(logprobs);
                 }
+                JobEvent::Drafted(_) => {}
                 JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
                     panic!("job {number} asked for text")
                 }

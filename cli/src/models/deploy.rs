@@ -54,6 +54,11 @@ pub struct Deploy {
     /// has its own cache; auto takes the fewest GPUs that fit [default: auto with --device cuda, else 1]
     #[arg(long)]
     split: Option<Split>,
+    /// What proposes tokens, which speeds up answers and never changes them: ngram (from the prompt),
+    /// mtp (the checkpoint's draft layers), a smaller model with the same tokenizer, or none [default:
+    /// ngram]
+    #[arg(long, value_name = "ngram|mtp|none|MODEL")]
+    draft: Option<String>,
     /// External engine from the agents' settings, or izar for the built-in one; on servers with GPUs, an
     /// external one defaults to --device cuda [default: as at the import]
     #[arg(long, value_name = "NAME")]
@@ -198,6 +203,7 @@ fn deploy_body(deploy: &Deploy) -> Value {
     // A controller of the first release refuses these fields, even if they are null.
     for (field, value) in [
         ("idle_after_s", json!(deploy.idle_after)),
+        ("draft", json!(deploy.draft)),
         ("engine", json!(deploy.engine)),
         (
             "engine_options",

@@ -6,9 +6,12 @@
 #![forbid(unsafe_code)]
 
 mod cache;
+mod draft;
 mod storage;
 mod weights;
 mod windows;
+
+use std::sync::Arc;
 
 use izar_common::wire::agent::{CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
 use izar_formats::model::Error;
@@ -18,6 +21,7 @@ use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 
 pub use cache::{Cache, EXTRA_SEQUENCES};
+pub use draft::draft_options;
 use storage::Precision;
 pub use storage::Storage;
 use weights::{Checkpoint, Weights};
@@ -45,6 +49,8 @@ const STEP_ROWS: usize = 2048;
 pub struct Footprint {
     config: Config,
     weights: Weights,
+    /// The draft model that is loaded beside it.
+    draft: Option<Arc<Footprint>>,
 }
 
 // The floats of a configuration come from JSON, or were checked to be finite.
@@ -93,6 +99,7 @@ impl Footprint {
         Self {
             weights: Weights::new(&config, checkpoint),
             config,
+            draft: None,
         }
     }
 
@@ -116,7 +123,7 @@ impl Footprint {
     }
 
     pub fn cache(&self, engine: &EngineOptions) -> Cache {
-        Cache::new(&self.config, engine)
+        Cache::new(&self.config, engine).beside(self.draft.as_deref(), engine)
     }
 
     /// The cache of a card on which the weights and the steps leave `left_bytes`, if no size is stated.
@@ -132,7 +139,7 @@ impl Footprint {
 
     /// All memory except for the cache.
     pub fn fixed_bytes(&self, engine: &EngineOptions) -> u64 {
-        self.weight_bytes(engine) + self.step_bytes(engine)
+        self.weight_bytes(engine) + self.step_bytes(engine) + self.draft_bytes(engine)
     }
 
     pub fn weight_bytes(&self, engine: &EngineOptions) -> u64 {

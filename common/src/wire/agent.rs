@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::external::{External, Group, Offers};
 use super::{Tagged, Wire, level};
 use crate::chat::{CAPSULE_BYTES, Job, JobEvent};
+use crate::draft::Draft;
 use crate::health::gpu::{Hold, RepairOrder};
 use crate::health::{Generation, Machine, Report};
 use crate::id::{DeploymentId, Hash, NumericsId, TurnId, WorkerId};
@@ -182,6 +183,8 @@ pub struct EngineOptions {
     pub split: u32,
     /// The program that computes instead of Izar's own kernels. It chooses its own formats.
     pub external: Option<Box<External>>,
+    /// What proposes tokens. Never set for an external engine.
+    pub draft: Option<Draft>,
 }
 
 /// The size that `cache_bytes` 0 stands for: 512 MiB.
@@ -201,6 +204,7 @@ impl Default for EngineOptions {
             cache_bytes: 0,
             split: 1,
             external: None,
+            draft: None,
         }
     }
 }
@@ -234,6 +238,7 @@ impl EngineOptions {
                 .external
                 .as_ref()
                 .map(|external| Box::new(external.unplaced())),
+            draft: engine.draft.clone(),
             ..*engine
         };
         unplaced(self, device) == unplaced(other, other.device)
@@ -256,10 +261,28 @@ impl EngineOptions {
             .is_some_and(|external| external.attached)
     }
 
+    /// Whether the checkpoint's draft layers are loaded.
+    pub fn uses_draft_layers(&self) -> bool {
+        self.draft == Some(Draft::Mtp)
+    }
+
+    /// The revision of the draft model, if there is one.
+    pub fn draft_model(&self) -> Option<Hash> {
+        match self.draft {
+            Some(Draft::Model { revision, .. }) => Some(revision),
+            _ => None,
+        }
+    }
+
+    /// The revisions that a worker of this one loads.
+    pub fn revisions(&self, own: Hash) -> impl Iterator<Item = Hash> + use<> {
+        std::iter::once(own).chain(self.draft_model())
+    }
+
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match self.device {
-            _ if self.external.is_some() => level::SECOND,
+            _ if self.external.is_some() || self.draft.is_some() => level::SECOND,
             Device::AnyCuda => level::SECOND,
             Device::Cpu | Device::Cuda(_) | Device::Wgpu => level::FIRST,
         }

@@ -1,10 +1,11 @@
 //! Models and deployments: what is configured, compared with what agents report.
 
+use izar_common::draft::Draft;
 use izar_common::engines::EngineKind;
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::manifest::{Kind, Manifest};
-use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant};
+use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
 use izar_common::wire::external::External;
 use izar_inference::sampling;
 use izar_scheduler::fleet::{AgentView, Fleet};
@@ -75,6 +76,9 @@ pub struct DeploymentView {
     /// Its external engine, to which the formats and kernels above do not apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Box<External>>,
+    /// What proposes tokens: `ngram`, `mtp`, or a draft model's name and the beginning of its revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub draft: Option<String>,
     pub constraints: Constraints,
     /// Sampling defaults for requests that set none. Empty values come from the model's files.
     #[serde(default)]
@@ -214,6 +218,9 @@ impl DeploymentView {
         if let Some(engine) = self.engine.as_ref().filter(|engine| engine.nodes > 1) {
             text += &format!(" on each of {} servers", engine.nodes);
         }
+        if let Some(draft) = &self.draft {
+            text += &format!(", draft {draft}");
+        }
         text
     }
 }
@@ -340,6 +347,7 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
         cache_bytes: wanted.engine.cache_budget(),
         split: wanted.engine.split,
         engine: wanted.engine.external.clone(),
+        draft: draft_name(&wanted.engine, config),
         constraints: wanted.constraints.clone(),
         sampling: sampling::over(&wanted.sampling, &Defaults::default()),
         aliases,
@@ -353,6 +361,19 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
             .unwrap_or_default(),
         workers,
     }
+}
+
+/// Names what proposes tokens, as in [`DeploymentView::draft`].
+pub fn draft_name(engine: &EngineOptions, config: &Config) -> Option<String> {
+    Some(match engine.draft.as_ref()? {
+        Draft::Ngram => "ngram".to_owned(),
+        Draft::Mtp => "mtp".to_owned(),
+        Draft::Model { revision, .. } => {
+            let model = config.models.get(revision);
+            let name = model.map_or("", |model| &model.manifest.name);
+            format!("{name}@{}", &revision.to_string()[..12])
+        }
+    })
 }
 
 /// Describes a replica, from the plan and its agent's report.

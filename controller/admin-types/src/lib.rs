@@ -40,7 +40,7 @@ use serde::{Deserialize, Serialize};
 pub use agents::{AgentDetail, AgentSummary, Agents, agent, agent_state, agent_summary};
 pub use deployments::{
     Change, Deployed, DeploymentView, Deployments, ModelView, Models, ReplicaState, ReplicaView,
-    Split, deployment, model, replica,
+    Split, deployment, draft_name, model, replica,
 };
 pub use old_names::WithOldNames;
 pub use requests::{Explained, Requests, Story, TurnView, Turns};

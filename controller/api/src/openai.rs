@@ -189,6 +189,11 @@ struct PromptTokens {
 #[derive(Debug, Clone, Copy, Serialize)]
 struct CompletionTokens {
     reasoning_tokens: u32,
+    /// Both only if tokens were proposed. Unlike OpenAI's, rejected ones are no completion tokens.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    accepted_prediction_tokens: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rejected_prediction_tokens: Option<u32>,
 }
 
 impl From<Usage> for UsageOut {
@@ -198,12 +203,17 @@ impl From<Usage> for UsageOut {
             cached_tokens,
             completion_tokens,
             reasoning_tokens,
+            drafted,
         } = usage;
         Self {
             prompt_tokens,
             prompt_tokens_details: PromptTokens { cached_tokens },
             completion_tokens,
-            completion_tokens_details: CompletionTokens { reasoning_tokens },
+            completion_tokens_details: CompletionTokens {
+                reasoning_tokens,
+                accepted_prediction_tokens: drafted.any().map(|drafted| drafted.accepted),
+                rejected_prediction_tokens: drafted.any().map(|drafted| drafted.rejected),
+            },
             total_tokens: prompt_tokens + completion_tokens,
         }
     }

@@ -177,7 +177,7 @@ impl Catalog {
                         || newest
                             .deployments
                             .values()
-                            .any(|wanted| wanted.revision == revision);
+                            .any(|wanted| wanted.uses(revision));
                     self.bring(kind, &mut lane, revision, &file, is_needed)
                         .await
                 }

@@ -32,6 +32,7 @@ pub struct Metrics {
     pub between_tokens_seconds: Family<Histogram>,
     pub tokens: Family<Counter>,
     pub cached_prompt_tokens: Family<Counter>,
+    pub draft_tokens: Family<Counter>,
     pub turns: Family<Counter>,
     pub refused: Family<Counter>,
     pub queue_wait_seconds: Family<Histogram>,
@@ -100,6 +101,14 @@ impl Default for Metrics {
                 "izar_prompt_tokens_cached",
                 "Prompt tokens that workers found in their caches",
                 &["deployment"],
+                Counter::default,
+            ),
+            // `outcome` is `accepted` or `rejected`.
+            draft_tokens: Family::register(
+                page,
+                "izar_draft_tokens",
+                "Tokens that drafts proposed",
+                &["outcome", "deployment"],
                 Counter::default,
             ),
             turns: Family::register(

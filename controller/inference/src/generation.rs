@@ -150,7 +150,7 @@ impl Generation {
                 prompt_tokens: settings.prompt_tokens,
                 cached_tokens: 0,
                 completion_tokens: 0,
-                reasoning_tokens: 0,
+                ..Usage::default()
             },
             cached: None,
             vectors: Vectors::new(settings.vectors),
@@ -230,6 +230,10 @@ impl Generation {
                 end: Some(self.fail(reason, retryable, AGENTS_FOR_A_WORKER)),
                 ..Step::default()
             },
+            JobEvent::Drafted(drafted) => {
+                self.usage.drafted += *drafted;
+                Step::default()
+            }
             JobEvent::Tuned(_) => broken("the worker does not keep the adapter".to_owned()),
             JobEvent::Refused { reason } => Step {
                 end: Some(End::Refused { reason }),
@@ -518,7 +522,7 @@ mod tests {
                 prompt_tokens: 7,
                 cached_tokens: 0,
                 completion_tokens: tokens,
-                reasoning_tokens: 0,
+                ..Usage::default()
             },
         }
     }
@@ -557,7 +561,7 @@ mod tests {
                 prompt_tokens: 7,
                 cached_tokens: 0,
                 completion_tokens: 3,
-                reasoning_tokens: 0
+                ..Usage::default()
             }
         );
     }
@@ -875,7 +879,7 @@ mod tests {
                 prompt_tokens: 3,
                 cached_tokens: 0,
                 completion_tokens: 2,
-                reasoning_tokens: 0
+                ..Usage::default()
             }
         );
     }

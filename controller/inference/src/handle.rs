@@ -86,7 +86,7 @@ pub struct Shared {
 
     pub(crate) config: watch::Receiver<Arc<Config>>,
     pub(crate) sites: Sites,
-    pub(crate) catalog: Catalog,
+    pub catalog: Catalog,
     pub(crate) cache: Cache,
     pub(crate) keyring: Keyring,
     pub(crate) calendar: Calendar,

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU8, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use izar_common::clock::wall_ms;
+use izar_common::draft::Drafted;
 use izar_common::id::{DeploymentId, KeyId, NodeId, TurnId, WorkerId};
 use izar_scheduler::routing::Decision;
 use serde::{Deserialize, Serialize};
@@ -115,6 +116,11 @@ impl Entry {
     /// Notes what was left out of the request.
     pub fn omitted(&self, entries: Vec<String>) {
         self.events.lock().expect(NO_PANIC).omitted = entries;
+    }
+
+    /// Counts proposed tokens.
+    pub fn drafted(&self, drafted: Drafted) {
+        self.events.lock().expect(NO_PANIC).drafted += drafted;
     }
 
     /// Keeps an event for `izar explain`.

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use izar_common::chat::Class;
+use izar_common::draft::Drafted;
 use izar_common::id::{KeyId, NodeId, TurnId, WorkerId};
 use izar_scheduler::routing::Decision;
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,9 @@ pub struct Trace {
     /// What was left out of the request. It is no event, because older controllers refuse unknown ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<String>,
+    /// The tokens that were proposed for its answers, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drafted: Option<Drafted>,
 }
 
 /// Something that happened to a request, in milliseconds after it started on this controller.
@@ -96,6 +100,7 @@ pub struct Events {
     list: Vec<Event>,
     more: u32,
     pub omitted: Vec<String>,
+    pub drafted: Drafted,
 }
 
 impl Events {
@@ -127,6 +132,7 @@ impl Events {
             events: self.list.clone(),
             more: self.more,
             omitted: self.omitted.clone(),
+            drafted: self.drafted.any(),
         }
     }
 }

@@ -4,12 +4,13 @@
 //! Pure: times are arguments. A report is an opinion; the truth is the plan in the replicated
 //! state.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use izar_common::health::{Machine, Report, WorkerReport, WorkerState};
 use izar_common::id::{Hash, NodeId, WorkerId};
-use izar_common::wire::agent::Cards;
+use izar_common::wire::agent::{Cards, EngineOptions};
 use izar_common::wire::external::Offers;
 use izar_sizing::Footprint;
 use serde::Serialize;
@@ -122,6 +123,20 @@ impl Fleet {
 
     pub fn footprint(&self, revision: &Hash) -> Option<&Footprint> {
         self.footprints.get(revision)?.as_deref().ok()
+    }
+
+    /// Like [`Fleet::footprint`], together with the draft model of these options.
+    pub fn footprint_with(
+        &self,
+        revision: &Hash,
+        engine: &EngineOptions,
+    ) -> Option<Cow<'_, Footprint>> {
+        let own = self.footprint(revision)?;
+        let draft = engine.draft_model();
+        Some(match draft.and_then(|draft| self.footprints.get(&draft)) {
+            Some(Ok(draft)) => Cow::Owned(own.clone().with_draft(Some(draft.clone()))),
+            _ => Cow::Borrowed(own),
+        })
     }
 
     /// Records that an agent has connected. If the fleet is full, the agent that has been away the

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::engines::EngineKind;
 use izar_common::health::WorkerState;
-use izar_common::id::{DeploymentId, NodeId, WorkerId};
+use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::{Device, EngineOptions};
 use izar_state::plan::WORKER_LIMIT;
@@ -538,7 +538,12 @@ impl<'a> Draft<'a> {
     /// Why the first worker of a language model must wait until its memory is known. Later ones never
     /// wait, because they may replace a failed one.
     fn awaited_size(&self, deployment: &Deployment) -> Option<Unsized> {
-        let revision = &deployment.revision;
+        deployment
+            .revisions()
+            .find_map(|revision| self.awaited_size_of(deployment, &revision))
+    }
+
+    fn awaited_size_of(&self, deployment: &Deployment, revision: &Hash) -> Option<Unsized> {
         let why = match self.fleet.footprints.get(revision) {
             _ if deployment.engine.external.is_some() => return None,
             None if self.kind(revision) == Some(EngineKind::Decoder) => Unsized::Unread,
@@ -546,9 +551,7 @@ impl<'a> Draft<'a> {
             _ => return None,
         };
         let mut planned = self.config.plan.workers.values();
-        planned
-            .all(|place| place.revision != *revision)
-            .then_some(why)
+        planned.all(|place| !place.uses(*revision)).then_some(why)
     }
 
     /// The workers of each agent that has any.

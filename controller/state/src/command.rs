@@ -376,6 +376,8 @@ impl Command {
         /// A worker of a plan: an agent's name of at most 63 bytes, a deployment's and a worker's
         /// of 101, a hash, options.
         const WORKER: usize = 400;
+        /// What drafting adds to them: named fields, and a hash.
+        const DRAFT: usize = 120;
         /// A GPU of an order: its identity and an index.
         const TARGET: usize = 80;
         /// A name and its length.
@@ -447,7 +449,10 @@ impl Command {
                         .workers
                         .values()
                         .filter(|place| place.engine.external.is_some());
+                    let places = plan.workers.values();
+                    let drafting = places.filter(|place| place.engine.draft.is_some());
                     plan.agents().count() * WORKER
+                        + drafting.count() * DRAFT
                         + external.count() * izar_common::wire::external::OPTIONS_BYTES
                 }
                 Command::HoldGpu { hold, .. } => hold.reason.len() + hold.boot.len(),

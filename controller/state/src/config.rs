@@ -123,10 +123,11 @@ impl State {
             .keys
             .values()
             .filter(|key| config.project_of(key).is_none());
-        let deployments = config
-            .deployments
-            .values()
-            .filter(|deployment| !config.models.contains_key(&deployment.revision));
+        let deployments = config.deployments.values().filter(|deployment| {
+            deployment
+                .revisions()
+                .any(|revision| !config.models.contains_key(&revision))
+        });
         let aliases = config
             .aliases
             .iter()

@@ -65,6 +65,18 @@ pub(super) struct Alias {
     pub deployment: DeploymentId,
 }
 
+impl Deployment {
+    /// Its model's revision, and that of its draft model.
+    pub fn revisions(&self) -> impl Iterator<Item = Hash> + use<> {
+        self.engine.revisions(self.revision)
+    }
+
+    /// Whether its workers load this revision.
+    pub fn uses(&self, revision: Hash) -> bool {
+        self.revisions().any(|used| used == revision)
+    }
+}
+
 impl Wire for Deployment {
     const TYPE: u16 = rows::FIRST_TYPE + 5;
     const LIMIT: usize = rows::LIMIT;
@@ -112,8 +124,9 @@ impl State {
         step: &mut Step,
         deployment: &Deployment,
     ) -> Result<(), Rejection> {
-        if !self.config.models.contains_key(&deployment.revision) {
-            return Err(Rejection::UnknownModel(deployment.revision));
+        let is_unknown = |revision: &Hash| !self.config.models.contains_key(revision);
+        if let Some(revision) = deployment.revisions().find(is_unknown) {
+            return Err(Rejection::UnknownModel(revision));
         }
         if deployment.replicas > REPLICA_LIMIT {
             return Err(Rejection::Full {

@@ -61,7 +61,7 @@ pub fn close(turn: u128) -> Command {
         prompt_tokens: 3,
         cached_tokens: 0,
         completion_tokens: 2,
-        reasoning_tokens: 0,
+        ..Usage::default()
     };
     Command::CloseTurn {
         turn: TurnId(turn),

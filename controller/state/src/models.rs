@@ -71,12 +71,12 @@ impl State {
     ) -> Result<(), Rejection> {
         let deployments = self.config.deployments.values();
         let wanted = deployments
-            .filter(|deployment| deployment.revision == revision)
+            .filter(|deployment| deployment.uses(revision))
             .map(|deployment| &deployment.id);
         // A retiring worker may still be finishing its requests.
         let workers = self.config.plan.workers.values();
         let running = workers
-            .filter(|place| place.revision == revision)
+            .filter(|place| place.uses(revision))
             .map(|place| &place.deployment);
         if let Some(deployment) = wanted.chain(running).next() {
             return Err(Rejection::ModelInUse {

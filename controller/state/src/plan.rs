@@ -73,6 +73,12 @@ impl Placement {
         std::iter::once(&self.agent).chain(members.map(|(agent, _)| agent))
     }
 
+    /// Whether it loads this revision, as its model or its draft model.
+    pub fn uses(&self, revision: Hash) -> bool {
+        let mut revisions = self.engine.revisions(self.revision);
+        revisions.any(|used| used == revision)
+    }
+
     /// What each of them runs.
     pub fn parts(&self) -> impl Iterator<Item = Cow<'_, Self>> {
         self.agents().filter_map(|agent| self.on(agent))

@@ -38,6 +38,7 @@ pub fn engine() -> EngineOptions {
     EngineOptions {
         split: 1,
         external: None,
+        draft: None,
         max_batch: 32,
         max_context: 4096,
         threads: 2,
@@ -93,7 +94,7 @@ pub fn usage() -> Usage {
         prompt_tokens: 300,
         cached_tokens: 256,
         completion_tokens: 70_000,
-        reasoning_tokens: 0,
+        ..Usage::default()
     }
 }
 

@@ -208,6 +208,7 @@ fn ask(
                     ours[at].extend(their_end.or(eos.first()));
                     ended += 1;
                 }
+                JobEvent::Drafted(_) => {}
                 JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
                     anyhow::bail!("a job for text got something else")
                 }

@@ -71,7 +71,7 @@ fn jobs_join_while_there_are_places_and_others_wait() {
             prompt_tokens: 2,
             cached_tokens: 0,
             completion_tokens: 1,
-            reasoning_tokens: 0,
+            ..Usage::default()
         },
     };
     assert_eq!(events.iter().filter(|(_, e)| *e == done).count(), 2);
@@ -710,7 +710,7 @@ fn every_token_of_a_scored_prompt_is_sent_once_whatever_the_cache_holds() {
             prompt_tokens: 80,
             cached_tokens: 0,
             completion_tokens: max_tokens,
-            reasoning_tokens: 0,
+            ..Usage::default()
         };
         assert_eq!(
             done,
@@ -757,7 +757,7 @@ fn a_postponed_scored_prompt_continues_after_the_tokens_already_sent() {
         prompt_tokens: 80,
         cached_tokens: 0,
         completion_tokens: 1,
-        reasoning_tokens: 0,
+        ..Usage::default()
     };
     assert_eq!(
         b.submit(1, moved),

@@ -159,7 +159,7 @@ fn a_job_is_answered_token_by_token_and_ends() {
         prompt_tokens: 2,
         cached_tokens: 0,
         completion_tokens: 3,
-        reasoning_tokens: 0,
+        ..Usage::default()
     };
     assert_eq!(
         events[3],
@@ -382,7 +382,7 @@ fn the_end_tokens_of_the_text_bundle_count_too() {
         prompt_tokens: 1,
         cached_tokens: 0,
         completion_tokens: 1,
-        reasoning_tokens: 0,
+        ..Usage::default()
     };
     assert_eq!(
         agent.answer(1).last(),

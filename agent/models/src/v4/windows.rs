@@ -32,14 +32,15 @@ impl<'a> Update<'a> {
             chunk,
             before: states.before(&chunk.state, chunk.start),
             after: Window::new(),
-            saved: vec![Window::new(); chunk.state.saves.len()],
+            saved: vec![Window::new(); chunk.state.saves.len() + chunk.state.tentative],
         };
         Self(batch.chunks.iter().map(begin).collect())
     }
 
     pub fn commit(self, states: &mut States<Window>) {
         for update in self.0 {
-            states.commit(&update.chunk.state, update.after, update.saved);
+            let end = update.chunk.start + update.chunk.tokens;
+            states.commit(&update.chunk.state, end, update.after, update.saved);
         }
     }
 
@@ -77,8 +78,8 @@ impl ChunkUpdate<'_> {
             rows,
         };
         self.after.push(history.last(back, end).to_vec());
-        for (saved, (end, _)) in self.saved.iter_mut().zip(&self.chunk.state.saves) {
-            saved.push(history.last(back, *end).to_vec());
+        for (saved, end) in self.saved.iter_mut().zip(self.chunk.state.ends(end)) {
+            saved.push(history.last(back, end).to_vec());
         }
         history
     }

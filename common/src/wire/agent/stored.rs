@@ -1,9 +1,10 @@
-//! The encoding of [`EngineOptions`]. Its fields are frozen, so an external engine is one more variant
-//! of the kernels that it replaces.
+//! The encoding of [`EngineOptions`]. Its fields are frozen, so an external engine and drafting are
+//! more variants of the kernels.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
+use crate::draft::Draft;
 use crate::wire::Tagged;
 use crate::wire::external::External;
 
@@ -30,17 +31,25 @@ enum Backend {
     Avx2,
     Avx512,
     External(Tagged<Box<External>>),
+    Drafting(Tagged<Drafting>),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Drafting {
+    kernels: Kernels,
+    draft: Draft,
 }
 
 impl From<EngineOptions> for Options {
     fn from(options: EngineOptions) -> Self {
-        let kernels = match (options.external, options.kernels) {
-            (Some(external), _) => Backend::External(Tagged(external)),
-            (None, Kernels::Auto) => Backend::Auto,
-            (None, Kernels::Reference) => Backend::Reference,
-            (None, Kernels::Portable) => Backend::Portable,
-            (None, Kernels::Avx2) => Backend::Avx2,
-            (None, Kernels::Avx512) => Backend::Avx512,
+        let kernels = match (options.external, options.draft, options.kernels) {
+            (Some(external), ..) => Backend::External(Tagged(external)),
+            (None, Some(draft), kernels) => Backend::Drafting(Tagged(Drafting { kernels, draft })),
+            (None, None, Kernels::Auto) => Backend::Auto,
+            (None, None, Kernels::Reference) => Backend::Reference,
+            (None, None, Kernels::Portable) => Backend::Portable,
+            (None, None, Kernels::Avx2) => Backend::Avx2,
+            (None, None, Kernels::Avx512) => Backend::Avx512,
         };
         Self {
             max_batch: options.max_batch,
@@ -59,13 +68,14 @@ impl From<EngineOptions> for Options {
 
 impl From<Options> for EngineOptions {
     fn from(options: Options) -> Self {
-        let (external, kernels) = match options.kernels {
-            Backend::External(external) => (Some(external.0), Kernels::Auto),
-            Backend::Auto => (None, Kernels::Auto),
-            Backend::Reference => (None, Kernels::Reference),
-            Backend::Portable => (None, Kernels::Portable),
-            Backend::Avx2 => (None, Kernels::Avx2),
-            Backend::Avx512 => (None, Kernels::Avx512),
+        let (external, draft, kernels) = match options.kernels {
+            Backend::External(external) => (Some(external.0), None, Kernels::Auto),
+            Backend::Drafting(Tagged(Drafting { kernels, draft })) => (None, Some(draft), kernels),
+            Backend::Auto => (None, None, Kernels::Auto),
+            Backend::Reference => (None, None, Kernels::Reference),
+            Backend::Portable => (None, None, Kernels::Portable),
+            Backend::Avx2 => (None, None, Kernels::Avx2),
+            Backend::Avx512 => (None, None, Kernels::Avx512),
         };
         Self {
             max_batch: options.max_batch,
@@ -79,6 +89,7 @@ impl From<Options> for EngineOptions {
             cache_bytes: options.cache_bytes,
             split: options.split,
             external,
+            draft,
         }
     }
 }

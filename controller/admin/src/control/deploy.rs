@@ -1,5 +1,6 @@
 //! Deploys models: checks every setting of a deployment, and manages aliases.
 
+mod draft;
 mod external;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +57,8 @@ struct Deploy {
     cache_type: Option<CacheType>,
     cache_bytes: Option<u64>,
     split: Option<Split>,
+    /// What proposes tokens: `ngram`, `mtp`, `none`, or the name or revision of a draft model.
+    draft: Option<String>,
     /// An engine in the agents' settings, or `izar` for the built-in one.
     engine: Option<String>,
     /// Replaces all options of an external engine.
@@ -107,7 +110,12 @@ pub async fn deploy(Extract(control): Shared, body: Body) -> Result<Json<Deploye
         .into());
     }
     let config = control.current().await?;
-    let mut fleet = control.survey(find_model(&order.model, &config)?).await;
+    let model = find_model(&order.model, &config)?;
+    let draft = draft::model(&order, model, &config)?;
+    if let Some(draft) = draft {
+        draft::check_model(&control, model, draft).await?;
+    }
+    let mut fleet = control.survey(model, draft).await;
     if order
         .constraints
         .sites
@@ -118,7 +126,7 @@ pub async fn deploy(Extract(control): Shared, body: Body) -> Result<Json<Deploye
         fleet.agents.clear();
     }
     let Json(mut deployed) = control
-        .redeploy(|config| check_deployment(&order, config, &fleet))
+        .redeploy(|config| check_deployment(&order, config, &fleet, level))
         .await?;
 
     let view = &mut deployed.deployment;
@@ -202,6 +210,7 @@ fn check_deployment(
     order: &Deploy,
     config: &Config,
     fleet: &Fleet,
+    level: u16,
 ) -> Result<(Deployment, Vec<String>), Error> {
     let model = find_model(&order.model, config)?;
     let name = order.name.as_deref().unwrap_or(&model.manifest.name);
@@ -218,6 +227,7 @@ fn check_deployment(
     let mut engine = check_engine(order, &base.engine, model)?;
     engine.external = external::choose(order, &base.engine, model, fleet)?;
     external::complete(order, was.map(|was| &was.engine), model, fleet, &mut engine)?;
+    engine.draft = draft::choose(order, was, model, &engine, config, level)?;
     let is_ours = engine.external.is_none();
     let is_new = was.is_none_or(|was| was.engine.external.is_some());
     let is_auto = order.split == Some(Split::Auto) && engine.device.is_cuda();
@@ -257,6 +267,7 @@ fn check_deployment(
     if is_ours && model.manifest.engine() == EngineKind::Decoder {
         (deployment.engine, notes) = sizing::complete(config, fleet, &deployment, open, is_auto)?;
     }
+    draft::check_layers(&deployment, was, fleet)?;
     if let Some(was) = was {
         redeploy::check_intention(&order.model, was, &deployment, config)?;
     }
@@ -292,6 +303,7 @@ fn check_engine(
         },
         threads: base.threads,
         external: None,
+        draft: None,
         split: match order.split {
             None => base.split,
             Some(Split::Auto) => 1,
@@ -379,7 +391,7 @@ mod tests {
 
     fn deploy(json: &str, config: &Config) -> Result<Deployment, String> {
         let order = parse::<Deploy>(json.as_bytes()).map_err(|e| e.to_string())?;
-        check_deployment(&order, config, &Fleet::default())
+        check_deployment(&order, config, &Fleet::default(), level::NEWEST)
             .map(|(deployment, _)| deployment)
             .map_err(|e| e.to_string())
     }

@@ -74,7 +74,7 @@ impl Control {
         let view = view::deployment(&deployment, &config, &self.parts.agents.fleet());
         let changes = was
             .as_ref()
-            .map_or_else(Vec::new, |was| between(was, &deployment));
+            .map_or_else(Vec::new, |was| between(was, &deployment, &config));
         Ok(Json(Deployed {
             created: was.is_none(),
             changes,
@@ -126,8 +126,8 @@ pub(super) fn check_intention(
 }
 
 /// The settings that differ.
-pub fn between(was: &Deployment, now: &Deployment) -> Vec<Change> {
-    let (mut was, now) = (settings(was), settings(now));
+pub fn between(was: &Deployment, now: &Deployment, config: &Config) -> Vec<Change> {
+    let (mut was, now) = (settings(was, config), settings(now, config));
     let changed = now.into_iter().filter_map(|(setting, to)| {
         let from = was.remove(&setting).unwrap_or_default();
         (from != to).then_some(Change { setting, from, to })
@@ -135,7 +135,7 @@ pub fn between(was: &Deployment, now: &Deployment) -> Vec<Change> {
     changed.collect()
 }
 
-fn settings(deployment: &Deployment) -> Map<String, Value> {
+fn settings(deployment: &Deployment, config: &Config) -> Map<String, Value> {
     let Ok(Value::Object(mut all)) = serde_json::to_value(deployment) else {
         return Map::new();
     };
@@ -160,6 +160,12 @@ fn settings(deployment: &Deployment) -> Map<String, Value> {
     flat.insert(
         "engine_options".into(),
         external.map_or(json!({}), |external| json!(external.options)),
+    );
+    flat.insert(
+        "draft".into(),
+        view::draft_name(&deployment.engine, config)
+            .unwrap_or("none".into())
+            .into(),
     );
     flat.insert("nodes".into(), deployment.engine.nodes().into());
     flat
@@ -217,7 +223,7 @@ mod tests {
     #[test]
     fn changed_settings_are_listed_with_old_and_new_values() {
         let was = deployment();
-        assert_eq!(between(&was, &was), []);
+        assert_eq!(between(&was, &was, &Config::default()), []);
         let mut now = Deployment {
             replicas: 2,
             ..was.clone()
@@ -234,7 +240,7 @@ mod tests {
             shown("quant", json!("int4"), json!("int8")),
             shown("replicas", json!(1), json!(2)),
         ];
-        let mut changes = between(&was, &now);
+        let mut changes = between(&was, &now, &Config::default());
         changes.sort_by(|a, b| a.setting.cmp(&b.setting));
         assert_eq!(changes, expected);
     }

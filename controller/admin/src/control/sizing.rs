@@ -1,6 +1,7 @@
 //! Fits a language model to the cluster: completes the options of a deployment, says what that costs,
 //! and answers `izar models plan`. The choices themselves are in `izar_scheduler::sizing`.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::Json;
@@ -99,12 +100,14 @@ pub async fn plan(
 
 impl Control {
     /// The fleet, once it knows what a deployment of this model depends on.
-    pub(super) async fn survey(&self, model: &Model) -> Fleet {
+    pub(super) async fn survey(&self, model: &Model, draft: Option<&Model>) -> Fleet {
         let agents = &self.parts.agents;
         let is_new = |view: &AgentView| view.connected && cards::is_unchecked(view);
         let learn = async {
             // The fleet keeps the result.
-            let _ = agents.footprint(model).await;
+            for model in std::iter::once(model).chain(draft) {
+                let _ = agents.footprint(model).await;
+            }
             while agents.fleet().agents.values().any(is_new) {
                 sleep(SURVEY_POLL).await;
             }
@@ -135,7 +138,9 @@ pub(super) fn complete(
         .get(&deployment.revision)
         .unwrap_or(&Err(Unsized::Unread))
     {
-        Ok(footprint) => footprint,
+        Ok(footprint) => &fleet
+            .footprint_with(&deployment.revision, &engine)
+            .unwrap_or(Cow::Borrowed(footprint)),
         Err(why) => {
             return failed(
                 engine,

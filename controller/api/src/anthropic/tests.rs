@@ -238,7 +238,7 @@ const USAGE: Usage = Usage {
     prompt_tokens: 9,
     cached_tokens: 4,
     completion_tokens: 2,
-    reasoning_tokens: 0,
+    ..Usage::default()
 };
 
 #[test]

@@ -590,7 +590,7 @@ mod tests {
             prompt_tokens: 3,
             cached_tokens: 0,
             completion_tokens: 4,
-            reasoning_tokens: 0,
+            ..Usage::default()
         };
         let json: Value = serde_json::from_slice(&Chat.answer(
             &head,

@@ -322,7 +322,7 @@ mod tests {
             prompt_tokens: 3,
             cached_tokens: 0,
             completion_tokens: 4,
-            reasoning_tokens: 0,
+            ..Usage::default()
         };
         let whole = Completions.answer(
             &head,

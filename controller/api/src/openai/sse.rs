@@ -345,7 +345,7 @@ mod tests {
             prompt_tokens: 2,
             cached_tokens: 0,
             completion_tokens: 3,
-            reasoning_tokens: 0,
+            ..Usage::default()
         };
         let written = written(|out| {
             events.begin(0, out);
@@ -375,7 +375,7 @@ mod tests {
             prompt_tokens: 2,
             cached_tokens: 0,
             completion_tokens: 3,
-            reasoning_tokens: 0,
+            ..Usage::default()
         };
         let written = written(|out| {
             events.text(0, Some(&id()), piece("hi"), out);

@@ -3,6 +3,7 @@
 
 use bytes::BytesMut;
 use izar_common::chat::{Finish, Usage};
+use izar_common::draft::Drafted;
 use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_gateway::dialect::Dialect;
 use izar_inference::generation::Scored;
@@ -15,6 +16,7 @@ const USAGE: Usage = Usage {
     cached_tokens: 0,
     completion_tokens: 3,
     reasoning_tokens: 0,
+    drafted: Drafted::NONE,
 };
 
 /// A request that each dialect reads in one of these forms. Some repeat parts of it.

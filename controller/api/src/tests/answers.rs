@@ -46,7 +46,7 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
         prompt_tokens: SAY_TOKENS,
         cached_tokens: CACHED_TOKENS,
         completion_tokens: 7,
-        reasoning_tokens: 0,
+        ..Usage::default()
     };
     // Turns of the same millisecond can be in any order.
     for (answer, stream) in [(&streamed, true), (&whole, false)] {
@@ -246,7 +246,7 @@ async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
         prompt_tokens: SAY_TOKENS + 3,
         cached_tokens: CACHED_TOKENS,
         completion_tokens: 5,
-        reasoning_tokens: 0,
+        ..Usage::default()
     };
     for turn in world.closed(2).await {
         assert!(has_finished(&turn, usage), "{turn:?}");

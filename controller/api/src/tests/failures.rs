@@ -146,7 +146,7 @@ async fn a_client_that_disconnects_cancels_the_computation_but_not_the_record() 
             prompt_tokens: SAY_TOKENS + 1,
             cached_tokens: 0,
             completion_tokens: 3,
-            reasoning_tokens: 0,
+            ..Usage::default()
         };
         assert!(
             matches!(turns[0].closed, Some((_, Outcome::Cancelled { usage: used, .. })) if used == usage)

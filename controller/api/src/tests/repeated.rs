@@ -59,7 +59,7 @@ async fn a_request_with_an_idempotency_key_has_one_turn_and_one_answer() {
             prompt_tokens: 10,
             cached_tokens: CACHED_TOKENS,
             completion_tokens: 7,
-            reasoning_tokens: 0
+            ..Usage::default()
         }
     )));
     world.stop().await;
@@ -127,7 +127,7 @@ async fn the_record_of_a_turn_is_corrected_if_its_controller_was_only_believed_d
         prompt_tokens: 11,
         cached_tokens: CACHED_TOKENS,
         completion_tokens: 3,
-        reasoning_tokens: 0,
+        ..Usage::default()
     };
     until("the record to be corrected", || {
         has_finished(&world.turns()[0], usage)

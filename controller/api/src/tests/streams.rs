@@ -27,7 +27,7 @@ const USAGE: Usage = Usage {
     prompt_tokens: 1,
     cached_tokens: 0,
     completion_tokens: 1,
-    reasoning_tokens: 0,
+    ..Usage::default()
 };
 
 fn stream() -> (Client, oneshot::Receiver<Result<(), Error>>, OutletBody) {

@@ -759,7 +759,7 @@ fn done(job: &Job, completion_tokens: u32) -> JobEvent {
         prompt_tokens,
         cached_tokens,
         completion_tokens,
-        reasoning_tokens: 0,
+        ..Usage::default()
     };
     JobEvent::Done {
         finish: Finish::Stop,

@@ -1,9 +1,11 @@
 //! Derives what an agent must run from replicated state alone. Pure.
 
+use izar_common::draft::Draft;
 use izar_common::health::Generation;
 use izar_common::health::gpu::GPUS;
 use izar_common::id::NodeId;
-use izar_common::wire::agent::{Assignment, WorkerSpec};
+use izar_common::wire::agent::{Assignment, EngineOptions, WorkerSpec};
+use izar_common::wire::level;
 use izar_scheduler::planner::WORKERS_PER_AGENT;
 use izar_state::Config;
 use izar_state::repairs::OpenRepair;
@@ -16,11 +18,11 @@ const FILES: usize = 8 * 1024;
 /// frame. An agent fetches files beyond this limit again when it needs them.
 const KNOWN_FILES: usize = 128 * 1024;
 
-/// Returns the whole assignment of an agent.
+/// Returns the whole assignment of an agent, whose connection has this feature `level`.
 ///
 /// A plan that exceeds what a frame can carry is cut off at the limit, last workers first. The
 /// planner never makes such a plan.
-pub fn assignment(config: &Config, agent: &NodeId) -> Assignment {
+pub fn assignment(config: &Config, agent: &NodeId, level: u16) -> Assignment {
     let mut files = 0;
     let placed = config
         .plan
@@ -34,11 +36,17 @@ pub fn assignment(config: &Config, agent: &NodeId) -> Assignment {
             deployment: placement.deployment.clone(),
             revision: placement.revision,
             manifest: model.manifest.clone(),
-            engine: placement.engine.clone(),
+            engine: EngineOptions {
+                // An agent of the first release gives the same answers without drafting.
+                draft: draft(config, &placement.engine).filter(|_| level >= level::SECOND),
+                ..placement.engine.clone()
+            },
         })
     });
     let workers = specs.take(WORKERS_PER_AGENT).take_while(|spec| {
-        files += 1 + spec.manifest.files.len();
+        let models = spec.engine.revisions(spec.revision);
+        let models = models.filter_map(|revision| config.models.get(&revision));
+        files += models.flat_map(|model| model.manifest.all_files()).count();
         files <= FILES
     });
     let workers = workers.collect();
@@ -69,6 +77,17 @@ pub fn assignment(config: &Config, agent: &NodeId) -> Assignment {
     }
 }
 
+/// A worker's draft, with the manifest of a draft model.
+fn draft(config: &Config, engine: &EngineOptions) -> Option<Draft> {
+    match engine.draft_model() {
+        Some(revision) => Some(Draft::Model {
+            revision,
+            manifest: Some(config.models.get(&revision)?.manifest.clone().into()),
+        }),
+        None => engine.draft.clone(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use izar_common::health::gpu::{Hold, Repair};
@@ -78,7 +97,7 @@ mod tests {
 
     fn check(agent: &str, expected: &str) {
         let config = config("m 2, n 1", "m.0@a1 m.1@a2 n.0@a2 gone.0@a3!");
-        let assignment = assignment(&config, &agent.parse().unwrap());
+        let assignment = assignment(&config, &agent.parse().unwrap(), level::NEWEST);
         let names: Vec<_> = assignment
             .workers
             .iter()
@@ -124,7 +143,7 @@ mod tests {
             };
             config.gpus.insert(gpu, record);
         }
-        let holds = assignment(&config, &"a1".parse().unwrap()).holds;
+        let holds = assignment(&config, &"a1".parse().unwrap(), level::NEWEST).holds;
         assert_eq!(
             holds
                 .iter()
@@ -132,6 +151,22 @@ mod tests {
                 .collect::<Vec<_>>(),
             ["gpu-1"]
         );
+    }
+
+    #[test]
+    fn an_agent_of_the_first_release_runs_a_drafting_worker_without_its_draft() {
+        let mut config = config("m 1", "m.0@a1");
+        let place = config.plan.workers.values_mut().next().unwrap();
+        let revision = place.revision;
+        let model = |manifest| Some(Draft::Model { revision, manifest });
+        place.engine.draft = model(None);
+        let draft = |level| {
+            let mut workers = assignment(&config, &"a1".parse().unwrap(), level).workers;
+            workers.remove(0).engine.draft
+        };
+        let manifest = config.models[&revision].manifest.clone();
+        assert_eq!(draft(level::SECOND), model(Some(manifest.into())));
+        assert_eq!(draft(level::FIRST), None);
     }
 
     #[test]

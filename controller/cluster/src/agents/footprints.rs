@@ -34,7 +34,7 @@ pub(super) async fn run(inner: &Inner) {
         let deployed: BTreeSet<_> = config
             .deployments
             .values()
-            .map(|deployment| deployment.revision)
+            .flat_map(|deployment| deployment.revisions())
             .collect();
         let models = deployed
             .iter()

@@ -42,7 +42,7 @@ pub(super) async fn serve(
 async fn key(inner: &Inner, agent: &NodeId, revision: Hash) -> anyhow::Result<DataKey> {
     let config = inner.raft.config().borrow().clone();
     let mut placed = config.plan.workers.values();
-    let is_placed = placed.any(|worker| worker.on(agent).is_some() && worker.revision == revision);
+    let is_placed = placed.any(|worker| worker.on(agent).is_some() && worker.uses(revision));
     let model = config.models.get(&revision).filter(|_| is_placed);
     let wrapped = model.and_then(|model| model.manifest.encryption.as_ref());
     let wrapped =

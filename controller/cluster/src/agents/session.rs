@@ -96,7 +96,7 @@ async fn session(inner: &Inner, agent: &NodeId, connection: &Connection, tx: Sen
     let (heard, tripwire) = (AtomicU64::new(0), inner.tripwires.arm());
     let ended = tokio::select! {
         ended = read_reports(inner, agent, connection, rx, &heard) => ended,
-        ended = write_orders(inner, agent, tx, &tripwire) => ended,
+        ended = write_orders(inner, agent, connection.level(), tx, &tripwire) => ended,
         reason = watch(inner, agent, &heard, &tripwire) => {
             log::warn!(message_id = events::AGENT_LOST, agent:%, reason; "agent is given up");
             inner.given_up.fetch_add(1, Relaxed);
@@ -217,6 +217,7 @@ async fn watch(
 async fn write_orders(
     inner: &Inner,
     agent: &NodeId,
+    level: u16,
     mut tx: Sender,
     tripwire: &Tripwire,
 ) -> Result<(), wire::Error> {
@@ -236,7 +237,7 @@ async fn write_orders(
             revoked = now.revoked.clone();
             tx.send(&Down::Revoked(revoked.iter().collect())).await?;
         }
-        let wanted = assignment(&now, agent);
+        let wanted = assignment(&now, agent, level);
         // The record of a GPU may change twice between two rounds. The agent must still learn that
         // there was a change.
         let noted = now

@@ -80,7 +80,7 @@ impl Coverage {
                 && config
                     .deployments
                     .values()
-                    .all(|deployment| deployment.revision != *revision);
+                    .all(|deployment| !deployment.uses(*revision));
             if !header.models {
                 omitted.push(format!("the weights of model {name}"));
             } else if is_elsewhere {

@@ -232,6 +232,7 @@ impl From<Engine> for EngineOptions {
         };
         Self {
             external: None,
+            draft: None,
             max_batch: old.max_batch,
             max_context: old.max_context,
             threads: old.threads,
@@ -335,7 +336,7 @@ impl From<Usage> for chat::Usage {
             prompt_tokens: old.prompt_tokens,
             cached_tokens: old.cached_tokens,
             completion_tokens: old.completion_tokens,
-            reasoning_tokens: 0,
+            ..Usage::default()
         }
     }
 }

@@ -220,6 +220,7 @@ fn add(sum: &mut Usage, usage: Usage) {
     sum.prompt_tokens += usage.prompt_tokens;
     sum.cached_tokens += usage.cached_tokens;
     sum.completion_tokens += usage.completion_tokens;
+    sum.drafted += usage.drafted;
 }
 
 fn bytes(choice: &Choice) -> usize {

@@ -1,6 +1,7 @@
 //! How a turn ended, and what it used.
 
 use izar_common::chat::{Finish, Usage};
+use izar_common::draft::Drafted;
 use izar_common::id::NumericsId;
 use izar_state::turns::{Course, Outcome};
 
@@ -38,7 +39,12 @@ pub struct Totals {
 
 impl Ended {
     pub fn outcome(&self, totals: &Totals) -> Outcome {
-        let (usage, course) = (totals.usage, totals.course.clone());
+        // A command must equal what other controllers decode.
+        let usage = Usage {
+            drafted: Drafted::NONE,
+            ..totals.usage
+        };
+        let course = totals.course.clone();
         match self {
             Ended::Finished {
                 recorded,

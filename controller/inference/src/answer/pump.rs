@@ -14,8 +14,10 @@ use futures_util::stream::{BoxStream, StreamExt};
 use izar_cluster::agents::{AgentLost, JobStream, NoPlace, Seat};
 use izar_cluster::metrics::{Counter, Histogram};
 use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
+use izar_common::draft::Drafted;
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::tune::Content;
+use izar_common::wire::Tagged;
 use izar_state::filter::Findings;
 use izar_state::turns::Course;
 use tokio::time::Instant;
@@ -403,6 +405,10 @@ impl<'a> Pump<'a> {
             .iter()
             .map(|branch| branch.generation.usage().reasoning_tokens)
             .sum();
+        let mut drafted = Drafted::NONE;
+        for branch in &self.branches {
+            drafted += branch.generation.usage().drafted;
+        }
         let prompt_tokens = self.request.prompt.len() as u32;
         let is_hit = self.request.reuse.as_ref().is_some_and(Reuse::is_hit);
         Usage {
@@ -410,6 +416,7 @@ impl<'a> Pump<'a> {
             cached_tokens: if is_hit { prompt_tokens } else { cached_tokens },
             completion_tokens,
             reasoning_tokens,
+            drafted,
         }
     }
 
@@ -476,6 +483,10 @@ impl<'a> Pump<'a> {
             self.branches[at].supplies += 1;
             return None;
         }
+        if let Ok(JobEvent::Drafted(drafted)) = event {
+            self.note_drafted(at, drafted);
+            return None;
+        }
         let branch = &mut self.branches[at];
         let step = match (event, &mut branch.guard) {
             (Ok(event), Some(guard)) => guard.on(&mut branch.generation, event),
@@ -528,6 +539,20 @@ impl<'a> Pump<'a> {
                 None
             }
         }
+    }
+
+    /// Counts proposed tokens. That is no token, so the time since the last one goes on.
+    fn note_drafted(&mut self, at: usize, drafted: Tagged<Drafted>) {
+        let deployment = self.request.served.deployment.as_str();
+        for (outcome, count) in [
+            ("accepted", drafted.accepted),
+            ("rejected", drafted.rejected),
+        ] {
+            let tokens = &self.inference.metrics.draft_tokens;
+            tokens.with(&[outcome, deployment]).add(count.into());
+        }
+        self.listed.drafted(*drafted);
+        self.branches[at].generation.on(JobEvent::Drafted(drafted));
     }
 
     /// Ends a choice. Returns how the turn ended, if this was the last one.

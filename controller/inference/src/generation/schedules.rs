@@ -128,7 +128,7 @@ impl Answer {
                 prompt_tokens: 7,
                 completion_tokens,
                 cached_tokens: 0,
-                reasoning_tokens: 0,
+                ..Usage::default()
             },
         }
     }

@@ -381,8 +381,11 @@ impl Draft<'_> {
                 self.file_bytes(revision) / cards
             };
         }
-        match (self.fleet.footprint(revision), self.kind(revision)) {
-            (Some(footprint), _) => sizing::least_bytes(footprint, engine),
+        match (
+            self.fleet.footprint_with(revision, engine),
+            self.kind(revision),
+        ) {
+            (Some(footprint), _) => sizing::least_bytes(&footprint, engine),
             (None, Some(EngineKind::Decoder)) => engine.cache_budget(),
             (None, _) => self.file_bytes(revision),
         }
@@ -427,8 +430,11 @@ impl Draft<'_> {
             return stated;
         }
         let parts = u64::from(engine.split);
-        match (self.fleet.footprint(revision), self.kind(revision)) {
-            (Some(footprint), _) => parts * sizing::least_bytes(footprint, engine),
+        match (
+            self.fleet.footprint_with(revision, engine),
+            self.kind(revision),
+        ) {
+            (Some(footprint), _) => parts * sizing::least_bytes(&footprint, engine),
             (None, Some(EngineKind::Decoder)) => {
                 self.file_bytes(revision) + parts * engine.cache_budget()
             }

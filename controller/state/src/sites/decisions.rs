@@ -417,10 +417,12 @@ impl State {
             Setting::Deployment(id, deployment) => {
                 set(step, &mut config.deployments, id, deployment.clone());
                 if let Some(Setting::Deployment(_, Some(old))) = old.map(|old| old.setting) {
-                    self.enact_model(step, old.revision);
+                    old.revisions()
+                        .for_each(|revision| self.enact_model(step, revision));
                 }
                 if let Some(new) = deployment {
-                    self.enact_model(step, new.revision);
+                    new.revisions()
+                        .for_each(|revision| self.enact_model(step, revision));
                 }
             }
             Setting::Options(deployment, options) => self.store_options(
@@ -447,7 +449,7 @@ impl State {
             .config
             .deployments
             .values()
-            .any(|deployment| deployment.revision == revision);
+            .any(|deployment| deployment.uses(revision));
         if let Some((model, is_removed)) = self.decided_model(revision) {
             let model = (is_deployed || !is_removed).then(|| model.clone().into());
             set(step, &mut self.config.models, revision, model);

@@ -102,10 +102,9 @@ impl Pool {
         let end = chunk.start + chunk.tokens;
         let count = end.div_ceil(lookback.page()) - trail.skipped;
         trail.pages.resize_with(count, || self.take());
-        let saves = chunk.state.saves.iter();
-        let saved = saves.map(|(length, _)| trail.after(lookback, *length));
-        self.states
-            .commit(&chunk.state, trail.after(lookback, end), saved.collect());
+        let after = |length| trail.after(lookback, length);
+        let kept = chunk.state.ends(end).map(after).collect();
+        self.states.commit(&chunk.state, end, after(end), kept);
         trail
     }
 

@@ -1,0 +1,40 @@
+//! What a model does for speculative decoding: it checks proposed tokens, and may propose some itself.
+//!
+//! **Checking.** The proposals follow a sequence's next token in an ordinary chunk that wants all logits.
+//! Rejected ones stay in the cache until later tokens overwrite them. For what a model keeps outside of
+//! the cache, the chunk says how many tokens are [`tentative`](crate::state::StateUse::tentative), and a
+//! later [`Keep`](crate::state::StateChange::Keep) says how many remain.
+//!
+//! **Proposing.** With [`Options::draft_layers`](crate::Options::draft_layers), a model loads its
+//! checkpoint's draft layers, and fills their cache in every ordinary step. A *round* of proposals is a
+//! series of batches with [`Batch::draft`] 0, 1, 2, … Each chunk has one token and gets one row of logits,
+//! from which the engine draws the next proposal:
+//!
+//! - At depth 0, the chunk starts after the tokens that the model has kept. Its token was drawn for that
+//!   position, and is not computed yet.
+//! - At depth `d`, it starts `d` positions later, and its token is the last proposal. Sequences may leave
+//!   a round at any depth.
+//!
+//! Such a batch changes neither blocks nor states beforehand, and a round may be repeated. Its logits never
+//! affect an answer. So where the layers lack an input, as after a cached prefix, any finite ones will do.
+
+use izar_common::chat::Token;
+
+use crate::{Batch, Chunk, Wants};
+
+/// The most tokens that are proposed for a sequence in one step. With the token before them, they
+/// complete at most one block.
+pub const MOST_TOKENS: usize = izar_kernels::TOKENS - 1;
+
+/// The most rows in a step with proposals, which is the largest graph of a card.
+pub const MOST_ROWS: usize = 128;
+
+impl Batch {
+    /// Adds tokens for the sequence of another batch's chunk.
+    pub fn push_like(&mut self, chunk: &Chunk, start: usize, tokens: &[Token], wants: Wants) {
+        self.push(start, tokens, wants, &chunk.blocks);
+        let added = self.chunks.last_mut().expect("it was just added");
+        added.state.sequence = chunk.state.sequence;
+        added.images.places.clone_from(&chunk.images.places);
+    }
+}

@@ -1,0 +1,64 @@
+//! Speculative decoding, as controllers, agents and workers speak of it. All of it is from feature
+//! level 2 on. It never changes an answer, so it is no part of a numerics id.
+
+use std::ops::AddAssign;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::Hash;
+use crate::manifest::Manifest;
+use crate::seal::DataKey;
+
+/// What proposes the tokens that a model then checks in one step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Draft {
+    /// What followed the same tokens earlier in the prompt or the answer.
+    Ngram,
+    /// The checkpoint's own draft layers.
+    Mtp,
+    /// A smaller model with the same tokenizer.
+    Model {
+        revision: Hash,
+        /// Only in an assignment.
+        manifest: Option<Box<Manifest>>,
+    },
+}
+
+/// A draft model on its worker's server.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DraftModel {
+    pub manifest: Manifest,
+    /// The paths of the manifest's files, in the same order.
+    pub files: Vec<PathBuf>,
+    pub key: Option<DataKey>,
+}
+
+/// Counts proposed tokens.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drafted {
+    /// They became part of the answer.
+    pub accepted: u32,
+    /// They were computed in vain.
+    pub rejected: u32,
+}
+
+impl Drafted {
+    pub const NONE: Self = Self {
+        accepted: 0,
+        rejected: 0,
+    };
+
+    /// `None` if nothing was proposed.
+    pub fn any(self) -> Option<Self> {
+        (self != Self::NONE).then_some(self)
+    }
+}
+
+impl AddAssign for Drafted {
+    fn add_assign(&mut self, other: Self) {
+        self.accepted = self.accepted.saturating_add(other.accepted);
+        self.rejected = self.rejected.saturating_add(other.rejected);
+    }
+}
