@@ -63,6 +63,19 @@ impl Checkpoints {
         }
     }
 
+    /// Saves the state that a sequence had after `length` tokens, in the step that has just ended.
+    pub fn save_at(&mut self, sequence: u64, length: usize, name: Name, replaces: Option<Name>) {
+        if self.make_room(name, replaces) {
+            self.touch(name);
+            self.changes.push(StateChange::SaveAt(sequence, length, name));
+        }
+    }
+
+    /// Drops what a sequence has computed beyond `length` tokens.
+    pub fn keep(&mut self, sequence: u64, length: usize) {
+        self.changes.push(StateChange::Keep(sequence, length));
+    }
+
     /// Whether [`Checkpoints::save_after_step`] counts on the current step.
     pub fn awaits_step(&self) -> bool {
         self.changes

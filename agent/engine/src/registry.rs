@@ -8,14 +8,17 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use izar_common::chat::Token;
+use izar_common::draft::Draft;
 use izar_common::engines::EngineKind;
 use izar_common::manifest::Kind;
 use izar_formats::model::Error;
 use izar_kernels::startup::{self, Event};
+use izar_models::Loaded;
 use izar_models::encoder::Encoder;
 use izar_models::whisper::Whisper;
 use izar_text::{Embedding, Speech};
 
+use crate::draft::{Drafting, Proposer};
 use crate::echo::Echo;
 use crate::embedder::{Embedder, Facts};
 use crate::executor::Executor;
@@ -31,6 +34,9 @@ const SLOWDOWN: &str = "IZAR_ECHO_SLOWDOWN";
 
 /// Another one: an echo worker reports a fall-back with this reason, like a card that failed a check.
 const FALL_BACK: &str = "IZAR_ECHO_FALL_BACK";
+
+/// And another: a worker with a draft proposes all the tokens that it can, whatever they cost.
+const EAGER_DRAFT: &str = "IZAR_EAGER_DRAFT";
 
 /// What an engine calls whenever there is something to poll.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -80,12 +86,30 @@ fn decoder(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
         if let Some(text) = text {
             loaded.eos.extend(ends(&text)?);
         }
-        Ok(loaded)
+        let drafting = drafting(&model, &loaded)?;
+        Ok((loaded, drafting))
     };
     let woken = wake.clone();
-    let executor = Executor::start(base.threads(0), load, move || woken())?;
+    let executor = Executor::start_drafting(base.threads(0), load, move || woken())?;
     let lm = Lm::new(executor, grammars, base.engine.max_batch as usize);
     Ok(Box::new(Tunable::new(lm, base, wake)))
+}
+
+/// Loads what proposes tokens for a model that has just been loaded.
+fn drafting(model: &split::Load, loaded: &Loaded) -> Result<Option<Drafting>, izar_models::Error> {
+    let missing = |what| Err(izar_models::Error::Options(format!("draft: {what}")));
+    let proposer = match (&model.engine.draft, &model.draft) {
+        (None, _) => return Ok(None),
+        (Some(Draft::Ngram), _) => Proposer::Ngram,
+        (Some(Draft::Mtp), _) if loaded.draft_tokens > 0 => Proposer::Layers,
+        (Some(Draft::Mtp), _) => return missing("the checkpoint has no draft layers"),
+        (Some(Draft::Model { .. }), Some(draft)) => {
+            Proposer::Model(izar_models::draft::load(draft, &model.engine, loaded.blocks)?.into())
+        }
+        (Some(Draft::Model { .. }), None) => return missing("the agent sent no draft model"),
+    };
+    let is_eager = std::env::var_os(EAGER_DRAFT).is_some();
+    Ok(Some(Drafting { proposer, is_eager }))
 }
 
 fn encoder(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {

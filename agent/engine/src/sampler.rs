@@ -11,6 +11,7 @@
 mod card;
 mod excluded;
 pub mod grammar;
+mod guess;
 mod penalties;
 
 use std::cell::RefCell;
@@ -23,6 +24,7 @@ use izar_text::grammar::Mask;
 use excluded::Excluded;
 use grammar::Constraint;
 pub use grammar::Grammars;
+pub use guess::Guess;
 use penalties::Penalties;
 
 /// Identifies a draw.

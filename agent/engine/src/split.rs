@@ -18,6 +18,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context;
+use izar_common::draft::DraftModel;
 use izar_common::manifest::Manifest;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{Device, EngineOptions};
@@ -25,7 +26,7 @@ use izar_common::wire::{self, Wire};
 use izar_kernels::Logits;
 use izar_kernels::cpu::pool::{self, Threads};
 use izar_models::group::Group;
-use izar_models::{Batch, CausalLm, Error, Loaded, Options};
+use izar_models::{Batch, CausalLm, Error, Loaded, Options, draft};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,8 @@ pub struct Load {
     pub engine: EngineOptions,
     /// See [`Threads`]. They are divided among the processes.
     pub cpus: Vec<u32>,
+    /// Only the first process loads it.
+    pub draft: Option<DraftModel>,
 }
 
 /// Both ends are the same program, so this can change freely.
@@ -98,7 +101,11 @@ impl Load {
         if self.size() > 1 && !capabilities.splits {
             return Err(Error::Split(format!("{models} cannot be split; use 1")));
         }
-        Options::of(&self.engine)
+        let draft = self.draft.as_ref().map(draft::footprint).transpose()?;
+        Ok(Options {
+            draft_model: draft.map(Arc::new),
+            ..Options::of(&self.engine)?
+        })
     }
 
     /// Opens the model's files.

@@ -19,12 +19,17 @@
 //! affect an answer. So where the layers lack an input, as after a cached prefix, any finite ones will do.
 
 use izar_common::chat::Token;
+use izar_common::draft::DraftModel;
+use izar_common::wire::agent::EngineOptions;
+use izar_formats::model::weights::Source;
+use izar_kernels::TOKENS;
+use izar_sizing::{Footprint, draft_options};
 
-use crate::{Batch, Chunk, Wants};
+use crate::{Batch, Chunk, Error, Loaded, Options, Wants};
 
 /// The most tokens that are proposed for a sequence in one step. With the token before them, they
 /// complete at most one block.
-pub const MOST_TOKENS: usize = izar_kernels::TOKENS - 1;
+pub const MOST_TOKENS: usize = TOKENS - 1;
 
 /// The most rows in a step with proposals, which is the largest graph of a card.
 pub const MOST_ROWS: usize = 128;
@@ -37,4 +42,25 @@ impl Batch {
         added.state.sequence = chunk.state.sequence;
         added.images.places.clone_from(&chunk.images.places);
     }
+}
+
+/// Reads the headers of a draft model.
+pub fn footprint(draft: &DraftModel) -> Result<Footprint, Error> {
+    Source::of(&draft.manifest, &draft.files, draft.key.as_ref())
+        .and_then(|source| Footprint::read(&source))
+        .map_err(|error| failed(draft, error.into()))
+}
+
+/// Loads a draft model beside a model with these options and this many blocks.
+pub fn load(draft: &DraftModel, engine: &EngineOptions, blocks: usize) -> Result<Loaded, Error> {
+    let mut engine = draft_options(engine);
+    let cache = footprint(draft)?.cache(&engine);
+    engine.cache_bytes = cache.bytes_for((blocks * TOKENS) as u64);
+    let options = Options::of(&engine)?;
+    crate::load(&draft.manifest, &draft.files, draft.key.as_ref(), &options)
+        .map_err(|error| failed(draft, error))
+}
+
+fn failed(draft: &DraftModel, error: Error) -> Error {
+    Error::Draft(draft.manifest.name.clone(), error.into())
 }

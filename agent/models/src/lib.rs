@@ -316,6 +316,8 @@ pub enum Error {
     Options(String),
     #[error("device {device}: {reason}")]
     Memory { device: Device, reason: String },
+    #[error("draft model {0}")]
+    Draft(String, #[source] Box<Error>),
     #[error("split: {0}")]
     Split(String),
     #[error("kernels {0}: this processor does not support them; use auto")]

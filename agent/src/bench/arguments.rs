@@ -16,7 +16,7 @@ pub struct EngineArguments {
     /// The device: cpu, cuda:0 for the first card, or wgpu
     #[arg(long, default_value = "cpu")]
     pub device: Device,
-    /// Precision of activations for int4 weights: auto, int8 or int16
+    /// Precision of activations for int4 and int8 weights: auto, int8 or int16
     #[arg(long, default_value = "auto")]
     pub activations: Activations,
     /// The kernels: auto, reference, portable, avx2 or avx512

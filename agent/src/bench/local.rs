@@ -119,6 +119,7 @@ impl Local {
             key: None,
             engine: options.clone(),
             cpus: Vec::new(),
+            draft: None,
         }
     }
 

@@ -76,12 +76,13 @@ pub enum Error {
     },
 }
 
-/// Returns the reason to stop a worker, once a file of its model is found to be damaged.
-pub async fn damaged(manifest: &Manifest, store: &Store) -> String {
+/// Returns the reason to stop a worker, once a file of its models is found to be damaged.
+pub async fn damaged(manifests: &[&Manifest], store: &Store) -> String {
+    let files: Vec<_> = manifests.iter().flat_map(|model| model.all_files()).collect();
     let mut losses = store.losses();
     loop {
         if let Ok(Loss::Damaged(hash)) = losses.recv().await
-            && let Some(file) = manifest.all_files().find(|file| file.hash == hash)
+            && let Some(file) = files.iter().find(|file| file.hash == hash)
         {
             return format!("{} is damaged", file.name);
         }

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use izar_common::blob::Store;
 use izar_common::chat::Job;
+use izar_common::draft::{Draft, DraftModel};
 use izar_common::events;
 use izar_common::health::{Load, WorkerReport, WorkerState};
-use izar_common::id::NumericsId;
+use izar_common::id::{Hash, NumericsId};
+use izar_common::manifest::Manifest;
 use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{EngineOptions, WorkerSpec};
@@ -17,7 +19,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Options;
-use super::files::{Files, Sources, damaged};
+use super::files::{self, Files, Sources, damaged};
 use super::jobs::{Jobs, RunningJob};
 use super::process::{Process, Ready};
 use super::tail::Tail;
@@ -49,6 +51,7 @@ pub struct Replica {
     pub cpus: Vec<u32>,
     /// The key of an encrypted model. It is kept, so that a restart does not depend on the KMS.
     key: OnceLock<DataKey>,
+    draft_key: OnceLock<DataKey>,
     pub tail: Tail,
     seen: Mutex<Seen>,
     /// Notified whenever a new report would differ.
@@ -112,6 +115,7 @@ impl Replica {
             threads,
             cpus,
             key: OnceLock::new(),
+            draft_key: OnceLock::new(),
             tail: Tail::default(),
             seen: Mutex::new(Seen {
                 status,
@@ -293,7 +297,6 @@ impl Replica {
             reason,
             ready: None,
         };
-        let on_progress = |detail| self.note(|status| status.detail = detail);
         self.note(|status| status.state = WorkerState::Fetching);
         let external = self.spec.engine.external.as_ref();
         // The settings may have changed since the worker was placed.
@@ -308,22 +311,12 @@ impl Replica {
         if self.spec.engine.is_attached() {
             manifest.files.clear();
         }
-        let fetching = stop.run_until_cancelled(sources.fetch(&manifest, store, on_progress));
-        let files = match fetching.await {
+        let fetching = self.fetch(&manifest, store, sources);
+        let (files, draft) = match stop.run_until_cancelled(fetching).await {
             None => return End::Stopped,
             Some(Err(error)) => return failed(error.to_string()),
-            Some(Ok(files)) => files,
+            Some(Ok(fetched)) => fetched,
         };
-        if self.spec.manifest.encryption.is_some() && self.key.get().is_none() {
-            match stop
-                .run_until_cancelled(sources.key(self.spec.revision))
-                .await
-            {
-                None => return End::Stopped,
-                Some(Err(error)) => return failed(error.to_string()),
-                Some(Ok(key)) => drop(self.key.set(key)),
-            }
-        }
         let spawned = Process::spawn(
             &options.exe,
             &self.spec.worker,
@@ -343,9 +336,11 @@ impl Replica {
             status.pid = process.pid();
             status.detail = "loading the model".into();
         });
+        let draft_manifest = self.draft_model().map(|(_, manifest)| manifest);
+        let manifests: Vec<_> = draft_manifest.into_iter().chain([&self.spec.manifest]).collect();
         let served = tokio::select! {
-            served = stop.run_until_cancelled(self.serve(&mut process, files)) => served,
-            reason = damaged(&self.spec.manifest, store) => Some((reason, None)),
+            served = stop.run_until_cancelled(self.serve(&mut process, files, draft)) => served,
+            reason = damaged(&manifests, store) => Some((reason, None)),
             reason = self.until_fenced(), if self.spec.engine.group().is_some() => Some((reason, None)),
         };
         // The worker was stopped or has failed. End its jobs before waiting for the process, so
@@ -377,6 +372,40 @@ impl Replica {
         }
     }
 
+    /// Fetches the files and the keys of the model and of its draft model.
+    async fn fetch(
+        &self,
+        manifest: &Manifest,
+        store: &Store,
+        sources: &Sources,
+    ) -> Result<(Files, Option<DraftModel>), files::Error> {
+        let on_progress = |detail| self.note(|status| status.detail = detail);
+        let files = sources.fetch(manifest, store, on_progress).await?;
+        if manifest.encryption.is_some() && self.key.get().is_none() {
+            drop(self.key.set(sources.key(self.spec.revision).await?));
+        }
+        let Some((revision, manifest)) = self.draft_model() else {
+            return Ok((files, None));
+        };
+        let draft_files = sources.fetch(manifest, store, on_progress).await?;
+        if manifest.encryption.is_some() && self.draft_key.get().is_none() {
+            drop(self.draft_key.set(sources.key(revision).await?));
+        }
+        let draft = DraftModel {
+            manifest: manifest.clone(),
+            files: draft_files.model,
+            key: self.draft_key.get().cloned(),
+        };
+        Ok((files, Some(draft)))
+    }
+
+    fn draft_model(&self) -> Option<(Hash, &Manifest)> {
+        match self.spec.engine.draft.as_ref()? {
+            Draft::Model { revision, manifest } => Some((*revision, manifest.as_deref()?)),
+            Draft::Ngram | Draft::Mtp => None,
+        }
+    }
+
     /// Returns when the worker's GPUs are faulty. A part of a replica then ends, which stops all the others.
     async fn until_fenced(&self) -> String {
         let mut changes = self.changed.subscribe();
@@ -388,13 +417,16 @@ impl Replica {
 
     /// Loads the model and serves jobs until the worker fails. Returns why it failed, and for how
     /// long it had been ready.
-    async fn serve(&self, process: &mut Process, files: Files) -> (String, Option<Duration>) {
+    async fn serve(&self, process: &mut Process, files: Files, draft: Option<DraftModel>) -> (String, Option<Duration>) {
         let worker = &self.spec.worker;
         let begun = Instant::now();
         let engine = EngineOptions {
             threads: self.threads,
             ..self.spec.engine.clone()
         };
+        if let Some(draft) = draft {
+process.add_draft(draft);
+}
         let Ready {
             numerics,
             fall_backs,

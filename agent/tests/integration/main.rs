@@ -4,6 +4,7 @@
 
 mod contract;
 mod daemon;
+mod drafts;
 mod encoder;
 mod gguf;
 mod golden;

@@ -37,7 +37,7 @@ pub struct Deploy {
     /// embedding models]
     #[arg(long)]
     quant: Option<Quant>,
-    /// Precision of activations with int4 weights: int8 or int16 [default: int8]
+    /// Precision of activations with int4 and int8 weights: int8 or int16 [default: int8]
     #[arg(long)]
     activations: Option<Activations>,
     /// Kernels: auto (the fastest for the processor), reference, portable (on a GPU: without

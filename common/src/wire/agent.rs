@@ -422,7 +422,7 @@ words! {
     }
 }
 words! {
-    /// Precision of activations for int4 weights; int8 weights always get 16 bits. 16 bits halve the speed
+    /// Precision of activations for integer weights. 16 bits nearly halve the speed
     /// of large batches, hardly slow down a single stream, and leave a negligible error.
     Activations {
         /// 8 bits.
