@@ -58,7 +58,7 @@ class Drafts(Cluster):
             [story] = self.izar(f"explain {answer.id}")["stories"]
             counts = {"accepted": details.accepted_prediction_tokens, "rejected": details.rejected_prediction_tokens}
             self.assertEqual(story["trace"]["drafted"], counts)
-        metrics = self.http.get(self.ready["metrics"]).text
+        metrics = self.izar("metrics")["metrics"]
         accepted = re.search(r'izar_draft_tokens_total{outcome="accepted",deployment="same"} (\d+)', metrics)
         self.assertGreater(int(accepted[1]), 200)
 

@@ -70,6 +70,20 @@ class Together(Sites):
         until(lambda: self.chat(B, headers=resume, **stream).status_code == 409)
         self.change("models undeploy tiny")
 
+    def test_a_draft_model_crosses_the_link_and_outlives_its_removal_at_the_other_site(self):
+        def has_weights():
+            return [model["here"] for model in self.izar("models list", B)["models"] if model["name"] == "small"]
+
+        self.izar(f"models import {ROOT}/tests/golden/qwen3 --name large")
+        self.change(f"models import {ROOT}/tests/golden/qwen3-moe --name small")
+        with self.fault(cut=True):
+            self.izar("models deploy large --draft small", A)
+            self.izar("models remove small", B)
+        until(lambda: self.chat(B, model="large").is_success)
+        self.assertEqual(has_weights(), [True])
+        self.change("models undeploy large")
+        until(lambda: not has_weights())
+
     def test_a_worker_waits_for_weights_that_cannot_cross_yet(self):
         def worker():
             deployments = self.izar("models list", B)["deployments"]

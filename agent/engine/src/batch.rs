@@ -20,6 +20,8 @@
 //! ([`Batcher::plan_ahead`]). If an answer then reaches its end token, it has computed one token too
 //! many, which is dropped.
 
+mod drafts;
+
 use std::collections::{HashMap, VecDeque};
 
 use izar_common::chat::{Class, Job, JobEvent, Logprobs, Token};
@@ -30,10 +32,12 @@ use izar_models::{Batch, Wants};
 
 use super::blocks::{Block, Blocks};
 use super::checkpoints::Checkpoints;
+use super::draft::{Opening, Room};
 use super::images::{self, Encoded, Images};
 use super::pace::{self, Pace};
 use super::sampler::{self, Drawer, Failure, Grammars};
 use super::sequence::{self, Advance, Limits, Sequence, SequenceId, Share};
+use drafts::Drafts;
 
 /// Most jobs that wait for a place in the batch. The controllers' scheduler spreads the load long
 /// before this. Jobs beyond the limit are refused as retryable: another replica, or a later
@@ -73,7 +77,11 @@ const SCORED_LOGITS: usize = 8 << 20;
 pub struct Step {
     pub closed: Vec<SequenceId>,
     pub opened: Vec<(SequenceId, Drawer)>,
+    /// The tokens of the opened sequences, if the engine drafts.
+    pub openings: Vec<Opening>,
     pub batch: Batch,
+    /// Set if the executor may append proposals to the chunks.
+    pub room: Option<Room>,
     /// The sequences that draw a token from the last logits of their chunk, in the order of the
     /// chunks.
     pub draws: Vec<SequenceId>,
@@ -135,6 +143,8 @@ pub struct Batcher {
     /// The image that the executor has begun, and whether the current step continues it.
     encoding: Option<images::Key>,
     is_encoding: bool,
+    /// `None` if the engine does not draft.
+    drafts: Option<Drafts>,
     pace: Pace,
     /// The numbers of answers and prompt tokens in the current step.
     under_way: (usize, usize),
@@ -147,6 +157,7 @@ pub struct Batcher {
     /// The same for the step that was planned ahead. Empty if there is none.
     ahead: Vec<(SequenceId, usize)>,
     opened: Vec<(SequenceId, Drawer)>,
+    openings: Vec<Opening>,
     closed: Vec<SequenceId>,
     next_id: u64,
 }
@@ -165,6 +176,7 @@ impl Batcher {
             features: None,
             encoding: None,
             is_encoding: false,
+            drafts: None,
             pace: Pace::default(),
             under_way: (0, 0),
             urgent_only: false,
@@ -172,6 +184,7 @@ impl Batcher {
             stepping: Vec::new(),
             ahead: Vec::new(),
             opened: Vec::new(),
+            openings: Vec::new(),
             closed: Vec::new(),
             next_id: 0,
         }
@@ -262,9 +275,24 @@ impl Batcher {
         let mut step = Step {
             closed,
             opened,
+            openings: std::mem::take(&mut self.openings),
             encode: self.next_encoding(copied.is_empty()),
             ..Step::default()
         };
+        if !self.plan_room(&mut step) {
+            self.plan_chunks(&mut step, catch_up);
+        }
+        self.copying = copied.iter().map(|(from, _)| *from).collect();
+        step.batch.copied = copied;
+        // A step without chunks does not reach the model.
+        if !step.batch.chunks.is_empty() {
+            self.add_changes(&mut step.batch);
+        }
+        let has_work = !step.batch.chunks.is_empty() || step.encode.is_some();
+        (has_work || !step.closed.is_empty()).then_some(step)
+    }
+    /// Fills an empty step with the next token of each answer, and with chunks of prompts.
+    fn plan_chunks(&mut self, step: &mut Step, catch_up: bool) {
         let urgent_only = self.urgent_only;
         let taken = self
             .running
@@ -291,8 +319,8 @@ impl Batcher {
         for sequence in answers {
             self.stepping.push((sequence.id, sequence.computed()));
             add(
-                &mut step,
-                &mut self.blocks,
+                step,
+                self.blocks.checkpoints.as_mut(),
                 sequence,
                 sequence.share(1, 0, &self.limits),
             );
@@ -301,19 +329,11 @@ impl Batcher {
             let share = sequence.share(budget, rows, &self.limits);
             if share.tokens > 0 {
                 self.stepping.push((sequence.id, sequence.computed()));
-                add(&mut step, &mut self.blocks, sequence, share);
+                add(step, self.blocks.checkpoints.as_mut(), sequence, share);
                 (budget, rows) = (budget - share.tokens, rows - share.scores.min(rows));
             }
         }
         self.under_way.1 -= budget;
-        self.copying = copied.iter().map(|(from, _)| *from).collect();
-        step.batch.copied = copied;
-        // A step without chunks does not reach the model.
-        if !step.batch.chunks.is_empty() {
-            self.add_changes(&mut step.batch);
-        }
-        let has_work = !step.batch.chunks.is_empty() || step.encode.is_some();
-        (has_work || !step.closed.is_empty()).then_some(step)
     }
     /// Decides whether the next step encodes an image instead of computing prompts, and which.
     fn next_encoding(&mut self, may_encode: bool) -> Option<images::Order> {
@@ -360,6 +380,7 @@ impl Batcher {
         let (_, prompt_tokens) = self.under_way;
         let is_steady = prompt_tokens == 0
             && !self.has_urgent()
+            && !self.wants_room()
             && self.running.iter().all(Sequence::is_drawing);
         if !is_steady || !self.ahead.is_empty() {
             return None;
@@ -503,6 +524,9 @@ impl Batcher {
             }
         }
         let (next, drawer) = self.waiting.remove(at).expect("it is there");
+        if drawer.is_some() && self.drafts.is_some() {
+            self.openings.push(next.opening(&self.limits));
+        }
         self.opened.extend(drawer.map(|drawer| (next.id, drawer)));
         self.running.push(next);
         true
@@ -525,7 +549,7 @@ impl Batcher {
     pub fn finish(
         &mut self,
         scored: Vec<Scored>,
-        drawn: Vec<Drawn>,
+        mut drawn: Vec<Drawn>,
         seconds: f64,
     ) -> Vec<(u64, JobEvent)> {
         self.blocks
@@ -551,6 +575,7 @@ impl Batcher {
         for (id, scored) in scored {
             self.apply(id, scored, &mut events, Sequence::take_scores);
         }
+        self.take_checked(&mut drawn, &mut events);
         for (id, drawn) in drawn {
             let advance = |s: &mut Sequence, drawn: sampler::Drawn, limits: &Limits| {
                 s.advance(drawn.token, drawn.logprobs, limits)
@@ -620,8 +645,13 @@ impl Batcher {
     }
 }
 
-/// Adds the next tokens of a sequence to a step.
-fn add(step: &mut Step, blocks: &mut Blocks, sequence: &mut Sequence, share: Share) {
+/// Adds the next tokens of a sequence to a step. With `checkpoints`, it saves those that are due.
+fn add(
+    step: &mut Step,
+    checkpoints: Option<&mut Checkpoints>,
+    sequence: &mut Sequence,
+    share: Share,
+) {
     let Share {
         tokens,
         wants,
@@ -655,7 +685,8 @@ fn add(step: &mut Step, blocks: &mut Blocks, sequence: &mut Sequence, share: Sha
     let chunk = step.batch.chunks.last_mut().expect("it was just added");
     chunk.adapter = sequence.adapter.clone();
     chunk.images = sequence.chunk_images(tokens);
-    if let Some(checkpoints) = &mut blocks.checkpoints {
+    chunk.state.sequence = sequence.id.0;
+    if let Some(checkpoints) = checkpoints {
         chunk.state = sequence.state_use(tokens, checkpoints);
     }
     sequence.compute(tokens);

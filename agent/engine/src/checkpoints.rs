@@ -67,7 +67,8 @@ impl Checkpoints {
     pub fn save_at(&mut self, sequence: u64, length: usize, name: Name, replaces: Option<Name>) {
         if self.make_room(name, replaces) {
             self.touch(name);
-            self.changes.push(StateChange::SaveAt(sequence, length, name));
+            self.changes
+                .push(StateChange::SaveAt(sequence, length, name));
         }
     }
 

@@ -178,7 +178,9 @@ impl Drafter {
                 let (id, row) = (&step.draws[at], &row[..row.len().min(self.vocabulary)]);
                 if let Some(guess) = drawers[id].guess(row, depth as u32) {
                     let answer = answer(&mut self.answers, id);
-                    chains[at].chances.push(answer.chance(&self.acceptance, Some(&guess)));
+                    chains[at]
+                        .chances
+                        .push(answer.chance(&self.acceptance, Some(&guess)));
                     answer.guesses.push(guess);
                 }
             }
@@ -236,7 +238,11 @@ impl Drafter {
         let chains = self.chains(&step.draws, |_| self.most);
         let total = MOST_ROWS.saturating_sub(chains.len());
         let wants_room = !self.extend(&chains, total, 0).is_empty()
-            || self.policy.choose(&chains, total).iter().any(|count| *count > 0);
+            || self
+                .policy
+                .choose(&chains, total)
+                .iter()
+                .any(|count| *count > 0);
         Report {
             proposed,
             plain_share,

@@ -6,6 +6,8 @@
 //! process's thread pool (`izar_kernels::cpu::pool`). Burn's own operations use another pool, to which this
 //! thread belongs. Between steps all threads sleep.
 
+mod stepper;
+
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -13,17 +15,17 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
-use izar_common::chat::{Logprobs, Token};
+use izar_common::chat::Token;
 use izar_kernels::cpu::pool::{self, Threads};
 use izar_kernels::cuda::panic_message;
-use izar_kernels::ledger;
-use izar_models::images::Tower;
-use izar_models::{CausalLm, Error, Loaded};
+use izar_models::{Error, Loaded};
 
-use super::batch::{Drawn, Score, Scored, Step};
-use super::images::{Encoded, Encoder};
-use super::sampler::{self, Drawer, Failure};
+use super::batch::{Drawn, Scored, Step};
+use super::draft::{Drafting, Report};
+use super::images::Encoded;
+use super::sampler::Drawer;
 use super::sequence::SequenceId;
+use stepper::Stepper;
 
 /// Most steps that wait for the executor: the current one, and one planned ahead.
 const STEPS: usize = 2;
@@ -34,7 +36,7 @@ const OUTCOMES: usize = 4;
 /// What the executor reports. `F` are the facts about a loaded model, and `R` are the results of a
 /// step.
 #[derive(Debug, PartialEq)]
-pub enum Outcome<F = Facts, R = (Results, Option<Encoded>)> {
+pub enum Outcome<F = Facts, R = Computed> {
     Loaded(F),
     Unloadable(String),
     /// The results of a step, and its duration.
@@ -58,14 +60,26 @@ pub struct Facts {
     pub weight_bytes: usize,
     pub plans_ahead: bool,
     pub reads_images: bool,
+    pub drafts: bool,
+    pub is_recurrent: bool,
 }
 
-/// The log-probabilities and the drawn tokens of a step, in the step's order.
-pub type Results = (Vec<Scored>, Vec<Drawn>);
+/// The results of a language model's step.
+#[derive(Debug, Default)]
+pub struct Computed {
+    pub scored: Vec<Scored>,
+    /// One for each of the step's draws, then one more for each accepted proposal.
+    pub drawn: Vec<Drawn>,
+    pub encoded: Option<Encoded>,
+    pub report: Option<Report>,
+}
+
+/// The drawer of each open answer.
+pub type Drawers = HashMap<SequenceId, Drawer>;
 
 /// A handle to the thread, which ends after its current step when the handle is dropped. `S` is a
 /// step; for the others see [`Outcome`].
-pub struct Executor<S = Step, F = Facts, R = (Results, Option<Encoded>)> {
+pub struct Executor<S = Step, F = Facts, R = Computed> {
     steps: SyncSender<S>,
     outcomes: Receiver<Outcome<F, R>>,
     /// Set to abort the current step.
@@ -79,37 +93,22 @@ impl Executor {
         load: impl FnOnce() -> Result<Loaded, Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
+        Self::start_drafting(threads, || Ok((load()?, None)), wake)
+    }
+
+    /// Like [`Executor::start`], for a model that may have a draft.
+    pub fn start_drafting(
+        threads: Threads,
+        load: impl FnOnce() -> Result<(Loaded, Option<Drafting>), Error> + Send + 'static,
+        wake: impl Fn() + Send + 'static,
+    ) -> anyhow::Result<Self> {
         let load = move || {
-            let (mut model, tower, facts) = load_warm(load)?;
-            let mut encoder = tower.map(Encoder::new);
-            let mut drawers = HashMap::new();
-            let mut last_tokens = HashMap::new();
-            let one = move |mut step: Step, stop: &AtomicBool| {
-                if step.is_ahead {
-                    step.follow(&last_tokens);
-                }
-                let (order, has_tokens) = (step.encode.take(), !step.batch.chunks.is_empty());
-                let begun = Instant::now();
-                let ends = step
-                    .batch
-                    .chunks
-                    .iter()
-                    .map(|chunk| chunk.start + chunk.tokens);
-                let (scored, drawn) = match ends.sum() {
-                    0 => compute(model.as_mut(), &mut drawers, step, stop),
-                    positions => ledger::step(positions, || {
-                        compute(model.as_mut(), &mut drawers, step, stop)
-                    }),
-                }?;
-                let token = |(id, drawn): &Drawn| Some((*id, drawn.as_ref().ok()?.token));
-                last_tokens.clear();
-                last_tokens.extend(drawn.iter().filter_map(token));
-                let encoded = order.zip(encoder.as_mut()).and_then(|(order, encoder)| {
-                    encoder.advance(order, has_tokens.then(|| begun.elapsed()), stop)
-                });
-                Some(((scored, drawn), encoded))
-            };
-            Ok((one, facts))
+            let (loaded, drafting) = load()?;
+            let (mut stepper, facts) = Stepper::warm(loaded, drafting)?;
+            Ok((
+                move |step, stop: &AtomicBool| stepper.step(step, stop),
+                facts,
+            ))
         };
         Self::run(threads, load, wake)
     }
@@ -209,168 +208,6 @@ fn work<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>
         });
     }
     Ok(())
-}
-
-type Warm = (Box<dyn CausalLm>, Option<Arc<dyn Tower>>, Facts);
-
-/// Loads a model and computes a few steps of different sizes, so that no request pays for what is
-/// set up at first use.
-fn load_warm(load: impl FnOnce() -> Result<Loaded, Error>) -> Result<Warm, Error> {
-    let Loaded {
-        mut model,
-        tower,
-        context,
-        vocabulary,
-        eos,
-        blocks,
-        checkpoints,
-        warm_up,
-        plans_ahead,
-    } = load()?;
-    warm_up.run(model.as_mut(), vocabulary)?;
-    ledger::count(|total| *total = ledger::Ledger::default());
-    let weight_bytes =
-        model.weight_bytes() + tower.as_ref().map_or(0, |tower| tower.weight_bytes());
-    let reads_images = tower.is_some();
-    Ok((
-        model,
-        tower,
-        Facts {
-            weight_bytes,
-            context,
-            vocabulary,
-            eos,
-            blocks,
-            checkpoints,
-            plans_ahead,
-            reads_images,
-        },
-    ))
-}
-
-/// The drawer of each open answer.
-type Drawers = HashMap<SequenceId, Drawer>;
-
-/// Computes a step, its log-probabilities and its tokens. Returns `None` if the step is aborted.
-fn compute(
-    model: &mut dyn CausalLm,
-    drawers: &mut Drawers,
-    step: Step,
-    stop: &AtomicBool,
-) -> Option<Results> {
-    step.closed
-        .iter()
-        .for_each(|sequence| drop(drawers.remove(sequence)));
-    drawers.extend(step.opened);
-    if step.batch.chunks.is_empty() {
-        return Some(Results::default());
-    }
-    let logits = model.forward_unless(&step.batch, stop)?;
-    #[cfg(feature = "gpu")]
-    if let Some((card, on_card)) = logits.on_card() {
-        let draw = |orders: &[_]| card.draw(on_card.clone(), orders);
-        return Some(draw_on_card(
-            &logits,
-            on_card.dims()[1],
-            drawers,
-            (&step.scores, &step.draws),
-            draw,
-        ));
-    }
-    let mut rows: Vec<&[f32]> = logits.rows().collect();
-    let scored = score(&step.scores, &mut rows);
-    assert_eq!(
-        rows.len(),
-        step.draws.len(),
-        "a step requests exactly the rows that it scores and draws from"
-    );
-    let mut take = |id: &SequenceId| {
-        drawers
-            .remove(id)
-            .expect("an answer was opened before it draws")
-    };
-    let mut drawing: Vec<(Drawer, Option<_>)> =
-        step.draws.iter().map(|id| (take(id), None)).collect();
-    pool::each(&mut drawing, |i, (drawer, drawn)| {
-        *drawn = Some(draw(drawer, rows[i]))
-    });
-    let (drawing, drawn): (Vec<_>, Vec<_>) = drawing
-        .into_iter()
-        .map(|(drawer, drawn)| (drawer, drawn.expect("every row is drawn from")))
-        .unzip();
-    drawers.extend(step.draws.iter().copied().zip(drawing));
-    Some((scored, step.draws.into_iter().zip(drawn).collect()))
-}
-
-/// Like the end of [`compute`]. The logits reach the host only if somebody wants log-probabilities.
-#[cfg(feature = "gpu")]
-fn draw_on_card(
-    logits: &izar_kernels::Logits,
-    vocabulary: usize,
-    drawers: &mut Drawers,
-    (scores, draws): (&[Score], &[SequenceId]),
-    draw: impl FnOnce(&[izar_kernels::cuda::Draw]) -> Vec<Option<Token>>,
-) -> Results {
-    const OPENED: &str = "an answer was opened before it draws";
-    let is_scored = |row: &usize| {
-        let has = |score: &Score| (score.row..score.row + score.tokens.len()).contains(row);
-        scores.iter().any(has)
-    };
-    let rows = (0..).filter(|row| !is_scored(row));
-    let order = |(id, row)| drawers.get_mut(id).expect(OPENED).order(row, vocabulary);
-    let orders: Vec<_> = draws.iter().zip(rows).map(order).collect();
-    let valid: Vec<_> = orders.iter().flatten().cloned().collect();
-    let mut tokens = if valid.is_empty() {
-        Vec::new()
-    } else {
-        draw(&valid)
-    }
-    .into_iter();
-
-    let accept = |(id, order): (&SequenceId, Option<izar_kernels::cuda::Draw>)| {
-        let drawer = drawers.get_mut(id).expect(OPENED);
-        let drawn = order.and_then(|order| {
-            let row = || logits.rows().nth(order.row).expect("the step has this row");
-            drawer.accept(tokens.next().flatten(), row)
-        });
-        (*id, drawn.ok_or_else(|| failure(drawer)))
-    };
-    let drawn = draws.iter().zip(orders).map(accept).collect();
-    match scores {
-        [] => (Vec::new(), drawn),
-        _ => (score(scores, &mut logits.rows().collect()), drawn),
-    }
-}
-
-/// Computes the log-probabilities of known tokens, and removes their rows, so that only rows to
-/// draw from remain.
-fn score(scores: &[Score], rows: &mut Vec<&[f32]>) -> Vec<Scored> {
-    let mut asked = Vec::new();
-    // From the end, so that the earlier rows keep their indexes.
-    for score in scores.iter().rev() {
-        let own = rows.drain(score.row..score.row + score.tokens.len());
-        let one = |(row, token): (_, &Token)| (row, *token, score.count, None);
-        asked.push(own.zip(&score.tokens).map(one).collect::<Vec<_>>());
-    }
-    let mut each: Vec<_> = asked.into_iter().rev().flatten().collect();
-    pool::each(&mut each, |_, (row, token, count, found)| {
-        *found = sampler::score(row, *token, *count)
-    });
-    let mut found: Vec<Option<Logprobs>> = each.into_iter().map(|(.., found)| found).collect();
-    let take = |score: &Score| {
-        let logprobs: Option<_> = found.drain(..score.tokens.len()).collect();
-        (score.sequence, logprobs.ok_or_else(Failure::no_number))
-    };
-    scores.iter().map(take).collect()
-}
-
-fn draw(drawer: &mut Drawer, row: &[f32]) -> Result<super::sampler::Drawn, Failure> {
-    drawer.draw(row).ok_or_else(|| failure(drawer))
-}
-
-fn failure(drawer: &Drawer) -> Failure {
-    let failure = drawer.failure();
-    failure.expect("a failed draw has a reason").clone()
 }
 
 /// Runs a closure and turns a panic into its message.

@@ -8,7 +8,7 @@
 //! [`Lm`] is the engine for language models, and [`embedder::Embedder`] the one for embeddings.
 //! [`tuning::Tunable`] adds adapters to the first, and [`transcriber::Transcriber`] is for speech.
 //! [`echo`] is one without a model, which returns made-up words and vectors at fixed times.
-//! [`registry`] chooses among them.
+//! [`registry`] chooses among them. [`draft`] lets one step of a language model draw several tokens.
 //!
 //! This crate owns a worker process: [`serve`] talks to the agent, and [`split`] starts the other
 //! processes of a split model. It may use `izar-models`, `izar-kernels` and the crates in `common`.
@@ -18,6 +18,7 @@
 pub mod batch;
 pub mod blocks;
 pub mod checkpoints;
+pub mod draft;
 pub mod echo;
 pub mod embedder;
 pub mod executor;
@@ -43,7 +44,7 @@ use izar_models::LAYERS;
 use izar_models::adapter::Lora;
 
 use batch::Batcher;
-use executor::{Executor, Facts, Outcome};
+use executor::{Computed, Executor, Facts, Outcome};
 use sampler::Grammars;
 use sequence::Limits;
 
@@ -157,7 +158,7 @@ impl Lm {
     }
 
     /// Like [`Engine::submit`], with the adapter that the job names.
-    fn submit_with(&mut self, number: u64, job: Job, adapter: Option<Lora>) {
+    pub fn submit_with(&mut self, number: u64, job: Job, adapter: Option<Lora>) {
         let urgent = job.class == Class::Urgent;
         let answer = match (&mut self.batcher, &self.state) {
             (Some(batcher), State::Ready) => {
@@ -204,6 +205,8 @@ impl Lm {
                 weight_bytes,
                 plans_ahead,
                 reads_images,
+                drafts,
+                is_recurrent,
             }) => {
                 self.weight_bytes = weight_bytes;
                 self.plans_ahead = plans_ahead;
@@ -212,21 +215,34 @@ impl Lm {
                     vocabulary,
                     eos,
                 };
-                self.batcher = Some(
-                    Batcher::new(limits, self.max_batch, blocks, self.grammars.clone())
-                        .with_checkpoints(checkpoints)
-                        .with_images(reads_images),
-                );
+                let batcher = Batcher::new(limits, self.max_batch, blocks, self.grammars.clone())
+                    .with_checkpoints(checkpoints)
+                    .with_images(reads_images);
+                self.batcher = Some(match drafts {
+                    true => batcher.with_drafts(is_recurrent),
+                    false => batcher,
+                });
                 self.state = State::Ready;
             }
             Outcome::Unloadable(reason) => self.state = State::Unloadable(reason),
             Outcome::Stepped {
-                results: ((scored, drawn), encoded),
-                seconds,
+                results:
+                    Computed {
+                        scored,
+                        drawn,
+                        encoded,
+                        report,
+                    },
+                mut seconds,
             } => {
                 self.submitted -= 1;
                 self.watch.steps += 1;
                 let batcher = self.batcher.as_mut().expect("a step follows the load");
+                if let Some(report) = report {
+                    batcher.take_report(&report);
+                    // The pace of prompts follows that of steps without proposals.
+                    seconds *= report.plain_share;
+                }
                 events.extend(batcher.finish(scored, drawn, seconds));
                 events.extend(encoded.into_iter().flat_map(|e| batcher.take_encoded(e)));
             }
@@ -356,6 +372,8 @@ mod tests {
                 eos: vec![9],
                 blocks: 64,
                 warm_up: WarmUp::NONE,
+                draft_tokens: 0,
+                is_recurrent: false,
                 plans_ahead,
             })
         })
@@ -520,6 +538,8 @@ mod tests {
                 blocks: 64,
                 checkpoints: None,
                 warm_up: WarmUp::NONE,
+                draft_tokens: 0,
+                is_recurrent: false,
                 plans_ahead: false,
             })
         });

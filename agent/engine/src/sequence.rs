@@ -11,11 +11,13 @@ use izar_common::prefix::{Name, Namer};
 use izar_kernels::TOKENS;
 use izar_models::Wants;
 use izar_models::adapter::Lora;
+use izar_models::draft::MOST_TOKENS;
 use izar_models::images::ChunkImages;
 use izar_models::state::StateUse;
 
 use super::blocks::{Block, Blocks, Title};
 use super::checkpoints::Checkpoints;
+use super::draft::Opening;
 use super::images::Images;
 
 /// A prompt ends with up to this many tokens that the next turn does not repeat: chat templates open
@@ -247,6 +249,10 @@ impl Sequence {
     pub fn is_drawing(&self) -> bool {
         self.computed == self.tokens.len() && self.sent == self.echoed
     }
+    /// Returns whether it has begun its answer, and only the last token of that is not computed.
+    pub fn is_decoding(&self) -> bool {
+        self.pending().len() == 1 && self.sent == self.echoed && !self.answer().is_empty()
+    }
     /// Returns whether the next token that is drawn must be the last one.
     pub fn has_one_left(&self, limits: &Limits) -> bool {
         self.answer().len() + 1 >= self.max_tokens || self.tokens.len() + 1 >= limits.context
@@ -413,6 +419,47 @@ impl Sequence {
     /// Like [`Sequence::grow`], for the token that the current step draws.
     pub fn grow_ahead(&mut self, blocks: &mut Blocks) -> bool {
         self.grow_to(self.tokens.len() + 1, blocks)
+    }
+    /// Returns how many proposals may follow its tokens. It takes a block for them only if `reserve` blocks
+    /// stay free.
+    pub fn room_for_proposals(
+        &mut self,
+        blocks: &mut Blocks,
+        reserve: usize,
+        limits: &Limits,
+    ) -> usize {
+        // The token after the last proposal must fit too.
+        let end = (self.tokens.len() + MOST_TOKENS).min(self.limit(limits) - 1);
+        if blocks.available() > reserve {
+            self.grow_to(end, blocks);
+        }
+        end.min(self.blocks.len() * TOKENS) - self.tokens.len()
+    }
+    /// Ends a step with room that began at `start`, once its accepted proposals count as computed.
+    pub fn keep_accepted(&mut self, blocks: &mut Blocks, start: usize, had_proposals: bool) {
+        self.name_filled(blocks, start);
+        let Some(checkpoints) = &mut blocks.checkpoints else {
+            return;
+        };
+        let full = self.computed / TOKENS * TOKENS;
+        if full > start {
+            let name = self.before(full / TOKENS);
+            checkpoints.save_at(self.id.0, full, name, self.replaced_at(full));
+        }
+        if had_proposals {
+            checkpoints.keep(self.id.0, self.computed);
+        }
+    }
+    pub fn opening(&self, limits: &Limits) -> Opening {
+        Opening {
+            sequence: self.id,
+            tokens: self.tokens.clone(),
+            limit: self.limit(limits),
+        }
+    }
+    /// The most tokens that it can have.
+    fn limit(&self, limits: &Limits) -> usize {
+        (self.prompt + self.max_tokens).min(limits.context)
     }
     fn grow_to(&mut self, tokens: usize, blocks: &mut Blocks) -> bool {
         if tokens.div_ceil(TOKENS) > self.blocks.len() {

@@ -65,19 +65,26 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
     std::thread::Builder::new()
         .name("reader".into())
         .spawn(move || read(input, &reader))?;
-    let mut frames = match inputs.recv().context("wait for the load")? {
-        Input::Frames(frames) => frames.into_iter(),
-        Input::Gone(end) => return end.context("read the load"),
-        Input::Wake | Input::Startup(_) => unreachable!("nothing runs before the load"),
+    let (mut frames, mut draft) = (Vec::new().into_iter(), None);
+    let load = loop {
+        match frames.next() {
+            Some(ToWorker::DraftModel(model)) => draft = Some(model.0),
+            Some(frame) => break frame,
+            None => match inputs.recv().context("wait for the load")? {
+                Input::Frames(more) => frames = more.into_iter(),
+                Input::Gone(end) => return end.context("read the load"),
+                Input::Wake | Input::Startup(_) => unreachable!("nothing runs before the load"),
+            },
+        }
     };
-    let Some(ToWorker::Load {
+    let ToWorker::Load {
         manifest,
         files,
         text,
         engine,
         cpus,
         key,
-    }) = frames.next()
+    } = load
     else {
         bail!("the first frame is not a load")
     };
@@ -96,6 +103,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         key,
         engine,
         cpus,
+        draft,
     };
     let engine = registry::start(model, text, Arc::new(wake))?;
     let mut worker = Worker {
@@ -196,7 +204,7 @@ impl Worker {
                     .submit(Instant::now(), id, self.pixels.complete(job))
             }
             ToWorker::Cancel { id } => self.engine.cancel(id),
-            ToWorker::Load { .. } => bail!("a second load"),
+            ToWorker::Load { .. } | ToWorker::DraftModel(_) => bail!("a second load"),
         }
         Ok(())
     }

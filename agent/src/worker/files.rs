@@ -78,7 +78,10 @@ pub enum Error {
 
 /// Returns the reason to stop a worker, once a file of its models is found to be damaged.
 pub async fn damaged(manifests: &[&Manifest], store: &Store) -> String {
-    let files: Vec<_> = manifests.iter().flat_map(|model| model.all_files()).collect();
+    let files: Vec<_> = manifests
+        .iter()
+        .flat_map(|model| model.all_files())
+        .collect();
     let mut losses = store.losses();
     loop {
         if let Ok(Loss::Damaged(hash)) = losses.recv().await

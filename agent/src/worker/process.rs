@@ -11,6 +11,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use izar_common::draft::DraftModel;
 use izar_common::health::Load;
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::logging;
@@ -20,7 +21,7 @@ use izar_common::seal::DataKey;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker};
-use izar_common::wire::{Reader, Writer, pixels};
+use izar_common::wire::{Reader, Tagged, Writer, pixels};
 use izar_external::processes::{GRACE, is_stopped};
 use izar_external::settings::Settings;
 use izar_external::worker::{SETUP, Setup};
@@ -134,6 +135,11 @@ impl Process {
 
     pub fn pid(&self) -> Option<u32> {
         self.child.id()
+    }
+
+    /// Makes the next [`Process::load`] load a draft model too.
+    pub fn add_draft(&mut self, draft: DraftModel) {
+        self.tx.put(&ToWorker::DraftModel(Tagged(draft)));
     }
 
     /// Makes the worker load its model. Fails with the reason if it cannot. Calls `on_step` when a

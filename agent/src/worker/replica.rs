@@ -337,7 +337,10 @@ impl Replica {
             status.detail = "loading the model".into();
         });
         let draft_manifest = self.draft_model().map(|(_, manifest)| manifest);
-        let manifests: Vec<_> = draft_manifest.into_iter().chain([&self.spec.manifest]).collect();
+        let manifests: Vec<_> = draft_manifest
+            .into_iter()
+            .chain([&self.spec.manifest])
+            .collect();
         let served = tokio::select! {
             served = stop.run_until_cancelled(self.serve(&mut process, files, draft)) => served,
             reason = damaged(&manifests, store) => Some((reason, None)),
@@ -417,7 +420,12 @@ impl Replica {
 
     /// Loads the model and serves jobs until the worker fails. Returns why it failed, and for how
     /// long it had been ready.
-    async fn serve(&self, process: &mut Process, files: Files, draft: Option<DraftModel>) -> (String, Option<Duration>) {
+    async fn serve(
+        &self,
+        process: &mut Process,
+        files: Files,
+        draft: Option<DraftModel>,
+    ) -> (String, Option<Duration>) {
         let worker = &self.spec.worker;
         let begun = Instant::now();
         let engine = EngineOptions {
@@ -425,8 +433,8 @@ impl Replica {
             ..self.spec.engine.clone()
         };
         if let Some(draft) = draft {
-process.add_draft(draft);
-}
+            process.add_draft(draft);
+        }
         let Ready {
             numerics,
             fall_backs,

@@ -185,7 +185,9 @@ fn compare(folder: &Path, options: &Options, kind: Kind, count: usize) -> Runnin
         if rng.random_bool(0.2) && !answer.tokens.is_empty() {
             let delivered = rng.random_range(0..answer.tokens.len());
             job.delivered = answer.tokens.drain(..delivered).collect();
-            answer.logprobs.drain(..delivered.min(answer.logprobs.len()));
+            answer
+                .logprobs
+                .drain(..delivered.min(answer.logprobs.len()));
         }
         drafting.submit(number, (job, adapter));
         drafting.run_until(*[0, 1, 2, 8, 8, 8, 8].choose(rng).unwrap());

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::Wire;
 use super::agent::EngineOptions;
 use super::pixels::Part;
+use super::{Tagged, Wire};
 use crate::chat::{Job, JobEvent};
+use crate::draft::DraftModel;
 use crate::health::Load;
 use crate::id::NumericsId;
 use crate::manifest::Manifest;
@@ -45,6 +46,8 @@ pub enum ToWorker {
     },
     /// A part of the images of the next job.
     Pixels(Part),
+    /// Comes before `Load`, if its options name a draft model.
+    DraftModel(Tagged<DraftModel>),
 }
 impl Wire for ToWorker {
     const TYPE: u16 = 32;

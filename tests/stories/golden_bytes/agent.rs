@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use izar_common::chat::{Finish, Grammar, Inputs, Job, JobEvent, Logprobs, Sampling, Task};
+use izar_common::draft::{Draft, DraftModel, Drafted};
 use izar_common::health::gpu::{
     Action, Health, Mode, Repair, RepairOrder, RepairOutcome, RepairReport, State, View,
 };
@@ -170,6 +171,29 @@ pub fn agent(frames: &mut Frames) {
         files: Vec::new(),
     };
     frames.check("down", "assignment-external", &Down::Assignment(assignment));
+    let model = |manifest| Draft::Model {
+        revision: hash(7),
+        manifest,
+    };
+    let drafts = [
+        Draft::Ngram,
+        Draft::Mtp,
+        model(None),
+        model(Some(manifest(Kind::Gguf).into())),
+    ];
+    let drafting = drafts.map(|draft| {
+        let mut worker = workers[2].clone();
+        worker.engine.draft = Some(draft);
+        worker
+    });
+    let assignment = Assignment {
+        generation,
+        workers: drafting.into(),
+        holds: Vec::new(),
+        order: None,
+        files: Vec::new(),
+    };
+    frames.check("down", "assignment-drafts", &Down::Assignment(assignment));
     let down = |down: &Down| match down {
         Down::Assignment(_) => "assignment",
         Down::Tripwire(_) => "tripwire",
@@ -427,6 +451,7 @@ pub fn worker(frames: &mut Frames) {
         ToWorker::Load { .. } => "load",
         ToWorker::Submit { .. } => "submit",
         ToWorker::Cancel { .. } => "cancel",
+        ToWorker::DraftModel(_) => "draft-model",
         ToWorker::Pixels(_) => "pixels",
     };
     let files = vec![PathBuf::from("/var/lib/izar/a"), PathBuf::from("b")];
@@ -444,6 +469,11 @@ pub fn worker(frames: &mut Frames) {
             job: job(),
         },
         ToWorker::Cancel { id: u64::MAX },
+        ToWorker::DraftModel(Tagged(DraftModel {
+            manifest: manifest(Kind::Gguf),
+            files: vec!["/var/lib/izar/c".into()],
+            key: Some(DataKey([8; 32])),
+        })),
         ToWorker::Pixels(Part(vec![1, 255])),
     ] {
         frames.check("to-worker", to(&message), &message);
@@ -490,7 +520,11 @@ pub fn worker(frames: &mut Frames) {
 }
 
 pub fn job_events(frames: &mut Frames) {
-    for event in all_job_events() {
+    let drafted = JobEvent::Drafted(Tagged(Drafted {
+        accepted: 300,
+        rejected: 2,
+    }));
+    for event in all_job_events().into_iter().chain([drafted]) {
         frames.check("job-event", job_event(&event), &event);
     }
 }
@@ -510,6 +544,7 @@ fn job_event(event: &JobEvent) -> &'static str {
         } => "done-length",
         JobEvent::Failed { .. } => "failed",
         JobEvent::Refused { .. } => "refused",
+        JobEvent::Drafted(_) => "drafted",
         JobEvent::Tuned(Reply::Missing) => "missing",
         JobEvent::Tuned(Reply::Stored { .. }) => "stored",
         JobEvent::Tuned(Reply::Part { .. }) => "part",

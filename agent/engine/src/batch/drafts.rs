@@ -82,8 +82,15 @@ impl Batcher {
     }
 
     /// Takes all of `drawn` if the step had room.
-    pub(super) fn take_checked(&mut self, drawn: &mut Vec<Drawn>, events: &mut Vec<(u64, JobEvent)>) {
-        let checked = self.drafts.as_mut().map(|drafts| std::mem::take(&mut drafts.checked));
+    pub(super) fn take_checked(
+        &mut self,
+        drawn: &mut Vec<Drawn>,
+        events: &mut Vec<(u64, JobEvent)>,
+    ) {
+        let checked = self
+            .drafts
+            .as_mut()
+            .map(|drafts| std::mem::take(&mut drafts.checked));
         for (id, proposed) in checked.unwrap_or_default() {
             let own: Vec<_> = drawn.extract_if(.., |(of, _)| *of == id).collect();
             if let Some(at) = self.running.iter().position(|s| s.id == id) {

@@ -75,7 +75,11 @@ impl Model {
     /// How many tokens it has read of the sequence of a chunk that it has observed.
     pub fn known(&self, chunk: &Chunk) -> usize {
         let filled = |block: &u32| usize::from(self.filled[*block as usize]);
-        let full = chunk.blocks.iter().take_while(|b| filled(b) == TOKENS).count();
+        let full = chunk
+            .blocks
+            .iter()
+            .take_while(|b| filled(b) == TOKENS)
+            .count();
         let cached = full * TOKENS + chunk.blocks.get(full).map_or(0, filled);
         match &self.saved {
             Some(saved) => saved

@@ -40,11 +40,16 @@ struct Draw<'a> {
 impl Stepper {
     /// Computes a few steps of different sizes, so that no request pays for what is set up at first use.
     pub fn warm(mut loaded: Loaded, drafting: Option<Drafting>) -> Result<(Self, Facts), Error> {
-        loaded.warm_up.run(loaded.model.as_mut(), loaded.vocabulary)?;
+        loaded
+            .warm_up
+            .run(loaded.model.as_mut(), loaded.vocabulary)?;
         let drafter = drafting.map(|drafting| Drafter::new(drafting, &loaded));
         let drafter = drafter.transpose()?;
         ledger::count(|total| *total = ledger::Ledger::default());
-        let tower_bytes = loaded.tower.as_ref().map_or(0, |tower| tower.weight_bytes());
+        let tower_bytes = loaded
+            .tower
+            .as_ref()
+            .map_or(0, |tower| tower.weight_bytes());
         let facts = Facts {
             context: loaded.context,
             vocabulary: loaded.vocabulary,
@@ -85,10 +90,13 @@ impl Stepper {
         }?;
         let token = |(id, drawn): &Drawn| Some((*id, drawn.as_ref().ok()?.token));
         self.last_tokens.clear();
-        self.last_tokens.extend(computed.drawn.iter().filter_map(token));
-        computed.encoded = order.zip(self.encoder.as_mut()).and_then(|(order, encoder)| {
-            encoder.advance(order, has_tokens.then(|| begun.elapsed()), stop)
-        });
+        self.last_tokens
+            .extend(computed.drawn.iter().filter_map(token));
+        computed.encoded = order
+            .zip(self.encoder.as_mut())
+            .and_then(|(order, encoder)| {
+                encoder.advance(order, has_tokens.then(|| begun.elapsed()), stop)
+            });
         Some(computed)
     }
 
@@ -137,7 +145,11 @@ fn draw_all(
             proposals,
         });
     }
-    assert_eq!(rows.next(), None, "a step requests only the rows that it uses");
+    assert_eq!(
+        rows.next(),
+        None,
+        "a step requests only the rows that it uses"
+    );
 
     let mut all = Vec::new();
     while !round.is_empty() {

@@ -184,6 +184,7 @@ pub fn on_cards(folder: &Path, engine: &EngineOptions, graphs: bool) -> Loaded {
             key: None,
             engine: engine.clone(),
             cpus: Vec::new(),
+            draft: None,
         }
         .model(),
     };
