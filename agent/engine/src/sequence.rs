@@ -395,6 +395,7 @@ impl Sequence {
             sequence: self.id.0,
             saves,
             needed_from: marks.fold(self.reusable(), usize::min),
+            tentative: 0,
         }
     }
 

@@ -12,6 +12,7 @@ use izar_models::images::pause;
 use izar_models::{Batch, CausalLm, Loaded, WarmUp};
 
 use super::*;
+use crate::draft::{Drafting, Proposer};
 use crate::executor::Executor;
 use crate::sampler::Grammars;
 use crate::{Engine, Events, Lm};
@@ -101,8 +102,13 @@ impl CausalLm for Model {
 
 impl Bench {
     fn start() -> Self {
+        Self::drafting(|_| None)
+    }
+
+    /// `proposer` gets another model like the first.
+    fn drafting(proposer: fn(Loaded) -> Option<Proposer>) -> Self {
         let record = Arc::new(Record::default());
-        let loaded = Loaded {
+        let load = || Loaded {
             model: Box::new(Model(record.clone())),
             tower: Some(record.clone()),
             context: 4000,
@@ -112,9 +118,15 @@ impl Bench {
             checkpoints: None,
             warm_up: WarmUp::NONE,
             plans_ahead: true,
+            draft_tokens: 0,
+            is_recurrent: false,
         };
         let (say, woken) = sync_channel(16);
-        let executor = Executor::start(Threads::any(1), || Ok(loaded), move || _ = say.send(()));
+        let is_eager = true;
+        let drafting = proposer(load()).map(|proposer| Drafting { proposer, is_eager });
+        let loaded = (load(), drafting);
+        let executor =
+            Executor::start_drafting(Threads::any(1), || Ok(loaded), move || _ = say.send(()));
         let mut engine = Lm::new(executor.unwrap(), Grammars::new(None), 4);
         woken.recv().unwrap();
         engine.poll(Instant::now());
@@ -214,4 +226,19 @@ fn a_job_whose_images_are_wrong_fails_alone() {
         bench.answer(job(&[5], &[image(1, 9)])).1,
         rows(&image(1, 9))
     );
+}
+
+/// Either model panics at a placeholder without features.
+#[test]
+fn no_draft_proposes_or_reads_a_placeholder() {
+    let proposers: [fn(Loaded) -> Option<Proposer>; 2] = [
+        |_| Some(Proposer::Ngram),
+        |draft| Some(Proposer::Model(draft.into())),
+    ];
+    for proposer in proposers {
+        // The model always draws 0, which the image has followed.
+        let images = [image(1, 30)];
+        let (_, features) = Bench::drafting(proposer).answer(job(&[0], &images));
+        assert_eq!(features, rows(&images[0]));
+    }
 }

@@ -336,7 +336,7 @@ impl From<Usage> for chat::Usage {
             prompt_tokens: old.prompt_tokens,
             cached_tokens: old.cached_tokens,
             completion_tokens: old.completion_tokens,
-            ..Usage::default()
+            ..Self::default()
         }
     }
 }
