@@ -258,6 +258,7 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
     };
     let bundle = Some(text.path().to_owned());
     let model = split::Load {
+        draft: None,
         manifest,
         files,
         key: None,
