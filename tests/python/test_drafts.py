@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 from unittest import mock
@@ -57,10 +56,10 @@ class Drafts(Cluster):
             self.assertGreater(details.accepted_prediction_tokens, 100)
             [story] = self.izar(f"explain {answer.id}")["stories"]
             counts = {"accepted": details.accepted_prediction_tokens, "rejected": details.rejected_prediction_tokens}
-            self.assertEqual(story["trace"]["drafted"], counts)
-        metrics = self.izar("metrics")["metrics"]
-        accepted = re.search(r'izar_draft_tokens_total{outcome="accepted",deployment="same"} (\d+)', metrics)
-        self.assertGreater(int(accepted[1]), 200)
+            self.assertEqual(story["drafted"], counts)
+        samples = self.izar("metrics")["metrics"]
+        accepted = [one for one in samples if one["name"] == "izar_draft_tokens_total" and one["labels"]["outcome"] == "accepted"]
+        self.assertGreater(sum(one["value"] for one in accepted if one["labels"]["deployment"] == "same"), 200)
 
     def test_a_stream_moves_between_a_drafting_and_a_plain_worker(self):
         self.addCleanup(self.izar, "models undeploy moving")
@@ -83,7 +82,7 @@ class Drafts(Cluster):
             )
             self.assertGreater(chunks[-1].usage.completion_tokens_details.accepted_prediction_tokens, 0)
             [story] = self.izar(f"explain {chunks[0].id}")["stories"]
-            places = [event["worker"] for event in story["trace"]["events"] if event["what"] == "placed"]
+            places = [event["worker"] for event in story["events"] if event["what"] == "placed"]
             self.assertEqual([place == worker["worker"] for place in places], [False, True], json.dumps(story))
 
     def test_a_new_deployment_drafts_with_ngrams_and_keeps_its_draft_model(self):
