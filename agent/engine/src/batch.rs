@@ -407,6 +407,7 @@ impl Batcher {
             step.batch.push(start, &[0], Wants::Last, sequence.blocks());
             let chunk = step.batch.chunks.last_mut().expect("it was just added");
             chunk.state.sequence = sequence.id.0;
+            chunk.adapter = sequence.adapter.clone();
             chunk.images = sequence.chunk_images(0);
             step.draws.push(sequence.id);
             self.ahead.push((sequence.id, start));
