@@ -258,6 +258,7 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
     };
     let bundle = Some(text.path().to_owned());
     let model = split::Load {
+        draft: None,
         manifest,
         files,
         key: None,
@@ -326,7 +327,9 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
                     assert!(reason.contains("writes no text"), "{reason}");
                     ended += 1;
                 }
-                JobEvent::Tokens { .. } | JobEvent::Tuned(_) => panic!("an encoder writes no text"),
+                JobEvent::Tokens { .. } | JobEvent::Tuned(_) | JobEvent::Drafted(_) => {
+                    panic!("an encoder writes no text")
+                }
             }
         }
         if ended < 3 {

@@ -6,10 +6,13 @@
 #![forbid(unsafe_code)]
 
 mod cache;
+mod draft;
 mod storage;
 mod vision;
 mod weights;
 mod windows;
+
+use std::sync::Arc;
 
 use izar_common::wire::agent::{CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
 use izar_formats::model::Error;
@@ -20,6 +23,7 @@ use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 
 pub use cache::{Cache, EXTRA_SEQUENCES};
+pub use draft::draft_options;
 use storage::Precision;
 pub use storage::Storage;
 pub use vision::quant_of_vision;
@@ -49,6 +53,8 @@ pub struct Footprint {
     config: Config,
     weights: Weights,
     vision: Option<Vision>,
+    /// The draft model that is loaded beside it.
+    draft: Option<Arc<Footprint>>,
 }
 
 // The floats of a configuration come from JSON, or were checked to be finite.
@@ -106,6 +112,7 @@ impl Footprint {
             weights: Weights::new(&config, checkpoint),
             vision: None,
             config,
+            draft: None,
         }
     }
 
@@ -129,7 +136,7 @@ impl Footprint {
     }
 
     pub fn cache(&self, engine: &EngineOptions) -> Cache {
-        Cache::new(&self.config, engine)
+        Cache::new(&self.config, engine).beside(self.draft.as_deref(), engine)
     }
 
     /// The cache of a card on which the weights and the steps leave `left_bytes`, if no size is stated.
@@ -145,7 +152,7 @@ impl Footprint {
 
     /// All memory except for the cache.
     pub fn fixed_bytes(&self, engine: &EngineOptions) -> u64 {
-        self.weight_bytes(engine) + self.step_bytes(engine)
+        self.weight_bytes(engine) + self.step_bytes(engine) + self.draft_bytes(engine)
     }
 
     pub fn weight_bytes(&self, engine: &EngineOptions) -> u64 {
