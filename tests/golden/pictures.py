@@ -22,6 +22,17 @@ def draw(width: int, height: int) -> Any:
     return pillow.fromarray(values.to(torch.uint8).numpy())
 
 
+def randomize(model: Any) -> None:
+    """Moves every weight away from its default, to a number that bf16 holds."""
+    for name, weight in model.named_parameters():
+        noise = torch.randn_like(weight)
+        if weight.dim() > 1:
+            noise /= (weight[0].numel() if name.endswith(".weight") else weight.shape[-1]) ** 0.5
+        else:
+            noise = 0.3 * noise + (weight if name.endswith("weight") else 0)
+        weight.copy_(noise.bfloat16())
+
+
 def case(model: Any, processor: Any, parts: Parts) -> dict[str, Any]:
     content = [{"type": "text", "text": part} if isinstance(part, str) else {"type": "image"} for part in parts]
     text = processor.apply_chat_template([{"role": "user", "content": content}], add_generation_prompt=True)

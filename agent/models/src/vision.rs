@@ -4,7 +4,11 @@
 //! in pieces, whose size follows from the work of a row. Rows are computed independently, so on a CPU
 //! the result does not depend on the pieces.
 
+mod deepseek_ocr2;
+mod deepseek_v41;
+mod grid;
 mod idefics3;
+mod qwen;
 mod reader;
 mod stack;
 mod view;
@@ -40,6 +44,9 @@ pub(crate) fn load(
     let reader = Reader::new(source, ops, options);
     Ok(match vision {
         Vision::Idefics3(shape) => Arc::new(idefics3::Idefics3::load(&reader, shape)?),
+        Vision::Qwen(shape) => Arc::new(qwen::Qwen::load(&reader, shape)?),
+        Vision::DeepSeekV41(shape) => Arc::new(deepseek_v41::DeepSeekV41::load(&reader, shape)?),
+        Vision::DeepSeekOcr2(shape) => Arc::new(deepseek_ocr2::DeepSeekOcr2::load(&reader, shape)?),
     })
 }
 

@@ -39,5 +39,11 @@ pub fn weight_bytes(vision: &Vision, quant: Quant, device: Device) -> u64 {
 /// The memory that encoding the largest view needs.
 pub fn step_bytes(vision: &Vision) -> u64 {
     let stack = vision.stack();
-    (4 * STATES * stack.most_rows * stack.hidden) as u64
+    // SAM's heads are three times as wide in attention, and also kept narrow.
+    let copies = if matches!(vision, Vision::DeepSeekOcr2(_)) {
+        4
+    } else {
+        1
+    };
+    (4 * STATES * copies * stack.most_rows * stack.hidden) as u64
 }

@@ -26,11 +26,11 @@ pub struct Stack {
     blocks: Vec<Block>,
 }
 
-struct Block {
-    attention_norm: Norm,
+pub struct Block {
+    pub attention_norm: Norm,
     /// The outputs are queries, then keys, then values.
-    qkv: Linear,
-    output: Linear,
+    pub qkv: Linear,
+    pub output: Linear,
     mlp_norm: Norm,
     up: Linear,
     down: Linear,
@@ -133,7 +133,7 @@ impl States {
 }
 
 impl Block {
-    fn load(reader: &Reader<'_>, shape: &vision::Stack, index: usize) -> Result<Self, Error> {
+    pub fn load(reader: &Reader<'_>, shape: &vision::Stack, index: usize) -> Result<Self, Error> {
         let (names, hidden) = (shape.names, shape.hidden);
         let norm = |part| reader.norm(&names.of(index, part), shape.norm, hidden, shape.epsilon);
         let linear = |parts: &[&str], size: [usize; 2], is_biased| {
@@ -151,7 +151,7 @@ impl Block {
         })
     }
 
-    fn feed_forward(&self, ops: &Ops, activation: Activation, x: Tensor<2>) -> Tensor<2> {
+    pub fn feed_forward(&self, ops: &Ops, activation: Activation, x: Tensor<2>) -> Tensor<2> {
         let up = self.up.forward(self.mlp_norm.apply(ops, x.clone()));
         let inner = match activation {
             Activation::Gelu => ops.gelu(up),
