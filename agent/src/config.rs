@@ -93,8 +93,8 @@ pub struct Engine {
     /// Threads per worker. The default, 0, divides the cores among the workers. At most 1024.
     pub threads: u32,
     /// The CPUs to bind worker threads to, one thread each, as Linux numbers them: `"0-7,16"`. A
-    /// worker takes the first free ones. If too few are free, its threads are not bound. Default:
-    /// no thread is bound. The threads of a worker on cards share all of its CPUs.
+    /// worker takes free ones, from one NUMA node if it can. If too few are free, its threads are not
+    /// bound. Default: threads are only bound to NUMA nodes. The threads of a worker on cards share all of its CPUs.
     pub cpus: Option<Cpus>,
     /// How many seconds an NVIDIA card may take for one step, of starting up or of computing. 1 to
     /// 86,400. Default: the environment variable `IZAR_CARD_TIMEOUT_S`, or 50.

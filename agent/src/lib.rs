@@ -17,6 +17,7 @@
 
 pub mod backoff;
 pub mod bench;
+mod binding;
 pub mod cards;
 pub mod checked;
 pub mod config;

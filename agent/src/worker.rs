@@ -16,16 +16,18 @@ use izar_common::health::{Generation, WorkerReport, WorkerState};
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::prefix::Sketch;
 use izar_common::vitals::Vital;
-use izar_common::wire::agent::{Assignment, WorkerSpec};
+use izar_common::wire::agent::{Assignment, Device, WorkerSpec};
 use izar_common::wire::external::Offers;
 use izar_external::settings;
+use izar_kernels::cpu::numa;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::binding::{self, Need};
 use crate::gpu::{Fit, Gpus};
-use crate::reconcile::{Action, cpus, reconcile, threads};
+use crate::reconcile::{Action, reconcile, threads};
 
 pub mod files;
 mod jobs;
@@ -55,7 +57,7 @@ pub struct Options {
     pub exe: PathBuf,
     /// Threads per worker; 0 divides the cores among the workers.
     pub threads: u32,
-    /// CPUs to bind worker threads to; if empty, threads are not bound.
+    /// CPUs to bind worker threads to; if empty, threads are only bound to NUMA nodes.
     pub cpus: Vec<u32>,
     pub cores: u32,
     /// How long a card may take for one step.
@@ -443,12 +445,7 @@ impl Inner {
             self.options.cores,
             workers,
         );
-        let taken: Vec<u32> = slots
-            .running
-            .values()
-            .flat_map(|slot| slot.replica.cpus.iter().copied())
-            .collect();
-        let cpus = cpus(&self.options.cpus, &taken, threads);
+        let cpus = self.cpus(slots, &spec, threads);
         if cpus.is_empty() && !self.options.cpus.is_empty() {
             log::warn!(worker:% = id, threads; "engine.cpus has too few free CPUs for this worker; its threads are not bound");
         }
@@ -481,6 +478,23 @@ impl Inner {
                 used: None,
             },
         );
+    }
+
+    /// The CPUs for a new worker: some of the configured ones, or else those of its NUMA nodes.
+    fn cpus(&self, slots: &Slots, spec: &WorkerSpec, threads: u32) -> Vec<u32> {
+        let need = Need::of(spec, threads);
+        let running = slots.running.values().map(|slot| &slot.replica);
+        if !self.options.cpus.is_empty() {
+            let taken: Vec<u32> = running.flat_map(|other| other.cpus.clone()).collect();
+            return binding::own_cpus(&numa::nodes(), &self.options.cpus, &taken, need);
+        }
+        if spec.engine.device != Device::Cpu || spec.engine.external.is_some() {
+            return Vec::new();
+        }
+        let others: Vec<_> = running
+            .map(|other| (Need::of(&other.spec, other.threads), &other.cpus[..]))
+            .collect();
+        binding::shared_cpus(&numa::free_nodes(self.options.cores), &others, need)
     }
 }
 

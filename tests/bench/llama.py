@@ -2,9 +2,10 @@
 
     cargo build --release && python3 tests/bench/llama.py                # the small model
     python3 tests/bench/llama.py --model shape.gguf --formats Q4_0       # another, see make_gguf.py
+    python3 tests/bench/llama.py --model FOLDER --prompt 4096 --batch 0  # a larger SmolLM2, prefill only
 
 llama.cpp runs under its best conditions: a native build; flash attention and a joint cache switched on or off, whichever is
-fastest (determined for each figure with the first file before the measurement); and no sampling in its times (the JSON
+fastest (determined for each figure before the measurement, with the first file or two of its layers); and no sampling in its times (the JSON
 contains the time for greedy selection). Izar is measured with its whole engine, including sampling.
 This only prints figures, so it is not a test.
 """
@@ -30,19 +31,20 @@ OURS = {"Q4_1": "int4", "Q4_0": "int4", "Q4_0-pure": "int4", "Q8_0": "int8"}
 
 def arguments():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=pathlib.Path, help="a GGUF file [default: the small model of `izar dev`]")
+    parser.add_argument("--model", type=pathlib.Path, help="a GGUF file, or SmolLM2's folder [default: that of `izar dev`]")
     parser.add_argument("--formats", default="Q4_1,Q4_0,Q4_0-pure,Q8_0", help="llama.cpp's formats; the file is converted")
     parser.add_argument("--prompt", type=int, default=128, help="tokens of a prompt")
-    parser.add_argument("--batch", default="1,8,32", help="numbers of streams")
+    parser.add_argument("--batch", default="1,8,32", help="numbers of streams, or 0 for prefill only")
     parser.add_argument("--tokens", type=int, default=64, help="tokens that each stream decodes")
     parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--izar", type=pathlib.Path, default=ROOT / "target/release/izar", help="the program")
+    parser.add_argument("--baseline", type=pathlib.Path, help="an older build of the program, to compare with")
     parser.add_argument("--izar-arguments", default="", help="more arguments for `izar bench engine`")
     parser.add_argument("--only", choices=["izar", "llama.cpp"], help="measure only one side")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    options.batch = [int(n) for n in options.batch.split(",")]
+    options.batch = [int(n) for n in options.batch.split(",") if n != "0"]
     options.formats = options.formats.split(",")
     for name in options.formats:
         if name not in OURS:
@@ -72,9 +74,10 @@ class Llama:
         each = self.options.prompt + self.options.tokens + 1
         return llamacpp.Context(self.model, streams, each, self.options.threads, *variant)
 
-    def first(self, context):
+    def first(self, context, length=None):
         """Seconds until the first token of a new prompt, and of the same prompt again."""
-        prompt, last = self.prompt(), self.options.prompt - 1
+        prompt = self.prompt()[:length]
+        last = len(prompt) - 1
         context.forget()
         cold = context.decode([(t, at, 0, at == last) for at, t in enumerate(prompt)])
         context.forget(0, last)
@@ -85,7 +88,7 @@ class Llama:
         context, last, drawn = self.context(streams, variant), self.options.prompt - 1, []
         for sequence in range(streams):
             context.decode([(t, at, sequence, at == last) for at, t in enumerate(self.prompt())])
-            drawn.append(int(context.logits(last).argmax()))
+            drawn.append(int(context.logits(-1).argmax()))
         return context, drawn
 
     def decode(self, context, drawn, tokens):
@@ -104,9 +107,10 @@ class Llama:
     def choose(self):
         """Finds the fastest variant for each figure. It depends on attention, so one file is enough."""
         firsts, rates = {}, {streams: {} for streams in self.options.batch}
-        for variant in self.VARIANTS:
+        # For one sequence, a joint cache is the same as its own.
+        for variant in self.VARIANTS if self.options.batch else self.VARIANTS[::2]:
             context = self.context(1, variant)
-            firsts[variant] = min(self.first(context)[0] for _ in range(3))
+            firsts[variant] = min(self.first(context)[0] for _ in range(3 if self.options.prompt < 1024 else 1))
             context.close()
             for streams in self.options.batch:
                 context, drawn = self.begin(streams, variant)
@@ -119,7 +123,7 @@ class Llama:
         if not self.begun:
             self.begun[0] = self.context(1, self.best[0])
             # Setup at the first use does not count.
-            self.first(self.begun[0])
+            self.first(self.begun[0], 64)
             self.begun.update({n: self.begin(n, self.best[n]) for n in self.options.batch})
         cold, again = self.first(self.begun[0])
         figures = {"prefill": self.options.prompt / cold, "ttft_ms": cold * 1e3, "again_ms": again * 1e3}
@@ -130,11 +134,12 @@ class Llama:
         return figures
 
 
-def izar(path, quant, options):
+def izar(program, path, quant, options):
     """One round of `izar bench engine`: the figures of `Llama.round`, and its whole report."""
-    command = [str(options.izar), "bench", "engine", "--json", "--rounds", "1", "--model", str(path)]
+    command = [str(program), "bench", "engine", "--json", "--rounds", "1", "--model", str(path)]
     command += ["--quant", quant, "--threads", str(options.threads), "--prompt", str(options.prompt)]
-    command += ["--batch", ",".join(map(str, options.batch)), "--tokens", str(options.tokens)]
+    command += ["--batch", ",".join(map(str, options.batch or [1]))]
+    command += ["--tokens", str(options.tokens if options.batch else 1)]
     command += options.izar_arguments.split()
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode != 0:
@@ -178,7 +183,9 @@ def table(result):
 def main():
     llamacpp.enter()
     options = arguments()
-    source = options.model or llamacpp.small_model()
+    source = options.model or llamacpp.small_folder()
+    folder = source if source.is_dir() else None
+    source = llamacpp.converted(folder) if folder else source
     files, theirs, best = {}, {}, {}
     for name in options.formats:
         kind, _, pure = name.partition("-")
@@ -187,24 +194,33 @@ def main():
     if options.only != "izar":
         theirs = {name: Llama(path, options, best) for name, path in files.items()}
         say("choosing the fastest variants of llama.cpp")
-        next(iter(theirs.values())).choose()
+        chooser = next(iter(theirs.values()))
+        if folder:
+            kind, _, pure = options.formats[0].partition("-")
+            chooser = Llama(llamacpp.quantize(llamacpp.converted(folder, 2), kind, pure == "pure"), options, best)
+        chooser.choose()
     # One run of ours covers all formats that correspond to the same format of ours, and reads the first of these files.
     ours = {OURS[name]: path for name, path in reversed(files.items())} if options.only != "llama.cpp" else {}
+    programs = {"baseline": options.baseline} if options.baseline else {}
+    programs["izar"] = options.izar
     rounds, reports = {}, {}
     for number in range(options.rounds):
         for name, llama in theirs.items():
             say(f"round {number + 1}: llama.cpp {name}")
             rounds.setdefault(f"llama.cpp {name}", []).append(llama.round())
-        for quant, path in ours.items():
-            say(f"round {number + 1}: izar {quant}")
-            figures, reports[quant] = izar(path, quant, options)
-            rounds.setdefault(f"izar {quant}", []).append(figures)
+        for (quant, path), (name, program) in itertools.product(ours.items(), programs.items()):
+            say(f"round {number + 1}: {name} {quant}")
+            figures, reports[quant] = izar(program, path, quant, options)
+            rounds.setdefault(f"{name} {quant}", []).append(figures)
     figures = {name: medians(each) for name, each in rounds.items()}
     rows = [{"name": name, "ratio": False, "figures": f} for name, f in figures.items()]
     for name in theirs:
         if OURS[name] in ours:
             pair = ratios(figures[f"izar {OURS[name]}"], figures[f"llama.cpp {name}"])
             rows.append({"name": f"{OURS[name]} / {name}", "ratio": True, "figures": pair})
+    for quant in ours if options.baseline else []:
+        pair = ratios(figures[f"izar {quant}"], figures[f"baseline {quant}"])
+        rows.append({"name": f"{quant} / baseline", "ratio": True, "figures": pair})
     result = {
         "model": source.name,
         "instruction_sets": llamacpp.instruction_sets(),

@@ -68,14 +68,24 @@ def enter():
 
 def small_model():
     """The small model of `izar dev` and `izar bench engine`, converted to a GGUF file in f16."""
+    return converted(small_folder())
+
+
+def small_folder():
     path = cache() / "models" / MODEL
     if not path.exists():
         sys.exit(f"{path} is not there; `izar bench engine` or `izar dev` fetches it")
-    target = cache() / "compare" / f"{path.name}.F16.gguf"
+    return path
+
+
+def converted(folder, layers=0):
+    """A SmolLM2 checkpoint, or its first layers, as a GGUF file in f16."""
+    name = f"{folder.name}-{layers}-layers" if layers else folder.name
+    target = cache() / "compare" / f"{name}.F16.gguf"
     if not target.exists():
         import smollm2_gguf
 
-        smollm2_gguf.convert(path, target)
+        smollm2_gguf.convert(folder, target, layers)
     return target
 
 
@@ -179,7 +189,7 @@ class Context:
         """Computes rows of (token, position, sequence, logits wanted); returns the seconds that llama.cpp took."""
         lib, batch = low(), self.batch
         if len(rows) > self.room:
-            raise ValueError("more rows than a batch holds")
+            return sum(self.decode(rows[at : at + self.room]) for at in range(0, len(rows), self.room))
         for at, (token, position, sequence, wanted) in enumerate(rows):
             batch.token[at], batch.pos[at], batch.n_seq_id[at] = token, position, 1
             batch.seq_id[at][0], batch.logits[at] = sequence, wanted

@@ -9,13 +9,14 @@ import numpy
 from numpy.typing import NDArray
 
 
-def convert(folder: Path, target: Path) -> None:
+def convert(folder: Path, target: Path, layers: int = 0) -> None:
     config = json.loads((folder / "config.json").read_text())
+    layers = layers or config["num_hidden_layers"]
     partial = target.with_suffix(".part")
     writer = gguf.GGUFWriter(partial, "llama")
     writer.add_context_length(config["max_position_embeddings"])
     writer.add_embedding_length(config["hidden_size"])
-    writer.add_block_count(config["num_hidden_layers"])
+    writer.add_block_count(layers)
     writer.add_feed_forward_length(config["intermediate_size"])
     writer.add_head_count(config["num_attention_heads"])
     writer.add_head_count_kv(config["num_key_value_heads"])
@@ -25,9 +26,11 @@ def convert(folder: Path, target: Path) -> None:
     writer.add_eos_token_id(config["eos_token_id"])
     add_tokenizer(writer, folder)
 
-    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, layers)
     half_head = config["hidden_size"] // config["num_attention_heads"] // 2
     for name, values in tensors(folder / "model.safetensors"):
+        if name.startswith("model.layers.") and int(name.split(".")[2]) >= layers:
+            continue
         if name.endswith(("q_proj.weight", "k_proj.weight")):
             # The checkpoint rotates the two halves of a head against each other; ggml rotates neighbours.
             values = values.reshape(-1, 2, half_head, values.shape[1]).swapaxes(1, 2).reshape(values.shape)

@@ -22,6 +22,7 @@ use std::ops::Range;
 use half::f16;
 
 use super::isa::{Isa, LANES, Lanes, Simd, dispatch};
+use super::memory;
 use super::pool::{self, Parts};
 use super::rows::{norm, rotate};
 pub use encoder::encode;
@@ -33,7 +34,10 @@ use tile::{GroupedBlocks, LatentBlocks, Query, tile};
 pub const TOKENS: usize = LANES;
 
 /// Most queries that are computed together, so that their scores stay in the fast caches.
-const QUERIES: usize = 16;
+const QUERIES: usize = 24;
+
+/// The same for latent attention, whose heads come in multiples of this.
+const LATENT_QUERIES: usize = 16;
 
 /// A number format of the cache.
 pub trait Stored: Copy + Send + Sync + 'static {
@@ -153,7 +157,7 @@ pub fn grouped<T: Stored>(
         "a pair for each angle"
     );
     let owner = owners(rows, input.spans);
-    let mut queries = vec![0.0; rows * width];
+    let mut queries = memory::room(rows * width);
     let parts = (
         Parts::new(&mut queries),
         Parts::new(keys),
@@ -204,6 +208,7 @@ pub fn grouped<T: Stored>(
         source.attend(isa, picked);
     };
     pool::run(tiles.len(), &attend);
+    memory::spare(queries);
 }
 
 /// Returns the index of each row's span.
@@ -231,19 +236,17 @@ struct Tile {
 fn tiles(spans: &[Span], kv_heads: usize, rows: usize) -> Vec<Tile> {
     let mut tiles = Vec::new();
     for (index, span) in spans.iter().enumerate() {
-        for from in span.rows.clone().step_by(rows) {
-            let rows = from..(from + rows).min(span.rows.end);
-            tiles.extend((0..kv_heads).map(|kv_head| Tile {
+        // Head by head, so that a head's keys and values are still in the caches for its next tile.
+        for kv_head in 0..kv_heads {
+            tiles.extend(span.rows.clone().step_by(rows).rev().map(|from| Tile {
                 span: index,
-                rows: rows.clone(),
+                rows: from..(from + rows).min(span.rows.end),
                 kv_head,
             }));
         }
     }
     // Longest first, so that no thread works alone on a long tile at the end.
-    tiles.sort_by_key(|tile| {
-        std::cmp::Reverse(spans[tile.span].start + tile.rows.end - spans[tile.span].rows.start)
-    });
+    tiles.sort_by_key(|tile| std::cmp::Reverse(spans[tile.span].positions().end));
     tiles
 }
 
@@ -390,7 +393,7 @@ pub fn latent<T: Stored>(
             .for_each(|(to, q)| *to = q * shape.scale);
     }
     // A tile is a few heads of one row.
-    let each = QUERIES.min(shape.heads);
+    let each = LATENT_QUERIES.min(shape.heads);
     let per_row = shape.heads.div_ceil(each);
     let (cache, out) = (&*cache, Parts::new(out));
     pool::run(rows * per_row, &|index| {
@@ -429,15 +432,20 @@ mod tests {
         scale: 0.3,
     };
     /// The blocks are out of order, as in a pool with several sequences.
-    const TABLE: [u32; 4] = [5, 1, 7, 2];
+    const TABLE: [u32; 10] = [5, 1, 7, 2, 9, 0, 11, 4, 8, 6];
+    /// More than a tile reads at once, with any instruction set.
+    const ROWS: usize = 150;
 
     /// Computes a range of a sequence's rows.
     fn run<T: Stored>(isa: Isa, range: Range<usize>, keys: &mut [T], values: &mut [T]) -> Vec<f32> {
         let rows = range.len();
         let take =
             |all: Vec<f32>, width: usize| all[range.start * width..range.end * width].to_vec();
-        let qkv = take(numbers(64 * SHAPE.row(), 1), SHAPE.row());
-        let (cos, sin) = (take(numbers(64 * 12, 2), 12), take(numbers(64 * 12, 3), 12));
+        let qkv = take(numbers(ROWS * SHAPE.row(), 1), SHAPE.row());
+        let (cos, sin) = (
+            take(numbers(ROWS * 12, 2), 12),
+            take(numbers(ROWS * 12, 3), 12),
+        );
         let spans = [Span {
             rows: 0..rows,
             start: range.start,
@@ -458,7 +466,7 @@ mod tests {
     }
     fn caches<T: Stored>() -> (Vec<T>, Vec<T>) {
         let (keys, values) = SHAPE.block();
-        (vec![T::ZERO; keys * 8], vec![T::ZERO; values * 8])
+        (vec![T::ZERO; keys * 12], vec![T::ZERO; values * 12])
     }
     fn bits(x: &[f32]) -> Vec<u32> {
         x.iter().map(|x| x.to_bits()).collect()
@@ -466,10 +474,10 @@ mod tests {
     fn check_pieces<T: Stored>() {
         for isa in isas() {
             let (mut keys, mut values) = caches::<T>();
-            let whole = run(isa, 0..60, &mut keys, &mut values);
+            let whole = run(isa, 0..ROWS, &mut keys, &mut values);
             // Old numbers in reused blocks must not affect the result.
             let (mut keys, mut values) = (keys.clone(), values.clone());
-            let pieces = [0..1, 1..17, 17..32, 32..33, 33..60];
+            let pieces = [0..1, 1..17, 17..32, 32..33, 33..140, 140..ROWS];
             let pieced: Vec<f32> = pieces
                 .into_iter()
                 .flat_map(|r| run(isa, r, &mut keys, &mut values))
@@ -477,7 +485,7 @@ mod tests {
             assert_eq!(bits(&whole), bits(&pieced), "{isa:?}");
             let (mut keys, mut values) = caches::<T>();
             assert_eq!(
-                bits(&run(Isa::Portable, 0..60, &mut keys, &mut values)),
+                bits(&run(Isa::Portable, 0..ROWS, &mut keys, &mut values)),
                 bits(&whole),
                 "{isa:?}"
             );
@@ -601,7 +609,7 @@ mod tests {
 
     #[test]
     fn latent_attention_gives_the_same_bits_in_pieces_and_on_every_instruction_set() {
-        let cache = || vec![f16::ZERO; 8 * 48 * TOKENS];
+        let cache = || vec![f16::ZERO; 12 * 48 * TOKENS];
         let whole = run_latent(Isa::best(), 0..50, &mut cache());
         for isa in isas() {
             let mut cache = cache();

@@ -1,7 +1,7 @@
 //! Products of int4 and int8 weights with activations that are rounded in blocks of [`BLOCK`].
 //!
 //! int4 weights meet 8-bit activations, or two terms of 8 bits that count as two rows. int8 weights
-//! meet 16-bit activations: without VNNI, their products need 16-bit instructions anyway.
+//! meet 16-bit activations, or 8-bit ones that are rounded in a way of their own (`bytes`).
 //!
 //! The sum of a block is an exact integer. Then, block by block and each fused, `y += sum * (scale of
 //! weights * scale of activations)`, and for int4 `y += minimum * sum of activations`. So every
@@ -11,6 +11,7 @@
 pub(super) mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
+pub(super) mod bytes;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod portable;

@@ -337,7 +337,7 @@ pub mod x86 {
     impl Simd for Avx2 {
         const ROWS: usize = 4;
 
-        const SUMS: usize = 4;
+        const SUMS: usize = 6;
 
         type Vector = [__m256; 2];
 

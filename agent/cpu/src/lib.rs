@@ -18,6 +18,7 @@ mod kept;
 pub mod linear;
 pub mod machine;
 pub mod memory;
+pub mod numa;
 pub mod pack;
 pub mod pool;
 pub mod recurrent;
@@ -85,7 +86,7 @@ pub struct Layer {
     pub weights: Packed,
     /// `[outputs]`.
     pub bias: Option<Vec<f32>>,
-    /// How many 8-bit integers approximate an activation if the weights are int4: 1 or 2.
+    /// How many 8-bit integers approximate an activation if the weights are int4 or int8: 1 or 2.
     pub terms: usize,
 }
 

@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use super::integers::{self, Narrow, Wide};
+use super::integers::{self, Narrow, Wide, bytes};
 use super::isa::{INT4_BYTES, Isa, LANES, Lanes, SYMMETRIC_BYTES, Simd, dispatch};
 use super::kept::Layout;
 use super::pack::{Format, Packed};
@@ -21,8 +21,8 @@ const SHARE: usize = 64 << 10;
 /// Inputs in a partial sum. Short sums have smaller rounding errors.
 const SUM: usize = 64;
 
-/// Groups of 16-bit weights for which a few rows are computed before the next ones. Their results
-/// then lie side by side in memory.
+/// Groups of weights for which a few rows are computed before the next ones. Their activations then
+/// stay in the caches, and their results lie side by side in memory.
 const WIDE_GROUPS: usize = 4;
 
 /// What to add to a product before it is stored.
@@ -38,8 +38,8 @@ pub struct Epilogue<'a> {
 ///
 /// For int4 and kept integers, each activation is rounded to a sum of `terms` 8-bit integers, each with a
 /// scale for its block. With one term, the error is at most 1/254 of the largest activation in the
-/// block. With two terms it is 1/64,516, for up to twice the work. int8 weights always get that
-/// precision.
+/// block. With two terms it is 1/64,516, for up to twice the work. int8 weights get 16-bit
+/// activations instead of two terms, and a scale for every eight inputs with one.
 pub fn linear(
     isa: Isa,
     x: &[f32],
@@ -72,7 +72,10 @@ pub fn linear(
     let (acts, terms) = match weights.format() {
         Format::F32 | Format::F16 => (Acts::Floats, 1),
         Format::Int16 => (Acts::Words(Rounded::new(isa, x, weights.inputs())), 1),
-        Format::Int8 => (Acts::Wide(integers::wide(isa, x, weights.inputs())), 1),
+        Format::Int8 if terms > 1 => (Acts::Wide(integers::wide(isa, x, columns)), 1),
+        #[cfg(target_arch = "x86_64")]
+        Format::Int8 if isa == Isa::Avx2 => (Acts::Bytes(bytes::tiles(isa, x, columns)), 1),
+        Format::Int8 => (Acts::Wide(bytes::widened(isa, x, columns)), 1),
         Format::Int4 => (
             Acts::Narrow(integers::narrow(isa, x, columns, terms)),
             terms,
@@ -112,6 +115,9 @@ enum Acts {
     Words(Rounded),
     Wide(Vec<Wide>),
     Narrow(Vec<Narrow>),
+    /// Only for AVX2.
+    #[cfg(target_arch = "x86_64")]
+    Bytes(Vec<bytes::Bytes>),
 }
 
 /// A product that is being computed.
@@ -130,6 +136,10 @@ struct Product<'a> {
 impl Product<'_> {
     #[inline(always)]
     fn groups<S: Simd>(&self, simd: S, from: usize, to: usize) {
+        #[cfg(target_arch = "x86_64")]
+        if let Acts::Bytes(acts) = &self.acts {
+            return self.byte_tiles(simd, acts, from..to);
+        }
         let each = match self.weights.format() {
             Format::Int16 => WIDE_GROUPS,
             _ => 1,
@@ -155,6 +165,26 @@ impl Product<'_> {
         }
     }
 
+    /// Computes all rows of 8-bit activations for some groups of int8 weights.
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    fn byte_tiles<S: Simd>(&self, simd: S, acts: &[bytes::Bytes], groups: Range<usize>) {
+        let blocks = self.weights.inputs().div_ceil(super::isa::BLOCK);
+        for first in groups.clone().step_by(WIDE_GROUPS) {
+            for (index, tile) in acts.chunks(bytes::TILE * blocks).enumerate() {
+                let (row, rows) = (index * bytes::TILE, tile.len() / blocks);
+                for group in first..groups.end.min(first + WIDE_GROUPS) {
+                    self.prefetch(simd, rows, group, row);
+                    let weights = self.weights.group(group).as_chunks().0;
+                    let sums = &mut [[0.0; LANES]; bytes::TILE][..rows];
+                    // SAFETY: `dispatch!` has checked that the processor has AVX2.
+                    unsafe { integers::avx2::int8_bytes(weights, tile, sums) };
+                    self.store(simd, sums, group, row);
+                }
+            }
+        }
+    }
+
     /// Computes `M` rows for several groups of outputs.
     #[inline(always)]
     fn tiles<S: Simd, const M: usize>(&self, simd: S, mut groups: Range<usize>, row: usize) {
@@ -163,8 +193,8 @@ impl Product<'_> {
         {
             while groups.len() >= 2 {
                 let [a, b] = [groups.start, groups.start + 1];
-                self.prefetch::<S, M>(simd, a, row);
-                self.prefetch::<S, M>(simd, b, row);
+                self.prefetch(simd, M, a, row);
+                self.prefetch(simd, M, b, row);
                 let weights = [self.weights.group(a), self.weights.group(b)];
                 let sums = simd.int16_pair::<M>(weights, &rounded.words(), row);
                 self.store(simd, &sums[0], a, row);
@@ -180,7 +210,7 @@ impl Product<'_> {
     /// Computes `M` rows for a group of outputs.
     #[inline(always)]
     fn tile<S: Simd, const M: usize>(&self, simd: S, group: usize, row: usize) {
-        self.prefetch::<S, M>(simd, group, row);
+        self.prefetch(simd, M, group, row);
         let (isa, weights) = (self.isa, self.weights.group(group));
         if let Some(layout) = self.weights.kept() {
             let sums: [Lanes; M] = match &self.acts {
@@ -201,6 +231,8 @@ impl Product<'_> {
                     false => integers::int4::<M, INT4_BYTES>(isa, weights, acts, row),
                 }
             },
+            #[cfg(target_arch = "x86_64")]
+            Acts::Bytes(_) => unreachable!("they have their own tiles"),
             Acts::Floats if self.weights.format() == Format::F16 => self.floats(
                 simd,
                 row,
@@ -221,9 +253,9 @@ impl Product<'_> {
 
     /// Each row of the residual is in another cache line, which can arrive during the product.
     #[inline(always)]
-    fn prefetch<S: Simd, const M: usize>(&self, simd: S, group: usize, row: usize) {
+    fn prefetch<S: Simd>(&self, simd: S, rows: usize, group: usize, row: usize) {
         if let Some(residual) = self.epilogue.residual {
-            for m in 0..M / self.terms {
+            for m in 0..rows / self.terms {
                 simd.soon(
                     &residual[(row / self.terms + m) * self.weights.outputs() + group * LANES],
                 );
@@ -233,7 +265,7 @@ impl Product<'_> {
 
     /// Adds the terms of each row and the epilogue, and stores the results.
     #[inline(always)]
-    fn store<S: Simd, const M: usize>(&self, simd: S, sums: &[Lanes; M], group: usize, row: usize) {
+    fn store<S: Simd>(&self, simd: S, sums: &[Lanes], group: usize, row: usize) {
         let (outputs, first) = (self.weights.outputs(), group * LANES);
         let (first_row, count) = (row / self.terms, LANES.min(outputs - first));
         for (m, terms) in sums.chunks_exact(self.terms).enumerate() {
@@ -405,7 +437,7 @@ mod tests {
             let weights = Packed::from_rows(format, &rows, outputs, inputs);
             for isa in isas() {
                 let all = product(isa, &x, &weights, Epilogue::default());
-                for count in [1, 2, 3, 7, 13, 64] {
+                for count in [1, 2, 3, 7, 13, 17, 37, 64] {
                     let some = product(isa, &x[..count * inputs], &weights, Epilogue::default());
                     assert_eq!(
                         bits(&some),
@@ -530,24 +562,48 @@ mod tests {
         }
     }
 
+    #[test]
+    fn extreme_int8_weights_overflow_no_sum_of_8_bit_activations() {
+        // Each output has -128 or 127, by the signs of one row of activations or against them.
+        let mut x = numbers(8 * BLOCK, 8);
+        x[..4 * BLOCK].iter_mut().for_each(|x| *x = x.signum());
+        x[..BLOCK].fill(1.0);
+        x[BLOCK..2 * BLOCK]
+            .iter_mut()
+            .step_by(3)
+            .for_each(|x| *x = 0.0);
+        let rows: Vec<Vec<u8>> = (0..LANES)
+            .map(|output| {
+                let signs = x[output / 2 * BLOCK..][..BLOCK].iter();
+                let values = signs.map(|x| 127 + u8::from((*x > 0.0) == (output % 2 == 0)));
+                [0, 0x3c].into_iter().chain(values).collect()
+            })
+            .collect();
+        let weights = Packed::new(Format::Int8, LANES, BLOCK, |output| {
+            Row::Q8_0(&rows[output])
+        });
+        let expected = product(Isa::Portable, &x, &weights, Epilogue::default());
+        for isa in isas() {
+            let out = product(isa, &x, &weights, Epilogue::default());
+            assert_eq!(bits(&out), bits(&expected), "{isa:?}");
+        }
+    }
+
     /// Answers move between servers token for token only if this holds across architectures, too.
     #[test]
     fn integer_products_have_the_same_bits_as_on_x86_64() {
-        let sums = [Format::Int4, Format::Int8].map(|format| {
+        let cases = [(Format::Int4, 1), (Format::Int8, 2), (Format::Int8, 1)];
+        let sums = cases.map(|(format, terms)| {
             let weights = Packed::from_rows(format, &numbers(40 * 96, 3), 40, 96);
-            let out = product(
-                Isa::best(),
-                &numbers(7 * 96, 4),
-                &weights,
-                Epilogue::default(),
-            );
+            let x = numbers(7 * 96, 4);
+            let out = product_of(Isa::best(), &x, &weights, terms, Epilogue::default());
             bits(&out)
                 .into_iter()
                 .fold(0_u32, |sum, bits| sum.rotate_left(1) ^ bits)
         });
         assert_eq!(
             sums,
-            [2482632064, 560649471],
+            [2482632064, 560649471, 0],
             "if this is intended, raise `izar_kernels::KERNELS`"
         );
     }

@@ -11,12 +11,14 @@
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use izar_common::priority;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
+
+use super::numa;
 
 /// Rounds of spinning before a thread sleeps, about 50 µs. Longer than the pauses between the
 /// operations of a step, and too short to show in the load of an idle machine.
@@ -38,8 +40,8 @@ pub struct Threads {
     /// The CPUs to bind the threads to, one each, as Linux numbers them. If empty, threads are not
     /// bound.
     pub cpus: Vec<u32>,
-    /// Binds each thread to all of `cpus` instead. The threads of a card's libraries inherit the
-    /// CPUs of the thread that opens it, and would crowd on one.
+    /// Binds each thread to all of `cpus` instead, such as those of a NUMA node. Cards need this too: the
+    /// threads of their libraries inherit the CPUs of the thread that opens them, and would crowd on one.
     pub shares_cpus: bool,
 }
 
@@ -52,7 +54,8 @@ impl Threads {
             shares_cpus: false,
         }
     }
-    /// Binds the calling thread, which has this index in the pool, to its CPU.
+    /// Binds the calling thread, which has this index in the pool, to its CPU, and its memory to the NUMA
+    /// nodes of the pool.
     pub fn bind(&self, index: usize) {
         let Some(&cpu) = self.cpus.get(index) else {
             return;
@@ -69,6 +72,13 @@ impl Threads {
             .and_then(|()| sched_setaffinity(Pid::from_raw(0), &only));
         // Not an error: the results do not depend on the CPU.
         bound.unwrap_or_else(|error| log::warn!(cpu, error:%; "cannot bind a thread to its CPU"));
+
+        static NODES: LazyLock<Vec<numa::Node>> = LazyLock::new(numa::nodes);
+        if let Err(error) = numa::follow(&NODES, &self.cpus)
+            && index == 0
+        {
+            log::info!(error:%; "cannot set a NUMA policy; memory comes from the node that first uses it");
+        }
     }
 }
 

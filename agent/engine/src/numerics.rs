@@ -2,7 +2,7 @@
 
 use izar_common::id::NumericsId;
 use izar_common::manifest::{Kind, Manifest};
-use izar_common::wire::agent::{Device, EngineOptions, Kernels, Quant};
+use izar_common::wire::agent::{Activations, Device, EngineOptions, Kernels, Quant};
 
 /// Returns the id of everything that affects results to the last bit: the revision, the formats of
 /// weights and cache, and the operations. Our kernels give the same bits on every processor; the
@@ -32,6 +32,14 @@ pub fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
     let operations = match (&manifest.kind, options.quant) {
         (Kind::Gguf, Quant::Int4 | Quant::Int8 | Quant::Native) => format!("{operations} kept"),
         _ => operations,
+    };
+    // It also gave int8 weights 16-bit activations, whatever the setting. int4 models can have such layers.
+    let has_bytes = options.device == Device::Cpu
+        && options.activations != Activations::Int16
+        && matches!(options.quant, Quant::Int4 | Quant::Int8 | Quant::Native);
+    let operations = match has_bytes {
+        true => format!("{operations} bytes"),
+        false => operations,
     };
     NumericsId::of(&[&manifest.revision().to_string(), quant, cache, &operations])
 }

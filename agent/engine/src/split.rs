@@ -41,7 +41,8 @@ pub struct Load {
     pub files: Vec<PathBuf>,
     pub key: Option<DataKey>,
     pub engine: EngineOptions,
-    /// See [`Threads`]. They are divided among the processes.
+    /// See [`Threads`]. They are divided among the processes, whose threads share them if there are more CPUs
+    /// than threads.
     pub cpus: Vec<u32>,
     /// Only the first process loads it.
     pub draft: Option<DraftModel>,
@@ -80,17 +81,11 @@ impl Load {
             1
         };
         let count = (all / processes).max(1);
+        let each = self.cpus.len() / processes;
         Threads {
             count,
-            shares_cpus: self.engine.device != Device::Cpu,
-            cpus: self
-                .cpus
-                .iter()
-                .cycle()
-                .skip(rank * count)
-                .take(count)
-                .copied()
-                .collect(),
+            shares_cpus: self.engine.device != Device::Cpu || each > count,
+            cpus: self.cpus[rank * each..][..each].to_vec(),
         }
     }
 

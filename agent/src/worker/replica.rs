@@ -47,7 +47,7 @@ const FALL_BACKS: usize = 64;
 pub struct Replica {
     pub spec: WorkerSpec,
     /// The number of engine threads, and the CPUs they are bound to, if any.
-    threads: u32,
+    pub threads: u32,
     pub cpus: Vec<u32>,
     /// The key of an encrypted model. It is kept, so that a restart does not depend on the KMS.
     key: OnceLock<DataKey>,

@@ -210,8 +210,18 @@ thread_local! {
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
-/// Runs `$run` with constants for the number of queries, `$m` (at most four), and for the number of
-/// blocks or vectors at once, `$n`, as the registers allow.
+/// How many queries have their sums in registers at once.
+const fn together<'a, S: Simd, B: Blocks<'a>>() -> usize {
+    if S::SUMS == 6 && B::INTERLEAVES { 6 } else { 4 }
+}
+
+/// How many blocks all queries of a tile read before the next ones. They stay in the fastest cache.
+const fn run<S: Simd>() -> usize {
+    if S::SUMS >= 16 { 8 } else { 4 }
+}
+
+/// Runs `$run` with constants for the number of queries, `$m` (at most [`together`]), and for the number
+/// of blocks or vectors at once, `$n`, as the registers allow.
 macro_rules! sized {
     ($simd:ident, $queries:expr, $m:ident, $n:ident => $run:expr) => {{
         macro_rules! with {
@@ -241,6 +251,8 @@ macro_rules! sized {
                 1 => with!(1, 4),
                 2 => with!(2, 2),
                 3 => with!(3, 1),
+                5 if const { together::<$simd, B>() > 4 } => with!(5, 1),
+                6 if const { together::<$simd, B>() > 4 } => with!(6, 1),
                 _ => with!(4, 1),
             }
         }
@@ -253,59 +265,73 @@ pub fn tile<'a, S: Simd, B: Blocks<'a>>(simd: S, mut queries: Vec<Query<'_>>, so
     let mut scratch = SCRATCH.take();
     let longest = queries.iter().map(|q| q.visible).max().unwrap_or(0);
     let blocks = longest.div_ceil(TOKENS);
-    let (context, width) = (blocks * TOKENS, source.value_width());
-    scratch.scores.resize(queries.len() * context, 0.0);
+    // With one more cache line, the rows of scores do not compete for the same sets of the cache.
+    let (context, width) = ((blocks + 1) * TOKENS, source.value_width());
+    if scratch.scores.len() < queries.len() * context {
+        scratch.scores.resize(queries.len() * context, 0.0);
+    }
     scratch.sums.clear();
     scratch.sums.resize(queries.len() * width, 0.0);
     let Scratch { scores, sums } = &mut scratch;
-    let each = queries
-        .chunks_mut(4)
-        .zip(scores.chunks_mut(4 * context))
-        .zip(sums.chunks_mut(4 * width));
-    for ((queries, scores), sums) in each {
-        sized!(S, queries.len(), M, N => score::<S, B, M, N>(simd, source, blocks, queries, scores, context));
-        for (query, scores) in queries.iter_mut().zip(scores.chunks_exact_mut(context)) {
-            query.share = 1.0
-                / softmax(
-                    &mut scores[..query.visible.next_multiple_of(TOKENS)],
-                    query.visible,
+    let (each, run) = (together::<S, B>(), run::<S>());
+
+    for first in (0..blocks).step_by(run) {
+        let part = first..blocks.min(first + run);
+        for (queries, scores) in queries.chunks(each).zip(scores.chunks_mut(each * context)) {
+            sized!(S, queries.len(), M, N => score::<S, B, M, N>(simd, source, part.clone(), blocks, queries, scores, context));
+        }
+    }
+    for (query, scores) in queries.iter_mut().zip(scores.chunks_exact_mut(context)) {
+        let scores = &mut scores[..query.visible.next_multiple_of(TOKENS)];
+        query.share = 1.0 / softmax(scores, query.visible);
+    }
+
+    // First the positions that all queries of a group see, then those that only some see.
+    let common = |queries: &[Query<'_>]| queries.iter().map(|q| q.visible).min().unwrap_or(0);
+    for first in (0..longest).step_by(run * TOKENS) {
+        let groups = queries.chunks(each).zip(scores.chunks(each * context));
+        for ((queries, scores), sums) in groups.zip(sums.chunks_mut(each * width)) {
+            let part = first..common(queries).min(first + run * TOKENS);
+            sized!(S, queries.len(), M, N => mix::<S, B, M, N>(simd, source, part, blocks, scores, context, sums));
+        }
+    }
+    let mut rows = scores.chunks(context).zip(sums.chunks_mut(width));
+    for queries in queries.chunks_mut(each) {
+        let common = common(queries);
+        for (query, (scores, sums)) in queries.iter_mut().zip(&mut rows) {
+            if query.visible > common {
+                mix::<S, B, 1, 4>(
+                    simd,
+                    source,
+                    common..query.visible,
+                    blocks,
+                    scores,
+                    context,
+                    sums,
                 );
-        }
-        // First the positions that all queries see, then those that only some see.
-        let common = queries.iter().map(|q| q.visible).min().unwrap_or(0);
-        sized!(S, queries.len(), M, N => mix::<S, B, M, N>(simd, source, 0..common, scores, context, sums));
-        for (i, query) in queries
-            .iter()
-            .enumerate()
-            .filter(|(_, q)| q.visible > common)
-        {
-            let (scores, sums) = (&scores[i * context..], &mut sums[i * width..][..width]);
-            mix::<S, B, 1, 4>(simd, source, common..query.visible, scores, context, sums);
-        }
-        for (query, sums) in queries.iter_mut().zip(sums.chunks_exact(width)) {
-            query
-                .out
-                .iter_mut()
-                .zip(sums)
-                .for_each(|(out, sum)| *out = sum * query.share);
+            }
+            for (out, sum) in query.out.iter_mut().zip(sums) {
+                *out = *sum * query.share;
+            }
         }
     }
     SCRATCH.set(scratch);
 }
 
-/// Computes the scores of `M` queries with all blocks, `N` at once.
+/// Computes the scores of `M` queries with a `part` of all `blocks`, `N` at once.
 #[inline(always)]
 fn score<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
     simd: S,
     source: &B,
+    part: Range<usize>,
     blocks: usize,
     queries: &[Query<'_>],
     out: &mut [f32],
     context: usize,
 ) {
     let queries: [&[f32]; M] = std::array::from_fn(|m| queries[m].query);
-    let mut block = 0;
-    while const { B::INTERLEAVES && N > 1 } && block + N <= blocks {
+    let mut block = part.start;
+    while const { B::INTERLEAVES && N > 1 } && block + N <= part.end {
         source.scores::<S, M, N>(
             simd,
             block,
@@ -316,7 +342,7 @@ fn score<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
         );
         block += N;
     }
-    while block < blocks {
+    while block < part.end {
         source.scores::<S, M, 1>(
             simd,
             block,
@@ -365,6 +391,7 @@ fn mix<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
     simd: S,
     source: &B,
     positions: Range<usize>,
+    blocks: usize,
     weights: &[f32],
     context: usize,
     sums: &mut [f32],
@@ -372,16 +399,43 @@ fn mix<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
     let vectors = source.value_width() / LANES;
     let mut at = 0;
     while const { N > 1 } && at + N <= vectors {
-        mix_vectors::<S, B, M, N>(simd, source, positions.clone(), weights, context, sums, at);
+        mix_vectors::<S, B, M, N>(
+            simd,
+            source,
+            positions.clone(),
+            blocks,
+            weights,
+            context,
+            sums,
+            at,
+        );
         at += N;
     }
     // The heads of small encoders have two vectors.
     if const { M == 4 && N == 4 } && at + 2 <= vectors {
-        mix_vectors::<S, B, M, 2>(simd, source, positions.clone(), weights, context, sums, at);
+        mix_vectors::<S, B, M, 2>(
+            simd,
+            source,
+            positions.clone(),
+            blocks,
+            weights,
+            context,
+            sums,
+            at,
+        );
         at += 2;
     }
     while at < vectors {
-        mix_vectors::<S, B, M, 1>(simd, source, positions.clone(), weights, context, sums, at);
+        mix_vectors::<S, B, M, 1>(
+            simd,
+            source,
+            positions.clone(),
+            blocks,
+            weights,
+            context,
+            sums,
+            at,
+        );
         at += 1;
     }
 }
@@ -392,6 +446,7 @@ fn mix_vectors<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
     simd: S,
     source: &B,
     positions: Range<usize>,
+    blocks: usize,
     weights: &[f32],
     context: usize,
     sums: &mut [f32],
@@ -412,23 +467,32 @@ fn mix_vectors<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
     while position < positions.end {
         let (values, stride) = source.values(position / TOKENS);
         let end = positions.end.min((position / TOKENS + 1) * TOKENS);
-        let next = if end < positions.end {
-            source.values(end / TOKENS).0
-        } else {
-            values
-        };
-        for position in position..end {
-            let ahead = &next[position % TOKENS * stride + at * LANES..][..N * LANES];
-            ahead
-                .iter()
-                .step_by(2 * LANES)
-                .for_each(|ahead| simd.soon(ahead));
-            let value = values[position % TOKENS * stride + at * LANES..][..N * LANES]
-                .as_chunks::<LANES>()
-                .0;
+        let next = source
+            .values((position / TOKENS + run::<S>()).min(blocks - 1))
+            .0;
+        let (from, count) = (position % TOKENS * stride + at * LANES, end - position);
+        let last = from + (count - 1) * stride + N * LANES;
+        let (values, next) = (&values[from..last], &next[from..last]);
+        let mut weights = weights;
+        for weights in &mut weights {
+            *weights = &weights[position..][..count];
+        }
+        for i in 0..count {
+            // SAFETY: the slices end with the vectors of the last position.
+            let (value, next) = unsafe {
+                let vectors = i * stride..i * stride + N * LANES;
+                (
+                    values.get_unchecked(vectors.clone()),
+                    next.get_unchecked(vectors),
+                )
+            };
+            for n in (0..N).step_by(2) {
+                simd.soon(&next[n * LANES]);
+            }
+            let value = value.as_chunks::<LANES>().0;
             let value: [S::Vector; N] = widened(simd, |n| &value[n]);
             for (held, weights) in held.iter_mut().zip(weights) {
-                let weight = simd.splat(weights[position]);
+                let weight = simd.splat(weights[i]);
                 for (held, value) in held.iter_mut().zip(value) {
                     *held = simd.fused(weight, value, *held);
                 }

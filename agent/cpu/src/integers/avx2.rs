@@ -6,6 +6,7 @@
 use std::arch::asm;
 use std::arch::x86_64::*;
 
+use super::bytes::{Bytes, TILE};
 use super::{Narrow, Wide, four_bytes, rows};
 use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
 
@@ -146,6 +147,74 @@ pub unsafe fn int8<D: Dot, const M: usize>(
         }
     }
     sums.map(lanes)
+}
+
+/// Adds the products of a tile of 8-bit activations and a group of int8 weights to `sums`, one for each
+/// row.
+///
+/// Unlike above, half a block of weights stays in registers while the rows pass, so any number of rows
+/// takes one pass over the weights.
+#[inline(never)]
+#[target_feature(enable = "avx2,fma,f16c")]
+pub fn int8_bytes(weights: &[[u8; INT8_BYTES]], tile: &[Bytes], sums: &mut [Lanes]) {
+    let mut firsts = [[_mm256_setzero_si256(); 2]; TILE];
+    let firsts = &mut firsts[..sums.len()];
+    for (block, acts) in weights.iter().zip(tile.chunks_exact(sums.len())) {
+        prefetch(block);
+        let w = shifted(block, 0);
+        for (first, act) in firsts.iter_mut().zip(acts) {
+            *first = half_block(&w, act, 0);
+        }
+
+        let w = shifted(block, 1);
+        let scales = [
+            widen(&block[LANES * BLOCK..]),
+            widen(&block[LANES * BLOCK + LANES..]),
+        ];
+        for ((sum, first), act) in sums.iter_mut().zip(&*firsts).zip(acts) {
+            let second = half_block(&w, act, 1);
+            // SAFETY: both are 16 floats.
+            let mut halves = unsafe { std::mem::transmute::<Lanes, [__m256; 2]>(*sum) };
+            for i in 0..2 {
+                let exact = _mm256_add_epi32(first[i], second[i]);
+                halves[i] = add_scaled(halves[i], exact, scales[i], act.scale);
+            }
+            *sum = lanes(halves);
+        }
+    }
+}
+
+/// The weights for one half of a block's inputs, plus 128.
+#[inline]
+#[target_feature(enable = "avx2")]
+fn shifted(block: &[u8; INT8_BYTES], half: usize) -> [[__m256i; 2]; 4] {
+    let mut quads = [[_mm256_set1_epi8(i8::MIN); 2]; 4];
+    for (quad, w) in quads.iter_mut().enumerate() {
+        let signed = load(&block[(half * 4 + quad) * 64..]);
+        *w = [
+            _mm256_xor_si256(w[0], signed[0]),
+            _mm256_xor_si256(w[1], signed[1]),
+        ];
+    }
+    quads
+}
+
+/// The exact sums of one half of a block. The 16-bit sums may wrap on the way, but their results fit.
+#[inline]
+#[target_feature(enable = "avx2")]
+fn half_block(weights: &[[__m256i; 2]; 4], act: &Bytes, half: usize) -> [__m256i; 2] {
+    let mut sets = [_mm256_set1_epi32(four_bytes(&act.starts[half], 0)); 2];
+    for (quad, w) in weights.iter().enumerate() {
+        let values = _mm256_set1_epi32(four_bytes(&act.values, half * 4 + quad));
+        for i in 0..2 {
+            sets[i] = _mm256_add_epi16(sets[i], _mm256_maddubs_epi16(w[i], values));
+        }
+    }
+    let factors = _mm256_set1_epi32(four_bytes(&act.factors[half], 0));
+    [
+        _mm256_madd_epi16(sets[0], factors),
+        _mm256_madd_epi16(sets[1], factors),
+    ]
 }
 
 /// Asks for the weights a few blocks ahead. The processor does not look that far by itself.

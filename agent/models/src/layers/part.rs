@@ -127,7 +127,9 @@ impl Loading<'_> {
     /// Creates a layer from parts that share a kernel.
     fn piece(&self, role: Role, parts: &[Part], inputs: &Cut, bias: Option<Vec<f32>>) -> Linear {
         let terms = match (self.options.activations, self.options.format) {
-            (Activations::Int16, _) | (Activations::Auto, Format::Int8) => 2,
+            (Activations::Int16, _) => 2,
+            // With a scale for 32 inputs instead of 8, one term would cost more precision than int8 allows.
+            (Activations::Auto, Format::Int8) if matches!(parts[0], Part::Kept(_)) => 2,
             _ if role == Role::Table => 2,
             _ => 1,
         };
