@@ -57,6 +57,15 @@ pub struct Mlp {
     pub limit: Option<f32>,
 }
 
+impl Ops {
+    /// Makes a tensor of rows with `width` numbers. A card adds rows of zeros until they fill a bucket.
+    pub fn rows(&self, mut numbers: Vec<f32>, width: usize) -> Tensor<2> {
+        let rows = self.padded(numbers.len() / width);
+        numbers.resize(rows * width, 0.0);
+        self.tensor(numbers, [rows, width])
+    }
+}
+
 impl Linear {
     /// Joins the outputs of layers with the same inputs, at least one.
     pub fn join(mut layers: Vec<Self>) -> Self {
@@ -88,7 +97,11 @@ impl Linear {
             Self::Kernels { isa, layer } => return layer.product(*isa, x, None),
             _ => self.inputs(),
         };
-        values(self.forward(ops.tensor(x.to_vec(), [x.len() / inputs, inputs])))
+        let y = self.forward(ops.rows(x.to_vec(), inputs));
+        let outputs = y.dims()[1];
+        let mut y = values(y);
+        y.truncate(x.len() / inputs * outputs);
+        y
     }
 
     /// Applies the layer and adds the result to `residual`, `[rows, outputs]`.

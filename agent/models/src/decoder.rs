@@ -5,16 +5,19 @@
 //! the blocks of its own sequence. Checked against `tests/golden`, with a tolerance of 1e-4 of the
 //! largest logit.
 
+mod mtp;
+
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use burn::tensor::Tensor;
-use izar_formats::model::config::{self, Config};
+use izar_formats::model::config::draft::{self, Draft};
+use izar_formats::model::config::{self, Config, LayerSpec};
 use izar_kernels::experts::Experts;
 use izar_kernels::recurrent::{Route, Routes};
 use izar_kernels::{Format, Input, Linear, Logits, Mlp, Ops, Plan, Steps};
 use rayon::prelude::*;
 
-use super::adapter::Rows;
+use super::adapter::{Adapted, Rows};
 use super::attention::{Attention, Shared};
 use super::group::Group;
 use super::images::ImageRows;
@@ -42,6 +45,8 @@ struct GatedExpert {
 
 #[derive(Debug)]
 struct Layer {
+    epsilon: f32,
+    group: Group,
     attention_norm: Tensor<1>,
     attention: Attention,
     mlp_norm: Tensor<1>,
@@ -50,7 +55,7 @@ struct Layer {
 }
 
 /// A loaded decoder and the cache of its sequences.
-pub struct Decoder {
+struct Decoder {
     config: Config,
     rotary: Rotary,
     network: Network,
@@ -65,18 +70,31 @@ struct Network {
     vocabulary: Vocabulary,
     layers: Vec<Layer>,
     norm: Tensor<1>,
-    group: Group,
     routes: Routes,
+    /// Whether a step ends after the last layer, and returns its rows in place of logits.
+    returns_hidden: bool,
+}
+
+/// Reads the weights, and allocates the cache.
+pub fn load(loading: &Loading<'_>, draft: Option<&Draft>) -> Result<Box<dyn CausalLm>, Error> {
+    Ok(match draft.map(|draft| (draft, &draft.kind)) {
+        None => Box::new(Decoder::load(loading)?),
+        Some((draft, draft::Kind::Joined(parts))) => {
+            Box::new(mtp::Drafting::load(loading, draft, parts)?)
+        }
+        Some(_) => unreachable!("other draft layers come with hyper-connections"),
+    })
 }
 
 impl Decoder {
-    /// Reads the weights, and allocates the cache.
-    pub fn load(loading: &Loading<'_>) -> Result<Self, Error> {
+    fn load(loading: &Loading<'_>) -> Result<Self, Error> {
         let config = loading.config;
         let vocabulary = Vocabulary::load(loading, "model.embed_tokens", "lm_head")?;
-        let layer = |index| Layer::load(loading, index);
-        let layers = (0..config.layers.len())
-            .into_par_iter()
+        let layer = |(index, spec)| Layer::load(loading, &format!("model.layers.{index}"), spec);
+        let layers = config
+            .layers
+            .par_iter()
+            .enumerate()
             .map(layer)
             .collect::<Result<_, _>>()?;
         Ok(Self {
@@ -87,8 +105,8 @@ impl Decoder {
                 vocabulary,
                 layers,
                 norm: loading.vector("model.norm.weight", config.hidden)?,
-                group: loading.options.group.clone(),
                 routes: Routes::new(&loading.ops),
+                returns_hidden: false,
             },
             slots: (loading.slots > 0).then(|| Slots::new(loading.slots)),
             config: config.clone(),
@@ -98,15 +116,15 @@ impl Decoder {
 }
 
 impl Layer {
-    fn load(loading: &Loading<'_>, index: usize) -> Result<Self, Error> {
-        let layer = format!("model.layers.{index}");
+    fn load(loading: &Loading<'_>, layer: &str, spec: &LayerSpec) -> Result<Self, Error> {
         let name = |part: &str| format!("{layer}.{part}");
         let config = loading.config;
-        let spec = &config.layers[index];
         let mlp = name("mlp");
         Ok(Self {
+            epsilon: config.norm_epsilon,
+            group: loading.options.group.clone(),
             attention_norm: loading.vector(&name("input_layernorm.weight"), config.hidden)?,
-            attention: Attention::load(loading, &layer, spec)?,
+            attention: Attention::load(loading, layer, spec)?,
             mlp_norm: loading.vector(&name("post_attention_layernorm.weight"), config.hidden)?,
             feed_forward: match &spec.feed_forward {
                 config::FeedForward::Experts(rule) => {
@@ -122,6 +140,39 @@ impl Layer {
                 .transpose()?,
         })
     }
+
+    /// Adds the result of attention to `x`, `[rows, hidden]`.
+    fn attend(
+        &mut self,
+        ops: &Ops,
+        x: Tensor<2>,
+        step: &mut Shared<'_>,
+        adapted: Option<Adapted<'_>>,
+    ) -> Tensor<2> {
+        let normed = ops.normed(x.clone(), &self.attention_norm, self.epsilon);
+        self.group.sum_onto(ops, x, |x| {
+            self.attention.forward_onto(ops, normed, x, step, adapted)
+        })
+    }
+
+    /// Adds the result of the feed-forward block to `x`.
+    fn feed_forward(&self, ops: &Ops, x: Tensor<2>, adapted: Option<Adapted<'_>>) -> Tensor<2> {
+        let normed = ops.normed(x.clone(), &self.mlp_norm, self.epsilon);
+        self.group.sum_onto(ops, x, |x| match &self.feed_forward {
+            FeedForward::Dense(mlp) => match adapted {
+                Some(adapted) => adapted.mlp_onto(ops, mlp, normed, x),
+                None => mlp.forward_onto(ops, normed, x),
+            },
+            FeedForward::Experts(experts) => {
+                let x = match &self.gated_expert {
+                    Some(expert) => expert.forward_onto(ops, normed.clone(), x),
+                    None => x,
+                };
+                experts.forward_onto(ops, normed, x)
+            }
+        })
+    }
+
     fn bytes(&self) -> usize {
         let feed_forward = match &self.feed_forward {
             FeedForward::Dense(mlp) => mlp.bytes(),
@@ -165,7 +216,7 @@ impl Network {
         images: &ImageRows<'_>,
         stop: &AtomicBool,
     ) -> Option<Tensor<2>> {
-        let (ops, epsilon, last) = (&self.ops, self.epsilon, self.layers.len());
+        let (ops, last) = (&self.ops, self.layers.len());
         let mut step = Shared {
             plan,
             routes: &self.routes,
@@ -176,12 +227,7 @@ impl Network {
                 return None;
             }
             LAYERS.fetch_add(1, Relaxed);
-            let normed = ops.normed(x.clone(), &layer.attention_norm, epsilon);
-            x = self.group.sum_onto(ops, x, |x| {
-                layer
-                    .attention
-                    .forward_onto(ops, normed, x, &mut step, adapters.at(number - 1))
-            });
+            x = layer.attend(ops, x, &mut step, adapters.at(number - 1));
             // After the last attention, nothing depends on rows whose logits nobody wants.
             if number == last && wanted.len() < rows {
                 if wanted.is_empty() {
@@ -191,26 +237,19 @@ impl Network {
                 x = ops.select(x, wanted);
                 adapters.select(wanted);
             }
-            let normed = ops.normed(x.clone(), &layer.mlp_norm, epsilon);
-            x = self.group.sum_onto(ops, x, |x| match &layer.feed_forward {
-                FeedForward::Dense(mlp) => match adapters.at(number - 1) {
-                    Some(adapted) => adapted.mlp_onto(ops, mlp, normed, x),
-                    None => mlp.forward_onto(ops, normed, x),
-                },
-                FeedForward::Experts(experts) => {
-                    let x = match &layer.gated_expert {
-                        Some(expert) => expert.forward_onto(ops, normed.clone(), x),
-                        None => x,
-                    };
-                    experts.forward_onto(ops, normed, x)
-                }
-            });
+            x = layer.feed_forward(ops, x, adapters.at(number - 1));
             x = images.add_after(number, ops, x);
         }
-        Some(
-            self.vocabulary
-                .logits(ops, ops.normed(x, &self.norm, epsilon)),
-        )
+        Some(match self.returns_hidden {
+            true => x,
+            false => self.logits(x),
+        })
+    }
+
+    /// `x` is the result of the last layer.
+    fn logits(&self, x: Tensor<2>) -> Tensor<2> {
+        let normed = self.ops.normed(x, &self.norm, self.epsilon);
+        self.vocabulary.logits(&self.ops, normed)
     }
 }
 

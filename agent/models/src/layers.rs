@@ -28,23 +28,39 @@ pub struct Vocabulary {
 
 impl Vocabulary {
     pub fn load(loading: &Loading<'_>, embedding: &str, head: &str) -> Result<Self, Error> {
+        let Config { tied, hidden, .. } = *loading.config;
+        Self::of_width(loading, embedding, (!tied).then_some(head), hidden)
+    }
+
+    /// Reads tables with `width` numbers for each token.
+    pub fn of_width(
+        loading: &Loading<'_>,
+        embedding: &str,
+        head: Option<&str>,
+        width: usize,
+    ) -> Result<Self, Error> {
         let (config, group) = (loading.config, loading.options.group.clone());
         let tokens = Cut {
             kept: group.channels(config.vocabulary)?,
             of: config.vocabulary,
         };
+        let table = |name: &str| loading.table(name, &tokens, width);
         Ok(Self {
-            embedding: loading.table(embedding, &tokens)?,
-            head: (!config.tied)
-                .then(|| loading.table(head, &tokens))
-                .transpose()?,
+            embedding: table(embedding)?,
+            head: head.map(table).transpose()?,
             tokens,
             group,
         })
     }
 
-    /// Returns `[tokens, hidden]`. For `plan` see [`Linear::embed_tokens`].
+    /// Returns `[tokens, hidden]`. Within a step, pass its `plan`. A card adds rows until they fill a bucket.
     pub fn embed(&self, ops: &Ops, tokens: &[Token], plan: Option<&Plan>) -> Tensor<2> {
+        #[cfg(feature = "gpu")]
+        if let (Some(card), None) = (ops.card(), plan) {
+            let mut tokens = tokens.to_vec();
+            tokens.resize(ops.padded(tokens.len()), 0);
+            return self.embed_on_card(ops, &card.words(tokens));
+        }
         let own = self
             .embedding
             .embed_tokens(ops, tokens, plan, &self.tokens.kept);
@@ -61,16 +77,33 @@ impl Vocabulary {
 
     /// `x` is `[rows, hidden]`, after the last norm. Returns `[rows, vocabulary]`; see [`Group::gather`].
     pub fn logits(&self, ops: &Ops, x: Input) -> Tensor<2> {
-        let Cut { kept, of } = &self.tokens;
-        let own = self.head.as_ref().unwrap_or(&self.embedding).forward(x);
-        if self.tokens.is_whole() {
-            return own;
-        }
-        self.group.gather(ops, own, kept.clone(), *of)
+        self.gather(ops, self.own_logits(x))
+    }
+
+    /// Like [`Vocabulary::logits`], for this process's tokens alone.
+    pub fn own_logits(&self, x: Input) -> Tensor<2> {
+        self.output().forward(x)
+    }
+
+    /// Like [`Vocabulary::logits`], added to the [`Vocabulary::own_logits`] of another vocabulary.
+    pub fn logits_onto(&self, ops: &Ops, x: Tensor<2>, own: Tensor<2>) -> Tensor<2> {
+        self.gather(ops, self.output().forward_onto(x, own))
     }
 
     pub fn bytes(&self) -> usize {
         self.embedding.bytes() + self.head.as_ref().map_or(0, Linear::bytes)
+    }
+
+    fn output(&self) -> &Linear {
+        self.head.as_ref().unwrap_or(&self.embedding)
+    }
+
+    fn gather(&self, ops: &Ops, own: Tensor<2>) -> Tensor<2> {
+        let Cut { kept, of } = &self.tokens;
+        if self.tokens.is_whole() {
+            return own;
+        }
+        self.group.gather(ops, own, kept.clone(), *of)
     }
 }
 
@@ -182,9 +215,9 @@ impl Loading<'_> {
     }
 
     /// Reads a table with a row for each token: the embedding or the output layer.
-    fn table(&self, name: &str, tokens: &Cut) -> Result<Linear, Error> {
-        let hidden = Cut::whole(self.config.hidden);
-        self.layer(Role::Table, &[(name, tokens.clone())], &hidden, false)
+    fn table(&self, name: &str, tokens: &Cut, width: usize) -> Result<Linear, Error> {
+        let inputs = Cut::whole(width);
+        self.layer(Role::Table, &[(name, tokens.clone())], &inputs, false)
     }
 
     /// Reads this process's part of a feed-forward block that every token uses.

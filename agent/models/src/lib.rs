@@ -46,6 +46,7 @@ use izar_common::chat::Token;
 use izar_common::manifest::{Kind, Manifest, VISION_SUFFIX};
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{Activations, CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
+use izar_formats::model::config::draft::Draft;
 use izar_formats::model::config::{Attention, Config, Residual};
 use izar_formats::model::weights::Source;
 use izar_kernels::cpu::isa::Isa;
@@ -54,7 +55,6 @@ use izar_kernels::startup;
 use izar_kernels::{CacheFormat, Format, Logits, Ops, Span, TOKENS};
 use serde::{Deserialize, Serialize};
 
-use decoder::Decoder;
 use group::Group;
 use images::{ChunkImages, Tower};
 use layers::Loading;
@@ -265,6 +265,11 @@ impl Options {
             draft_model: None,
         })
     }
+    /// The checkpoint's draft layers, if they are used.
+    fn draft_of(&self, config: &Config, source: &Source) -> Result<Option<Draft>, Error> {
+        let draft = self.draft_layers.then(|| source.check_draft(config));
+        Ok(draft.transpose()?)
+    }
     /// Like `ops`, for the first use of a device, which has a deadline.
     fn open(&self) -> Result<Ops, Error> {
         let _step = startup::step(self.device, "opening the card");
@@ -452,20 +457,22 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
         slots,
         context,
     };
+    let layers = options.draft_of(config, source)?;
+    let layers = layers.as_ref();
     Ok(Loaded {
         model: match config.residual {
-            Residual::HyperConnections(shape) => v4::load(&loading, shape, checkpoints)?,
-            Residual::Single => Box::new(Decoder::load(&loading)?),
+            Residual::HyperConnections(shape) => v4::load(&loading, shape, checkpoints, layers)?,
+            Residual::Single => decoder::load(&loading, layers)?,
         },
         tower,
-        checkpoints: config.state_bytes().map(|_| checkpoints),
+        checkpoints: (config.state_bytes().is_some() || layers.is_some()).then_some(checkpoints),
         context,
         vocabulary: config.vocabulary,
         eos: Vec::new(),
         blocks,
         warm_up: WarmUp::new(options, context),
         plans_ahead: options.device != Device::Cpu,
-        draft_tokens: 0,
+        draft_tokens: layers.map_or(0, |layers| layers.most_tokens().min(draft::MOST_TOKENS)),
         is_recurrent: slots > 0,
     })
 }

@@ -34,7 +34,9 @@ pub(super) fn room(
 ) -> Result<Room, Error> {
     let budget = budget(config, source, options)?;
     let engine = engine(options);
-    let cache = Cache::new(config, &engine).beside(options.draft_model.as_deref(), &engine);
+    let cache = Cache::new(config, &engine)
+        .with_layers(options.draft_of(config, source)?.as_ref(), config, &engine)
+        .beside(options.draft_model.as_deref(), &engine);
     let blocks = cache
         .blocks(budget)
         .min(ops.block_limit(options.cache, cache.width)) as usize;

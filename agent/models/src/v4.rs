@@ -13,6 +13,7 @@ mod attention;
 mod card;
 mod compressor;
 mod engram;
+mod mtp;
 mod streams;
 mod vector;
 mod windows;
@@ -20,6 +21,7 @@ mod windows;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use izar_common::chat::Token;
+use izar_formats::model::config::draft::Draft;
 use izar_formats::model::config::family::deepseek_v4::V4;
 use izar_formats::model::config::{Config, HyperConnections, LayerSpec, Scaling, Windowed};
 use izar_kernels::experts::Experts;
@@ -31,10 +33,11 @@ use super::group::Group;
 use super::images::ImageRows;
 use super::layers::{Loading, Vocabulary};
 use super::state::States;
-use super::{Batch, CausalLm, Error, LAYERS, Wants, experts};
+use super::{Batch, CausalLm, Chunk, Error, LAYERS, Wants, experts};
 use attention::Attention;
 use compressor::Compressed;
 use engram::Memory;
+use mtp::{Drafting, Taps};
 use streams::{Mixer, Streams};
 use vector::Vector;
 use windows::{Update, Window};
@@ -45,18 +48,19 @@ pub fn load(
     loading: &Loading<'_>,
     shape: HyperConnections,
     checkpoints: usize,
+    draft: Option<&Draft>,
 ) -> Result<Box<dyn CausalLm>, Error> {
-    let model = Decoder::load(loading, shape)?;
+    let layers = draft
+        .map(|draft| mtp::Layers::load(loading, shape, draft))
+        .transpose()?;
+    let model = Decoder::load(loading, shape, layers.as_ref().map(mtp::Layers::taps))?;
     #[cfg(feature = "gpu")]
     if let Some(card) = loading.ops.card() {
-        return Ok(Box::new(card::OnCard::new(
-            loading,
-            card,
-            model,
-            checkpoints,
-        )));
+        let mut model = card::OnCard::new(loading, card, model, checkpoints);
+        let layers = layers.map(|layers| model.adopt(layers));
+        return Ok(Drafting::around(model, layers));
     }
-    Ok(Box::new(model))
+    Ok(Drafting::around(model, layers))
 }
 
 /// A loaded model, with the caches and windows of its sequences.
@@ -74,6 +78,8 @@ struct Decoder {
     mixer: Option<Mixer>,
     norm: Vector,
     windows: States<Window>,
+    /// Only with draft layers.
+    taps: Option<Taps>,
 }
 
 struct Layer {
@@ -106,14 +112,19 @@ struct Row<'a> {
     chosen: Option<Vec<usize>>,
     /// The entries that later indexers may choose from; `None` means all.
     candidates: Option<Vec<usize>>,
+    /// The means of its streams that draft layers read, on a CPU.
+    tapped: Vec<f32>,
 }
 
 impl Decoder {
-    fn load(loading: &Loading<'_>, shape: HyperConnections) -> Result<Self, Error> {
+    fn load(
+        loading: &Loading<'_>,
+        shape: HyperConnections,
+        taps: Option<Taps>,
+    ) -> Result<Self, Error> {
         let config = loading.config;
-        let layers = (0..config.layers.len())
-            .into_par_iter()
-            .map(|index| Layer::load(loading, shape, index));
+        let layer = |(index, spec)| Layer::load(loading, shape, &format!("layers.{index}"), spec);
+        let layers = config.layers.par_iter().enumerate().map(layer);
         let has_mixer = *config.family == V4;
         Ok(Self {
             config: config.clone(),
@@ -133,6 +144,7 @@ impl Decoder {
                 .transpose()?,
             norm: Vector::load(loading, "norm.weight", &[config.hidden])?,
             windows: States::default(),
+            taps,
         })
     }
 
@@ -151,25 +163,36 @@ impl Decoder {
     fn rows<'a>(&self, batch: &'a Batch) -> Vec<Row<'a>> {
         let mut rows = Vec::with_capacity(batch.tokens.len());
         for (index, chunk) in batch.chunks.iter().enumerate() {
-            let end = chunk.start + chunk.tokens;
-            for position in chunk.start..end {
+            for position in chunk.start..chunk.start + chunk.tokens {
                 rows.push(Row {
-                    token: batch.tokens[rows.len()],
-                    chunk: index,
-                    position,
                     blocks: &chunk.blocks,
-                    is_wanted: chunk.wants == Wants::All
-                        || (chunk.wants == Wants::Last && position + 1 == end),
-                    angles: self
-                        .frequencies
-                        .each_ref()
-                        .map(|frequencies| Angles::new(frequencies, position)),
-                    chosen: None,
-                    candidates: None,
+                    is_wanted: match self.taps {
+                        Some(_) => position >= chunk.state.needed_from,
+                        None => is_wanted(chunk, position),
+                    },
+                    ..self.row(batch.tokens[rows.len()], index, position)
                 });
             }
         }
         rows
+    }
+
+    /// A wanted row without blocks.
+    fn row<'a>(&self, token: Token, chunk: usize, position: usize) -> Row<'a> {
+        Row {
+            token,
+            chunk,
+            position,
+            blocks: &[],
+            is_wanted: true,
+            angles: self
+                .frequencies
+                .each_ref()
+                .map(|frequencies| Angles::new(frequencies, position)),
+            chosen: None,
+            candidates: None,
+            tapped: Vec::new(),
+        }
     }
 
     /// The last layer that every token of a prompt must reach.
@@ -188,12 +211,16 @@ impl Decoder {
 }
 
 impl Layer {
-    fn load(loading: &Loading<'_>, shape: HyperConnections, index: usize) -> Result<Self, Error> {
-        let (name, streams) = (|part| format!("layers.{index}.{part}"), shape.streams);
+    fn load(
+        loading: &Loading<'_>,
+        shape: HyperConnections,
+        name: &str,
+        spec: &LayerSpec,
+    ) -> Result<Self, Error> {
+        let (name, streams) = (|part| format!("{name}.{part}"), shape.streams);
         let mixer =
             |part| Mixer::load(loading, &name(part), &[streams, streams, streams * streams]);
         let norm = |part| Vector::load(loading, &name(part), &[loading.config.hidden]);
-        let spec = &loading.config.layers[index];
         let rule = spec.experts().expect("every layer of V4 has experts");
         Ok(Self {
             mixers: [mixer("hc_attn")?, mixer("hc_ffn")?],
@@ -255,6 +282,9 @@ impl CausalLm for Decoder {
             if let Some(lookup) = &lookup {
                 lookup.add(&step, index, &mut streams.values);
             }
+            if let Some(taps) = &self.taps {
+                taps.read(index, &streams, &mut step.rows);
+            }
             let x = streams.fold(Some(&layer.mixers[0]), &layer.norms[0]);
             if let Some(compressed) = &mut layer.compressed {
                 compressed.extend(&mut step, &x, &self.frequencies[1]);
@@ -286,6 +316,10 @@ impl CausalLm for Decoder {
             0 => Logits::new(Vec::new(), config.vocabulary),
             rows => {
                 let x = streams.fold(self.mixer.as_ref(), &self.norm);
+                if let Some(taps) = &self.taps {
+                    taps.read(config.layers.len(), &streams, &mut step.rows);
+                    return Some(taps.output(&streams, &step.rows, &x));
+                }
                 let x = ops.tensor(x, [rows, config.hidden]);
                 Logits::of(ops, self.vocabulary.logits(ops, x.into()), rows)
             }
@@ -296,6 +330,15 @@ impl CausalLm for Decoder {
         self.vocabulary.bytes()
             + self.memory.as_ref().map_or(0, Memory::bytes)
             + self.layers.iter().map(Layer::bytes).sum::<usize>()
+    }
+}
+
+/// Whether the logits of a position in the chunk are needed.
+fn is_wanted(chunk: &Chunk, position: usize) -> bool {
+    match chunk.wants {
+        Wants::Nothing => false,
+        Wants::Last => position + 1 == chunk.start + chunk.tokens,
+        Wants::All => true,
     }
 }
 

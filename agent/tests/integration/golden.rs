@@ -10,6 +10,7 @@
 pub mod card;
 mod images;
 mod memory;
+mod mtp;
 #[cfg(feature = "wgpu-tests")]
 mod pairs;
 mod quantized;

@@ -33,8 +33,8 @@ pub struct Cache {
     pub block_bytes: u64,
     /// The most numbers that one buffer has for a token.
     pub width: usize,
-    state_bytes: u64,
-    is_on_card: bool,
+    pub(crate) state_bytes: u64,
+    pub(crate) is_on_card: bool,
     split: u64,
     /// The sequences that have a recurrent state at once; 0 in other models.
     sequences: u64,

@@ -25,11 +25,6 @@ impl Footprint {
         Self { draft, ..self }
     }
 
-    /// Says why a worker with these options cannot propose tokens with the checkpoint's own layers.
-    pub fn check_draft_layers(&self, _engine: &EngineOptions) -> Result<(), String> {
-        Err("Izar reads no draft layers from this checkpoint".into())
-    }
-
     /// All memory of the draft model except for its cache.
     pub fn draft_bytes(&self, engine: &EngineOptions) -> u64 {
         let bytes = |draft: &Self| draft.fixed_bytes(&draft_options(engine));

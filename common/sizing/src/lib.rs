@@ -7,6 +7,7 @@
 
 mod cache;
 mod draft;
+mod draft_layers;
 mod storage;
 mod vision;
 mod weights;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 
 use izar_common::wire::agent::{CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
 use izar_formats::model::Error;
+use izar_formats::model::config::draft::Draft;
 use izar_formats::model::config::{Attention, Config, LayerSpec, Residual};
 use izar_formats::model::encoder::Encoder;
 use izar_formats::model::vision::Vision;
@@ -24,6 +26,7 @@ use izar_formats::model::whisper::Whisper;
 
 pub use cache::{Cache, EXTRA_SEQUENCES};
 pub use draft::draft_options;
+use draft_layers::DraftLayers;
 use storage::Precision;
 pub use storage::Storage;
 pub use vision::quant_of_vision;
@@ -53,6 +56,8 @@ pub struct Footprint {
     config: Config,
     weights: Weights,
     vision: Option<Vision>,
+    /// Or why it has none.
+    draft_layers: Result<DraftLayers, String>,
     /// The draft model that is loaded beside it.
     draft: Option<Arc<Footprint>>,
 }
@@ -69,9 +74,10 @@ impl Footprint {
 
     /// Like `read`, for a checkpoint that has been checked.
     pub fn new(config: &Config, source: &Source) -> Self {
+        let draft = source.check_draft(config);
         Self {
             vision: source.check_vision().ok().flatten(),
-            ..Self::of(config.clone(), &Checkpoint::read(source))
+            ..Self::of(config.clone(), &Checkpoint::read(source), draft)
         }
     }
 
@@ -100,16 +106,19 @@ impl Footprint {
         if parameters > PARAMETER_LIMIT as f64 {
             return Err(too_large(PARAMETER_LIMIT, "parameters"));
         }
+        let draft = Draft::from_json(file, text, &config);
         Ok(Self {
             // If they are unsupported, the model can still be served as text.
             vision: Vision::from_json(file, text).ok().flatten(),
-            ..Self::of(config, &Checkpoint::declared(text))
+            ..Self::of(config, &Checkpoint::declared(text), draft)
         })
     }
 
-    fn of(config: Config, checkpoint: &Checkpoint<'_>) -> Self {
+    fn of(config: Config, checkpoint: &Checkpoint<'_>, draft: Result<Draft, Error>) -> Self {
+        let weights = Weights::new(&config, checkpoint);
         Self {
-            weights: Weights::new(&config, checkpoint),
+            draft_layers: DraftLayers::new(draft, &config, &weights, checkpoint),
+            weights,
             vision: None,
             config,
             draft: None,
@@ -136,7 +145,10 @@ impl Footprint {
     }
 
     pub fn cache(&self, engine: &EngineOptions) -> Cache {
-        Cache::new(&self.config, engine).beside(self.draft.as_deref(), engine)
+        let layers = self.used_layers(engine).map(|layers| &layers.shape);
+        Cache::new(&self.config, engine)
+            .with_layers(layers, &self.config, engine)
+            .beside(self.draft.as_deref(), engine)
     }
 
     /// The cache of a card on which the weights and the steps leave `left_bytes`, if no size is stated.
@@ -165,7 +177,9 @@ impl Footprint {
             vision::weight_bytes(vision, quant, engine.device)
         });
         let split = engine.split.max(1) as usize;
-        vision + self.weights.bytes(quant, engine.device, split)
+        let bytes = |weights: &Weights| weights.bytes(quant, engine.device, split);
+        let layers = self.used_layers(engine);
+        vision + bytes(&self.weights) + layers.map_or(0, |layers| bytes(&layers.weights))
     }
 
     /// The memory that computing needs. On a host, all but recurrent states is part of the system's share.

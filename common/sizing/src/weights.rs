@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use izar_common::wire::agent::{Device, Quant};
+use izar_formats::model::config::draft::Draft;
 use izar_formats::model::config::quantization::{Method, Quantization, Rule};
-use izar_formats::model::config::{Attention, Config};
+use izar_formats::model::config::{Attention, Config, LayerSpec, Wanted};
 use izar_formats::model::quantized::{Factors, Scheme};
 use izar_formats::model::weights::{Entry, Source};
 use serde_json::Value;
@@ -87,12 +88,34 @@ pub enum Checkpoint<'a> {
 
 impl Weights {
     pub fn new(config: &Config, checkpoint: &Checkpoint<'_>) -> Self {
+        let precision = Precision::of(config, |name, shape| checkpoint.scheme(config, name, shape));
+        let layer = |name: &str| {
+            let number: usize = name.split('.').find_map(|word| word.parse().ok())?;
+            config.layers.get(number).copied()
+        };
+        Self::of(config, checkpoint, precision, config.tensors(), layer)
+    }
+
+    /// The weights of this decoder's draft layers.
+    pub fn of_draft(&self, config: &Config, draft: &Draft, checkpoint: &Checkpoint<'_>) -> Self {
+        let (tensors, layer) = (draft.tensors(config), |_: &str| Some(draft.layer));
+        Self::of(config, checkpoint, self.precision, tensors, layer)
+    }
+
+    /// `layer` finds the layer that a tensor belongs to.
+    fn of(
+        config: &Config,
+        checkpoint: &Checkpoint<'_>,
+        precision: Precision,
+        tensors: Vec<Wanted>,
+        layer: impl Fn(&str) -> Option<LayerSpec>,
+    ) -> Self {
         let mut weights = Self {
-            precision: Precision::of(config, |name, shape| checkpoint.scheme(config, name, shape)),
+            precision,
             matrices: BTreeMap::new(),
             other_bytes: 0,
         };
-        for tensor in config.tensors() {
+        for tensor in tensors {
             let name = &tensor.name;
             let is_projection =
                 name.ends_with(".weight") && !UNROUNDED.iter().any(|end| name.ends_with(end));
@@ -100,7 +123,7 @@ impl Weights {
                 [outputs, inputs] if is_projection => {
                     let matrix = Matrix {
                         role: Role::of(name),
-                        division: Division::of(config, name, outputs, inputs),
+                        division: Division::of(layer(name), name, outputs, inputs),
                         outputs,
                         inputs,
                         scheme: checkpoint.scheme(config, name, [outputs, inputs]),
@@ -162,7 +185,7 @@ impl Matrix {
 impl Role {
     fn of(name: &str) -> Self {
         match name.rsplit('.').nth(1).unwrap_or_default() {
-            _ if !name.contains("layers.") => Self::Table,
+            _ if is_table(name) => Self::Table,
             _ if name.contains(".experts.") => Self::Other,
             "kv_b_proj" => Self::Derived,
             "down_proj" | "w2" | "o_proj" | "out_proj" | "wo_b" => Self::Last,
@@ -182,10 +205,9 @@ impl Division {
         }
     }
 
-    fn of(config: &Config, name: &str, outputs: usize, inputs: usize) -> Self {
+    fn of(layer: Option<LayerSpec>, name: &str, outputs: usize, inputs: usize) -> Self {
         let channels = |width: usize| Self::even(width.div_ceil(GROUP));
-        let number = name.split('.').find_map(|word| word.parse::<usize>().ok());
-        let Some(layer) = number.and_then(|number| config.layers.get(number)) else {
+        let Some(layer) = layer.filter(|_| !is_table(name)) else {
             return channels(outputs);
         };
         if let Some(experts) = layer.experts().filter(|_| name.contains(".experts.")) {
@@ -308,11 +330,8 @@ impl<'a> Checkpoint<'a> {
     }
 
     fn native_bits(&self, name: &str) -> f64 {
-        let stays_float = || {
-            !name.contains("layers.")
-                || name.contains(".compressor.")
-                || name.contains(".weights_proj.")
-        };
+        let stays_float =
+            || is_table(name) || name.contains(".compressor.") || name.contains(".weights_proj.");
         match self {
             Self::Tensors(_, bits, _) => bits.get(name).copied().unwrap_or(16.0),
             Self::Declared { experts, .. } if name.contains(".experts.") => *experts,
@@ -320,6 +339,11 @@ impl<'a> Checkpoint<'a> {
             Self::Declared { layers, .. } => *layers,
         }
     }
+}
+
+/// Whether a matrix has a row for each token.
+fn is_table(name: &str) -> bool {
+    name.contains(".markov_head.") || !(name.contains("layers.") || name.starts_with("mtp."))
 }
 
 /// The part of a name that a pattern such as `re:.*self_attn.*` stands for. More elaborate ones then

@@ -3,6 +3,8 @@
 //! One vector is both key and value, for all heads. It is rotated, so the result is rotated back. Entries
 //! stay visible inside the window, which makes recent tokens count twice.
 
+use std::sync::Arc;
+
 use izar_formats::model::config::family::deepseek_v4::V4;
 use izar_formats::model::config::{Candidates, LayerSpec};
 use izar_kernels::cpu::memory::{room, spare};
@@ -14,7 +16,6 @@ use izar_kernels::{Latent, Linear, Ops};
 
 use super::compressor::Compressed;
 use super::vector::Vector;
-use super::windows::History;
 use super::{Row, Step, windowed};
 use crate::Error;
 use crate::layers::{Cut, Loading};
@@ -107,15 +108,9 @@ impl Attention {
         x: Vec<f32>,
         source: Option<&Compressed>,
     ) -> Vec<f32> {
-        let (ops, epsilon, dim) = (step.ops, step.epsilon, self.shape.width);
+        let (ops, epsilon) = (step.ops, step.epsilon);
         let source = source.filter(|_| self.ratio > 0);
-        let rotation = usize::from(source.is_some());
-
-        let mut keys = self.key.apply(ops, &x);
-        rms_norm(&mut keys, &self.key_norm, epsilon);
-        for (row, key) in step.rows.iter().zip(keys.chunks_exact_mut(dim)) {
-            row.angles[rotation].rotate(key, dim);
-        }
+        let keys = self.keys(ops, epsilon, &step.rows, &x);
         let histories = step.windows.extend(&step.rows, &keys, self.window - 1);
 
         let mut low_rank = self.query_down.apply(ops, &x);
@@ -132,12 +127,39 @@ impl Attention {
         self.attend(
             step,
             &mut heads,
-            &histories,
+            |row| histories[row.chunk].last(self.window, row.position + 1),
             source.map(|source| &source.entries),
         );
         let out = self.output(ops, &heads, step.rows.len());
         [x, keys, low_rank, heads].into_iter().for_each(spare);
         out
+    }
+
+    /// Like [`Attention::forward`], for a draft layer. A row sees its chunk's `windows`, and all rows of
+    /// its chunk.
+    pub fn forward_block(&self, step: &Step<'_>, x: &[f32], windows: &[&[Arc<[f32]>]]) -> Vec<f32> {
+        let (ops, epsilon) = (step.ops, step.epsilon);
+        let mut visible: Vec<_> = windows.iter().map(|window| window.to_vec()).collect();
+        let keys = self.keys(ops, epsilon, &step.rows, x);
+        for (row, key) in step.rows.iter().zip(keys.chunks_exact(self.shape.width)) {
+            visible[row.chunk].push(Arc::from(key));
+        }
+        let mut low_rank = self.query_down.apply(ops, x);
+        rms_norm(&mut low_rank, &self.query_norm, epsilon);
+        let mut heads = self.query_up.apply(ops, &low_rank);
+        self.attend(step, &mut heads, |row| &visible[row.chunk][..], None);
+        self.output(ops, &heads, step.rows.len())
+    }
+
+    /// Returns the key of each row, `[rows, dim]`.
+    pub fn keys(&self, ops: &Ops, epsilon: f32, rows: &[Row<'_>], x: &[f32]) -> Vec<f32> {
+        let dim = self.shape.width;
+        let mut keys = self.key.apply(ops, x);
+        rms_norm(&mut keys, &self.key_norm, epsilon);
+        for (row, key) in rows.iter().zip(keys.chunks_exact_mut(dim)) {
+            row.angles[usize::from(self.ratio > 0)].rotate(key, dim);
+        }
+        keys
     }
 
     pub fn bytes(&self) -> usize {
@@ -148,11 +170,11 @@ impl Attention {
     }
 
     /// Replaces the queries in `heads`, `[rows, heads, dim]`, by the results of attention.
-    fn attend(
+    fn attend<'a>(
         &self,
         step: &Step<'_>,
         heads: &mut [f32],
-        histories: &[History],
+        window: impl Fn(&Row<'_>) -> &'a [Arc<[f32]>] + Sync,
         source: Option<&Entries>,
     ) {
         let dim = self.shape.width;
@@ -169,7 +191,7 @@ impl Attention {
         let visible = |row: usize| {
             let row = &step.rows[row];
             Visible {
-                window: histories[row.chunk].last(self.window, row.position + 1),
+                window: window(row),
                 blocks: row.blocks,
                 entries: source.map_or_else(Vec::new, |_| self.or_all(&row.chosen, row)),
             }

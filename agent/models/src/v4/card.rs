@@ -4,6 +4,7 @@
 //! its own tokens, so it can be rehearsed for a graph like that of any other model.
 
 mod attention;
+mod mtp;
 mod pages;
 mod plan;
 
@@ -15,14 +16,15 @@ use izar_kernels::cuda::{Card, Keys, Staged};
 use izar_kernels::{Input, Logits, Steps};
 
 use super::engram::Table;
+use super::mtp::Taps;
 use super::streams::Mixer;
 use super::vector::Vector;
 use super::windows::Update;
-use super::{Decoder, Row, Step, reach};
+use super::{Decoder, Layer, Row, Step, reach};
 use crate::images::ImageRows;
 use crate::layers::Loading;
 use crate::{Batch, CausalLm, LAYERS};
-use attention::Resident;
+use attention::{Output, Resident};
 use pages::Pages;
 use plan::Plan;
 
@@ -31,6 +33,8 @@ pub struct OnCard {
     card: Card,
     model: Decoder,
     residents: Vec<Resident>,
+    /// One for each draft layer.
+    draft_outputs: Vec<Output>,
     /// `[streams * hidden]`: the weight of the norm before a mixer.
     ones: Tensor<1>,
     pages: Pages,
@@ -55,6 +59,8 @@ struct Pass<'a> {
     /// As in a [`Row`].
     chosen: Option<Keys>,
     candidates: Option<Keys>,
+    /// What draft layers read of the rows, piece by piece.
+    tapped: Vec<Tensor<2>>,
 }
 
 impl OnCard {
@@ -66,6 +72,7 @@ impl OnCard {
         Self {
             card: card.clone(),
             residents: model.layers.iter_mut().map(resident).collect(),
+            draft_outputs: Vec::new(),
             model,
             ones: card.tensor(vec![1.0; width], [width]),
             pages,
@@ -76,7 +83,7 @@ impl OnCard {
     }
 
     /// Returns the logits of the wanted rows, if there are any.
-    fn step(&mut self, batch: &Batch) -> Option<Tensor<2>> {
+    fn step(&mut self, batch: &Batch) -> Option<Logits> {
         let model = &self.model;
         // The host's own windows hold only the last tokens, for the n-gram memory.
         let mut step = Step {
@@ -115,6 +122,7 @@ impl OnCard {
                 weights: Plan::first_weights(staged),
                 chosen: None,
                 candidates: None,
+                tapped: Vec::new(),
             };
             pass.run(&self.residents, &memories)
         };
@@ -122,8 +130,9 @@ impl OnCard {
             .steps
             .on_card()
             .run_with(&inputs, is_regular, &mut compute);
+        let wanted = rows.iter().filter(|row| row.is_wanted).count();
         step.windows.commit(&mut self.model.windows);
-        logits
+        Some(Logits::of(&self.model.ops, logits?, wanted))
     }
 }
 
@@ -134,7 +143,7 @@ impl CausalLm for OnCard {
         if !batch.chunks.is_empty()
             && let Some(logits) = self.step(batch)
         {
-            return Logits::of(&self.model.ops, logits, batch.wanted().len());
+            return logits;
         }
         Logits::new(Vec::new(), self.model.config.vocabulary)
     }
@@ -161,6 +170,7 @@ impl Pass<'_> {
                 let (gate, epsilon) = (table.gate.tensor.clone(), model.config.norm_epsilon);
                 self.card.remember(&mut self.streams, memory, gate, epsilon);
             }
+            self.tap(index);
             let mut x = self.fold(Some(&layer.mixers[0]));
             if let Some(compressed) = &layer.compressed {
                 self.extend(
@@ -188,13 +198,37 @@ impl Pass<'_> {
                 ops.finish(self.streams);
                 return None;
             }
-
-            let x = self.fold(Some(&layer.mixers[1]));
-            let x = self.normed(x, &layer.norms[1]);
-            self.spread(layer.experts.forward_on_card(ops, x, &self.staged.tokens));
+            self.feed_forward(layer);
         }
+        self.tap(model.layers.len());
         let x = self.fold(model.mixer.as_ref());
-        Some(model.vocabulary.logits(ops, self.normed(x, &model.norm)))
+        Some(match &model.taps {
+            None => model.vocabulary.logits(ops, self.normed(x, &model.norm)),
+            Some(Taps::Streams) => Tensor::cat(vec![self.streams, x], 1),
+            Some(Taps::Means(_)) => {
+                self.tapped.push(x);
+                Tensor::cat(self.tapped, 1)
+            }
+        })
+    }
+
+    fn feed_forward(&mut self, layer: &Layer) {
+        let x = self.fold(Some(&layer.mixers[1]));
+        let x = self.normed(x, &layer.norms[1]);
+        let result = layer
+            .experts
+            .forward_on_card(&self.model.ops, x, &self.staged.tokens);
+        self.spread(result);
+    }
+
+    /// Keeps the mean of the streams, if draft layers read it after this many layers.
+    fn tap(&mut self, layers: usize) {
+        let Decoder { taps, shape, .. } = self.model;
+        if taps.as_ref().is_some_and(|taps| taps.has_mean(layers)) {
+            let (streams, weights) = (self.streams.clone(), self.plan.mean_weights(&self.staged));
+            let mean = self.card.fold_streams(streams, weights, shape.streams);
+            self.tapped.push(mean);
+        }
     }
 
     /// Returns the input of a block before its norm, `[rows, hidden]`.
@@ -244,7 +278,8 @@ impl Pass<'_> {
         }
         if self.rows.iter().any(|row| !row.is_wanted) {
             if kept.len() < self.rows.len() {
-                for tensor in [&mut self.streams, &mut self.weights].into_iter().chain(x) {
+                let own = [&mut self.streams, &mut self.weights].into_iter();
+                for tensor in own.chain(&mut self.tapped).chain(x) {
                     *tensor = self.card.select(tensor.clone(), &kept);
                 }
             }

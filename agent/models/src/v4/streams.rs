@@ -8,7 +8,7 @@ use izar_formats::model::config::{Config, HyperConnections};
 use izar_kernels::cpu::memory::{room, spare};
 use izar_kernels::cpu::pool;
 use izar_kernels::host::streams::Weights;
-use izar_kernels::host::{inverse_rms, rms_norm};
+use izar_kernels::host::{add_scaled, inverse_rms, rms_norm};
 use izar_kernels::{Format, Linear, Ops};
 
 use super::vector::Vector;
@@ -66,12 +66,19 @@ impl<'a> Streams<'a> {
         embeddings: &[f32],
     ) -> Self {
         let rows = embeddings.chunks_exact(config.hidden);
+        let streams: Vec<_> = rows.flat_map(|row| vec![row; shape.streams]).collect();
+        Self::of(ops, config, shape, streams.concat())
+    }
+
+    /// Begins with any `values`.
+    pub fn of(
+        ops: &'a Ops,
+        config: &'a Config,
+        shape: &'a HyperConnections,
+        values: Vec<f32>,
+    ) -> Self {
         // V4.1's first block reads the first stream alone.
-        let weights = vec![Weights::first(); rows.len()];
-        let values = rows
-            .flat_map(|row| vec![row; shape.streams])
-            .collect::<Vec<_>>()
-            .concat();
+        let weights = vec![Weights::first(); values.len() / (shape.streams * config.hidden)];
         Self {
             ops,
             config,
@@ -117,6 +124,21 @@ impl<'a> Streams<'a> {
         (self.values, self.weights) = (values.concat(), weights);
     }
 
+    /// The streams of one row.
+    pub fn row(&self, row: usize) -> &[f32] {
+        let width = self.shape.streams * self.config.hidden;
+        &self.values[row * width..][..width]
+    }
+
+    /// The mean of a row's streams, `[hidden]`.
+    pub fn mean(&self, row: usize) -> Vec<f32> {
+        let mut mean = vec![0.0; self.config.hidden];
+        for stream in self.row(row).chunks_exact(self.config.hidden) {
+            add_scaled(&mut mean, (self.shape.streams as f32).recip(), stream);
+        }
+        mean
+    }
+
     fn weigh(&self, mixer: &Mixer) -> Vec<Weights> {
         let (products, outputs) = (
             mixer.function.apply(self.ops, &self.values),
@@ -131,10 +153,5 @@ impl<'a> Streams<'a> {
         });
         spare(products);
         weights
-    }
-
-    fn row(&self, row: usize) -> &[f32] {
-        let width = self.shape.streams * self.config.hidden;
-        &self.values[row * width..][..width]
     }
 }

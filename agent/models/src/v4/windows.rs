@@ -11,6 +11,7 @@ use crate::{Batch, Chunk};
 pub type Window = Vec<Vec<Arc<[f32]>>>;
 
 /// The windows of a step's chunks.
+#[derive(Default)]
 pub struct Update<'a>(Vec<ChunkUpdate<'a>>);
 
 struct ChunkUpdate<'a> {

@@ -4,6 +4,7 @@
 //! than one that does not load. Unknown keys are therefore refused by name, unless their value is
 //! neutral (null, false, 0, empty) or they are known not to affect the computation.
 
+pub mod draft;
 mod engram;
 pub mod family;
 mod gguf;

@@ -2,7 +2,7 @@
 //! them.
 
 use burn::tensor::Tensor;
-use izar_kernels::cuda::{Cache, Card, Turn};
+use izar_kernels::cuda::{Cache, Card, Keys, Turn};
 use izar_kernels::sparse::Entries;
 use izar_kernels::{CacheFormat, Heads, Input};
 use izar_sizing::Lookback;
@@ -20,13 +20,26 @@ pub struct Resident {
     window: Cache,
     /// The last tokens of the compressor for entries, and of that for index keys.
     tokens: [Option<Cache>; 2],
-    /// This card's groups of heads, and their projections.
+    output: Output,
+}
+
+/// This card's groups of heads, and their projections.
+pub struct Output {
     groups: usize,
-    output_down: Heads,
+    down: Heads,
+}
+
+impl Output {
+    /// Takes the projections out of `attention`, and stacks them.
+    pub fn take(attention: &mut Attention) -> Self {
+        Self {
+            groups: attention.output_down.len(),
+            down: Heads::new(std::mem::take(&mut attention.output_down)),
+        }
+    }
 }
 
 impl Resident {
-    /// Takes the projections of the groups of heads out of `layer`, and stacks them.
     pub fn new(card: &Card, pages: &Pages, format: CacheFormat, layer: &mut Layer) -> Self {
         let cache = |lookback: Lookback, format, width| {
             Cache::new(card, format, pages.count(lookback), lookback.page(), width)
@@ -53,8 +66,7 @@ impl Resident {
                 attention.shape.width,
             ),
             tokens: [for_entries, for_keys],
-            groups: attention.output_down.len(),
-            output_down: Heads::new(std::mem::take(&mut attention.output_down)),
+            output: Output::take(attention),
         }
     }
 }
@@ -96,7 +108,7 @@ impl Pass<'_> {
         x: Input,
         source: Option<&Compressed>,
     ) -> Tensor<2> {
-        let (card, shape) = (self.card, attention.shape);
+        let card = self.card;
         let source = source.filter(|_| attention.ratio > 0);
         let angles = &Plan::angles(&self.staged, source.is_some());
         let rows = angles.dims()[0];
@@ -132,6 +144,37 @@ impl Pass<'_> {
             sources.push((source.entries.on_card(), chosen.clone()));
         }
 
+        self.mix(attention, &resident.output, low_rank, angles, &sources)
+    }
+
+    /// Like [`Attention::forward_block`]. The step's first table has the rows of each chunk, and its second
+    /// their keys in `windows`.
+    pub(super) fn attend_block(
+        &self,
+        attention: &Attention,
+        output: &Output,
+        x: Input,
+        windows: &Cache,
+    ) -> Tensor<2> {
+        let angles = &Plan::angles(&self.staged, false);
+        let mut keys = attention.key.forward(x.clone());
+        self.turn_key(&mut keys, &attention.key_norm, angles);
+        let (own, tables) = (Cache::of(self.card, keys), &self.staged.keys);
+        let sources = [(&own, tables[0].clone()), (windows, tables[1].clone())];
+        let low_rank = self.normed(attention.query_down.forward(x), &attention.query_norm);
+        self.mix(attention, output, low_rank, angles, &sources)
+    }
+
+    /// Makes the queries, attends them to the `sources`, and projects the result.
+    fn mix(
+        &self,
+        attention: &Attention,
+        output: &Output,
+        low_rank: Input,
+        angles: &Tensor<2>,
+        sources: &[(&Cache, Keys)],
+    ) -> Tensor<2> {
+        let (card, shape, rows) = (self.card, attention.shape, angles.dims()[0]);
         let mut queries = attention.query_up.forward(low_rank);
         let turn = match attention.has_head_norm {
             true => Turn::Normed(self.model.config.norm_epsilon, None),
@@ -140,12 +183,12 @@ impl Pass<'_> {
         card.turn(&mut queries, shape.width, angles, turn);
         let queries = queries.reshape([rows, shape.heads, shape.width]);
         let sinks = attention.sinks.tensor.clone();
-        let mut heads = Cache::attend_all(shape, queries, sinks, &sources).flatten(1, 2);
+        let mut heads = Cache::attend_all(shape, queries, sinks, sources).flatten(1, 2);
         card.turn(&mut heads, shape.width, angles, Turn::Back);
 
-        let width = shape.heads * shape.width / resident.groups;
-        let groups = heads.reshape([rows, resident.groups, width]);
-        let projected = resident.output_down.forward(groups, width);
+        let width = shape.heads * shape.width / output.groups;
+        let groups = heads.reshape([rows, output.groups, width]);
+        let projected = output.down.forward(groups, width);
         attention.output_up.forward(projected.flatten::<2>(1, 2))
     }
 

@@ -1,8 +1,8 @@
 //! The inputs of a step on a card, and where the layers find each of them.
 //!
 //! The numbers are the first weights of the streams, both rotations of the rows, and for each ratio the
-//! rotation of new entries. The tables are, for each ratio, all entries and the new one; then the recent
-//! tokens for each [`Lookback`].
+//! rotation of new entries; with draft layers, the weights of a mean follow. The tables are, for each ratio,
+//! all entries and the new one; then the recent tokens for each [`Lookback`].
 
 use burn::tensor::Tensor;
 use izar_kernels::cuda::{Inputs, Keys, Staged, Table};
@@ -41,6 +41,17 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// A plan without entries and pages, for draft layers.
+    pub fn bare(model: &'a Decoder, batch: &'a Batch) -> Self {
+        Self {
+            model,
+            batch,
+            context: 0,
+            ratios: Vec::new(),
+            trails: Vec::new(),
+        }
+    }
+
     /// The inputs for some of the step's rows. None sees tokens below its [`Plan::floor`], which have
     /// skipped the remaining layers.
     pub fn inputs(&self, rows: &[&Row<'_>], reach: usize) -> Inputs {
@@ -71,6 +82,10 @@ impl<'a> Plan<'a> {
             }));
             inputs.tables.extend(self.entry_tables(rows, ratio));
         }
+        if self.model.taps.is_some() {
+            let share = (streams as f32).recip();
+            inputs.numbers.push(vec![share; rows.len() * streams]);
+        }
         for (lookback, trails) in &self.trails {
             let first = |row: &Row<'_>| {
                 self.floor(row, reach)
@@ -99,6 +114,11 @@ impl<'a> Plan<'a> {
     /// Weights that read the first stream alone, as V4.1's first block does.
     pub fn first_weights(staged: &Staged) -> Tensor<2> {
         staged.numbers[0].clone()
+    }
+
+    /// Weights that read the mean of the streams.
+    pub fn mean_weights(&self, staged: &Staged) -> Tensor<2> {
+        staged.numbers[3 + self.ratios.len()].clone()
     }
 
     /// The rotation of each row in a layer.

@@ -65,8 +65,8 @@ const GENERATION: &[&str] = &[
     "typical_p",
 ];
 
-/// Notes of fine-tuning tools, settings of the tokenizer, choices among equivalent kernels, and DSpark, a
-/// draft model that is not loaded.
+/// Notes of fine-tuning tools, settings of the tokenizer, choices among equivalent kernels, and the sizes
+/// of DSpark, which `draft` reads.
 const PREFIXES: &[&str] = &["_", "dspark_", "tokenizer_", "unsloth_", "use_flash_att"];
 const SUFFIXES: &[&str] = &[
     "_dropout",

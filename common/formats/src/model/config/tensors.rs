@@ -40,22 +40,25 @@ impl List {
             self.add("lm_head.weight".to_owned(), &[vocabulary, hidden]);
         }
         for (index, layer) in config.layers.iter().enumerate() {
-            let name = |part: &str| format!("model.layers.{index}.{part}");
-            self.add(name("input_layernorm.weight"), &[hidden]);
-            match &layer.attention {
-                Attention::Grouped { .. } => {
-                    self.grouped(&name("self_attn"), config, layer);
-                }
-                Attention::Latent(latent) => self.latent(&name("self_attn"), config, layer, latent),
-                Attention::Recurrent(sizes) => {
-                    self.recurrent(&name("linear_attn"), hidden, layer.heads, sizes)
-                }
-                Attention::Windowed(_) => unreachable!("windowed attention has no standard names"),
-            }
-            self.add(name("post_attention_layernorm.weight"), &[hidden]);
-            self.feed_forward(&name("mlp"), config, layer);
+            self.standard_layer(&format!("model.layers.{index}"), config, layer);
         }
         self.add("model.norm.weight".to_owned(), &[hidden]);
+    }
+
+    pub(super) fn standard_layer(&mut self, name: &str, config: &Config, layer: &LayerSpec) {
+        let name = |part: &str| format!("{name}.{part}");
+        let hidden = config.hidden;
+        self.add(name("input_layernorm.weight"), &[hidden]);
+        match &layer.attention {
+            Attention::Grouped { .. } => self.grouped(&name("self_attn"), config, layer),
+            Attention::Latent(latent) => self.latent(&name("self_attn"), config, layer, latent),
+            Attention::Recurrent(sizes) => {
+                self.recurrent(&name("linear_attn"), hidden, layer.heads, sizes)
+            }
+            Attention::Windowed(_) => unreachable!("windowed attention has no standard names"),
+        }
+        self.add(name("post_attention_layernorm.weight"), &[hidden]);
+        self.feed_forward(&name("mlp"), config, layer);
     }
 
     pub(super) fn feed_forward(&mut self, name: &str, config: &Config, layer: &LayerSpec) {

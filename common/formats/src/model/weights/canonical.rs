@@ -51,7 +51,8 @@ fn has_transposed_stacks(checkpoint: &Checkpoint) -> bool {
 
 /// The matrices in a stack of experts, `[experts, rows, columns]`. `None` for any other tensor.
 fn unstack(stack: &Tensor, is_transposed: bool, room: &mut u64) -> Option<Vec<Tensor>> {
-    let name = stack.name.strip_prefix("model.layers.")?;
+    let (model, name) = stack.name.split_once(".layers.")?;
+    let model = ["model", "mtp"].into_iter().find(|known| *known == model)?;
     let (layer, parts): (_, &[&str]) = match name.split_once(".mlp.experts.")? {
         (layer, "gate_up_proj") => (layer, &["gate_proj", "up_proj"]),
         (layer, "down_proj") => (layer, &["down_proj"]),
@@ -71,7 +72,7 @@ fn unstack(stack: &Tensor, is_transposed: bool, room: &mut u64) -> Option<Vec<Te
     let part_bytes = bytes.checked_div(if is_transposed { columns } else { 1 })?;
     let matrix = |(index, part)| Tensor {
         name: format!(
-            "model.layers.{layer}.mlp.experts.{}.{part}.weight",
+            "{model}.layers.{layer}.mlp.experts.{}.{part}.weight",
             index / each
         ),
         dtype: stack.dtype,

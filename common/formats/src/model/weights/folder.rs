@@ -83,12 +83,18 @@ impl Folder {
     }
 
     pub fn config(&self) -> Result<Config, Error> {
-        let text = self
-            .json
-            .get(CONFIG)
-            .ok_or_else(|| Error::NoFile(CONFIG.into()))?;
-        Config::from_json(CONFIG, text)
+        let (file, text) = self.config_file()?;
+        Config::from_json(file, text)
     }
+
+    /// The name and the content of the model's configuration.
+    pub(in crate::model) fn config_file(&self) -> Result<(&'static str, &[u8]), Error> {
+        match self.json.get(CONFIG) {
+            Some(text) => Ok((CONFIG, text)),
+            None => Err(Error::NoFile(CONFIG.into())),
+        }
+    }
+
     /// The shape of the encoder, if the checkpoint is one.
     pub fn encoder(&self) -> Result<Option<Encoder>, Error> {
         match self.json.get(CONFIG) {

@@ -27,7 +27,7 @@ fn read(reader: &Reader<'_>) -> Result<Architecture, Error> {
     }
     let mut model = (V32.read)(reader)?;
     let is_interleaved = keys.boolean("indexer_rope_interleave")?.unwrap_or(true);
-    // It concerns the draft layer, which is not loaded.
+    // It would only save the draft layer some choices.
     keys.boolean("index_share_for_mtp_iteration")?;
     for (layer, is_shared) in model.layers.iter_mut().zip(shared(reader)?) {
         layer.index_interleaved = is_interleaved;

@@ -1,5 +1,5 @@
-//! Qwen3.5 and its successors, dense or with experts. Three of four layers are recurrent. Vision and
-//! draft layers are skipped.
+//! Qwen3.5 and its successors, dense or with experts. Three of four layers are recurrent. Vision layers
+//! are skipped.
 //!
 //! Sources: transformers, `modeling_qwen3_5_moe.py`; llama.cpp's converter.
 
@@ -219,9 +219,10 @@ fn recurrent_layers(reader: &Reader<'_>) -> Result<Vec<bool>, Error> {
 
 /// Checkpoints store norms as their distance from 1, and rates of decay as logarithms.
 fn folder_values(name: &str, values: &mut [f32]) {
+    let is_norm = name.ends_with("norm.weight") || name.starts_with("mtp.pre_fc_norm_");
     if name.ends_with(".A_log") {
         values.iter_mut().for_each(|log| *log = -log.exp());
-    } else if name.ends_with("norm.weight") && !name.contains(".linear_attn.") {
+    } else if is_norm && !name.contains(".linear_attn.") {
         values.iter_mut().for_each(|weight| *weight += 1.0);
     }
 }

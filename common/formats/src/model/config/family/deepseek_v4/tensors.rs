@@ -62,22 +62,9 @@ impl List {
         if !config.tied {
             self.add("head.weight".into(), &[config.vocabulary, hidden]);
         }
-        self.add("norm.weight".into(), &[hidden]);
-        if *config.family == V4 {
-            self.mixer("hc_head", [streams, streams * hidden], 1);
-        }
+        self.v4_output("", config, streams);
         for (index, layer) in config.layers.iter().enumerate() {
-            for block in ["attn", "ffn"] {
-                self.mixer(
-                    &format!("layers.{index}.hc_{block}"),
-                    [(2 + streams) * streams, streams * hidden],
-                    3,
-                );
-                self.add(format!("layers.{index}.{block}_norm.weight"), &[hidden]);
-            }
-            self.windowed(&format!("layers.{index}.attn"), config, layer);
-
-            self.feed_forward(&format!("layers.{index}.ffn"), config, layer);
+            self.v4_layer(&format!("layers.{index}"), config, streams, layer);
         }
         if let Some(engram) = &config.engram {
             for table in &engram.tables {
@@ -90,6 +77,32 @@ impl List {
                 self.add(name("k_weight"), &[streams, hidden]);
             }
         }
+    }
+
+    /// Adds what turns the streams into the input of the output layer.
+    pub(in crate::model) fn v4_output(&mut self, prefix: &str, config: &Config, streams: usize) {
+        let hidden = config.hidden;
+        self.add(format!("{prefix}norm.weight"), &[hidden]);
+        if *config.family == V4 {
+            self.mixer(&format!("{prefix}hc_head"), [streams, streams * hidden], 1);
+        }
+    }
+
+    pub(in crate::model) fn v4_layer(
+        &mut self,
+        name: &str,
+        config: &Config,
+        streams: usize,
+        layer: &LayerSpec,
+    ) {
+        let hidden = config.hidden;
+        for block in ["attn", "ffn"] {
+            let shape = [(2 + streams) * streams, streams * hidden];
+            self.mixer(&format!("{name}.hc_{block}"), shape, 3);
+            self.add(format!("{name}.{block}_norm.weight"), &[hidden]);
+        }
+        self.windowed(&format!("{name}.attn"), config, layer);
+        self.feed_forward(&format!("{name}.ffn"), config, layer);
     }
 
     fn mixer(&mut self, name: &str, shape: [usize; 2], scales: usize) {

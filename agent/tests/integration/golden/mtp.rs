@@ -1,0 +1,310 @@
+//! The draft layers of the checkpoints in `tests/golden/drafts`, against other implementations. Whatever
+//! a sequence has been through, they must propose the same, and leave the decoder's logits alone.
+
+use izar_common::image::Image;
+use izar_common::wire::agent::EngineOptions;
+use izar_kernels::TOKENS;
+use izar_models::images::Features;
+use izar_models::state::StateChange;
+use izar_sizing::Footprint;
+
+use super::*;
+
+#[derive(Deserialize)]
+struct Reference {
+    /// Only one of this many logits is stored.
+    stride: usize,
+    text: Vec<Token>,
+    rounds: Vec<Round>,
+}
+
+/// The proposals after the first `length` tokens of the text.
+#[derive(Deserialize)]
+struct Round {
+    length: usize,
+    tokens: Vec<Token>,
+    logits: Vec<Vec<f32>>,
+}
+
+/// What the engine knows about a sequence.
+struct Sequence {
+    id: u64,
+    blocks: Vec<u32>,
+    length: usize,
+}
+
+impl Sequence {
+    fn new(id: u64) -> Self {
+        Self {
+            id,
+            blocks: (0..8).map(|index| (index ^ 5) * 8 + id as u32).collect(),
+            length: 0,
+        }
+    }
+
+    /// Adds its next tokens to a batch.
+    fn push(&mut self, batch: &mut Batch, tokens: &[Token], wants: Wants, needed_from: usize) {
+        batch.push(self.length, tokens, wants, &self.blocks);
+        let state = &mut batch.chunks.last_mut().unwrap().state;
+        (state.sequence, state.needed_from) = (self.id, needed_from);
+        self.length += tokens.len();
+    }
+}
+
+fn checkpoints_with_draft_layers() -> Vec<(PathBuf, Reference)> {
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/drafts");
+    let read = |entry: std::io::Result<std::fs::DirEntry>| {
+        let folder = entry.unwrap().path();
+        let text = std::fs::read(folder.join("draft.json")).ok()?;
+        Some((folder, serde_json::from_slice(&text).unwrap()))
+    };
+    let found: Vec<_> = std::fs::read_dir(root).unwrap().filter_map(read).collect();
+    assert!(!found.is_empty());
+    found
+}
+
+fn kernels() -> Options {
+    exact(izar_kernels::Path::Kernels(Isa::best()))
+}
+
+fn drafting(folder: &Path, options: &Options) -> Box<dyn CausalLm> {
+    let options = Options {
+        drafts: true,
+        draft_layers: true,
+        ..options.clone()
+    };
+    let loaded = load(folder, &options);
+    assert!(loaded.draft_tokens >= 5 && loaded.checkpoints.is_some());
+    loaded.model
+}
+
+/// Runs a round, and returns the rows of each sequence.
+fn propose(model: &mut dyn CausalLm, rounds: &[(&Sequence, &[Token])]) -> Vec<Vec<Vec<f32>>> {
+    let mut rows = vec![Vec::new(); rounds.len()];
+    for depth in 0.. {
+        let mut batch = Batch {
+            draft: Some(depth),
+            ..Batch::default()
+        };
+        let mut staying = Vec::new();
+        for ((sequence, tokens), rows) in rounds.iter().zip(&mut rows) {
+            if let Some(token) = tokens.get(depth) {
+                let start = sequence.length + depth;
+                batch.push(start, &[*token], Wants::Last, &sequence.blocks);
+                batch.chunks.last_mut().unwrap().state.sequence = sequence.id;
+                staying.push(rows);
+            }
+        }
+        if staying.is_empty() {
+            break;
+        }
+        for (rows, row) in staying.into_iter().zip(model.forward(&batch).rows()) {
+            rows.push(row.to_vec());
+        }
+    }
+    rows
+}
+
+/// Computes the texts of all rounds in one step, and then the rounds together.
+fn all_rounds(model: &mut dyn CausalLm, reference: &Reference) -> Vec<Vec<Vec<f32>>> {
+    let mut batch = Batch::default();
+    let mut sequences = Vec::new();
+    for (id, round) in (0..).zip(&reference.rounds) {
+        let (mut sequence, text) = (Sequence::new(id), &reference.text[..round.length]);
+        sequence.push(&mut batch, text, Wants::Last, round.length - 1);
+        sequences.push(sequence);
+    }
+    model.forward(&batch);
+    let tokens = reference.rounds.iter().map(|round| &round.tokens[..]);
+    propose(model, &Vec::from_iter(sequences.iter().zip(tokens)))
+}
+
+fn check_round(folder: &Path, stride: usize, round: &Round, rows: &[Vec<f32>]) {
+    assert!(!rows.is_empty());
+    for (depth, (got, expected)) in rows.iter().zip(&round.logits).enumerate() {
+        let got: Vec<_> = got.iter().copied().step_by(stride).collect();
+        let (name, off) = (folder.display(), distance(&got, expected));
+        assert!(
+            got.iter().all(|logit| logit.is_finite()) && off <= TOLERANCE,
+            "{name} after {} tokens, depth {depth}: {off}",
+            round.length
+        );
+    }
+}
+
+fn check_all_rounds(options: &Options) {
+    for (folder, reference) in checkpoints_with_draft_layers() {
+        let rows = all_rounds(drafting(&folder, options).as_mut(), &reference);
+        for (round, rows) in reference.rounds.iter().zip(rows) {
+            assert_eq!(rows.len(), round.logits.len());
+            check_round(&folder, reference.stride, round, &rows);
+        }
+    }
+}
+
+/// Computes the text in steps of many sizes, each with proposals of which most are rejected.
+fn check_rejections(options: &Options) {
+    for (folder, reference) in checkpoints_with_draft_layers() {
+        let with_drafts = Options {
+            drafts: true,
+            ..options.clone()
+        };
+        let mut plain = load(&folder, &with_drafts).model;
+        let mut model = drafting(&folder, options);
+        let (mut sequence, mut states) = (Sequence::new(0), Vec::new());
+        let mut sizes = [3, 1, 6, 2, 5].into_iter().cycle();
+        for round in &reference.rounds {
+            while sequence.length < round.length {
+                let start = sequence.length;
+                let end = round.length.min(start + sizes.next().unwrap());
+                let tokens = [&reference.text[start..end], &[7, 8, 9]].concat();
+                let mut batch = Batch {
+                    states: std::mem::take(&mut states),
+                    ..Batch::default()
+                };
+                sequence.push(&mut batch, &tokens, Wants::All, start);
+                batch.chunks[0].state.tentative = tokens.len() - 1;
+                let is_same = model.forward(&batch) == plain.forward(&batch);
+                assert!(is_same, "{} at {start}", folder.display());
+                sequence.length = end;
+                states.push(StateChange::Keep(0, end));
+            }
+            let keep = Batch {
+                states: std::mem::take(&mut states),
+                ..Batch::default()
+            };
+            plain.forward(&keep);
+            model.forward(&keep);
+            let rows = propose(model.as_mut(), &[(&sequence, &round.tokens)]);
+            check_round(&folder, reference.stride, round, &rows[0]);
+        }
+    }
+}
+
+#[test]
+fn proposals_agree_with_the_reference() {
+    for path in [izar_kernels::Path::Reference, kernels().path] {
+        check_all_rounds(&exact(path));
+    }
+}
+
+#[test]
+fn rejected_tokens_leave_no_trace_and_the_decoder_keeps_its_bits() {
+    check_rejections(&kernels());
+}
+
+#[cfg(feature = "wgpu-tests")]
+#[test]
+fn proposals_on_a_card_agree_with_the_reference() {
+    let (_turn, options) = card::card();
+    check_all_rounds(&options);
+    check_rejections(&options);
+}
+
+/// Two sequences differ from the first token after their shared blocks. The second continues from a
+/// checkpoint, as after preemption, and is computed in chunks that may skip layers.
+#[test]
+fn sequences_that_share_blocks_each_get_their_own_proposals() {
+    const SHARED: usize = 2 * TOKENS;
+    for (folder, reference) in checkpoints_with_draft_layers() {
+        let (mut model, text) = (drafting(&folder, &kernels()), &reference.text);
+        let other = [&text[..SHARED], &[5; 20]].concat();
+        let (mut first, mut batch) = (Sequence::new(0), Batch::default());
+        first.push(&mut batch, &other, Wants::Last, SHARED);
+        batch.chunks[0].state.saves = vec![(SHARED, [1; 16])];
+        model.forward(&batch);
+        let before = propose(model.as_mut(), &[(&first, &[6, 7])]);
+
+        let mut second = Sequence::new(1);
+        second.blocks[..2].copy_from_slice(&first.blocks[..2]);
+        second.length = SHARED;
+        let mut states = vec![StateChange::Restore(1, [1; 16])];
+        for piece in text[SHARED..].chunks(9) {
+            let mut batch = Batch {
+                states: std::mem::take(&mut states),
+                ..Batch::default()
+            };
+            second.push(&mut batch, piece, Wants::Nothing, text.len() - 1);
+            model.forward(&batch);
+        }
+        // The first sequence leaves the round early.
+        let round = reference.rounds.last().unwrap();
+        let rounds = [(&first, &[6, 7][..]), (&second, &round.tokens[..])];
+        let rows = propose(model.as_mut(), &rounds);
+        assert!(rows[0] == before[0], "{}", folder.display());
+        check_round(&folder, reference.stride, round, &rows[1]);
+    }
+}
+
+#[test]
+fn split_draft_layers_agree_with_the_reference_and_have_the_same_bits_in_every_member() {
+    for (folder, reference) in checkpoints_with_draft_layers() {
+        let rounds = |group| {
+            let options = Options { group, ..kernels() };
+            all_rounds(drafting(&folder, &options).as_mut(), &reference)
+        };
+        let all: Vec<_> = std::thread::scope(|scope| {
+            let members = group(3).map(|member| scope.spawn(|| rounds(member)));
+            let members: Vec<_> = members.collect();
+            members.into_iter().map(|one| one.join().unwrap()).collect()
+        });
+        assert!(all.iter().all(|one| *one == all[0]), "{}", folder.display());
+        for (round, rows) in reference.rounds.iter().zip(&all[0]) {
+            check_round(&folder, reference.stride, round, rows);
+        }
+    }
+}
+
+#[test]
+fn an_image_in_the_prompt_keeps_the_logits_and_leaves_proposals_finite() {
+    let image = Image::new(Vec::new(), 20, Default::default());
+    for (folder, reference) in checkpoints_with_draft_layers() {
+        let config = Source::open(&folder).unwrap().config().unwrap();
+        // Such a model cannot have images.
+        if config.mixture().is_some_and(|experts| experts.is_hashed) {
+            continue;
+        }
+        let text = &reference.text[..5];
+        let prompt = [text, &Vec::from_iter(image.placeholders()), text].concat();
+        let (mut sequence, mut batch) = (Sequence::new(0), Batch::default());
+        sequence.push(&mut batch, &prompt, Wants::Last, prompt.len() - 1);
+        batch.chunks[0].images.features = Features {
+            width: config.hidden,
+            values: Vec::from_iter((0..20 * config.hidden).map(|at| (at as f32).sin())),
+        };
+        let mut model = drafting(&folder, &kernels());
+        let plain = load(&folder, &kernels()).model.forward(&batch);
+        assert!(model.forward(&batch) == plain, "{}", folder.display());
+        let logits = propose(model.as_mut(), &[(&sequence, &[6, 7])]).concat();
+        assert!(logits.concat().iter().all(|logit| logit.is_finite()));
+    }
+}
+
+#[test]
+fn draft_layers_take_the_calculated_memory_and_only_when_they_are_used() {
+    for (folder, _) in checkpoints_with_draft_layers() {
+        let footprint = Footprint::read(&Source::open(&folder).unwrap()).unwrap();
+        let plain = EngineOptions {
+            quant: izar_common::wire::agent::Quant::F16,
+            cache_bytes: 1 << 20,
+            ..EngineOptions::default()
+        };
+        let drafting = EngineOptions {
+            draft: Some(izar_common::draft::Draft::Mtp),
+            ..plain.clone()
+        };
+        assert_eq!(footprint.check_draft_layers(&drafting), Ok(()));
+        let [without, with] = [&plain, &drafting].map(|engine| {
+            let loaded = load(&folder, &Options::of(engine).unwrap());
+            let blocks = footprint.cache(engine).blocks(engine.cache_bytes);
+            assert_eq!(loaded.blocks as u64, blocks, "{}", folder.display());
+            loaded
+        });
+        let calculated = footprint.weight_bytes(&drafting) - footprint.weight_bytes(&plain);
+        let loaded = with.model.weight_bytes() - without.model.weight_bytes();
+        // In such small layers, norms and the padding of narrow matrices are noticeable.
+        let ratio = calculated as f64 / loaded as f64;
+        assert!((0.8..1.2).contains(&ratio), "{}: {ratio}", folder.display());
+        assert!(with.blocks <= without.blocks && without.draft_tokens == 0);
+    }
+}
