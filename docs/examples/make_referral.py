@@ -1,4 +1,5 @@
 """Draws `referral.pdf`, a letter as an office scanner saves it: slightly askew, in black and white, without any text.
+`referral.jpg` is the same letter as a phone saves it: on its side, with a note on how to turn it.
 
 pip install pillow && python docs/examples/make_referral.py
 """
@@ -22,3 +23,8 @@ for at, line in enumerate(LINES):
     ImageDraw.Draw(page).text((160, 140 + 110 * at + 30 * bool(at)), line, font=font, fill="black")
 scan = page.rotate(0.6, Image.Resampling.BICUBIC, fillcolor="white").convert("1", dither=Image.Dither.NONE)
 scan.save(Path(__file__).with_name("referral.pdf"), resolution=200, creationDate=None, modDate=None)
+
+ORIENTATION, TURN_RIGHT = 0x0112, 6
+exif = Image.Exif()
+exif[ORIENTATION] = TURN_RIGHT
+page.convert("RGB").rotate(90, expand=True).save(Path(__file__).with_name("referral.jpg"), quality=50, exif=exif)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import openai
 from cluster import IZAR, Cluster, until
+from drawn import TINY, gradient, user
 from engines import MOCK, Agent, expected, mock, write_model
 
 FAULTS = int(os.environ.get("FAULTS", 6))
@@ -138,6 +139,17 @@ class Requests(Mocked):
                 with self.assertRaises(openai.BadRequestError) as refusal:
                     self.complete(logprobs=1, **{field: value})
                 self.assertEqual(refusal.exception.param, field)
+
+    def test_each_engine_gets_the_pixels_and_one_marker_for_each_image(self):
+        self.izar(f"models import {TINY} --name sight --engine vllm")
+        message, marker = user(gradient(150, 90), "and", gradient(30, 60)), 472
+        for kind, prompt, images in (("vllm", "token_ids", "content_parts"), ("sglang", "input_ids", "image_data")):
+            self.deploy(f"sight --engine {kind}")
+            answer = self.openai().chat.completions.create(model="m", messages=[message], max_tokens=3, logprobs=True)
+            self.assertEqual(len(answer.choices[0].logprobs.content), 3)
+            body = self.agent.logged("request")[-1]["body"]
+            self.assertEqual((body[prompt].count(marker), len(body[images])), (2, 2))
+            self.assertGreater(answer.usage.prompt_tokens, len(body[prompt]) + 60)
 
     def test_an_answer_under_a_grammar_starts_over_unseen_or_fails(self):
         self.deploy("novel")
