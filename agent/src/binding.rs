@@ -4,6 +4,7 @@
 //! as can hold its threads and its memory. The worker derives its memory's nodes from its CPUs. A running
 //! worker is never moved.
 
+use izar_common::draft::Draft;
 use izar_common::wire::agent::{CACHE_BYTES, WorkerSpec};
 use izar_kernels::cpu::numa::Node;
 
@@ -26,7 +27,15 @@ impl Need {
     /// The model's files stand for its weights, which take less if they are quantized while loading.
     pub fn of(spec: &WorkerSpec, threads: u32) -> Self {
         let engine = &spec.engine;
-        let files: u64 = spec.manifest.files.iter().map(|file| file.bytes).sum();
+        let draft = match &engine.draft {
+            Some(Draft::Model { manifest, .. }) => manifest.as_deref(),
+            _ => None,
+        };
+        let files = [&spec.manifest]
+            .into_iter()
+            .chain(draft)
+            .flat_map(|model| &model.files);
+        let files: u64 = files.map(|file| file.bytes).sum();
         let cache = match engine.cache_bytes {
             0 => CACHE_BYTES,
             bytes => bytes,

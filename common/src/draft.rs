@@ -50,6 +50,15 @@ impl Drafted {
         rejected: 0,
     };
 
+    /// For an answer of this many tokens. A stop string can end it before the last accepted ones.
+    pub fn within(self, tokens: u32) -> Self {
+        let excess = self.accepted.saturating_sub(tokens);
+        Self {
+            accepted: self.accepted - excess,
+            rejected: self.rejected.saturating_add(excess),
+        }
+    }
+
     /// `None` if nothing was proposed.
     pub fn any(self) -> Option<Self> {
         (self != Self::NONE).then_some(self)

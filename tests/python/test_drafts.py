@@ -26,8 +26,10 @@ class Drafts(Cluster):
         cls.enterClassContext(mock.patch.dict(os.environ, IZAR_EAGER_DRAFT="1"))
         super().setUpClass()
         for name in ("llama", "qwen3.5"):
-            cls.izar(f"models import {GOLDEN / name} --name {name}")
-            cls.izar(f"models import {GOLDEN / name} --name sealed-{name} --encrypt")
+            # This Qwen3.5 has draft layers.
+            folder = GOLDEN / name.replace("qwen", "drafts/qwen")
+            cls.izar(f"models import {folder} --name {name}")
+            cls.izar(f"models import {folder} --name sealed-{name} --encrypt")
 
     def setUp(self):
         super().setUp()
@@ -40,15 +42,17 @@ class Drafts(Cluster):
     def test_every_draft_gives_the_same_answer_and_counts_its_tokens(self):
         self.addCleanup(self.izar, "models undeploy same")
         # The answer of a split model has other numerics, and its draft model is in the first process alone.
-        for model, options in (("llama", "--split 1"), ("qwen3.5", "--split 2")):
+        for model, options, *more in (("llama", "--split 1"), ("qwen3.5", "--split 2", "mtp")):
             answers = {}
-            for draft in ("none", "ngram", f"sealed-{model}"):
+            for draft in ("none", "ngram", *more, f"sealed-{model}"):
                 self.deploy(model, "same", f"{options} --draft {draft}")
                 until(lambda: len(self.izar("models list")["deployments"][-1]["workers"]) == 1)
                 answer = self.api.completions.create(model="same", max_tokens=200, **ASK)
                 stopped = self.api.completions.create(model="same", max_tokens=200, stop=answer.choices[0].text[-8:], **ASK)
                 answers[draft] = (answer.choices, answer.system_fingerprint, stopped.choices, stopped.usage.total_tokens)
                 self.assertEqual(answers[draft], answers["none"], draft)
+                accepted = stopped.usage.completion_tokens_details.accepted_prediction_tokens
+                self.assertLessEqual(accepted or 0, stopped.usage.completion_tokens)
                 details = answer.usage.completion_tokens_details
                 self.assertEqual(details.accepted_prediction_tokens is None, draft == "none")
 
@@ -66,7 +70,7 @@ class Drafts(Cluster):
         [worker] = self.deploy("qwen3.5", "moving", "--draft sealed-qwen3.5")["workers"]
         ask = {"model": "moving", "max_tokens": 1000, **ASK}
         [expected] = self.api.completions.create(**ask).choices
-        for draft in ("none", "ngram"):
+        for draft in ("none", "mtp", "ngram"):
             with self.api.completions.create(stream=True, stream_options={"include_usage": True}, **ask) as stream:
                 chunks = [next(stream) for _ in range(5)]
                 # The worker keeps the rest of the answer until its successor is ready.

@@ -91,6 +91,16 @@ class Dialects(Sighted):
         by_id = self.api.responses.create(**GREEDY, input=[{"role": "user", "content": content}], max_output_tokens=16)
         self.assertEqual(outcome(by_id), expected)
 
+        blocks = [{"type": "image", "source": {"type": "file", "file_id": file.id}}, {"type": "text", "text": "What?"}]
+        ask = {"model": "sight", "max_tokens": 16, "messages": [{"role": "user", "content": blocks}]}
+        message = self.anthropic().messages.create(**ask, extra_body={"temperature": 0})
+        self.assertEqual(message.content[0].text, expected[0])
+        signed = self.client(self.ready | {"key": self.ready["secret_key"]}).chat
+        for image in (PHOTO, file.id):
+            messages = [{"role": "user", "content": "What?", "images": [image]}]
+            self.assertEqual(signed.complete(**GREEDY, messages=messages, max_tokens=16)["data"]["text"], expected[0])
+        self.assertRaises(TypeError, signed.complete, **GREEDY, prompt=PHOTO)
+
         body = {**GREEDY, "messages": [user(PHOTO, "What?")], "max_tokens": 16}
         [line] = results(self.api, submit(self.api, [body]))
         self.assertEqual(line["response"]["body"]["choices"][0]["message"]["content"], expected[0])

@@ -74,7 +74,7 @@ def tool(name="f", **parameters):
 # The words of the error, in which {} is the limit, and a call that sends input of size n.
 EXACT = {
     "body of a request": ("limit of {} bytes", lambda t, n: t.post(CHAT, b" " * n)),
-    "body with images": ("limit of {} bytes", lambda t, n: t.post(CHAT, padded(n, '{"a":"data:@"}').encode())),
+    "body with images": ("limit of {} bytes", lambda t, n: t.post(CHAT, padded(n, '{"a":"data:;base64,@"}').encode())),
     "images of a request": ("at most {} images", lambda t, n: t.show("sight", n)),
     "body of an upload": ("limit of {} bytes", lambda t, n: t.post("/v1/files", bytes(n))),
     "n": ("1 to {}", lambda t, n: t.chat(n=n)),

@@ -10,7 +10,9 @@ import zipfile
 from pathlib import Path
 from typing import Any
 
+import drawn
 import limits_page
+import openai
 from cluster import IZAR, Cluster, until
 
 LIMITS = {row.name: row.limit for row in limits_page.rows("limits.md") if row.section == limits_page.READERS}
@@ -45,6 +47,12 @@ def field(levels: int) -> bytes:
 
 class Readers(Cluster):
     OPTIONS = ""
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        super().setUpClass()
+        until(lambda: cls.izar(f"models import {drawn.TINY} --name sight"))
+        cls.izar("models deploy sight --replicas 0")
 
     def test_each_row_has_a_test(self) -> None:
         tests = [f"test_{name.lower().replace(' ', '_')}" for name in LIMITS]
@@ -114,6 +122,35 @@ class Readers(Cluster):
             words = [f"q{chr(97 + n // 10)}{chr(97 + n % 10)}z" for n in range(count)]
             hits = self.search("".join(f"# {word}\na\n" for word in words), " ".join(words))
             self.assertEqual(len(hits), self.sizes()[0])
+
+    def test_pixels_of_an_image(self) -> None:
+        fits, over = (self.show(drawn.png(16_000, -(-n // 16_000), b"")) for n in self.sizes())
+        self.check_only(over, fits, f"the limit is {self.sizes()[0] // 10**6} million")
+
+    def test_unpacked_samples_of_an_image(self) -> None:
+        # Four channels of 16 bits.
+        fits, over = (self.show(drawn.png(8192, -(-n // 65_536), b"", 16, 6)) for n in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0] >> 20} MiB of samples")
+
+    def test_file_of_an_image_in_a_chat(self) -> None:
+        def chat(size: int) -> str:
+            (self.folder / "a.png").write_bytes(drawn.noise(1).ljust(size))
+            command = [IZAR, "chat", "--ready-file", self.file, "--image", self.folder / "a.png", "--once", "a"]
+            return subprocess.run(command, capture_output=True, text=True).stderr
+
+        fits, over = map(chat, self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0] >> 20} MiB")
+
+    def test_scanned_pages_of_a_document(self) -> None:
+        stores = self.openai(max_retries=5).vector_stores
+        store = stores.create(extra_body={"vision_model": "sight"}).id
+        file = stores.files.upload_and_poll(vector_store_id=store, file=("a.pdf", pdf(TEXT, "", self.sizes()[1])))
+        self.assertIn(f"{self.sizes()[0]:,}", file.last_error.message)
+
+    def show(self, image: bytes) -> str:
+        with self.assertRaises(openai.BadRequestError) as caught:
+            self.openai().chat.completions.create(model="sight", messages=[drawn.user(image)])
+        return str(caught.exception)
 
     def sizes(self) -> tuple[int, int]:
         """The limit that the running test is named after, and one more."""

@@ -13,10 +13,7 @@ use std::time::{Duration, Instant};
 use izar_common::chat::{Job, Token};
 use izar_common::id::Hash;
 use izar_common::image::{Image, is_placeholder};
-use izar_models::images::{ChunkImages, Encoding, Features, Place, Tower};
-
-/// Memory for the features of recent images: a hundred of SmolVLM's, or five of a large model's.
-const CACHE_BYTES: usize = 256 << 20;
+use izar_models::images::{ChunkImages, Encoding, FEATURE_BYTES, Features, Place, Tower};
 
 /// How long a step without tokens encodes. A new job waits for its end.
 const SLICE: Duration = Duration::from_millis(50);
@@ -163,7 +160,7 @@ impl Cache {
     pub fn insert(&mut self, key: Key, features: Arc<Features>) {
         let size = |features: &Features| size_of_val(&features.values[..]);
         let mut bytes = size(&features) + self.0.iter().map(|(_, f)| size(f)).sum::<usize>();
-        while bytes > CACHE_BYTES
+        while bytes > FEATURE_BYTES
             && let Some((_, oldest)) = self.0.pop_front()
         {
             bytes -= size(&oldest);

@@ -16,7 +16,7 @@
 //!   a round at any depth.
 //!
 //! Such a batch changes neither blocks nor states beforehand, and a round may be repeated. Its logits never
-//! affect an answer. So where the layers lack an input, as after a cached prefix, any finite ones will do.
+//! affect an answer. The layers need the hidden row before a chunk, so with them every model has state.
 
 use izar_common::chat::Token;
 use izar_common::draft::DraftModel;

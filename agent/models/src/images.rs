@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use izar_common::image::{Image, Size};
+pub use izar_sizing::FEATURE_BYTES;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use rows::ImageRows;

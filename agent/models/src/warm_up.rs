@@ -20,6 +20,7 @@ const CHUNKS: [usize; 8] = [4, 8, 16, 32, 64, 128, 256, 512];
 pub struct WarmUp {
     device: Device,
     is_split: bool,
+    has_draft_layers: bool,
     /// The rows of each step. In decoding, all of them have logits.
     steps: Vec<(usize, Wants)>,
 }
@@ -28,6 +29,7 @@ impl WarmUp {
     pub const NONE: Self = Self {
         device: Device::Cpu,
         is_split: false,
+        has_draft_layers: false,
         steps: Vec::new(),
     };
 
@@ -49,6 +51,7 @@ impl WarmUp {
         Self {
             device: options.device,
             is_split: !options.group.is_alone(),
+            has_draft_layers: options.draft_layers && context > 2,
             steps,
         }
     }
@@ -75,11 +78,22 @@ impl WarmUp {
             }
             cuda::save_kernels();
         }
+        if self.has_draft_layers {
+            once(self.device, "warming up the draft layers", || {
+                let (mut prompt, mut round) = (Batch::default(), Batch::default());
+                prompt.cleared.push(0);
+                prompt.push(0, &[0], Wants::Last, &[0]);
+                model.forward(&prompt);
+                round.draft = Some(0);
+                round.push(1, &[0], Wants::Last, &[0]);
+                model.forward(&round).rows().flatten().copied().collect()
+            })?;
+        }
         Ok(())
     }
 }
 
-/// Runs a first step of an encoder or of Whisper, in which a card checks its products.
+/// Runs a first step of an encoder, of Whisper or of draft layers, in which a card checks its products.
 pub(crate) fn once(
     device: Device,
     action: &str,

@@ -84,6 +84,11 @@ fn a_draft_model_changes_no_answer() {
 }
 
 #[test]
+fn draft_layers_change_no_answer() {
+    compare_all(&golden("drafts"), Kind::Layers);
+}
+
+#[test]
 fn a_draft_model_may_have_other_states_and_another_number_of_rows() {
     for (model, draft) in [
         ("llama", "qwen3.5"),
@@ -107,6 +112,8 @@ fn drafts_change_no_answer_on_a_card() {
         ("llama", Kind::Rounded),
         ("qwen3.5", Kind::Ngram),
         ("deepseek-v4", Kind::Ngram),
+        ("drafts/qwen3.5", Kind::Layers),
+        ("drafts/deepseek-v4-dspark", Kind::Layers),
     ] {
         compare(&golden(model), &options, kind, 8);
     }
@@ -130,7 +137,8 @@ fn options() -> Options {
 fn compare_all(root: &Path, kind: Kind) {
     let folders = std::fs::read_dir(root).unwrap();
     let mut folders: Vec<_> = folders.map(|entry| entry.unwrap().path()).collect();
-    folders.retain(|folder| folder.join("golden.json").exists());
+    folders
+        .retain(|folder| folder.join("golden.json").exists() || folder.join("draft.json").exists());
     let (mut rejected_after, mut all_accepted) = (BTreeSet::new(), BTreeSet::new());
     for folder in &folders {
         let mut seen = compare(folder, &options(), kind, REQUESTS.div_ceil(folders.len()));

@@ -80,7 +80,7 @@ class Call:
         # A retry must not add the same turn to a conversation again.
         once = given.pop("idempotency_key", "context_id" in given and secrets.token_hex(16))
         self.settings, self.method, self.path = settings, method, f"/api/v1/{route}"
-        self.query, self.body = ("", json.dumps(given, default=encode_image).encode()) if method == "POST" else (urlencode(given), b"")
+        self.query, self.body = ("", json.dumps(with_images(given)).encode()) if method == "POST" else (urlencode(given), b"")
         self.headers = {"Content-Type": "application/json", "X-DS-AccessKey": settings.access_key}
         if once:
             self.headers["Idempotency-Key"] = once
@@ -134,12 +134,21 @@ class Call:
         return pause * random.uniform(1, 1.25)
 
 
-def encode_image(image: object) -> str:
+def with_images(fields: Any) -> Any:
+    """Encodes the `images` of a request and of its messages."""
+    if not isinstance(fields, dict):
+        return fields
+    changes = (("images", encode_image), ("messages", with_images))
+    lists = {name: list(map(change, fields[name])) for name, change in changes if isinstance(fields.get(name), (list, tuple))}
+    return {**fields, **lists}
+
+
+def encode_image(image: object) -> object:
     """Writes bytes, or the file at a path, as a data URL. The server finds out its format."""
     if isinstance(image, os.PathLike):
         image = Path(image).read_bytes()
     if not isinstance(image, (bytes, bytearray)):
-        raise TypeError(f"{type(image).__name__} is neither JSON nor an image")
+        return image
     return f"data:;base64,{base64.b64encode(image).decode()}"
 
 

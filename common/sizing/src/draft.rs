@@ -6,7 +6,7 @@ use std::sync::Arc;
 use izar_common::prefix::BLOCK;
 use izar_common::wire::agent::EngineOptions;
 
-use crate::{Cache, EXTRA_SEQUENCES, Footprint};
+use crate::{Cache, EXTRA_SEQUENCES, Footprint, SPARE_BYTES};
 
 /// The options with which a worker loads its draft model. A sequence has two states there: one before
 /// its proposals, and one after them.
@@ -27,7 +27,13 @@ impl Footprint {
 
     /// All memory of the draft model except for its cache.
     pub fn draft_bytes(&self, engine: &EngineOptions) -> u64 {
-        let bytes = |draft: &Self| draft.fixed_bytes(&draft_options(engine));
+        // The process has only one context on its card.
+        let shared = if engine.device.is_cuda() {
+            SPARE_BYTES
+        } else {
+            0
+        };
+        let bytes = |draft: &Self| draft.fixed_bytes(&draft_options(engine)) - shared;
         self.draft.as_deref().map_or(0, bytes)
     }
 }

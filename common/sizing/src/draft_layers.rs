@@ -33,7 +33,7 @@ impl DraftLayers {
 
 impl Footprint {
     /// Says why a worker cannot propose tokens with the checkpoint's own layers.
-    pub fn check_draft_layers(&self, _engine: &EngineOptions) -> Result<(), String> {
+    pub fn check_draft_layers(&self) -> Result<(), String> {
         self.draft_layers.as_ref().map(drop).map_err(String::clone)
     }
 

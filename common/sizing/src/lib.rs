@@ -29,7 +29,7 @@ pub use draft::draft_options;
 use draft_layers::DraftLayers;
 use storage::Precision;
 pub use storage::Storage;
-pub use vision::quant_of_vision;
+pub use vision::{FEATURE_BYTES, quant_of_vision};
 use weights::{Checkpoint, Weights};
 pub use windows::Lookback;
 
@@ -182,11 +182,12 @@ impl Footprint {
         vision + bytes(&self.weights) + layers.map_or(0, |layers| bytes(&layers.weights))
     }
 
-    /// The memory that computing needs. On a host, all but recurrent states is part of the system's share.
+    /// The memory that computing needs. On a host, all but recurrent states and images is part of the system's share.
     pub fn step_bytes(&self, engine: &EngineOptions) -> u64 {
         let states = self.cache(engine).reserved_bytes();
+        let images = self.vision.as_ref().map(vision::step_bytes);
         if matches!(engine.device, Device::Cpu | Device::Wgpu) {
-            return states;
+            return states + images.map_or(0, |bytes| bytes + FEATURE_BYTES as u64);
         }
         let config = &self.config;
         let context = self.context(engine) as usize;
@@ -223,9 +224,8 @@ impl Footprint {
             0
         };
         let connections = engine.split.max(2).next_power_of_two().ilog2();
-        let spare = SPARE_BYTES
-            + u64::from(connections - 1) * CONNECTION_BYTES
-            + self.vision.as_ref().map_or(0, vision::step_bytes);
+        let spare =
+            SPARE_BYTES + u64::from(connections - 1) * CONNECTION_BYTES + images.unwrap_or(0);
         spare + states + windows::bytes(config, engine, 0) + converted + (4 * rows * row) as u64
     }
 }

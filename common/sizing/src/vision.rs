@@ -5,6 +5,9 @@ use izar_formats::model::vision::Vision;
 
 use crate::weights::INT16_BITS;
 
+/// A worker's memory for the features of recent images: a hundred of SmolVLM's, or five of a large model's.
+pub const FEATURE_BYTES: usize = 256 << 20;
+
 /// The hidden states of a view, its queries, keys and values, and a copy of the last two.
 const STATES: usize = 6;
 

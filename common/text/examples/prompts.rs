@@ -47,6 +47,7 @@ impl From<Chat> for Conversation {
             tools: chat.tools.into_iter().map(tool).collect(),
             variables: chat.variables,
             continues: chat.continues,
+            images: Vec::new(),
         }
     }
 }

@@ -54,12 +54,16 @@ pub fn is_within(json: &[u8], limit: usize) -> bool {
     json.len() <= limit || text_bytes(json) <= limit
 }
 
-/// The size of JSON without its images: the strings that begin with `data:`, or are named `data`.
+/// The size of JSON without its images: data URLs in base64, and strings that are named `data`.
 fn text_bytes(json: &[u8]) -> usize {
     let image_bytes = || {
         let (mut bytes, mut before) = (0, ["", ""]);
         for piece in str::from_utf8(json).unwrap_or_default().split('"') {
-            if piece.starts_with("data:") || (before[0] == "data" && before[1].trim() == ":") {
+            let head = piece
+                .strip_prefix("data:")
+                .and_then(|url| url.split_once(','));
+            let is_url = head.is_some_and(|(head, _)| head.to_ascii_lowercase().contains("base64"));
+            if is_url || (before[0] == "data" && before[1].trim() == ":") {
                 bytes += piece.len();
             }
             before = [before[1], piece];

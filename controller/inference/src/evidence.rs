@@ -96,6 +96,11 @@ pub async fn record_text(
         project: &caller.project.id,
         turn,
     };
+    // A body with images is as large as an upload, and takes its turn like one.
+    let _place = match text.len() > inference.limits.body_bytes {
+        true => Some(inference.shares.parts.enter(&caller.tenant).await?),
+        false => None,
+    };
     let recorded = Box::pin(inference.audit.record_text(owner, is_answer, text)).await;
     recorded.map_err(|error| Error::Unavailable {
         reason: format!("{error:#}"),

@@ -442,6 +442,7 @@ fn mix<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
 
 /// [`mix`] for the vectors `at` to `at + N` of the values.
 #[inline(always)]
+#[allow(clippy::too_many_arguments)]
 fn mix_vectors<'a, S: Simd, B: Blocks<'a>, const M: usize, const N: usize>(
     simd: S,
     source: &B,

@@ -47,14 +47,14 @@ pub fn tiles(isa: Isa, x: &[f32], inputs: usize) -> Vec<Bytes> {
     let (rows, blocks) = (x.len() / inputs, inputs.div_ceil(BLOCK));
     let mut out = vec![Bytes::default(); rows * blocks];
     let parts = Parts::new(&mut out);
+    // SAFETY: each block of each row has its own place, and one task rounds each row.
+    let put = |at, block| unsafe { parts.part(at, 1)[0] = block };
     pool::split(rows, 8192_usize.div_ceil(inputs), |from, to| {
         dispatch!(isa, _simd => for row in from..to {
             let first = row / TILE * TILE;
             let height = TILE.min(rows - first);
             for (block, x) in x[row * inputs..][..inputs].chunks(BLOCK).enumerate() {
-                // SAFETY: each block of each row has its own place, and one task rounds each row.
-                let to = unsafe { parts.part(first * blocks + block * height + row - first, 1) };
-                to[0] = Bytes::of(&padded(x));
+                put(first * blocks + block * height + row - first, Bytes::of(&padded(x)));
             }
         })
     });

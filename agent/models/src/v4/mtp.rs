@@ -68,8 +68,8 @@ pub struct Stack {
 }
 
 enum Kind {
-    Next(Next),
-    DSpark(DSpark),
+    Next(Box<Next>),
+    DSpark(Box<DSpark>),
 }
 
 /// The input of a [`Stack`]. A row sees its chunk's window, and all rows of its chunk.
@@ -91,8 +91,8 @@ impl Layers {
         let layer = |name: &String| Layer::load(loading, shape, name, &draft.layer);
         let layers: Vec<_> = draft.names.iter().map(layer).collect::<Result<_, _>>()?;
         let kind = match &draft.kind {
-            draft::Kind::Block(block) => Kind::DSpark(DSpark::load(loading, first, block)?),
-            _ => Kind::Next(Next::load(loading, first)?),
+            draft::Kind::Block(block) => Kind::DSpark(DSpark::load(loading, first, block)?.into()),
+            _ => Kind::Next(Next::load(loading, first)?.into()),
         };
         let own_bytes = match &kind {
             Kind::Next(next) => next.bytes(),

@@ -293,7 +293,7 @@ fn draft_layers_take_the_calculated_memory_and_only_when_they_are_used() {
             draft: Some(izar_common::draft::Draft::Mtp),
             ..plain.clone()
         };
-        assert_eq!(footprint.check_draft_layers(&drafting), Ok(()));
+        assert_eq!(footprint.check_draft_layers(), Ok(()));
         let [without, with] = [&plain, &drafting].map(|engine| {
             let loaded = load(&folder, &Options::of(engine).unwrap());
             let blocks = footprint.cache(engine).blocks(engine.cache_bytes);

@@ -159,7 +159,7 @@ fn v41_shows_the_images_of_tools_unless_its_encoder_would_swap_them() {
         (Role::Tool, "▣Two"),
     ]);
     for (id, result) in [("a", 2), ("b", 3)] {
-        chat.messages[result].call_id = id.into();
+        chat.messages[result].call_id = Some(id.into());
         chat.messages[1].calls.push(izar_common::chat::ToolCall {
             id: id.into(),
             name: "look".into(),

@@ -238,7 +238,8 @@ const USAGE: Usage = Usage {
     prompt_tokens: 9,
     cached_tokens: 4,
     completion_tokens: 2,
-    ..Usage::default()
+    reasoning_tokens: 0,
+    drafted: izar_common::draft::Drafted::NONE,
 };
 
 #[test]

@@ -27,7 +27,8 @@ const USAGE: Usage = Usage {
     prompt_tokens: 1,
     cached_tokens: 0,
     completion_tokens: 1,
-    ..Usage::default()
+    reasoning_tokens: 0,
+    drafted: izar_common::draft::Drafted::NONE,
 };
 
 fn stream() -> (Client, oneshot::Receiver<Result<(), Error>>, OutletBody) {

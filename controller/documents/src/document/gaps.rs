@@ -111,7 +111,7 @@ impl Gap {
             Self::UnreadPages => (
                 "unread_pages",
                 "scanned pages for which the model's answer was empty, cut off or in a loop",
-                "they are left out, so scan them again or use another `vision_model`",
+                "they are left out, so scan them again, or use a `vision_model` that is larger or has a longer context",
             ),
             Self::BlankPages => ("blank_pages", "pages that look blank", LEFT_OUT),
             Self::ScannedPages => (

@@ -104,7 +104,7 @@ pub(super) fn read(
         Err(damaged("PDF", "none of its pages can be read"))
     } else if stamps.len() == pdf.pages().len() && stamps.iter().all(|stamp| *stamp == stamps[0]) {
         Err(Error::Scanned)
-    } else if scanned.is_empty() && 2 * gaps.count(Gap::Unmapped) > characters {
+    } else if 2 * gaps.count(Gap::Unmapped) > characters {
         Err(Error::Unmapped)
     } else {
         Ok(blocks)
@@ -115,7 +115,7 @@ pub(super) fn read(
 pub(super) fn picture(file: &[u8], page: u32) -> Result<Picture, Error> {
     let pdf = open(file, &mut Gaps::default())?;
     let cache = InterpreterCache::new();
-    let found = pdf.pages().iter().nth(page as usize - 1);
+    let found = pdf.pages().get(page as usize - 1);
     let picture = found.and_then(|found| paint::paint(found, &cache));
     picture.ok_or_else(|| damaged("PDF", format!("the scan on page {page} cannot be decoded")))
 }

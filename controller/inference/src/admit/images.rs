@@ -72,7 +72,11 @@ impl Reader<'_> {
                 let item = self.find(attachment, |_| true).await;
                 // It may still be on its way from the other site.
                 let item = item.map_err(|_| Error::MissingText)?;
-                let image = self.of_item(&attachment.field, &item, memory).await?;
+                let image = match self.of_item(&attachment.field, &item, memory).await {
+                    // An earlier model of the conversation may have taken other shapes.
+                    Err(Error::Invalid { .. }) if turns.len() >= needed => break 'turns,
+                    image => image?,
+                };
                 all.push(image.clone());
                 images.push(image);
 

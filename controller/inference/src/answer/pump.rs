@@ -407,7 +407,8 @@ impl<'a> Pump<'a> {
             .sum();
         let mut drafted = Drafted::NONE;
         for branch in &self.branches {
-            drafted += branch.generation.usage().drafted;
+            let usage = branch.generation.usage();
+            drafted += usage.drafted.within(usage.completion_tokens);
         }
         let prompt_tokens = self.request.prompt.len() as u32;
         let is_hit = self.request.reuse.as_ref().is_some_and(Reuse::is_hit);

@@ -42,6 +42,9 @@ pub async fn ground(
     else {
         return Ok(Grounds::default());
     };
+    if question.content.trim().is_empty() && !question.attachments.is_empty() {
+        return Ok(Grounds::default());
+    }
     let mut screening = inference
         .word_lists
         .begin(&inference.config(), &caller.project.id)

@@ -22,6 +22,7 @@ use izar_inference::request_context::RequestContext;
 use izar_inference::{Inference, answer, internal};
 use izar_state::State;
 use izar_state::command::Rejection;
+use izar_text::Processor;
 
 use super::ingest::PATIENCE;
 
@@ -30,8 +31,6 @@ const FIELD: &str = "vision_model";
 
 /// The most tokens of a page's answer. A dense page has half as many.
 const PAGE_TOKENS: u64 = 4096;
-
-const PROMPT: &str = "Transcribe all the text in this image exactly, and add nothing.";
 
 /// The scans of one document.
 pub struct Scanner<'a> {
@@ -124,14 +123,18 @@ impl Scanner<'_> {
 
     async fn ask(&self, caller: Caller, png: Vec<u8>) -> Result<Page, Error> {
         let (inference, model) = (self.inference, self.mandate.model.as_str());
-        find(inference, &caller, model)?;
+        let prompt = match find(inference, &caller, model)?.text.vision() {
+            // It knows only the sentences of its training.
+            Some(Processor::DeepSeekOcr2(_)) => "Convert the document to markdown.",
+            _ => "Transcribe all the text in this image exactly, and add nothing.",
+        };
         let png = png.into();
         // A copy in the audit trail would outlive the document.
         let asked = Asked {
             text: None,
             ..Asked::new(inference, &caller, &png)
         };
-        let mut message = Message::new(Role::User, PROMPT);
+        let mut message = Message::new(Role::User, prompt);
         message.attachments.push(Attachment {
             at: 0,
             field: "file".to_owned(),

@@ -62,7 +62,7 @@ pub fn check_layers(
     let footprint = fleet.footprints.get(&now.revision);
     match footprint.unwrap_or(&Err(Unsized::Unread)) {
         Ok(footprint) => footprint
-            .check_draft_layers(&now.engine)
+            .check_draft_layers()
             .map_err(|why| refused(&format!("{why}; use --draft ngram, or a draft model"))),
         Err(_) if was_checked => Ok(()),
         Err(why) => Err(Error::Conflict(format!(

@@ -15,6 +15,7 @@ const USAGE: Usage = Usage {
     cached_tokens: 4,
     completion_tokens: 3,
     reasoning_tokens: 1,
+    drafted: izar_common::draft::Drafted::NONE,
 };
 
 /// Parses a request with these fields and `model`.

@@ -28,7 +28,7 @@ fn sheet(seed: u64, line: usize) -> Vec<u8> {
     let mut level = |x: usize, y: usize| match (x, y) {
         (..8, _) => 30,
         (100.., 200..203) if x < 100 + line => paper - 70,
-        _ if (y * width + x) % 9973 == 0 => 40,
+        _ if (y * width + x).is_multiple_of(9973) => 40,
         _ => paper + random.random_range(0..16),
     };
     let pixels = (0..width * height).flat_map(|at| [level(at % width, at / width); 3]);
