@@ -5,6 +5,7 @@
 //! file is refused. Colour profiles are ignored, as they are when models are trained.
 
 mod codecs;
+mod entropy;
 mod picture;
 mod samples;
 #[cfg(test)]
@@ -101,6 +102,12 @@ pub(crate) fn decode_page(file: &[u8], page: u32) -> Result<Picture, Error> {
         Format::Bmp => codecs::bmp(file),
         Format::Tiff => tiff::decode(file, page),
     }
+}
+
+/// Refuses a damaged JPEG within a PDF, which says that it has `height` rows.
+pub(crate) fn check_jpeg(file: &[u8], height: u16) -> Result<(), Error> {
+    let jpeg = codecs::Jpeg::with_height(file, Some(height))?;
+    jpeg.into_samples().map(drop)
 }
 
 impl Format {

@@ -3,11 +3,13 @@
 //! A PDF has no paragraphs, tables or superscripts, only glyphs and lines at positions. `canvas` records
 //! them, `marks` applies the lines that change a text, `notes` finds footnotes, `spans` joins glyphs,
 //! `grid` and `aligned` find tables, and `columns` and `layout` the order of reading. Positions are in
-//! points, from the top left. `paint` makes the picture of a scanned page.
+//! points, from the top left. `paint` makes the picture of a scanned page, if `complete` finds
+//! all of its data.
 
 mod aligned;
 mod canvas;
 mod columns;
+mod complete;
 mod fonts;
 mod forms;
 mod grid;

@@ -15,12 +15,12 @@ use zune_jpeg::zune_core::options::DecoderOptions;
 use zune_png::PngDecoder;
 
 use super::samples::Layout;
-use super::{Error, Format, Picture};
+use super::{Error, Format, Picture, entropy};
 
 /// A JPEG whose headers have been read and whose size is within the limits.
-pub(super) struct Jpeg<'a> {
+pub(super) struct Jpeg {
     pub size: Size,
-    decoder: JpegDecoder<ZCursor<&'a [u8]>>,
+    decoder: JpegDecoder<ZCursor<Vec<u8>>>,
 }
 
 pub(super) fn png(file: &[u8]) -> Result<Picture, Error> {
@@ -71,9 +71,15 @@ pub(super) fn bmp(file: &[u8]) -> Result<Picture, Error> {
     first_frame(Format::Bmp, BmpDecoder::new(Cursor::new(file)))
 }
 
-impl<'a> Jpeg<'a> {
-    pub fn open(file: &'a [u8]) -> Result<Self, Error> {
-        // Cameras leave stray bytes between headers, which harm no pixel.
+impl Jpeg {
+    pub fn open(file: &[u8]) -> Result<Self, Error> {
+        Self::with_height(file, None)
+    }
+
+    /// Reads no more rows than its container states.
+    pub fn with_height(file: &[u8], stated_height: Option<u16>) -> Result<Self, Error> {
+        let file = entropy::guarded(file, stated_height)?;
+        // Cameras write odd headers, which harm no pixel.
         let options = any_size().set_strict_mode(false);
         let mut decoder = JpegDecoder::new_with_options(ZCursor::new(file), options);
         decoder.decode_headers().map_err(Self::refusal)?;

@@ -94,6 +94,22 @@ fn a_scan_that_is_cut_off_within_a_pdf_is_refused() {
 }
 
 #[test]
+fn a_scan_in_any_coding_is_refused_without_the_end_of_its_last_picture_or_mask() {
+    let is_read = |case: &Case| {
+        let mut file = case.file.clone();
+        let end = file.windows(10).rposition(|seen| seen == b"\nendstream");
+        // The blanks keep the other objects in their places.
+        let tail = &mut file[end.unwrap() - 40..][..50];
+        tail[..40].fill(b' ');
+        tail.rotate_left(40);
+        scan::picture(&file, 1).is_ok()
+    };
+    let read = cases("scans.txt").into_iter().filter(is_read);
+    let names: Vec<_> = read.map(|case| case.name).collect();
+    assert!(names.is_empty(), "{names:?}");
+}
+
+#[test]
 fn a_file_that_is_cut_off_is_refused_unless_all_of_its_pixels_are_there() {
     let wrong = |case: &Case| {
         let lengths = (0..case.file.len()).rev();
@@ -113,6 +129,33 @@ fn a_jpeg_with_a_hole_is_refused_although_it_has_its_end() {
         let mut file = golden(name);
         file.drain(file.len() - 40..file.len() - 2);
         assert!(refusal(&file).contains("damaged or cut off"), "{name}");
+    }
+}
+
+#[test]
+fn a_jpeg_without_one_of_its_restart_intervals_is_refused() {
+    let mut file = golden("restarts.jpg");
+    let place = |marker| file.windows(2).rposition(|seen| seen == [0xff, marker]);
+    file.drain(place(0xd2).unwrap()..place(0xd3).unwrap());
+    assert!(refusal(&file).contains("damaged or cut off"));
+}
+
+#[test]
+fn a_progressive_jpeg_without_its_last_scan_is_refused() {
+    let mut file = golden("progressive.jpg");
+    let scan = file.windows(2).rposition(|seen| seen == b"\xff\xda");
+    file.drain(scan.unwrap()..file.len() - 2);
+    assert!(refusal(&file).contains("damaged or cut off"));
+}
+
+#[test]
+fn a_jpeg_in_a_pdf_may_lack_its_end_and_its_height() {
+    let file = golden("L.jpg");
+    check_jpeg(&file[..file.len() - 2], 21).unwrap();
+    for height in [[0; 2], [0xff; 2]] {
+        let mut file = patched("L.jpg", b"\xff\xc0", 5, &height);
+        file.splice(file.len() - 2.., *b"\xff\xdc\0\x04\0\x15\xff\xd9");
+        check_jpeg(&file, 21).unwrap();
     }
 }
 

@@ -255,10 +255,12 @@ impl<'a> Directory<'a> {
     /// The size at which its pixels are square. A fax has 204 dots an inch across, and 98, 196 or 391 down.
     fn shown_size(&mut self, size: Size) -> Result<Size, Error> {
         let mut resolution = |tag| match self.tags.find_tag(tag) {
-            Ok(Some(Value::Rational(dots, length))) => f64::from(dots) / f64::from(length),
-            _ => f64::NAN,
+            Ok(Some(Value::Rational(dots, length))) => Ok(f64::from(dots) / f64::from(length)),
+            // The value lies beyond the end of the file.
+            Err(error @ ::tiff::TiffError::IoError(_)) => Err(error),
+            _ => Ok(f64::NAN),
         };
-        let ratio = resolution(Tag::XResolution) / resolution(Tag::YResolution);
+        let ratio = resolution(Tag::XResolution)? / resolution(Tag::YResolution)?;
         // A greater difference is a mistake in the tags.
         let stretch = |length: u32, factor: f64| match (1.1..=4.5).contains(&factor) {
             true => (f64::from(length) * factor).round() as u32,

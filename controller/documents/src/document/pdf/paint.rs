@@ -17,8 +17,9 @@ use hayro_interpret::{
 use izar_common::image::Size;
 use tiny_skia as skia;
 
+use super::complete::is_complete;
 use crate::document::scan::PAGE_PIXELS;
-use crate::image::{PIXELS, Picture};
+use crate::image::Picture;
 
 /// The most pixels for a point, which a small page gets: 300 dots an inch.
 const FINEST: f64 = 300.0 / 72.0;
@@ -132,7 +133,8 @@ impl<'a> Device<'a> for Painter {
         let hint = Some((shown.0.ceil() as u32, shown.1.ceil() as u32));
         let mut pixels = None;
         match image {
-            _ if area.area() > PIXELS as f64 => {}
+            Image::Raster(raster) if !is_complete(raster.stream()) => {}
+            Image::Stencil(stencil) if !is_complete(stencil.stream()) => {}
             Image::Raster(raster) => raster.with_rgba(
                 |colours, alpha| pixels = combine(picture(colours), alpha, shown),
                 hint,
