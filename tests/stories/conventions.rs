@@ -169,7 +169,14 @@ fn each_library_has_one_home() {
         ),
         ("icu_properties", &["controller/state/src/filter/fold"]),
         ("cryptoki", &["controller/cluster/src/kms/pkcs11"]),
-        ("moka", &["controller/inference/src/cache"]),
+        (
+            "moka",
+            &[
+                "controller/inference/src/cache",
+                "controller/inference/src/decoded",
+                "agent/src/link/pixels",
+            ],
+        ),
         ("redis", &["controller/inference/src/cache/remote"]),
         ("multer", &["controller/gateway/src/form"]),
         ("pulldown_cmark", &["controller/documents/src/document"]),

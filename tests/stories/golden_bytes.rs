@@ -126,6 +126,8 @@ fn no_message_is_without_golden_bytes() {
         "KeyRequest",
         "KeyReply",
         "Submit",
+        "Lacking",
+        "Part",
         "JobEvent",
         "Resume",
         "Resumed",

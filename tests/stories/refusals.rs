@@ -241,11 +241,12 @@ fn a_prompt_longer_than_the_context_is_400_with_both_numbers(client: &Client) {
 /// Announces more than the limit but sends only a little; the response arrives nevertheless.
 fn a_large_body_is_413_before_it_is_read(client: &Client) {
     const LIMIT: usize = 4 << 20;
+    const WITH_IMAGES: usize = 32 << 20;
     let mut connection = client.connect().unwrap();
     let key = client.key().expect("this client has a key");
     let head = format!(
         "POST {CHAT} HTTP/1.1\r\nhost: izar\r\nauthorization: Bearer {key}\r\ncontent-length: {}\r\n\r\n{{\"model\": ",
-        LIMIT + 1
+        WITH_IMAGES + 1
     );
     connection.write_all(head.as_bytes()).unwrap();
     connection.flush().unwrap();

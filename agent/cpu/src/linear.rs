@@ -553,8 +553,14 @@ mod tests {
                     .into_iter()
                     .zip(sizes)
                 {
+                    // Eight equal inputs are rounded to 5 bits.
+                    let error = if format == Format::Int8 {
+                        4096.0 / 62.0
+                    } else {
+                        1e-2
+                    };
                     assert!(
-                        (y - 32.0 * weight * size).abs() < 1e-2,
+                        (y - 32.0 * weight * size).abs() < error,
                         "{format:?} {isa:?} {y}"
                     );
                 }
@@ -603,7 +609,7 @@ mod tests {
         });
         assert_eq!(
             sums,
-            [2482632064, 560649471, 0],
+            [2482632064, 560649471, 1892704006],
             "if this is intended, raise `izar_kernels::KERNELS`"
         );
     }

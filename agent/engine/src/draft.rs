@@ -207,6 +207,13 @@ impl Drafter {
         drawn: &[Drawn],
         seconds: f64,
     ) -> Report {
+        if self
+            .answers
+            .values()
+            .all(|answer| answer.guesses.is_empty())
+        {
+            self.acceptance.age();
+        }
         for (id, drawn) in drawn {
             if let Ok(drawn) = drawn {
                 let answer = answer(&mut self.answers, id);
@@ -378,7 +385,7 @@ impl Answer {
     fn push(&mut self, token: Token, worker: &mut Acceptance) {
         self.tokens.push(token);
         if self.guesses.is_empty() {
-            return;
+            return self.acceptance.age();
         }
         let guess = self.guesses.remove(0);
         for acceptance in [&mut self.acceptance, worker] {

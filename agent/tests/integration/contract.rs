@@ -39,7 +39,7 @@ fn folders() -> Vec<PathBuf> {
         .filter(|folder| folder.join("golden.json").exists())
         .collect();
     folders.sort();
-    assert_eq!(folders.len(), 18);
+    assert_eq!(folders.len(), 19);
     folders
 }
 

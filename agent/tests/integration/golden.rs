@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::{Class, Job, JobEvent, Logprobs, Sampling, Task, Token};
 use izar_common::id::{DeploymentId, Hash, TurnId};
+use izar_common::wire::agent::Activations;
 use izar_engine::executor::Executor;
 use izar_engine::sampler::Grammars;
 use izar_engine::{Engine, Lm, State};
@@ -252,28 +253,30 @@ fn quantized_formats_stay_within_their_bounds() {
 /// Any rounding can change which keys an indexer chooses, so the median position counts. The bounds are
 /// those in `docs/performance.md`.
 fn check_typical_errors(folder: &Path, prompt: &[Token]) {
-    let rows = |format, cache| {
+    let rows = |format, cache, activations| {
         let options = Options {
             format,
             cache,
+            activations,
             ..exact(izar_kernels::Path::Kernels(Isa::best()))
         };
         step(load(folder, &options).model.as_mut(), &[(0, 0, prompt)]).remove(0)
     };
-    let exact = rows(Format::F32, CacheFormat::F32);
-    for (format, bound) in [
-        (Format::F16, 0.01),
-        (Format::Int8, 0.2),
-        (Format::Int4, 0.8),
+    let exact = rows(Format::F32, CacheFormat::F32, Activations::Auto);
+    for (format, activations, bound) in [
+        (Format::F16, Activations::Auto, 0.01),
+        (Format::Int8, Activations::Int16, 0.2),
+        (Format::Int8, Activations::Auto, 0.35),
+        (Format::Int4, Activations::Auto, 0.8),
     ] {
-        let mut errors: Vec<_> = rows(format, CacheFormat::F16)
+        let mut errors: Vec<_> = rows(format, CacheFormat::F16, activations)
             .iter()
             .zip(&exact)
             .map(|(got, exact)| distance(got, exact))
             .collect();
         errors.sort_by(f32::total_cmp);
         let (name, median) = (folder.display(), errors[errors.len() / 2]);
-        println!("{name} {format:?}: {median}");
+        println!("{name} {format:?} {activations:?}: {median}");
         assert!(median < bound, "{name} {format:?}: {median}");
     }
 }

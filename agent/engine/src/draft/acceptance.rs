@@ -12,7 +12,10 @@ const FIRST_RATE: f64 = 0.7;
 const WEIGHT: f64 = 8.0;
 
 /// Each outcome weighs this much less with each later one of its class.
-const FADE: f64 = 0.98;
+const FADE: f64 = 0.99;
+
+/// And with each step that has none, so that a draft that was given up is tried again.
+const AGEING: f64 = 0.9998;
 
 /// Recent outcomes of proposals whose predecessors were all accepted.
 #[derive(Debug, Clone, Default)]
@@ -30,6 +33,13 @@ impl Acceptance {
             let outcomes = &mut self.0[class];
             outcomes.accepted = outcomes.accepted * FADE + f64::from(u8::from(is_accepted));
             outcomes.all = outcomes.all * FADE + 1.0;
+        }
+    }
+
+    pub fn age(&mut self) {
+        for outcomes in &mut self.0 {
+            outcomes.accepted *= AGEING;
+            outcomes.all *= AGEING;
         }
     }
 

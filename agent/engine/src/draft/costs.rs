@@ -17,13 +17,16 @@ const BALANCE_ROWS: f64 = 8.0;
 
 /// The variance of an exponent at first, and what it gains with each measurement, since machines change.
 const FIRST_VARIANCE: f64 = 0.2;
-const DRIFT: f64 = 0.0002;
+const DRIFT: f64 = 0.00005;
 
 /// The variance of the logarithm of a measured ratio.
 const NOISE: f64 = 0.005;
 
-/// The largest surprise that counts, as a logarithm. A longer step was probably interrupted.
-const SURPRISE: f64 = 0.7;
+/// The largest surprise that counts in full, in standard deviations.
+const DEVIATIONS: f64 = 2.0;
+
+/// A step that takes this many times as long as expected was probably interrupted.
+const STALL: f64 = 2.0;
 
 /// One more row can begin a tile, and then costs more than its share.
 const MOST_EXPONENT: f64 = 4.0;
@@ -35,6 +38,8 @@ pub struct Costs {
     variances: [f64; RANGES.len()],
     /// The rows and the seconds of the last step.
     last: Option<(usize, f64)>,
+    /// The highest range that was measured.
+    highest: usize,
 }
 
 impl Default for Costs {
@@ -43,6 +48,7 @@ impl Default for Costs {
             exponents: RANGES.map(|rows| rows as f64 / (rows as f64 + BALANCE_ROWS)),
             variances: [FIRST_VARIANCE; RANGES.len()],
             last: None,
+            highest: 0,
         }
     }
 }
@@ -72,17 +78,33 @@ impl Costs {
             return self.restart(rows, seconds);
         };
         let expected = self.seconds(rows);
-        let surprise = (seconds / expected).ln().clamp(-SURPRISE, SURPRISE);
         let spans = spans(last, rows);
         let terms = spans.iter().zip(self.variances);
         let total = NOISE + terms.map(|(span, v)| span * span * v).sum::<f64>();
+        let surprise = (seconds / expected).ln();
+        // An outlier counts as a noisier measurement.
+        let total = total.max(total.sqrt() * surprise.abs() / DEVIATIONS);
         for (range, span) in spans.into_iter().enumerate() {
             let (exponent, variance) = (&mut self.exponents[range], &mut self.variances[range]);
             let gain = *variance * span / total;
             *exponent = (*exponent + gain * surprise).clamp(0.0, MOST_EXPONENT);
             *variance = (*variance * (1.0 - gain * span) + DRIFT).min(FIRST_VARIANCE);
         }
-        self.restart(rows, seconds.min(self.seconds(rows) * SURPRISE.exp()));
+        if let Some(range) = spans.iter().rposition(|span| *span != 0.0) {
+            self.highest = self.highest.max(range);
+            self.extrapolate();
+        }
+        self.restart(rows, seconds.min(self.seconds(rows) * STALL));
+    }
+
+    /// Continues the highest measured range, as if each further row took the same time. Otherwise a card
+    /// would never try steps that the first guess makes seem too long.
+    fn extrapolate(&mut self) {
+        let (rows, exponent) = (RANGES[self.highest] as f64, self.exponents[self.highest]);
+        let balance = rows * (1.0 / exponent.clamp(0.1, 1.0) - 1.0);
+        for (exponent, rows) in self.exponents.iter_mut().zip(RANGES).skip(self.highest + 1) {
+            *exponent = rows as f64 / (rows as f64 + balance);
+        }
     }
 }
 

@@ -291,6 +291,9 @@ mod tests {
                     }
                 }
                 let proposed = counts.iter().sum();
+                if proposed == 0 {
+                    self.acceptance.age();
+                }
                 let seconds = (self.step)((answers + proposed) as f64);
                 let stall = if self.random() < 0.01 { 5.0 } else { 1.0 };
                 let noise = stall * (0.95 + self.random() / 10.0);

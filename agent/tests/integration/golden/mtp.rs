@@ -305,6 +305,6 @@ fn draft_layers_take_the_calculated_memory_and_only_when_they_are_used() {
         // In such small layers, norms and the padding of narrow matrices are noticeable.
         let ratio = calculated as f64 / loaded as f64;
         assert!((0.8..1.2).contains(&ratio), "{}: {ratio}", folder.display());
-        assert!(with.blocks <= without.blocks && without.draft_tokens == 0);
+        assert!(with.draft_tokens > 0 && without.draft_tokens == 0);
     }
 }

@@ -72,7 +72,7 @@ fn what_is_not_supported_is_refused_by_its_key() {
     assert!(refused("layer_types", json!(["sliding_attention"])).contains("`layer_types`"));
     assert!(
         refused("model_type", json!("mamba"))
-            .contains("supported are llama, qwen2, qwen3, qwen3_moe, qwen3_5")
+            .contains("supported are llama, qwen2, qwen3, qwen3_vl, qwen3_moe")
     );
     assert!(
         refused("rope_scaling", json!({"type": "ntk", "factor": 2}))
