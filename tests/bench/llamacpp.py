@@ -20,7 +20,7 @@ PACKAGES = ["llama-cpp-python==0.3.36", "gguf==0.19.0"]
 
 # The default options, except for the CPU: all instruction sets of this machine, and no BLAS, which is slower for
 # quantized weights.
-CMAKE_ARGS = "-DGGML_NATIVE=ON -DGGML_BLAS=OFF -DGGML_OPENMP=ON -DLLAVA_BUILD=OFF"
+CMAKE_ARGS = "-DGGML_NATIVE=ON -DGGML_BLAS=OFF -DGGML_OPENMP=ON -DLLAVA_BUILD=ON"
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 

@@ -63,9 +63,8 @@ class Sighted(Cluster):
         return self.enterContext(client)
 
     def metric(self, name):
-        headers = {"Authorization": f"Bearer {self.ready['key']}"}
-        lines = self.http.get(f"{self.endpoints[0]}/metrics", headers=headers).text.splitlines()
-        return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
+        [value] = [one["value"] for one in self.izar("metrics")["metrics"] if one["name"] == name]
+        return value
 
 
 class Dialects(Sighted):

@@ -145,7 +145,7 @@ class Scans(Cluster):
         store = create(client)
         file = client.files.create(file=pdf(*[PICTURE] * 30), purpose="assistants")
         client.vector_stores.files.create(store.id, file_id=file.id)
-        until(lambda: "eyes" in json.dumps(self.izar("audit --project slow", other)))
+        until(lambda: "eyes" in json.dumps(self.izar("audit search --project slow", other)))
         self.kill(leader)
         self.assertEqual(client.vector_stores.files.retrieve(file.id, vector_store_id=store.id).status, "in_progress")
         done = client.vector_stores.files.poll(file.id, vector_store_id=store.id)

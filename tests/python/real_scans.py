@@ -1,4 +1,4 @@
-"""The acceptance of scans, with the real SmolVLM that `izar dev --vision` serves."""
+"""Scans with the real SmolVLM that `izar dev --vision` serves. `.ci/run --long clients` runs this."""
 
 import subprocess
 
