@@ -85,19 +85,21 @@ class Izar:
         answer = self.client.chat.completions.create(messages=messages, max_tokens=tokens, **self.options)
         return answer.usage.prompt_tokens, answer.choices[0].message.content
 
-    def longest_pause(self, messages: list[dict[str, Any]]) -> float:
-        """The longest time between two tokens of another stream, while `messages` are answered."""
-        endless = {"prompt": "1, 2, 3,", "max_tokens": 8000, "logprobs": 0, "extra_body": {"ignore_eos": True}}
-        asking, times = threading.Thread(target=self.ask, args=[messages]), []
-        with self.client.completions.create(stream=True, **endless, **self.options) as stream:
-            for _ in stream:
-                times.append(time.perf_counter())
-                if len(times) == 1:
-                    asking.start()
-                elif not asking.is_alive():
-                    break
-        asking.join()
-        return max(after - before for before, after in itertools.pairwise(times))
+    def pauses(self, messages: list[dict[str, Any]]) -> list[float]:
+        """The times between the tokens of other streams while `messages` are answered, the longest last."""
+        # Short ones, because steps grow with their context.
+        other = {"prompt": "1, 2, 3,", "max_tokens": 200, "logprobs": 0, "extra_body": {"ignore_eos": True}}
+        asking = threading.Thread(target=self.ask, args=[messages])
+        pauses: list[float] = []
+        while not pauses or asking.is_alive():
+            times = []
+            with self.client.completions.create(stream=True, **other, **self.options) as stream:
+                for _ in stream:
+                    times.append(time.perf_counter())
+                    if not pauses and len(times) == 10:
+                        asking.start()
+            pauses += (after - before for before, after in itertools.pairwise(times))
+        return sorted(pauses)
 
 
 @contextlib.contextmanager
@@ -126,9 +128,10 @@ def measure(izar: Izar, reference: Transformers, options: argparse.Namespace) ->
         row["llama.cpp"] = llama_cpp(options.gguf, url)
     row["first question"] = seconds(izar.ask, chat(url))
     row["second question"] = seconds(izar.ask, chat(url, "Which number is there?"))
-    row["pause beside an image"] = izar.longest_pause(chat(picture(*options.size)))
     digits = "".join(random.choices("0123456789", k=izar.ask(chat(url))[0]))
-    row["pause beside as many tokens of text"] = izar.longest_pause([{"role": "user", "content": digits}])
+    for name, messages in (("text", [{"role": "user", "content": digits}]), ("image", chat(picture(*options.size)))):
+        pauses = izar.pauses(messages)
+        row[f"p99 pause beside {name}"], row[f"longest pause beside {name}"] = pauses[len(pauses) * 99 // 100], pauses[-1]
     return row
 
 
@@ -159,7 +162,9 @@ def main() -> None:
     faster = min(row["transformers"], row.get("llama.cpp", row["transformers"]))
     print(f"{row['first question'] / faster:8.3f} x  first question / the faster of the others")
     print(f"{row['second question'] / row['first question']:8.3f} x  second / first question")
-    print(f"{row['pause beside an image'] / row['pause beside as many tokens of text']:8.3f} x  pause, image / text")
+    for pause in ("p99 pause", "longest pause"):
+        ratio = row[f"{pause} beside image"] / row[f"{pause} beside text"]
+        print(f"{ratio:8.3f} x  {pause}, beside an image / beside as many tokens of text")
 
 
 if __name__ == "__main__":

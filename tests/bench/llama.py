@@ -2,7 +2,7 @@
 
     cargo build --release && python3 tests/bench/llama.py                # the small model
     python3 tests/bench/llama.py --model shape.gguf --formats Q4_0       # another, see make_gguf.py
-    python3 tests/bench/llama.py --model FOLDER --prompt 4096 --batch 0  # a larger SmolLM2, prefill only
+    python3 tests/bench/llama.py --model FOLDER --prompt 512 --batch 0   # a larger SmolLM2, prefill only
 
 llama.cpp runs under its best conditions: a native build; flash attention and a joint cache switched on or off, whichever is
 fastest (determined for each figure before the measurement, with the first file or two of its layers); and no sampling in its times (the JSON

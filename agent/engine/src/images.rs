@@ -185,7 +185,7 @@ impl Encoder {
     }
 
     /// Encodes a part of an image, and forgets any other. `beside` is how long the tokens of the same step
-    /// took. Encoding takes as long again, so answers slow down as much as beside a long prompt.
+    /// took. Encoding takes at most as long again, so answers slow down no more than beside a long prompt.
     pub fn advance(
         &mut self,
         order: Order,
@@ -201,6 +201,7 @@ impl Encoder {
         };
         let mut context = Context::from_waker(Waker::noop());
         loop {
+            let begun = Instant::now();
             if let Poll::Ready(result) = encoding.as_mut().poll(&mut context) {
                 let fits = |features: Features| match features.values.len() == rows * features.width
                 {
@@ -209,7 +210,8 @@ impl Encoder {
                 };
                 return Some((key, result.and_then(fits)));
             }
-            if stop.load(Relaxed) || Instant::now() >= until {
+            // The next piece would take about as long as this one.
+            if stop.load(Relaxed) || Instant::now() + begun.elapsed() >= until {
                 self.running = Some((key, encoding));
                 return None;
             }

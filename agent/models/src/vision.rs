@@ -25,9 +25,9 @@ use crate::images::{Tower, pause};
 use crate::{Error, Options};
 use reader::Reader;
 
-/// The multiply-adds of a piece: about 10 ms on two cores, and no longer on a card.
-const PIECE: usize = 1300 << 20;
-const CARD_PIECE: usize = 64 * PIECE;
+/// The multiply-adds of a piece: about 4 ms on two cores, and no longer on a card.
+const PIECE: usize = 325 << 20;
+const CARD_PIECE: usize = 256 * PIECE;
 
 /// Kernels take this many rows at once.
 const ROWS: usize = 32;
