@@ -131,7 +131,10 @@ def measure(izar: Izar, reference: Transformers, options: argparse.Namespace) ->
     digits = "".join(random.choices("0123456789", k=izar.ask(chat(url))[0]))
     for name, messages in (("text", [{"role": "user", "content": digits}]), ("image", chat(picture(*options.size)))):
         pauses = izar.pauses(messages)
-        row[f"p99 pause beside {name}"], row[f"longest pause beside {name}"] = pauses[len(pauses) * 99 // 100], pauses[-1]
+        row[f"p99 pause beside {name}"], row[f"longest pause beside {name}"] = (
+            pauses[len(pauses) * 99 // 100],
+            pauses[-1],
+        )
     return row
 
 

@@ -111,7 +111,10 @@ def main() -> None:
         path.with_suffix(".part").rename(path)
     theirs = llama.Llama(path, options, {})
     rounds = [
-        [llama.izar(options.izar, path, "int4", options)[0], *(their_round(theirs, options, flash) for flash in (True, False))]
+        [
+            llama.izar(options.izar, path, "int4", options)[0],
+            *(their_round(theirs, options, flash) for flash in (True, False)),
+        ]
         for _ in range(options.rounds)
     ]
     ours, *variants = map(llama.medians, zip(*rounds, strict=True))

@@ -140,7 +140,12 @@ def tiff_cases(rgb: Image.Image, rgba: Image.Image) -> Iterator[Case]:
     deep = samples.astype(np.uint16) * 256 + samples // 2 + 64
     yield "subsampled-jpeg.tif", tiff(samples, compression="jpeg", subsampling=(2, 2)), LOSSY, None
     yield "tiles.tif", tiff(samples, tile=(16, 16), compression="lzw", predictor=True), 0, None
-    yield "planes.tif", tiff(samples.transpose(2, 0, 1), photometric="rgb", planarconfig="separate", rowsperstrip=8), 0, None
+    yield (
+        "planes.tif",
+        tiff(samples.transpose(2, 0, 1), photometric="rgb", planarconfig="separate", rowsperstrip=8),
+        0,
+        None,
+    )
     yield "16-little.tif", tiff(deep, compression="zlib", predictor=True), 0, rgb
     yield "16-big.tif", tiff(deep, compression="zlib", byteorder=">", bigtiff=True), 0, rgb
     yield "white-is-zero.tif", tiff(255 - np.asarray(grey), photometric="miniswhite"), 0, None
@@ -213,7 +218,12 @@ def scan_cases(rgb: Image.Image) -> Iterator[Case]:
     # Copiers save the text as a mask for a coarse layer of ink, over a background.
     ink = Image.new("RGB", (2, 2), "navy")
     layers = [deflated(rgb), deflated(ink, "/SMask 7 0 R"), deflated(page)]
-    yield "layers.pdf", pdf(whole + whole.replace("P0", "P1"), layers), 1, Image.composite(ink.resize(rgb.size), rgb, page)
+    yield (
+        "layers.pdf",
+        pdf(whole + whole.replace("P0", "P1"), layers),
+        1,
+        Image.composite(ink.resize(rgb.size), rgb, page),
+    )
     covered = rgb.copy()
     covered.paste("black", (0, 4, WIDTH, 16))
     yield "black-bar.pdf", pdf(f"{whole} 0 5 {WIDTH} 12 re f", [deflated(rgb)]), 1, covered

@@ -48,8 +48,15 @@ class Drafts(Cluster):
                 self.deploy(model, "same", f"{options} --draft {draft}")
                 until(lambda: len(self.izar("models list")["deployments"][-1]["workers"]) == 1)
                 answer = self.api.completions.create(model="same", max_tokens=200, **ASK)
-                stopped = self.api.completions.create(model="same", max_tokens=200, stop=answer.choices[0].text[-8:], **ASK)
-                answers[draft] = (answer.choices, answer.system_fingerprint, stopped.choices, stopped.usage.total_tokens)
+                stopped = self.api.completions.create(
+                    model="same", max_tokens=200, stop=answer.choices[0].text[-8:], **ASK
+                )
+                answers[draft] = (
+                    answer.choices,
+                    answer.system_fingerprint,
+                    stopped.choices,
+                    stopped.usage.total_tokens,
+                )
                 self.assertEqual(answers[draft], answers["none"], draft)
                 accepted = stopped.usage.completion_tokens_details.accepted_prediction_tokens
                 self.assertLessEqual(accepted or 0, stopped.usage.completion_tokens)
@@ -62,7 +69,11 @@ class Drafts(Cluster):
             counts = {"accepted": details.accepted_prediction_tokens, "rejected": details.rejected_prediction_tokens}
             self.assertEqual(story["drafted"], counts)
         samples = self.izar("metrics")["metrics"]
-        accepted = [one for one in samples if one["name"] == "izar_draft_tokens_total" and one["labels"]["outcome"] == "accepted"]
+        accepted = [
+            one
+            for one in samples
+            if one["name"] == "izar_draft_tokens_total" and one["labels"]["outcome"] == "accepted"
+        ]
         self.assertGreater(sum(one["value"] for one in accepted if one["labels"]["deployment"] == "same"), 200)
 
     def test_a_stream_moves_between_a_drafting_and_a_plain_worker(self):

@@ -159,7 +159,9 @@ class Dialects(Sighted):
             self.chat(noise(1), model="echo")
 
         first = respond(self.api, noise(1))
-        later = self.api.responses.with_raw_response.create(model="echo", input="a", previous_response_id=first.id, max_output_tokens=16)
+        later = self.api.responses.with_raw_response.create(
+            model="echo", input="a", previous_response_id=first.id, max_output_tokens=16
+        )
         self.assertEqual(later.headers["x-izar-omitted"], "history=image")
 
     def test_a_client_cannot_write_a_placeholder(self):

@@ -21,7 +21,6 @@ class RealScans(Cluster):
         self.assertNotIn(b"penicillin", (EXAMPLES / "referral.pdf").read_bytes())
         self.assertEqual(found(client, store, "penicillin"), ["referral.pdf"])
         shown = self.run_izar("knowledge", "search", "post", "penicillin")
-        print(shown)
         self.assertIn("referral.pdf, page 1, read by smolvlm-256m", shown)
 
         self.run_izar("knowledge", "remove", "post", "referral.pdf")
