@@ -246,6 +246,10 @@ def main() -> None:
             lines.append(f"{name} {expected} {tolerance}\n")
         (FOLDER / index).write_text("".join(lines))
 
+    twelve_bits = Image.fromarray(np.asarray(rgb.convert("L")).astype(np.uint16) * 16)
+    for suffix in ("png", "tif"):
+        twelve_bits.save(FOLDER / f"12-in-16.{suffix}")
+
     more_pages = [Image.new("1", page.size, "white"), page.rotate(180)]
     page.save(FOLDER / "three-pages.tif", compression="group4", save_all=True, append_images=more_pages)
     for name, coding, picture, data in [

@@ -41,6 +41,8 @@ pub(crate) enum Format {
 pub enum Error {
     #[error("the file is no PNG, JPEG, WebP, GIF, BMP or TIFF image")]
     Unknown,
+    #[error("the file is empty")]
+    Empty,
     #[error("the file is {0}, which is not read; convert it to PNG or JPEG")]
     Unsupported(&'static str),
     #[error("the file is an SVG drawing, which is not read; convert it to PNG")]
@@ -62,6 +64,8 @@ pub enum Error {
     Pixels(Size),
     #[error("the image has more than 512 MiB of samples; scale it down, or save it with 8 bits")]
     Samples,
+    #[error("the image uses at most 12 of its 16 bits, so it looks blank; stretch its levels first")]
+    Dark,
     #[error("the TIFF has {0} pages; send each as an image, or add the file to a knowledge base")]
     Pages(u32),
 }
@@ -143,6 +147,8 @@ impl Format {
             Err(Error::Pdf)
         } else if file.windows(4).take(1024).any(|bytes| bytes == b"<svg") {
             Err(Error::Svg)
+        } else if file.is_empty() {
+            Err(Error::Empty)
         } else {
             Err(Error::Unknown)
         }

@@ -42,7 +42,7 @@ pub(super) fn png(file: &[u8]) -> Result<Picture, Error> {
     let orientation = orientation(info.exif.as_ref());
     let mut samples = vec![0; size.pixels() * layout.channels * depth.size_of()];
     decoder.decode_into(&mut samples).map_err(damaged)?;
-    Ok(layout.picture(size, samples).upright(orientation))
+    layout.check_levels(layout.picture(size, samples).upright(orientation))
 }
 
 /// Four channels count as inverted, as Adobe's programs save them and browsers read them.

@@ -2,7 +2,10 @@
 
 use izar_common::image::Size;
 
-use super::Picture;
+use super::{Error, Picture};
+
+/// What the largest sample of 12 bits becomes if it is stored in 16.
+const TWELVE_BITS: u8 = 16;
 
 /// What the samples of a pixel mean.
 pub(super) struct Layout {
@@ -66,6 +69,16 @@ impl Layout {
         let mut rgb = vec![0; 3 * size.pixels()];
         self.convert(&samples, &mut rgb);
         Picture { size, rgb }
+    }
+
+    /// Refuses what medical devices often save: 10 or 12 bits in samples of 16. Which of them is unknown.
+    pub fn check_levels(&self, picture: Picture) -> Result<Picture, Error> {
+        let flip = if matches!(self.colour, Colour::WhiteIsZero) { 255 } else { 0 };
+        let largest = || picture.rgb.iter().map(|level| level ^ flip).max();
+        match self.bits == 16 && matches!(largest(), Some(1..=TWELVE_BITS)) {
+            true => Err(Error::Dark),
+            false => Ok(picture),
+        }
     }
 
     /// Fills `rgb` from the first pixels of `samples`. Panics if there are too few.

@@ -66,6 +66,13 @@ fn patched(name: &str, mark: &[u8], skip: usize, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+fn twelve_bits_in_sixteen_are_refused() {
+    for name in ["12-in-16.png", "12-in-16.tif"] {
+        assert!(refusal(&golden(name)).contains("12 of its 16 bits"), "{name}");
+    }
+}
+
+#[test]
 fn every_kind_of_file_has_the_pixels_that_pillow_sees() {
     let wrong = |case: &Case| match decode(&case.file) {
         Ok(picture) => case.mismatch(&picture),
@@ -238,7 +245,7 @@ fn other_formats_are_refused_by_name() {
         (b"<?xml version='1.0'?>\n<svg xmlns=''/>", "an SVG drawing"),
         (b"%PDF-1.7\n", "a PDF"),
         (b"BMI is weight by height squared", "no PNG, JPEG"),
-        (b"", "no PNG, JPEG"),
+        (b"", "is empty"),
     ] {
         assert!(
             refusal(file).starts_with(&format!("the file is {name}")),

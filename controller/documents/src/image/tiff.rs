@@ -116,7 +116,7 @@ impl<'a> Directory<'a> {
                 layout.convert(row, &mut rgb[3 * (y * width + left)..][..3 * columns]);
             }
         }
-        Ok(Picture { size, rgb })
+        layout.check_levels(Picture { size, rgb })
     }
 
     fn layout(&mut self) -> Result<Layout, Error> {
