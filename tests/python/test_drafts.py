@@ -6,6 +6,7 @@ import shutil
 import signal
 from unittest import mock
 
+import openai
 from cluster import Cluster, until
 from test_deepseek import GOLDEN, edit
 
@@ -110,6 +111,21 @@ class Drafts(Cluster):
         self.assertIn("kept", self.fails("models remove small"))
         self.izar("models undeploy kept")
         until(lambda: self.izar("models remove small"))
+
+    def test_a_draft_model_keeps_a_default_context_and_shares_a_stated_cache(self):
+        self.addCleanup(self.izar, "models undeploy long")
+        folder = shutil.copytree(GOLDEN / "llama", self.folder / "long")
+        edit(folder / "config.json", lambda config: config.update(max_position_embeddings=3 << 19))
+        self.izar(f"models import {folder} --name long")
+        self.izar("models deploy long --replicas 0")
+        changed = self.izar("models deploy long --draft llama")
+        self.assertEqual({one["setting"] for one in changed["changes"]}, {"draft", "cache_bytes"})
+        [note] = changed["notes"]
+        self.assertIn("hardly be faster", note)
+
+        self.izar("models deploy long --replicas 1 --cache-mib 1 --wait")
+        with self.assertRaisesRegex(openai.BadRequestError, "the context holds"):
+            self.api.completions.create(model="long", prompt=[5] * 4000)
 
     def test_a_draft_that_cannot_work_is_refused_with_the_reason(self):
         folder = shutil.copytree(GOLDEN / "llama", self.folder / "swapped")

@@ -212,8 +212,13 @@ impl Batcher {
         adapter: Option<Lora>,
     ) -> Option<JobEvent> {
         let failed = |reason: String, retryable| Some(JobEvent::Failed { reason, retryable });
-        if let Err(reason) = sequence::check(&job, &self.limits) {
-            return failed(reason, false);
+        match sequence::check(&job, &self.limits) {
+            Ok(()) => {}
+            // A controller knows the model's context, but not what a small cache leaves of it.
+            Err(reason) if job.prompt.len() >= self.limits.context => {
+                return Some(JobEvent::Refused { reason });
+            }
+            Err(reason) => return failed(reason, false),
         }
         if self.waiting.partition_point(|(s, _)| s.class <= job.class) >= WAITING_LIMIT {
             return failed(format!("{WAITING_LIMIT} jobs are already waiting"), true);

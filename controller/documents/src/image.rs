@@ -64,7 +64,9 @@ pub enum Error {
     Pixels(Size),
     #[error("the image has more than 512 MiB of samples; scale it down, or save it with 8 bits")]
     Samples,
-    #[error("the image uses at most 12 of its 16 bits, so it looks blank; stretch its levels first")]
+    #[error(
+        "the image uses at most 12 of its 16 bits, so it looks blank; stretch its levels first"
+    )]
     Dark,
     #[error("the TIFF has {0} pages; send each as an image, or add the file to a knowledge base")]
     Pages(u32),

@@ -81,7 +81,7 @@ pub enum Rejection {
     #[error("the tenant has reached its limit of {limit} recent idempotency keys")]
     ManyNames { limit: u64, retry_ms: u64 },
     #[error(
-        "revision {revision} is used by {deployment}; deploy another revision there or undeploy it first"
+        "revision {revision} is used by {deployment}; deploy another revision or draft there, or undeploy it first"
     )]
     ModelInUse {
         revision: Hash,

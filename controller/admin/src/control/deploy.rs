@@ -236,7 +236,8 @@ fn check_deployment(
     let open = Open {
         quant: is_ours && order.quant.is_none() && (is_new || loses_quant),
         split: is_auto || (is_new && order.split.is_none() && engine.device == Device::AnyCuda),
-        cache: is_new && order.cache_bytes.is_none(),
+        cache: order.cache_bytes.is_none()
+            && (is_new || was.is_some_and(|was| draft::resizes_cache(was, &engine, fleet))),
     };
     if open.quant {
         engine.quant = default_quant(model, &engine, fleet);
@@ -268,6 +269,7 @@ fn check_deployment(
         (deployment.engine, notes) = sizing::complete(config, fleet, &deployment, open, is_auto)?;
     }
     draft::check_layers(&deployment, was, fleet)?;
+    notes.extend(draft::size_note(&deployment, fleet));
     if let Some(was) = was {
         redeploy::check_intention(&order.model, was, &deployment, config)?;
     }

@@ -174,7 +174,11 @@ impl Gap {
                 "embedded files or objects that were not read",
                 "upload them separately",
             ),
-            Self::Pictures => ("pictures", "large pictures", "any text in them needs OCR; a `vision_model` reads only pages with little typed text"),
+            Self::Pictures => (
+                "pictures",
+                "large pictures",
+                "any text in them needs OCR; a `vision_model` reads only pages with little typed text",
+            ),
             Self::Comments => ("comments", "comments", LEFT_OUT),
             Self::Struck => ("struck_text", "struck-out characters", LEFT_OUT),
             Self::Hidden => ("hidden_text", "hidden characters", LEFT_OUT),

@@ -73,7 +73,11 @@ impl Layout {
 
     /// Refuses what medical devices often save: 10 or 12 bits in samples of 16. Which of them is unknown.
     pub fn check_levels(&self, picture: Picture) -> Result<Picture, Error> {
-        let flip = if matches!(self.colour, Colour::WhiteIsZero) { 255 } else { 0 };
+        let flip = if matches!(self.colour, Colour::WhiteIsZero) {
+            255
+        } else {
+            0
+        };
         let largest = || picture.rgb.iter().map(|level| level ^ flip).max();
         match self.bits == 16 && matches!(largest(), Some(1..=TWELVE_BITS)) {
             true => Err(Error::Dark),

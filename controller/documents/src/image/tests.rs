@@ -68,7 +68,10 @@ fn patched(name: &str, mark: &[u8], skip: usize, bytes: &[u8]) -> Vec<u8> {
 #[test]
 fn twelve_bits_in_sixteen_are_refused() {
     for name in ["12-in-16.png", "12-in-16.tif"] {
-        assert!(refusal(&golden(name)).contains("12 of its 16 bits"), "{name}");
+        assert!(
+            refusal(&golden(name)).contains("12 of its 16 bits"),
+            "{name}"
+        );
     }
 }
 

@@ -6,6 +6,7 @@ use izar_common::draft::Draft;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::level;
 use izar_scheduler::fleet::{Fleet, Unsized};
+use izar_scheduler::sizing::host_cache;
 use izar_state::{Config, Deployment, Model};
 use izar_text::Text;
 use tokio::time::{sleep, timeout};
@@ -48,7 +49,7 @@ pub fn choose(
     }
 }
 
-/// Refuses `mtp` unless a worker with these options can use the checkpoint's draft layers.
+/// Refuses `mtp` unless the checkpoint has draft layers that can be used.
 pub fn check_layers(
     now: &Deployment,
     was: Option<&Deployment>,
@@ -69,6 +70,22 @@ pub fn check_layers(
             "draft: the draft layers cannot be checked, because {why}; add --draft mtp once the model is served"
         ))),
     }
+}
+
+/// Whether the draft changes while the cache has its default size, which should still hold a full context.
+pub fn resizes_cache(was: &Deployment, engine: &EngineOptions, fleet: &Fleet) -> bool {
+    let footprint = fleet.footprint_with(&was.revision, &was.engine);
+    let default = footprint.map(|footprint| host_cache(&footprint, &was.engine, u64::MAX));
+    was.engine.draft != engine.draft && default == Some(was.engine.cache_bytes)
+}
+
+/// Says so if the draft model is too large to gain anything.
+pub fn size_note(now: &Deployment, fleet: &Fleet) -> Option<String> {
+    let bytes = |revision| Some(fleet.footprint(revision)?.weight_bytes(&now.engine));
+    let draft = now.engine.draft_model()?;
+    (bytes(&draft)? > bytes(&now.revision)? / 2).then(|| {
+        "the draft model has more than half the size of the model, so answers will hardly be faster; use a smaller one, or --draft ngram".to_owned()
+    })
 }
 
 /// The draft model after the order, if there is one.
@@ -134,6 +151,7 @@ fn parse(word: &str, config: &Config) -> Result<Option<Draft>, Error> {
         "none" => None,
         "ngram" => Some(Draft::Ngram),
         "mtp" => Some(Draft::Mtp),
+        "" => return Err(refused("it is empty; use ngram, mtp, none or a model")),
         name => {
             let unknown = |why| {
                 refused(&format!(
