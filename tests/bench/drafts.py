@@ -155,7 +155,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--streams", nargs="+", type=int, default=[1, 2, 4, 8, 16, 32])
     parser.add_argument("--tokens", type=int, default=96, help="the most of an answer; half as many under load")
-    parser.add_argument("--rounds", type=int, default=2, help="for each load")
+    parser.add_argument("--rounds", type=int, default=6, help="for each load")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="izar-drafts-") as folder:
         file = Path(folder) / "ready.json"
