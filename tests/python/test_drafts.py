@@ -115,9 +115,9 @@ class Drafts(Cluster):
     def test_a_draft_model_keeps_a_default_context_and_shares_a_stated_cache(self):
         self.addCleanup(self.izar, "models undeploy long")
         folder = shutil.copytree(GOLDEN / "llama", self.folder / "long")
-        edit(folder / "config.json", lambda config: config.update(max_position_embeddings=3 << 19))
+        edit(folder / "config.json", lambda config: config.update(max_position_embeddings=1 << 20))
         self.izar(f"models import {folder} --name long")
-        self.izar("models deploy long --replicas 0")
+        self.izar("models deploy long --replicas 0 --cache-type f32")
         changed = self.izar("models deploy long --draft llama")
         self.assertEqual({one["setting"] for one in changed["changes"]}, {"draft", "cache_bytes"})
         [note] = changed["notes"]

@@ -271,13 +271,13 @@ class Replicated(Sites):
         deploy(self)
         self.change("tenants set default --replicated strict")
         here, there = self.openai(at=A), self.openai(at=B)
-        first = respond(here, PHOTO, "What?")
+        first = respond(here, noise(0, 300, 300), "What?")
         with self.fault(cut=True):
             later = [respond(api, "And?", previous_response_id=first.id, store=False) for api in (here, there)]
         self.assertEqual(*map(outcome, later))
 
         folder = self.config(B).parent
         parts = sealed_texts(folder)
-        self.assertEqual(len(parts), 7)
+        self.assertEqual(len(parts), 3)
         here.responses.delete(first.id)
         until(lambda: not sealed_texts(folder) & parts)

@@ -246,11 +246,13 @@ impl Turn {
         }
         totals.course.total_ms = self.request.ctx.at.elapsed().as_millis() as u32;
 
+        // A tenant's setting applies only while the request still has its exchange.
+        let replication = self.request.replication();
         let is_recorded = self.record_before_last_event(&mut ended, &mut totals).await;
         // The record stands even if the other site does not confirm it.
         let outcome = ended.outcome(&totals);
         let name = ended.name();
-        if let Err(error) = self.replicate_end(&outcome).await {
+        if let Err(error) = self.replicate_end(&outcome, replication).await {
             ended = error.into();
         }
         self.listed.note(EventKind::Ended {
@@ -328,8 +330,11 @@ impl Turn {
     }
 
     /// Waits until the other site has a finished turn, if that is wanted.
-    async fn replicate_end(&self, outcome: &Outcome) -> Result<(), Error> {
-        let replication = self.request.replication();
+    async fn replicate_end(
+        &self,
+        outcome: &Outcome,
+        replication: Replication,
+    ) -> Result<(), Error> {
         if replication == Replication::Async || !matches!(outcome, Outcome::Finished { .. }) {
             return Ok(());
         }
