@@ -213,6 +213,7 @@ fn each_library_has_one_home() {
                 "common/src/signature",
                 "common/src/id",
                 "common/src/blob",
+                "common/src/image",
                 "controller/hub/src/repository",
                 "controller/admin/src/control/oidc",
                 "common/src/tls",
@@ -264,7 +265,12 @@ fn each_library_has_one_home() {
         ("tar", &["cli/src/bundle"]),
         (
             "flate2",
-            &["cli/src/bundle", "controller/services/src/speech"],
+            &[
+                "cli/src/bundle",
+                "controller/documents/src/document/pdf",
+                "controller/documents/src/image",
+                "controller/services/src/speech",
+            ],
         ),
         (
             "hdrhistogram",

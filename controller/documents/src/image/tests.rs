@@ -248,7 +248,7 @@ fn other_formats_are_refused_by_name() {
         (b"<?xml version='1.0'?>\n<svg xmlns=''/>", "an SVG drawing"),
         (b"%PDF-1.7\n", "a PDF"),
         (b"BMI is weight by height squared", "no PNG, JPEG"),
-        (b"", "is empty"),
+        (b"", "empty"),
     ] {
         assert!(
             refusal(file).starts_with(&format!("the file is {name}")),
