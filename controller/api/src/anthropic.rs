@@ -127,6 +127,15 @@ fn message(error: &Error) -> String {
     format!("prompt is too long: {tokens} tokens > {most} maximum{note}")
 }
 
+/// What Anthropic's schema requires in a message's `usage`, and Izar has nothing to say about.
+const NULL_IN_USAGE: [&str; 5] = [
+    "cache_creation",
+    "inference_geo",
+    "output_tokens_details",
+    "server_tool_use",
+    "service_tier",
+];
+
 /// An answer: the whole one, or the empty one at the beginning of a stream.
 #[derive(Serialize)]
 struct MessageOut<'a> {
@@ -137,6 +146,9 @@ struct MessageOut<'a> {
     content: Vec<Block<'a>>,
     stop_reason: Option<&'static str>,
     stop_sequence: Option<&'a str>,
+    /// Always `null`, but Anthropic's schema requires them.
+    stop_details: (),
+    container: (),
     usage: Value,
 }
 
@@ -150,6 +162,7 @@ enum Block<'a> {
     },
     Text {
         text: &'a str,
+        citations: (),
     },
     ToolUse {
         id: String,
@@ -165,6 +178,10 @@ impl<'a> MessageOut<'a> {
         ending: Option<&'a Ending>,
         usage: Usage,
     ) -> Self {
+        let mut usage = usage_json(usage);
+        for field in NULL_IN_USAGE {
+            usage[field] = Value::Null;
+        }
         Self {
             id: format!("msg_{:032x}", head.turn.0),
             r#type: "message",
@@ -173,7 +190,9 @@ impl<'a> MessageOut<'a> {
             content,
             stop_reason: ending.map(stop_reason),
             stop_sequence: ending.and_then(|ending| ending.stop.as_deref()),
-            usage: usage_json(usage),
+            stop_details: (),
+            container: (),
+            usage,
         }
     }
 }
@@ -188,7 +207,10 @@ fn blocks<'a>(head: &Head, choice: &'a Choice) -> Vec<Block<'a>> {
         });
     }
     if !choice.text.is_empty() || choice.calls.is_empty() {
-        blocks.push(Block::Text { text: &choice.text });
+        blocks.push(Block::Text {
+            text: &choice.text,
+            citations: (),
+        });
     }
     blocks.extend(
         (0..)

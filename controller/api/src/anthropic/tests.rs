@@ -264,8 +264,11 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
     });
     let expected = json!({
         "id": "msg_00000000000000000000000000000001", "type": "message", "role": "assistant", "model": "m",
-        "content": [{"type": "text", "text": "hi"}], "stop_reason": "stop_sequence", "stop_sequence": "END",
-        "usage": {"input_tokens": 5, "cache_creation_input_tokens": 0, "cache_read_input_tokens": 4, "output_tokens": 2},
+        "content": [{"type": "text", "text": "hi", "citations": null}],
+        "stop_reason": "stop_sequence", "stop_sequence": "END", "stop_details": null, "container": null,
+        "usage": {"input_tokens": 5, "cache_creation_input_tokens": 0, "cache_read_input_tokens": 4, "output_tokens": 2,
+            "cache_creation": null, "inference_geo": null, "output_tokens_details": null, "server_tool_use": null,
+            "service_tier": null},
     });
     assert_eq!(whole, expected);
 
