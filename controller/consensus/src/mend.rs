@@ -11,23 +11,25 @@ use std::time::Duration;
 use izar_common::id::TenantId;
 use izar_common::quic::Endpoint;
 use izar_common::seal::MasterKey;
-use izar_state::text::{Text, TextId};
-use tokio::sync::mpsc;
+use izar_state::text::TextId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backup::archive::{Item, Reader};
 use crate::raft::{Member, Raft};
 use crate::rejoin;
+use crate::texts::Texts;
 
-/// The pause between two searches, each of which walks all texts. It doubles while some stay missing.
+/// The pause between two searches. It doubles while texts stay missing.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// When a member is asked again for texts that it did not have.
 const ASK_AGAIN: Duration = Duration::from_secs(6 * 3600);
 /// How long the keepers, here and on other members, normally need to catch up.
 const KEEPER_DELAY: Duration = Duration::from_millis(250);
-/// The writer gets texts in batches of this size. At most four are in memory.
+/// The writer gets texts in batches of this size.
 const BATCH_BYTES: usize = 16 << 20;
+/// Missing texts that one round asks for. Their ids take about 100 bytes each.
+const MISSING_AT_ONCE: u64 = 250_000;
 
 /// Missing texts and their tenants.
 pub type Missing = BTreeMap<TextId, TenantId>;
@@ -43,38 +45,31 @@ pub struct Mender {
 /// The texts that each member was last asked for, and when, by its number.
 type Asked = BTreeMap<u64, (Missing, Instant)>;
 
-/// The texts that this controller lacks, except for those that may be in unusable storage.
-pub async fn missing(raft: &Raft) -> Missing {
+/// How many texts each tenant lacks on this controller, unless they may be in unusable storage.
+pub fn missing_counts(raft: &Raft) -> BTreeMap<TenantId, u64> {
+    let config = raft.config().borrow().clone();
+    let has_storage = |tenant: &TenantId| {
+        let tenant = config.tenants.get(tenant);
+        tenant.is_some_and(|tenant| tenant.storage.is_some())
+    };
+    let mut counts = raft.texts().missing_counts();
+    counts.retain(|tenant, _| !(raft.texts().is_impaired() && has_storage(tenant)));
+    counts
+}
+
+/// The first of those texts.
+async fn missing(raft: &Raft) -> Missing {
     let raft = raft.clone();
     let search = move || {
-        let config = raft.config().borrow().clone();
-        let is_away = |tenant: &TenantId| {
-            raft.texts().is_impaired()
-                && config
-                    .tenants
-                    .get(tenant)
-                    .is_some_and(|tenant| tenant.storage.is_some())
-        };
-        let named = || -> Vec<_> {
-            raft.state().read(|state| {
-                state
-                    .texts()
-                    .map(|(tenant, id)| (id, tenant.clone()))
-                    .collect()
-            })
-        };
-        let absent: Missing = named()
-            .into_iter()
-            .filter(|(id, tenant)| !raft.texts().has(*id) && !is_away(tenant))
-            .collect();
-        if absent.is_empty() {
-            return absent;
-        }
-        // The state was not locked meanwhile, so some may just have been erased.
-        named()
-            .into_iter()
-            .filter(|(id, _)| absent.contains_key(id))
-            .collect()
+        let counts = missing_counts(&raft);
+        let limit = counts.values().sum::<u64>().min(MISSING_AT_ONCE);
+        let found = raft
+            .texts()
+            .missing(&counts.into_keys().collect(), limit as usize);
+        found.unwrap_or_else(|error| {
+            log::error!(error:%; "cannot read the index of texts; restart the controller");
+            Missing::new()
+        })
     };
     tokio::task::spawn_blocking(search)
         .await
@@ -142,6 +137,10 @@ impl Mender {
                 }
             }
             left = missing(&self.raft).await;
+            // With more texts than one round takes, this member has not been asked for all.
+            all_answered &= asked
+                .get(&member.id)
+                .is_some_and(|(texts, _)| left.keys().all(|id| texts.contains_key(id)));
         }
         (left, all_answered)
     }
@@ -151,29 +150,20 @@ impl Mender {
         let applied = self.raft.state().applied();
         sleep(KEEPER_DELAY).await;
 
-        let (put, mut batches) = mpsc::channel(1);
+        let texts = self.raft.texts().clone();
         let key = self.key.clone();
-        let reading = rejoin::read_state(&self.endpoint, member, applied, move |copy| {
-            select(Reader::open(copy, &key)?, &wanted, &put)
-        });
-        let storing = async {
-            let texts = self.raft.texts();
-            while let Some(batch) = batches.recv().await {
-                texts.damage().fetched = batch;
-                while !texts.damage().fetched.is_empty() {
-                    sleep(KEEPER_DELAY).await;
-                }
-            }
-        };
-        tokio::join!(reading, storing).0
+        rejoin::read_state(&self.endpoint, member, applied, move |copy| {
+            select(Reader::open(copy, &key)?, &wanted, &texts)
+        })
+        .await
     }
 }
 
-/// Sends the wanted texts of a copy in batches, and counts them. Blocks.
+/// Stores the wanted texts of a copy in batches, and counts them. Blocks.
 fn select(
     mut copy: Reader<impl std::io::Read>,
     wanted: &Missing,
-    batches: &mpsc::Sender<Vec<Text>>,
+    texts: &Texts,
 ) -> anyhow::Result<u64> {
     let mut batch = Vec::new();
     let mut bytes = 0;
@@ -187,10 +177,10 @@ fn select(
             batch.push(text);
         }
         if bytes >= BATCH_BYTES {
-            batches.blocking_send(std::mem::take(&mut batch))?;
+            texts.replace(std::mem::take(&mut batch))?;
             bytes = 0;
         }
     }
-    batches.blocking_send(batch)?;
+    texts.replace(batch)?;
     Ok(count)
 }

@@ -97,7 +97,7 @@ pub struct Options {
 
 impl Options {
     /// Finds this member's texts. `state` says which ones exist.
-    fn open_texts(&self, state: &State) -> anyhow::Result<texts::Writer> {
+    fn open_texts(&self, state: &State, start: Option<u64>) -> anyhow::Result<texts::Writer> {
         let (home, config) = (self.data_dir.join(TEXTS_DIR), state.config_snapshot());
         // With the life in it, neither a restore nor a drill erases texts that are newer than its backup.
         let owner = format!(
@@ -107,7 +107,8 @@ impl Options {
             self.node,
             state.incarnation()
         );
-        texts::Writer::open(home, owner, &config, &|| state.text_owners())
+        let named = state.texts().map(|(tenant, id)| (tenant.clone(), id));
+        texts::Writer::open(home, owner, start, &config, named)
     }
 }
 

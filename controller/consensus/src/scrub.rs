@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::scrub::{Report, Settings};
+use izar_state::audit;
 use izar_state::store::{Reader, Segment};
-use izar_state::{State, audit};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
@@ -17,7 +17,7 @@ use crate::raft::Raft;
 use crate::{mend, texts};
 
 /// Texts that are read between two pauses.
-const TEXTS_AT_ONCE: usize = 16;
+const TEXTS_AT_ONCE: usize = 64;
 
 /// `GET /v1/damage`: what is damaged or missing on a node now.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -48,7 +48,6 @@ pub async fn pass(raft: Raft, settings: Settings) -> Vec<String> {
 
 /// Collects what the scrub and all other reads have found.
 pub async fn damage(raft: Raft, data_dir: PathBuf, models: blob::Store) -> anyhow::Result<Damage> {
-    let missing_texts = mend::missing(&raft).await.len();
     let collect = move || {
         let disk = raft.on_disk();
         let mut files = raft.texts().damaged_files();
@@ -58,7 +57,7 @@ pub async fn damage(raft: Raft, data_dir: PathBuf, models: blob::Store) -> anyho
         Ok(Damage {
             scrub: Report::read(&data_dir).unwrap_or_default(),
             files,
-            missing_texts,
+            missing_texts: mend::missing_counts(&raft).values().sum::<u64>() as usize,
             missing_segments: disk.missing()?.len(),
         })
     };
@@ -67,25 +66,32 @@ pub async fn damage(raft: Raft, data_dir: PathBuf, models: blob::Store) -> anyho
 
 /// Reads every text. Returns the last error that mending does not deal with.
 async fn read_texts(raft: &Raft, settings: Settings) -> anyhow::Result<()> {
-    let state = raft.state().clone();
-    let ids = spawn_blocking(move || state.read(State::text_ids)).await?;
+    let mut after = None;
     let mut result = Ok(());
-    for ids in ids.chunks(TEXTS_AT_ONCE) {
-        let ids = ids.to_vec();
+    loop {
         let texts = raft.texts().clone();
-        let reads: Vec<_> =
-            spawn_blocking(move || ids.into_iter().map(|id| texts.read(id)).collect()).await?;
+        let read = move || {
+            let ids = texts.ids(after, TEXTS_AT_ONCE)?;
+            let size = |id: &_| anyhow::Ok(texts.read(*id)?.map_or(0, |sealed| sealed.len()));
+            anyhow::Ok((
+                ids.last().copied(),
+                ids.iter().map(size).collect::<Vec<_>>(),
+            ))
+        };
+        let (last @ Some(_), reads) = spawn_blocking(read).await?? else {
+            return result;
+        };
+        after = last;
         let mut bytes = 0;
         for read in reads {
             match read {
-                Ok(sealed) => bytes += sealed.map_or(0, |sealed| sealed.len() as u64),
+                Ok(size) => bytes += size as u64,
                 Err(error) if error.downcast_ref().is_some_and(texts::is_damage) => {}
                 Err(error) => result = Err(error),
             }
         }
         tokio::time::sleep(settings.time_for(bytes)).await;
     }
-    result
 }
 
 /// Has lost segments fetched again, and checks the open one.

@@ -214,7 +214,7 @@ impl Files<'_> {
         self.close()?;
         match item {
             Item::Text(text) => {
-                self.texts.apply(TextChange::Put(text.clone()));
+                self.texts.apply(TextChange::Put(text.clone()))?;
                 if self.texts.is_full() {
                     self.texts.flush(&Config::default())?;
                 }

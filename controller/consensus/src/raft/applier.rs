@@ -216,10 +216,12 @@ mod tests {
             node: "c1".parse().unwrap(),
             incarnation: 1,
         };
+        let dir = tempfile::tempdir().unwrap();
+        let texts = crate::texts::Writer::empty(dir.path().into(), "c1".into()).unwrap();
         let mut applier = Applier {
             trees: Trees::default(),
             fingerprints: watch::Sender::default(),
-            texts: Texts::default(),
+            texts: texts.reader(),
             state: Shared::new(State::new("east".parse().unwrap())),
             config: watch::Sender::new(Arc::default()),
             applied: watch::Sender::new(0),

@@ -12,7 +12,7 @@ use izar_common::clock::wall_ms;
 use izar_common::vitals::Vital;
 use izar_state::store::{Store, Write};
 use izar_state::text::TextChange;
-use izar_state::{Config, Shared, State};
+use izar_state::{Config, Shared};
 use tokio::sync::watch;
 
 use super::fatal;
@@ -115,7 +115,8 @@ impl Keeper {
             self.store.put(std::mem::take(&mut lot.write));
             lot.texts
                 .drain(..)
-                .for_each(|change| self.texts.apply(change));
+                .try_for_each(|change| self.texts.apply(change))
+                .unwrap_or_else(|error| fatal("store texts", &error));
             if lot.is_checkpoint
                 || self.store.pending_bytes() >= DURABLE_BYTES
                 || self.texts.is_full()
@@ -132,9 +133,7 @@ impl Keeper {
     /// Returns whether texts are being moved.
     fn flush_texts(&mut self) -> anyhow::Result<bool> {
         let config = self.config.borrow().clone();
-        let is_moving = self
-            .texts
-            .tidy(&config, &|| self.state.read(State::text_owners))?;
+        let is_moving = self.texts.tidy(&config)?;
         self.texts.flush(&config)?;
         Ok(is_moving)
     }

@@ -79,7 +79,7 @@ pub fn remains(options: &Options) -> anyhow::Result<Remains> {
         node: node.clone(),
         ..options.clone()
     }
-    .open_texts(&state)?
+    .open_texts(&state, None)?
     .reader();
     let mut tail = Vec::new();
     for entry in &kept.entries[(applied - first) as usize..] {
@@ -353,6 +353,8 @@ pub fn refill(options: &Options) -> anyhow::Result<bool> {
             .with_context(|| format!("move {} into {}", name.display(), dir.display()))
     };
     moved(Path::new(LOG_FILE))?;
+    let index = options.data_dir.join(TEXTS_DIR).join(texts::INDEX_FILE);
+    absent(std::fs::remove_file(index)).context("remove the index of the old state's texts")?;
     moved(Path::new(STATE_FILE))?;
     // Existing sealed segments stay; the next start removes those that the new state does not list.
     for folder in [

@@ -90,7 +90,7 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
         marker::sync_dir(&options.data_dir)?;
         marker::set_ready(options)?;
     }
-    let texts = options.open_texts(&state.state)?;
+    let texts = options.open_texts(&state.state, Some(log.incarnation))?;
     Ok(Found {
         me,
         log,

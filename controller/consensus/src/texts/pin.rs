@@ -1,32 +1,41 @@
 //! Keeps texts readable for a backup that began before they were erased or expired.
 //!
 //! Otherwise a backup of a busy cluster would lack texts that its state names, and look like one from a
-//! damaged disk. The copies are only in memory, and end with the backup. A restore repeats the erasures.
+//! damaged disk. The copies are in a file without a name, under a key that is only in memory, so they end
+//! with the backup. A restore repeats the erasures.
 
 use std::collections::HashMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use izar_common::seal::MasterKey;
 use izar_state::text::TextId;
 
 use super::Texts;
+use super::segment::Span;
 
 /// If more than this is erased during a backup, that backup may be incomplete.
-const LIMIT_BYTES: usize = 256 << 20;
+const LIMIT_BYTES: u32 = 1 << 30;
+/// The same for the number of texts, which then take 30 MiB of memory.
+const LIMIT_TEXTS: usize = 900_000;
 const NO_PANIC: &str = "no panic while pinned texts are held";
 
 /// A reader of all texts that exist when it is made, or later.
 #[derive(Debug, Default)]
 pub struct Pinned {
-    texts: Texts,
+    texts: Option<Texts>,
     erased: Arc<Mutex<Erased>>,
 }
 
 /// The texts that were erased since a pin was made.
 #[derive(Debug, Default)]
 pub(super) struct Erased {
-    texts: HashMap<TextId, Bytes>,
-    bytes: usize,
+    texts: HashMap<TextId, Span>,
+    bytes: u32,
+    file: Option<(File, MasterKey)>,
 }
 
 impl Texts {
@@ -37,7 +46,7 @@ impl Texts {
         pins.retain(|pin| pin.strong_count() > 0);
         pins.push(Arc::downgrade(&erased));
         Pinned {
-            texts: self.clone(),
+            texts: Some(self.clone()),
             erased,
         }
     }
@@ -48,10 +57,11 @@ impl Texts {
         for pin in pins.iter().filter_map(|pin| pin.upgrade()) {
             let mut erased = pin.lock().expect(NO_PANIC);
             if erased.bytes < LIMIT_BYTES
+                && erased.texts.len() < LIMIT_TEXTS
                 && let Ok(Some(sealed)) = self.read(id)
             {
-                erased.bytes += sealed.len();
-                erased.texts.insert(id, sealed);
+                // If this fails, the backup reports the text as missing.
+                let _ = erased.keep(self.home(), id, &sealed);
             }
         }
     }
@@ -60,7 +70,33 @@ impl Texts {
 impl Pinned {
     /// Reads a text; `None` if it is missing or damaged. Blocks on the disk.
     pub fn read(&self, id: TextId) -> Option<Bytes> {
-        let stored = self.texts.read(id).ok().flatten();
-        stored.or_else(|| self.erased.lock().expect(NO_PANIC).texts.get(&id).cloned())
+        let stored = self.texts.as_ref()?.read(id).ok().flatten();
+        stored.or_else(|| self.erased.lock().expect(NO_PANIC).read(id))
+    }
+}
+
+impl Erased {
+    fn keep(&mut self, folder: &Path, id: TextId, text: &[u8]) -> std::io::Result<()> {
+        let (file, key) = match &mut self.file {
+            Some(open) => open,
+            none => none.insert((tempfile::tempfile_in(folder)?, MasterKey::generate())),
+        };
+        let copy = key.seal(&id.0, text);
+        let span = Span {
+            offset: self.bytes,
+            bytes: copy.len() as u32,
+        };
+        file.write_all_at(&copy, span.offset.into())?;
+        self.texts.insert(id, span);
+        self.bytes += span.bytes;
+        Ok(())
+    }
+
+    fn read(&self, id: TextId) -> Option<Bytes> {
+        let (file, key) = self.file.as_ref()?;
+        let span = self.texts.get(&id)?;
+        let mut copy = vec![0; span.bytes as usize];
+        file.read_exact_at(&mut copy, span.offset.into()).ok()?;
+        key.open(&id.0, &copy).ok().map(Bytes::from)
     }
 }

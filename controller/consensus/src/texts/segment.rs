@@ -34,10 +34,11 @@ pub fn tenant_of(path: &Path) -> Option<TenantId> {
 }
 
 /// Reads the text of one record.
-pub fn read(path: &Path, span: Span) -> io::Result<Bytes> {
+pub fn read(path: &Path, id: TextId, span: Span) -> io::Result<Bytes> {
     let mut record = vec![0; span.bytes as usize];
     File::open(path)?.read_exact_at(&mut record, span.offset.into())?;
     let (_, sealed) = decode(&record.into())
+        .filter(|(found, _)| *found == id)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a text is damaged"))?;
     Ok(sealed)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use izar_common::id::{TenantId, TurnId};
+use izar_common::id::TurnId;
 use izar_state::{Config, Tenant};
 use proptest::prelude::*;
 
@@ -15,6 +15,7 @@ struct Member {
     writer: Option<Writer>,
     config: Config,
     named: BTreeSet<u8>,
+    starts: u64,
 }
 
 fn text(number: u8) -> Text {
@@ -48,6 +49,7 @@ impl Member {
             writer: None,
             config: Config::default(),
             named: BTreeSet::new(),
+            starts: 0,
         };
         member.restart();
         member
@@ -57,20 +59,37 @@ impl Member {
         self.dir.path().join(name)
     }
 
-    fn ids(&self) -> impl Fn() -> Vec<(TextId, TenantId)> + use<> {
-        let named = self.named.clone();
-        move || {
-            named
-                .iter()
-                .map(|number| (text(*number).id, text(*number).tenant))
-                .collect()
-        }
-    }
-
     fn restart(&mut self) {
         self.writer = None;
-        self.writer =
-            Some(Writer::open(self.path("home"), "c1".into(), &self.config, &self.ids()).unwrap());
+        self.starts += 1;
+        let named = self.named.iter().map(|number| text(*number));
+        let named = named.map(|text| (text.tenant, text.id));
+        let writer = Writer::open(
+            self.path("home"),
+            "c1".into(),
+            Some(self.starts),
+            &self.config,
+            named,
+        );
+        self.writer = Some(writer.unwrap());
+    }
+
+    /// Does something that reaches the files but not the index, as in a crash or an older version.
+    fn without_index(&mut self, change: impl FnOnce(&mut Self)) {
+        let path = self.path("home").join(INDEX_FILE);
+        let before = std::fs::read(&path).unwrap();
+        change(self);
+        self.writer = None;
+        std::fs::write(path, before).unwrap();
+    }
+
+    fn replace(&mut self, new: Vec<Text>) {
+        let texts = self.texts();
+        let replacing = std::thread::spawn(move || texts.replace(new).unwrap());
+        while !replacing.is_finished() {
+            self.settle();
+        }
+        replacing.join().unwrap();
     }
 
     fn set_storage(&mut self, name: Option<&str>) {
@@ -87,7 +106,8 @@ impl Member {
         self.writer
             .as_mut()
             .unwrap()
-            .apply(TextChange::Put(text(number)));
+            .apply(TextChange::Put(text(number)))
+            .unwrap();
         self.settle();
     }
 
@@ -96,14 +116,15 @@ impl Member {
         self.writer
             .as_mut()
             .unwrap()
-            .apply(TextChange::Erase(text(number).id));
+            .apply(TextChange::Erase(text(number).id))
+            .unwrap();
+        self.settle();
     }
 
     fn settle(&mut self) {
-        let ids = self.ids();
         let (writer, mut busy) = (self.writer.as_mut().unwrap(), true);
         while busy {
-            busy = writer.tidy(&self.config, &ids).unwrap();
+            busy = writer.tidy(&self.config).unwrap();
             writer.flush(&self.config).unwrap();
         }
     }
@@ -147,12 +168,7 @@ fn a_damaged_text_keeps_no_other_from_moving() {
     let mut member = Member::new();
     member.put(1);
     member.put(2);
-    let file = std::fs::read_dir(member.path("home"))
-        .unwrap()
-        .next()
-        .unwrap()
-        .unwrap()
-        .path();
+    let file = member.texts().paths()[&1].clone();
     let bytes = std::fs::read(&file).unwrap();
     std::fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
     member.set_storage(Some("a"));
@@ -160,7 +176,6 @@ fn a_damaged_text_keeps_no_other_from_moving() {
     assert_eq!(member.readable(), [1].into());
     assert!(file.exists());
     member.erase(2);
-    member.settle();
     assert!(!file.exists());
 }
 
@@ -171,7 +186,7 @@ const RECORD: usize = 33;
 fn damaged(damage: impl FnOnce(&mut Vec<u8>)) -> (Member, PathBuf) {
     let mut member = Member::new();
     (0..4).for_each(|number| member.put(number));
-    let file = member.texts().index().paths[&1].clone();
+    let file = member.texts().paths()[&1].clone();
     let mut bytes = std::fs::read(&file).unwrap();
     damage(&mut bytes);
     std::fs::write(&file, bytes).unwrap();
@@ -189,15 +204,13 @@ fn texts_that_do_not_decode_are_kept_until_each_is_erased_or_mended() {
     assert_eq!(member.texts().damaged_files(), [file.as_path()]);
 
     member.erase(1);
-    member.settle();
     member.restart();
     member.settle();
     assert_eq!(found_in(&member.path("home")), [0, 2, 3].into());
     assert!(!member.texts().may_hold_erased());
 
     // The other controller sent its copy before the erasure.
-    member.texts().damage().fetched = (0..4).map(text).collect();
-    member.settle();
+    member.replace((0..4).map(text).collect());
     assert_eq!(member.readable(), [0, 2, 3].into());
     assert!(!file.exists());
 }
@@ -210,23 +223,20 @@ fn an_erasure_is_pending_while_damage_hides_which_bytes_it_covers() {
     member.settle();
     member.erase(0);
     member.erase(1);
-    member.settle();
     assert_eq!(found_in(&member.path("home")), [1, 2, 3].into());
     assert!(member.texts().may_hold_erased());
 
     member.erase(2);
-    member.settle();
     assert_eq!(member.readable(), [3].into());
     assert!(!file.exists() && !member.texts().may_hold_erased());
 }
 
 #[test]
 fn a_torn_end_is_dropped() {
-    let (mut member, _) = damaged(|bytes| bytes.truncate(4 * RECORD - 1));
-    member.named.remove(&3);
+    let (mut member, _) = damaged(|bytes| bytes.extend_from_within(..RECORD / 2));
     member.restart();
     member.settle();
-    assert_eq!(member.readable(), [0, 1, 2].into());
+    assert_eq!(member.readable(), [0, 1, 2, 3].into());
     assert!(member.texts().damaged_files().is_empty());
 }
 
@@ -283,7 +293,6 @@ fn a_running_backup_still_reads_a_text_that_is_erased_on_disk() {
     member.put(1);
     let pinned = member.texts().pin();
     member.erase(1);
-    member.settle();
     assert_eq!(found_in(&member.path("home")), [].into());
     assert_eq!(pinned.read(text(1).id), Some(text(1).sealed));
     assert_eq!(member.texts().pin().read(text(1).id), None);
@@ -299,18 +308,101 @@ fn a_file_that_was_away_for_a_while_is_read_again() {
     assert_eq!(member.readable(), [0, 1, 2, 3].into());
 }
 
+#[test]
+fn a_start_reads_neither_the_state_nor_unchanged_files() {
+    let mut member = Member::new();
+    member.put(1);
+    let path = member.texts().paths()[&1].clone();
+    let modified = path.metadata().unwrap().modified().unwrap();
+    std::fs::write(&path, [7; RECORD]).unwrap();
+    std::fs::File::open(path)
+        .unwrap()
+        .set_modified(modified)
+        .unwrap();
+    member.named.clear();
+    member.restart();
+    assert!(member.texts().has(text(1).id));
+
+    // The first read finds the damage.
+    assert!(member.texts().read(text(1).id).is_err());
+    member.settle();
+    assert_eq!(
+        member.texts().missing_counts(),
+        [(text(1).tenant, 1)].into()
+    );
+}
+
+#[test]
+fn the_texts_of_a_file_that_is_gone_at_a_start_are_missing() {
+    let (mut member, file) = damaged(|_| ());
+    std::fs::remove_file(file).unwrap();
+    member.restart();
+    let missing = member.texts().missing(&[text(0).tenant].into(), 9).unwrap();
+    assert!(missing.into_keys().eq((0..4).map(|number| text(number).id)));
+}
+
+#[test]
+fn a_damaged_index_is_made_again() {
+    let (mut member, _) = damaged(|_| ());
+    member.writer = None;
+    let path = member.path("home").join(INDEX_FILE);
+    let mut bytes = std::fs::read(&path).unwrap();
+    for at in 0..bytes.len() {
+        bytes[at] ^= u8::from(bytes[at..].starts_with(&text(2).id.0));
+    }
+    std::fs::write(path, bytes).unwrap();
+    member.restart();
+    member.settle();
+    assert_eq!(member.readable(), [0, 1, 2, 3].into());
+}
+
+#[test]
+fn a_replaced_text_leaves_no_copy_even_while_its_file_moves() {
+    let (mut member, _) = damaged(|_| ());
+    let (done, _is_done) = sync_channel(1);
+    let texts = vec![Text {
+        sealed: text(9).sealed,
+        ..text(1)
+    }];
+    member
+        .texts()
+        .replacements
+        .send(Replacement { texts, done })
+        .unwrap();
+    member.set_storage(Some("a"));
+    member.settle();
+    assert_eq!(found_in(&member.path("home")), [].into());
+    assert_eq!(found_in(&member.path("a/c1")), [0, 2, 3, 9].into());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
     fn the_files_hold_exactly_the_named_texts_in_the_wanted_folder(
-        steps in prop::collection::vec((0..7, 0..9_u8), 0..40),
+        steps in prop::collection::vec((0..9, any::<bool>(), 0..9_u8), 0..30),
     ) {
         let (mut member, mut wanted) = (Member::new(), 0);
-        for (action, number) in steps {
+        for (action, is_put, number) in steps {
+            let change = |member: &mut Member| match is_put {
+                true => member.put(number),
+                false => member.erase(number),
+            };
             match action {
-                0..3 => member.put(number),
-                3..5 => member.erase(number),
+                0..2 => member.put(number),
+                2..5 => change(&mut member),
                 5 => member.restart(),
+                // A crash, after which the log is replayed.
+                6 => {
+                    member.without_index(change);
+                    member.restart();
+                    change(&mut member);
+                }
+                // A rollback to a version without an index.
+                7 => {
+                    member.without_index(change);
+                    member.starts += 1;
+                    member.restart();
+                }
                 _ => wanted = usize::from(number % 3),
             }
             member.set_storage([None, Some("a"), Some("b")][wanted]);
