@@ -20,6 +20,7 @@ use crate::id::{Hash, TenantId};
 
 pub mod audit;
 pub mod file;
+mod rotation;
 pub mod stream;
 
 const KEY_BYTES: usize = 32;
@@ -295,6 +296,8 @@ impl std::fmt::Debug for Pepper {
 pub struct MasterKey {
     bytes: [u8; KEY_BYTES],
     key: aead::LessSafeKey,
+    /// Keys that only open (`rotation`). They have no others themselves.
+    others: Vec<Self>,
 }
 
 impl MasterKey {
@@ -305,6 +308,7 @@ impl MasterKey {
         Self {
             bytes,
             key: aead::LessSafeKey::new(key),
+            others: Vec::new(),
         }
     }
     /// Creates a random key.
@@ -324,6 +328,7 @@ impl MasterKey {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.bytes);
         let tag = hmac::sign(&key, format!("data key of tenant {tenant}").as_bytes());
         Self::from_bytes(tag.as_ref().try_into().expect("HMAC-SHA256 has 32 bytes"))
+            .accepting(self.others.iter().map(|other| other.of_tenant(tenant)))
     }
 
     /// Encrypts `plain`. `aad` describes where the value belongs. It is not stored, and opening
@@ -341,8 +346,13 @@ impl MasterKey {
         out.extend_from_slice(tag.as_ref());
         out
     }
-    /// Decrypts what `seal` returned for the same key and `aad`.
+    /// Decrypts what `seal` returned for an accepted key and the same `aad`.
     pub fn open(&self, aad: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Error> {
+        self.open_own(aad, sealed)
+            .or_else(|error| self.open_with_others(aad, sealed).ok_or(error))
+    }
+
+    fn open_own(&self, aad: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Error> {
         let (&version, rest) = sealed.split_first().ok_or(Error::Damaged)?;
         if version != VERSION {
             return Err(Error::Version(version));

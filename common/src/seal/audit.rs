@@ -5,7 +5,7 @@
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-use super::{MasterKey, Pepper};
+use super::{DataKey, MasterKey, Pepper};
 use crate::id::{Hash, TenantId};
 
 /// The secret keys.
@@ -42,8 +42,17 @@ impl AuditKey {
     /// Turns the SHA-256 of a text into a digest that is useless for guessing the text, and differs
     /// between tenants.
     pub fn digest(&self, tenant: &TenantId, sha256: Hash) -> Hash {
-        self.digests
-            .keyed_hash_of(&[tenant.as_str().as_bytes(), &sha256.0])
+        digest(&self.digests, tenant, sha256)
+    }
+
+    /// The key of the digests. It outlives its master key, because records never change.
+    pub fn digest_key(&self) -> DataKey {
+        DataKey(self.digests.bytes)
+    }
+
+    /// Like [`AuditKey::digest`], with an earlier [`AuditKey::digest_key`].
+    pub fn digest_with(key: &DataKey, tenant: &TenantId, sha256: Hash) -> Hash {
+        digest(&Pepper::from_bytes(key.0), tenant, sha256)
     }
 }
 
@@ -55,6 +64,10 @@ impl Signature {
             .verify(message.as_bytes(), signature.as_flattened())
             .is_ok()
     }
+}
+
+fn digest(key: &Pepper, tenant: &TenantId, sha256: Hash) -> Hash {
+    key.keyed_hash_of(&[tenant.as_str().as_bytes(), &sha256.0])
 }
 
 fn bytes(slice: &[u8]) -> Hash {

@@ -58,10 +58,15 @@ impl MasterKey {
         }
     }
 
-    /// Starts opening what `seal_stream` wrote with the same key, purpose and header.
+    /// Starts opening what `seal_stream` wrote with an accepted key and the same purpose and header.
     pub fn open_stream<R: Read>(&self, purpose: &str, header: &[u8], inner: R) -> Opening<R> {
         Opening {
             key: self.stream_key(purpose, header),
+            others: self
+                .others
+                .iter()
+                .map(|other| other.stream_key(purpose, header))
+                .collect(),
             number: 0,
             plain: Vec::new(),
             at: 0,
@@ -146,6 +151,8 @@ impl<W: Write> Write for Sealing<W> {
 /// follows it.
 pub struct Opening<R> {
     key: aead::LessSafeKey,
+    /// Other accepted keys, until the first chunk has shown which one is right.
+    others: Vec<aead::LessSafeKey>,
     number: u64,
     plain: Vec<u8>,
     at: usize,
@@ -166,6 +173,14 @@ impl<R: Read> Opening<R> {
         let mut chunk = std::mem::take(&mut self.plain);
         chunk.resize(length + TAG_BYTES, 0);
         self.whole(&mut chunk)?;
+        for other in std::mem::take(&mut self.others) {
+            // A failed attempt destroys its input.
+            let mut copy = chunk.clone();
+            let opened = other.open_in_place(nonce(0, last), aead::Aad::empty(), &mut copy);
+            if opened.is_ok() {
+                self.key = other;
+            }
+        }
         let opened =
             self.key
                 .open_in_place(nonce(self.number, last), aead::Aad::empty(), &mut chunk);

@@ -203,6 +203,26 @@ impl Keyring {
         key.open(aad, sealed).map_err(|_| Error::Damaged)
     }
 
+    /// Moves what [`Keyring::seal`] returned to the current master key, without changing its length.
+    /// Returns `None` if that key or the KMS protects it already.
+    pub fn reseal(
+        &self,
+        tenant: &TenantId,
+        aad: &[u8],
+        sealed: &[u8],
+    ) -> Result<Option<Vec<u8>>, Error> {
+        if sealed.first() == Some(&ENVELOPE) {
+            return Ok(None);
+        }
+        let key = self.0.master.of_tenant(tenant);
+        key.reseal(aad, sealed).map_err(|_| Error::Damaged)
+    }
+
+    /// Identifies the current master key.
+    pub fn fingerprint(&self) -> String {
+        self.0.master.fingerprint()
+    }
+
     async fn current(&self, label: &str) -> Result<WrappedKey, Error> {
         let known = || self.cache().current.get(label).cloned();
         if let Some(wrapped) = known() {

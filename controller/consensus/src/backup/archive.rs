@@ -184,7 +184,7 @@ impl<R: Read> Reader<R> {
         let (header, bytes) = Header::read(&mut input)?;
         let fingerprint = key.fingerprint();
         ensure!(
-            header.master_key == fingerprint,
+            key.accepts(&header.master_key),
             "it is sealed with another master key ({}; the one given is {fingerprint}): use the one that the cluster had \
              when it was made",
             header.master_key
