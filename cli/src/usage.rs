@@ -233,7 +233,7 @@ fn progress(progress: &Progress) -> String {
             "pending: this controller cannot use a tenant's storage, or a file there is damaged; see its log"
         }
         (false, _) => {
-            "pending: the Raft log is not purged yet; that takes a few seconds once every controller is running"
+            "pending: the Raft log is not purged yet, or hidden data is still being removed; that takes seconds once every controller is running, and minutes for a million turns"
         }
         (true, false) => "pending: a restore could still undo the latest erasure; run izar backup",
         _ if !progress.confirmed_by_partner => {

@@ -66,6 +66,12 @@ pub fn stopping(status: &str) {
     notify(&[NotifyState::Stopping, NotifyState::Status(status)]);
 }
 
+/// Reports that a long start has advanced, and requests more time for it.
+pub fn progress(status: &str) {
+    let more = NotifyState::ExtendTimeoutUsec(EXTEND_MOST.as_micros() as u32);
+    notify(&[NotifyState::Status(status), more]);
+}
+
 /// Runs a start or stop that may take long, and requests more time until it ends. A separate task
 /// sends the requests, because a start may read from disk without yielding its thread.
 pub async fn extending<T>(work: impl Future<Output = T>) -> T {

@@ -51,6 +51,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+mod expiry;
 mod leadership;
 mod measured;
 
@@ -61,8 +62,6 @@ const LAST_CALLS: Duration = Duration::from_millis(500);
 
 /// Length of the queue of unaccepted connections, the same as tokio's default.
 const BACKLOG: u32 = 1024;
-/// How often the leader looks for expired nonces and conversations.
-const EXPIRE_EVERY: Duration = Duration::from_secs(5);
 
 /// The addresses of this controller. They are written to `endpoints.json` in the data directory
 /// once it listens.
@@ -365,7 +364,7 @@ impl Daemon {
             background(Box::pin(oidc.follow()));
         }
         background(Box::pin(close_orphans(raft.clone())));
-        background(Box::pin(expire(raft.clone())));
+        background(Box::pin(expiry::run(raft.clone())));
         let trail = audit::fetch::run(raft.on_disk(), endpoint.clone(), config.others());
         background(Box::pin(trail));
         measured::comparison(&metrics, monitor.snapshots());
@@ -660,19 +659,6 @@ async fn close_orphans(raft: Raft) {
     while let Err(unavailable) = raft.propose(command.clone()).await {
         log::debug!(reason = unavailable.reason; "cannot close orphaned turns without a leader; retrying");
         tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-}
-
-/// Removes expired nonces and conversations whenever this controller leads.
-async fn expire(raft: Raft) {
-    let is_due = |now_ms| {
-        let leads = raft.leadership().borrow().here;
-        leads && raft.state().read(|state| state.has_expired(now_ms))
-    };
-    loop {
-        tokio::time::sleep(EXPIRE_EVERY).await;
-        let now_ms = raft.clock().now().ms();
-        while is_due(now_ms) && raft.propose(Command::Expire).await.is_ok() {}
     }
 }
 

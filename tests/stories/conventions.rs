@@ -248,6 +248,7 @@ fn each_library_has_one_home() {
             &[
                 "controller/consensus/src/migrate/directory",
                 "controller/consensus/src/raft/log",
+                "controller/state/src/bulk/disk",
                 "controller/state/src/store",
             ],
         ),

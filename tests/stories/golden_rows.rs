@@ -7,12 +7,16 @@
 
 use std::path::PathBuf;
 
-use izar_common::id::SiteId;
+use izar_common::id::{ContextId, SiteId, TurnId};
+use izar_common::wire;
 use izar_state::command::{Command, Origin, Reply};
+use izar_state::contexts::Exchange;
+use izar_state::erasures::Erasure;
+use izar_state::level::Program;
 use izar_state::options::DeploymentOptions;
 use izar_state::rows::Row;
 use izar_state::tenants::DEFAULT;
-use izar_state::{State, alerts, audit, items};
+use izar_state::{State, alerts, audit, items, sites};
 use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{
@@ -23,7 +27,7 @@ use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 39] = [
+const KINDS: [&str; 41] = [
     "head",
     "tenant",
     "project",
@@ -63,6 +67,8 @@ const KINDS: [&str; 39] = [
     "safeguards",
     "removal",
     "asleep",
+    "sweep",
+    "walk",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -194,10 +200,58 @@ fn rows_of_level_2() -> Vec<Row> {
     rows
 }
 
+/// The rows of a repair and an erasure that are too large for one entry.
+fn rows_of_unfinished_work() -> Vec<Row> {
+    let mut state = state();
+    let stored = state
+        .rows()
+        .find(|row| KINDS[usize::from(row.key[0])] == "exchange");
+    let mut exchange: Exchange = wire::decode(&stored.expect("there is one").value)
+        .unwrap()
+        .0;
+    let copies = (1..=600).map(|turn| {
+        exchange.turn = TurnId(turn);
+        exchange.link.context = ContextId(exchange.turn);
+        exchange.link.parent = None;
+        exchange.sources.clear();
+        wire::to_bytes(&exchange).to_vec()
+    });
+    let rows = state.rows().map(|row| row.value).chain(copies);
+    state = State::from_rows(name("east"), 1, rows).unwrap();
+
+    let origin = Origin {
+        node: name("c1"),
+        incarnation: 4,
+    };
+    let commands = vec![
+        Command::ReportProgram {
+            program: Program::own(),
+            members: vec![name("c1")],
+        },
+        Command::Sites(sites::Order::Repair(
+            serde_json::from_str("[16384]").unwrap(),
+        )),
+        Command::RepeatErasures(vec![Erasure {
+            tenant: exchange.tenant,
+            project: exchange.project,
+            turn: None,
+            at_ms: 1 << 46,
+            expires_ms: u64::MAX,
+        }]),
+    ];
+    state.apply(2, &batch(&origin, commands));
+    let is_wanted = |row: &Row| ["sweep", "walk"].contains(&KINDS[usize::from(row.key[0])]);
+    state.rows().filter(is_wanted).collect()
+}
+
 #[test]
 fn every_row_of_the_state_matches_its_golden_bytes() {
     let state = state();
-    let mut rows: Vec<Row> = state.rows().chain(rows_of_level_2()).collect();
+    let mut rows: Vec<Row> = state
+        .rows()
+        .chain(rows_of_level_2())
+        .chain(rows_of_unfinished_work())
+        .collect();
     rows.sort_by(|a, b| a.key.cmp(&b.key));
     let mut golden = Vec::new();
     let mut problems = Vec::new();

@@ -48,6 +48,7 @@ mod sampling;
 mod secrets;
 mod shared_prefixes;
 mod slow_workers;
+mod stored_on_disk;
 mod strangers;
 mod streams_resumed;
 mod tool_calls;

@@ -19,6 +19,7 @@ use izar_gateway::{Gateway, body};
 use izar_inference::admit::images::{attachments, item_id};
 use izar_inference::admit::inputs::{Cut, Inputs};
 use izar_inference::aside::at_length;
+use izar_inference::compute::compute;
 use izar_inference::contexts::{self, Past};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
@@ -120,11 +121,15 @@ async fn list_contexts(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
     let Page { after } = query(&taken.head.uri)?;
     let after = after.map(|id| id.parse()).transpose();
     let after = after.map_err(|_| Error::invalid("after", "`after` must be a context id"))?;
-    let page = gateway
+    let stored = gateway
         .inference
         .raft
         .state()
-        .read(|state| reports::contexts(state, &taken.caller.project.id, after));
+        .read(izar_state::State::detached);
+    let project = taken.caller.project.id.clone();
+    let list = move || reports::contexts(&stored, &project, after);
+    let page = compute(&gateway.inference, &taken.caller.key.id, None, list).await?;
+    let page = page.ok_or(Error::Stopping)?;
     Ok(json!(page))
 }
 

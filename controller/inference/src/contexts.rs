@@ -128,7 +128,7 @@ pub fn chain(
 ) -> Result<Vec<Exchange>, Error> {
     inference.raft.state().read(
         |state| match state.context(&caller.project.id, id, wall_ms()) {
-            Some(chain) => Ok(chain.to_vec()),
+            Some(chain) => Ok(chain),
             None => Err(state.missing_context(&caller.project.id, id).into()),
         },
     )
@@ -141,7 +141,7 @@ pub fn tree(inference: &Inference, caller: &Caller, turn: TurnId) -> Result<Vec<
         .raft
         .state()
         .read(|state| match state.tree(project, turn, wall_ms()) {
-            Some(tree) => Ok(tree.to_vec()),
+            Some(tree) => Ok(tree),
             None if state
                 .unfinished_backgrounds()
                 .contains(&(project.clone(), turn)) =>
@@ -178,7 +178,8 @@ pub async fn read(
     let stored: Vec<Stored> = open(inference, tenant, turns().map(TextId::exchange).collect())
         .await
         .map_err(|error| {
-            let has_turn = |chain: &[Exchange]| chain.iter().any(|exchange| exchange.turn == *turn);
+            let has_turn =
+                |chain: Vec<Exchange>| chain.iter().any(|exchange| exchange.turn == *turn);
             let still_exists = inference.raft.state().read(|state| {
                 state
                     .context(project, link.context, 0)

@@ -110,7 +110,9 @@ impl State {
             Command::Erase {
                 project,
                 turn: Some(turn),
-            } => json!({"turns": self.contexts.holding(project, *turn).map_or(0, <[_]>::len)}),
+            } => {
+                json!({"turns": self.visible_holding(project, *turn).map_or(0, |chain| chain.len())})
+            }
             Command::ImportExchanges(all) => {
                 json!(all.first().map(|(first, _)| stored(&first.tenant)))
             }

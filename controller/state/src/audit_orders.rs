@@ -197,7 +197,7 @@ impl State {
     fn is_erased(&self, text: &Text) -> bool {
         let project = self.config.projects.get(&text.project);
         let erasure =
-            project.and_then(|project| self.erasures.of_project(&project.tenant, &project.id));
+            project.and_then(|project| self.project_erasure(&project.tenant, &project.id));
         erasure.is_some_and(|erasure| text.turn.ms() < erasure.at_ms)
     }
 

@@ -121,7 +121,7 @@ impl State {
             self.check_unrepeated(project, once)?;
         }
         if let Some(parent) = request.parent
-            && self.contexts.holding(project, parent).is_none()
+            && self.visible_holding(project, parent).is_none()
         {
             return Err(Rejection::UnknownContext(ContextId(parent)));
         }
@@ -220,6 +220,10 @@ impl Replicated for Background {
             &self.turn.0.to_be_bytes(),
         ]
         .concat()
+    }
+
+    fn named_text(&self) -> Option<(TenantId, TextId, u32)> {
+        Some((self.tenant.clone(), TextId::request(self.turn), self.bytes))
     }
 
     fn each(state: &State, visit: &mut dyn FnMut(&Self)) {

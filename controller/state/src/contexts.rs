@@ -5,13 +5,13 @@
 //! finished turn is in the context exactly once, and a failed one leaves no trace there. When a limit
 //! is reached, new turns are refused; nothing is dropped before it expires.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ops::Bound;
+use std::collections::{BTreeSet, HashMap};
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
+use crate::bulk::Key;
 use crate::partner::Name;
 use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
@@ -19,12 +19,14 @@ use crate::text::TextId;
 use crate::turns::{End, Opening, Outcome};
 use crate::{State, Step};
 
+pub(crate) mod chains;
+
 /// A context takes no further turn once it has this many, or this many bytes. Every turn decrypts
 /// all earlier ones, and agents repeat long lists of tools in each.
 pub const TURN_LIMIT: usize = 1000;
 /// See [`TURN_LIMIT`].
 pub const BYTE_LIMIT: usize = 16 << 20;
-/// The memory of an exchange and its index entries, without its text.
+/// What an exchange and its index entries count against a limit, without its text.
 pub(super) const OVERHEAD_BYTES: i64 = 500;
 
 /// Identifies a context.
@@ -60,13 +62,11 @@ pub struct Exchange {
     pub sources: Vec<ItemId>,
 }
 
-/// All contexts. Everything but `chains` is derived.
+/// What is in memory about contexts. All of it is derived.
 #[derive(Debug, Default)]
 pub(super) struct Contexts {
-    chains: BTreeMap<ContextName, Vec<Exchange>>,
-    by_expiry: BTreeSet<(u64, ProjectId, ContextId)>,
-    /// The context of each turn of a tree, except for the first, which names it.
-    branches: BTreeMap<TurnId, ContextId>,
+    cache: chains::Cache,
+    /// What each tenant's rows in memory count against its limit.
     bytes: HashMap<TenantId, u64>,
     /// The open turns that belong to a context.
     pub open: BTreeSet<(ContextId, TurnId)>,
@@ -77,12 +77,9 @@ impl Exchange {
         (self.project.clone(), self.link.context)
     }
 
-    fn cost(&self) -> i64 {
-        OVERHEAD_BYTES + i64::from(self.bytes)
-    }
-
-    fn expiry(&self) -> (u64, ProjectId, ContextId) {
-        (self.expires_ms, self.project.clone(), self.link.context)
+    /// What its removal counts against a batch.
+    pub(crate) fn work(&self) -> usize {
+        1 + self.sources.len()
     }
 }
 
@@ -101,15 +98,8 @@ pub fn head_branch_first(chain: &[Exchange]) -> impl Iterator<Item = &Exchange> 
 }
 
 impl Contexts {
-    /// Checks that a turn can take its place. Returns the exchanges of its context.
-    fn check_next(
-        &self,
-        project: &ProjectId,
-        turn: TurnId,
-        link: Link,
-    ) -> Result<&[Exchange], Rejection> {
-        let chain = self.chains.get(&(project.clone(), link.context));
-        let chain = chain.map_or(&[][..], Vec::as_slice);
+    /// Checks that a turn can take its place after the exchanges of its context.
+    fn check_next(&self, chain: &[Exchange], turn: TurnId, link: Link) -> Result<(), Rejection> {
         let is_parent = |other: &Exchange| {
             Some(other.turn) == link.parent && other.link.branches == link.branches
         };
@@ -123,27 +113,7 @@ impl Contexts {
         if !link.branches && (is_locked || !follows_head) {
             return Err(Rejection::ContextBusy);
         }
-        Ok(chain)
-    }
-
-    /// The context that begins with a turn, or the tree that contains it.
-    pub fn holding(&self, project: &ProjectId, turn: TurnId) -> Option<&[Exchange]> {
-        let id = self.branches.get(&turn).copied().unwrap_or(ContextId(turn));
-        self.chains.get(&(project.clone(), id)).map(Vec::as_slice)
-    }
-
-    /// The contexts of all projects, in the order of their names.
-    pub fn chains(&self, from: Bound<&ContextName>) -> impl Iterator<Item = &[Exchange]> + use<'_> {
-        self.chains
-            .range((from, Bound::Unbounded))
-            .map(|(_, chain)| chain.as_slice())
-    }
-
-    pub fn texts(&self) -> impl Iterator<Item = (&TenantId, TextId)> {
-        self.chains
-            .values()
-            .flatten()
-            .map(|exchange| (&exchange.tenant, TextId::exchange(exchange.turn)))
+        Ok(())
     }
 
     /// Changes what a tenant has stored.
@@ -158,147 +128,47 @@ impl Contexts {
             .range((id, TurnId(0))..=(id, TurnId(u128::MAX)))
             .map(|(_, turn)| *turn)
     }
-
-    /// The contexts that have expired and have no open turn, oldest first.
-    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = ContextName> {
-        self.by_expiry
-            .iter()
-            .take_while(move |(expires_ms, ..)| *expires_ms <= now_ms)
-            .filter(|(.., id)| self.running(*id).next().is_none())
-            .map(|(_, project, id)| (project.clone(), *id))
-    }
-
-    /// Removes a turn and all that follow from it, and returns them.
-    pub fn remove(
-        &mut self,
-        step: &mut Step,
-        project: &ProjectId,
-        first: TurnId,
-    ) -> BTreeSet<TurnId> {
-        let id = self
-            .branches
-            .get(&first)
-            .copied()
-            .unwrap_or(ContextId(first));
-        let chain = self
-            .chains
-            .remove(&(project.clone(), id))
-            .unwrap_or_default();
-        let head = chain.last().cloned();
-        if let Some(head) = &head {
-            self.by_expiry.remove(&head.expiry());
-        }
-        // A parent always precedes its children.
-        let mut removed = BTreeSet::new();
-        for exchange in chain {
-            self.charge(&exchange.tenant, -exchange.cost());
-            if exchange.turn == first
-                || exchange
-                    .link
-                    .parent
-                    .is_some_and(|parent| removed.contains(&parent))
-            {
-                step.delete(&exchange);
-                step.unsend(&exchange);
-                step.erase_text(TextId::exchange(exchange.turn));
-                self.branches.remove(&exchange.turn);
-                removed.insert(exchange.turn);
-            } else {
-                self.push(exchange);
-            }
-        }
-        // What remains must expire at the same time at both sites.
-        if let Some(head) = head {
-            self.prolong(step, &head);
-        }
-        removed
-    }
-
-    /// Adds an exchange from the other site, whose parent is here. It becomes the head only if it continues
-    /// the head.
-    pub fn graft(&mut self, step: &mut Step, exchange: Exchange) {
-        let in_order = match self.pop(&exchange) {
-            Some(head) if exchange.link.parent == Some(head.turn) => vec![head, exchange],
-            Some(head) => vec![
-                Exchange {
-                    place: head.place,
-                    ..exchange
-                },
-                head,
-            ],
-            None => vec![exchange],
-        };
-        let expires_ms = in_order
-            .iter()
-            .fold(0, |latest, one| one.expires_ms.max(latest));
-        for (place, exchange) in (in_order[0].place..).zip(in_order) {
-            let exchange = Exchange {
-                place,
-                expires_ms,
-                ..exchange
-            };
-            step.save(&exchange);
-            self.push(exchange);
-        }
-    }
-
-    /// Keeps the context of an exchange at least as long as the exchange says.
-    pub fn prolong(&mut self, step: &mut Step, exchange: &Exchange) {
-        if let Some(mut head) = self.pop(exchange) {
-            if head.expires_ms < exchange.expires_ms {
-                head.expires_ms = exchange.expires_ms;
-                step.save(&head);
-            }
-            self.push(head);
-        }
-    }
-
-    /// Takes the head off the context of an exchange. The caller must `push` it back.
-    fn pop(&mut self, of: &Exchange) -> Option<Exchange> {
-        let head = self.chains.get_mut(&of.context_name())?.pop()?;
-        self.by_expiry.remove(&head.expiry());
-        self.charge(&head.tenant, -head.cost());
-        Some(head)
-    }
-
-    fn add(&mut self, step: &mut Step, exchange: Exchange, sealed: &[u8]) {
-        step.put_text(&exchange.tenant, TextId::exchange(exchange.turn), sealed);
-        step.send(&exchange);
-        step.save(&exchange);
-        self.push(exchange);
-    }
-
-    fn push(&mut self, exchange: Exchange) {
-        self.charge(&exchange.tenant, exchange.cost());
-        if exchange.link.branches && exchange.link.parent.is_some() {
-            self.branches.insert(exchange.turn, exchange.link.context);
-        }
-        let name = exchange.context_name();
-        // Most contexts never get a second turn.
-        let chain = self
-            .chains
-            .entry(name)
-            .or_insert_with(|| Vec::with_capacity(1));
-        if let Some(head) = chain.last() {
-            self.by_expiry.remove(&head.expiry());
-        }
-        self.by_expiry.insert(exchange.expiry());
-        chain.push(exchange);
-    }
 }
 
 impl State {
     /// The exchanges of a context, oldest first, unless it has expired.
-    pub fn context(&self, project: &ProjectId, id: ContextId, now_ms: u64) -> Option<&[Exchange]> {
-        let chain = self.contexts.chains.get(&(project.clone(), id))?;
-        (chain.last()?.expires_ms > now_ms && self.is_readable(chain)).then_some(chain)
+    pub fn context(
+        &self,
+        project: &ProjectId,
+        id: ContextId,
+        now_ms: u64,
+    ) -> Option<Vec<Exchange>> {
+        let chain = self.visible(self.chain(project, id))?;
+        (chain.last()?.expires_ms > now_ms && self.is_readable(&chain)).then_some(chain)
     }
 
     /// The tree that contains a turn, unless it has expired.
-    pub fn tree(&self, project: &ProjectId, turn: TurnId, now_ms: u64) -> Option<&[Exchange]> {
-        let chain = self.contexts.holding(project, turn)?;
-        (chain[0].link.branches && chain.last()?.expires_ms > now_ms && self.is_readable(chain))
+    pub fn tree(&self, project: &ProjectId, turn: TurnId, now_ms: u64) -> Option<Vec<Exchange>> {
+        let chain = self.visible_holding(project, turn)?;
+        (chain[0].link.branches && chain.last()?.expires_ms > now_ms && self.is_readable(&chain))
             .then_some(chain)
+    }
+
+    /// Like `holding`, without what is erased.
+    pub(crate) fn visible_holding(
+        &self,
+        project: &ProjectId,
+        turn: TurnId,
+    ) -> Option<Vec<Exchange>> {
+        let chain = self.visible(self.holding(project, turn)?)?;
+        let is_named = |one: &Exchange| one.turn == turn || one.link.context.0 == turn;
+        chain.iter().any(is_named).then_some(chain)
+    }
+
+    /// The contexts that have expired and have no open turn, oldest first.
+    pub(crate) fn expired_contexts(&self, now_ms: u64) -> impl Iterator<Item = ContextName> {
+        self.contexts_ending_by(now_ms)
+            .filter(|(_, id)| self.contexts.running(*id).next().is_none())
+    }
+
+    pub(crate) fn exchange_texts(&self) -> impl Iterator<Item = (TenantId, TextId)> {
+        let all = self.bulk.rows::<Exchange>(Key::row::<Exchange>().all());
+        all.map(|exchange| (exchange.tenant, TextId::exchange(exchange.turn)))
     }
 
     /// Whether a context belongs to its project's tenant. If both sites create a project with the same name,
@@ -330,19 +200,33 @@ impl State {
         &self,
         project: &ProjectId,
         after: Option<ContextId>,
-    ) -> impl Iterator<Item = &[Exchange]> + use<'_> {
-        let start = (project.clone(), after.unwrap_or(ContextId(TurnId(0))));
-        let end = (project.clone(), ContextId(TurnId(u128::MAX)));
-        self.contexts
-            .chains
-            .range((Bound::Excluded(start), Bound::Included(end)))
-            .map(|(_, chain)| chain.as_slice())
+    ) -> impl Iterator<Item = Vec<Exchange>> + use<'_> {
+        let owner = self.config.projects.get(project);
+        let hidden = owner.and_then(|owner| self.hidden_contexts_below(&owner.tenant, project));
+        let from = after.map_or(0, |id| id.0.0).saturating_add(1);
+        self.visible_chains(project, from, hidden.unwrap_or(0))
+    }
+
+    /// The contexts from the id `from` on. Does not read those that are known to be hidden.
+    pub(crate) fn visible_chains(
+        &self,
+        project: &ProjectId,
+        from: u128,
+        hidden_below: u128,
+    ) -> impl Iterator<Item = Vec<Exchange>> + use<'_> {
+        self.backdated_chains(project, from..hidden_below)
+            .chain(self.chains_of(project, from.max(hidden_below)))
+            .filter_map(|chain| self.visible(chain))
     }
 
     /// What a tenant's conversations count against its limit.
     pub fn context_bytes(&self, tenant: &TenantId) -> u64 {
-        let charged = self.contexts.bytes.get(tenant).copied().unwrap_or(0);
-        charged.saturating_sub(self.refunded_bytes(tenant))
+        self.charged_bytes(tenant)
+            .saturating_sub(self.refunded_bytes(tenant))
+    }
+
+    fn charged_bytes(&self, tenant: &TenantId) -> u64 {
+        self.bulk.charged(tenant) + self.contexts.bytes.get(tenant).copied().unwrap_or(0)
     }
 
     /// Checks that a turn may begin in its context.
@@ -379,7 +263,9 @@ impl State {
             .tenants
             .get(tenant)
             .map_or(0, |tenant| tenant.context_mib);
-        if self.context_bytes(tenant) >= u64::from(mib) << 20 {
+        let limit = u64::from(mib) << 20;
+        // The first test is cheaper.
+        if self.charged_bytes(tenant) >= limit && self.context_bytes(tenant) >= limit {
             return Err(Rejection::StorageFull { mib });
         }
         Ok(())
@@ -401,14 +287,17 @@ impl State {
         project: &ProjectId,
         turn: TurnId,
         link: Link,
-    ) -> Result<&[Exchange], Rejection> {
+    ) -> Result<Vec<Exchange>, Rejection> {
         let is_stopped = self
             .background(project, turn)
             .is_some_and(|request| request.stop.is_some());
-        if is_stopped || self.erasures.has(project, turn) {
+        if is_stopped || self.has_erasure(project, turn) {
             return Err(Rejection::UnknownContext(link.context));
         }
-        let chain = self.contexts.check_next(project, turn, link)?;
+        let chain = self
+            .visible(self.chain(project, link.context))
+            .unwrap_or_default();
+        self.contexts.check_next(&chain, turn, link)?;
         if chain.iter().any(|exchange| exchange.turn == turn) {
             return Err(Rejection::TurnExists(turn));
         }
@@ -432,17 +321,17 @@ impl State {
         };
         let opening = &turn.opening;
         let link = opening.terms.link.ok_or(Rejection::UnknownTurn(id))?;
-        let head = match self.check_link(&opening.project, id, link) {
+        let chain = match self.check_link(&opening.project, id, link) {
             // The other site has finished the same turn. Its text may not have arrived.
             Err(Rejection::TurnExists(_)) if end == End::First => {
                 step.put_text(&opening.tenant, TextId::exchange(id), sealed);
                 return self.close_turn(step, id, outcome.clone(), end);
             }
-            chain => chain?.last(),
+            chain => chain?,
         };
+        let head = chain.last();
         let erased_ms = self
-            .erasures
-            .of_project(&opening.tenant, &opening.project)
+            .project_erasure(&opening.tenant, &opening.project)
             .map_or(0, |all| all.at_ms);
         let exchange = Exchange {
             tenant: opening.tenant.clone(),
@@ -469,7 +358,8 @@ impl State {
         self.close_turn(step, id, outcome.clone(), end)?;
         let project = exchange.project.clone();
         self.remove_background(step, (project.clone(), id));
-        self.contexts.add(step, exchange, sealed);
+        self.sweep_ahead(step, &exchange);
+        self.add_exchange(step, chain, exchange, sealed);
         self.claim_attachments(&project, id);
         Ok(())
     }
@@ -494,17 +384,15 @@ impl State {
                 "{project} of tenant {tenant}"
             )));
         }
-        let chain = self
-            .contexts
-            .holding(project, link.context.0)
-            .unwrap_or_default();
+        self.sweep_ahead(step, exchange);
+        let chain = self.chain(project, link.context);
         if chain.iter().any(|known| known.turn == *turn) {
             step.put_text(tenant, TextId::exchange(*turn), sealed);
             step.send(Name::text(exchange));
             return Ok(());
         }
 
-        if self.erasures.cover(exchange)
+        if self.covers_exchange(exchange)
             || exchange.expires_ms <= step.at.ms()
             || self.check_link(project, *turn, *link).is_err()
         {
@@ -517,7 +405,7 @@ impl State {
             exchange.expires_ms = exchange.expires_ms.max(head.expires_ms);
         }
         self.remove_background(step, (project.clone(), *turn));
-        self.contexts.add(step, exchange, sealed);
+        self.add_exchange(step, chain, exchange, sealed);
         self.claim_attachments(project, *turn);
         Ok(())
     }
@@ -530,6 +418,7 @@ impl Wire for Exchange {
 
 impl Replicated for Exchange {
     const IS_CONFIG: bool = false;
+    const IS_BULK: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
         let ContextId(TurnId(context)) = self.link.context;
@@ -542,14 +431,12 @@ impl Replicated for Exchange {
         .concat()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.contexts.chains.values().flatten().for_each(visit);
+    fn named_text(&self) -> Option<(TenantId, TextId, u32)> {
+        Some((self.tenant.clone(), TextId::exchange(self.turn), self.bytes))
     }
 
     fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        let (project, turn) = (self.project.clone(), self.turn);
-        state.contexts.push(self);
-        state.claim_attachments(&project, turn);
+        state.index_stored(&self);
         Ok(())
     }
 }

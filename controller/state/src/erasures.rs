@@ -3,7 +3,7 @@
 //! Older backups still hold what was erased. So each erasure leaves a row, until the conversation would
 //! have expired anyway. These rows are stored next to the backups, and every restore applies them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{Wire, level};
@@ -14,11 +14,13 @@ use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::{State, Step, audit};
 
-/// What an erasure counts against its tenant's limit, which thereby limits their number.
-const BYTES: i64 = 200;
-/// For how many days an erasure counts if it is remembered for ever, as that of an item is. The limit then
-/// bounds how fast they grow.
-const CHARGED_DAYS: u64 = 30;
+mod records;
+mod sweep;
+
+pub(crate) use sweep::Sweep;
+
+/// While a project is being erased, its newer conversations are counted one by one, up to this number.
+const COUNT_LIMIT: usize = 1_000;
 const DAY_MS: u64 = 86_400_000;
 /// How much longer a site with a partner remembers an erasure. During a partition, the partner can keep
 /// the conversation alive, and so can its backups.
@@ -49,15 +51,6 @@ pub enum Scope {
 /// Identifies an erasure.
 pub type Name = (ProjectId, Scope);
 
-/// All erasures that are remembered.
-#[derive(Debug, Default)]
-pub(super) struct Erasures {
-    all: BTreeMap<Name, Erasure>,
-    by_expiry: BTreeSet<(u64, Name)>,
-    /// How many never expire, by tenant and day.
-    permanent: BTreeMap<TenantId, BTreeMap<u64, i64>>,
-}
-
 impl Erasure {
     pub fn name(&self) -> Name {
         let scope = self
@@ -73,89 +66,18 @@ impl Erasure {
     }
 }
 
-impl Erasures {
-    pub fn get(&self, name: &Name) -> Option<&Erasure> {
-        self.all.get(name)
-    }
-
-    /// Whether an erasure names this turn.
-    pub fn has(&self, project: &ProjectId, turn: TurnId) -> bool {
-        self.all.contains_key(&(project.clone(), Scope::Turn(turn)))
-    }
-
-    /// Whether an item was erased, alone or with all of its project.
-    pub fn covers_item(&self, tenant: &TenantId, project: &ProjectId, id: ItemId) -> bool {
-        let all = self.get(&(project.clone(), Scope::Turn(ALL_ITEMS)));
-        self.has(project, id.0)
-            || all.is_some_and(|all| all.tenant == *tenant && id.0.ms() <= all.at_ms)
-    }
-
-    /// The latest erasure of a whole project.
-    pub fn of_project(&self, tenant: &TenantId, project: &ProjectId) -> Option<&Erasure> {
-        self.get(&(project.clone(), Scope::All(tenant.clone())))
-    }
-
-    /// Whether an exchange, its parent, one of its sources or its whole context was erased.
-    pub fn cover(&self, exchange: &Exchange) -> bool {
-        let Exchange {
-            project,
-            link,
-            turn,
-            ..
-        } = exchange;
-        let mut turns = [*turn, link.context.0].into_iter().chain(link.parent);
-        turns.any(|turn| self.has(project, turn))
-            || exchange
-                .sources
-                .iter()
-                .any(|id| self.covers_item(&exchange.tenant, project, *id))
-            || self
-                .of_project(&exchange.tenant, project)
-                .is_some_and(|all| all.follows(exchange))
-    }
-
-    fn count_permanent(&mut self, erasure: &Erasure, change: i64) {
-        if erasure.expires_ms == u64::MAX {
-            let days = self.permanent.entry(erasure.tenant.clone()).or_default();
-            *days.entry(erasure.at_ms / DAY_MS).or_default() += change;
-        }
-    }
-
-    /// Those that can be forgotten, oldest first.
-    fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
-        let expired = self
-            .by_expiry
-            .iter()
-            .take_while(move |(expires_ms, _)| *expires_ms <= now_ms);
-        expired.map(|(_, name)| name.clone())
-    }
-}
-
 impl State {
-    /// The erasures that a restore must repeat.
-    pub fn erasures(&self) -> impl Iterator<Item = &Erasure> {
-        self.erasures.all.values()
-    }
-
     /// How many conversations and unanswered background requests a project has.
     pub fn erasable(&self, tenant: &TenantId, project: &ProjectId) -> usize {
-        self.first_turns(tenant, project).count()
+        if self.hidden_contexts_below(tenant, project).is_some() {
+            return self.first_turns(tenant, project).take(COUNT_LIMIT).count();
+        }
+        self.chain_count(tenant, project) + self.waiting(tenant, project).count()
     }
 
     /// Index of the entry with the latest erasure; 0 if there was none.
     pub fn last_erasure(&self) -> u64 {
         self.head.last_erasure
-    }
-
-    /// The bytes of a tenant's erasures that no longer count against its limit.
-    pub(super) fn refunded_bytes(&self, tenant: &TenantId) -> u64 {
-        let days = self.erasures.permanent.get(tenant);
-        let Some(days) = days.filter(|_| self.level() >= level::SECOND) else {
-            return 0;
-        };
-        let first_charged = (self.head.latest.ms() / DAY_MS).saturating_sub(CHARGED_DAYS);
-        let count: i64 = days.range(..first_charged).map(|(_, count)| count).sum();
-        (count * BYTES).unsigned_abs()
     }
 
     /// Erases a turn and all that follow from it, or with `None` all conversations of a project.
@@ -175,8 +97,7 @@ impl State {
             project: project.clone(),
             turn: None,
             at_ms: step.at.ms().max(
-                self.erasures
-                    .of_project(&tenant, project)
+                self.project_erasure(&tenant, project)
                     .map_or(0, |last| last.at_ms + 1),
             ),
             expires_ms: u64::MAX,
@@ -185,12 +106,11 @@ impl State {
         let mut count = 0;
         let turns = match turn {
             // A client may repeat a request whose answer it lost.
-            Some(turn) if self.erasures.has(project, turn) => return Ok(()),
+            Some(turn) if self.has_erasure(project, turn) => return Ok(()),
             Some(turn)
                 if self
-                    .contexts
-                    .holding(project, turn)
-                    .is_some_and(|chain| self.is_readable(chain))
+                    .visible_holding(project, turn)
+                    .is_some_and(|chain| self.is_readable(&chain))
                     || self
                         .background(project, turn)
                         .is_some_and(|request| request.tenant == tenant) =>
@@ -208,7 +128,7 @@ impl State {
             }
         };
         for turn in turns {
-            let chain = self.contexts.holding(project, turn).unwrap_or_default();
+            let chain = self.holding(project, turn).unwrap_or_default();
             let stored = chain.iter().map(|exchange| exchange.expires_ms);
             let waiting = self
                 .background(project, turn)
@@ -248,7 +168,7 @@ impl State {
     pub(super) fn merge_erasure(&mut self, step: &mut Step, theirs: &Erasure) {
         let merged = self.merged_erasure(theirs);
         let Erasure { project, turn, .. } = merged.clone();
-        if self.erasures.get(&merged.name()) == Some(&merged) {
+        if self.erasure(&merged.name()).as_ref() == Some(&merged) {
             return;
         }
         let mut count = self.carry_out(step, &merged);
@@ -259,7 +179,7 @@ impl State {
         if turn.is_none() {
             // First turns that are still running here would be stored later.
             let is_unstored = |first: &TurnId| {
-                first.ms() < merged.at_ms && self.contexts.holding(&project, *first).is_none()
+                first.ms() < merged.at_ms && self.visible_holding(&project, *first).is_none()
             };
             let expires_ms = self.expiry_ms(step, &merged.tenant);
             for first in self
@@ -288,7 +208,7 @@ impl State {
     }
 
     fn merged_erasure(&self, new: &Erasure) -> Erasure {
-        let old = self.erasures.get(&new.name()).unwrap_or(new);
+        let old = self.erasure(&new.name()).unwrap_or_else(|| new.clone());
         Erasure {
             tenant: (&old.tenant).max(&new.tenant).clone(),
             at_ms: old.at_ms.max(new.at_ms),
@@ -310,28 +230,26 @@ impl State {
     /// The erasures that can be forgotten, oldest first.
     pub(super) fn expired_erasures(&self, now_ms: u64) -> impl Iterator<Item = Name> {
         let longer_ms = self.partner().map_or(0, |_| PARTNER_MS);
-        self.erasures.expired(now_ms.saturating_sub(longer_ms))
+        self.erasures_ending_by(now_ms.saturating_sub(longer_ms))
+            .map(|erasure| erasure.name())
     }
 
-    pub(super) fn forget_erasure(&mut self, step: &mut Step, name: Name) {
-        if let Some(erasure) = self.erasures.all.remove(&name) {
-            step.delete(&erasure);
-            step.unsend(&erasure);
-            self.erasures.by_expiry.remove(&(erasure.expires_ms, name));
-            self.contexts.charge(&erasure.tenant, -BYTES);
-            self.erasures.count_permanent(&erasure, -1);
-        }
-    }
-
-    /// Removes what an erasure covers, and remembers it. Returns the number of removed turns.
+    /// Removes what an erasure covers, and remembers it. Returns the number of removed turns. If a
+    /// sweep is left to remove more, it records their number when it ends.
     pub(super) fn carry_out(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
         let erasure = &self.merged_erasure(erasure);
         let project = &erasure.project;
+        // An erasure that expires names a turn, so it covers one context at most.
+        let is_swept = self.level() >= level::SECOND && erasure.expires_ms == u64::MAX;
         let firsts = match erasure.turn {
             Some(turn) => vec![turn],
+            None if is_swept => self
+                .waiting(&erasure.tenant, project)
+                .filter(|turn| turn.ms() < erasure.at_ms)
+                .collect(),
             None => self
                 .first_turns(&erasure.tenant, project)
-                .filter(|turn| match self.contexts.holding(project, *turn) {
+                .filter(|turn| match self.holding(project, *turn) {
                     Some(chain) => erasure.follows(&chain[0]),
                     None => turn.ms() < erasure.at_ms,
                 })
@@ -345,17 +263,16 @@ impl State {
         removed.extend(firsts);
         let count = count + self.erase_backgrounds(step, project, &removed);
 
-        self.forget_erasure(step, erasure.name());
-        step.save(erasure);
-        step.send(erasure);
-        self.remember_erasure(erasure.clone());
-        self.head.last_erasure = step.index;
+        self.record_erasure(step, erasure);
         self.begin_cache_epoch(step, &erasure.tenant);
         if erasure.turn.is_none() {
             self.destroy_text_keys(step, erasure);
             self.drop_erased_attachments(step);
         }
-        count + self.erase_item(step, erasure)
+        match is_swept {
+            true => count + self.begin_sweep(step, erasure),
+            false => count + self.erase_item(step, erasure),
+        }
     }
 
     /// Removes the items that an erasure names, if any, and erases the turns that have their passages.
@@ -371,7 +288,12 @@ impl State {
         if removed.is_empty() {
             return 0;
         }
-        let exchanges = self.contexts(&erasure.project, None).flatten();
+        let project = &erasure.project;
+        let contexts: BTreeSet<_> = removed
+            .iter()
+            .flat_map(|id| self.citing(project, *id, 0))
+            .collect();
+        let exchanges = contexts.iter().flat_map(|id| self.chain(project, *id));
         let citing =
             exchanges.filter(|exchange| exchange.sources.iter().any(|id| removed.contains(id)));
         let mut count = removed.len() as u64;
@@ -392,26 +314,16 @@ impl State {
 
     /// The turns from which everything follows that a project has stored.
     fn first_turns(&self, tenant: &TenantId, project: &ProjectId) -> impl Iterator<Item = TurnId> {
-        let stored = self
-            .contexts(project, None)
-            .map(|chain| (&chain[0].tenant, chain[0].turn));
-        let waiting = self
-            .backgrounds
-            .of(project)
-            .map(|request| (&request.tenant, request.turn));
-        stored
-            .chain(waiting)
-            .filter_map(move |(owner, turn)| (owner == tenant).then_some(turn))
+        let hidden = self.hidden_contexts_below(tenant, project);
+        self.visible_chains(project, 1, hidden.unwrap_or(0))
+            .filter_map(move |chain| (chain[0].tenant == *tenant).then_some(chain[0].turn))
+            .chain(self.waiting(tenant, project))
     }
 
-    fn remember_erasure(&mut self, erasure: Erasure) {
-        let name = erasure.name();
-        self.contexts.charge(&erasure.tenant, BYTES);
-        self.erasures.count_permanent(&erasure, 1);
-        self.erasures
-            .by_expiry
-            .insert((erasure.expires_ms, name.clone()));
-        self.erasures.all.insert(name, erasure);
+    /// The background requests of a project that have no answer.
+    fn waiting(&self, tenant: &TenantId, project: &ProjectId) -> impl Iterator<Item = TurnId> {
+        let requests = self.backgrounds.of(project);
+        requests.filter_map(move |request| (request.tenant == *tenant).then_some(request.turn))
     }
 }
 
@@ -422,6 +334,7 @@ impl Wire for Erasure {
 
 impl Replicated for Erasure {
     const IS_CONFIG: bool = false;
+    const IS_BULK: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
         let turn = self.turn.map_or(0, |turn| turn.0);
@@ -435,12 +348,8 @@ impl Replicated for Erasure {
         .concat()
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.erasures().for_each(visit);
-    }
-
     fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.remember_erasure(self);
+        state.index_erasure(&self, 1);
         Ok(())
     }
 }

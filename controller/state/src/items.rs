@@ -217,6 +217,11 @@ impl Items {
         endings.min_by_key(|item| item.kind == Kind::Failure)
     }
 
+    /// Notes that other items are visible now.
+    pub fn touch(&mut self) {
+        self.version += 1;
+    }
+
     /// Updates what is derived from an item that has changed.
     fn refresh(&mut self, item: &Item) {
         self.version += 1;
@@ -272,6 +277,7 @@ impl State {
         let find = |id: &ItemId| self.items.get(&(project.clone(), *id));
         find(&id).filter(|item| {
             self.owns(&item.tenant, project)
+                && !self.is_hidden(item)
                 && item.owning_items().iter().all(|id| find(id).is_some())
         })
     }
@@ -328,6 +334,37 @@ impl State {
         self.items.all.values().filter(is_lasting).flatten()
     }
 
+    pub(crate) fn is_lasting_part(&self, part: &Part) -> bool {
+        part.item.kind.is_lasting() && self.items.get(&part.item.name()).is_some()
+    }
+
+    /// An item, even if it is hidden or lacks parts.
+    pub(crate) fn stored_item(&self, project: &ProjectId, id: ItemId) -> Option<Item> {
+        Some(self.items.all.get(&(project.clone(), id))?[0].item.clone())
+    }
+
+    pub(crate) fn stored_items(
+        &self,
+        project: &ProjectId,
+        from: ItemId,
+    ) -> impl Iterator<Item = Item> {
+        let names = (project.clone(), from)..=(project.clone(), LAST);
+        self.items
+            .all
+            .range(names)
+            .map(|(_, parts)| parts[0].item.clone())
+    }
+
+    pub(crate) fn owned_ids(
+        &self,
+        project: &ProjectId,
+        owner: ItemId,
+    ) -> impl Iterator<Item = ItemId> {
+        self.items
+            .owned_by(owner)
+            .filter(|id| self.stored_item(project, *id).is_some())
+    }
+
     pub(super) fn change_items(&mut self, step: &mut Step, order: &Order) -> Result<(), Rejection> {
         match order {
             Order::Put(part, sealed) => self.put_part(step, part, sealed)?,
@@ -352,7 +389,7 @@ impl State {
                 }
             }
             // A client may repeat a request whose answer it lost.
-            Order::Remove { project, item, .. } if self.erasures.has(project, item.0) => {}
+            Order::Remove { project, item, .. } if self.has_erasure(project, item.0) => {}
             Order::Remove { key, project, item } => {
                 let found = self
                     .item(project, *item)
@@ -445,7 +482,7 @@ impl State {
         if item
             .lineage()
             .iter()
-            .any(|id| self.erasures.covers_item(&item.tenant, &item.project, *id))
+            .any(|id| self.covers_item(&item.tenant, &item.project, *id))
         {
             return false;
         }
@@ -483,7 +520,7 @@ impl State {
     /// The items of a project that an erasure covers, whole or not.
     pub(super) fn erased_items(&self, project: &ProjectId) -> Vec<ItemId> {
         let items = self.items.of(project).map(|parts| &parts[0].item);
-        let erased = items.filter(|item| self.erasures.covers_item(&item.tenant, project, item.id));
+        let erased = items.filter(|item| self.covers_item(&item.tenant, project, item.id));
         erased.map(|item| item.id).collect()
     }
 
@@ -554,6 +591,10 @@ impl Replicated for Part {
             &self.index.to_be_bytes(),
         ]
         .concat()
+    }
+
+    fn named_text(&self) -> Option<(TenantId, TextId, u32)> {
+        Some((self.item.tenant.clone(), self.text(), self.bytes))
     }
 
     fn each(state: &State, visit: &mut dyn FnMut(&Self)) {

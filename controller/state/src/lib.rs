@@ -1,7 +1,7 @@
 //! The replicated state: `apply(entry) -> (replies, changes, audit records)`, the same on every
 //! member.
 //!
-//! Uses only `izar-common`. Pure, except for `store`: no clock, no randomness, no floating point, no I/O.
+//! Uses only `izar-common`. Pure, except for `store` and `bulk`: no clock, no randomness, no floating point, no I/O.
 //! Only Raft's driver calls `apply`.
 //!
 //! What `apply` changes is a **feed of rows**. Folding the feed from its beginning gives the whole
@@ -25,6 +25,7 @@ pub mod alerts;
 pub mod audit;
 mod audit_orders;
 pub mod background;
+mod bulk;
 pub mod caching;
 pub mod calendar;
 pub mod command;
@@ -33,6 +34,7 @@ pub mod contexts;
 mod dedupe;
 pub mod deployments;
 pub mod erasures;
+mod expiry;
 pub mod filter;
 pub mod filters;
 pub mod fixture;
@@ -79,11 +81,13 @@ use level::Program;
 pub use models::Model;
 pub use plan::{Placement, Plan, Standing};
 use rows::{Head, Replicated, Row};
+pub use tables::{Described, describe};
 pub use tenants::{Project, Tenant};
 use turns::{Turn, Turns};
 
-/// Things of each kind that one `Expire` command removes, so that it takes only milliseconds.
-const EXPIRED_AT_ONCE: usize = 2_000;
+/// The stored rows that one entry removes, so that it takes only milliseconds. A context or an item is
+/// never split. Tests need many batches.
+const BATCH: usize = if cfg!(test) { 4 } else { 200 };
 
 /// A row that became different: one element of the feed of changes.
 ///
@@ -95,7 +99,7 @@ pub struct Change {
     pub position: u64,
     /// Later than the time of every earlier position, whatever the proposers' clocks said.
     pub time: Hlc,
-    /// The row's key.
+    /// The row's key. A state on disk also reports the entries of its indexes this way.
     pub row: Vec<u8>,
     /// The row's new content as a frame; `None` if the row was deleted.
     pub value: Option<Vec<u8>>,
@@ -123,7 +127,7 @@ pub struct Digest {
     pub hash: Hash,
 }
 
-/// Everything that is replicated, in memory.
+/// Everything that is replicated. What grows without bound is in `bulk`, and the rest is in memory.
 #[derive(Debug)]
 pub struct State {
     head: Head,
@@ -137,7 +141,7 @@ pub struct State {
     meters: quota::Meters,
     nonces: nonces::Nonces,
     contexts: contexts::Contexts,
-    erasures: erasures::Erasures,
+    bulk: bulk::Bulk,
     epochs: BTreeMap<TenantId, caching::Epoch>,
     backgrounds: background::Backgrounds,
     items: items::Items,
@@ -170,7 +174,7 @@ impl State {
             meters: quota::Meters::default(),
             nonces: nonces::Nonces::default(),
             contexts: contexts::Contexts::default(),
-            erasures: erasures::Erasures::default(),
+            bulk: bulk::Bulk::default(),
             epochs: BTreeMap::new(),
             backgrounds: background::Backgrounds::default(),
             items: items::Items::default(),
@@ -211,7 +215,22 @@ impl State {
             self.head.config_index = index;
         }
         step.save(&self.head);
+        for (key, value) in self.bulk.finish(index) {
+            step.push(key, value);
+        }
         step.applied
+    }
+
+    /// A copy with only the tenants, the projects and the bulk rows, for long reads without the lock. It
+    /// costs as much as the changes that are not durable yet.
+    pub fn detached(&self) -> Self {
+        let mut copy = Self::new(self.site().clone());
+        copy.head = self.head.clone();
+        copy.config.tenants = self.config.tenants.clone();
+        copy.config.projects = self.config.projects.clone();
+        copy.bulk = self.bulk.clone();
+        copy.applied = self.applied;
+        copy
     }
 
     /// Passes over an entry without a batch (each new leader writes one).
@@ -369,40 +388,6 @@ impl State {
         }
     }
 
-    /// Whether [`Command::Expire`] would remove anything.
-    pub fn has_expired(&self, now_ms: u64) -> bool {
-        self.nonces.expired(now_ms).next().is_some()
-            || self.contexts.expired(now_ms).next().is_some()
-            || self.expired_erasures(now_ms).next().is_some()
-            || self.backgrounds.expired(now_ms).next().is_some()
-            || self.items.expired(now_ms).next().is_some()
-            || self.expired_grants(now_ms).next().is_some()
-            || self.alerts.has_expired(now_ms)
-    }
-
-    fn expire(&mut self, step: &mut Step) {
-        let now_ms = step.at.ms();
-        for nonce in some(self.nonces.expired(now_ms)) {
-            self.nonces.forget(step, nonce);
-        }
-        for (project, id) in some(self.contexts.expired(now_ms)) {
-            self.remove_turns(step, &project, id.0);
-        }
-        for name in some(self.expired_erasures(now_ms)) {
-            self.forget_erasure(step, name);
-        }
-        for name in some(self.backgrounds.expired(now_ms)) {
-            self.remove_background(step, name);
-        }
-        for name in some(self.items.expired(now_ms)) {
-            self.drop_item(step, &name);
-        }
-        for grant in some(self.expired_grants(now_ms)) {
-            self.forget_grant(step, grant);
-        }
-        self.expire_alerts(step);
-    }
-
     /// Index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied
@@ -482,11 +467,6 @@ impl State {
     }
 }
 
-/// As many expired things as one command removes.
-fn some<T>(expired: impl Iterator<Item = T>) -> Vec<T> {
-    expired.take(EXPIRED_AT_ONCE).collect()
-}
-
 /// Refuses one more of `what` if there are `limit` already.
 fn check_room(count: usize, limit: usize, what: &str) -> Result<(), Rejection> {
     if count < limit {
@@ -507,6 +487,8 @@ struct Step {
     /// The time of this step's changes.
     time: Hlc,
     config_changed: bool,
+    /// What is left of [`BATCH`] for erasures.
+    budget: usize,
     /// Changes to the feeds for the other site; `None` without a partner.
     moves: Option<Vec<sites::feed::Move>>,
     applied: Applied,
@@ -521,9 +503,14 @@ impl Step {
             // A proposer's clock may be behind those of others.
             time: at.max(Hlc(latest.0 + 1)),
             config_changed: false,
+            budget: BATCH,
             moves: None,
             applied: Applied::default(),
         }
+    }
+
+    fn spend(&mut self, rows: usize) {
+        self.budget = self.budget.saturating_sub(rows);
     }
 
     /// Puts a new or changed row into the feed.
@@ -539,6 +526,10 @@ impl Step {
 
     fn change<T: Replicated>(&mut self, row: Vec<u8>, value: Option<Vec<u8>>) {
         self.config_changed |= T::IS_CONFIG;
+        self.push(row, value);
+    }
+
+    fn push(&mut self, row: Vec<u8>, value: Option<Vec<u8>>) {
         self.applied.changes.push(Change {
             position: self.index,
             time: self.time,
@@ -577,8 +568,7 @@ impl Shared {
     pub fn applied(&self) -> u64 {
         self.read(State::applied)
     }
-    /// Reads every row: for tests and for operators who compare members, not for the path of a
-    /// request.
+    /// Reads every row under the lock, so it is only for tests.
     pub fn digest(&self) -> Digest {
         self.read(State::digest)
     }

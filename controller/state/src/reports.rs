@@ -95,7 +95,7 @@ pub fn usage(
 
 /// The conversations of a project that follow `after`.
 pub fn contexts(state: &State, project: &ProjectId, after: Option<ContextId>) -> ContextPage {
-    let line = |chain: &[Exchange]| {
+    let line = |chain: Vec<Exchange>| {
         let head = chain.last()?;
         Some(ContextLine {
             context_id: head.link.context.to_string(),

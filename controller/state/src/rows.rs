@@ -6,11 +6,13 @@
 //! [`Config`](crate::Config) a field that holds it. Everything else, from the digest to a backup,
 //! works on rows and needs no change.
 
+use izar_common::blob::Hasher;
 use izar_common::clock::Hlc;
-use izar_common::id::SiteId;
+use izar_common::id::{SiteId, TenantId};
 use izar_common::wire::{self, Wire};
 use serde::{Deserialize, Serialize};
 
+use crate::text::TextId;
 use crate::{State, audit, level};
 
 /// Frames of rows have the types from here on, in the order of `tables::KINDS`.
@@ -24,14 +26,24 @@ pub(super) const LIMIT: usize = 8 << 20;
 pub(super) trait Replicated: Wire {
     /// Whether the row belongs to the configuration, which agents and gateways follow.
     const IS_CONFIG: bool = true;
+    /// Whether its rows stay on disk (`bulk`).
+    const IS_BULK: bool = false;
 
     /// What distinguishes the row from others of its kind.
     fn id(&self) -> impl AsRef<[u8]>;
 
-    /// Shows every row of this kind to `visit`, in the order of their ids.
-    fn each(state: &State, visit: &mut dyn FnMut(&Self));
+    /// The text that it names, with its tenant and its size.
+    fn named_text(&self) -> Option<(TenantId, TextId, u32)> {
+        None
+    }
 
-    /// Puts a stored row into a state that is being loaded.
+    /// Shows every row of this kind to `visit`, in the order of their ids. Bulk kinds leave it out.
+    fn each(_: &State, _visit: &mut dyn FnMut(&Self)) {
+        const { assert!(Self::IS_BULK, "a kind in memory must list its rows") }
+    }
+
+    /// Puts a stored row into a state that is being loaded. A bulk row adds its index entries instead:
+    /// only when indexes are built, in the order of keys, and with all rows readable.
     fn load(self, state: &mut State) -> Result<(), Error>;
 }
 
@@ -45,6 +57,14 @@ pub struct Row {
 }
 
 impl Row {
+    /// Adds it to the digest of a state.
+    pub fn hash_into(&self, hasher: &mut Hasher) {
+        for part in [&self.key, &self.value] {
+            hasher.update(&(part.len() as u64).to_be_bytes());
+            hasher.update(part);
+        }
+    }
+
     pub(super) fn of<T: Replicated>(item: &T) -> Self {
         Self {
             key: key(item),

@@ -11,10 +11,12 @@ pub mod digest;
 pub mod feed;
 pub mod losses;
 pub mod merge;
+pub(super) mod outbox;
 pub mod rights;
 #[cfg(test)]
 mod simulation;
 pub(super) mod turns;
+pub(super) mod walk;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -105,7 +107,6 @@ pub(super) struct Sites {
     pub partner: Option<Partner>,
     /// Also kept without a partner, so that a backup from that time cannot undo later changes.
     decisions: BTreeMap<decisions::Subject, decisions::Decision>,
-    outbox: feed::Outbox,
     rights: BTreeMap<rights::Grant, rights::Rights>,
     losses: BTreeMap<(SiteId, u64), losses::Loss>,
     /// The partner's turns, from its audit records.
@@ -293,9 +294,7 @@ impl State {
 
     fn resend(&mut self, step: &mut Step, contexts: &[ContextName]) -> Result<(), Refusal> {
         for (project, id) in contexts {
-            for exchange in
-                head_branch_first(self.contexts.holding(project, id.0).unwrap_or_default())
-            {
+            for exchange in head_branch_first(&self.chain(project, *id)) {
                 step.send(Name::from(exchange));
             }
             for part in self.attachments(project, id.0).flatten() {

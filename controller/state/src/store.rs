@@ -1,5 +1,5 @@
 //! The state on disk: its rows in redb, and audit records in append-only segments (`trail`). All
-//! I/O of the state is here.
+//! writes of the state are here.
 //!
 //! The Raft log can replay whatever is missing here, so changes are collected and made durable
 //! together. First the audit segment is written and fsynced. Then one redb transaction writes the
@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use izar_common::blob;
@@ -19,22 +20,27 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::Frames;
+use crate::bulk::Index;
+use crate::bulk::disk::{ROWS, Source};
 use crate::rows::Row;
 use crate::{Change, State};
+use reindex::Stamp;
 use sum::Sum;
 use trail::Trail;
 
 mod begin;
 mod cut;
 pub mod database;
+mod reindex;
+mod snapshot;
 mod sum;
 mod trail;
 
 pub use begin::{Segments, audit_segment, begin};
 pub use cut::{Cut, Reader};
+pub use snapshot::{NamedText, Snapshot};
 pub use trail::{SEGMENT_LIMIT, Sealed, Segment};
 
-const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Sealed audit segments by their numbers.
 const SEALED: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("sealed");
@@ -42,9 +48,17 @@ const HEAD: &str = "head";
 
 /// The folder of sealed segments, inside that of the open one.
 pub const SEALED_DIR: &str = "sealed";
-/// redb's own cache. Rows are only written here, and read once at start: the state itself is in
-/// memory.
+/// redb's own cache, for the upper levels of its trees. The kernel's page cache holds the rest.
 const DATABASE_CACHE_BYTES: usize = 16 << 20;
+/// A file up to this size is checked completely at each start. Tests need the other case.
+const CHECKED_BYTES: u64 = if cfg!(test) { 0 } else { 64 << 20 };
+
+/// Each commit writes redb's map of free pages, about 256 KiB for this much of the file.
+const REGION_BYTES: u64 = 4 << 30;
+/// A snapshot that is older than this belongs to a long job, such as a backup.
+const LONG_READ: Duration = Duration::from_secs(30);
+/// See [`Store::flush_cost`].
+const HIGHEST_COST: u64 = 10;
 
 /// How far the rows on disk are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +96,7 @@ pub struct Opened {
 /// The state's files. Only one thread uses them.
 #[derive(Debug)]
 pub struct Store {
-    database: Arc<Database>,
+    source: Arc<Source>,
     trail: Trail,
     sealed: blob::Store,
     reading: Reading,
@@ -105,27 +119,36 @@ struct Pending {
 }
 
 impl Store {
-    /// Opens or creates the store and loads the whole state. A new group has these `voters`.
+    /// Opens or creates the store and loads the state. A new group has these `voters`.
     pub fn open(
         path: &Path,
         audit: &Path,
         site: &SiteId,
         voters: &[u64],
     ) -> anyhow::Result<Opened> {
-        let open = || -> anyhow::Result<(Database, Head, State, Sum)> {
-            let database = database::open(path, DATABASE_CACHE_BYTES)?;
+        let open = || {
+            let mut database = database::open_checking(path, DATABASE_CACHE_BYTES, CHECKED_BYTES)?;
             let head = match read_head(&database)? {
                 Some(head) => head,
                 None => create(&database, site, voters)?,
             };
-            let (state, sum) = read_state(&database, site, &head)?;
-            Ok((database, head, state, sum))
+            let stamp = reindex::prepare(&mut database, head.applied)?;
+            let source = Arc::new(Source {
+                database,
+                path: path.to_owned(),
+                key_of: |frame| Ok(crate::describe(frame)?.key),
+                failure: Default::default(),
+                readers: Default::default(),
+            });
+            let mut state = Snapshot::newest(&source)?.state_of(site.clone())?;
+            let sum = reindex::complete(&source, &mut state, stamp)?;
+            Ok((source, head, state, sum))
         };
-        let (database, head, state, sum) =
-            open().with_context(|| format!("open the state {}", path.display()))?;
+        let (source, head, state, sum) = database::guarded(open)
+            .with_context(|| format!("open the state {}", path.display()))?;
         let open = || -> anyhow::Result<(Trail, blob::Store)> {
             let sealed = blob::Store::open(audit.join(SEALED_DIR))?;
-            forget_unnamed(&database, &audit.join(SEALED_DIR))?;
+            forget_unnamed(&source.database, &audit.join(SEALED_DIR))?;
             Ok((
                 Trail::open(audit, sealed.clone(), head.segment, head.segment_bytes)?,
                 sealed,
@@ -134,11 +157,10 @@ impl Store {
         let (trail, sealed) =
             open().with_context(|| format!("open the audit segments in {}", audit.display()))?;
         let voters = head.voters.clone();
-        let (database, reading, pending) =
-            (Arc::new(database), Reading::default(), Pending::default());
+        let (reading, pending) = (Reading::default(), Pending::default());
         Ok(Opened {
             store: Self {
-                database,
+                source,
                 trail,
                 sealed,
                 reading,
@@ -155,11 +177,34 @@ impl Store {
     /// Returns a handle that reads what is durable while this store writes.
     pub fn reader(&self) -> Reader {
         Reader::new(
-            self.database.clone(),
+            self.source.clone(),
             self.trail.dir().to_owned(),
             self.sealed.clone(),
             self.reading.clone(),
         )
+    }
+
+    /// The newest commit.
+    pub fn snapshot(&self) -> anyhow::Result<Snapshot> {
+        Snapshot::newest(&self.source)
+    }
+
+    /// How many times less often than a small store this one should flush. Commits cost more in a large
+    /// file, and each one grows the file while an older one is being read.
+    pub fn flush_cost(&self) -> u32 {
+        let regions = match self.source.oldest_reader() {
+            Some(since) if since.elapsed() > LONG_READ => HIGHEST_COST,
+            _ => self.source.path.metadata().map_or(0, |file| file.len()) / REGION_BYTES,
+        };
+        regions.clamp(1, HIGHEST_COST) as u32
+    }
+
+    /// Fails once the state has met damage in this store.
+    pub fn check_intact(&self) -> anyhow::Result<()> {
+        match self.source.failure.get() {
+            Some(failure) => anyhow::bail!("{failure}"),
+            None => Ok(()),
+        }
     }
 
     /// The index that the disk has reached, and the digest of its rows.
@@ -191,8 +236,9 @@ impl Store {
 
     /// Makes everything durable that was `put`.
     pub fn flush(&mut self) -> anyhow::Result<()> {
+        self.check_intact()?;
         let Pending {
-            rows,
+            mut rows,
             audit,
             applied,
             ..
@@ -206,11 +252,9 @@ impl Store {
             .context("write the audit segment")?;
         self.head.applied = applied;
         (self.head.segment, self.head.segment_bytes) = self.trail.position();
-        let mut commit = || -> anyhow::Result<()> {
-            let mut transaction = self.database.begin_write()?;
-            // Without this, redb checks the whole file after a crash, and a large state would take
-            // long to open.
-            transaction.set_quick_repair(true);
+        let derived = rows.split_off(&Index::Stamp.key().0);
+        let commit = || -> anyhow::Result<()> {
+            let transaction = database::begin_write(&self.source.database)?;
             {
                 let mut table = transaction.open_table(ROWS)?;
                 for (key, value) in &rows {
@@ -229,10 +273,12 @@ impl Store {
                     .open_table(META)?
                     .insert(HEAD, &*wire::to_bytes(&self.head))?;
                 name(&transaction, &full)?;
+                Stamp::new(applied, self.sum).write(&transaction, derived)?;
             }
             Ok(transaction.commit()?)
         };
-        commit().context("write the state")?;
+        database::guarded(commit)
+            .with_context(|| format!("write the state {}", self.source.path.display()))?;
         self.left.extend(full);
         // Current readers know the segment by its old file name; new ones find the sealed file.
         if self.reading.is_held() {
@@ -250,7 +296,7 @@ impl Store {
             return Ok(0);
         }
         let forget = || -> anyhow::Result<Vec<Sealed>> {
-            let transaction = self.database.begin_write()?;
+            let transaction = database::begin_write(&self.source.database)?;
             let mut old = Vec::new();
             {
                 let mut table = transaction.open_table(SEALED)?;
@@ -381,17 +427,6 @@ fn create(database: &Database, site: &SiteId, voters: &[u64]) -> anyhow::Result<
     let state = State::new(site.clone());
     fill(database, &state, &head, &[])?;
     Ok(head)
-}
-
-fn read_state(database: &Database, site: &SiteId, head: &Head) -> anyhow::Result<(State, Sum)> {
-    let table = database.begin_read()?.open_table(ROWS)?;
-    let rows = table
-        .range::<&[u8]>(..)?
-        .map(|row| row.map(|(_, value)| value.value().to_vec()));
-    let rows = rows.collect::<Result<Vec<_>, _>>()?;
-    let mut sum = Sum::default();
-    rows.iter().for_each(|row| sum.toggle(row));
-    Ok((State::from_rows(site.clone(), head.applied, rows)?, sum))
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! The list of all kinds of rows, through which the whole state is stored, loaded and compared.
 
 use izar_common::blob;
-use izar_common::id::SiteId;
+use izar_common::id::{SiteId, TenantId};
 use izar_common::wire::{self, Wire};
 
 use crate::alerts::{Alert, Silence};
 use crate::audit::{LegalHold, TextKey};
 use crate::background::Background;
+use crate::bulk::{self, Span};
 use crate::caching::Epoch;
 use crate::contexts::Exchange;
 use crate::dedupe::Proposer;
@@ -26,14 +27,15 @@ use crate::quota::Bucket;
 use crate::removals::Removal;
 use crate::repairs::OpenRepair;
 use crate::revoked::Revocations;
-use crate::rows::{Error, Head, Replicated, Row};
+use crate::rows::{self, Error, FIRST_TYPE, Head, Replicated, Row};
 use crate::tenants::{Project, Tenant};
+use crate::text::TextId;
 use crate::turns::Remembered;
 use crate::usage::Tally;
 use crate::{Digest, State, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 39] = [
+static KINDS: [Kind; 41] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -58,7 +60,7 @@ static KINDS: [Kind; 39] = [
     Kind::of::<Background>(),
     Kind::of::<sites::Partner>(),
     Kind::of::<sites::decisions::Decision>(),
-    Kind::of::<sites::feed::Queued>(),
+    Kind::of::<sites::outbox::Queued>(),
     Kind::of::<sites::rights::Rights>(),
     Kind::of::<sites::losses::Loss>(),
     Kind::of::<sites::turns::PartnerTurn>(),
@@ -73,58 +75,113 @@ static KINDS: [Kind; 39] = [
     Kind::of::<crate::safeguards::Stored>(),
     Kind::of::<Removal>(),
     Kind::of::<Asleep>(),
+    Kind::of::<crate::erasures::Sweep>(),
+    Kind::of::<sites::walk::Walk>(),
 ];
+
+/// What the value of a row says about it.
+#[derive(Debug)]
+pub struct Described {
+    pub key: Vec<u8>,
+    /// Whether a running controller keeps it only on disk.
+    pub is_bulk: bool,
+    /// The text that it names, with its tenant and its size.
+    pub text: Option<(TenantId, TextId, u32)>,
+}
 
 /// What can be done with the rows of one kind without knowing their type.
 struct Kind {
     wire_type: u16,
-    rows: fn(&State) -> Vec<Row>,
+    is_bulk: bool,
+    resident: fn(&State) -> Vec<Row>,
     load: fn(&mut State, &[u8]) -> Result<(), Error>,
+    describe: fn(&[u8]) -> Result<Described, Error>,
+}
+
+/// Checks and describes the value of a row.
+pub fn describe(frame: &[u8]) -> Result<Described, Error> {
+    (Kind::find(frame)?.describe)(frame)
+}
+
+pub fn is_bulk(frame: &[u8]) -> Result<bool, Error> {
+    Ok(Kind::find(frame)?.is_bulk)
+}
+
+/// The keys of all rows that are loaded into memory. Unknown kinds are among them, to be refused.
+pub fn resident_spans() -> impl Iterator<Item = Span> {
+    let unknown = Span::rows().from(bulk::Key::new(KINDS.len() as u8));
+    let resident = KINDS.iter().filter(|kind| !kind.is_bulk);
+    resident.map(Kind::span).chain([unknown])
 }
 
 impl Kind {
     const fn of<T: Replicated>() -> Self {
         Self {
             wire_type: T::TYPE,
-            rows: |state| {
+            is_bulk: T::IS_BULK,
+            resident: |state| {
                 let mut rows = Vec::new();
                 T::each(state, &mut |item| rows.push(Row::of(item)));
                 rows
             },
-            load: |state, frame| {
-                let (item, length) = wire::decode::<T>(frame)?;
-                if length != frame.len() {
-                    return Err(Error::Trailing(frame.len() - length));
-                }
-                item.load(state)
+            load: |state, frame| decode::<T>(frame)?.load(state),
+            describe: |frame| {
+                let item = decode::<T>(frame)?;
+                Ok(Described {
+                    key: rows::key(&item),
+                    is_bulk: T::IS_BULK,
+                    text: item.named_text(),
+                })
             },
         }
     }
+
+    fn find(frame: &[u8]) -> Result<&'static Self, Error> {
+        let wire_type = wire::type_of(frame)?;
+        let place = usize::from(wire_type.wrapping_sub(FIRST_TYPE));
+        KINDS.get(place).ok_or(Error::Kind(wire_type))
+    }
+
+    fn span(&self) -> Span {
+        bulk::Key::new((self.wire_type - FIRST_TYPE) as u8).all()
+    }
+}
+
+fn decode<T: Replicated>(frame: &[u8]) -> Result<T, Error> {
+    let (item, length) = wire::decode::<T>(frame)?;
+    if length != frame.len() {
+        return Err(Error::Trailing(frame.len() - length));
+    }
+    Ok(item)
 }
 
 impl State {
     /// Returns every row, in the order of their keys.
     pub fn rows(&self) -> impl Iterator<Item = Row> {
-        KINDS.iter().flat_map(move |kind| (kind.rows)(self))
+        KINDS.iter().flat_map(move |kind| {
+            let stored = kind.is_bulk.then(|| self.bulk.entries(kind.span()));
+            let stored = stored.into_iter().flatten().map(Row::from);
+            stored.chain((kind.resident)(self))
+        })
+    }
+
+    /// Returns the rows that are in memory, in the order of their keys.
+    pub fn resident_rows(&self) -> impl Iterator<Item = Row> {
+        KINDS.iter().flat_map(move |kind| (kind.resident)(self))
     }
 
     /// Returns the fingerprint of all rows.
     pub fn digest(&self) -> Digest {
-        let mut all = Vec::new();
-        for Row { key, value } in self.rows() {
-            for part in [key, value] {
-                all.extend_from_slice(&(part.len() as u64).to_be_bytes());
-                all.extend_from_slice(&part);
-            }
-        }
+        let mut hasher = blob::Hasher::default();
+        self.rows().for_each(|row| row.hash_into(&mut hasher));
         Digest {
             applied: self.applied,
-            hash: blob::hash(&all),
+            hash: hasher.finish(),
         }
     }
 
     /// Rebuilds the state of `site` as it was at `applied` from the values of its rows, in the order
-    /// of their keys. Without any rows, the result is a new state.
+    /// of their keys. Without any rows, the result is a new state. It keeps even bulk rows in memory.
     pub fn from_rows(
         site: SiteId,
         applied: u64,
@@ -134,24 +191,33 @@ impl State {
         state.applied = applied;
         for (place, value) in values.into_iter().enumerate() {
             let frame = value.as_ref();
-            let wire_type = wire::type_of(frame)?;
-            if place == 0 && wire_type != Head::TYPE {
+            if place == 0 && wire::type_of(frame)? != Head::TYPE {
                 return Err(Error::NoHead);
             }
-            let kind = KINDS
-                .iter()
-                .find(|kind| kind.wire_type == wire_type)
-                .ok_or(Error::Kind(wire_type))?;
-            (kind.load)(&mut state, frame)?;
+            if is_bulk(frame)? {
+                state.bulk.insert(Row {
+                    key: describe(frame)?.key,
+                    value: frame.to_vec(),
+                });
+            } else {
+                state.load(frame)?;
+            }
+        }
+        for entry in state.bulk.entries(Span::rows()).collect::<Vec<_>>() {
+            state.load(&entry.value)?;
         }
         Ok(state)
+    }
+
+    /// See [`Replicated::load`].
+    pub(crate) fn load(&mut self, frame: &[u8]) -> Result<(), Error> {
+        (Kind::find(frame)?.load)(self, frame)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rows::FIRST_TYPE;
 
     #[test]
     fn the_type_of_a_row_is_its_place_among_the_kinds() {

@@ -68,9 +68,10 @@ impl Step {
 
 impl State {
     /// Every text that exists, with its tenant.
-    pub fn texts(&self) -> impl Iterator<Item = (&TenantId, TextId)> {
-        let turns = self.contexts.texts().chain(self.backgrounds.texts());
-        turns.chain(self.items.texts())
+    pub fn texts(&self) -> impl Iterator<Item = (TenantId, TextId)> {
+        let others = self.backgrounds.texts().chain(self.items.texts());
+        self.exchange_texts()
+            .chain(others.map(|(tenant, id)| (tenant.clone(), id)))
     }
 
     /// The ids of all texts, sorted.
@@ -82,10 +83,7 @@ impl State {
 
     /// The ids of all texts with their tenants, sorted.
     pub fn text_owners(&self) -> Vec<(TextId, TenantId)> {
-        let mut all: Vec<_> = self
-            .texts()
-            .map(|(tenant, id)| (id, tenant.clone()))
-            .collect();
+        let mut all: Vec<_> = self.texts().map(|(tenant, id)| (id, tenant)).collect();
         all.sort_unstable_by_key(|(id, _)| *id);
         all
     }

@@ -10,7 +10,6 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use izar_admin_types::storage::{Imported, Progress};
 use izar_cluster::sites::protocol::Question;
-use izar_cluster::sites::report;
 use izar_common::id::{ProjectId, TenantId};
 use izar_consensus::backup::take::{Given, give};
 use izar_consensus::backup::{erasures, tenant};
@@ -63,24 +62,20 @@ impl Control {
     pub(super) fn erasure_progress(&self) -> Progress {
         self.parts.raft.state().read(|state| Progress {
             storage_usable: !self.parts.raft.texts().may_hold_erased(),
-            log_purged: state.purged() >= state.last_erasure(),
+            log_purged: state.purged() >= state.last_erasure() && !state.has_pending_erasures(),
             listed_with_backups: state
                 .last_backup()
                 .is_none_or(|backup| backup.applied >= state.last_erasure()),
-            confirmed_by_partner: report::pending_erasures(state) == 0,
+            confirmed_by_partner: state.unacknowledged_erasures() == 0,
         })
     }
 }
 
 /// `GET /v1/backup/erasures`: the sealed list.
 pub(super) async fn erasures(Extract(control): Shared) -> Response {
-    let all: Vec<_> = control
-        .parts
-        .raft
-        .state()
-        .read(|state| state.erasures().cloned().collect());
+    let stored = control.parts.raft.state().read(izar_state::State::detached);
     streamed(give(move |out| {
-        erasures::write(all.iter(), &control.parts.master_key, out).map(drop)
+        erasures::write(stored.erasures(), &control.parts.master_key, out).map(drop)
     }))
 }
 

@@ -78,10 +78,11 @@ pub async fn contexts(
     let asked = query(asked)?;
     let project = project(&*control.config(asked.stale).await?, name)?;
     let after = context_id(asked.after)?;
-    let state = control.parts.raft.state();
-    Ok(Json(
-        state.read(|state| reports::contexts(state, &project, after)),
-    ))
+    let stored = control.parts.raft.state().read(State::detached);
+    let page =
+        tokio::task::spawn_blocking(move || reports::contexts(&stored, &project, after)).await;
+    page.map(Json)
+        .map_err(|error| Error::Internal(error.to_string()))
 }
 
 pub async fn delete_contexts(

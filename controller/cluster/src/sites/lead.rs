@@ -142,7 +142,7 @@ impl Link {
 
     async fn forward(&self, feed: Feed) {
         let is_urgent = |state: &State| match feed {
-            Feed::Decisions => state.unacknowledged(feed).len() > 0,
+            Feed::Decisions => state.unacknowledged_count(feed) > 0,
             Feed::Traffic => state.is_trail_awaited(),
             Feed::Texts => false,
         };

@@ -6,7 +6,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, SiteId};
 use izar_state::State;
 use izar_state::calendar::Calendar;
-use izar_state::sites::feed::{Backlog, Feed, Name};
+use izar_state::sites::feed::{Backlog, Name};
 use izar_state::usage::{Account, Day};
 use serde::{Deserialize, Serialize};
 
@@ -181,7 +181,7 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
                     ..last.standing.backlog
                 }),
                 pending_revocations: state.pending_revocations().cloned().collect(),
-                pending_erasures: pending_erasures(state),
+                pending_erasures: state.unacknowledged_erasures(),
                 conflicts: partner.conflicts,
                 repairs: partner.repairs,
                 clock_ahead_ms: best.as_ref().map_or(0, |best| best.ahead_ms),
@@ -219,14 +219,6 @@ impl Link {
     }
 }
 
-/// The number of erasures that the partner has not acknowledged.
-pub fn pending_erasures(state: &State) -> usize {
-    state
-        .unacknowledged(Feed::Decisions)
-        .filter(|name| matches!(name, Name::Erasure(..)))
-        .count()
-}
-
 /// A day that is over in every time zone.
 pub(super) fn recent_day() -> Day {
     Calendar::default()
@@ -235,13 +227,7 @@ pub(super) fn recent_day() -> Day {
 }
 
 fn unsent_texts(state: &State) -> Option<String> {
-    let texts = || {
-        state
-            .unacknowledged(Feed::Texts)
-            .filter(|name| matches!(name, Name::Text(..)))
-    };
-    let count = texts().count();
-    let Name::Text(project, context, _) = texts().next()? else {
+    let (count, Name::Text(project, context, _)) = state.unread_texts()? else {
         return None;
     };
     Some(format!(

@@ -269,7 +269,7 @@ impl Contents {
         for (tenant, id) in self.state.texts() {
             let has_storage = config
                 .tenants
-                .get(tenant)
+                .get(&tenant)
                 .is_some_and(|tenant| tenant.storage.is_some());
             if has_storage && self.tenants == Tenants::WithoutStorage {
                 absent.insert(id);

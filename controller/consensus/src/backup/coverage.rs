@@ -49,7 +49,7 @@ impl Coverage {
             let texts = format!("{count} of the stored texts of tenant {tenant}");
             match config
                 .tenants
-                .get(tenant)
+                .get(&tenant)
                 .and_then(|tenant| tenant.storage.as_ref())
             {
                 Some(_) => omitted.push(format!("{texts}, which has its own storage")),

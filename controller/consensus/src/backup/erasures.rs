@@ -51,14 +51,14 @@ pub fn position_of(name: &str, cluster: &ClusterId, site: &SiteId) -> Option<(u6
     Some((life.parse().ok()?, applied.parse().ok()?))
 }
 
-pub fn write<'a, W: Write>(
-    erasures: impl Iterator<Item = &'a Erasure>,
+pub fn write<W: Write>(
+    erasures: impl Iterator<Item = Erasure>,
     key: &MasterKey,
     out: W,
 ) -> anyhow::Result<W> {
     let mut list = list::Writer::begin(out, key, PURPOSE)?;
     for erasure in erasures {
-        list.push(&wire::to_bytes(erasure))?;
+        list.push(&wire::to_bytes(&erasure))?;
     }
     Ok(list.finish()?)
 }

@@ -50,7 +50,6 @@ pub fn write(
                 state
                     .contexts(project, after)
                     .find(|chain| chain[0].tenant == *tenant)
-                    .map(<[_]>::to_vec)
             })
         };
         let mut after = None;

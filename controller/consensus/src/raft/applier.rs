@@ -1,6 +1,6 @@
 //! The thread that applies committed entries. Only it changes the state.
 //!
-//! The state is in memory and the log is on a quorum of disks, so callers get their reply as soon
+//! Changes are in memory and the log is on a quorum of disks, so callers get their reply as soon
 //! as an entry is applied. `keeper` makes the changes durable afterwards, together with the index
 //! that they belong to.
 

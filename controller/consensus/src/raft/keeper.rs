@@ -77,6 +77,7 @@ impl Keeper {
     /// Makes changes durable until the applier closes the queue; then everything is on disk.
     pub fn run(mut self, lots: &Receiver<Lot>) {
         let vital = Vital::new("state-keep");
+        let mut interval = DURABLE_AFTER;
         let (mut expire_at, mut pause) = (Instant::now(), Duration::ZERO);
         loop {
             let first = match lots.recv_timeout(pause) {
@@ -84,7 +85,10 @@ impl Keeper {
                 received => received.ok(),
             };
             vital.work();
-            let last = first.map(|first| self.collect(first, lots));
+            if let Err(error) = self.store.check_intact() {
+                fatal("read the state", &error);
+            }
+            let last = first.map(|first| self.collect(first, lots, interval));
             if let Some(applied) = self.store.pending_applied() {
                 wait_for_log(applied, &self.inbox, &self.logged);
             }
@@ -99,6 +103,7 @@ impl Keeper {
             };
             if let Some(last) = last {
                 self.flush_state(&last);
+                interval = DURABLE_AFTER * self.store.flush_cost();
                 if Instant::now() >= expire_at {
                     expire_at = Instant::now() + EXPIRE_EVERY;
                     self.expire(last.latest_ms);
@@ -109,8 +114,8 @@ impl Keeper {
     }
 
     /// Takes the changes of lots until they are due. Returns what is left of the last lot.
-    fn collect(&mut self, mut lot: Lot, lots: &Receiver<Lot>) -> Lot {
-        let deadline = Instant::now() + DURABLE_AFTER;
+    fn collect(&mut self, mut lot: Lot, lots: &Receiver<Lot>, interval: Duration) -> Lot {
+        let deadline = Instant::now() + interval;
         loop {
             self.store.put(std::mem::take(&mut lot.write));
             lot.texts
@@ -140,8 +145,9 @@ impl Keeper {
 
     fn flush_state(&mut self, last: &Lot) {
         let applied = self.store.pending_applied().expect("a lot was just put");
-        if let Err(error) = self.store.flush() {
-            fatal("make the state durable", &error);
+        match self.store.flush().and_then(|()| self.store.snapshot()) {
+            Ok(durable) => self.state.write(|state| state.advance(&durable)),
+            Err(error) => fatal("make the state durable", &error),
         }
         self.fingerprints
             .send_modify(|own| own.note(self.store.sum(), last.is_checkpoint));

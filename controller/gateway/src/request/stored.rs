@@ -153,7 +153,7 @@ impl Reader {
             else {
                 let exchange = state
                     .tree(project, turn, wall_ms())?
-                    .iter()
+                    .into_iter()
                     .find(|exchange| exchange.turn == turn)?;
                 return Some(Status::Answered {
                     bytes: exchange.bytes,

@@ -63,7 +63,7 @@ impl State {
         project: &ProjectId,
         first: TurnId,
     ) -> BTreeSet<TurnId> {
-        let removed = self.contexts.remove(step, project, first);
+        let removed = self.remove_exchanges(step, project, first);
         for turn in &removed {
             for name in self.attachments_where(project, *turn, Item::is_image) {
                 self.drop_item(step, &name);
@@ -99,8 +99,8 @@ impl State {
         match (&item.kind, &item.owners[..]) {
             (Kind::Request, [turn]) => self.background(&item.project, turn.0).is_none(),
             (Kind::Image { .. }, [first, .., turn] | [first @ turn]) => {
-                let chain = self.contexts.holding(&item.project, first.0);
-                let mut exchanges = chain.unwrap_or_default().iter().rev();
+                let chain = self.holding(&item.project, first.0);
+                let mut exchanges = chain.iter().flatten().rev();
                 !exchanges.any(|exchange| exchange.turn == turn.0)
             }
             _ => false,
@@ -113,9 +113,9 @@ impl State {
         let ([], Some(ItemId(first))) = (item.owning_items(), item.owners.first()) else {
             return false;
         };
-        let erasure = self.erasures.of_project(&item.tenant, &item.project);
+        let erasure = self.project_erasure(&item.tenant, &item.project);
         erasure.is_some_and(|all| first.ms() < all.at_ms)
-            && self.contexts.holding(&item.project, *first).is_none()
+            && self.holding(&item.project, *first).is_none()
             && self.turn(first).is_none_or(|turn| turn.closed.is_some())
     }
 

@@ -267,13 +267,15 @@ impl Secret {
 impl State {
     /// The keys whose revocation, or retired secret, the partner may not know.
     pub fn pending_revocations(&self) -> impl Iterator<Item = &KeyId> {
-        self.unacknowledged(super::Feed::Decisions)
-            .filter_map(|name| match name {
-                Name::Decision(subject @ Subject::Key(id)) => {
-                    self.sites.decisions.get(subject)?.withdraws().then_some(id)
-                }
+        self.queued_variant("Decision").filter_map(|name| {
+            let Name::Decision(subject) = name else {
+                return None;
+            };
+            match self.sites.decisions.get_key_value(&subject)? {
+                (Subject::Key(id), decision) if decision.withdraws() => Some(id),
                 _ => None,
-            })
+            }
+        })
     }
 
     /// Whether either site has ever created a key. A deleted one leaves a tombstone.

@@ -2,7 +2,6 @@
 //! conversations that a wrong clock has expired. Sending the rows of a bucket again repairs it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 use izar_common::{blob, wire};
 use serde::{Deserialize, Serialize};
@@ -10,19 +9,14 @@ use serde::{Deserialize, Serialize};
 use super::Refusal;
 use super::feed::{Feed, Name};
 use crate::audit::Event;
-use crate::contexts::ContextName;
-use crate::erasures::Scope;
+pub use crate::bulk::sums::Bucket;
+use crate::bulk::sums::Class;
+use crate::erasures::Erasure;
 use crate::usage::Day;
-use crate::{Shared, State, Step, rows};
+use crate::{Shared, State, Step};
 
-/// Buckets for each kind of row.
-const BUCKETS: u64 = 4096;
-/// Contexts that are read under one lock: about a millisecond.
-const PAGE: usize = if cfg!(test) { 5 } else { 5_000 };
-
-/// The rows of one kind whose names have the same hash.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Bucket(u16);
+/// A feed with more names than this leaves hardly any bucket to compare, so they are not read.
+const QUEUED_LIMIT: usize = 50_000;
 
 /// Leaves out the rows that one site may have expired already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,20 +33,28 @@ pub struct Digest(BTreeMap<Bucket, Option<u64>>);
 
 impl Bucket {
     /// Nonces have no bucket: they expire before a repair could help.
-    fn of(name: &Name) -> Option<Self> {
-        let hash = || blob::hash(&rows::json_id(name)).short();
-        let (kind, hash) = match name {
-            Name::Decision(_) | Name::Loss(..) => (0, hash()),
-            Name::Erasure((_, Scope::Turn(turn))) => (1, turn.seed()),
-            Name::Erasure(_) => (1, hash()),
-            Name::Rights(_) => (2, hash()),
-            Name::Tally(..) => (3, hash()),
+    pub(super) fn of(name: &Name) -> Option<Self> {
+        Some(match name {
+            Name::Decision(_) | Name::Loss(..) => Class::Decisions.bucket_by_name(name),
+            Name::Erasure(name) => Erasure::bucket(name),
+            Name::Rights(_) => Class::Rights.bucket_by_name(name),
+            Name::Tally(..) => Class::Tallies.bucket_by_name(name),
             // Ids are random. A whole conversation is in one bucket, so that parents are sent first.
-            Name::Exchange(_, context, _) => (4, context.0.seed()),
-            Name::Part(_, item, _) => (5, item.0.seed()),
+            Name::Exchange(_, context, _) => Class::Contexts.bucket(context.0.seed()),
+            Name::Part(_, item, _) => Class::Items.bucket(item.0.seed()),
             Name::Nonce(_) | Name::Text(..) => return None,
-        };
-        Some(Self((kind * BUCKETS + hash % BUCKETS) as u16))
+        })
+    }
+}
+
+impl Feed {
+    /// The classes of its rows. The first one is on disk.
+    fn classes(self) -> &'static [Class] {
+        match self {
+            Self::Decisions => &[Class::Erasures, Class::Decisions, Class::Rights],
+            Self::Traffic => &[Class::Contexts, Class::Tallies],
+            Self::Texts => &[Class::Items],
+        }
     }
 }
 
@@ -77,79 +79,73 @@ impl Digest {
         self.0.values().filter(|hash| hash.is_none()).count()
     }
 
-    fn add(&mut self, name: Name, hash: u64) {
-        if let Some(bucket) = Bucket::of(&name)
-            && let Some(sum) = self.0.entry(bucket).or_insert(Some(0))
-        {
+    fn toggle(&mut self, (bucket, hash): (Bucket, u64)) {
+        if let Some(sum) = self.0.entry(bucket).or_insert(Some(0)) {
             *sum ^= hash;
         }
     }
 
     fn add_row(&mut self, name: Name, row: &impl wire::Wire) {
-        self.add(name, blob::hash(&wire::to_bytes(row)).short());
+        if let Some(bucket) = Bucket::of(&name) {
+            self.toggle((bucket, blob::hash(&wire::to_bytes(row)).short()));
+        }
+    }
+
+    fn unsettle(&mut self, buckets: impl Iterator<Item = Bucket>) {
+        self.0.extend(buckets.map(|bucket| (bucket, None)));
     }
 }
 
 impl Shared {
-    /// Like [`State::shared_digest`], but entries are applied between pages. A row that changes meanwhile may
-    /// show as a difference, once.
+    /// Like [`State::shared_digest`], but it reads the disk without the lock.
     pub fn shared_digest(&self, horizon: Horizon) -> Digest {
-        let mut digest = self.read(|state| state.digest_but_contexts(horizon));
-        let mut from = Bound::Unbounded;
-        while let Some(next) = self.read(|state| state.add_page(&mut digest, horizon, from)) {
-            from = Bound::Included(next);
-        }
-        digest
+        let (digest, stored) =
+            self.read(|state| (state.resident_digest(horizon), state.detached()));
+        stored.complete_digest(digest, horizon)
     }
 }
 
 impl State {
-    /// Reads every shared row, so it is not for the path of a request.
+    /// Of the bulk rows, it reads only those that are queued or expire before the horizon.
     pub fn shared_digest(&self, horizon: Horizon) -> Digest {
-        let (mut digest, mut from) = (self.digest_but_contexts(horizon), Bound::Unbounded);
-        while let Some(next) = self.add_page(&mut digest, horizon, from) {
-            from = Bound::Included(next);
+        self.complete_digest(self.resident_digest(horizon), horizon)
+    }
+
+    fn complete_digest(&self, mut digest: Digest, horizon: Horizon) -> Digest {
+        let contexts = self.contexts_ending_by(horizon.expires_ms);
+        let exchanges = contexts.flat_map(|(project, id)| self.chain(&project, id));
+        let erasures = self.erasures_ending_by(horizon.expires_ms);
+        let left_out = exchanges
+            .map(|exchange| exchange.summand())
+            .chain(erasures.map(|erasure| erasure.summand()));
+        for summand in self.bulk.sums().into_iter().chain(left_out) {
+            digest.toggle(summand);
+        }
+        digest.0.retain(|_, sum| *sum != Some(0));
+
+        for feed in Feed::ALL {
+            if self.is_filling(feed) || self.unacknowledged_count(feed) > QUEUED_LIMIT {
+                digest.unsettle(feed.classes().iter().flat_map(|class| class.buckets()));
+            } else {
+                digest.unsettle(
+                    self.unacknowledged(feed)
+                        .filter_map(|name| Bucket::of(&name)),
+                );
+            }
+        }
+        if self.has_pending_erasures() {
+            digest.unsettle(Class::Contexts.buckets().chain(Class::Items.buckets()));
         }
         digest
     }
 
-    /// Adds some contexts to a digest, and returns the next one.
-    fn add_page(
-        &self,
-        digest: &mut Digest,
-        horizon: Horizon,
-        from: Bound<ContextName>,
-    ) -> Option<ContextName> {
-        let mut chains = self.contexts.chains(from.as_ref());
-        for chain in chains.by_ref().take(PAGE) {
-            if let Some(head) = chain
-                .last()
-                .filter(|head| head.expires_ms > horizon.expires_ms)
-            {
-                digest.add(
-                    head.into(),
-                    chain
-                        .iter()
-                        .fold(0, |sum, exchange| sum ^ exchange.turn.seed()),
-                );
-            }
-        }
-        Some(chains.next()?[0].context_name())
-    }
-
-    fn digest_but_contexts(&self, horizon: Horizon) -> Digest {
+    fn resident_digest(&self, horizon: Horizon) -> Digest {
         let mut digest = Digest::default();
         for (subject, decision) in &self.sites.decisions {
             digest.add_row(Name::Decision(subject.clone()), decision);
         }
         for loss in self.losses() {
             digest.add_row(loss.into(), loss);
-        }
-        for erasure in self
-            .erasures()
-            .filter(|erasure| erasure.expires_ms > horizon.expires_ms)
-        {
-            digest.add_row(erasure.into(), erasure);
         }
         for (grant, rights) in self
             .sites
@@ -162,15 +158,12 @@ impl State {
         for tally in self.tallies(horizon.day..=Day(u32::MAX)) {
             digest.add_row(tally.into(), tally);
         }
-        for part in self.lasting_parts().filter(|part| part.index == 0) {
-            digest.add(part.into(), part.item.id.0.seed());
+        if !<crate::items::Part as crate::rows::Replicated>::IS_BULK {
+            for part in self.lasting_parts().filter(|part| part.index == 0) {
+                let seed = part.item.id.0.seed();
+                digest.toggle((Class::Items.bucket(seed), seed));
+            }
         }
-        let pending = Feed::ALL
-            .into_iter()
-            .flat_map(|feed| self.unacknowledged(feed));
-        digest
-            .0
-            .extend(pending.filter_map(Bucket::of).map(|bucket| (bucket, None)));
         digest
     }
 
@@ -182,9 +175,23 @@ impl State {
         self.partner_mut()?.repairs += 1;
         let differs =
             |name: &Name| Bucket::of(name).is_some_and(|bucket| buckets.contains(&bucket));
-        self.shared_names()
-            .filter(differs)
-            .for_each(|name| step.send(name));
+        if self.level() < wire::level::SECOND {
+            self.shared_names()
+                .filter(differs)
+                .for_each(|name| step.send(name));
+        } else {
+            self.resident_names()
+                .filter(differs)
+                .for_each(|name| step.send(name));
+            for feed in Feed::ALL {
+                if feed.classes()[0]
+                    .buckets()
+                    .any(|one| buckets.contains(&one))
+                {
+                    self.begin_walk(step, feed, Some(buckets.clone()));
+                }
+            }
+        }
         self.audit(
             step,
             Event::SitesDiffered {

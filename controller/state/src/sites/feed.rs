@@ -5,27 +5,31 @@
 //! new life, all rows enter the feeds again. Conversations enter a few at a time (the backfill), because
 //! millions at once would stall the site.
 
-use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 
-use izar_common::wire::Wire;
+use izar_common::wire::level;
 use izar_common::wire::peer::raw;
 use serde::{Deserialize, Serialize};
 
 use super::bugs::Bug;
 use super::merge::SharedRow;
+use super::outbox::Queued;
 use super::{Lives, PATIENCE_MS, Refusal};
 use crate::audit::Event;
-use crate::contexts::{Exchange, head_branch_first};
+use crate::contexts::{ContextName, Exchange, head_branch_first};
 use crate::erasures::Erasure;
 use crate::items::Part;
 pub use crate::partner::Name;
-use crate::rows::{self, Replicated};
 use crate::usage::Tally;
 use crate::{State, Step};
 
 /// The backfill keeps this many names in the feed: a few shipments. Tests need many rounds of it.
 const BACKFILL: usize = if cfg!(test) { 8 } else { 10_000 };
+
+/// The stored rows that one entry reads to fill a feed, from feature level 2 on.
+pub(super) const PAGE: usize = if cfg!(test) { 5 } else { 500 };
+/// The most names in a shipment. Their rows are read under the state's lock.
+const SHIPPED_NAMES: usize = 4_000;
 
 /// There are several feeds, so that a revocation never waits behind conversations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -82,20 +86,6 @@ pub struct Receipt {
     pub unread: Vec<Name>,
 }
 
-/// A name in its feed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Queued {
-    name: Name,
-    position: u64,
-}
-
-/// All feeds. `positions` is derived.
-#[derive(Debug, Default)]
-pub(super) struct Outbox {
-    feeds: [BTreeMap<u64, Queued>; Feed::ALL.len()],
-    positions: BTreeMap<Name, u64>,
-}
-
 /// What a step does to a feed.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Move {
@@ -112,7 +102,7 @@ impl Name {
         Self::Text(of.project.clone(), of.link.context, of.turn)
     }
 
-    fn feed(&self) -> Feed {
+    pub(super) fn feed(&self) -> Feed {
         match self {
             Self::Decision(_) | Self::Erasure(..) | Self::Rights(_) | Self::Loss(..) => {
                 Feed::Decisions
@@ -201,52 +191,7 @@ impl Step {
     }
 }
 
-impl Outbox {
-    fn insert(&mut self, queued: Queued) {
-        let feed = &mut self.feeds[queued.name.feed() as usize];
-        if let Some(old) = self.positions.insert(queued.name.clone(), queued.position) {
-            feed.remove(&old);
-        }
-        feed.insert(queued.position, queued);
-    }
-
-    fn remove(&mut self, step: &mut Step, name: &Name) {
-        let feed = &mut self.feeds[name.feed() as usize];
-        if let Some(queued) = self
-            .positions
-            .remove(name)
-            .and_then(|old| feed.remove(&old))
-        {
-            step.delete(&queued);
-        }
-    }
-
-    fn remove_through(&mut self, step: &mut Step, feed: Feed, through: u64) {
-        while let Some(first) = self.feeds[feed as usize].first_entry()
-            && *first.key() <= through
-        {
-            let queued = first.remove();
-            self.positions.remove(&queued.name);
-            step.delete(&queued);
-        }
-    }
-}
-
 impl State {
-    /// The rows that the partner has not acknowledged, oldest first.
-    pub fn unacknowledged(&self, feed: Feed) -> impl ExactSizeIterator<Item = &Name> {
-        self.sites.outbox.feeds[feed as usize]
-            .values()
-            .map(|queued| &queued.name)
-    }
-
-    /// Whether a partner exists that may lack the latest change of a row.
-    pub fn is_unacknowledged(&self, name: &Name) -> bool {
-        self.partner()
-            .is_some_and(|partner| partner.lives().is_none())
-            || self.sites.outbox.positions.contains_key(name)
-    }
-
     /// The next shipment of a feed, with at most `bytes` of rows (but at least one row), and the audit
     /// records that may travel with it. The caller adds those, and the texts of exchanges.
     pub fn next_shipment(
@@ -262,22 +207,29 @@ impl State {
             feed,
             after: progress.acknowledged,
             through: progress.head,
-            reaches_head: feed != Feed::Traffic || partner.backfill.is_none(),
+            reaches_head: (feed != Feed::Traffic || partner.backfill.is_none())
+                && !self.is_filling(feed),
             rows: Vec::new(),
             trail: Vec::new(),
         };
 
         let mut weight = 0;
-        for Queued { name, position } in self.sites.outbox.feeds[feed as usize].values() {
-            let Some(row) = self.shared_row(name) else {
-                continue;
+        for (count, Queued { name, position }) in self.queued(feed).enumerate() {
+            // Names from earlier lives can be ahead of the backfill, and so of their parents.
+            let is_early = match (&name, &partner.backfill) {
+                (Name::Exchange(project, id, _) | Name::Text(project, id, _), Some(from)) => {
+                    (from.as_ref(), Bound::Unbounded).contains(&(project.clone(), *id))
+                }
+                _ => false,
             };
-            weight += row.weight();
-            if weight > bytes && !shipment.rows.is_empty() {
+            let row = self.shared_row(&name).filter(|_| !is_early);
+            weight += row.as_ref().map_or(0, SharedRow::weight);
+            let is_full = row.is_some() && weight > bytes && !shipment.rows.is_empty();
+            if is_full || count == SHIPPED_NAMES {
                 (shipment.through, shipment.reaches_head) = (position - 1, false);
                 break;
             }
-            shipment.rows.push(row);
+            shipment.rows.extend(row);
         }
 
         // Records never overtake rows, so the acknowledgement of a turn's record covers its conversation.
@@ -289,23 +241,16 @@ impl State {
 
     /// Gives the rows that a step has changed their new positions.
     pub(crate) fn advance_feeds(&mut self, step: &mut Step) {
-        let (Some(partner), Some(mut moves)) = (&mut self.sites.partner, step.moves.take()) else {
+        let Some(mut moves) = step.moves.take() else {
+            return;
+        };
+        let from = self.partner().and_then(|partner| partner.backfill.as_ref());
+        let rest = from.and_then(|from| self.backfill(from.as_ref(), &mut moves));
+        let Some(partner) = &mut self.sites.partner else {
             return;
         };
         let before = partner.feeds;
-        if let Some(from) = partner.backfill.take() {
-            // A new exchange must not overtake its parent.
-            let rest = (from.as_ref(), Bound::Unbounded);
-            moves.retain(|change| !matches!(change, Move::ToEnd(Name::Exchange(project, id, _)) if rest.contains(&(project.clone(), *id))));
-            let queued = self.sites.outbox.feeds[Feed::Traffic as usize].len();
-            let enough = moves.len() + BACKFILL.saturating_sub(queued);
-            for chain in self.contexts.chains(from.as_ref()) {
-                if moves.len() >= enough {
-                    partner.backfill = Some(Bound::Included(chain[0].context_name()));
-                    break;
-                }
-                moves.extend(head_branch_first(chain).map(|exchange| Move::ToEnd(exchange.into())));
-            }
+        if std::mem::replace(&mut partner.backfill, rest).is_some() {
             // The shipment that ends the backfill is due even if the last contexts have expired.
             partner.feeds[Feed::Traffic as usize].head += 1;
         }
@@ -314,7 +259,7 @@ impl State {
         moves.dedup();
         for change in moves {
             match change {
-                Move::Out(name) => self.sites.outbox.remove(step, &name),
+                Move::Out(name) => self.bulk.dequeue(step, &name),
                 Move::ToEnd(name) => {
                     let progress = &mut partner.feeds[name.feed() as usize];
                     progress.head += 1;
@@ -323,8 +268,7 @@ impl State {
                         name,
                         position: progress.head,
                     };
-                    step.save(&queued);
-                    self.sites.outbox.insert(queued);
+                    self.bulk.enqueue(step, &queued);
                 }
             }
         }
@@ -343,8 +287,36 @@ impl State {
         }
     }
 
+    /// Adds the next contexts to `moves`. Returns where the rest begins.
+    fn backfill(
+        &self,
+        from: Bound<&ContextName>,
+        moves: &mut Vec<Move>,
+    ) -> Option<Bound<ContextName>> {
+        // A new exchange must not overtake its parent.
+        let rest = (from, Bound::Unbounded);
+        moves.retain(|change| match change {
+            Move::ToEnd(Name::Exchange(project, id, _)) => !rest.contains(&(project.clone(), *id)),
+            _ => true,
+        });
+        let mut room = BACKFILL.saturating_sub(self.bulk.queue_length(Feed::Traffic));
+        if self.level() >= level::SECOND {
+            room = room.min(PAGE);
+        }
+        let enough = moves.len() + room;
+        for chain in self.chains(from) {
+            if moves.len() >= enough {
+                return Some(Bound::Included(chain[0].context_name()));
+            }
+            moves.extend(head_branch_first(&chain).map(|exchange| Move::ToEnd(exchange.into())));
+        }
+        None
+    }
+
     /// Starts both directions from zero, with every shared row.
     pub(super) fn restart_feeds(&mut self, step: &mut Step) -> Result<(), Refusal> {
+        // From level 2 on, what is queued stays in its place, because it can be too much for one entry.
+        let is_paged = self.level() >= level::SECOND;
         let partner = self.partner_mut()?;
         if partner.lives().is_none() {
             return Ok(());
@@ -353,7 +325,7 @@ impl State {
         for progress in &mut partner.feeds {
             *progress = Progress {
                 // Even an empty feed has one shipment, which tells the partner that it has everything.
-                head: 1,
+                head: if is_paged { progress.head + 1 } else { 1 },
                 pending_since_ms: progress.pending_since_ms,
                 received: if Bug::PositionSharedByLives.is_planted() {
                     progress.received
@@ -363,8 +335,17 @@ impl State {
                 ..Progress::default()
             };
         }
+        if is_paged {
+            step.moves = Some(self.resident_names().map(Move::ToEnd).collect());
+            for feed in Feed::ALL {
+                self.end_walk(step, feed);
+            }
+            self.begin_walk(step, Feed::Decisions, None);
+            self.begin_walk(step, Feed::Texts, None);
+            return Ok(());
+        }
         for feed in Feed::ALL {
-            self.sites.outbox.remove_through(step, feed, u64::MAX);
+            self.bulk.dequeue_range(step, feed, 0, u64::MAX);
         }
         step.moves = Some(self.names_but_exchanges().map(Move::ToEnd).collect());
         Ok(())
@@ -392,7 +373,8 @@ impl State {
                 .for_each(|text| step.send(text));
         }
         let progress = &mut partner.feeds[receipt.feed as usize];
-        progress.acknowledged = progress.acknowledged.max(receipt.through);
+        let before = progress.acknowledged;
+        progress.acknowledged = before.max(receipt.through);
         progress.pending_since_ms = progress.pending_since_ms.max(receipt.complete_at_ms);
 
         let is_prompt = receipt
@@ -402,9 +384,9 @@ impl State {
             self.audit(step, Event::PartnerCaughtUp);
             self.end_loss(step);
         }
-        self.sites
-            .outbox
-            .remove_through(step, receipt.feed, receipt.through);
+        self.bulk
+            .dequeue_range(step, receipt.feed, before, receipt.through);
+        self.continue_walk(step, receipt.feed);
         if Bug::TombstoneDropped.is_planted() {
             let tombstones = self
                 .sites
@@ -413,28 +395,6 @@ impl State {
             tombstones.for_each(|(_, tombstone)| step.delete(&tombstone));
         }
 
-        Ok(())
-    }
-}
-
-impl Wire for Queued {
-    const TYPE: u16 = rows::FIRST_TYPE + 24;
-    const LIMIT: usize = rows::LIMIT;
-}
-
-impl Replicated for Queued {
-    const IS_CONFIG: bool = false;
-
-    fn id(&self) -> impl AsRef<[u8]> {
-        rows::json_id(&self.name)
-    }
-
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        rows::sorted(state.sites.outbox.feeds.iter().flat_map(BTreeMap::values)).for_each(visit);
-    }
-
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.sites.outbox.insert(self);
         Ok(())
     }
 }
@@ -462,7 +422,7 @@ impl Backlog {
         Self {
             rows: Feed::ALL
                 .iter()
-                .map(|feed| state.unacknowledged(*feed).len() as u64)
+                .map(|feed| state.unacknowledged_count(*feed) as u64)
                 .sum(),
             records: state.audit_seq().saturating_sub(partner.trail_acknowledged),
             lag_ms: oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms)),

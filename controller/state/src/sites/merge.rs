@@ -73,23 +73,37 @@ impl SharedRow {
 impl State {
     /// Every shared row. An exchange follows its parent.
     pub fn shared_names(&self) -> impl Iterator<Item = Name> {
-        let exchanges = self
-            .contexts
-            .chains(Bound::Unbounded)
-            .flat_map(head_branch_first);
-        self.names_but_exchanges().chain(exchanges.map(Name::from))
+        let exchanges = self.chains(Bound::Unbounded).flat_map(|chain| {
+            head_branch_first(&chain)
+                .map(Name::from)
+                .collect::<Vec<_>>()
+        });
+        self.names_but_exchanges().chain(exchanges)
     }
 
     pub(super) fn names_but_exchanges(&self) -> impl Iterator<Item = Name> {
+        self.names_around(self.erasures())
+            .chain(self.lasting_parts().map(Name::from))
+    }
+
+    /// The shared rows that are in memory.
+    pub(super) fn resident_names(&self) -> impl Iterator<Item = Name> {
+        let mut parts = Vec::new();
+        if !<Part as crate::rows::Replicated>::IS_BULK {
+            parts.extend(self.lasting_parts().map(Name::from));
+        }
+        self.names_around(std::iter::empty()).chain(parts)
+    }
+
+    fn names_around(&self, erasures: impl Iterator<Item = Erasure>) -> impl Iterator<Item = Name> {
         let sites = &self.sites;
         let decisions = sites.decisions.keys().cloned().map(Name::Decision);
         decisions
-            .chain(self.erasures().map(Name::from))
+            .chain(erasures.map(|erasure| Name::from(&erasure)))
             .chain(sites.rights.keys().cloned().map(Name::Rights))
             .chain(sites.losses.values().map(Name::from))
             .chain(self.tallies(Day(0)..=Day(u32::MAX)).map(Name::from))
             .chain(self.nonces.iter().map(Name::Nonce))
-            .chain(self.lasting_parts().map(Name::from))
     }
 
     /// The current value of a shared row, without its text.
@@ -98,7 +112,7 @@ impl State {
             Name::Decision(subject) => {
                 SharedRow::Decision(self.sites.decisions.get(subject)?.clone().into())
             }
-            Name::Erasure(name) => SharedRow::Erasure(self.erasures.get(name)?.clone()),
+            Name::Erasure(name) => SharedRow::Erasure(self.erasure(name)?),
             Name::Rights(grant) => SharedRow::Rights(self.sites.rights.get(grant)?.clone()),
             Name::Loss(site, from_ms) => {
                 SharedRow::Loss(self.sites.losses.get(&(site.clone(), *from_ms))?.clone())
@@ -107,10 +121,13 @@ impl State {
             Name::Nonce(nonce) => SharedRow::Nonce(*nonce),
             Name::Part(project, id, index) => {
                 let part = self.items.part(project, *id, *index)?.clone();
+                if self.is_hidden(&part.item) {
+                    return None;
+                }
                 SharedRow::Part(Part { at_ms: 0, ..part }, Vec::new())
             }
             Name::Exchange(project, id, turn) | Name::Text(project, id, turn) => {
-                let chain = self.contexts.holding(project, id.0)?;
+                let chain = self.visible(self.chain(project, *id))?;
                 let exchange = Exchange {
                     // An old turn lives as long as its conversation.
                     expires_ms: chain.last()?.expires_ms,
@@ -198,12 +215,10 @@ impl State {
     /// Exchanges never change, so merging is a union. Returns false if the parent is missing: the
     /// conversation expired here during a partition, and was continued at the partner.
     fn merge_exchange(&mut self, step: &mut Step, exchange: &Exchange, sealed: &[u8]) -> bool {
-        let is_erased = self.erasures.cover(exchange) && !Bug::ErasedTurnAccepted.is_planted();
+        let is_erased = self.covers_exchange(exchange) && !Bug::ErasedTurnAccepted.is_planted();
 
-        let chain = self
-            .contexts
-            .holding(&exchange.project, exchange.link.context.0)
-            .unwrap_or_default();
+        self.sweep_ahead(step, exchange);
+        let chain = self.chain(&exchange.project, exchange.link.context);
         if is_erased || (chain.is_empty() && exchange.expires_ms <= step.at.ms()) {
             return true;
         }
@@ -219,10 +234,11 @@ impl State {
         }
         if is_new {
             self.remove_background(step, (exchange.project.clone(), exchange.turn));
-            self.contexts.graft(step, exchange.clone());
+            self.graft(step, &chain, exchange.clone());
             self.claim_attachments(&exchange.project, exchange.turn);
+        } else {
+            self.prolong(step, &chain, exchange.expires_ms);
         }
-        self.contexts.prolong(step, exchange);
         true
     }
 }

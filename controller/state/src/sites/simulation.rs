@@ -119,6 +119,10 @@ impl World {
             calls: BTreeMap::new(),
             counter: 10_000,
         };
+        // Level 2 erases, pairs and repairs in batches. Some runs have one site at each level.
+        for site in &mut world.sites[..[0, 2, 2, 1][seed as usize / 2 % 4]] {
+            site.state.head.level = 2;
+        }
         world.furnish();
         (0..seed % 7).for_each(|_| world.open_turn(0));
         world.sites.iter_mut().for_each(Site::back_up);
@@ -288,6 +292,9 @@ impl World {
         let mut last_news = 0;
         for round in 0..100 {
             for at in 0..2 {
+                while self.sites[at].state.has_pending_erasures() {
+                    self.apply(at, Command::Expire);
+                }
                 self.recognize(at);
                 for feed in Feed::ALL {
                     self.ship(at, feed, usize::MAX, 2000);

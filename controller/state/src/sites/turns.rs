@@ -135,7 +135,7 @@ impl State {
         // Erasing a whole project leaves no row for each of its conversations.
         if let (Some(link), Some(all)) = (
             opening.terms.link,
-            self.erasures.of_project(&opening.tenant, &opening.project),
+            self.project_erasure(&opening.tenant, &opening.project),
         ) && link.parent.is_none()
             && id.ms() < all.at_ms
         {

@@ -9,17 +9,18 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use izar_common::{blob, wire};
-use redb::{Database, ReadableDatabase, ReadableTable};
+use redb::{ReadableDatabase, ReadableTable};
 
 use super::trail::segment_path;
-use super::{HEAD, Head, Held, META, ROWS, Reading, SEALED, Sealed, Segment};
+use super::{HEAD, Head, Held, META, ROWS, Reading, SEALED, Sealed, Segment, Snapshot};
 use crate::audit::{Position, Progress};
+use crate::bulk::disk::Source;
 use crate::rows;
 
 /// A handle that reads what is durable. Cheap to clone; any thread may use one.
 #[derive(Debug, Clone)]
 pub struct Reader {
-    database: Arc<Database>,
+    source: Arc<Source>,
     audit: PathBuf,
     sealed: blob::Store,
     reading: Reading,
@@ -54,13 +55,13 @@ impl Cut {
 
 impl Reader {
     pub(super) fn new(
-        database: Arc<Database>,
+        source: Arc<Source>,
         audit: PathBuf,
         sealed: blob::Store,
         reading: Reading,
     ) -> Self {
         Self {
-            database,
+            source,
             audit,
             sealed,
             reading,
@@ -69,18 +70,28 @@ impl Reader {
 
     /// Reads everything in the newest commit. Blocks on the disk.
     pub fn cut(&self) -> anyhow::Result<Cut> {
-        self.read(usize::MAX)
+        self.read(usize::MAX).map(|(cut, _)| cut)
     }
 
     /// Like `cut`, with only the first row.
     pub fn trail(&self) -> anyhow::Result<Cut> {
+        self.read(1).map(|(cut, _)| cut)
+    }
+
+    /// The rows of the newest commit.
+    pub fn snapshot(&self) -> anyhow::Result<Snapshot> {
+        Snapshot::newest(&self.source)
+    }
+
+    /// The trail and the rows of the same commit.
+    pub fn trail_and_snapshot(&self) -> anyhow::Result<(Cut, Snapshot)> {
         self.read(1)
     }
 
-    fn read(&self, row_limit: usize) -> anyhow::Result<Cut> {
+    fn read(&self, row_limit: usize) -> anyhow::Result<(Cut, Snapshot)> {
         let held = self.reading.hold();
+        let transaction = self.source.database.begin_read()?;
         let read = || -> anyhow::Result<(Head, Vec<Vec<u8>>, Vec<Sealed>)> {
-            let transaction = self.database.begin_read()?;
             let bytes = transaction
                 .open_table(META)?
                 .get(HEAD)?
@@ -108,12 +119,13 @@ impl Reader {
             path: self.sealed.path(&sealed.hash),
             sealed,
         });
-        Ok(Cut {
+        let cut = Cut {
             applied: head.applied,
             rows,
             segments: sealed.chain([open]).collect(),
             held,
-        })
+        };
+        Ok((cut, Snapshot::of(&self.source, &transaction)?))
     }
 
     fn listed(&self, transaction: &redb::ReadTransaction) -> anyhow::Result<Vec<Sealed>> {
@@ -127,7 +139,7 @@ impl Reader {
     /// The sealed segments whose files are not here yet, newest first.
     pub fn missing(&self) -> anyhow::Result<Vec<Sealed>> {
         let sealed = self
-            .listed(&self.database.begin_read()?)
+            .listed(&self.source.database.begin_read()?)
             .context("read the list of audit segments")?;
         Ok(sealed
             .into_iter()
@@ -139,7 +151,7 @@ impl Reader {
     /// The sealed segments whose files are here, oldest first.
     pub fn here(&self) -> anyhow::Result<Vec<Sealed>> {
         let sealed = self
-            .listed(&self.database.begin_read()?)
+            .listed(&self.source.database.begin_read()?)
             .context("read the list of audit segments")?;
         Ok(sealed
             .into_iter()

@@ -1,8 +1,10 @@
 //! Opens the controller's redb files, and checks them first.
 //!
 //! redb verifies its checksums only on request. Our values have their own, but a damaged page could
-//! hide whole rows, and the texts of hidden rows would be erased.
+//! hide whole rows, and the texts of hidden rows would be erased. A large state is checked as it is
+//! read instead (`bulk/disk`), so that a start does not take longer with more data.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use anyhow::{Context, anyhow};
@@ -12,18 +14,44 @@ const DAMAGED: &str = "it is damaged; see docs/damage.md";
 
 /// Opens or creates a database. Reads all of it.
 pub fn open(path: &Path, cache_bytes: usize) -> anyhow::Result<Database> {
-    let open = || {
-        let is_new = !path.exists();
+    open_checking(path, cache_bytes, u64::MAX)
+}
+
+/// Like [`open`], but does not read a file that is larger than `checked_bytes`.
+pub(super) fn open_checking(
+    path: &Path,
+    cache_bytes: usize,
+    checked_bytes: u64,
+) -> anyhow::Result<Database> {
+    guarded(|| {
+        let is_checked = path
+            .metadata()
+            .is_ok_and(|file| file.len() <= checked_bytes);
         let mut database = Database::builder()
             .set_cache_size(cache_bytes)
             .create(path)?;
-        if !is_new && !database.check_integrity().context(DAMAGED)? {
+        if is_checked && !check(&mut database)? {
             log::info!(path:% = path.display(); "the database has repaired itself");
         }
         Ok(database)
-    };
-    // redb panics on some damaged pages.
-    std::panic::catch_unwind(open).unwrap_or_else(|_| Err(anyhow!(DAMAGED)))
+    })
+}
+
+/// Verifies every page. Returns false if redb had to repair something.
+pub(super) fn check(database: &mut Database) -> anyhow::Result<bool> {
+    database.check_integrity().context(DAMAGED)
+}
+
+/// Turns a panic into an error. redb panics on some damaged pages.
+pub(super) fn guarded<T>(read: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| Err(anyhow!(DAMAGED)))
+}
+
+/// Begins a transaction after which a crash does not make redb read the whole file.
+pub(super) fn begin_write(database: &Database) -> anyhow::Result<redb::WriteTransaction> {
+    let mut transaction = database.begin_write()?;
+    transaction.set_quick_repair(true);
+    Ok(transaction)
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@
 
 use izar_common::blob;
 use izar_common::id::Hash;
+use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Sum([u8; 32]);
 
 impl Sum {
@@ -66,7 +67,8 @@ mod tests {
             assert_ne!(store.sum().1, before);
         }
         let followed = store.sum();
-        drop(store);
+        store.snapshot().unwrap().digest().expect("the rows add up");
+        drop((store, state));
         assert_eq!(open().store.sum(), followed);
     }
 }

@@ -114,7 +114,8 @@ fn what_was_flushed_is_there_after_a_crash_and_the_rest_is_replayed() {
     store.put(later);
     store.trail.append(&audit).unwrap();
     let full = place.segment();
-    drop(store);
+    let replayed = state.digest();
+    drop((store, state));
 
     let Opened {
         mut store,
@@ -131,9 +132,9 @@ fn what_was_flushed_is_there_after_a_crash_and_the_rest_is_replayed() {
     store.put(opened(&mut reopened, 99));
     store.flush().unwrap();
     assert_eq!(place.segment(), full, "the replay writes the same bytes");
-    drop(store);
+    drop((store, reopened));
     let again = place.open().unwrap();
-    assert_eq!(again.state.digest(), state.digest());
+    assert_eq!(again.state.digest(), replayed);
     let records = trail(&again.store);
     assert_eq!(records, (1..=records.len() as u64).collect::<Vec<_>>());
 }
@@ -150,7 +151,7 @@ fn a_segment_that_lost_bytes_is_refused() {
         store.put(write);
     }
     store.flush().unwrap();
-    drop(store);
+    drop((store, state));
     let path = segment_path(&place.audit(), 1);
     let whole = fs::read(&path).unwrap();
     fs::write(&path, &whole[..whole.len() - 1]).unwrap();

@@ -124,7 +124,6 @@ fn stored(state: &State) -> Vec<contexts::Exchange> {
     state
         .context(&name("default"), CONTEXT, 0)
         .unwrap_or_default()
-        .to_vec()
 }
 
 fn abandon() -> Command {
@@ -303,7 +302,7 @@ fn a_context_expires_a_day_after_its_last_turn_but_not_during_one() {
     let turns = |hours| {
         state
             .context(&name("default"), CONTEXT, hours * HOUR_MS)
-            .map(<[_]>::len)
+            .map(|chain| chain.len())
     };
     assert_eq!([48, 49].map(turns), [Some(2), None]);
     accepts(&mut state, 49 * HOUR_MS, Command::Expire);
@@ -425,7 +424,7 @@ proptest! {
 
         let is_erased = |turn: u128| (0..4).any(|up| erased.contains(&Some(turn >> up)));
         let expected: Vec<_> = (1..12).filter(|turn| !is_erased(*turn) && !erased.contains(&None)).collect();
-        let list = Command::RepeatErasures(live.state.erasures().cloned().collect());
+        let list = Command::RepeatErasures(live.state.erasures().collect());
         for mut state in [live.state, backup.unwrap(), state()] {
             apply(&mut state, vec![list.clone(), import.clone()]);
             let turns: Vec<_> = stored(&state).iter().map(|exchange| exchange.turn.0).collect();

@@ -121,7 +121,7 @@ fn the_backlog_does_not_grow_with_the_number_of_changes() {
     world.apply(0, Command::Expire);
     // The tenant, and one tally.
     assert_eq!(
-        Feed::ALL.map(|feed| world.sites[0].state.unacknowledged(feed).len()),
+        Feed::ALL.map(|feed| world.sites[0].state.unacknowledged_count(feed)),
         [1, 1, 0]
     );
 }

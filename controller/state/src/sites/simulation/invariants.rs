@@ -70,7 +70,9 @@ impl Fact {
             }
             Self::Appended(id, turn) => has("kept", *id, *turn),
             Self::Stored(id, turn) => has("kept", *id, *turn) && has_text(*turn),
-            Self::Erased(id, turn) => !has("erased", *id, *turn) && !has_text(*turn),
+            Self::Erased(id, turn) => {
+                !has("erased", *id, *turn) && (!has_text(*turn) || state.has_pending_erasures())
+            }
         };
         ensure!(
             holds || config.is_catching_up,
@@ -97,7 +99,7 @@ impl World {
                 Fact::Stored(_, turn) => {
                     partner.trail_acknowledged >= *record && !state.is_text_unsent(*turn)
                 }
-                _ => state.unacknowledged(Feed::Decisions).len() == 0,
+                _ => state.unacknowledged_count(Feed::Decisions) == 0,
             };
             self.confirmed.extend(
                 unconfirmed

@@ -180,7 +180,6 @@ impl World {
                 .state
                 .contexts(&project, None)
                 .flatten()
-                .cloned()
                 .collect::<Vec<_>>()
         };
         let before = stored(self);

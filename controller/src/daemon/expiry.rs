@@ -1,0 +1,33 @@
+//! The leader's loop that removes what has expired or was erased, slowly enough for requests to pass.
+
+use std::time::Duration;
+
+use izar_consensus::raft::Raft;
+use izar_state::command::Command;
+use tokio::time::sleep;
+
+/// How often the leader looks for something to remove.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// The pause after each batch: several times as long as a batch holds the state's lock.
+const PAUSE: Duration = Duration::from_millis(10);
+/// Batches that may wait for the disk. With more, a slow disk would fill the queue that requests need.
+const UNFLUSHED: usize = 16;
+
+pub async fn run(raft: Raft) {
+    let is_due = |now_ms| {
+        let leads = raft.leadership().borrow().here;
+        leads && raft.state().read(|state| state.has_expired(now_ms))
+    };
+    loop {
+        sleep(LOOK_EVERY).await;
+        let now_ms = raft.clock().now().ms();
+        let mut batches = 0_usize;
+        while is_due(now_ms) && raft.propose(Command::Expire).await.is_ok() {
+            batches += 1;
+            if batches.is_multiple_of(UNFLUSHED) && raft.durable().await.is_err() {
+                break;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
