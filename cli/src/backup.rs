@@ -6,9 +6,12 @@
 //! `--if-leader` makes one of them do the work.
 
 pub mod coverage;
+mod list;
+pub mod progress;
+pub mod source;
 mod verify;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -18,24 +21,26 @@ use http_body_util::BodyExt;
 use hyper::body::{Bytes, Incoming};
 use izar_admin_types::Status;
 use izar_admin_types::storage::{Kept, Names};
-use izar_client::admin::{Admin, IMPORT_TIMEOUT};
+use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
 use izar_common::seal::MasterKey;
+use izar_common::wire::level;
 use izar_config::Config;
 use izar_consensus::backup::coverage::Coverage;
-use izar_consensus::backup::{Header, erasures};
+use izar_consensus::backup::{FORMAT, Header, erasures};
 use izar_state::last_backup::LastBackup;
-use izar_store::place::{Place, Stored, Upload};
+use izar_store::place::{Place, Upload};
 use izar_store::prune;
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{Common, show};
+use progress::Progress;
 pub use verify::{missing_trail, models};
 
 /// Longest wait for the next piece, which the controller reads from its disk.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest wait for the first piece of a backup with weights: the controller first reads all of
+/// Longest wait for the first piece of a backup with weights: version 0.1.0 first reads all of
 /// them to find damaged files.
 const WEIGHTS_TIMEOUT: Duration = IMPORT_TIMEOUT;
 
@@ -57,7 +62,11 @@ struct Take {
     /// Include model weights, not just the list of models
     #[arg(long)]
     with_models: bool,
-    /// Keep only the newest N backups of this cluster and site, and remove older ones. Backups with
+    /// Store only what has changed since this controller's last backup in that place. Takes a full
+    /// backup if there is none, or if its chain has 24 backups or is a week old
+    #[arg(long)]
+    incremental: bool,
+    /// Keep only the newest N backups of this cluster and site, and their bases. Backups with
     /// and without weights are counted separately [default: keep all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
@@ -111,7 +120,7 @@ impl KeySource {
 
 pub async fn run(backup: Backup, common: &Common) -> anyhow::Result<()> {
     match (backup.command, backup.take) {
-        (Some(Command::List { to }), _) => list(&Place::parse(&to)?, common).await,
+        (Some(Command::List { to }), _) => list::run(&Place::parse(&to)?, common).await,
         (Some(Command::Verify { file, key }), _) => verify::run(&file, &key, common).await,
         (None, Some(take)) => self::take(take, common).await,
         (None, None) => anyhow::bail!("--to is missing: a folder, or s3://BUCKET/PREFIX"),
@@ -134,17 +143,15 @@ struct Taken {
 
 async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
     let (place, admin) = (Place::parse(&take.to)?, common.admin());
-    if take.if_leader {
-        let status: Status = admin.get("/v1/status").await?;
-        if !leads(&status)? {
-            let nothing = json!({ "taken": false, "role": status.role });
-            return show::print(common.json, &nothing, |_| {
-                format!("{} is not the leader: nothing to do\n", status.node)
-            });
-        }
+    let status: Status = admin.get("/v1/status").await?;
+    if take.if_leader && !leads(&status)? {
+        let nothing = json!({ "taken": false, "role": status.role });
+        return show::print(common.json, &nothing, |_| {
+            format!("{} is not the leader: nothing to do\n", status.node)
+        });
     }
     ship_trail(&admin, &place).await?;
-    let path = format!("/v1/backup?apart=true&models={}", take.with_models);
+    let path = request(&take, &status, &place).await?;
     let mut coming = Coming {
         body: admin.open(&path).await?,
         wait: if take.with_models {
@@ -193,6 +200,49 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
     coverage::require(&taken.coverage)
 }
 
+/// The path and query that ask for the backup.
+async fn request(take: &Take, status: &Status, place: &Place) -> anyhow::Result<String> {
+    let mut path = format!("/v1/backup?apart=true&models={}", take.with_models);
+    if status.level < level::SECOND {
+        if take.incremental {
+            eprintln!("this is a full backup: incremental ones need feature level 2");
+        }
+        return Ok(path);
+    }
+    path += "&chain=true";
+    if take.incremental {
+        let bases = bases(place, status, take.with_models).await?;
+        path += &format!("&bases={}", escape(&bases.join(",")));
+    }
+    Ok(path)
+}
+
+/// The nonce of this controller's newest backup in a place, of those whose chain is whole. Other sites
+/// may have a controller of the same name, so there is one for each site.
+async fn bases(place: &Place, status: &Status, models: bool) -> anyhow::Result<Vec<String>> {
+    // A folder may not exist yet.
+    if place.names().await?.is_empty() {
+        return Ok(Vec::new());
+    }
+    let all = place.list().await?;
+    let usable = all.iter().filter_map(|stored| {
+        stored.header.as_ref().filter(|header| {
+            header.format == FORMAT
+                && header.node == status.node
+                && header.models == models
+                && header.file_name() == stored.name
+                && stored.bases(&all).is_ok()
+        })
+    });
+    let mut usable: Vec<_> = usable.collect();
+    usable.sort_by_key(|header| (header.incarnation, header.applied));
+    let newest: BTreeMap<_, _> = usable
+        .into_iter()
+        .map(|header| ((&header.cluster, &header.site), header.nonce.clone()))
+        .collect();
+    Ok(newest.into_values().collect())
+}
+
 /// Tells the cluster that this is its last backup.
 async fn record(admin: &Admin, taken: &Taken) -> anyhow::Result<LastBackup> {
     let kept_as = &taken.kept_as;
@@ -217,6 +267,9 @@ fn taken_text(taken: &Taken) -> String {
         show::bytes(taken.bytes),
         taken.header.applied
     );
+    if let Some(base) = &taken.header.base {
+        out += &format!("; incremental, based on {}", base.name);
+    }
     if !taken.removed.is_empty() {
         out += &format!("; removed {}", taken.removed.join(", "));
     }
@@ -317,14 +370,16 @@ impl Coming {
 }
 
 async fn pour(begin: Bytes, coming: &mut Coming, upload: &mut Upload) -> anyhow::Result<()> {
+    let progress = Progress::start("backing up");
     upload.write(begin).await?;
     while let Some(piece) = coming.next().await? {
+        progress.counter.add(piece.len());
         upload.write(piece).await?;
     }
     Ok(())
 }
 
-/// Waits for Ctrl-C, or for SIGTERM, which systemd sends after its timeout.
+/// Waits for Ctrl-C, or for SIGTERM.
 async fn interrupted() -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     tokio::select! {
@@ -343,54 +398,6 @@ fn leads(status: &Status) -> anyhow::Result<bool> {
         status.node
     );
     Ok(status.role == "leader")
-}
-
-async fn list(place: &Place, common: &Common) -> anyhow::Result<()> {
-    let mut stored = place.list().await?;
-    stored.sort_by_key(|s| s.header.as_ref().map_or(0, |h| h.taken_ms));
-    show::print(common.json, &json!({ "backups": stored }), |_| {
-        let row = |s: &Stored| {
-            let size = show::bytes(s.bytes);
-            match &s.header {
-                Some(h) => {
-                    let models = if h.models { "with weights" } else { "-" };
-                    let life = h.incarnation.to_string();
-                    let (time, applied) = (show::time(h.taken_ms), h.applied.to_string());
-                    vec![
-                        s.name.clone(),
-                        time,
-                        format!("{}/{}", h.cluster, h.site),
-                        life,
-                        applied,
-                        size,
-                        models.into(),
-                    ]
-                }
-                None => vec![
-                    s.name.clone(),
-                    "DAMAGED".into(),
-                    "-".into(),
-                    "-".into(),
-                    "-".into(),
-                    size,
-                    "-".into(),
-                ],
-            }
-        };
-        let rows: Vec<_> = stored.iter().map(row).collect();
-        show::table(
-            &[
-                "BACKUP",
-                "TAKEN (UTC)",
-                "OF",
-                "LIFE",
-                "APPLIED",
-                "SIZE",
-                "MODELS",
-            ],
-            &rows,
-        )
-    })
 }
 
 #[cfg(test)]

@@ -6,22 +6,24 @@
 //! directory first. A new life always begins with a backup that every member restores, so that all
 //! members start with the same state.
 
+use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_common::clock::wall_ms;
 use izar_config::Config;
+use izar_consensus::backup::chain::{Beside, Chain};
 use izar_consensus::backup::contents::{Contents, Maker};
 use izar_consensus::backup::coverage::Coverage;
+use izar_consensus::backup::erasures;
 use izar_consensus::backup::restore::{Restored, restore as restore_member};
-use izar_consensus::backup::{erasures, segment};
 use izar_consensus::raft::rebuild::{Reach, remains};
-use izar_state::store::Sealed;
 use izar_store::place::{self, Place, erasure_lists};
 use serde::Serialize;
 
-use crate::backup::{KeySource, coverage, missing_trail, models};
+use crate::backup::progress::Progress;
+use crate::backup::{KeySource, coverage, missing_trail, models, source};
 use crate::{Common, show};
 
 /// Restore the cluster from a backup; run this on every controller, with the same file
@@ -72,38 +74,20 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
     let config = config(&command.key, command.data_dir)?;
     let options = config.raft_options();
     let key = command.key.load()?;
-    let input = place::open(&command.file).await?;
     let lists = erasure_lists(&command.file, &options.cluster, &options.site).await?;
     let node = options.node.clone();
-    let (runtime, shown) = (tokio::runtime::Handle::current(), command.file.clone());
-    let restore = move || {
-        let (cluster, site) = (options.cluster.clone(), options.site.clone());
-        let beside = |sealed: &Sealed| {
-            place::beside(
-                &runtime,
-                &shown,
-                &segment::file_name(&cluster, &site, sealed),
-            )
-        };
-        let mut erased = command.without_erasures.then(Vec::new);
-        for list in lists {
-            let read = erasures::read(runtime.block_on(place::open(&list))?, &key).context(list)?;
-            erased.get_or_insert_default().extend(read);
-        }
+    let restore = move |name: &str, beside: Beside<'_>| {
+        let chain = Chain::open(beside(name)?, &key, beside)?;
+        let lists = (command.without_erasures || !lists.is_empty()).then_some(&lists[..]);
         restore_member(
-            input,
-            &key,
+            chain,
             &options,
             &config.models_folder(),
             command.incarnation,
-            erased.as_deref(),
-            beside,
+            lists,
         )
     };
-    // This needs its own thread, because reading may wait for a download on this one.
-    let restored = tokio::task::spawn_blocking(restore)
-        .await?
-        .with_context(|| command.file.clone())?;
+    let restored = source::read(&command.file, "restoring", restore).await?;
     show::print(common.json, &restored, |r| restored_text(r, node.as_str()))?;
     eprintln!(
         "Keys and certificates that were revoked since the backup are valid again: revoke them again. \
@@ -179,22 +163,25 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
         let contents =
             contents.with_files(command.with_models, |hash| blobs.join(hash.to_string()));
         let header = contents.header(&maker, &key);
-        // The encrypted backup goes to a temporary file first, and from there to the store.
-        let (file, _, sent) = contents.write(
-            &header,
-            &key,
-            tempfile::tempfile().context("create a temporary file")?,
-        )?;
-        let (place, list) = (Place::parse(to)?, erasures::file_name(&header));
-        if !place.names().await?.contains(&list) {
-            let file = erasures::write(
-                contents.state().erasures(),
-                &key,
-                tempfile::tempfile().context("create a temporary file")?,
-            )?;
-            place::keep(&place, file, &list, false).await?;
-        }
-        kept_as = Some(place::keep(&place, file, &header.file_name(), header.models).await?);
+        let place = Place::parse(to)?;
+        let list = erasures::file_name(&header);
+        let has_list = place.names().await?.contains(&list);
+        let store = move || {
+            let progress = Progress::start("backing up");
+            let report = |bytes| progress.counter.add(bytes);
+            if !has_list {
+                let write = |out: &mut dyn Write| {
+                    erasures::write(contents.state().erasures(), &key, out).map(drop)
+                };
+                place::keep(&place, &list, false, write, report)?;
+            }
+            let write = |out: &mut dyn Write| anyhow::Ok(contents.write(&header, &key, out)?.2);
+            let (kept, sent) =
+                place::keep(&place, &header.file_name(), header.models, write, report)?;
+            anyhow::Ok((place, kept, sent))
+        };
+        let (place, kept, sent) = tokio::task::spawn_blocking(store).await??;
+        kept_as = Some(kept);
         coverage = coverage::in_place(sent, &place).await?;
     }
     let undecided = reach.last.saturating_sub(reach.committed);

@@ -41,6 +41,10 @@ fn human(status: &Status) -> String {
         Some(backup) => format!("; last backup {}", show::time(backup.taken_ms)),
         None => "; no backup yet".to_owned(),
     };
+    if let Some(sending) = &status.sending_state {
+        let sent = show::bytes(sending.bytes);
+        out += &format!("; sending its state to {}: {sent} so far", sending.to);
+    }
     let refused: Vec<String> = status
         .refused
         .iter()

@@ -16,6 +16,7 @@ use izar_store::place::Place;
 use serde_json::{Value, json};
 
 use crate::backup::download;
+use crate::backup::progress::Progress;
 use crate::duration::{HOUR_MS, count};
 use crate::{Common, erase, policy, show};
 
@@ -225,11 +226,16 @@ async fn restore(name: &TenantId, path: PathBuf, common: &Common) -> anyhow::Res
     let file = tokio::fs::File::open(&path)
         .await
         .with_context(|| format!("open {}", path.display()))?;
+    let progress = Progress::start("restoring");
+    let counter = progress.counter.clone();
     let imported = common
         .admin()
-        .upload(&format!("/v1/tenants/{name}/backup"), file)
+        .upload(&format!("/v1/tenants/{name}/backup"), file, move |bytes| {
+            counter.add(bytes)
+        })
         .await
         .with_context(|| format!("restore {}", path.display()))?;
+    drop(progress);
     show::print(common.json, &imported, |Imported { restored, skipped }| {
         format!("turns restored: {restored}; skipped as erased, expired or replaced: {skipped}\n")
     })

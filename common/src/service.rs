@@ -5,6 +5,7 @@
 //! A notification that cannot be sent is dropped, since that is no reason to stop serving.
 
 use std::os::unix::net::UnixListener;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -23,6 +24,10 @@ const EXTEND_EVERY: Duration = Duration::from_secs(5);
 /// How long a start or stop may keep requesting more time. Reading a large state takes minutes, and
 /// the longest drain is shorter. Anything longer hangs, and the service manager should end it.
 const EXTEND_MOST: Duration = Duration::from_secs(600);
+
+/// How often the running start or stop may still request more time; 0 if none runs.
+static EXTENSIONS_LEFT: AtomicU64 = AtomicU64::new(0);
+const EXTENSIONS: u64 = EXTEND_MOST.as_secs() / EXTEND_EVERY.as_secs();
 
 /// Whether a service manager expects notifications.
 pub fn is_managed() -> bool {
@@ -66,19 +71,17 @@ pub fn stopping(status: &str) {
     notify(&[NotifyState::Stopping, NotifyState::Status(status)]);
 }
 
-/// Reports that a long start has advanced, and requests more time for it.
-pub fn progress(status: &str) {
-    let more = NotifyState::ExtendTimeoutUsec(EXTEND_MOST.as_micros() as u32);
-    notify(&[NotifyState::Status(status), more]);
-}
-
 /// Runs a start or stop that may take long, and requests more time until it ends. A separate task
 /// sends the requests, because a start may read from disk without yielding its thread.
 pub async fn extending<T>(work: impl Future<Output = T>) -> T {
     let mut asking = JoinSet::new();
     if is_managed() {
+        EXTENSIONS_LEFT.store(EXTENSIONS, Relaxed);
         asking.spawn(async {
-            for _ in 0..EXTEND_MOST.as_secs() / EXTEND_EVERY.as_secs() {
+            while EXTENSIONS_LEFT
+                .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+                .is_ok()
+            {
                 notify(&[NotifyState::ExtendTimeoutUsec(EXTENSION.as_micros() as u32)]);
                 tokio::time::sleep(EXTEND_EVERY).await;
             }
@@ -86,7 +89,16 @@ pub async fn extending<T>(work: impl Future<Output = T>) -> T {
     }
     let done = work.await;
     asking.abort_all();
+    EXTENSIONS_LEFT.store(0, Relaxed);
     done
+}
+
+/// Shows how far a slow start has got, and renews its time limit. Does nothing once it has ended.
+pub fn progress(line: &str) {
+    if EXTENSIONS_LEFT.load(Relaxed) > 0 {
+        EXTENSIONS_LEFT.store(EXTENSIONS, Relaxed);
+        status(line);
+    }
 }
 
 /// Feeds the service manager's watchdog, if there is one, while the loops of this process keep

@@ -75,6 +75,8 @@ backup:
   to: ""
   everySeconds: 3600
   keep: 48
+  # Store only what has changed. Every 24th backup is a full one.
+  incremental: false
   # The Secret with AWS_ENDPOINT_URL, AWS_ACCESS_KEY_ID and the other variables in docs/backup.md.
   secret: izar-backup
   # Arguments for `izar restore`, such as [s3://BUCKET/PREFIX/NAME.izarbak]. Only empty controllers are restored.

@@ -257,7 +257,9 @@ impl Daemon {
             clock_ahead_ms: ahead_ms.clone(),
             problems: problems.clone(),
         });
+        let sending = rejoin::Sending::default();
         let giver = Giver {
+            sending: sending.clone(),
             raft: raft.clone(),
             store: store.clone(),
             key: master_key.clone(),
@@ -306,6 +308,7 @@ impl Daemon {
             upgrade,
             monitor: monitor.clone(),
             alerts: alerts.clone(),
+            sending,
             raft: raft.clone(),
             sites: sites.clone(),
             agents: agents.clone(),

@@ -55,10 +55,15 @@ def upgrade_with_the_level_held(sites: "Sites") -> None:
 
 def roll_back(sites: "Sites") -> None:
     """Old controllers meet new agents here, whose workers have fallen back."""
-    backup = sites.admin(f"backup --to {sites.folder}/backups")["kept_as"]
+    backup = sites.admin(f"backup --incremental --to {sites.folder}/backups")["kept_as"]
     sites.run(sites.old / "izar", "backup", "verify", backup, "--master-key", "master.key")
     for node in NODES:
         sites.replace(node, sites.old)
+        if node == "a-c1":
+            sites.lose_disk(node, sites.old)
+    # The release has copied the state of this build above; this is the other direction.
+    sites.lose_disk("a-c2", PROGRAMS)
+    sites.replace("a-c2", sites.old)
     sites.assert_same_data()
 
 
@@ -161,6 +166,13 @@ class Sites(Testbed):
         self.izar("keys create")
         self.assert_refused("models undeploy nothing", "no deployment")
         self.load.check()
+
+    def lose_disk(self, node: str, programs: Path) -> None:
+        with self.load.avoiding(node):
+            self.stop(node)
+            (self.folder / node).rename(self.folder / f"lost-{node}")
+            self.launch(node, programs)
+            self.wait_until_serving("a")
 
     def restart(self, node: str, programs: Path) -> None:
         self.stop(node)

@@ -129,18 +129,21 @@ impl Admin {
             .await
     }
 
-    /// Sends a file with PUT.
+    /// Sends a file with PUT, for as long as the controller reads it. `report` gets the size of each piece.
     pub async fn upload<T: DeserializeOwned>(
         &self,
         path: &str,
         file: tokio::fs::File,
+        report: impl Fn(usize) + Send + 'static,
     ) -> anyhow::Result<T> {
-        let pieces = ReaderStream::with_capacity(file, 256 << 10).map_ok(Frame::data);
+        let pieces = ReaderStream::with_capacity(file, 256 << 10)
+            .inspect_ok(move |piece| report(piece.len()))
+            .map_ok(Frame::data);
         self.call(
             Method::PUT,
             path,
             StreamBody::new(pieces).boxed_unsync(),
-            IMPORT_TIMEOUT,
+            Duration::MAX,
         )
         .await
     }

@@ -11,9 +11,12 @@ use izar_store::place::Place;
 /// Asks the controller about a backup that it has just sent.
 pub async fn ask(admin: &Admin, header: &Header, place: &Place) -> anyhow::Result<Coverage> {
     if let Some(sent) = admin
-        .get_if_known(&format!("/v1/backup/sent/{}", header.nonce))
+        .get_if_known::<Sent>(&format!("/v1/backup/sent/{}", header.nonce))
         .await?
     {
+        if let Some(why) = &sent.full_because {
+            eprintln!("this is a full backup: {why}");
+        }
         return in_place(sent, place).await;
     }
     eprintln!("this controller is too old to report missing texts; run izar backup verify");

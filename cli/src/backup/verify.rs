@@ -2,14 +2,14 @@
 
 use anyhow::Context;
 use izar_common::id::Hash;
-use izar_consensus::backup::archive::Reader;
+use izar_consensus::backup::chain::{Beside, Chain};
 use izar_consensus::backup::coverage::Coverage;
-use izar_consensus::backup::load::{NeededModel, load};
+use izar_consensus::backup::load::{NeededModel, verify};
 use izar_consensus::backup::{Header, erasures, segment};
-use izar_store::place::{self, erasure_lists};
+use izar_store::place::erasure_lists;
 use serde::Serialize;
 
-use super::{KeySource, coverage};
+use super::{KeySource, coverage, source};
 use crate::{Common, show};
 
 /// The contents of a verified backup.
@@ -17,6 +17,8 @@ use crate::{Common, show};
 struct Verified {
     #[serde(flatten)]
     header: Header,
+    /// The files that it inherits from, newest first.
+    bases: Vec<String>,
     digest: Hash,
     keys: usize,
     turns: usize,
@@ -32,14 +34,15 @@ struct Verified {
 
 pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<()> {
     let key = key.load()?;
-    let input = place::open(file).await?;
     let (runtime, shown) = (tokio::runtime::Handle::current(), file.to_owned());
-    let load = move || {
-        let mut loaded = Reader::open(input, &key).and_then(|reader| load(reader, |_| Ok(())))?;
+    let load = move |name: &str, beside: Beside<'_>| {
+        let chain = Chain::open(beside(name)?, &key, beside)?;
+        let bases: Vec<_> = chain.bases.iter().map(|base| base.name.clone()).collect();
+        let mut loaded = verify(chain)?;
         let mut missing = 0;
         for sealed in &loaded.segments.sealed {
             let name = segment::file_name(&loaded.header.cluster, &loaded.header.site, sealed);
-            match place::beside(&runtime, &shown, &name) {
+            match beside(&name).ok() {
                 Some(input) => {
                     drop(segment::read(sealed, &key, input).with_context(|| name.clone())?)
                 }
@@ -55,18 +58,14 @@ pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow:
             if lists.is_empty() {
                 loaded.coverage.missing.push("an .izarerased file".into());
             }
-            for list in lists {
-                erasures::read(runtime.block_on(place::open(&list))?, &key).context(list)?;
-            }
+            erasures::verify(&lists, &key, beside)?;
         }
-        anyhow::Ok((loaded, missing))
+        anyhow::Ok((loaded, bases, missing))
     };
-    // This needs its own thread, because reading may wait for a download on this one.
-    let (loaded, missing_segments) = tokio::task::spawn_blocking(load)
-        .await?
-        .with_context(|| file.to_owned())?;
+    let (loaded, bases, missing_segments) = source::read(file, "verifying", load).await?;
     let (config, models) = (loaded.state.config_snapshot(), loaded.models());
     let verified = Verified {
+        bases,
         digest: loaded.summary.digest,
         keys: config.keys.len(),
         turns: loaded.state.turns().count(),
@@ -109,6 +108,9 @@ fn human(v: &Verified) -> String {
             v.deployments.join(", ")
         },
     );
+    for base in &v.bases {
+        out += &format!("inherits from {base}\n");
+    }
     out += &models(&v.models);
     out += &coverage::lines(&v.coverage);
     out += &missing_trail(v.missing_segments);

@@ -28,8 +28,7 @@ use tokio::sync::mpsc;
 use super::place::Stored;
 use super::transport::{Failure, Transport};
 
-/// Size of a part. Two parts are in memory at a time. With `PARTS` parts, a backup can have 160 GB,
-/// or 1.2 TB with weights.
+/// Size of the first parts, without and with weights. One part is in memory at a time.
 const PART_BYTES: usize = 16 << 20;
 const LARGE_PART_BYTES: usize = 128 << 20;
 /// Most parts that a store accepts.
@@ -472,6 +471,7 @@ impl Upload {
             .await
             .map_err(|error| self.bucket.explain(error))?;
         self.sent += 1;
+        self.part_bytes = self.part_bytes.max(grown_part_bytes(self.sent));
         Ok(())
     }
 
@@ -495,6 +495,17 @@ impl Upload {
             .await
             .map_err(|error| self.bucket.explain(error));
         aborted.with_context(|| format!("parts of {} may be left in the bucket", self.shown))
+    }
+}
+
+/// The size of the part after `sent` others. Parts grow because their number is limited, and the size
+/// of a backup is not known in advance. They stay below 100 MiB for 700 GB, and are enough for 5 TB.
+fn grown_part_bytes(sent: usize) -> usize {
+    match sent {
+        ..1_000 => PART_BYTES,
+        1_000..8_000 => 96 << 20,
+        8_000..8_500 => 512 << 20,
+        _ => 3 << 30,
     }
 }
 
@@ -608,5 +619,10 @@ mod tests {
                 && split_object("s3://b").is_err()
                 && split_object("s3://b/").is_err()
         );
+    }
+
+    #[test]
+    fn the_parts_of_an_upload_hold_five_terabytes() {
+        assert!((0..PARTS).map(grown_part_bytes).sum::<usize>() > 5_000_000_000_000);
     }
 }

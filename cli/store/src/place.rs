@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{Read, Seek, Write};
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use hyper::body::Bytes;
 use izar_common::id::{ClusterId, SiteId};
-use izar_consensus::backup::{ENDING, Header, erasures};
+use izar_consensus::backup::{ENDING, Header, chain, erasures};
 use serde::Serialize;
+use tokio::runtime::Handle;
 
 use super::bucket::{self, Bucket, SCHEME};
 
@@ -36,6 +37,22 @@ pub struct Stored {
     pub bytes: u64,
     /// `None` if the file does not start like a backup.
     pub header: Option<Header>,
+}
+
+impl Stored {
+    /// The names of its bases among `all`, newest first, or why its chain is broken.
+    pub fn bases(&self, all: &[Self]) -> anyhow::Result<Vec<String>> {
+        let Some(header) = &self.header else {
+            return Ok(Vec::new());
+        };
+        let bases = chain::bases(header, |name| {
+            let found = all.iter().find(|stored| stored.name == name);
+            found
+                .and_then(|stored| stored.header.clone())
+                .context("it is missing or damaged")
+        })?;
+        Ok(bases.into_iter().map(|base| base.name).collect())
+    }
 }
 
 impl Place {
@@ -224,34 +241,41 @@ impl Upload {
     }
 }
 
-/// Stores a backup from a local file. Returns its location.
-pub async fn keep(
+/// Stores what `write` writes. Returns its location. Only for a thread that may block.
+pub fn keep<T>(
     place: &Place,
-    mut file: File,
     name: &str,
     large: bool,
-) -> anyhow::Result<String> {
-    file.rewind().context("read the temporary file")?;
-    let mut upload = place.begin(name, large).await?;
-    match copy(&mut file, &mut upload).await {
-        Ok(()) => Ok(upload.finish().await?.0),
-        Err(error) => Err(upload.abort(error).await),
+    write: impl FnOnce(&mut dyn Write) -> anyhow::Result<T>,
+    report: impl Fn(usize),
+) -> anyhow::Result<(String, T)> {
+    let runtime = Handle::current();
+    let upload = runtime.block_on(place.begin(name, large))?;
+    let mut out = Blocking { upload, report };
+    match write(&mut out) {
+        Ok(written) => Ok((runtime.block_on(out.upload.finish())?.0, written)),
+        Err(error) => Err(runtime.block_on(out.upload.abort(error))),
     }
 }
 
-async fn copy(file: &mut File, upload: &mut Upload) -> anyhow::Result<()> {
-    const PIECE_BYTES: u64 = 1 << 20;
-    loop {
-        let mut piece = Vec::new();
-        if file
-            .take(PIECE_BYTES)
-            .read_to_end(&mut piece)
-            .context("read the temporary file")?
-            == 0
-        {
-            return Ok(());
-        }
-        upload.write(piece.into()).await?;
+/// An upload for a thread that may block. `report` gets the size of each piece.
+struct Blocking<F> {
+    upload: Upload,
+    report: F,
+}
+
+impl<F: Fn(usize)> Write for Blocking<F> {
+    fn write(&mut self, piece: &[u8]) -> std::io::Result<usize> {
+        let writing = self.upload.write(Bytes::copy_from_slice(piece));
+        Handle::current()
+            .block_on(writing)
+            .map_err(std::io::Error::other)?;
+        (self.report)(piece.len());
+        Ok(piece.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
     }
 }
 
@@ -266,20 +290,7 @@ pub async fn open(file: &str) -> anyhow::Result<Box<dyn Read + Send>> {
     Ok(Box::new(Bucket::parse(place)?.open(name).await?))
 }
 
-/// Opens a file stored next to a backup, or returns `None` if it does not exist. Only a thread that
-/// may block can read it.
-pub fn beside(
-    runtime: &tokio::runtime::Handle,
-    file: &str,
-    name: &str,
-) -> Option<Box<dyn Read + Send>> {
-    let place = file
-        .rsplit_once('/')
-        .map_or(String::new(), |(place, _)| format!("{place}/"));
-    runtime.block_on(open(&format!("{place}{name}"))).ok()
-}
-
-/// Finds the newest list of erasures of each life next to a backup.
+/// The name of the newest list of erasures of each life next to a backup.
 pub async fn erasure_lists(
     file: &str,
     cluster: &ClusterId,
@@ -295,10 +306,7 @@ pub async fn erasure_lists(
         .into_iter()
         .map(|((life, _), name)| (life, name))
         .collect();
-    Ok(newest
-        .values()
-        .map(|name| format!("{folder}{name}"))
-        .collect())
+    Ok(newest.into_values().collect())
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! `izar backup --keep`: removes old backups, and the files that only they needed.
 
+use std::collections::BTreeSet;
+
 use izar_consensus::backup::{Header, erasures, segment};
 
 use super::place::{Place, Stored};
@@ -53,6 +55,8 @@ fn unneeded(names: Vec<String>, backups: &[Header], like: &Header) -> Vec<String
 /// Names of the backups to remove, so that `keep` remain of the same kind as `like`: the same
 /// cluster, site and master key, and with or without weights. `like` itself always remains. The
 /// order follows the log position in the backups, because a clock may have been wrong.
+///
+/// The bases of those that remain stay too. The newest come first, so an interruption breaks no chain.
 fn outdated(stored: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
     let kind = |h: &Header| {
         (
@@ -62,16 +66,28 @@ fn outdated(stored: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
             h.models,
         )
     };
-    let of_kind = stored.into_iter().filter_map(|s| Some((s.header?, s.name)));
-    let mut others: Vec<(Header, String)> = of_kind
-        .filter(|(h, _)| h != like && kind(h) == kind(like))
-        .collect();
-    others.sort_by_key(|(h, _)| std::cmp::Reverse((h.incarnation, h.applied)));
-    others
-        .into_iter()
-        .skip(keep.saturating_sub(1))
-        .map(|(_, name)| name)
-        .collect()
+    let with_header = stored
+        .iter()
+        .filter_map(|one| Some((one.header.as_ref()?, one)));
+    let mut newest_first: Vec<_> = with_header.collect();
+    newest_first.sort_by_key(|(h, _)| std::cmp::Reverse((h.incarnation, h.applied, h.taken_ms)));
+
+    let mut room = keep.saturating_sub(1);
+    let mut needed = BTreeSet::new();
+    let mut outdated = Vec::new();
+    for (header, one) in newest_first {
+        let is_candidate = header != like && kind(header) == kind(like);
+        if is_candidate && room == 0 && !needed.contains(&one.name) {
+            outdated.push(one.name.clone());
+            continue;
+        }
+        needed.extend(header.base.as_ref().map(|base| &base.name));
+        // A broken chain must not take the place of one that can be restored.
+        if is_candidate && one.bases(&stored).is_ok() {
+            room = room.saturating_sub(1);
+        }
+    }
+    outdated
 }
 
 #[cfg(test)]
@@ -95,6 +111,7 @@ mod tests {
             trail_from: 0,
             term: 0,
             nonce: "0".into(),
+            base: None,
         };
         Stored {
             name: format!("{site}{applied}"),
@@ -123,6 +140,27 @@ mod tests {
         assert_eq!(outdated(all(), &like, 2), ["east1"]);
         assert_eq!(outdated(all(), &like, 1), ["east2", "east1"]);
         assert!(outdated(all(), &like, 3).is_empty());
+    }
+
+    #[test]
+    fn bases_stay_while_they_are_needed_and_broken_chains_do_not_count() {
+        // Two chains: 1 to 3, and 4 to 6.
+        let link = |applied: u64| {
+            let mut link = stored("east", applied);
+            let base = izar_consensus::backup::Base {
+                name: format!("east{}", applied - 1),
+                nonce: "0".into(),
+            };
+            link.header.as_mut().unwrap().base = (applied % 3 != 1).then_some(base);
+            link
+        };
+        let like = link(6).header.unwrap();
+        let all = || (1..=6).map(link).collect();
+        assert_eq!(outdated(all(), &like, 1), ["east3", "east2", "east1"]);
+        assert!(outdated(all(), &like, 4).is_empty());
+
+        let like = link(7).header.unwrap();
+        assert!(outdated([1, 5, 6, 7].map(link).into(), &like, 2).is_empty());
     }
 
     #[test]

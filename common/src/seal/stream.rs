@@ -16,7 +16,7 @@ use ring::{aead, hmac};
 
 use super::{MasterKey, TAG_BYTES, nonce_of};
 
-/// Plain bytes in a chunk; the last one may have fewer.
+/// The most plain bytes in a chunk.
 pub const CHUNK_BYTES: usize = 1 << 20;
 const LAST: u32 = 1 << 31;
 
@@ -115,6 +115,11 @@ impl<W: Write> Sealing<W> {
         self.chunk(true)?;
         self.out.flush()?;
         Ok(self.out)
+    }
+
+    /// Writes a chunk now, however short, so that a waiting receiver sees progress.
+    pub fn heartbeat(&mut self) -> io::Result<()> {
+        self.chunk(false)
     }
 
     fn chunk(&mut self, last: bool) -> io::Result<()> {

@@ -78,7 +78,8 @@ spec:
           startupProbe:
             httpGet: {scheme: HTTPS, port: https, path: /healthz}
             periodSeconds: 2
-            failureThreshold: 900
+            # A day, because a controller that has lost its volume first copies the state.
+            failureThreshold: 43200
           livenessProbe:
             httpGet: {scheme: HTTPS, port: https, path: /healthz}
             timeoutSeconds: 5
@@ -110,6 +111,10 @@ spec:
               value: {{ quote (int $backup.everySeconds) }}
             - name: IZAR_BACKUP_KEEP
               value: {{ quote $backup.keep }}
+            {{- if $backup.incremental }}
+            - name: IZAR_BACKUP_OPTIONS
+              value: --incremental
+            {{- end }}
           envFrom:
             - secretRef: {name: {{ $backup.secret }}}
           resources:

@@ -83,11 +83,21 @@ pub struct Status {
     /// The newest stored backup that this node knows about.
     #[serde(default)]
     pub last_backup: Option<LastBackup>,
+    /// Set while another member copies this one's state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sending_state: Option<SendingState>,
     /// Refused connections since the start: `peers` with a wrong certificate, role or protocol
     /// version, and callers of this socket (`admin`).
     pub refused: BTreeMap<String, u64>,
     #[serde(default)]
     pub cache: CacheUse,
+}
+
+/// How far another member has got with copying the state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SendingState {
+    pub to: NodeId,
+    pub bytes: u64,
 }
 
 /// `GET /v1/peers`: the current answers of the other controllers.

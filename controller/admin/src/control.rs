@@ -107,6 +107,7 @@ pub struct Parts {
     /// Storage for imported files.
     pub store: blob::Store,
     pub pepper: Arc<Pepper>,
+    pub sending: izar_consensus::rejoin::Sending,
     /// Encrypts backups and the secrets of key pairs.
     pub master_key: Arc<MasterKey>,
     pub cluster: ClusterId,

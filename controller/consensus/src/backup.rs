@@ -8,22 +8,27 @@
 //! master key. It contains neither the master key nor the pepper, certificates or configuration.
 //! The weights of models are included only on request: they are named by their content, and the
 //! state says which are needed. Sealed audit segments may be stored next to the backup (`segment`),
-//! each of them once. A restored cluster is a new life of the old one (`state/rebirth`). Nothing
-//! here reads a clock: times are arguments.
+//! each of them once. A restored cluster is a new life of the old one (`state/rebirth`). An
+//! incremental backup inherits from an earlier one what has not changed (`groups`, `chain`).
 
 use std::io::{self, Read};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use serde::{Deserialize, Serialize};
 
 pub mod archive;
+pub mod chain;
 pub mod contents;
 pub mod convert;
 pub mod coverage;
 pub mod erasures;
+mod groups;
+mod inventory;
 mod list;
 pub mod load;
+mod models;
 pub mod receipt;
 pub mod restore;
 pub mod segment;
@@ -31,8 +36,12 @@ pub mod take;
 pub mod tenant;
 
 const MAGIC: &[u8; 8] = b"izar.bak";
-/// Version of the file format.
-const FORMAT: u32 = 1;
+/// The file format that version 0.1.0 reads too.
+const PLAIN_FORMAT: u32 = 1;
+/// The newest file format. It has groups, so it can be a part of a chain.
+pub const FORMAT: u32 = 2;
+/// The longest silence of a writer that is busy. Receivers wait for at least 30 s.
+const HEARTBEAT: Duration = Duration::from_secs(2);
 /// Derives the key of the stream from the master key for this purpose.
 const PURPOSE: &str = "backup";
 /// Longest header that is accepted; a real one has about 500 bytes.
@@ -65,7 +74,7 @@ pub struct Header {
     /// Whether the state had conversations. Restoring it then needs the list of `erasures`.
     #[serde(default)]
     pub conversations: bool,
-    /// Number of damaged model files on the controller, which were left out.
+    /// Number of damaged model files that were left out. `Summary` also counts those found later.
     #[serde(default, skip_serializing_if = "none")]
     pub damaged_files: u64,
     /// Number of the oldest audit segment that is stored next to it; 0 if none is.
@@ -73,6 +82,29 @@ pub struct Header {
     pub trail_from: u64,
     /// Makes every header unique.
     pub nonce: String,
+    /// Set if it is incremental.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<Base>,
+}
+
+/// The backup from which an incremental one inherits.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Base {
+    /// The name of its file, in the same folder.
+    pub name: String,
+    pub nonce: String,
+}
+
+impl Base {
+    /// Refuses another backup under its name.
+    fn check(&self, found: &Header) -> anyhow::Result<()> {
+        ensure!(
+            found.nonce == self.nonce,
+            "the file {} is not its base, but another backup",
+            self.name
+        );
+        Ok(())
+    }
 }
 
 fn none(count: &u64) -> bool {

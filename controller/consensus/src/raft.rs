@@ -43,6 +43,7 @@ mod proposer;
 mod purge;
 mod reads;
 pub mod rebuild;
+mod rejoining;
 mod start;
 mod strain;
 pub mod tail;
@@ -262,6 +263,13 @@ impl Raft {
     /// The term of a recent entry. Blocks on the disk.
     pub fn term_of(&self, index: u64) -> anyhow::Result<u64> {
         self.durable.terms.of(index)
+    }
+
+    /// Keeps the log for a member that is copying the state. Repeat it while the copy runs.
+    pub fn hold_log_for(&self, node: &NodeId) {
+        if let Some(id) = self.net.id_of(node) {
+            self.inbox.rejoining(id);
+        }
     }
 
     /// Resolves when the leader's log no longer reaches back to what this member has. The member

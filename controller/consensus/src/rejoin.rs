@@ -26,14 +26,14 @@
 //! 4.3) in Raft's terms. The member's log begins after the received state, so nothing is replayed.
 //! Until then it has not started, so it neither votes nor acknowledges.
 
+mod transfer;
+
 use std::convert::Infallible;
 use std::future::pending;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bytes::Bytes;
 use futures_util::future;
 use izar_common::id::{ClusterId, Identity, NodeId, Role};
 use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
@@ -44,8 +44,7 @@ use izar_common::{blob, events};
 use izar_state::State;
 use izar_state::command::{Command, Reply};
 use izar_state::store::Segments;
-use tokio::io::AsyncReadExt;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
@@ -53,6 +52,8 @@ use crate::backup::restore;
 use crate::backup::take::{Given, Taking};
 use crate::raft::terms::life_of;
 use crate::raft::{self, Member, Memory, Position, Raft, rebuild};
+pub use transfer::Sending;
+use transfer::make;
 
 /// Time limits for the attempts to connect to another member. A daemon that is just starting is
 /// soon asked again, and a busy one gets more time. After the last attempt, three seconds in all,
@@ -64,16 +65,14 @@ const DIALS_MS: [u64; 5] = [100, 200, 400, 800, 1_600];
 const AGAIN: Duration = Duration::from_millis(500);
 const TAKE_AGAIN: Duration = Duration::from_secs(10);
 
-/// How long the leader may take to commit an entry and to read its state, and how long the transfer
-/// may pause afterwards.
+/// How long the leader may take to commit an entry and to open its state.
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(90);
-const STALL: Duration = Duration::from_secs(30);
 
 /// How long a request may take to arrive.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 
-/// Size of one read.
-const PIECE_BYTES: usize = 256 << 10;
+/// How often a member without the state reminds the others to keep their logs for it.
+const REMIND_EVERY: Duration = Duration::from_secs(2);
 
 /// What a started member knows about the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -300,7 +299,7 @@ async fn take_state(
         );
         rebuild::finish_refill(aside, state, term, promise, segments)
     };
-    let made = make(rx, &from.node, move |given| {
+    let made = copy(options, endpoint, rx, &from.node, move |given| {
         restore::join(given, &key, &aside, finish)
     })
     .await?;
@@ -449,12 +448,12 @@ async fn take(
         Ok((_, _, other)) => return Ok(Err(format!("it answers {other:?}"))),
         Err(reason) => return Ok(Err(reason)),
     };
-    let (options, key) = (options.clone(), key.clone());
+    let (own, key) = (options.clone(), key.clone());
     let finish = move |options: &raft::Options, state: &State, segments: &Segments| {
         rebuild::finish_joining(options, state, term, segments)
     };
-    make(rx, &leader.node, move |given| {
-        restore::join(given, &key, &options, finish)
+    copy(options, endpoint, rx, &leader.node, move |given| {
+        restore::join(given, &key, &own, finish)
     })
     .await
 }
@@ -477,39 +476,28 @@ async fn ask_for(
     }
 }
 
-/// Writes the received state to files, on a thread that may block.
-async fn make(
+/// Receives a state. Meanwhile it keeps asking all other members, which makes them keep their logs
+/// (`raft/rejoining`).
+async fn copy(
+    options: &raft::Options,
+    endpoint: &Endpoint,
     rx: Receiver,
     from: &NodeId,
     write: impl FnOnce(Given) -> anyhow::Result<u64> + Send + 'static,
 ) -> anyhow::Result<Result<u64, String>> {
-    let (put, given) = Given::queue();
-    let joining = tokio::task::spawn_blocking(move || write(given));
-    let came = receive(rx, put).await;
-    let joined = joining.await.context("copy the group's state")?;
-    match (came, joined) {
-        (Err(reason), Err(_)) => Ok(Err(format!("{reason:#}"))),
-        // The transfer was complete, so either the state or the disk here is at fault.
-        (Ok(()), Err(error)) => Err(error.context(format!("copy the group's state from {from}"))),
-        (_, Ok(applied)) => Ok(Ok(applied)),
-    }
-}
-
-/// Forwards what arrives on a stream. If the receiver stops early, this ends without an error,
-/// because the receiver reports the reason.
-async fn receive(rx: Receiver, put: mpsc::Sender<Bytes>) -> anyhow::Result<()> {
-    let (mut stream, mut piece) = rx.into_parts();
+    let mut copying = std::pin::pin!(make(rx, from, write));
     loop {
-        if !piece.is_empty() && put.send(piece.split().freeze()).await.is_err() {
-            return Ok(());
-        }
-        piece.reserve(PIECE_BYTES);
-        if timeout(STALL, stream.read_buf(&mut piece))
-            .await
-            .context("no data arrived for too long")??
-            == 0
-        {
-            return Ok(());
+        let reminding = async {
+            sleep(REMIND_EVERY).await;
+            let others = options
+                .members
+                .iter()
+                .filter(|member| member.node != options.node);
+            future::join_all(others.map(|member| ask(endpoint, member))).await;
+        };
+        tokio::select! {
+            copied = &mut copying => return copied,
+            () = reminding => {}
         }
     }
 }
@@ -551,6 +539,7 @@ pub struct Giver {
     pub cluster: ClusterId,
     /// Only one transfer runs at a time, because each reads the whole state from disk.
     pub one: Arc<Semaphore>,
+    pub sending: Sending,
 }
 
 impl Giver {
@@ -578,6 +567,9 @@ impl Giver {
                     .raft
                     .state()
                     .read(|state| state.starts_of(peer) > 0 || state.incarnation() > 1);
+                if known {
+                    self.raft.hold_log_for(peer);
+                }
                 let same = *self.raft.leadership().borrow() == lead;
                 let leader = lead.leader.filter(|_| sure && same);
                 tx.send(&RejoinAnswer::Standing {
@@ -590,7 +582,7 @@ impl Giver {
             RejoinRequest::Snapshot => match self.snapshot(peer).await {
                 Ok((term, taking, place)) => {
                     tx.send(&RejoinAnswer::Snapshot { term }).await?;
-                    self.give(taking, place, &mut tx).await?;
+                    self.give(peer, taking, place, &mut tx).await?;
                     log::info!(peer:%; "sent the state to a member that had lost its data");
                 }
                 Err(reason) => {
@@ -607,7 +599,7 @@ impl Giver {
                         term,
                     })
                     .await?;
-                    self.give(taking, place, &mut tx).await?;
+                    self.give(peer, taking, place, &mut tx).await?;
                     log::info!(peer:%; "sent the state to a member that was away for too long, or lacks texts");
                 }
                 Err(reason) => {
@@ -625,13 +617,18 @@ impl Giver {
 
     async fn give(
         &self,
+        peer: &NodeId,
         taking: Taking,
         place: impl Send + 'static,
         tx: &mut Sender,
     ) -> anyhow::Result<()> {
         let store = self.store.clone();
         let pieces = taking.start(move |hash| store.path(hash), move |_, _| drop(place));
-        let given = give(pieces, tx).await;
+        let report = |bytes| {
+            self.sending.send_replace(Some((peer.clone(), bytes)));
+        };
+        let given = transfer::give(pieces, tx, report).await;
+        self.sending.send_replace(None);
         if given.is_err() {
             // The receiver must not take a partial transfer for a complete one.
             quic::reset(tx);
@@ -688,20 +685,6 @@ impl Giver {
             "it no longer leads"
         );
         Ok((lead.term, taking, place))
-    }
-}
-
-/// Sends a backup to its end, which is marked by an empty piece.
-async fn give(
-    mut pieces: mpsc::Receiver<io::Result<Bytes>>,
-    tx: &mut Sender,
-) -> anyhow::Result<()> {
-    loop {
-        let piece = pieces.recv().await.context("the backup ended early")??;
-        if piece.is_empty() {
-            return Ok(());
-        }
-        timeout(STALL, tx.get_mut().write_chunk(piece)).await??;
     }
 }
 

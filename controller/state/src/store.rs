@@ -36,7 +36,7 @@ mod snapshot;
 mod sum;
 mod trail;
 
-pub use begin::{Segments, audit_segment, begin};
+pub use begin::{Import, Segments, audit_segment, begin, digest_of};
 pub use cut::{Cut, Reader};
 pub use snapshot::{NamedText, Snapshot};
 pub use trail::{SEGMENT_LIMIT, Sealed, Segment};

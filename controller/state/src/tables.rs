@@ -114,6 +114,20 @@ pub fn resident_spans() -> impl Iterator<Item = Span> {
     resident.map(Kind::span).chain([unknown])
 }
 
+/// The same without the kinds that grow with the traffic.
+pub fn outline_spans() -> impl Iterator<Item = Span> {
+    let large = [
+        Remembered::TYPE,
+        sites::turns::PartnerTurn::TYPE,
+        Tally::TYPE,
+        Nonce::TYPE,
+    ];
+    let small = KINDS
+        .iter()
+        .filter(move |kind| !kind.is_bulk && !large.contains(&kind.wire_type));
+    small.map(Kind::span)
+}
+
 impl Kind {
     const fn of<T: Replicated>() -> Self {
         Self {

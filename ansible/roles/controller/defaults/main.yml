@@ -29,6 +29,8 @@ controller_backup_to: ""
 controller_backup_env: {}
 # How many backups to keep.
 controller_backup_keep: 48
+# Whether hourly backups store only what has changed. Every 24th is a full one.
+controller_backup_incremental: false
 # Only for backup.yml: where this backup goes, and a folder on the control node for a copy of it.
 # Only for restore.yml: the backup to restore, a confirmation, and the lowest number that the restored cluster may have.
 controller_backup_place: "{{ controller_backup_to }}"

@@ -75,6 +75,9 @@ argument_specs:
       controller_restore_incarnation:
         type: int
         description: The lowest number that the restored cluster may have. It is always higher than any known one.
+      controller_backup_incremental:
+        type: bool
+        description: Whether hourly backups store only what has changed.
       controller_backup_keep:
         type: int
         description: How many backups to keep.

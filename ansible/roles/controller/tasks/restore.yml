@@ -24,6 +24,34 @@
     mode: "0600"
   when: not controller_restore_file.startswith('s3://')
 
+# The header of an incremental backup names its base, in plain JSON. A chain has at most 24 backups.
+- name: Find the bases of the backup
+  ansible.builtin.shell: |
+    set -o pipefail
+    file={{ controller_restore_file | quote }}
+    for _ in $(seq 23); do
+      base=$(head -c 4108 "$file" | LC_ALL=C grep -ao '"base":."name":"[^"/]*' | cut -d '"' -f 6) || break
+      file=$(dirname "$file")/$base
+      echo "$file"
+    done
+  args:
+    executable: /bin/bash
+  delegate_to: localhost
+  become: false
+  check_mode: false
+  changed_when: false
+  register: controller_restore_bases
+  when: not controller_restore_file.startswith('s3://')
+
+- name: Copy the bases next to the backup
+  ansible.builtin.copy:
+    src: "{{ item }}"
+    dest: "{{ controller_state }}/{{ item | basename }}"
+    owner: root
+    group: root
+    mode: "0600"
+  loop: "{{ controller_restore_bases.stdout_lines | default([]) }}"
+
 - name: Copy the erasure lists next to the backup
   ansible.builtin.copy:
     src: "{{ item }}"
@@ -163,8 +191,9 @@
 
     - name: Delete the copied backup
       ansible.builtin.file:
-        path: "{{ controller_state }}/restore.izarbak"
+        path: "{{ controller_state }}/{{ item | basename }}"
         state: absent
+      loop: "{{ ['restore.izarbak'] + controller_restore_bases.stdout_lines | default([]) }}"
 
     - name: Find the copied audit segments
       ansible.builtin.find:

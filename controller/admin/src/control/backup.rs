@@ -21,7 +21,7 @@ use izar_admin_types::storage::{Kept, Names};
 use izar_common::id::Hash;
 use izar_consensus::backup::contents::Tenants;
 use izar_consensus::backup::coverage::Sent;
-use izar_consensus::backup::take::{self, Taking};
+use izar_consensus::backup::take::{self, Chaining, Taking};
 use izar_consensus::backup::{Header, segment};
 use izar_state::command::Command;
 use izar_state::last_backup::{LastBackup, PLACE_BYTES};
@@ -49,14 +49,24 @@ pub struct Asked {
     /// Leave out sealed audit segments, which the client stores separately (`/v1/backup/segments`).
     #[serde(default)]
     apart: bool,
+    /// Use format 2, so that a later backup can inherit from this one. Ignored at feature level 1.
+    #[serde(default)]
+    chain: bool,
+    /// With `chain`: nonces of earlier backups, separated by commas. If possible, inherit from the
+    /// first that this controller took.
+    bases: Option<String>,
 }
 
 pub async fn backup(
     Extract(control): Shared,
     asked: Result<Query<Asked>, QueryRejection>,
 ) -> Result<Response, Error> {
-    let Query(Asked { models, apart }) =
-        asked.map_err(|error| Error::Invalid(error.body_text()))?;
+    let Query(Asked {
+        models,
+        apart,
+        chain,
+        bases,
+    }) = asked.map_err(|error| Error::Invalid(error.body_text()))?;
     let place = control.backup_place()?;
     control.note_local("idle", "backup started").await;
     let texts = control.parts.raft.texts().pin();
@@ -71,7 +81,10 @@ pub async fn backup(
     )
     .await;
     let taking = taking.map_err(|error| Error::Internal(format!("{error:#}")))?;
-    let taking = taking.of_tenants(Tenants::WithoutStorage, texts);
+    let data_dir = parts.data_dir.clone();
+    let taking = taking
+        .of_tenants(Tenants::WithoutStorage, texts)
+        .with_chaining(chain.then_some(Chaining { data_dir, bases }));
     let taking = if apart {
         taking.with_trail_listed()
     } else {

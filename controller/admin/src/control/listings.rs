@@ -112,6 +112,7 @@ impl Control {
             ("peers".to_owned(), parts.peers.refused()),
             ("admin".to_owned(), self.refused.load(Relaxed)),
         ]);
+        let sending = parts.sending.borrow().clone();
         view::Status {
             node: parts.raft.origin().node.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -138,6 +139,7 @@ impl Control {
                 .raft
                 .state()
                 .read(|state| state.last_backup().cloned()),
+            sending_state: sending.map(|(to, bytes)| view::SendingState { to, bytes }),
             refused,
             cache: parts.inference.cache_use(),
         }

@@ -8,6 +8,11 @@
 //! 3 file     hash 32    | length u64 | bytes
 //! 5 text     length u32 | tenant | id 17 | length u32 | bytes
 //! 9 end      length u32 | summary, JSON
+//!
+//! Only in format 2:
+//! 6 group      id 16; it has the rows, texts, slices and files that follow directly
+//! 7 inherited  id 16
+//! 8 slice      number u64 | offset u64 | length u32 | bytes
 //! ```
 //! Integers are big-endian. Everything that a reader returns was sealed by someone with the master
 //! key, so lengths are trusted up to their limits. The backup is known to be complete once the
@@ -15,6 +20,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use std::time::Instant;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::id::Hash;
@@ -26,13 +32,16 @@ use izar_state::text::{Text, TextId};
 use serde::{Deserialize, Serialize};
 
 use super::convert::Converter;
-use super::{FORMAT, HEADER_LIMIT, Header, MAGIC, PURPOSE};
+use super::{FORMAT, HEADER_LIMIT, HEARTBEAT, Header, MAGIC, PURPOSE, none};
 
 const ROW: u8 = 1;
 const SEGMENT: u8 = 2;
 const FILE: u8 = 3;
 const LISTED: u8 = 4;
 const TEXT: u8 = 5;
+const GROUP: u8 = 6;
+const INHERITED: u8 = 7;
+const SLICE: u8 = 8;
 const END: u8 = 9;
 
 /// Longest row; the state has the same limit.
@@ -42,14 +51,21 @@ const SUMMARY_LIMIT: usize = 4 << 10;
 const PIECE_BYTES: usize = 1 << 20;
 const UNUSABLE: &str = "the backup is unusable: take another one";
 
+/// Names a group by its content.
+pub type GroupId = [u8; 16];
+
 /// The final item: what the backup contains.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
+    /// Includes inherited ones.
     pub rows: u64,
     pub segments: u64,
     pub audit_bytes: u64,
     pub files: u64,
     pub file_bytes: u64,
+    /// Model files that were left out. Version 0.1.0 counts them only in the header.
+    #[serde(default, skip_serializing_if = "none")]
+    pub damaged_files: u64,
     /// Fingerprint of the rows, as members compare it.
     pub digest: Hash,
 }
@@ -71,12 +87,23 @@ pub enum Item {
     Listed(Sealed),
     Piece(Vec<u8>),
     End(Summary),
+    /// The beginning of a group.
+    Group(GroupId),
+    /// A group that is in a base.
+    Inherited(GroupId),
+    /// A part of the open audit segment.
+    Slice {
+        number: u64,
+        offset: u64,
+        frames: Vec<u8>,
+    },
 }
 
 /// Writes a backup.
 pub struct Writer<W: Write> {
     out: Sealing<W>,
     summary: Summary,
+    last_heartbeat: Instant,
 }
 
 impl<W: Write> Writer<W> {
@@ -84,7 +111,7 @@ impl<W: Write> Writer<W> {
     pub fn begin(mut out: W, header: &Header, key: &MasterKey) -> io::Result<Self> {
         let json = serde_json::to_vec(header)?;
         assert!(
-            json.len() <= HEADER_LIMIT && header.format == FORMAT,
+            json.len() <= HEADER_LIMIT && header.format <= FORMAT,
             "a header of ours is short and of our format"
         );
         out.write_all(MAGIC)?;
@@ -98,9 +125,48 @@ impl<W: Write> Writer<W> {
             audit_bytes: 0,
             files: 0,
             file_bytes: 0,
+            damaged_files: header.damaged_files,
             digest,
         };
-        Ok(Self { out, summary })
+        Ok(Self {
+            out,
+            summary,
+            last_heartbeat: Instant::now(),
+        })
+    }
+
+    /// Sends something if the receiver has waited for some time. Call it often.
+    pub fn keep_alive(&mut self) -> io::Result<()> {
+        if self.last_heartbeat.elapsed() >= HEARTBEAT {
+            self.out.heartbeat()?;
+            self.last_heartbeat = Instant::now();
+        }
+        Ok(())
+    }
+
+    pub fn group(&mut self, id: GroupId) -> io::Result<()> {
+        self.out.write_all(&[GROUP])?;
+        self.out.write_all(&id)
+    }
+
+    /// Refers to a group of a base, which has this many rows.
+    pub fn inherited(&mut self, id: GroupId, rows: u64) -> io::Result<()> {
+        self.summary.rows += rows;
+        self.out.write_all(&[INHERITED])?;
+        self.out.write_all(&id)
+    }
+
+    pub fn slice(&mut self, number: u64, offset: u64, frames: &[u8]) -> io::Result<()> {
+        self.summary.audit_bytes += frames.len() as u64;
+        self.out.write_all(&[SLICE])?;
+        self.out.write_all(&number.to_be_bytes())?;
+        self.out.write_all(&offset.to_be_bytes())?;
+        self.short(frames)
+    }
+
+    /// Counts a model file that is left out.
+    pub fn damaged_file(&mut self) {
+        self.summary.damaged_files += 1;
     }
 
     pub fn row(&mut self, row: &[u8]) -> io::Result<()> {
@@ -268,6 +334,13 @@ impl<R: Read> Reader<R> {
                     bytes: self.left,
                 }
             }
+            GROUP => Item::Group(self.array()?),
+            INHERITED => Item::Inherited(self.array()?),
+            SLICE => Item::Slice {
+                number: u64::from_be_bytes(self.array()?),
+                offset: u64::from_be_bytes(self.array()?),
+                frames: self.short(PIECE_BYTES)?,
+            },
             END => {
                 self.ended = true;
                 Item::End(

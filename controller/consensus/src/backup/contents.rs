@@ -1,22 +1,23 @@
 //! Collects what goes into a backup: the state's rows and the audit trail at one index, from a
 //! running or a stopped member, the texts of its models, and their weights on request.
+//!
+//! Rows and texts are read while they are written, so memory does not grow with their number.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use izar_common::blob::hash_file;
-use izar_common::id::{ClusterId, Hash, NodeId, SiteId};
+use izar_common::id::{ClusterId, Hash, NodeId, SiteId, TenantId};
 use izar_common::seal::MasterKey;
-use izar_state::store::{Cut, Held, Sealed, Segment};
-use izar_state::text::{Text, TextId};
-use izar_state::{Shared, State, audit};
+use izar_state::store::{Cut, Held, Sealed, Segment, Snapshot};
+use izar_state::{State, audit};
 
 use super::archive::{Summary, Writer};
-use super::coverage::{Coverage, Sent};
-use super::{FORMAT, Header, segment};
+use super::coverage::{Coverage, Sent, TextCounts};
+use super::groups::{Groups, TextSource};
+use super::inventory::Inventory;
+use super::models::ModelFiles;
+use super::{Header, PLAIN_FORMAT, segment};
 use crate::raft::rebuild::Remains;
 use crate::texts::Pinned;
 
@@ -42,20 +43,15 @@ pub enum Tenants {
 /// The contents of one backup.
 #[derive(Debug)]
 pub struct Contents {
+    /// With a snapshot, only its outline.
     state: State,
-    rows: Vec<Vec<u8>>,
+    snapshot: Option<Snapshot>,
     texts: Pinned,
-    /// The state of a running member, which may have erased texts since.
-    live: Option<Shared>,
     tenants: Tenants,
     segments: Vec<Segment>,
     /// Audit records that are in no segment yet; they become one.
     tail: Vec<u8>,
-    /// Paths of the model files, by hash.
-    files: BTreeMap<Hash, PathBuf>,
-    /// Damaged model files. They are left out, so that the state can still be backed up.
-    damaged: Vec<PathBuf>,
-    weights: bool,
+    files: ModelFiles,
     /// Whether sealed audit segments are only listed.
     trail_listed: bool,
     /// Keeps a running member from removing audit segments meanwhile.
@@ -64,20 +60,15 @@ pub struct Contents {
 
 impl Contents {
     /// The contents of a running member.
-    pub fn of_cut(site: &SiteId, cut: Cut) -> anyhow::Result<Self> {
-        let state = State::from_rows(site.clone(), cut.applied, &cut.rows)
-            .context("read the state's rows")?;
+    pub fn of_snapshot(cut: Cut, snapshot: Snapshot) -> anyhow::Result<Self> {
         Ok(Self {
-            state,
-            rows: cut.rows,
+            state: snapshot.outline().context("read the state's rows")?,
+            snapshot: Some(snapshot),
             texts: Pinned::default(),
-            live: None,
             tenants: Tenants::All,
             segments: cut.segments,
             tail: Vec::new(),
-            files: BTreeMap::new(),
-            damaged: Vec::new(),
-            weights: false,
+            files: ModelFiles::default(),
             trail_listed: false,
             _held: Some(cut.held),
         })
@@ -92,29 +83,23 @@ impl Contents {
             tail,
             ..
         } = remains;
-        let rows = state.rows().map(|row| row.value).collect();
-        let (files, damaged) = Default::default();
         Self {
             state,
-            rows,
+            snapshot: None,
             texts: texts.pin(),
-            live: None,
             tenants: Tenants::All,
             segments,
             tail,
-            files,
-            damaged,
-            weights: false,
+            files: ModelFiles::default(),
             trail_listed: false,
             _held: None,
         }
     }
 
     /// Adds the texts of a running member.
-    pub fn with_texts(self, texts: Pinned, live: Shared, tenants: Tenants) -> Self {
+    pub fn with_texts(self, texts: Pinned, tenants: Tenants) -> Self {
         Self {
             texts,
-            live: Some(live),
             tenants,
             ..self
         }
@@ -133,31 +118,14 @@ impl Contents {
         }
     }
 
-    /// Adds the files of the state's models that exist at the paths given by `place`: the texts,
-    /// which are small and which controllers need for every request, and with `weights` all files.
-    /// Missing files are left out, and so are damaged ones, because a backup that contains them
-    /// could not be restored. Reads all of these files.
+    /// Adds the tokenizers of the state's models, and with `weights` all of their files. `place`
+    /// returns their paths.
     pub fn with_files(mut self, weights: bool, place: impl Fn(&Hash) -> PathBuf) -> Self {
-        let manifests = self.state.manifests().map(|(_, manifest)| manifest);
-        let wanted = manifests.flat_map(|manifest| {
-            let files = if weights { &manifest.files[..] } else { &[] };
-            std::iter::once(&manifest.text).chain(files)
-        });
-        let placed: BTreeMap<Hash, PathBuf> =
-            wanted.map(|file| (file.hash, place(&file.hash))).collect();
-        let there = placed.into_iter().filter(|(_, path)| path.is_file());
-        let (files, damaged): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            there.partition(|(hash, path)| hash_file(path).is_ok_and(|(is, _)| is == *hash));
-        (self.files, self.damaged, self.weights) =
-            (files, damaged.into_values().collect(), weights);
+        self.files = ModelFiles::find(&self.state, weights, place);
         self
     }
 
-    /// The model files that were left out because they are damaged.
-    pub fn damaged(&self) -> &[PathBuf] {
-        &self.damaged
-    }
-
+    /// The header of a full backup in format 1.
     pub fn header(&self, maker: &Maker, key: &MasterKey) -> Header {
         let Maker {
             cluster,
@@ -167,7 +135,7 @@ impl Contents {
             nonce,
         } = maker.clone();
         Header {
-            format: FORMAT,
+            format: PLAIN_FORMAT,
             cluster,
             site,
             node,
@@ -177,11 +145,12 @@ impl Contents {
             taken_ms: now_ms,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             master_key: key.fingerprint(),
-            models: self.weights,
+            models: self.files.has_weights,
             conversations: self.state.texts().next().is_some(),
-            damaged_files: self.damaged.len() as u64,
+            damaged_files: self.files.damaged,
             trail_from: self.listed().next().map_or(0, |sealed| sealed.number),
             nonce: format!("{nonce:032x}"),
+            base: None,
         }
     }
 
@@ -208,24 +177,108 @@ impl Contents {
         key: &MasterKey,
         out: W,
     ) -> anyhow::Result<(W, Summary, Sent)> {
-        let mut writer = Writer::begin(out, header, key)?;
-        for row in &self.rows {
-            writer.row(row)?;
+        let writer = Writer::begin(out, header, key)?;
+        self.write_groups(
+            header,
+            Groups {
+                writer,
+                inventory: None,
+            },
+        )
+    }
+
+    /// The same in format 2. Fills the inventory.
+    pub(super) fn write_chained<W: Write>(
+        &self,
+        inventory: &mut Inventory,
+        key: &MasterKey,
+        out: W,
+    ) -> anyhow::Result<(W, Summary, Sent)> {
+        let header = inventory.header.clone();
+        let writer = Writer::begin(out, &header, key)?;
+        self.write_groups(
+            &header,
+            Groups {
+                writer,
+                inventory: Some(inventory),
+            },
+        )
+    }
+
+    fn write_groups<W: Write>(
+        &self,
+        header: &Header,
+        mut groups: Groups<'_, W>,
+    ) -> anyhow::Result<(W, Summary, Sent)> {
+        let (digest, absent) = self.write_rows(&mut groups)?;
+        self.write_trail(&mut groups)?;
+        let files = self.files.write(&mut groups)?;
+        let (out, summary) = groups.writer.finish(digest)?;
+
+        let has_file = |hash: &Hash| files.contains(hash);
+        let sent = Sent {
+            coverage: Coverage::of(&self.state, header, &summary, &absent, has_file),
+            segments: self
+                .listed()
+                .map(|sealed| segment::file_name(&header.cluster, &header.site, sealed))
+                .collect(),
+            full_because: None,
+        };
+        Ok((out, summary, sent))
+    }
+
+    /// Returns the fingerprint of the rows, and the texts that were left out.
+    fn write_rows(
+        &self,
+        groups: &mut Groups<'_, impl Write>,
+    ) -> anyhow::Result<(Hash, TextCounts)> {
+        let config = self.state.config_snapshot();
+        let is_included = |tenant: &TenantId| {
+            let tenant = config.tenants.get(tenant);
+            self.tenants == Tenants::All || tenant.is_none_or(|tenant| tenant.storage.is_none())
+        };
+        let mut source = TextSource {
+            texts: &self.texts,
+            is_included: &is_included,
+            absent: TextCounts::default(),
+        };
+        let digest = match &self.snapshot {
+            Some(snapshot) => groups.rows(snapshot.rows(), &mut source)?,
+            None => groups.rows(self.state.rows().map(Ok), &mut source)?,
+        };
+
+        let missing = source
+            .absent
+            .iter()
+            .filter(|(tenant, _)| is_included(tenant));
+        let texts: i64 = missing.map(|(_, count)| count).sum();
+        // A member that rejoins reports by itself what it still lacks after it has caught up.
+        if texts > 0 && self.tenants == Tenants::WithoutStorage {
+            log::error!(texts; "state copy omits unreadable conversations; use another controller, or restore their tenant");
         }
-        let absent = self.write_texts(&mut writer)?;
+        Ok((digest, source.absent))
+    }
+
+    fn write_trail(&self, groups: &mut Groups<'_, impl Write>) -> anyhow::Result<()> {
         let mut records = None;
         for segment in &self.segments {
             if let Some(sealed) = self.if_listed(segment) {
                 records = Some(after(records, sealed)?);
-                writer.listed(sealed)?;
+                groups.writer.listed(sealed)?;
                 continue;
             }
             let shown = || format!("audit segment {}", segment.number());
             let frames = segment.read()?;
             records = follow(records, &frames).with_context(shown)?;
-            writer
-                .segment(segment.number(), frames.len() as u64, &frames[..])
-                .with_context(shown)?;
+            let number = segment.number();
+            match segment {
+                Segment::Open { .. } => groups.open_segment(number, &frames)?,
+                Segment::Sealed { .. } => {
+                    groups
+                        .writer
+                        .segment(number, frames.len() as u64, &frames[..])?
+                }
+            }
         }
         if !self.tail.is_empty() {
             let number = self
@@ -233,84 +286,33 @@ impl Contents {
                 .last()
                 .map_or(1, |segment| segment.number() + 1);
             records = follow(records, &self.tail).context("the audit trail's end")?;
-            writer.segment(number, self.tail.len() as u64, &self.tail[..])?;
+            groups
+                .writer
+                .segment(number, self.tail.len() as u64, &self.tail[..])?;
         }
         let (records, counted) = (records.unwrap_or(0), self.state.audit_seq());
         ensure!(
             records == counted,
             "the audit trail ends at record {records}, but the state counts {counted}"
         );
-        for (hash, path) in &self.files {
-            let shown = || format!("read the model file {}", path.display());
-            let file = File::open(path).with_context(shown)?;
-            let bytes = file.metadata().with_context(shown)?.len();
-            writer.file(hash, bytes, file).with_context(shown)?;
-        }
-        let (out, summary) = writer.finish(self.state.digest().hash)?;
-        let sent = Sent {
-            coverage: Coverage::of(
-                &self.state,
-                header,
-                |id| !absent.contains(id),
-                |hash| self.files.contains_key(hash),
-            ),
-            segments: self
-                .listed()
-                .map(|sealed| segment::file_name(&header.cluster, &header.site, sealed))
-                .collect(),
-        };
-        Ok((out, summary, sent))
-    }
-
-    /// Returns the texts that it left out. Unreadable ones are no error: the state is more important.
-    fn write_texts(&self, writer: &mut Writer<impl Write>) -> std::io::Result<BTreeSet<TextId>> {
-        let mut absent = BTreeSet::new();
-        let (config, mut missing) = (self.state.config_snapshot(), Vec::new());
-        for (tenant, id) in self.state.texts() {
-            let has_storage = config
-                .tenants
-                .get(&tenant)
-                .is_some_and(|tenant| tenant.storage.is_some());
-            if has_storage && self.tenants == Tenants::WithoutStorage {
-                absent.insert(id);
-                continue;
-            }
-            match self.texts.read(id) {
-                Some(sealed) => writer.text(&Text {
-                    tenant: tenant.clone(),
-                    id,
-                    sealed,
-                })?,
-                None => missing.push(id),
-            }
-        }
-        absent.extend(&missing);
-        if let Some(live) = self.live.as_ref().filter(|_| !missing.is_empty()) {
-            let named = live.read(State::text_ids);
-            missing.retain(|id| named.binary_search(id).is_ok());
-        }
-        if !missing.is_empty() {
-            log::error!(texts = missing.len(); "state copy omits unreadable conversations; use another controller, or restore their tenant");
-        }
-        Ok(absent)
+        Ok(())
     }
 }
 
 /// Checks that a segment's records continue after number `last`; returns the number of its own last
 /// record. Without `last` any number is right, because earlier records may have expired.
 pub(super) fn follow(last: Option<u64>, segment: &[u8]) -> anyhow::Result<Option<u64>> {
-    audit::decode(segment)?
-        .iter()
-        .try_fold(last, |last, record| {
-            let expected = last.map_or(record.seq, |last| last + 1);
-            ensure!(
-                record.seq == expected,
-                "found audit record {} in the place of record {expected}",
-                record.seq
-            );
-            let is_envelope = matches!(record.what, audit::Event::Envelope { .. });
-            Ok(Some(record.seq - u64::from(is_envelope)))
-        })
+    audit::frames(segment).try_fold(last, |last, frame| {
+        let record = frame?.record()?;
+        let expected = last.map_or(record.seq, |last| last + 1);
+        ensure!(
+            record.seq == expected,
+            "found audit record {} in the place of record {expected}",
+            record.seq
+        );
+        let is_envelope = matches!(record.what, audit::Event::Envelope { .. });
+        Ok(Some(record.seq - u64::from(is_envelope)))
+    })
 }
 
 /// The same check for a segment of which only this description is known.

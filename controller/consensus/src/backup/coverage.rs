@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use izar_common::id::Hash;
+use izar_common::id::{Hash, TenantId};
 use izar_state::State;
-use izar_state::text::TextId;
 use serde::{Deserialize, Serialize};
 
 use super::Header;
+use super::archive::Summary;
 
 /// What is not in a backup, in phrases for operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,29 +27,44 @@ pub struct Sent {
     pub coverage: Coverage,
     /// The files of audit segments that must be next to it.
     pub segments: Vec<String>,
+    /// Why it is a full backup although a base was named.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_because: Option<String>,
+}
+
+/// A number of texts for each tenant.
+#[derive(Debug, Default)]
+pub struct TextCounts(BTreeMap<TenantId, i64>);
+
+impl TextCounts {
+    pub fn add(&mut self, tenant: &TenantId, count: i64) {
+        *self.0.entry(tenant.clone()).or_default() += count;
+    }
+
+    /// The tenants that have any.
+    pub fn iter(&self) -> impl Iterator<Item = (&TenantId, &i64)> {
+        self.0.iter().filter(|(_, count)| **count > 0)
+    }
 }
 
 impl Coverage {
-    /// The coverage of a backup with these texts and model files.
+    /// The coverage of a backup without the `absent` texts, and with these model files.
     pub fn of(
         state: &State,
         header: &Header,
-        has_text: impl Fn(&TextId) -> bool,
+        summary: &Summary,
+        absent: &TextCounts,
         has_file: impl Fn(&Hash) -> bool,
     ) -> Self {
         let config = state.config_snapshot();
         let mut missing = Vec::new();
         let mut omitted = Vec::new();
 
-        let mut absent = BTreeMap::<_, usize>::new();
-        for (tenant, _) in state.texts().filter(|(_, id)| !has_text(id)) {
-            *absent.entry(tenant).or_default() += 1;
-        }
-        for (tenant, count) in absent {
+        for (tenant, count) in absent.iter() {
             let texts = format!("{count} of the stored texts of tenant {tenant}");
             match config
                 .tenants
-                .get(&tenant)
+                .get(tenant)
                 .and_then(|tenant| tenant.storage.as_ref())
             {
                 Some(_) => omitted.push(format!("{texts}, which has its own storage")),
@@ -75,7 +90,7 @@ impl Coverage {
             }
             // Weights only come from the other site once they are deployed here.
             let is_elsewhere = state.partner().is_some()
-                && header.damaged_files == 0
+                && header.damaged_files.max(summary.damaged_files) == 0
                 && absent.len() == manifest.files.len()
                 && config
                     .deployments

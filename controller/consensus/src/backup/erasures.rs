@@ -4,7 +4,8 @@
 //! A restore only leaves the list in the data directory. The controller proposes it before it serves,
 //! so members that found different lists still agree.
 
-use std::io::{Read, Write};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,13 +16,15 @@ use izar_common::{blob, wire};
 use izar_state::command::Command;
 use izar_state::erasures::Erasure;
 
+use super::chain::Beside;
 use super::{Header, list};
 use crate::raft::Raft;
 
-/// The file in a restored data directory with the erasures that are still to be proposed.
-pub(super) const PENDING: &str = "erasures.json";
+/// The file in a restored data directory with the erasures that are still to be proposed: a JSON
+/// array with one on each line, or with all on one line if version 0.1.0 wrote it.
+const PENDING: &str = "erasures.json";
 /// Its hash. Without it, a changed or lost list would bring erased data back unnoticed.
-pub(super) const PENDING_HASH: &str = "erasures.sha256";
+const PENDING_HASH: &str = "erasures.sha256";
 const ENDING: &str = ".izarerased";
 const PURPOSE: &str = "erasures";
 /// Erasures in one command.
@@ -63,15 +66,57 @@ pub fn write<W: Write>(
     Ok(list.finish()?)
 }
 
-pub fn read(input: impl Read, key: &MasterKey) -> anyhow::Result<Vec<Erasure>> {
-    let (mut list, mut erasures) = (list::Reader::open(input, key, PURPOSE)?, Vec::new());
-    while let Some(frame) = list
-        .next()
-        .context("it is damaged, or sealed with another master key")?
-    {
-        erasures.push(wire::decode(&frame)?.0);
+/// Checks every byte of these lists.
+pub fn verify(lists: &[String], key: &MasterKey, beside: Beside<'_>) -> anyhow::Result<()> {
+    read(lists, key, beside, |_| Ok(()))
+}
+
+/// Leaves the erasures of these lists in a restored data directory.
+pub(super) fn leave(
+    lists: &[String],
+    key: &MasterKey,
+    beside: Beside<'_>,
+    data_dir: &Path,
+) -> anyhow::Result<()> {
+    let path = data_dir.join(PENDING);
+    let mut file = BufWriter::new(File::create_new(&path)?);
+    let mut is_empty = true;
+    read(lists, key, beside, |erasure| {
+        let before = if is_empty { "[" } else { ",\n" };
+        is_empty = false;
+        file.write_all(before.as_bytes())?;
+        Ok(serde_json::to_writer(&mut file, &erasure)?)
+    })?;
+    if is_empty {
+        return Ok(std::fs::remove_file(path)?);
     }
-    Ok(erasures)
+    file.write_all(b"]")?;
+    file.into_inner()?.sync_all()?;
+
+    let mut hash_file = File::create_new(data_dir.join(PENDING_HASH))?;
+    write!(hash_file, "{}", blob::hash_file(&path)?.0)?;
+    Ok(hash_file.sync_all()?)
+}
+
+fn read(
+    lists: &[String],
+    key: &MasterKey,
+    beside: Beside<'_>,
+    mut sink: impl FnMut(Erasure) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut read_one = |input: Box<dyn Read>| {
+        let mut list = list::Reader::open(input, key, PURPOSE)?;
+        while let Some(frame) = list
+            .next()
+            .context("it is damaged, or sealed with another master key")?
+        {
+            sink(wire::decode(&frame)?.0)?;
+        }
+        anyhow::Ok(())
+    };
+    lists
+        .iter()
+        .try_for_each(|name| read_one(beside(name)?).with_context(|| name.clone()))
 }
 
 /// Reads what a restore has left in a data directory. The future proposes it, and waits for a quorum
@@ -79,24 +124,56 @@ pub fn read(input: impl Read, key: &MasterKey) -> anyhow::Result<Vec<Erasure>> {
 pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output = ()> + use<>> {
     let path = data_dir.join(PENDING);
     let hash_path = data_dir.join(PENDING_HASH);
-    let json = read_if_present(&path)?.unwrap_or_else(|| b"[]".to_vec());
     if let Some(expected) = read_if_present(&hash_path)? {
         ensure!(
-            blob::hash(&json).to_string().as_bytes() == expected,
+            blob::hash_file(&path).is_ok_and(|(hash, _)| hash.to_string().as_bytes() == expected),
             "{} is missing or does not match {PENDING_HASH}; restore the backup again",
             path.display()
         );
     }
-    let pending: Vec<Erasure> =
-        serde_json::from_slice(&json).with_context(|| format!("read {}", path.display()))?;
+    pending(&path)
+        .and_then(|mut lines| lines.try_for_each(|line| line.map(drop)))
+        .with_context(|| format!("read {}", path.display()))?;
+
+    let lines = pending(&path)?;
     Ok(async move {
-        for some in pending.chunks(AT_ONCE) {
-            insist(&raft, Command::RepeatErasures(some.to_vec())).await;
+        let (put, mut batches) = tokio::sync::mpsc::channel(1);
+        let reading = tokio::task::spawn_blocking(move || {
+            let mut batch = Vec::new();
+            for line in lines {
+                batch.extend(line?);
+                while batch.len() >= AT_ONCE {
+                    put.blocking_send(batch.drain(..AT_ONCE).collect())?;
+                }
+            }
+            if !batch.is_empty() {
+                put.blocking_send(batch)?;
+            }
+            anyhow::Ok(())
+        });
+        while let Some(batch) = batches.recv().await {
+            insist(&raft, Command::RepeatErasures(batch)).await;
+        }
+        if !matches!(reading.await, Ok(Ok(()))) {
+            log::error!(path:% = path.display(); "cannot read the erasures to repeat; this controller does not serve until it is restarted");
+            return std::future::pending().await;
         }
         // If the file stays, the next start proposes it again, which changes nothing.
         let _ = std::fs::remove_file(hash_path);
         let _ = std::fs::remove_file(path);
     })
+}
+
+/// The erasures on each line of [`PENDING`]; none if there is no such file.
+fn pending(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Vec<Erasure>>> + use<>> {
+    let file = path.try_exists()?.then(|| File::open(path)).transpose()?;
+    let lines = file
+        .into_iter()
+        .flat_map(|file| BufReader::new(file).lines());
+    Ok(lines.map(|line| {
+        let array = format!("[{}]", line?.trim_matches(['[', ',', ']']));
+        Ok(serde_json::from_str(&array)?)
+    }))
 }
 
 /// Proposes a command until it is applied.

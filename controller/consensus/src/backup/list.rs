@@ -4,15 +4,21 @@
 //! open.
 
 use std::io::{self, Read, Write};
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use izar_common::seal::MasterKey;
 use izar_common::seal::stream::{Opening, Sealing};
 
+use super::HEARTBEAT;
+
 /// The longest string; no log entry can hold more.
 const LIMIT: usize = 8 << 20;
 
-pub struct Writer<W: Write>(Sealing<W>);
+pub struct Writer<W: Write> {
+    out: Sealing<W>,
+    last_heartbeat: Instant,
+}
 
 pub struct Reader<R: Read>(Opening<R>);
 
@@ -20,16 +26,29 @@ impl<W: Write> Writer<W> {
     pub fn begin(mut out: W, key: &MasterKey, purpose: &str) -> io::Result<Self> {
         let nonce: [u8; 16] = rand::random();
         out.write_all(&nonce)?;
-        Ok(Self(key.seal_stream(purpose, &nonce, out)))
+        Ok(Self {
+            out: key.seal_stream(purpose, &nonce, out),
+            last_heartbeat: Instant::now(),
+        })
     }
 
     pub fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all(&(bytes.len() as u32).to_be_bytes())?;
-        self.0.write_all(bytes)
+        self.out.write_all(&(bytes.len() as u32).to_be_bytes())?;
+        self.out.write_all(bytes)?;
+        self.keep_alive()
+    }
+
+    /// Sends something if the receiver has waited for some time. Call it often.
+    pub fn keep_alive(&mut self) -> io::Result<()> {
+        if self.last_heartbeat.elapsed() >= HEARTBEAT {
+            self.out.heartbeat()?;
+            self.last_heartbeat = Instant::now();
+        }
+        Ok(())
     }
 
     pub fn finish(self) -> io::Result<W> {
-        self.0.finish()
+        self.out.finish()
     }
 }
 

@@ -1,28 +1,33 @@
 //! Reads a whole backup and checks everything in it: every chunk, the state's fingerprint, that the
 //! audit trail has no gap, and the hash of every model file. Verifying a backup does only this;
-//! restoring it also writes the items.
+//! restoring it also writes the items. Bulk rows and texts are only counted, so memory does not grow
+//! with them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use anyhow::{Context, ensure};
 use izar_common::blob::Hasher;
 use izar_common::id::Hash;
-use izar_state::State;
+use izar_common::wire::{self, Wire};
+use izar_state::nonces::Nonce;
+use izar_state::rows::Row;
 use izar_state::store::{SEGMENT_LIMIT, Segments};
-use izar_state::text::TextId;
+use izar_state::{Described, State, describe};
 use serde::{Deserialize, Serialize};
 
 use super::Header;
-use super::archive::{Item, Reader, Summary};
+use super::archive::{Item, Summary};
+use super::chain::Chain;
 use super::contents::{after, follow};
-use super::coverage::Coverage;
+use super::coverage::{Coverage, TextCounts};
 
 /// A backup that was read completely and is intact.
 #[derive(Debug)]
 pub struct Loaded {
     pub header: Header,
     pub summary: Summary,
+    /// The state without its bulk rows and nonces.
     pub state: State,
     /// Its audit segments.
     pub segments: Segments,
@@ -65,49 +70,70 @@ impl Loaded {
 }
 
 /// The segment or file that is being read.
+#[derive(Default)]
 enum Part {
+    #[default]
     None,
-    Segment { number: u64, bytes: Vec<u8> },
-    File { hash: Hash, hasher: Box<Hasher> },
+    Segment {
+        number: u64,
+        bytes: Vec<u8>,
+    },
+    File {
+        hash: Hash,
+        hasher: Box<Hasher>,
+    },
 }
 
 /// What was read so far.
+#[derive(Default)]
 struct Load {
-    rows: Vec<Vec<u8>>,
-    texts: BTreeSet<TextId>,
+    rows: u64,
+    fingerprint: Hasher,
+    /// The rows of `Loaded::state`, by key.
+    resident: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The texts that rows have named, less those that came.
+    absent: TextCounts,
     part: Part,
     segments: Segments,
     records: Option<u64>,
     files: BTreeSet<Hash>,
 }
 
-/// Reads the backup. `sink` gets every item in order; a segment or file is known to be intact only
-/// when the next item arrives.
+/// Reads the backup. `bulk` gets the rows that the returned state lacks, and `sink` all items but
+/// rows. A segment or file is known to be intact only when the next item arrives.
 pub fn load<R: Read>(
-    mut reader: Reader<R>,
+    chain: Chain<'_, R>,
+    mut bulk: impl FnMut(Row) -> anyhow::Result<()>,
     mut sink: impl FnMut(&Item) -> anyhow::Result<()>,
 ) -> anyhow::Result<Loaded> {
-    let (rows, segments, files) = Default::default();
-    let mut load = Load {
-        rows,
-        texts: BTreeSet::new(),
-        part: Part::None,
-        segments,
-        records: None,
-        files,
-    };
+    let header = chain.newest.header.clone();
+    let mut load = Load::default();
     let mut end = None;
-    while let Some(item) = reader.item()? {
-        if let Some(summary) = load.take(&item)? {
-            end = Some(summary);
+    chain.read(|item| match item {
+        Item::Row(value) => {
+            let row = load
+                .take_row(value, &header)
+                .context("read the state's rows")?;
+            row.map_or(Ok(()), &mut bulk)
         }
-        sink(&item)?;
-    }
+        item => {
+            end = load.take(&item)?;
+            sink(&item)
+        }
+    })?;
     let summary = end.context("the backup is incomplete")?;
-    let header = reader.header;
-    let state = State::from_rows(header.site.clone(), header.applied, &load.rows)
-        .context("read the state's rows")?;
-    let same = state.digest().hash == summary.digest && state.incarnation() == header.incarnation;
+    let state = State::from_rows(
+        header.site.clone(),
+        header.applied,
+        load.resident.into_values(),
+    )
+    .context("read the state's rows")?;
+    let has_rows = match header.base {
+        // A chain's rows come out of order. Its seals and the ids of its groups vouch for them.
+        Some(_) => load.rows == summary.rows,
+        None => load.fingerprint.finish() == summary.digest,
+    };
+    let same = has_rows && state.incarnation() == header.incarnation;
     ensure!(
         same,
         "the state in the backup does not match its fingerprint: take another backup"
@@ -120,16 +146,13 @@ pub fn load<R: Read>(
     let Load {
         segments,
         files,
-        texts,
+        absent,
         ..
     } = load;
     Ok(Loaded {
-        coverage: Coverage::of(
-            &state,
-            &header,
-            |id| texts.contains(id),
-            |hash| files.contains(hash),
-        ),
+        coverage: Coverage::of(&state, &header, &summary, &absent, |hash| {
+            files.contains(hash)
+        }),
         header,
         summary,
         state,
@@ -139,7 +162,32 @@ pub fn load<R: Read>(
     })
 }
 
+/// Reads a backup only to check it.
+pub fn verify<R: Read>(chain: Chain<'_, R>) -> anyhow::Result<Loaded> {
+    load(chain, |_| Ok(()), |_| Ok(()))
+}
+
 impl Load {
+    fn take_row(&mut self, value: Vec<u8>, header: &Header) -> anyhow::Result<Option<Row>> {
+        let Described { key, is_bulk, text } = describe(&value)?;
+        let row = Row { key, value };
+        if row.key == [0] {
+            // The head refuses a later level by name, before rows of that level fail to decode.
+            State::from_rows(header.site.clone(), header.applied, [&row.value])?;
+        }
+        self.rows += 1;
+        row.hash_into(&mut self.fingerprint);
+        if let Some((tenant, ..)) = text {
+            self.absent.add(&tenant, 1);
+        }
+        // A busy site has millions of nonces, and a restore needs none of them in memory.
+        if is_bulk || wire::type_of(&row.value)? == Nonce::TYPE {
+            return Ok(Some(row));
+        }
+        self.resident.insert(row.key, row.value);
+        Ok(None)
+    }
+
     fn take(&mut self, item: &Item) -> anyhow::Result<Option<Summary>> {
         if let Item::Piece(piece) = item {
             match &mut self.part {
@@ -151,10 +199,7 @@ impl Load {
         }
         self.part_ends()?;
         match item {
-            Item::Row(row) => self.rows.push(row.clone()),
-            Item::Text(text) => {
-                self.texts.insert(text.id);
-            }
+            Item::Text(text) => self.absent.add(&text.tenant, -1),
             Item::Segment { number, bytes } => {
                 ensure!(
                     *number > self.segments.open,
@@ -188,7 +233,10 @@ impl Load {
                 }
             }
             Item::End(summary) => return Ok(Some(summary.clone())),
-            Item::Piece(_) => unreachable!("taken above"),
+            Item::Row(_) | Item::Piece(_) => unreachable!("taken above"),
+            Item::Group(_) | Item::Inherited(_) | Item::Slice { .. } => {
+                unreachable!("the chain resolves groups")
+            }
         }
         Ok(None)
     }

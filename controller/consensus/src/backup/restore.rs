@@ -14,14 +14,14 @@ use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
-use izar_state::erasures::Erasure;
 use izar_state::rebirth::LAST_LIFE;
 use izar_state::store::{Sealed, Segments};
 use izar_state::text::TextChange;
 use izar_state::{Config, State};
 use serde::{Deserialize, Serialize};
 
-use super::archive::{Item, Reader};
+use super::archive::Item;
+use super::chain::{self, Beside, Chain};
 use super::coverage::Coverage;
 use super::load::{Loaded, NeededModel, load};
 use super::receipt::{self, Receipt};
@@ -53,18 +53,16 @@ pub struct Restored {
 }
 
 /// Restores a member. `incarnation` is the number of the new life; `None` means the one after the
-/// backup's. `beside` opens the file of a sealed audit segment, if it is stored next to the backup.
-/// `erased` lists the erasures that the member must repeat before it serves (`None`: no list was found).
-pub fn restore<R: Read, S: Read>(
-    input: R,
-    key: &MasterKey,
+/// backup's. `erased` names the lists of erasures next to the backup, which the member must repeat
+/// before it serves (`None`: no list was found).
+pub fn restore<R: Read>(
+    chain: Chain<'_, R>,
     options: &raft::Options,
     models_folder: &Path,
     incarnation: Option<u64>,
-    erased: Option<&[Erasure]>,
-    beside: impl FnMut(&Sealed) -> Option<S>,
+    erased: Option<&[String]>,
 ) -> anyhow::Result<Restored> {
-    let reader = Reader::open(input, key)?;
+    let (reader, key, beside) = (&chain.newest, chain.key, chain.beside);
     reader.header.belongs_to(&options.cluster, &options.site)?;
     let life = incarnation.unwrap_or(reader.header.incarnation + 1);
     ensure!(
@@ -80,18 +78,14 @@ pub fn restore<R: Read, S: Read>(
         erased.is_some() || !reader.header.conversations,
         "there is no .izarerased file next to the backup, so erased conversations could come back; copy the newest one there, or add --without-erasures"
     );
+    let erased = erased.unwrap_or_default();
+    erasures::verify(erased, key, beside)?;
+
     rebuild::claim(options)?;
-    let mut loaded = receive(reader, options, models_folder)?;
+    // First, because `--keep` may replace a list during a long restore.
+    erasures::leave(erased, key, beside, &options.data_dir).context("copy the erasures")?;
+    let mut loaded = receive(chain, options, models_folder)?;
     let missing_segments = bring(&loaded.segments.sealed, key, options, beside)?;
-    if let Some(erased @ [_, ..]) = erased {
-        let json = serde_json::to_vec(erased)?;
-        let hash = izar_common::blob::hash(&json).to_string();
-        write_synced(&options.data_dir.join(erasures::PENDING), &json)?;
-        write_synced(
-            &options.data_dir.join(erasures::PENDING_HASH),
-            hash.as_bytes(),
-        )?;
-    }
     let receipt = serde_json::to_vec(&Receipt::new(&loaded.header))?;
     write_synced(&options.data_dir.join(receipt::FILE), &receipt)?;
     if let Some(partner) = &options.partner {
@@ -124,7 +118,7 @@ pub fn restore<R: Read, S: Read>(
         turns: state.turns().count(),
         records: state.audit_seq(),
         missing_segments,
-        digest: state.digest().hash,
+        digest: rebuild::digest(options)?,
         models,
         coverage: loaded.coverage,
     })
@@ -138,7 +132,8 @@ pub fn join<R: Read>(
     options: &raft::Options,
     finish: impl FnOnce(&raft::Options, &State, &Segments) -> anyhow::Result<()>,
 ) -> anyhow::Result<u64> {
-    let reader = Reader::open(input, key)?;
+    let chain = Chain::open(input, key, &chain::alone)?;
+    let reader = &chain.newest;
     reader.header.belongs_to(&options.cluster, &options.site)?;
     ensure!(
         !reader.is_converted(),
@@ -146,14 +141,14 @@ pub fn join<R: Read>(
     );
     rebuild::claim_to_join(options)?;
     // It has only tokenizers. A member with `models_dir` fetches them again.
-    let loaded = receive(reader, options, &options.data_dir.join("blobs"))?;
+    let loaded = receive(chain, options, &options.data_dir.join("blobs"))?;
     finish(options, &loaded.state, &loaded.segments)?;
     Ok(loaded.state.applied())
 }
 
-/// Reads a backup and writes its audit segments and model files to their places.
+/// Reads a backup and writes its bulk rows, texts, audit segments and model files to their places.
 fn receive<R: Read>(
-    reader: Reader<R>,
+    chain: Chain<'_, R>,
     options: &raft::Options,
     models_folder: &Path,
 ) -> anyhow::Result<Loaded> {
@@ -163,7 +158,9 @@ fn receive<R: Read>(
         texts: rebuild::texts(options)?,
         open: None,
     };
-    let loaded = load(reader, |item| files.take(item))?;
+    let mut rows = rebuild::rows(options)?;
+    let loaded = load(chain, |row| rows.push(row), |item| files.take(item))?;
+    rows.flush()?;
     files.close()?;
     files.texts.flush(&Config::default())?;
     Ok(loaded)
@@ -172,18 +169,19 @@ fn receive<R: Read>(
 /// Writes the audit segments that are stored next to a backup to their places. Returns how many are
 /// missing or unreadable: this does not stop the restore, because the state is more important than
 /// a part of the trail, and another member may have that part.
-fn bring<S: Read>(
+fn bring(
     sealed: &[Sealed],
     key: &MasterKey,
     options: &raft::Options,
-    mut beside: impl FnMut(&Sealed) -> Option<S>,
+    beside: Beside<'_>,
 ) -> anyhow::Result<usize> {
     let into = blob::Store::open(rebuild::sealed_segments(options))?;
     let mut missing = 0;
     for sealed in sealed {
-        match beside(sealed).map(|input| segment::read(sealed, key, input)) {
-            Some(Ok(file)) => drop(into.add_bytes(&file)?),
-            Some(Err(_)) | None => missing += 1,
+        let name = segment::file_name(&options.cluster, &options.site, sealed);
+        match beside(&name).and_then(|input| segment::read(sealed, key, input)) {
+            Ok(file) => drop(into.add_bytes(&file)?),
+            Err(_) => missing += 1,
         }
     }
     Ok(missing)

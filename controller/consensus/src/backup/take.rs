@@ -10,13 +10,15 @@ use bytes::{Buf, Bytes};
 use izar_common::clock::wall_ms;
 use izar_common::id::{ClusterId, Hash};
 use izar_common::seal::MasterKey;
-use izar_state::Shared;
-use izar_state::store::{Cut, Reader};
+use izar_common::wire::level;
+use izar_state::store::{Cut, Reader, Snapshot};
 use tokio::sync::mpsc;
 
-use super::Header;
+use super::archive::Summary;
 use super::contents::{Contents, Maker, Tenants};
 use super::coverage::Sent;
+use super::inventory::Inventory;
+use super::{FORMAT, Header};
 use crate::raft::Raft;
 use crate::texts::Pinned;
 
@@ -29,12 +31,21 @@ pub struct Taking {
     key: Arc<MasterKey>,
     cut: Cut,
     texts: Pinned,
-    live: Shared,
+    snapshot: Snapshot,
+    chaining: Option<Chaining>,
     tenants: Tenants,
     /// Whether to include the weights of models.
     models: bool,
     /// Whether sealed audit segments are only listed.
     trail_listed: bool,
+}
+
+/// What a backup needs to become a part of a chain.
+pub struct Chaining {
+    /// Where the inventories are.
+    pub data_dir: PathBuf,
+    /// The nonces of backups to inherit from, separated by commas. `None` asks for a full one.
+    pub bases: Option<String>,
 }
 
 impl Taking {
@@ -46,7 +57,8 @@ impl Taking {
         key: &Arc<MasterKey>,
         models: bool,
     ) -> anyhow::Result<Self> {
-        let cut = tokio::task::spawn_blocking(move || disk.cut())
+        let texts = raft.texts().pin();
+        let (cut, snapshot) = tokio::task::spawn_blocking(move || disk.trail_and_snapshot())
             .await
             .expect("reading does not panic")?;
         let maker = Maker {
@@ -60,8 +72,9 @@ impl Taking {
             maker,
             key: key.clone(),
             cut,
-            texts: raft.texts().pin(),
-            live: raft.state().clone(),
+            texts,
+            snapshot,
+            chaining: None,
             tenants: Tenants::All,
             models,
             trail_listed: false,
@@ -84,6 +97,11 @@ impl Taking {
             texts,
             ..self
         }
+    }
+
+    /// Writes format 2, unless the site can still roll back to a version that does not read it.
+    pub fn with_chaining(self, chaining: Option<Chaining>) -> Self {
+        Self { chaining, ..self }
     }
 
     /// Index of the last entry in it.
@@ -115,24 +133,30 @@ impl Taking {
             key,
             cut,
             texts,
-            live,
+            snapshot,
+            chaining,
             tenants,
             models,
             trail_listed,
         } = self;
-        let contents = Contents::of_cut(&maker.site, cut)?
-            .with_texts(texts, live, tenants)
+        let contents = Contents::of_snapshot(cut, snapshot)?
+            .with_texts(texts, tenants)
             .with_files(models, place);
         let contents = if trail_listed {
             contents.with_trail_listed()
         } else {
             contents
         };
-        for path in contents.damaged() {
-            log::warn!(path = path.display().to_string(); "left a damaged model file out of the backup");
-        }
         let header = contents.header(&maker, &key);
-        let (_, summary, sent) = contents.write(&header, &key, &mut *out)?;
+        let (header, summary, sent) = match chaining {
+            Some(chaining) if contents.state().level() >= level::SECOND => {
+                chaining.write(&contents, header, &key, out)?
+            }
+            _ => {
+                let (_, summary, sent) = contents.write(&header, &key, out)?;
+                (header, summary, sent)
+            }
+        };
         let (applied, rows, bytes) = (
             header.applied,
             summary.rows,
@@ -140,6 +164,42 @@ impl Taking {
         );
         log::info!(applied, rows, bytes, models = header.models; "sent a backup");
         Ok((header, sent))
+    }
+}
+
+impl Chaining {
+    /// Writes an incremental backup if the base allows it, and otherwise a full one.
+    pub(super) fn write(
+        &self,
+        contents: &Contents,
+        header: Header,
+        key: &MasterKey,
+        out: impl Write,
+    ) -> anyhow::Result<(Header, Summary, Sent)> {
+        let state = contents.state();
+        let config = state.config_snapshot();
+        let bytes = config
+            .tenants
+            .keys()
+            .map(|tenant| state.context_bytes(tenant))
+            .sum();
+        let mut inventory = Inventory::new(
+            Header {
+                format: FORMAT,
+                ..header
+            },
+            bytes,
+        );
+        let continued = self.bases.iter().try_for_each(|bases| {
+            inventory.continue_from(Inventory::load(&self.data_dir, bases, key)?)
+        });
+
+        let (_, summary, mut sent) = contents.write_chained(&mut inventory, key, out)?;
+        sent.full_because = continued.err().map(|why| why.to_string());
+        if let Err(error) = inventory.save(&self.data_dir, key) {
+            log::warn!(error = format!("{error:#}"); "cannot store a backup's inventory; the next backup will be a full one");
+        }
+        Ok((inventory.header, summary, sent))
     }
 }
 

@@ -1,5 +1,7 @@
 //! A backup from a store to a restored member, and everything that can go wrong on the way.
 
+mod chains;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -12,11 +14,10 @@ use izar_state::State;
 use izar_state::audit::{Frames, Record};
 use izar_state::fixture::{registered, two_turns};
 use izar_state::level::Program;
-use izar_state::store::{Opened, Sealed, Segment, Store, Write};
+use izar_state::store::{Opened, Segment, Store, Write};
 
-use super::archive::Reader;
+use super::chain::{Beside, Chain};
 use super::contents::{Contents, Maker};
-use super::load::load;
 use super::restore::{Restored, restore};
 use super::*;
 use crate::raft::rebuild::{remains, sealed_segments};
@@ -94,29 +95,37 @@ fn lived(dir: &Path, weights: bool) -> (State, Contents) {
     });
     store.put(registered(&mut state, text, file));
     store.flush().unwrap();
-    let contents = Contents::of_cut(&site, store.reader().cut().unwrap()).unwrap();
+    let contents = contents_of(&store);
     let contents = contents.with_files(weights, |hash: &Hash| {
         dir.join("blobs").join(hash.to_string())
     });
     (state, contents)
 }
 
+fn contents_of(store: &Store) -> Contents {
+    let (cut, snapshot) = store.reader().trail_and_snapshot().unwrap();
+    Contents::of_snapshot(cut, snapshot).unwrap()
+}
+
 fn verify(bytes: &[u8], key: &MasterKey) -> Result<load::Loaded, String> {
-    let loaded = Reader::open(bytes, key).and_then(|reader| load(reader, |_| Ok(())));
+    let loaded = Chain::open(bytes, key, &chain::alone).and_then(load::verify);
     loaded.map_err(|error| format!("{error:#}"))
 }
 
 fn restored(bytes: &[u8], options: &Options) -> Result<Restored, String> {
-    restore(
-        bytes,
-        &key(),
-        options,
-        &options.data_dir.join("blobs"),
-        None,
-        None,
-        |_| None::<&[u8]>,
-    )
-    .map_err(|error| format!("{error:#}"))
+    restored_with(bytes, options, None, &chain::alone)
+}
+
+fn restored_with(
+    bytes: &[u8],
+    options: &Options,
+    life: Option<u64>,
+    beside: Beside<'_>,
+) -> Result<Restored, String> {
+    let blobs = options.data_dir.join("blobs");
+    Chain::open(bytes, &key(), beside)
+        .and_then(|chain| restore(chain, options, &blobs, life, Some(&[])))
+        .map_err(|error| format!("{error:#}"))
 }
 
 #[test]
@@ -177,7 +186,7 @@ fn a_backup_cannot_be_read_or_changed_without_the_key() {
     let said = verify(b"something else entirely", &key()).unwrap_err();
     assert!(said.contains("not a backup"), "{said}");
     let json = String::from_utf8_lossy(&bytes[12..600]).into_owned();
-    let newer = json.replacen("\"format\":1", "\"format\":2", 1);
+    let newer = json.replacen("\"format\":1", "\"format\":3", 1);
     assert_ne!(json, newer);
     let newer = [&bytes[..12], newer.as_bytes()].concat();
     let said = verify(&newer, &key()).unwrap_err();
@@ -247,9 +256,7 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
     store.flush().unwrap();
     let sealed = store.reader().here().unwrap();
     assert_eq!(sealed.len(), 2);
-    let contents = Contents::of_cut(&site, store.reader().cut().unwrap())
-        .unwrap()
-        .with_trail_listed();
+    let contents = contents_of(&store).with_trail_listed();
     let header = contents.header(&maker(), &key());
     let (bytes, summary, sent) = contents.write(&header, &key(), Vec::new()).unwrap();
     assert_eq!((header.trail_from, summary.segments), (1, 1));
@@ -257,11 +264,11 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
     let kept = sealed.iter().map(|sealed| {
         let path = store.reader().sealed().path(&sealed.hash);
         (
-            sealed.hash,
+            segment::file_name(&header.cluster, &site, sealed),
             super::segment::write(sealed, &path, &key(), Vec::new()).unwrap(),
         )
     });
-    let kept: BTreeMap<Hash, Vec<u8>> = kept.collect();
+    let kept: BTreeMap<String, Vec<u8>> = kept.collect();
     // The third member finds damaged files, which count as missing.
     for (node, all, there) in [
         ("c1", true, true),
@@ -270,21 +277,11 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
     ] {
         let options = options(dir.path(), node);
         let whole = |file: &[u8]| if all { file.len() } else { file.len() - 1 };
-        let beside = |sealed: &Sealed| {
-            kept.get(&sealed.hash)
-                .filter(|_| there)
-                .map(|file| &file[..whole(file)])
+        let beside = |name: &str| -> anyhow::Result<Box<dyn Read>> {
+            let file = kept.get(name).filter(|_| there).context("missing")?;
+            Ok(Box::new(io::Cursor::new(file[..whole(file)].to_vec())))
         };
-        let restored = restore(
-            &bytes[..],
-            &key(),
-            &options,
-            &options.data_dir.join("blobs"),
-            None,
-            None,
-            beside,
-        )
-        .unwrap();
+        let restored = restored_with(&bytes, &options, None, &beside).unwrap();
         assert_eq!(restored.missing_segments, if all { 0 } else { 2 });
         let remains = remains(&options).unwrap();
         let read = |segment: &Segment| segment.read().ok();
@@ -330,29 +327,10 @@ fn a_restore_into_a_used_directory_or_of_another_cluster_changes_nothing() {
     );
     assert!(!mine.data_dir.exists());
     assert!(
-        restore(
-            &bytes[..],
-            &key(),
-            &mine,
-            &mine.data_dir.join("blobs"),
-            Some(1),
-            None,
-            |_| None::<&[u8]>
-        )
-        .is_err(),
+        restored_with(&bytes, &mine, Some(1), &chain::alone).is_err(),
         "a life that was there"
     );
-    let said = restore(
-        &bytes[..],
-        &key(),
-        &mine,
-        &mine.data_dir.join("blobs"),
-        Some(u64::MAX),
-        None,
-        |_| None::<&[u8]>,
-    )
-    .unwrap_err()
-    .to_string();
+    let said = restored_with(&bytes, &mine, Some(u64::MAX), &chain::alone).unwrap_err();
     assert!(
         said.contains("take the next number") && !mine.data_dir.exists(),
         "{said}"

@@ -47,6 +47,7 @@ pub fn export(
         conversations: false,
         damaged_files: 0,
         trail_from: 0,
+        base: None,
         nonce: format!("{:032x}", rand::random::<u128>()),
     };
 

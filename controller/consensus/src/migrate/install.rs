@@ -16,6 +16,7 @@ use super::directory::{AUDIT, BLOBS, LOG, Member, PROVISIONAL, STATE, sync};
 use super::export::{export, file_of};
 use super::provisional;
 use crate::backup::Header;
+use crate::backup::chain::{self, Chain};
 use crate::backup::restore::{Restored, restore};
 use crate::raft::{Options, rebuild};
 
@@ -98,17 +99,9 @@ fn build(
         data_dir: partial,
         ..options.clone()
     };
-    let no_segment = |_: &_| None::<File>;
-    let restored = restore(
-        File::open(&file)?,
-        key,
-        &staged,
-        &scratch,
-        None,
-        None,
-        no_segment,
-    )
-    .with_context(|| file.display().to_string())?;
+    let restored = Chain::open(File::open(&file)?, key, &chain::alone)
+        .and_then(|chain| restore(chain, &staged, &scratch, None, None))
+        .with_context(|| file.display().to_string())?;
     sync(&staged.data_dir.join(AUDIT))?;
     Ok(restored)
 }

@@ -11,8 +11,8 @@ use izar_state::merkle;
 use serde_json::{Value, json};
 
 use super::{provisional, replay};
-use crate::backup::archive::Reader;
-use crate::backup::load::{Loaded, load};
+use crate::backup::chain::{self, Chain};
+use crate::backup::load::{self, Loaded};
 use crate::format0::site::Site;
 use crate::format0::trail::{SEGMENT_RECORDS, Trail};
 use crate::format0::{encode, types};
@@ -40,7 +40,7 @@ fn frames(mut bytes: &[u8]) -> Vec<Vec<u8>> {
 }
 
 fn verify(backup: &[u8]) -> anyhow::Result<Loaded> {
-    load(Reader::open(backup, &key())?, |_| Ok(()))
+    load::verify(Chain::open(backup, &key(), &chain::alone)?)
 }
 
 /// An audit record of format 0.

@@ -43,6 +43,8 @@ pub struct Inputs {
     pub read: Option<Vec<u8>>,
     /// Peers to which a message could not be delivered.
     pub unreachable: BTreeSet<u64>,
+    /// Members that are copying the state.
+    pub rejoining: BTreeSet<u64>,
     /// Whether the state is about to become durable and needs its commit index in the log first.
     pub log_commit: bool,
     /// If this node leads, it hands leadership to one of these members.
@@ -92,6 +94,11 @@ impl Inbox {
     pub fn unreachable(&self, peer: u64) {
         self.put(|inputs| {
             inputs.unreachable.insert(peer);
+        });
+    }
+    pub fn rejoining(&self, peer: u64) {
+        self.put(|inputs| {
+            inputs.rejoining.insert(peer);
         });
     }
     pub fn log_commit(&self) {

@@ -29,7 +29,7 @@ use super::{fatal, message};
 
 mod life;
 
-pub use life::{Kept, Promise, begin, lacks, promise, read};
+pub use life::{Kept, Promise, begin, lacks, promise, read, read_after};
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");

@@ -22,6 +22,7 @@ use raft::{ReadOnlyOption, ReadState, StateRole};
 use super::compaction::{self, Voter};
 use super::inbox::Inputs;
 use super::log::Log;
+use super::rejoining::Rejoining;
 use super::strain::Strain;
 use super::writer::Job;
 
@@ -118,6 +119,7 @@ pub struct Node {
     log_bytes: u64,
     /// For each follower, the ticks since it was last heard.
     silent: BTreeMap<u64, usize>,
+    rejoining: Rejoining,
     /// Ticks since anything but a heartbeat happened.
     quiet: usize,
     /// Whether the last heartbeat was left out.
@@ -184,6 +186,7 @@ impl Node {
             strain: Strain::new(times.election_ticks, times.heartbeat_ticks),
             log_bytes,
             silent: BTreeMap::new(),
+            rejoining: Rejoining::default(),
             quiet: 0,
             left_out: false,
         })
@@ -246,6 +249,10 @@ impl Node {
             if let Err(error) = self.raw.step(message) {
                 log::debug!(error:%; "raft refused a message");
             }
+        }
+        self.rejoining.tick(ticks);
+        for peer in inputs.rejoining {
+            self.rejoining.renew(peer);
         }
         for peer in inputs.unreachable {
             self.raw.report_unreachable(peer);
@@ -505,14 +512,19 @@ impl Node {
                 // heartbeats are answered.
                 let heard = progress.recent_active || *id == self.raw.raft.id;
                 *silent = if heard { 0 } else { *silent + ticks };
-                Voter {
+                let voter = Voter {
                     matched: progress.matched,
                     away: *silent >= AWAY_TICKS,
-                }
+                };
+                self.rejoining.observe(*id, voter, self.applied);
+                voter
             })
             .collect();
         effects.replicated = voters.iter().map(|voter| voter.matched).min();
         let held = self.raw.store().held();
+        if self.rejoining.holds(held.bytes, self.log_bytes) {
+            return;
+        }
         let held = compaction::Held {
             dropping: self.proposed_compaction,
             ..held

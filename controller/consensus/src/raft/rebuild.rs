@@ -11,7 +11,7 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use izar_common::id::NodeId;
+use izar_common::id::{Hash, NodeId};
 use izar_state::State;
 use izar_state::rebirth::Rebirth;
 use izar_state::store::{self, Segment, Segments, Store};
@@ -57,7 +57,6 @@ pub struct Reach {
 pub fn remains(options: &Options) -> anyhow::Result<Remains> {
     let dir = &options.data_dir;
     let node = marker::owner(options)?;
-    let kept = log::read(&dir.join(LOG_FILE))?;
     let path = dir.join(STATE_FILE);
     ensure!(
         path.exists(),
@@ -65,7 +64,8 @@ pub fn remains(options: &Options) -> anyhow::Result<Remains> {
         path.display()
     );
     let opened = Store::open(&path, &dir.join(AUDIT_DIR), &options.site, &[])?;
-    let (mut state, segments) = (opened.state, opened.store.reader().cut()?.segments);
+    let (mut state, segments) = (opened.state, opened.store.reader().trail()?.segments);
+    let kept = log::read_after(&dir.join(LOG_FILE), state.applied())?;
     let (applied, last) = (state.applied(), kept.last());
     let (first, committed) = (kept.truncated.index, kept.hard_state.commit);
     ensure!(
@@ -209,6 +209,16 @@ pub fn sealed_segments(options: &Options) -> std::path::PathBuf {
 /// Writes texts into a claimed directory. The daemon moves them to their tenants' storage.
 pub fn texts(options: &Options) -> anyhow::Result<texts::Writer> {
     texts::Writer::empty(options.data_dir.join(TEXTS_DIR), options.node.to_string())
+}
+
+/// Writes bulk rows into a claimed directory. Finishing it adds the other rows.
+pub fn rows(options: &Options) -> anyhow::Result<store::Import> {
+    store::Import::create(&options.data_dir.join(STATE_FILE))
+}
+
+/// The fingerprint of a finished member's rows.
+pub fn digest(options: &Options) -> anyhow::Result<Hash> {
+    store::digest_of(&options.data_dir.join(STATE_FILE))
 }
 
 /// The path of a plain audit segment in a member's directory.

@@ -1,7 +1,8 @@
 //! Creates a store from an existing state: the files of a restored member.
 //!
-//! The audit segments are already in place. One transaction writes the rows, the head that names
-//! the open segment, and the list of the sealed ones. An existing store is never touched.
+//! The audit segments are already in place. Bulk rows are written first, in batches (`Import`). One
+//! more transaction writes the other rows, the head that names the open segment, and the list of the
+//! sealed ones. Only then does the file get its name. An existing store is never touched.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -9,11 +10,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use izar_common::blob;
-use redb::Database;
+use izar_common::id::Hash;
+use redb::{Database, ReadableDatabase, ReadableTable};
 
 use super::trail::{seal, segment_path};
-use super::{Head, SEALED_DIR, Sealed, fill};
+use super::{DATABASE_CACHE_BYTES, Head, ROWS, SEALED_DIR, Sealed, fill};
 use crate::State;
+use crate::rows::Row;
+
+/// Bytes of rows in one transaction of an import.
+const BATCH_BYTES: usize = 4 << 20;
 
 /// The audit trail that a new store begins with.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,8 +31,52 @@ pub struct Segments {
     pub open: u64,
 }
 
-/// Writes `state` as a new store at `path`. Its audit trail is `segments`, with the files in
-/// `audit`.
+/// Collects rows on disk, in any order, for a store that [`begin`] completes.
+#[derive(Debug)]
+pub struct Import {
+    database: Database,
+    batch: Vec<Row>,
+    batch_bytes: usize,
+}
+
+impl Import {
+    /// Starts the store that will be at `path`, in place of an earlier attempt.
+    pub fn create(path: &Path) -> anyhow::Result<Self> {
+        let path = partial(path);
+        let _ = fs::remove_file(&path);
+        let file = File::create_new(&path).with_context(|| format!("create {}", path.display()))?;
+        Ok(Self {
+            database: builder().create_with_backend(redb::backends::FileBackend::new(file)?)?,
+            batch: Vec::new(),
+            batch_bytes: 0,
+        })
+    }
+
+    pub fn push(&mut self, row: Row) -> anyhow::Result<()> {
+        self.batch_bytes += row.key.len() + row.value.len();
+        self.batch.push(row);
+        if self.batch_bytes >= BATCH_BYTES {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Writes the rows that are still in memory. Call it after the last one.
+    pub fn flush(&mut self) -> anyhow::Result<()> {
+        let transaction = self.database.begin_write()?;
+        {
+            let mut table = transaction.open_table(ROWS)?;
+            for Row { key, value } in self.batch.drain(..) {
+                table.insert(&*key, &*value)?;
+            }
+        }
+        self.batch_bytes = 0;
+        transaction.commit().context("write the state's rows")
+    }
+}
+
+/// Writes `state` and any imported rows as a new store at `path`. Its audit trail is `segments`, with
+/// the files in `audit`.
 pub fn begin(
     path: &Path,
     audit: &Path,
@@ -49,9 +99,33 @@ pub fn begin(
             segment: segments.open,
             segment_bytes,
         };
-        fill(&Database::create(path)?, state, &head, &sealed)
+        fill(&builder().create(partial(path))?, state, &head, &sealed)?;
+        Ok(fs::rename(partial(path), path)?)
     };
     write().with_context(|| format!("write the state {}", path.display()))
+}
+
+/// The fingerprint of the rows in a store that is not open. It needs no indexes.
+pub fn digest_of(path: &Path) -> anyhow::Result<Hash> {
+    let database = builder().open(path)?;
+    let table = database.begin_read()?.open_table(ROWS)?;
+    let mut hasher = blob::Hasher::default();
+    for entry in table.iter()? {
+        let (key, value) = entry?;
+        let (key, value) = (key.value().to_vec(), value.value().to_vec());
+        Row { key, value }.hash_into(&mut hasher);
+    }
+    Ok(hasher.finish())
+}
+
+fn builder() -> redb::Builder {
+    let mut builder = Database::builder();
+    builder.set_cache_size(DATABASE_CACHE_BYTES);
+    builder
+}
+
+fn partial(path: &Path) -> PathBuf {
+    path.with_extension("partial")
 }
 
 /// Seals the segments that came as plain files, except for the open one.
@@ -128,7 +202,7 @@ mod tests {
             sealed,
             "the one whose file is not here"
         );
-        let cut = reader.cut().unwrap();
+        let cut = reader.trail().unwrap();
         assert_eq!(
             cut.segments
                 .iter()

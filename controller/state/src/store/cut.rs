@@ -26,12 +26,12 @@ pub struct Reader {
     reading: Reading,
 }
 
-/// All rows and the audit trail at one index.
+/// The audit trail at one index.
 #[derive(Debug)]
 pub struct Cut {
     pub applied: u64,
-    /// Values of the rows, in the order of their keys.
-    pub rows: Vec<Vec<u8>>,
+    /// The state's first row.
+    head: Option<Vec<u8>>,
     /// The segments of the audit trail, in order; the last one is open.
     pub segments: Vec<Segment>,
     pub held: Held,
@@ -40,7 +40,7 @@ pub struct Cut {
 impl Cut {
     /// How far these segments are signed.
     pub fn audit_progress(&self) -> anyhow::Result<Progress> {
-        let head = self.rows.first().context("the state has no rows")?;
+        let head = self.head.as_ref().context("the state has no rows")?;
         Ok(wire::decode::<rows::Head>(head)?.0.audit)
     }
 
@@ -68,14 +68,9 @@ impl Reader {
         }
     }
 
-    /// Reads everything in the newest commit. Blocks on the disk.
-    pub fn cut(&self) -> anyhow::Result<Cut> {
-        self.read(usize::MAX).map(|(cut, _)| cut)
-    }
-
-    /// Like `cut`, with only the first row.
+    /// The trail of the newest commit. Blocks on the disk.
     pub fn trail(&self) -> anyhow::Result<Cut> {
-        self.read(1).map(|(cut, _)| cut)
+        self.trail_and_snapshot().map(|(cut, _)| cut)
     }
 
     /// The rows of the newest commit.
@@ -85,30 +80,19 @@ impl Reader {
 
     /// The trail and the rows of the same commit.
     pub fn trail_and_snapshot(&self) -> anyhow::Result<(Cut, Snapshot)> {
-        self.read(1)
-    }
-
-    fn read(&self, row_limit: usize) -> anyhow::Result<(Cut, Snapshot)> {
         let held = self.reading.hold();
         let transaction = self.source.database.begin_read()?;
-        let read = || -> anyhow::Result<(Head, Vec<Vec<u8>>, Vec<Sealed>)> {
+        let read = || -> anyhow::Result<(Head, Option<Vec<u8>>, Vec<Sealed>)> {
             let bytes = transaction
                 .open_table(META)?
                 .get(HEAD)?
                 .context("the state has no record of the last applied entry")?;
             let head = wire::decode::<Head>(bytes.value())?.0;
             let rows = transaction.open_table(ROWS)?;
-            let rows = rows
-                .range::<&[u8]>(..)?
-                .take(row_limit)
-                .map(|row| row.map(|(_, value)| value.value().to_vec()));
-            Ok((
-                head,
-                rows.collect::<Result<_, _>>()?,
-                self.listed(&transaction)?,
-            ))
+            let first = rows.first()?.map(|(_, value)| value.value().to_vec());
+            Ok((head, first, self.listed(&transaction)?))
         };
-        let (head, rows, sealed) = read().context("read the state")?;
+        let (head, first, sealed) = read().context("read the state")?;
         let open = segment_path(&self.audit, head.segment);
         let open = Segment::Open {
             number: head.segment,
@@ -121,7 +105,7 @@ impl Reader {
         });
         let cut = Cut {
             applied: head.applied,
-            rows,
+            head: first,
             segments: sealed.chain([open]).collect(),
             held,
         };
@@ -167,7 +151,6 @@ impl Reader {
 
 #[cfg(test)]
 mod tests {
-    use crate::State;
     use crate::fixture::{opened, two_turns};
     use crate::store::{Opened, Segment, Store};
 
@@ -185,16 +168,15 @@ mod tests {
         }
         store.flush().unwrap();
         let (reader, digest) = (store.reader(), state.digest());
-        let cut = reader.cut().unwrap();
+        let (cut, snapshot) = reader.trail_and_snapshot().unwrap();
         store.put(opened(&mut state, 99));
         store.flush().unwrap();
-        let read = State::from_rows("east".parse().unwrap(), cut.applied, &cut.rows).unwrap();
-        assert_eq!(read.digest(), digest);
+        assert_eq!(snapshot.digest().unwrap(), digest);
         let [segment @ Segment::Open { path, .. }] = &cut.segments[..] else {
             panic!("{:?}", cut.segments)
         };
         let read = segment.read().unwrap().len() as u64;
         assert!(read > 0 && read < path.metadata().unwrap().len());
-        assert_eq!(reader.cut().unwrap().applied, cut.applied + 1);
+        assert_eq!(reader.trail().unwrap().applied, cut.applied + 1);
     }
 }

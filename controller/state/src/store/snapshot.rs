@@ -124,12 +124,21 @@ impl Snapshot {
         self.state_of(self.head()?.site)
     }
 
+    /// Like `state`, but without recent turns, usage and nonces, so that it takes little memory.
+    pub fn outline(&self) -> Result<State> {
+        self.load(self.head()?.site, tables::outline_spans())
+    }
+
     pub(super) fn state_of(&self, site: SiteId) -> Result<State> {
+        self.load(site, tables::resident_spans())
+    }
+
+    fn load(&self, site: SiteId, spans: impl Iterator<Item = Span>) -> Result<State> {
         self.head()?;
         let mut state = State::new(site);
         state.applied = self.applied;
         state.advance(self);
-        for row in tables::resident_spans().flat_map(|span| self.scan(span)) {
+        for row in spans.flat_map(|span| self.scan(span)) {
             state.load(&row?.value)?;
         }
         Ok(state)

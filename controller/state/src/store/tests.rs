@@ -68,7 +68,7 @@ fn on_days(applied: u64, first: u64, days: impl IntoIterator<Item = u64>) -> Wri
 
 /// The numbers of all records that are there.
 fn trail(store: &Store) -> Vec<u64> {
-    let cut = store.reader().cut().unwrap();
+    let cut = store.reader().trail().unwrap();
     let frames = cut.segments.iter().map(|segment| segment.read().unwrap());
     frames
         .flat_map(|frames| audit::decode(&frames).unwrap())
@@ -215,7 +215,7 @@ fn a_segment_that_is_sealed_while_it_is_read_stays_until_the_reader_is_done() {
     let mut store = place.open().unwrap().store;
     store.put(on_days(1, 1, [1, 2]));
     store.flush().unwrap();
-    let cut = store.reader().cut().unwrap();
+    let cut = store.reader().trail().unwrap();
     store.put(on_days(2, 3, [20]));
     store.flush().unwrap();
     assert_eq!(place.sealed().len(), 1);
@@ -242,7 +242,7 @@ fn segments_expire_as_a_whole_and_not_while_they_are_read() {
         0,
         "its last record is not old enough"
     );
-    let cut = store.reader().cut().unwrap();
+    let cut = store.reader().trail().unwrap();
     assert_eq!(store.expire(3 * DAY_MS).unwrap(), 0, "it is being read");
     drop(cut);
     assert_eq!(store.expire(3 * DAY_MS).unwrap(), 1);

@@ -38,10 +38,17 @@ impl Kept {
 
 /// Reads the log of a stopped member. Changes nothing in it.
 pub fn read(path: &Path) -> anyhow::Result<Kept> {
+    read_after(path, 0)
+}
+
+/// The same, as if the entries through `applied` had been dropped.
+pub fn read_after(path: &Path, applied: u64) -> anyhow::Result<Kept> {
     let read = || -> anyhow::Result<Kept> {
         ensure!(path.exists(), "the file does not exist");
         // The transaction below borrows from it.
-        let database = Database::open(path)?;
+        let database = Database::builder()
+            .set_cache_size(super::DATABASE_CACHE_BYTES)
+            .open(path)?;
         let transaction = database.begin_read()?;
         let meta = transaction.open_table(META)?;
         let hard_state = match meta.get(HARD_STATE)? {
@@ -56,7 +63,7 @@ pub fn read(path: &Path) -> anyhow::Result<Kept> {
             }
             None => HardState::default(),
         };
-        let truncated: Position = meta
+        let mut truncated: Position = meta
             .get(TRUNCATED)?
             .map(|b| whole(b.value()))
             .transpose()?
@@ -72,7 +79,14 @@ pub fn read(path: &Path) -> anyhow::Result<Kept> {
                 "found entry {} in the place of entry {expected}",
                 entry.index
             );
-            entries.push(entry);
+            if entry.index <= applied {
+                truncated = Position {
+                    index: entry.index,
+                    term: entry.term,
+                };
+            } else {
+                entries.push(entry);
+            }
         }
         Ok(Kept {
             hard_state,

@@ -1,0 +1,30 @@
+//! Reads a stored backup and the files next to it, for `verify` and `restore`.
+
+use std::io::Read;
+
+use anyhow::Context;
+use izar_consensus::backup::chain::Beside;
+use izar_store::place;
+
+use super::progress::{Counted, Progress};
+
+/// Gives `read` the backup's name and a way to open files, and shows its progress.
+pub async fn read<T: Send + 'static>(
+    file: &str,
+    doing: &'static str,
+    read: impl FnOnce(&str, Beside<'_>) -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Handle::current();
+    let path = file.to_owned();
+    // This needs its own thread, because reading may wait for a download on this one.
+    let reading = tokio::task::spawn_blocking(move || {
+        let progress = Progress::start(doing);
+        let (folder, name) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
+        let open = |name: &str| -> anyhow::Result<Box<dyn Read>> {
+            let input = runtime.block_on(place::open(&format!("{folder}{name}")))?;
+            Ok(Box::new(Counted(input, progress.counter.clone())))
+        };
+        read(name, &open)
+    });
+    reading.await?.with_context(|| file.to_owned())
+}

@@ -1,0 +1,149 @@
+//! The groups in a backup, which the controller that took it remembers so that a later one can inherit
+//! them.
+//!
+//! Inventories are sealed files in the data directory, and hold only hashes. Losing one costs a full
+//! backup; a restore needs none.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use izar_common::seal::MasterKey;
+use serde::{Deserialize, Serialize};
+
+use super::archive::GroupId;
+use super::{Base, Header, chain, list};
+
+const FOLDER: &str = "inventories";
+const PURPOSE: &str = "backup inventory";
+/// Files that are kept: enough for a daily backup to one place between hourly ones to another.
+const FILES: usize = 32;
+/// A full backup is split into about this many groups, but not into smaller ones than this.
+const GROUPS: u64 = 1 << 18;
+const SMALLEST_GROUP_BYTES: u64 = 16 << 10;
+/// The most ids in an inventory, 16 MiB. Further groups are stored again by every backup.
+const ID_LIMIT: usize = 1 << 20;
+const IDS_AT_ONCE: usize = 4096;
+/// A chain ends after this time, because erased data stays in its files until all are removed.
+const CHAIN_DAYS: u64 = 7;
+
+/// What one backup contains, by itself or through its bases.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Inventory {
+    pub header: Header,
+    /// The average size of a group. It is the same along a chain, or no group would match.
+    pub group_bytes: u64,
+    /// The number of backups in the chain, and the time of the full one.
+    length: usize,
+    full_ms: u64,
+    #[serde(skip)]
+    ids: Vec<GroupId>,
+    /// Those of its base, sorted.
+    #[serde(skip)]
+    inheritable: Vec<GroupId>,
+}
+
+impl Inventory {
+    /// Starts the inventory of a full backup of about `bytes`.
+    pub fn new(header: Header, bytes: u64) -> Self {
+        Self {
+            group_bytes: (bytes / GROUPS).max(SMALLEST_GROUP_BYTES),
+            length: 1,
+            full_ms: header.taken_ms,
+            header,
+            ids: Vec::new(),
+            inheritable: Vec::new(),
+        }
+    }
+
+    /// Makes the backup incremental, or says why it must be a full one.
+    pub fn continue_from(&mut self, base: Self) -> anyhow::Result<()> {
+        let (old, new) = (&base.header, &self.header);
+        // Texts are sealed again while their rows stay the same.
+        ensure!(
+            old.master_key == new.master_key,
+            "the master key was replaced"
+        );
+        ensure!(
+            old.incarnation == new.incarnation,
+            "the cluster was restored"
+        );
+        ensure!(
+            base.length < chain::LIMIT,
+            "the chain has reached {} backups",
+            chain::LIMIT
+        );
+        ensure!(
+            new.taken_ms.abs_diff(base.full_ms) < CHAIN_DAYS * 86_400_000,
+            "the last full backup is {CHAIN_DAYS} days old"
+        );
+
+        self.header.base = Some(Base {
+            name: old.file_name(),
+            nonce: old.nonce.clone(),
+        });
+        self.group_bytes = base.group_bytes;
+        self.length = base.length + 1;
+        self.full_ms = base.full_ms;
+        self.inheritable = base.ids;
+        self.inheritable.sort_unstable();
+        Ok(())
+    }
+
+    pub fn can_inherit(&self, id: GroupId) -> bool {
+        self.inheritable.binary_search(&id).is_ok()
+    }
+
+    /// Notes that the backup has all of a group.
+    pub fn add(&mut self, id: GroupId) {
+        if self.ids.len() < ID_LIMIT {
+            self.ids.push(id);
+        }
+    }
+
+    /// Reads the first inventory that exists, of the backups with these comma-separated nonces.
+    pub fn load(data_dir: &Path, nonces: &str, key: &MasterKey) -> anyhow::Result<Self> {
+        let file = nonces
+            .split(',')
+            .find_map(|nonce| File::open(path(data_dir, nonce).ok()?).ok())
+            .context("the place has no recent backup from this controller")?;
+        let read = || {
+            let mut list = list::Reader::open(file, key, PURPOSE)?;
+            let mut inventory: Self = serde_json::from_slice(&list.next()?.unwrap_or_default())?;
+            while let Some(ids) = list.next()? {
+                inventory.ids.extend_from_slice(ids.as_chunks().0);
+            }
+            anyhow::Ok(inventory)
+        };
+        read().context("the base has another master key, or its inventory is damaged")
+    }
+
+    /// Writes it, and removes the oldest ones. A file that a crash cuts short does not open.
+    pub fn save(&self, data_dir: &Path, key: &MasterKey) -> anyhow::Result<()> {
+        let folder = data_dir.join(FOLDER);
+        fs::create_dir_all(&folder)?;
+        let mut files = Vec::new();
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            files.push((entry.metadata()?.modified()?, entry.path()));
+        }
+        files.sort_unstable();
+        for (_, old) in files.iter().rev().skip(FILES - 1) {
+            fs::remove_file(old)?;
+        }
+
+        let file = File::create(path(data_dir, &self.header.nonce)?)?;
+        let mut list = list::Writer::begin(file, key, PURPOSE)?;
+        list.push(&serde_json::to_vec(self)?)?;
+        for ids in self.ids.chunks(IDS_AT_ONCE) {
+            list.push(ids.as_flattened())?;
+        }
+        list.finish()?;
+        Ok(())
+    }
+}
+
+fn path(data_dir: &Path, nonce: &str) -> anyhow::Result<PathBuf> {
+    let nonce = u128::from_str_radix(nonce, 16)?;
+    Ok(data_dir.join(FOLDER).join(format!("{nonce:032x}")))
+}
