@@ -164,12 +164,14 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             warn_if_unknown("tenant", Some(tenant.as_str()), common).await;
             let (sha256, _) =
                 blob::hash_file(&file).with_context(|| format!("read {}", file.display()))?;
-            field(
-                &format!("/v1/audit/digest?tenant={tenant}&sha256={sha256}"),
-                "digest",
-                common,
-            )
-            .await
+            let path = format!("/v1/audit/digest?tenant={tenant}&sha256={sha256}");
+            let answer: Value = common.admin().get(&path).await?;
+            show::print(common.json, &answer, |answer| {
+                // One for each master key that the cluster has had.
+                let others = answer["other_digests"].as_array().into_iter().flatten();
+                let all = std::iter::once(&answer["digest"]).chain(others);
+                all.filter_map(Value::as_str).collect::<Vec<_>>().join("\n") + "\n"
+            })
         }
         Command::Hold {
             name,

@@ -12,6 +12,7 @@ mod cluster;
 mod credential;
 mod damage;
 mod machine;
+mod master_key;
 mod reader;
 mod secrecy;
 mod separation;

@@ -28,6 +28,7 @@ mod knowledge;
 mod level;
 mod listings;
 mod manual;
+mod master_key;
 mod metrics;
 mod migrate;
 mod models;
@@ -139,6 +140,8 @@ enum Command {
         #[command(subcommand)]
         command: Option<level::Command>,
     },
+    /// Show how far the replacement of the master key is
+    MasterKey,
     /// Create, list and verify backups
     Backup(backup::Backup),
     Restore(restore::Restore),
@@ -262,6 +265,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Drain { force } => drain::drain(force, &common).await,
             Command::Cache(command) => cache::run(command, &common).await,
             Command::Level { command } => level::run(command, &common).await,
+            Command::MasterKey => master_key::run(&common).await,
             Command::Undrain => drain::undrain(&common).await,
             Command::Backup(command) => backup::run(command, &common).await,
             Command::Restore(command) => restore::restore(command, &common).await,

@@ -18,7 +18,10 @@ pub const GROUPS: [(&str, &str); 8] = [
         "tenants projects keys filters usage contexts whoami",
     ),
     ("Requests and audit", "requests turns explain audit acts"),
-    ("Servers", "agents gpus sites drain undrain level pki"),
+    (
+        "Servers",
+        "agents gpus sites drain undrain level pki master-key",
+    ),
     ("Monitoring", "alerts metrics support-bundle"),
     ("Backups", "backup restore recover migrate"),
     ("Shell", "completions man-pages"),

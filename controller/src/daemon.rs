@@ -24,13 +24,13 @@ use izar_cluster::kms::Keyring;
 use izar_cluster::leave::Leaving;
 use izar_cluster::metrics::Metrics;
 use izar_cluster::problems::Problems;
+use izar_cluster::rotation::{self, Rotation};
 use izar_cluster::sites::{self, Sites};
 use izar_cluster::traces::Traces;
 use izar_cluster::upgrade::Upgrade;
 use izar_cluster::{gauges, peers};
 use izar_common::clock::Clock;
 use izar_common::id::Role;
-use izar_common::seal::MasterKey;
 use izar_common::wire::handshake::Open;
 use izar_common::{blob, disk, quic, service, tls};
 use izar_config::Config;
@@ -111,7 +111,8 @@ impl Daemon {
         service::watch();
         let node_tls = node_tls(&config)?;
         let pepper = Arc::new(config.secrets.load_pepper()?);
-        let master_key = Arc::new(MasterKey::load(&config.secrets.master_key)?);
+        let (master_key, held) = config.secrets.load_master_key()?;
+        let master_key = Arc::new(master_key);
         let api_tls = tls::ApiTls::load(&config.api.cert, &config.api.key)?;
         let oidc = oidc(&config)?;
         let receivers = alerts::receivers(&config.alerts)?;
@@ -141,6 +142,14 @@ impl Daemon {
             config.audit.reserve_mib.unwrap_or(0),
         )?;
         let (raft, driver) = Raft::start(options.clone(), endpoint.clone(), clock.clone())?;
+        // A controller without data can have any keys.
+        let checked = raft
+            .state()
+            .read(|state| (state.applied() > 0).then(|| held.check(state.master_keys())));
+        if let Some(Err(refusal)) = checked {
+            driver.shutdown().await;
+            return Err(refusal);
+        }
         let driver = Arc::new(driver);
         let (shutdown, links, links_end) = (
             CancellationToken::new(),
@@ -234,6 +243,21 @@ impl Daemon {
         };
         let inference = Inference::new(parts, config.limits.clone());
         let knowledge = Knowledge::new(inference.clone());
+        let indexes = knowledge.clone();
+        let rotation = Rotation::new(rotation::Parts {
+            raft: raft.clone(),
+            sites: sites.clone(),
+            master_key: master_key.clone(),
+            held,
+            keyring: keyring.clone(),
+            problems: problems.clone(),
+            data_dir: config.data_dir.clone(),
+            reseal_indexes: Box::new(move || {
+                let indexes = indexes.clone();
+                Box::pin(async move { indexes.reseal().await })
+            }),
+        });
+        background(Box::pin(rotation.clone().run()));
         let server = izar_api::Server {
             gateway: Gateway::new(
                 inference.clone(),
@@ -249,6 +273,7 @@ impl Daemon {
         let (seen, ahead_ms) = (Arc::new(disk::Seen::default()), Arc::new(AtomicU64::new(0)));
         let monitor = Monitor::new(monitor::Parts {
             upgrade: upgrade.clone(),
+            rotation: rotation.clone(),
             raft: raft.clone(),
             agents: agents.clone(),
             inference: inference.clone(),
@@ -318,6 +343,7 @@ impl Daemon {
             pepper,
             master_key,
             keyring,
+            rotation,
             audit: audit.clone(),
             cluster: config.cluster.clone(),
             leaving: leaving.clone(),
@@ -480,9 +506,7 @@ pub fn unusable(config: &Config) -> Vec<String> {
         ),
         (
             "secrets.master_key",
-            MasterKey::load(&config.secrets.master_key)
-                .map(drop)
-                .map_err(Into::into),
+            config.secrets.load_master_key().map(drop),
         ),
         (
             "kms.pin_file",

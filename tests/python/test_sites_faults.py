@@ -111,7 +111,6 @@ class Mistakes(Sites):
         self.izar(f"pki issue --dir {pki} --cluster dev --site b --role controller --node b-c1 --out {pki}")
         for words, wrong in {
             "another pepper": re.sub("pepper = .*", f'pepper = "{secret}"', right),
-            "another master key": re.sub("master_key = .*", f'master_key = "{secret}"', right),
             "the same CA": right.replace("/cluster/pki/", "/pki/"),
         }.items():
             with self.subTest(words):

@@ -20,14 +20,14 @@ use izar_state::{State, alerts, audit, items, sites};
 use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{
-    all_commands, audit_commands, batch, item_commands, remove, set_asleep, set_options,
-    set_safeguards,
+    all_commands, audit_commands, batch, item_commands, master_key_commands, remove, set_asleep,
+    set_options, set_safeguards,
 };
 use crate::golden_bytes::hex;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 41] = [
+const KINDS: [&str; 42] = [
     "head",
     "tenant",
     "project",
@@ -69,6 +69,7 @@ const KINDS: [&str; 41] = [
     "asleep",
     "sweep",
     "walk",
+    "master-keys",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -168,7 +169,11 @@ fn rows_of_level_2() -> Vec<Row> {
         incarnation: 5,
         ..origin
     };
-    state.apply(3, &batch(&origin, vec![set_safeguards(), remove()]));
+    let [update_keys, _] = master_key_commands();
+    state.apply(
+        3,
+        &batch(&origin, vec![set_safeguards(), remove(), update_keys]),
+    );
     let mut rows: Vec<Row> = state
         .rows()
         .filter(|row| !released.contains(&row.key))

@@ -79,12 +79,10 @@ pub fn verify(path: &Path, trusted: Option<Hash>, as_json: bool) -> anyhow::Resu
 
 fn verify_proofs(path: &Path, trusted: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
     let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
-    let Proofs { public_key, proofs } =
-        read().with_context(|| format!("read the proof {}", path.display()))?;
-    ensure!(!proofs.is_empty(), "{} proves nothing", path.display());
-    let public_key = trusted.unwrap_or(public_key);
-    let records = proofs.iter().map(|proof| proof.verify(public_key));
-    let records = records.collect::<Result<Vec<_>, _>>()?;
+    let file: Proofs = read().with_context(|| format!("read the proof {}", path.display()))?;
+    ensure!(!file.proofs.is_empty(), "{} proves nothing", path.display());
+    let public_key = trusted.unwrap_or(file.public_key);
+    let records = file.verify(public_key)?;
     show::print(
         as_json,
         &json!({"public_key": public_key, "records": records}),

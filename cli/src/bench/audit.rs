@@ -66,7 +66,7 @@ pub fn run(options: &Options, as_json: bool) -> anyhow::Result<()> {
     let (exported, begun) = (tempfile::tempdir_in(folder.path())?, Instant::now());
     let (reader, writer) = std::io::pipe()?;
     std::thread::scope(|scope| {
-        scope.spawn(|| export::send(&disk, &site, (0, u64::MAX), &key, writer));
+        scope.spawn(|| export::send(&disk, &site, (0, u64::MAX), &key, Vec::new(), writer));
         export::receive(
             BufReader::with_capacity(1 << 20, reader),
             exported.path(),

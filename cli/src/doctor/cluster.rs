@@ -92,6 +92,7 @@ async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
     findings.extend(super::sites::examine(admin).await);
     findings.push(super::reader::examine(admin).await);
     findings.push(super::separation::examine(admin).await);
+    findings.extend(super::master_key::examine(admin).await);
     findings.extend(super::damage::controller(admin).await);
     // From here on, this node's own view is enough. The quorum was checked above.
     findings.extend(super::damage::missing_weights(admin).await);

@@ -47,6 +47,13 @@ pub fn controller(config: &Config, daemon: Daemon) -> Vec<Finding> {
         MasterKey::load(path).map(drop)
     })];
     let secrets = &config.secrets;
+    for (check, path) in [
+        ("next master key", &secrets.next_master_key),
+        ("previous master key", &secrets.previous_master_key),
+    ] {
+        let load = |path: &Path| MasterKey::load(path).map(drop);
+        findings.extend(path.iter().map(|path| secret(check, path, load)));
+    }
     let others = [
         ("next pepper", &secrets.next_pepper),
         ("previous pepper", &secrets.previous_pepper),

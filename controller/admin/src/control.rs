@@ -62,6 +62,7 @@ use izar_cluster::agents::Agents;
 use izar_cluster::audit::Audit;
 use izar_cluster::kms::Keyring;
 use izar_cluster::leave::Leaving;
+use izar_cluster::rotation::Rotation;
 use izar_cluster::sites::Sites;
 use izar_cluster::upgrade::Upgrade;
 use izar_common::id::{ClusterId, NodeId};
@@ -100,6 +101,7 @@ pub struct Parts {
     pub inference: Inference,
     pub audit: Audit,
     pub keyring: Keyring,
+    pub rotation: Rotation,
     pub monitor: Monitor,
     pub upgrade: Upgrade,
     pub alerts: Arc<Alerts>,

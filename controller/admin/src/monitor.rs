@@ -16,6 +16,8 @@ use std::time::Duration;
 use futures_util::future;
 use izar_cluster::agents::Agents;
 use izar_cluster::problems::Problems;
+use izar_cluster::rotation::Rotation;
+use izar_cluster::rotation::rules::KeyReport;
 use izar_cluster::upgrade::{Obstacles, Upgrade};
 use izar_common::clock::wall_ms;
 use izar_common::health::Machine;
@@ -59,6 +61,7 @@ pub struct Reading {
     /// What keeps it from agreeing to a higher feature level.
     pub obstacles: Obstacles,
     pub fingerprints: Fingerprints,
+    pub master_key: Option<KeyReport>,
 }
 
 /// The site at one moment.
@@ -80,6 +83,7 @@ pub struct Parts {
     pub clock_ahead_ms: Arc<AtomicU64>,
     pub problems: Problems,
     pub upgrade: Upgrade,
+    pub rotation: Rotation,
 }
 
 /// A handle to the monitor. Cheap to clone.
@@ -127,6 +131,12 @@ impl Monitor {
             let mut controllers: BTreeMap<_, _> =
                 future::join_all(asked).await.into_iter().collect();
             controllers.insert(self.parts.raft.origin().node.clone(), Some(own));
+
+            let keys = controllers.iter().map(|(node, reading)| {
+                let report = reading.as_ref().and_then(|it| it.master_key.clone());
+                (node.clone(), report)
+            });
+            self.parts.rotation.observe(keys.collect());
 
             let before = self.snapshots.borrow().clone();
             let mut history = before.history.clone();
@@ -176,6 +186,7 @@ impl Monitor {
             problems: parts.problems.list(),
             obstacles: parts.upgrade.obstacles(),
             fingerprints: parts.raft.fingerprints(),
+            master_key: Some(parts.rotation.report()),
         }
     }
 }

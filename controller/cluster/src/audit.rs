@@ -11,6 +11,7 @@ pub mod fetch;
 pub mod index;
 pub mod proof;
 pub mod search;
+pub mod signers;
 pub mod syslog;
 #[cfg(test)]
 mod tests;
@@ -75,6 +76,7 @@ pub struct Audit(Arc<Inner>);
 struct Inner {
     raft: Raft,
     key: AuditKey,
+    master: MasterKey,
     keyring: Keyring,
     data_dir: PathBuf,
     calls: calls::Queue,
@@ -86,6 +88,7 @@ impl Audit {
         Self(Arc::new(Inner {
             raft,
             key: AuditKey::new(master),
+            master: master.clone(),
             keyring,
             data_dir: data_dir.to_owned(),
             calls: calls::Queue::default(),

@@ -18,6 +18,8 @@ use anyhow::{Context, ensure};
 use izar_common::id::TenantId;
 use izar_common::seal::{DataKey, MasterKey, WrappedKey};
 use izar_common::wire::{self, Wire};
+use izar_state::sites::decisions::Carried;
+use izar_state::text::TextId;
 use izar_state::{State, Tenant};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
@@ -39,7 +41,7 @@ const CACHED_KEYS: usize = 10_000;
 pub const LABEL_BYTES: usize = 100;
 /// The first byte of a text that begins with its wrapped key. Others begin with a small version number.
 const ENVELOPE: u8 = 0x80;
-const WRAPPED_BY_MASTER: &[u8] = b"data key";
+pub(crate) const WRAPPED_BY_MASTER: &[u8] = b"data key";
 
 /// The `[kms]` table of the configuration.
 #[derive(Debug, Clone, Deserialize)]
@@ -108,6 +110,43 @@ pub struct Envelope(pub WrappedKey);
 impl Wire for Envelope {
     const TYPE: u16 = 75;
     const LIMIT: usize = 1 << 10;
+}
+
+/// Moves a text that arrives from elsewhere to the current master key.
+pub fn adopt(
+    master: &MasterKey,
+    tenant: &TenantId,
+    id: TextId,
+    sealed: &mut Vec<u8>,
+) -> Result<(), Error> {
+    if let Some(resealed) = reseal(master, tenant, &id.0, sealed)? {
+        *sealed = resealed;
+    }
+    Ok(())
+}
+
+/// The context under which the master key seals a carried key.
+pub(crate) fn carried_context(carried: &Carried) -> Vec<u8> {
+    match carried {
+        Carried::Model(_) => WRAPPED_BY_MASTER.to_vec(),
+        Carried::Audit {
+            fingerprint,
+            public_key,
+        } => format!("audit key {fingerprint} {public_key}").into_bytes(),
+    }
+}
+
+fn reseal(
+    master: &MasterKey,
+    tenant: &TenantId,
+    aad: &[u8],
+    sealed: &[u8],
+) -> Result<Option<Vec<u8>>, Error> {
+    if sealed.first() == Some(&ENVELOPE) {
+        return Ok(None);
+    }
+    let key = master.of_tenant(tenant);
+    key.reseal(aad, sealed).map_err(|_| Error::Damaged)
 }
 
 impl Keyring {
@@ -211,11 +250,7 @@ impl Keyring {
         aad: &[u8],
         sealed: &[u8],
     ) -> Result<Option<Vec<u8>>, Error> {
-        if sealed.first() == Some(&ENVELOPE) {
-            return Ok(None);
-        }
-        let key = self.0.master.of_tenant(tenant);
-        key.reseal(aad, sealed).map_err(|_| Error::Damaged)
+        reseal(&self.0.master, tenant, aad, sealed)
     }
 
     /// Identifies the current master key.

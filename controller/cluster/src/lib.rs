@@ -16,6 +16,7 @@ pub mod metrics;
 pub mod outbound;
 pub mod peers;
 pub mod problems;
+pub mod rotation;
 pub mod sites;
 pub mod traces;
 pub mod upgrade;

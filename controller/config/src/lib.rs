@@ -14,9 +14,10 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use izar_admin::alerts;
 use izar_admin::control::{console, oidc, roles};
+use izar_cluster::rotation::rules::Held;
 use izar_cluster::{audit, kms, sites, traces};
 use izar_common::id::{ClusterId, Hash, Identity, NodeId, Role, SiteId};
-use izar_common::seal::{self, Pepper};
+use izar_common::seal::{self, MasterKey, Pepper};
 use izar_common::{config, tls};
 use izar_consensus::raft;
 use izar_gateway::access::Access;
@@ -165,6 +166,11 @@ pub struct Secrets {
     /// The key that encrypts backups and the data keys of tenants. Default: the systemd credential
     /// `master-key`.
     pub master_key: PathBuf,
+    /// The new master key, while it is being replaced (docs/master-key.md). Accepted, but not used
+    /// for new data. Default: none.
+    pub next_master_key: Option<PathBuf>,
+    /// The old master key, until stored data has moved to the current one. Default: none.
+    pub previous_master_key: Option<PathBuf>,
 }
 
 impl Default for Secrets {
@@ -175,11 +181,34 @@ impl Default for Secrets {
             next_pepper: None,
             previous_pepper: None,
             master_key,
+            next_master_key: None,
+            previous_master_key: None,
         }
     }
 }
 
 impl Secrets {
+    /// Reads the master key, which accepts the next and the previous one, and names all three.
+    pub fn load_master_key(&self) -> anyhow::Result<(MasterKey, Held)> {
+        let load = |path: &Option<PathBuf>| path.as_ref().map(MasterKey::load).transpose();
+        let current = MasterKey::load(&self.master_key)?;
+        let next = load(&self.next_master_key)?;
+        let previous = load(&self.previous_master_key)?;
+        let held = Held {
+            current: current.fingerprint(),
+            next: next.as_ref().map(MasterKey::fingerprint),
+            previous: previous.as_ref().map(MasterKey::fingerprint),
+        };
+        anyhow::ensure!(
+            held.next
+                .iter()
+                .chain(&held.previous)
+                .all(|key| *key != held.current),
+            "secrets.next_master_key and secrets.previous_master_key must differ from secrets.master_key"
+        );
+        Ok((current.accepting(next.into_iter().chain(previous)), held))
+    }
+
     /// Reads the current, next and previous pepper.
     pub fn load_pepper(&self) -> Result<Pepper, seal::Error> {
         let load = |path: &Option<PathBuf>| path.as_ref().map(Pepper::load).transpose();
@@ -247,6 +276,8 @@ impl Config {
         for file in [
             &mut config.secrets.next_pepper,
             &mut config.secrets.previous_pepper,
+            &mut config.secrets.next_master_key,
+            &mut config.secrets.previous_master_key,
         ]
         .into_iter()
         .flatten()

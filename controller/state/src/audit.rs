@@ -239,6 +239,10 @@ pub enum Event {
         item: ItemId,
         count: u64,
     },
+    /// The fingerprints of the master keys that stored data may be sealed with from now on.
+    MasterKeysChanged {
+        in_use: Vec<String>,
+    },
 }
 
 /// The end of a turn. It repeats whose turn it was, so that a search needs only this record.

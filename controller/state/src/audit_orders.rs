@@ -91,7 +91,7 @@ pub struct Text {
 /// erased. It must never appear in a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextKey {
-    /// Random.
+    /// At least half of it is random.
     pub id: Hash,
     pub tenant: TenantId,
     pub project: ProjectId,

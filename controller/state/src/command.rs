@@ -18,6 +18,7 @@ use crate::erasures::Erasure;
 use crate::filters::Filter;
 use crate::last_backup::LastBackup;
 use crate::level::{FIRST, Program};
+use crate::master_keys;
 use crate::options::{DeploymentOptions, Options};
 use crate::partner::Subject;
 use crate::policy::Policy;
@@ -234,6 +235,8 @@ pub enum Command {
         deployment: DeploymentId,
         asleep: bool,
     },
+    UpdateMasterKeys(Tagged<master_keys::Update>),
+    ResealSecrets(Vec<Tagged<master_keys::Resealed>>),
 }
 
 /// What a call does.
@@ -341,6 +344,8 @@ impl Command {
                 was.engine.level().max(deployment.engine.level())
             }
             Command::ClearCache(_)
+            | Command::UpdateMasterKeys(_)
+            | Command::ResealSecrets(_)
             | Command::SetNote { .. }
             | Command::Remove(_)
             | Command::SetAsleep { .. } => izar_common::wire::level::SECOND,
@@ -354,6 +359,7 @@ impl Command {
             Command::AppendTurn { .. }
             | Command::Submit { .. }
             | Command::ImportExchanges(_)
+            | Command::ResealSecrets(_)
             | Command::Audit(audit::Order::AddTextKey(_)) => true,
             Command::Items(order) => order.text().is_some(),
             Command::Sites(Order::Merge(shipment)) => shipment.rows.iter().any(|row| match row {
@@ -421,6 +427,7 @@ impl Command {
                 Command::Audit(order) => order.weight(),
                 Command::Items(order) => order.text().map_or(0, <[u8]>::len),
                 Command::RepeatErasures(all) => all.len() * FIXED,
+                Command::ResealSecrets(all) => all.len() * FIXED,
                 Command::ImportExchanges(all) => {
                     all.iter().map(|(_, sealed)| FIXED + sealed.len()).sum()
                 }

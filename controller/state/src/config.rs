@@ -9,6 +9,7 @@ use izar_common::wire::Tagged;
 use crate::audit::{LegalHold, TextKey};
 use crate::filters::Filter;
 use crate::keys::Credential;
+use crate::master_keys::MasterKeys;
 use crate::options::DeploymentOptions;
 use crate::removals::Removal;
 use crate::repairs::OpenRepair;
@@ -38,6 +39,7 @@ pub struct Config {
     pub repairs: BTreeMap<u64, OpenRepair>,
     /// Certificates of nodes that are refused.
     pub revoked: Revoked,
+    pub master_keys: MasterKeys,
     pub plan: Plan,
     pub safeguards: Option<Tagged<Safeguards>>,
 

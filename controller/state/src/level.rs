@@ -132,6 +132,7 @@ impl audit::Event {
             | Self::ModelKeySent { .. }
             | Self::Checkpoint(..)
             | Self::ItemRemoved { .. } => FIRST,
+            Self::MasterKeysChanged { .. } => izar_common::wire::level::SECOND,
             Self::ItemStored { kind, .. } => kind.level(),
             Self::Conflict { subject, .. } => subject.level(),
         }

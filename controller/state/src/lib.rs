@@ -45,6 +45,7 @@ pub mod kept;
 pub mod keys;
 pub mod last_backup;
 pub mod level;
+pub mod master_keys;
 pub mod merkle;
 mod migrated;
 pub mod models;
@@ -378,6 +379,14 @@ impl State {
             }
             Command::SetAsleep { deployment, asleep } => {
                 self.set_asleep(step, deployment, *asleep);
+                Ok(())
+            }
+            Command::UpdateMasterKeys(update) => {
+                self.update_master_keys(step, update);
+                Ok(())
+            }
+            Command::ResealSecrets(all) => {
+                all.iter().for_each(|one| self.reseal_secret(step, one));
                 Ok(())
             }
             Command::ClearCache(tenant) => self.clear_cache(step, tenant.as_ref()),

@@ -83,6 +83,20 @@ pub enum Subject {
     Options(DeploymentId),
     Safeguards,
     Removal(Removal),
+    Carried(Carried),
+}
+
+/// A key that is still needed after its master key was replaced, and is kept under the new one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Carried {
+    /// The key of a revision. The copy in its manifest cannot change, because the revision is its hash.
+    Model(Hash),
+    /// The key of the digests in the audit records of that master key's time.
+    Audit {
+        fingerprint: String,
+        public_key: Hash,
+    },
 }
 
 /// Two sites changed a field, and neither had seen the other's change.

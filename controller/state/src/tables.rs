@@ -35,7 +35,7 @@ use crate::usage::Tally;
 use crate::{Digest, State, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 41] = [
+static KINDS: [Kind; 42] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -77,6 +77,7 @@ static KINDS: [Kind; 41] = [
     Kind::of::<Asleep>(),
     Kind::of::<crate::erasures::Sweep>(),
     Kind::of::<sites::walk::Walk>(),
+    Kind::of::<crate::master_keys::Stored>(),
 ];
 
 /// What the value of a row says about it.

@@ -313,6 +313,38 @@ class Playbooks(unittest.TestCase):
         self.assertEqual(step("forget_pepper")[0], 0)
         self.assertEqual(peppers(), [new])
 
+    def test_a_master_key_is_neither_used_nor_removed_too_early(self):
+        old = {"pepper": "ab" * 32, "master-key": "cd" * 32}
+        new = {**old, "master-key": "ef" * 32}
+        switched = {**new, "previous-master-key": old["master-key"]}
+        self.assertIn("(c1:master-key) differ", str(self.secrets({"c1": old}, switched)))
+        self.assertIsNone(self.secrets({"c1": {**old, "next-master-key": new["master-key"]}}, switched))
+        self.izar("""echo '{"stage": "resealing"}'""")
+        self.assertIn("may still need both master keys", str(self.secrets({"c1": switched}, new)))
+        self.izar("""echo '{"stage": "removable"}'""")
+        self.assertIsNone(self.secrets({"c1": switched}, new))
+
+    def test_an_interrupted_change_of_the_master_key_resumes_and_keeps_the_old_one(self):
+        pki = self.folder / "pki"
+        pki.mkdir()
+        old = "ab" * 32
+        (pki / "master-key").write_text(old)
+        hosts = inventory({"c1": {}}, {}, cluster_pki_dir=str(pki))
+        self.izar("""echo '{"stage": "removable", "controllers": [{"report": {"held": {"previous": "f1"}}}]}'""")
+
+        def step(name):
+            status, said = self.role(hosts, "c1", {"ansible.builtin.include_role": {"name": "pki", "tasks_from": f"{name}_master_key"}})
+            self.assertEqual(status, 0, said)
+            return {file.name: file.read_text() for file in pki.iterdir()}
+
+        new = step("next")["next-master-key"]
+        self.assertEqual(step("use_next"), {"master-key": new, "previous-master-key": old})
+        # Interrupted between the two files.
+        (pki / "master-key").rename(pki / "next-master-key")
+        (pki / "master-key").hardlink_to(pki / "previous-master-key")
+        self.assertEqual(step("next"), {"master-key": new, "previous-master-key": old})
+        self.assertEqual(step("retire"), {"master-key": new, "retired-master-key-f1": old})
+
     def test_controllers_accept_the_other_peppers_that_are_provided(self):
         pki = self.folder / "pki"
         pki.mkdir()

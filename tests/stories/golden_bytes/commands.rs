@@ -4,7 +4,7 @@ use izar_common::chat::{Class, Finish};
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, RepairOutcome};
 use izar_common::id::{
-    ContextId, DeploymentId, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
+    ContextId, DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
 };
 use izar_common::manifest::Kind;
 use izar_common::seal::MasterKey;
@@ -21,6 +21,7 @@ use izar_state::filter::{Hit, Verdict};
 use izar_state::filters::Filter;
 use izar_state::last_backup::LastBackup;
 use izar_state::level::Program;
+use izar_state::master_keys;
 use izar_state::merkle::Tree;
 use izar_state::nonces::Nonce;
 use izar_state::options::{DeploymentOptions, Options};
@@ -29,6 +30,7 @@ use izar_state::removals::Removal;
 use izar_state::repairs::Target;
 use izar_state::safeguards::Safeguards;
 use izar_state::sites::Replication;
+use izar_state::sites::decisions::{Carried, Subject};
 use izar_state::turns::{Course, Details, Once, Opening, Outcome, Terms};
 use izar_state::usage::Day;
 use izar_state::{
@@ -83,6 +85,8 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Expire => "expire",
         Command::SetOptions { .. } => "set-options",
         Command::SetAsleep { .. } => "set-asleep",
+        Command::UpdateMasterKeys(_) => "update-master-keys",
+        Command::ResealSecrets(_) => "reseal-secrets",
         Command::ClearCache(_) => "clear-cache",
         Command::SetSafeguards(_) => "set-safeguards",
         Command::SetNote { .. } => "set-note",
@@ -117,6 +121,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .into_iter()
         .chain(audit_commands())
         .chain(item_commands())
+        .chain(master_key_commands())
         .chain([set_options(name("echo"))])
         .chain([Command::ClearCache(Some(name("bank")))])
         .chain([
@@ -642,6 +647,31 @@ pub fn set_asleep(deployment: DeploymentId) -> Command {
         deployment,
         asleep: true,
     }
+}
+
+/// Admits a second master key, and carries two keys over to it.
+pub fn master_key_commands() -> [Command; 2] {
+    let update = master_keys::Update {
+        round: 0,
+        current: "0a".into(),
+        in_use: ["0a".into(), "0b".into()].into(),
+        target: Some("0b".into()),
+    };
+    let audit = Carried::Audit {
+        fingerprint: "0a".into(),
+        public_key: Hash([8; 32]),
+    };
+    let resealed = [Carried::Model(Hash([7; 32])), audit].map(|carried| {
+        Tagged(master_keys::Resealed {
+            subject: Subject::Carried(carried),
+            was: Vec::new(),
+            sealed: vec![1, 2, 3],
+        })
+    });
+    [
+        Command::UpdateMasterKeys(Tagged(update)),
+        Command::ResealSecrets(resealed.into()),
+    ]
 }
 
 /// Turns separation on.

@@ -68,6 +68,7 @@ pub(super) fn messages(frames: &mut Frames) {
         Request::HandOver(need),
         Request::Digest(horizon),
         Request::Inquire(Question::Explain(TurnId(7))),
+        Request::Inquire(Question::MasterKey),
         Request::Drill {
             fault: Fault::Link,
             seconds: 10,
@@ -78,6 +79,7 @@ pub(super) fn messages(frames: &mut Frames) {
             Request::Merge(_) => "merge",
             Request::HandOver(_) => "hand-over",
             Request::Digest(_) => "digest",
+            Request::Inquire(Question::MasterKey) => "inquire-master-key",
             Request::Inquire(_) => "inquire",
             Request::Drill { .. } => "drill",
         };

@@ -36,6 +36,12 @@ cluster_previous_pepper: ""
 cluster_peppers_beside: >-
   {{ (['next-pepper'] if cluster_next_pepper or (cluster_pki_dir ~ '/next-pepper') is exists else [])
   + (['previous-pepper'] if cluster_previous_pepper or (cluster_pki_dir ~ '/previous-pepper') is exists else []) }}
+# The same for the master key.
+cluster_next_master_key: ""
+cluster_previous_master_key: ""
+cluster_master_keys_beside: >-
+  {{ (['next-master-key'] if cluster_next_master_key or (cluster_pki_dir ~ '/next-master-key') is exists else [])
+  + (['previous-master-key'] if cluster_previous_master_key or (cluster_pki_dir ~ '/previous-master-key') is exists else []) }}
 
 # The controllers of this host's site, by inventory name.
 cluster_controllers: >-

@@ -48,3 +48,15 @@ argument_specs:
         type: list
         elements: str
         description: Names of the peppers that controllers accept besides the current one.
+      cluster_next_master_key:
+        type: str
+        no_log: true
+        description: The new master key, which controllers accept before it becomes pki_master_key; 64 hexadecimal digits.
+      cluster_previous_master_key:
+        type: str
+        no_log: true
+        description: The old master key, until stored data has moved to the new one.
+      cluster_master_keys_beside:
+        type: list
+        elements: str
+        description: Names of the master keys that controllers accept besides the current one.

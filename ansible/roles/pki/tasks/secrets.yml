@@ -1,12 +1,12 @@
 # Checks that the controllers would keep their pepper and master key. With another pepper, every API key would be refused; with
-# another master key, nothing that the old one encrypted could be opened. A pepper that the controllers already accept as the
-# next one is allowed (rotate_pepper.yml). Compares only hashes of the digits. Changes nothing.
+# another master key, nothing that the old one encrypted could be opened. A secret that the controllers already accept as the
+# next one is allowed (rotate_pepper.yml, rotate_master_key.yml). Compares only hashes. Changes nothing.
 ---
 - name: Get hashes of the controllers' secrets
   ansible.builtin.shell:
     cmd: |
       set -o pipefail
-      for name in pepper master-key next-pepper; do
+      for name in pepper master-key next-pepper next-master-key previous-master-key; do
         sealed={{ pki_credstore }}/izar.$name plain={{ pki_plain }}/$name
         [ -e $plain ] || [ -e $sealed ] || continue
         digits=$({ cat $plain || systemd-creds decrypt --name=$name $sealed -; } 2>/dev/null | tr -d '[:space:]' | tr A-F a-f)
@@ -78,7 +78,8 @@
       {{ inventory_hostname }}: the secrets in use ({{ pki_replaced | default('', true) | split | join(', ') }}) differ from
       those in pki_pepper, pki_master_key or {{ cluster_pki_dir }}. With another pepper, every API key is refused; with another
       master key, existing backups cannot be opened. Check that this is the right vault or folder. To replace the pepper and keep
-      the API keys, use rotate_pepper.yml. To replace the secrets anyway, add -e pki_replace_secrets=true
+      the API keys, use rotate_pepper.yml; for the master key, rotate_master_key.yml.
+      To replace the secrets anyway, add -e pki_replace_secrets=true
     quiet: true
   when: not pki_replace_secrets | bool
   # A secret that the host cannot decrypt is not in use, so it can be replaced.
@@ -86,8 +87,28 @@
     pki_replaced: >-
       {% for host in pki_kept.results | selectattr('stdout', 'defined') %}
       {% set next = host.stdout.splitlines() | select('match', 'next-') | map('replace', 'next-', '') | list %}
-      {% for kept in host.stdout.splitlines() | difference(pki_given.splitlines()) | reject('search', ' shut$|^next-') %}
-      {{ '' if (kept.split()[0] ~ ' none') in pki_given.splitlines() or (kept is match('pepper ') and next | intersect(pki_given.splitlines()))
+      {% set accepted = next | intersect(pki_given.splitlines()) | map('split') | map('first') | list %}
+      {% for kept in host.stdout.splitlines() | difference(pki_given.splitlines()) | reject('search', ' shut$|^next-|^previous-') %}
+      {{ '' if (kept.split()[0] ~ ' none') in pki_given.splitlines() or kept.split()[0] in accepted
       else host.item ~ ':' ~ kept.split()[0] }}
       {% endfor %}
       {% endfor %}
+
+- name: Check that no master key is removed while stored data needs it
+  when:
+    - not pki_replace_secrets | bool
+    - cluster_master_keys_beside | length == 0
+    - pki_kept.results[0].stdout | default('') is search('(next|previous)-master-key ')
+  block:
+    - name: Ask how far the replacement is
+      ansible.builtin.command: izar --json master-key
+      register: pki_replacement
+      changed_when: false
+      check_mode: false
+    - name: Check that this controller needs only one key
+      ansible.builtin.assert:
+        that: (pki_replacement.stdout | from_json).stage in ['idle', 'accepting', 'removable']
+        fail_msg: >-
+          {{ inventory_hostname }}: stored data may still need both master keys. Put the other one back, until izar master-key
+          says that it can be removed
+        quiet: true

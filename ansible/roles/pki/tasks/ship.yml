@@ -58,8 +58,17 @@
         file: izar.previous-pepper
         from: "{{ cluster_pki_dir }}/previous-pepper"
         value: "{{ cluster_previous_pepper }}"
+      - name: next-master-key
+        file: izar.next-master-key
+        from: "{{ cluster_pki_dir }}/next-master-key"
+        value: "{{ cluster_next_master_key }}"
+      - name: previous-master-key
+        file: izar.previous-master-key
+        from: "{{ cluster_pki_dir }}/previous-master-key"
+        value: "{{ cluster_previous_master_key }}"
+    pki_accepted: "{{ cluster_peppers_beside + cluster_master_keys_beside }}"
     pki_secrets:
-      controller: "{{ pki_of_controller + (pki_beside | selectattr('name', 'in', cluster_peppers_beside) | list) }}"
+      controller: "{{ pki_of_controller + (pki_beside | selectattr('name', 'in', pki_accepted) | list) }}"
       agent:
         - name: node.key
           file: izar-agent.node.key
@@ -183,13 +192,13 @@
       loop: "{{ ([] if pki_needs_drop_in else [pki_drop_in]) + ([pki_plain] if pki_encrypts else []) }}"
 
     # The configuration no longer refers to them.
-    - name: Delete peppers that are no longer accepted
+    - name: Delete peppers and master keys that are no longer accepted
       ansible.builtin.file:
         path: "{{ pki_store }}/{{ item[pki_named_by] }}"
         state: absent
       when:
         - pki_role == 'controller'
-        - item.name not in cluster_peppers_beside
+        - item.name not in pki_accepted
       loop: "{{ pki_beside }}"
       loop_control:
         label: "{{ item.name }}"

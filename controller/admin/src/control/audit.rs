@@ -135,6 +135,7 @@ pub(super) async fn export(
             &site,
             (since_ms, until_ms),
             audit.key(),
+            audit.other_signers(),
             out,
         )?)
     })))
@@ -147,18 +148,22 @@ pub(super) async fn prove(
     let (request, audit) = (explain::parse(&id)?, &control.parts.audit);
     audit.sign().await?;
     let entries = control.records_of(request, None).await?;
-    let (disk, indexes, public_key) = (
-        control.trail(false).await?,
-        audit.indexes(),
-        audit.key().public(),
-    );
-    let prove = move |entry: &Entry| {
-        let proof = Proof::new(&disk, &indexes, entry)?;
-        proof.verify(public_key)?;
-        Ok(proof)
-    };
-    let proofs = blocking(move || entries.iter().map(prove).collect()).await?;
-    Ok(Json(Proofs { public_key, proofs }))
+    let disk = control.trail(false).await?;
+    let audit = audit.clone();
+    let proofs = blocking(move || {
+        let indexes = audit.indexes();
+        let each = entries
+            .iter()
+            .map(|entry| Proof::new(&disk, &indexes, entry));
+        let proofs = Proofs::new(
+            each.collect::<Result<_, _>>()?,
+            audit.key(),
+            audit.other_signers(),
+        );
+        proofs.verify(proofs.public_key)?;
+        Ok(proofs)
+    });
+    Ok(Json(proofs.await?))
 }
 
 /// Nobody reads a text without a record of that.
@@ -201,9 +206,11 @@ pub(super) async fn digest(
     // It can confirm a guess about a prompt, so it is recorded like reading one.
     let (before, after) = (String::new(), "computed a digest".to_owned());
     control.administer(Effect::Local { before, after }).await?;
-    Ok(Json(
-        json!({"digest": control.parts.audit.key().digest(&tenant, sha256)}),
-    ))
+    let audit = &control.parts.audit;
+    Ok(Json(json!({
+        "digest": audit.key().digest(&tenant, sha256),
+        "other_digests": audit.other_digests(&tenant, sha256),
+    })))
 }
 
 pub(super) async fn holds(

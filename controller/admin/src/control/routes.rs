@@ -65,6 +65,7 @@ fn reading() -> Routes {
         .route("/v1/gpus", get(gpus::list))
         .route("/v1/projects/{name}/contexts", get(usage::contexts))
         .route("/v1/erasures", get(storage::progress))
+        .route("/v1/master-key", get(storage::master_key))
         .route("/v1/damage", get(storage::damage))
         .route("/v1/usage", get(usage::usage))
         .route("/v1/requests/{id}", get(explain::explain))

@@ -106,6 +106,7 @@ pub(super) fn inform(control: &Weak<Control>, question: Question) -> Value {
         .map_or(Value::Null, |control| match question {
             Question::Status => json!(control.status()),
             Question::Erasures => json!(control.erasure_progress()),
+            Question::MasterKey => json!(control.parts.rotation.site()),
             Question::Explain(turn) => json!(control.parts.inference.explain(turn)),
         })
 }

@@ -1,5 +1,5 @@
 //! A tenant's conversations as a whole: their backup, their restore, and how far erasures have got.
-//! Also what is damaged on this controller.
+//! Also what is damaged on this controller, and which master keys the data needs.
 
 use std::time::Duration;
 
@@ -9,13 +9,17 @@ use axum::extract::{Path, State as Extract};
 use axum::response::Response;
 use futures_util::StreamExt;
 use izar_admin_types::storage::{Imported, Progress};
+use izar_cluster::kms;
+use izar_cluster::rotation::rules::Replacement;
 use izar_cluster::sites::protocol::Question;
 use izar_common::id::{ProjectId, TenantId};
+use izar_common::seal::MasterKey;
 use izar_consensus::backup::take::{Given, give};
 use izar_consensus::backup::{erasures, tenant};
 use izar_consensus::scrub::{self, Damage};
 use izar_state::command::{Command, Rejection};
 use izar_state::items;
+use izar_state::text::TextId;
 use tokio::sync::mpsc;
 
 use super::backup::streamed;
@@ -37,6 +41,11 @@ pub(super) async fn damage(Extract(control): Shared) -> Result<Json<Damage>, Err
     found
         .map(Json)
         .map_err(|error| Error::Internal(format!("{error:#}")))
+}
+
+/// `GET /v1/master-key`.
+pub(super) async fn master_key(Extract(control): Shared) -> Json<Replacement> {
+    Json(control.parts.rotation.status().await)
 }
 
 /// `GET /v1/erasures`.
@@ -118,7 +127,10 @@ pub(super) async fn restore(
         }
     };
     let reading = tokio::task::spawn_blocking(move || {
-        tenant::read(given, &tenant, &key, |batch| Ok(put.blocking_send(batch)?))
+        tenant::read(given, &tenant, &key, |mut batch| {
+            adopt(&key, &tenant, &mut batch)?;
+            Ok(put.blocking_send(batch)?)
+        })
     });
     let ((), read, imported) = tokio::join!(receiving, reading, import(&control, batches));
 
@@ -126,6 +138,16 @@ pub(super) async fn restore(
     read.expect("reading does not panic")
         .map_err(|error| Error::Invalid(format!("the backup is unusable: {error:#}")))?;
     Ok(Json(imported))
+}
+
+/// A backup may be from the time of the previous master key.
+fn adopt(key: &MasterKey, tenant: &TenantId, batch: &mut tenant::Batch) -> Result<(), kms::Error> {
+    match batch {
+        tenant::Batch::Part(part, sealed) => kms::adopt(key, tenant, part.text(), sealed),
+        tenant::Batch::Exchanges(all) => all.iter_mut().try_for_each(|(exchange, sealed)| {
+            kms::adopt(key, tenant, TextId::exchange(exchange.turn), sealed)
+        }),
+    }
 }
 
 async fn import(

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::engines::EngineKind;
-use izar_common::manifest::Manifest;
 use izar_formats::model::weights::Source;
 use izar_scheduler::fleet::Unsized;
 use izar_sizing::Footprint;
@@ -67,7 +66,7 @@ pub(super) async fn get(inner: &Inner, model: &Model) -> Result<Arc<Footprint>, 
         .iter()
         .all(|file| inner.store.has(&file.hash))
     {
-        true => read(inner, model.manifest.clone())
+        true => read(inner, model.clone())
             .await
             .map_err(|error| Unsized::Unreadable(format!("{error:#}"))),
         false => Err(Unsized::Absent),
@@ -79,8 +78,15 @@ pub(super) async fn get(inner: &Inner, model: &Model) -> Result<Arc<Footprint>, 
     found
 }
 
-async fn read(inner: &Inner, manifest: Manifest) -> anyhow::Result<Arc<Footprint>> {
-    let key = match &manifest.encryption {
+async fn read(inner: &Inner, model: Model) -> anyhow::Result<Arc<Footprint>> {
+    let Model {
+        revision, manifest, ..
+    } = model;
+    let wrapped = inner
+        .raft
+        .state()
+        .read(|state| state.model_key(revision, &manifest));
+    let key = match &wrapped {
         Some(wrapped) => Some(inner.keyring.open_model_key(wrapped).await?),
         None => None,
     };

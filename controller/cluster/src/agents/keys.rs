@@ -44,8 +44,13 @@ async fn key(inner: &Inner, agent: &NodeId, revision: Hash) -> anyhow::Result<Da
     let mut placed = config.plan.workers.values();
     let is_placed = placed.any(|worker| worker.on(agent).is_some() && worker.uses(revision));
     let model = config.models.get(&revision).filter(|_| is_placed);
-    let wrapped = model.and_then(|model| model.manifest.encryption.as_ref());
+    let wrapped = model.and_then(|model| {
+        inner
+            .raft
+            .state()
+            .read(|state| state.model_key(revision, &model.manifest))
+    });
     let wrapped =
         wrapped.context("the agent is not assigned an encrypted model with this revision")?;
-    Ok(inner.keyring.open_model_key(wrapped).await?)
+    Ok(inner.keyring.open_model_key(&wrapped).await?)
 }

@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 
 use super::cef;
 use super::search::Entry;
+use super::signers::Signer;
 
 pub const MANIFEST: &str = "manifest.json";
 const BUFFER_BYTES: usize = 1 << 20;
@@ -35,6 +36,9 @@ pub struct Manifest {
     pub created_ms: u64,
     /// By name: the site, and for a copy also the life that wrote it.
     pub trails: BTreeMap<String, Trail>,
+    /// Keys that signed checkpoints before the master key was replaced, or meanwhile.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_signers: Vec<Signer>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -126,6 +130,7 @@ pub fn send(
     site: &SiteId,
     period: (u64, u64),
     key: &AuditKey,
+    other_signers: Vec<Signer>,
     out: impl Write,
 ) -> std::io::Result<()> {
     let mut sender = Sender {
@@ -142,6 +147,7 @@ pub fn send(
                 site: site.clone(),
                 created_ms: wall_ms(),
                 trails,
+                other_signers,
             };
             Note::End(Signed::new(json!(manifest), key))
         }

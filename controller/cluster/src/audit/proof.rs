@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use anyhow::{Context, ensure};
 use izar_common::id::Hash;
+use izar_common::seal::audit::{AuditKey, Signature};
 use izar_state::audit::{Checkpoint, Event, Heading, Record};
 use izar_state::merkle;
 use izar_state::store::Reader;
@@ -11,12 +12,23 @@ use serde::{Deserialize, Serialize};
 
 use super::index::Indexes;
 use super::search::{self, Entry, Query, Start};
+use super::signers::Signer;
 
 /// The output of `izar audit prove`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Proofs {
     pub public_key: Hash,
     pub proofs: Vec<Proof>,
+    /// Present once the master key was replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endorsement: Option<Endorsement>,
+}
+
+/// Other keys that signed checkpoints, and the current key's signature of that list.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Endorsement {
+    pub signers: Vec<Signer>,
+    pub signature: Signature,
 }
 
 /// An inclusion proof (RFC 9162, section 2.1.3).
@@ -26,6 +38,42 @@ pub struct Proof {
     pub record: String,
     pub path: Vec<Hash>,
     pub checkpoint: Checkpoint,
+}
+
+impl Proofs {
+    pub fn new(proofs: Vec<Proof>, key: &AuditKey, signers: Vec<Signer>) -> Self {
+        let endorsement = (!signers.is_empty()).then(|| Endorsement {
+            signature: key.sign(&Endorsement::message(&signers)),
+            signers,
+        });
+        Self {
+            public_key: key.public(),
+            proofs,
+            endorsement,
+        }
+    }
+
+    /// Returns the records if all proofs hold, with this key or one that it endorses.
+    pub fn verify(&self, public_key: Hash) -> anyhow::Result<Vec<Record>> {
+        let others = match &self.endorsement {
+            Some(Endorsement { signers, signature })
+                if signature.signs(&Endorsement::message(signers), public_key) =>
+            {
+                &signers[..]
+            }
+            _ => &[],
+        };
+        self.proofs
+            .iter()
+            .map(|proof| proof.verify(public_key, others))
+            .collect()
+    }
+}
+
+impl Endorsement {
+    fn message(signers: &[Signer]) -> String {
+        format!("izar audit signers\n{}\n", serde_json::json!(signers))
+    }
 }
 
 impl Proof {
@@ -90,11 +138,14 @@ impl Proof {
     }
 
     /// Returns the record if the proof holds.
-    pub fn verify(&self, public_key: Hash) -> anyhow::Result<Record> {
+    pub fn verify(&self, public_key: Hash, others: &[Signer]) -> anyhow::Result<Record> {
+        let signers = Signer::all(public_key, others);
         let record: Record = serde_json::from_str(&self.record).context("read a record")?;
         let (seq, leaf) = (record.seq, merkle::leaf(self.record.as_bytes()));
         ensure!(
-            self.checkpoint.is_signed(&record.site, public_key),
+            signers
+                .iter()
+                .any(|key| key.has_signed(&record.site, &self.checkpoint)),
             "the checkpoint of record {seq} was not signed with the key {public_key}"
         );
         ensure!(

@@ -18,6 +18,7 @@ use rand::{Rng, SeedableRng};
 use super::index::Indexes;
 use super::proof::Proof;
 use super::search::{self, Entry, Query, Start};
+use super::signers::Signer;
 use super::{cef, export, verify};
 
 const DAY_MS: u64 = 86_400_000;
@@ -27,6 +28,7 @@ struct Site {
     store: Store,
     state: State,
     key: AuditKey,
+    other_signers: Vec<Signer>,
 }
 
 impl Site {
@@ -43,6 +45,7 @@ impl Site {
                 store,
                 state,
                 key,
+                other_signers: Vec::new(),
             },
             SmallRng::seed_from_u64(7),
         );
@@ -120,6 +123,7 @@ impl Site {
             &name("a"),
             period,
             &self.key,
+            self.other_signers.clone(),
             &mut stream,
         )
         .unwrap();
@@ -313,8 +317,24 @@ fn records_can_be_verified_and_proved_after_older_ones_have_expired() {
     );
     for entry in all[61..].iter().step_by(100) {
         let mut proof = Proof::new(&disk, &indexes, entry).unwrap();
-        assert_eq!(proof.verify(site.key.public()).unwrap().seq, entry.seq);
+        assert_eq!(proof.verify(site.key.public(), &[]).unwrap().seq, entry.seq);
         proof.record.push(' ');
-        assert!(proof.verify(site.key.public()).is_err());
+        assert!(proof.verify(site.key.public(), &[]).is_err());
+    }
+}
+
+#[test]
+fn a_replaced_key_counts_only_if_it_is_listed_and_only_until_it_was_retired() {
+    let mut site = Site::new(|_| ());
+    let old = std::mem::replace(&mut site.key, AuditKey::new(&MasterKey::generate()));
+    assert!(site.faults(site.export().path())[0].contains("no valid signature"));
+
+    let last = site.state.audit_seq();
+    for (until, is_intact) in [(last, true), (last - 2, false)] {
+        site.other_signers = vec![Signer {
+            public_key: old.public(),
+            until: [(name("a"), until)].into(),
+        }];
+        assert_eq!(site.faults(site.export().path()).is_empty(), is_intact);
     }
 }

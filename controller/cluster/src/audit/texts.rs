@@ -85,19 +85,27 @@ impl Audit {
         }))
     }
 
-    /// Finds the project's newest key, or creates its first one.
+    /// Finds the project's newest key, or creates one.
+    ///
+    /// An old master key opens the keys of its time in any old backup, so new texts must not use them.
+    /// A key's id therefore begins with the fingerprint of the master key under which it was created.
     async fn text_key(&self, owner: Owner<'_>) -> anyhow::Result<TextKey> {
         let config = self.0.raft.config().borrow().clone();
         let keys = config.text_keys.values();
         let own = keys.filter(|key| (&key.tenant, &key.project) == (owner.tenant, owner.project));
-        if let Some(key) = own.max_by_key(|key| key.created_ms) {
+        let master = self.0.keyring.fingerprint();
+        let is_safe = |key: &&TextKey| {
+            !config.master_keys.is_successor(&master) || key.id.0.starts_with(master.as_bytes())
+        };
+        if let Some(key) = own.filter(is_safe).max_by_key(|key| key.created_ms) {
             return Ok(key.clone());
         }
         let tenant = config
             .tenants
             .get(owner.tenant)
             .context("its tenant is unknown")?;
-        let id = Hash(rand::random());
+        let mut id = Hash(rand::random());
+        id.0[..master.len()].copy_from_slice(master.as_bytes());
         let key = TextKey {
             id,
             tenant: owner.tenant.clone(),

@@ -17,6 +17,7 @@ use izar_state::merkle::{self, Tree};
 use serde::Serialize;
 
 use super::export::{MANIFEST, Signed, Trail};
+use super::signers::Signer;
 
 /// Faults that are listed for one trail. Checking stops after them.
 const FAULTS: usize = 100;
@@ -83,13 +84,14 @@ pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
         );
     }
 
+    let signers = Signer::all(public_key, &manifest.other_signers);
     let mut trails = Vec::new();
     for (name, trail) in &manifest.trails {
         let mut report = TrailReport {
             name: name.clone(),
             ..TrailReport::default()
         };
-        if let Err(error) = report.check(folder, trail, public_key) {
+        if let Err(error) = report.check(folder, trail, &signers) {
             report.faults.push(format!("{error:#}"));
         }
         trails.push(report);
@@ -102,7 +104,7 @@ pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
 }
 
 impl TrailReport {
-    fn check(&mut self, folder: &Path, trail: &Trail, key: Hash) -> anyhow::Result<()> {
+    fn check(&mut self, folder: &Path, trail: &Trail, signers: &[Signer]) -> anyhow::Result<()> {
         for pair in trail.runs.windows(2) {
             let (before, after) = (pair[0].1, pair[1].0);
             self.faults.push(format!(
@@ -146,7 +148,7 @@ impl TrailReport {
                 checkpoints.push(heading.seq, leaf);
                 if heading.event == "checkpoint" {
                     self.faults
-                        .extend(checkpoints.check(json, heading.seq, key).err());
+                        .extend(checkpoints.check(json, heading.seq, signers).err());
                 }
                 if self.records == 1 {
                     (self.first, self.first_ms) = (heading.seq, heading.ms);
@@ -232,14 +234,18 @@ impl Checkpoints {
     }
 
     /// Checks the checkpoint in record `seq`, which was just pushed.
-    fn check(&mut self, json: &[u8], seq: u64, key: Hash) -> Result<(), String> {
+    fn check(&mut self, json: &[u8], seq: u64, signers: &[Signer]) -> Result<(), String> {
         let previous = self.signed.take();
         let checkpoint = match serde_json::from_slice(json) {
             Ok(Record {
                 site,
                 what: Event::Checkpoint(checkpoint),
                 ..
-            }) if checkpoint.is_signed(&site, key) && checkpoint.last < seq => checkpoint,
+            }) if signers.iter().any(|key| key.has_signed(&site, &checkpoint))
+                && checkpoint.last < seq =>
+            {
+                checkpoint
+            }
             _ => {
                 return Err(format!(
                     "the checkpoint in record {seq} has no valid signature"

@@ -37,6 +37,8 @@ pub enum Question {
     Status,
     Erasures,
     Explain(TurnId),
+    /// Needs feature level 2.
+    MasterKey,
 }
 
 /// The answer to a [`Request`].

@@ -9,13 +9,16 @@ use izar_common::quic::{self, Connection, Receiver, Sender};
 use izar_common::wire::handshake::Open;
 use izar_state::audit;
 use izar_state::sites::feed::{Backlog, Shipment};
+use izar_state::sites::merge::SharedRow;
 use izar_state::sites::{Order, Refusal};
+use izar_state::text::TextId;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
 
 use super::protocol::{Answer, Failure, LIMIT, PROOF, Request, Standing};
 use super::wait::PATIENCE;
 use super::{Link, order};
+use crate::kms;
 
 /// Requests of one connection that are answered at the same time. Others wait.
 const REQUESTS: usize = 256;
@@ -96,7 +99,7 @@ impl Link {
         })
     }
 
-    async fn merge(&self, shipment: Box<Shipment>) -> Result<Answer, Failure> {
+    async fn merge(&self, mut shipment: Box<Shipment>) -> Result<Answer, Failure> {
         // Every member must be able to read the records, not only this one.
         let level = self.raft.state().read(|state| state.level());
         let decodes = || {
@@ -112,6 +115,20 @@ impl Link {
         };
         if !is_readable {
             return Err(Refusal::Unreadable.into());
+        }
+
+        // On a slow link, a text under the old master key can arrive after all others were resealed.
+        let has_other_keys = self.master_key.accepted().count() > 1;
+        for row in shipment.rows.iter_mut().filter(|_| has_other_keys) {
+            let (tenant, id, sealed) = match row {
+                SharedRow::Exchange(exchange, sealed) => {
+                    (&exchange.tenant, TextId::exchange(exchange.turn), sealed)
+                }
+                SharedRow::Part(part, sealed) => (&part.item.tenant, part.text(), sealed),
+                _ => continue,
+            };
+            // A damaged text must not hold up the feed; its reader reports it.
+            let _ = kms::adopt(&self.master_key, tenant, id, sealed);
         }
 
         let lives = shipment.lives.reversed();

@@ -5,6 +5,7 @@
 //! only operators create them, and so no backup is too old and no clock too wrong.
 
 mod fields;
+mod secrets;
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ use crate::deployments::Alias;
 use crate::filters::Filter;
 use crate::options::{DeploymentOptions, Options};
 use crate::partner::Name;
-pub use crate::partner::Subject;
+pub use crate::partner::{Carried, Subject};
 use crate::removals::Removal;
 use crate::rows::{self, Replicated};
 use crate::safeguards::Safeguards;
@@ -33,7 +34,7 @@ use fields::{Stamps, Version};
 pub struct Decision {
     setting: Setting,
     stamps: Stamps,
-    /// Every secret that a key pair has had, by the hash of its sealed form.
+    /// Every secret that a key pair has had, by the hash of its first sealed form.
     secrets: BTreeMap<Hash, Secret>,
 }
 
@@ -52,11 +53,12 @@ enum Setting {
     Alias(DeploymentId, Option<DeploymentId>),
     Filter(ProjectId, Option<Box<Filter>>),
     Hold(HoldId, Option<Box<LegalHold>>),
-    /// It never changes, and its tombstone is final.
+    /// It is only ever resealed, and its tombstone is final.
     TextKey(Hash, Option<Box<TextKey>>),
     Options(DeploymentId, Tagged<Options>),
     Safeguards(Tagged<Safeguards>),
     Removal(Removal, bool),
+    Carried(Carried, Vec<u8>),
 }
 
 /// The greater one wins.
@@ -79,7 +81,9 @@ impl Subject {
             | Self::Filter(_)
             | Self::Hold(_)
             | Self::TextKey(_) => level::FIRST,
-            Self::Options(_) | Self::Safeguards | Self::Removal(_) => level::SECOND,
+            Self::Options(_) | Self::Safeguards | Self::Removal(_) | Self::Carried(_) => {
+                level::SECOND
+            }
         }
     }
 }
@@ -91,6 +95,7 @@ impl Decision {
             Setting::Deployment(_, Some(deployment)) => deployment.engine.level(),
             Setting::Options(_, options) => options.level(),
             Setting::Safeguards(safeguards) => safeguards.level(),
+            Setting::TextKey(..) if self.stamps != Stamps::default() => level::SECOND,
             _ => self.subject().level(),
         }
     }
@@ -115,6 +120,7 @@ impl Decision {
             Setting::Options(id, _) => Setting::Options(id.clone(), Tagged::default()),
             Setting::Safeguards(_) => Setting::Safeguards(Tagged::default()),
             Setting::Removal(removal, _) => Setting::Removal(removal.clone(), false),
+            Setting::Carried(id, _) => Setting::Carried(id.clone(), Vec::new()),
         };
         Self {
             setting,
@@ -137,6 +143,7 @@ impl Decision {
             Setting::Options(id, _) => Subject::Options(id.clone()),
             Setting::Safeguards(_) => Subject::Safeguards,
             Setting::Removal(removal, _) => Subject::Removal(removal.clone()),
+            Setting::Carried(id, _) => Subject::Carried(id.clone()),
         }
     }
 
@@ -188,6 +195,9 @@ impl Decision {
                 }
             }
             for sealed in secrets.iter().cloned() {
+                if self.has_secret(&sealed) {
+                    continue;
+                }
                 self.secrets
                     .entry(blob::hash(&sealed))
                     .or_insert(Secret::Valid {
@@ -239,7 +249,10 @@ impl Decision {
                 }
             }
             (Setting::Key(id, _), _) => *self = Self::before(&Setting::Key(id.clone(), None)),
-            (Setting::TextKey(_, key), Setting::TextKey(_, None)) => *key = None,
+            (Setting::TextKey(_, key), Setting::TextKey(_, None)) => {
+                *key = None;
+                self.stamps = Stamps::default();
+            }
             _ => {}
         }
     }
@@ -286,9 +299,12 @@ impl State {
 
     /// Gives a version to what a successful command has changed, and sends it to the partner.
     pub(crate) fn decide(&mut self, step: &mut Step, subject: Subject) {
-        let Some(new) = self.setting(&subject) else {
-            return;
-        };
+        if let Some(new) = self.setting(&subject) {
+            self.decide_on(step, subject, new);
+        }
+    }
+
+    fn decide_on(&mut self, step: &mut Step, subject: Subject, new: Setting) {
         let time = match Bug::VersionFromClock.is_planted() {
             true => step.at,
             false => step.at.max(Hlc(self.head.version.0 + 1)),
@@ -366,6 +382,7 @@ impl State {
             Subject::Removal(removal) => {
                 Setting::Removal(removal.clone(), config.removals.contains(removal))
             }
+            Subject::Carried(id) => Setting::Carried(id.clone(), self.carried(id)?.to_vec()),
             Subject::Alias(id) => Setting::Alias(id.clone(), config.aliases.get(id).cloned()),
             Subject::Filter(id) => {
                 Setting::Filter(id.clone(), config.filters.get(id).cloned().map(Box::new))
@@ -414,6 +431,8 @@ impl State {
             Setting::Hold(id, hold) => set(step, &mut config.holds, id, hold),
             Setting::TextKey(id, key) => set(step, &mut config.text_keys, id, key),
             Setting::Model { model, .. } => self.enact_model(step, model.revision),
+            // The decision is its only row.
+            Setting::Carried(..) => {}
             Setting::Safeguards(safeguards) => self.store_safeguards(step, safeguards),
             Setting::Removal(removal, is_removed) => self.store_removal(step, removal, is_removed),
             Setting::Deployment(id, deployment) => {

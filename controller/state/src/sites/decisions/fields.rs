@@ -14,7 +14,7 @@ use crate::policy::Policy;
 use crate::sites::bugs::Bug;
 use crate::{Credential, Key, Project, Tenant};
 
-/// The hash of a bearer key. It must not appear in the audit trail.
+/// The hash of a bearer key, or a sealed key. It must not appear in the audit trail.
 const CREDENTIAL: &str = "credential";
 
 /// Later than every version that its site had applied or merged. It is not a time of day.
@@ -201,6 +201,12 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
         }
         (Setting::Removal(_, ours), Setting::Removal(_, theirs)) => {
             visit("removed", &mut (ours, theirs))
+        }
+        (Setting::TextKey(_, Some(ours)), Setting::TextKey(_, Some(theirs))) => {
+            visit(CREDENTIAL, &mut (&mut ours.sealed, &theirs.sealed))
+        }
+        (Setting::Carried(_, ours), Setting::Carried(_, theirs)) => {
+            visit(CREDENTIAL, &mut (ours, theirs))
         }
         (Setting::Hold(_, ours), Setting::Hold(_, theirs)) => visit("hold", &mut (ours, theirs)),
         _ => {}

@@ -1,9 +1,14 @@
 //! Rules whose exact outcome matters, one at a time.
 
+use izar_common::id::Hash;
+use izar_common::wire::Tagged;
+
 use super::users::{QUOTA, key};
 use super::*;
 use crate::fixture::{deployment, limit_answers, manifest, name};
-use crate::{Project, level};
+use crate::master_keys::Resealed;
+use crate::partner::Subject;
+use crate::{Credential, Project, audit, level};
 
 #[test]
 fn the_survivor_has_the_whole_quota_from_the_next_day_until_the_day_after_the_return() {
@@ -302,4 +307,78 @@ fn a_shipment_needs_the_level_of_its_rows() {
         Command::Sites(Order::Merge(shipment.into())).level()
     });
     assert_eq!(needed, [1, 2]);
+}
+
+fn reseal(world: &mut World, at: usize, subject: &Subject, was: &str, sealed: &str) {
+    let resealed = Resealed {
+        subject: subject.clone(),
+        was: was.into(),
+        sealed: sealed.into(),
+    };
+    world.apply(at, Command::ResealSecrets(vec![Tagged(resealed)]));
+}
+
+#[test]
+fn resealing_at_both_sites_neither_doubles_nor_reorders_nor_revives_secrets() {
+    let world = &mut World::new(0).unwrap();
+    let subject = &Subject::Key(name("kept"));
+    let expect = |world: &mut World, secrets: &[&str]| {
+        world.settle().unwrap();
+        let secrets = secrets.iter().map(|it| it.as_bytes().to_vec()).collect();
+        let expected = Credential::Pair { secrets };
+        for site in &world.sites {
+            assert_eq!(site.config.keys["kept"].credential, expected);
+        }
+    };
+    world.apply(
+        0,
+        Command::AddSecret {
+            key: name("kept"),
+            sealed: "a".into(),
+        },
+    );
+    expect(world, &["kept", "a"]);
+
+    reseal(world, 0, subject, "kept", "b");
+    reseal(world, 1, subject, "kept", "c");
+    expect(world, &["c", "a"]);
+
+    reseal(world, 0, subject, "c", "d");
+    reseal(world, 0, subject, "a", "e");
+    world.apply(1, Command::RetireSecret(name("kept")));
+    expect(world, &["e"]);
+}
+
+#[test]
+fn a_text_key_that_one_site_reseals_and_the_other_destroys_stays_destroyed() {
+    let world = &mut World::new(0).unwrap();
+    let id = Hash([1; 32]);
+    let key = audit::TextKey {
+        id,
+        tenant: name("erased"),
+        project: name("erased"),
+        created_ms: 0,
+        sealed: "old".into(),
+    };
+    world.apply(0, Command::Audit(audit::Order::AddTextKey(key)));
+    world.settle().unwrap();
+    reseal(world, 1, &Subject::TextKey(id), "old", "new");
+    world.settle().unwrap();
+    assert_eq!(world.sites[0].config.text_keys[&id].sealed, b"new");
+
+    reseal(world, 0, &Subject::TextKey(id), "new", "newer");
+    world.apply(
+        1,
+        Command::Erase {
+            project: name("erased"),
+            turn: None,
+        },
+    );
+    world.settle().unwrap();
+    assert!(
+        world
+            .sites
+            .iter()
+            .all(|site| site.config.text_keys.is_empty())
+    );
 }

@@ -1,0 +1,94 @@
+//! The audit keys of other master keys, which signed parts of the trail.
+//!
+//! Auditors trust only the current key. It signs the list of the others, in exports and proofs.
+
+use std::collections::BTreeMap;
+
+use izar_common::id::{Hash, SiteId, TenantId};
+use izar_common::seal::DataKey;
+use izar_common::seal::audit::AuditKey;
+use izar_state::audit::Checkpoint;
+use izar_state::sites::decisions::Carried;
+use serde::{Deserialize, Serialize};
+
+use super::Audit;
+use crate::kms::carried_context;
+
+/// A key that may have signed checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signer {
+    pub public_key: Hash,
+    /// A replaced key signs nothing after these records. A site only knows the number in its own trail.
+    pub until: BTreeMap<SiteId, u64>,
+}
+
+impl Signer {
+    /// The trusted key, followed by those that it vouches for.
+    pub fn all(public_key: Hash, others: &[Self]) -> Vec<Self> {
+        let until = BTreeMap::new();
+        [&[Self { public_key, until }][..], others].concat()
+    }
+
+    pub fn has_signed(&self, site: &SiteId, checkpoint: &Checkpoint) -> bool {
+        self.until
+            .get(site)
+            .is_none_or(|last| checkpoint.last <= *last)
+            && checkpoint.is_signed(site, self.public_key)
+    }
+}
+
+impl Audit {
+    /// The keys besides [`Audit::key`] that may have signed checkpoints.
+    pub fn other_signers(&self) -> Vec<Signer> {
+        let (site, keys) = self
+            .0
+            .raft
+            .state()
+            .read(|state| (state.site().clone(), state.master_keys().clone()));
+        let signer = |(fingerprint, (public_key, _)): (String, (Hash, DataKey))| {
+            let last = keys.retired.get(&fingerprint);
+            Signer {
+                public_key,
+                until: last.map(|last| (site.clone(), *last)).into_iter().collect(),
+            }
+        };
+        self.other_keys().into_iter().map(signer).collect()
+    }
+
+    /// The digests that a text has in records which were written under other master keys.
+    pub fn other_digests(&self, tenant: &TenantId, sha256: Hash) -> Vec<Hash> {
+        let keys = self.other_keys().into_values();
+        keys.map(|(_, key)| AuditKey::digest_with(&key, tenant, sha256))
+            .collect()
+    }
+
+    /// The public key and the key of digests, by the fingerprint of their master key.
+    fn other_keys(&self) -> BTreeMap<String, (Hash, DataKey)> {
+        let master = &self.0.master;
+        let mut keys = BTreeMap::new();
+        let in_use = self.0.raft.state().read(|state| {
+            for (id, sealed) in state.carried_keys() {
+                // That it opens also shows that the cluster has stored this public key.
+                if let Carried::Audit {
+                    fingerprint,
+                    public_key,
+                } = id
+                    && let Ok(opened) = master.open(&carried_context(id), sealed)
+                    && let Ok(bytes) = opened.try_into()
+                {
+                    keys.insert(fingerprint.clone(), (*public_key, DataKey(bytes)));
+                }
+            }
+            state.master_keys().in_use.clone()
+        });
+        for key in master
+            .accepted()
+            .filter(|key| in_use.contains(&key.fingerprint()))
+        {
+            let audit = AuditKey::new(key);
+            keys.insert(key.fingerprint(), (audit.public(), audit.digest_key()));
+        }
+        keys.remove(&master.fingerprint());
+        keys
+    }
+}
