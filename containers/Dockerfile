@@ -31,7 +31,7 @@ RUN useradd --uid 10001 --user-group --home-dir /var/lib/izar --shell /usr/sbin/
 ENV CREDENTIALS_DIRECTORY=/etc/izar/secrets
 COPY containers/izar-container /usr/local/bin/
 USER 10001:10001
-EXPOSE 8443/tcp 7443/udp 7443/tcp
+EXPOSE 8443/tcp 7443/udp 7443/tcp 7444/udp
 ENTRYPOINT ["tini", "--", "izar-container"]
 
 FROM ${BUILDER} AS cpu-programs

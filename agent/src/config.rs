@@ -65,6 +65,8 @@ pub struct Config {
     /// How stored files are checked in the background.
     #[serde(default)]
     pub scrub: izar_common::scrub::Settings,
+    #[serde(default)]
+    pub spread: izar_spread::Settings,
 }
 
 /// How the agent stops.

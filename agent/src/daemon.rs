@@ -12,6 +12,7 @@ use futures_util::future::LocalBoxFuture;
 use izar_common::health::gpu::Mode;
 use izar_common::id::{Identity, Role};
 use izar_common::{blob, disk, quic, service, tls};
+use izar_spread::Swarm;
 use tokio::task::JoinSet;
 
 use crate::config::Config;
@@ -36,6 +37,7 @@ pub struct Daemon {
     link: Link,
     workers: Workers,
     gpus: Gpus,
+    swarm: Arc<Swarm>,
     endpoint: Arc<quic::Endpoint>,
     certificates: Arc<tls::Certificates>,
     drain: Duration,
@@ -87,7 +89,8 @@ impl Daemon {
             engines: config.engines,
             log_level: config.log.level.clone(),
         };
-        let sources = Sources::default();
+        let swarm = Swarm::start(&endpoint, store.clone(), config.spread)?;
+        let sources = Sources::new(swarm.clone());
         let workers = Workers::start(options, store.clone(), sources.clone());
         workers.follow_health(gpus.clone());
 
@@ -155,6 +158,7 @@ impl Daemon {
             link,
             workers,
             gpus,
+            swarm,
             endpoint,
             certificates,
             drain: Duration::from_millis(config.stop.drain_ms),
@@ -195,7 +199,7 @@ impl Daemon {
         self.link.stop().await;
         self.workers.stop().await;
         self.gpus.stop();
-        self.endpoint.close().await;
+        tokio::join!(self.swarm.stop(), self.endpoint.close());
     }
 }
 

@@ -404,6 +404,7 @@ async fn take_messages(
                 // The holds on GPUs come first: a report that names this generation must already
                 // reflect them.
                 parts.gpus.hold(assignment.generation, &assignment.holds);
+                parts.sources.allow(connection, &assignment.files);
                 parts.workers.offer(assignment);
             }
             Down::Tripwire(words) => {

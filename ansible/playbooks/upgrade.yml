@@ -136,3 +136,14 @@
       ansible.builtin.include_role:
         name: gpu
         tasks_from: kernels
+
+- name: Check the firewalls between agents
+  hosts: agents
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Try the port for model files
+      ansible.builtin.include_role:
+        name: base
+        tasks_from: spread

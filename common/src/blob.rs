@@ -2,8 +2,8 @@
 //! such folders on different nodes.
 //!
 //! A file gets its name only after its whole content is on disk, so every named file is complete.
-//! An interrupted transfer leaves `<hash>.partial`, and the next one resumes there; the hash is
-//! checked over the whole file before it gets its name. Only one process uses a store.
+//! An interrupted transfer leaves `<hash>.partial`, and the next one resumes there; all of it is
+//! checked by hash before it gets its name. Only one process uses a store.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,12 +19,14 @@ use crate::id::Hash;
 
 mod check;
 mod space;
+mod sparse;
 mod staging;
 mod sweep;
 mod transfer;
 
 pub use check::{Loss, damaged_in};
 pub use space::models_folder;
+pub use sparse::Sparse;
 pub use staging::{Progress, Staged};
 pub use sweep::{Hold, Removed, Sweep};
 pub use transfer::{FetchError, fetch, serve, serve_at, serve_from};

@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use crate::wire;
 use crate::wire::handshake::Open;
 
+pub mod bulk;
 mod connection;
 mod endpoint;
 mod refusal;
@@ -35,6 +36,8 @@ pub enum Profile {
     Raft,
     /// After 5 s without a packet, with a keep-alive every second.
     Requests,
+    /// After 10 s without a packet. For fetching large files, which give way to all else ([`bulk`]).
+    Bulk,
 }
 
 /// Why a peer could not be reached.

@@ -26,6 +26,7 @@ mod agent;
 pub mod commands;
 pub mod samples;
 pub mod sites;
+mod spread;
 
 fn folder() -> PathBuf {
     repository().join("tests/golden/wire")
@@ -99,6 +100,7 @@ fn every_message_matches_its_golden_bytes() {
     peer(&mut frames);
     commands::commands(&mut frames);
     sites::messages(&mut frames);
+    spread::messages(&mut frames);
     for entry in std::fs::read_dir(folder())
         .expect("the golden folder")
         .flatten()
@@ -244,6 +246,7 @@ fn handshake(frames: &mut Frames) {
         Open::Reading => "reading",
         Open::ModelKey => "model-key",
         Open::Logs => "logs",
+        Open::Pieces => "pieces",
     };
     let (jobs, peers) = (
         [Open::Job, Open::Resume, Open::Recall],
@@ -259,6 +262,7 @@ fn handshake(frames: &mut Frames) {
         Open::Reading,
         Open::ModelKey,
         Open::Logs,
+        Open::Pieces,
     ]
     .into_iter()
     .chain(jobs)

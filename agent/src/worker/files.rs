@@ -1,14 +1,16 @@
-//! A model's files on this server: fetched by hash from any controller that has them, then kept. The key of
+//! A model's files on this server: fetched by hash from controllers and other agents, then kept. The key of
 //! encrypted files is fetched, too, but never stored.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future::try_join_all;
+use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use izar_common::blob::{self, FetchError, Loss, Store};
 use izar_common::id::Hash;
 use izar_common::manifest::{File, Kind, Manifest};
@@ -16,11 +18,15 @@ use izar_common::quic::Connection;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{KeyReply, KeyRequest};
 use izar_common::wire::handshake::Open;
+use izar_common::wire::level;
+use izar_spread::{Fetcher, Swarm, is_spread};
 use tokio::sync::Semaphore;
 
-/// How many files an agent fetches at once. Two workers of one model would otherwise write the same
-/// partial file, and more would not be faster: the network or the disk is the limit.
-const AT_ONCE: usize = 1;
+/// How many files an agent fetches whole at once. They share a connection with answers.
+const WHOLE_AT_ONCE: usize = 1;
+/// How many files of a model are requested at once. Controllers hash the later ones while the first
+/// ones arrive.
+const REQUESTED_AT_ONCE: usize = 6;
 /// How many files of a model are hashed at once, each on a thread: enough for a fast disk.
 const CHECKED_AT_ONCE: usize = 8;
 /// A model up to this size is hashed at every load, which takes about a second. Of a larger one, only
@@ -36,13 +42,16 @@ const KEY_WITHIN: Duration = Duration::from_secs(10);
 pub struct Sources {
     connections: Arc<Mutex<BTreeMap<SocketAddr, Connection>>>,
     turn: Arc<Semaphore>,
+    /// Without it, every file comes whole from one controller.
+    swarm: Option<Arc<Swarm>>,
 }
 
 impl Default for Sources {
     fn default() -> Self {
         Self {
             connections: Arc::default(),
-            turn: Arc::new(Semaphore::new(AT_ONCE)),
+            turn: Arc::new(Semaphore::new(WHOLE_AT_ONCE)),
+            swarm: None,
         }
     }
 }
@@ -67,6 +76,11 @@ pub enum Error {
     Missing { file: String },
     #[error("fetching {file}: {source}")]
     Fetch { file: String, source: FetchError },
+    #[error("fetching {file}: {source}")]
+    Spread {
+        file: String,
+        source: izar_spread::Error,
+    },
     #[error("no controller can provide the model's key: {0}")]
     Key(String),
     #[error("cannot check {}: {source}", path.display())]
@@ -93,12 +107,29 @@ pub async fn damaged(manifests: &[&Manifest], store: &Store) -> String {
 }
 
 impl Sources {
+    pub fn new(swarm: Arc<Swarm>) -> Self {
+        Self {
+            swarm: Some(swarm),
+            ..Self::default()
+        }
+    }
+
+    /// Notes the files that a controller allows this agent to pass on.
+    pub fn allow(&self, session: &Connection, files: &[u64]) {
+        if let Some(swarm) = &self.swarm {
+            swarm.allow(session, files);
+        }
+    }
+
     fn connections(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Connection>> {
         self.connections
             .lock()
             .expect("no panic while the lock is held")
     }
     pub fn add(&self, controller: SocketAddr, connection: Connection) {
+        if let Some(swarm) = &self.swarm {
+            swarm.join(&connection);
+        }
         self.connections().insert(controller, connection);
     }
     pub fn remove(&self, controller: SocketAddr) {
@@ -118,18 +149,9 @@ impl Sources {
         progress("checking the model's files".into());
         check(manifest, store).await?;
         let text = Some(&manifest.text).filter(|_| !matches!(manifest.kind, Kind::Echo { .. }));
-        for file in manifest.files.iter().chain(text) {
-            if !store.has(&file.hash) {
-                while let Err(error) = self.fetch_one(file, store, &progress).await {
-                    // The controllers may still be fetching it from the other site, which can take hours.
-                    let Error::Missing { .. } = error else {
-                        return Err(error);
-                    };
-                    progress(error.to_string());
-                    tokio::time::sleep(ASK_AGAIN).await;
-                }
-            }
-        }
+        let mut missing: Vec<_> = manifest.files.iter().chain(text).collect();
+        missing.retain(|file| !store.has(&file.hash));
+        self.fetch_all(&missing, store, &progress).await?;
         let model = manifest
             .files
             .iter()
@@ -163,53 +185,118 @@ impl Sources {
         Err(failed)
     }
 
+    async fn fetch_all(
+        &self,
+        files: &[&File],
+        store: &Store,
+        report: &(dyn Fn(String) + Sync),
+    ) -> Result<(), Error> {
+        let fetcher = &self.swarm.clone().map(Fetcher::new);
+        let requested = &Semaphore::new(REQUESTED_AT_ONCE);
+        let progress = &Progress::new(files, report);
+        let fetches = (0..files.len()).map(|index| async move {
+            let _request = requested.acquire().await;
+            let file = files[index];
+            let on_bytes = |bytes| progress.note(index, bytes);
+            on_bytes(0);
+            while let Err(error) = self
+                .fetch_one(fetcher.as_ref(), file, store, &on_bytes)
+                .await
+            {
+                // The controllers may still be fetching it from the other site, which can take hours.
+                let Error::Missing { .. } = error else {
+                    return Err(error);
+                };
+                report(error.to_string());
+                tokio::time::sleep(ASK_AGAIN).await;
+            }
+            on_bytes(file.bytes);
+            Ok(())
+        });
+        // Unlike `try_join_all`, this reports a failure at once, however many files there are.
+        fetches
+            .collect::<FuturesUnordered<_>>()
+            .try_collect::<()>()
+            .await
+    }
+
     async fn fetch_one(
         &self,
+        fetcher: Option<&Fetcher>,
         file: &File,
         store: &Store,
-        progress: &(impl Fn(String) + Sync),
+        progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(), Error> {
+        let mut connections: Vec<_> = self.connections().values().cloned().collect();
+        if connections.is_empty() {
+            return Err(Error::NoController);
+        }
+        let name = || file.name.clone();
+        let mut failed = Error::Missing { file: name() };
+        if let Some(fetcher) = fetcher.filter(|_| is_spread(file.bytes)) {
+            match fetcher.fetch(file, progress).await {
+                Ok(_) => return Ok(()),
+                Err(izar_spread::Error::Missing) => {}
+                Err(source) => {
+                    failed = Error::Spread {
+                        file: name(),
+                        source,
+                    }
+                }
+            }
+            // Controllers of version 0.1.0 send only whole files.
+            connections.retain(|connection| connection.level() < level::SECOND);
+        }
+
         let _turn = self
             .turn
             .acquire()
             .await
             .expect("the semaphore is never closed");
-        // Another worker may have fetched it while this one waited.
-        if store.has(&file.hash) {
-            return Ok(());
-        }
-        let connections: Vec<_> = self.connections().values().cloned().collect();
-        let mut failed = None;
         for connection in &connections {
-            let reported = std::sync::atomic::AtomicU64::new(u64::MAX);
-            let on_progress = |bytes: u64| {
-                let percent = bytes.saturating_mul(100) / file.bytes.max(1);
-                if reported.swap(percent, std::sync::atomic::Ordering::Relaxed) != percent {
-                    progress(format!(
-                        "{}: {percent} % of {} MB",
-                        file.name,
-                        file.bytes.div_ceil(1_000_000)
-                    ));
-                }
-            };
-            match blob::fetch(connection, file, store, on_progress).await {
+            match blob::fetch(connection, file, store, progress).await {
                 Ok(()) => return Ok(()),
                 Err(FetchError::Missing { .. }) => {}
                 Err(source) => {
-                    failed = Some(Error::Fetch {
-                        file: file.name.clone(),
+                    failed = Error::Fetch {
+                        file: name(),
                         source,
-                    })
+                    }
                 }
             }
         }
-        Err(match failed {
-            Some(error) => error,
-            None if connections.is_empty() => Error::NoController,
-            None => Error::Missing {
-                file: file.name.clone(),
-            },
-        })
+        Err(failed)
+    }
+}
+
+/// Adds up the bytes of several files, and reports each new percentage.
+struct Progress<'a> {
+    bytes: Vec<AtomicU64>,
+    total: u64,
+    percent: AtomicU64,
+    report: &'a (dyn Fn(String) + Sync),
+}
+
+impl<'a> Progress<'a> {
+    fn new(files: &[&File], report: &'a (dyn Fn(String) + Sync)) -> Self {
+        Self {
+            bytes: files.iter().map(|_| AtomicU64::new(0)).collect(),
+            total: files.iter().map(|file| file.bytes).sum(),
+            percent: AtomicU64::new(u64::MAX),
+            report,
+        }
+    }
+
+    fn note(&self, index: usize, bytes: u64) {
+        self.bytes[index].store(bytes, Relaxed);
+        let done: u64 = self.bytes.iter().map(|bytes| bytes.load(Relaxed)).sum();
+        let percent = done.saturating_mul(100) / self.total.max(1);
+        if self.percent.swap(percent, Relaxed) != percent {
+            (self.report)(format!(
+                "model files: {percent} % of {} MB",
+                self.total.div_ceil(1_000_000)
+            ));
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 use super::Store;
 use super::check::DAMAGED;
+use super::sparse::PIECES;
 use crate::id::Hash;
 
 /// No file is removed while this exists.
@@ -55,6 +56,7 @@ impl Store {
             found.extend(
                 name.trim_end_matches(PARTIAL)
                     .trim_end_matches(DAMAGED)
+                    .trim_end_matches(PIECES)
                     .parse::<Hash>()
                     .ok(),
             );
@@ -81,6 +83,7 @@ impl Sweep {
                 self.store.path(hash),
                 self.store.partial(hash),
                 self.store.damaged(hash),
+                self.store.piece_list(hash),
             ] {
                 match std::fs::metadata(&path) {
                     Ok(file) => removed.bytes += file.len(),

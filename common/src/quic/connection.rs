@@ -105,7 +105,7 @@ impl Connection {
 
     /// Opens a bidirectional stream. Waits while the peer allows no more streams.
     ///
-    /// For `Job` and `Blob`, the opener also sends the first message. Their `Open` frame stays in
+    /// For `Job`, `Blob` and `Pieces`, the opener sends the first message. Their `Open` frame stays in
     /// the buffer until then, so that both leave in one packet; before that, the peer does not see
     /// the stream.
     pub async fn open_bi(&self, open: Open) -> Result<(Sender, Receiver), Error> {
@@ -116,7 +116,7 @@ impl Connection {
             .map_err(lost)?;
         let mut tx = Sender::new(tx);
         tx.put(&open);
-        if !matches!(open, Open::Job | Open::Blob) {
+        if !matches!(open, Open::Job | Open::Blob | Open::Pieces) {
             tx.flush()
                 .await
                 .map_err(|error| Error::Lost(error.to_string()))?;
@@ -299,6 +299,7 @@ fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
     use Role::{Agent, Controller};
     match (opener, other, open) {
         (Agent, Controller, Open::Session | Open::Blob | Open::ModelKey) => Some(Direction::Both),
+        (Agent, Controller | Agent, Open::Pieces) => Some(Direction::Both),
         (Controller, Agent, Open::Job | Open::Resume | Open::Recall | Open::Logs)
         | (
             Controller,

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::connection::Connection;
 use super::refusal::{Kind, Refusals};
 use super::registry::Registry;
-use super::{ConnectError, Profile, Receiver, Sender, code, settings};
+use super::{ConnectError, Profile, Receiver, Sender, bulk, code, settings};
 use crate::id::{ClusterId, Identity, NodeId, Role};
 use crate::tls::{NodeTls, Revocation, identity_of_peer};
 use crate::wire::handshake::{Hello, Welcome};
@@ -66,6 +66,23 @@ impl Drop for Inner {
 impl Endpoint {
     /// Binds a UDP socket and starts to accept connections. Needs a tokio runtime.
     pub fn bind(addr: SocketAddr, tls: &NodeTls) -> anyhow::Result<Self> {
+        Self::bind_with(addr, tls, Arc::new(Registry::new(tls.clone())), false)
+    }
+
+    /// Binds another port, for model files. It shares this endpoint's revocations, and is the only
+    /// kind on which an agent can accept other agents.
+    pub fn for_files(&self, port: u16, between_agents: bool) -> anyhow::Result<Self> {
+        let _threads = bulk::runtime().enter();
+        let addr = SocketAddr::new(self.0.local.ip(), port);
+        Self::bind_with(addr, &self.0.tls, self.0.registry.clone(), between_agents)
+    }
+
+    fn bind_with(
+        addr: SocketAddr,
+        tls: &NodeTls,
+        registry: Arc<Registry>,
+        between_agents: bool,
+    ) -> anyhow::Result<Self> {
         let socket = std::net::UdpSocket::bind(addr)
             .with_context(|| format!("bind the UDP address {addr}"))?;
         settings::enlarge(&socket);
@@ -76,9 +93,9 @@ impl Endpoint {
         let local = quinn.local_addr().context("ask for the bound address")?;
         let refusals = Arc::new(Refusals::default());
         let (accepting, accepted) = mpsc::channel(ACCEPTED);
-        let registry = Arc::new(Registry::new(tls.clone()));
         let answerer = Answerer {
             own: tls.identity().clone(),
+            between_agents,
             refusals: refusals.clone(),
             registry: registry.clone(),
         };
@@ -121,11 +138,10 @@ impl Endpoint {
         let unreachable = |reason: String| ConnectError::Unreachable { addr, reason };
         let config = settings::client(&self.0.tls, Some(role), node, profile)
             .map_err(|error| unreachable(format!("{error:#}")))?;
-        let connecting = self
-            .0
-            .quinn
-            .connect_with(config, addr, SERVER_NAME)
-            .map_err(|error| unreachable(error.to_string()))?;
+        let connecting = bulk::drive_if(profile == Profile::Bulk, || {
+            self.0.quinn.connect_with(config, addr, SERVER_NAME)
+        })
+        .map_err(|error| unreachable(error.to_string()))?;
         let dialled = timeout(HANDSHAKE, self.greet(addr, connecting))
             .await
             .unwrap_or_else(|_| Err(unreachable("no answer in time".into())));
@@ -317,6 +333,7 @@ struct Refused {
 
 struct Answerer {
     own: Identity,
+    between_agents: bool,
     refusals: Arc<Refusals>,
     registry: Arc<Registry>,
 }
@@ -351,7 +368,9 @@ impl Answerer {
     }
 
     async fn shake(&self, incoming: quinn::Incoming) -> Result<Connection, Failed> {
-        let quinn = incoming.await.map_err(|error| match &error {
+        let is_bulk = bulk::is_marked(&incoming.orig_dst_cid());
+        let accepting = bulk::drive_if(is_bulk, || incoming.into_future());
+        let quinn = accepting.await.map_err(|error| match &error {
             ConnectionError::TransportError(e) if is_tls(e.code) => {
                 let (kind, reason) = (Kind::Certificate, clip(&e.reason));
                 Failed::Refused(Refused {
@@ -372,7 +391,7 @@ impl Answerer {
         let (mut tx, mut rx) = (Sender::new(tx), Receiver::new(rx));
         let node = Some(peer.node.clone());
         let verdict = match rx.expect::<Hello>().await {
-            Ok(hello) => negotiate(&self.own, &peer, &hello, LEVELS),
+            Ok(hello) => negotiate(&self.own, &peer, &hello, LEVELS, self.between_agents),
             Err(error) if error.is_lost() => return Err(Failed::Gone(error.to_string())),
             Err(error) => Err((Kind::Hello, error.to_string())),
         };
@@ -386,6 +405,9 @@ impl Answerer {
                     .await
                     .map_err(|error| Failed::Gone(error.to_string()))?;
                 super::finish(&mut tx);
+                if is_bulk {
+                    bulk::runtime().spawn(bulk::yield_to_others(quinn.clone()));
+                }
                 let connection =
                     Connection::new(quinn, peer, schema, self.own.role, self.refusals.clone());
                 Ok(self.registry.add(connection))
@@ -409,6 +431,7 @@ fn negotiate(
     peer: &Identity,
     hello: &Hello,
     schemas: RangeInclusive<u16>,
+    between_agents: bool,
 ) -> Result<u16, (Kind, String)> {
     if hello.cluster != own.cluster {
         return Err((
@@ -419,8 +442,11 @@ fn negotiate(
             ),
         ));
     }
-    if (peer.role, own.role) == (Role::Agent, Role::Agent) {
-        return Err((Kind::Role, "agents do not talk to agents".into()));
+    if (peer.role, own.role) == (Role::Agent, Role::Agent) && !between_agents {
+        return Err((
+            Kind::Role,
+            "agents do not talk to agents on this port".into(),
+        ));
     }
     let (oldest, newest) = (
         *schemas.start().max(&hello.schema_min),
@@ -470,7 +496,7 @@ mod tests {
         };
         let own = "izar://dev/local/agent/a1".parse().unwrap();
         let verdict =
-            negotiate(&own, &peer.parse().unwrap(), &hello, 3..=5).map_err(|(kind, _)| kind);
+            negotiate(&own, &peer.parse().unwrap(), &hello, 3..=5, false).map_err(|(kind, _)| kind);
         assert_eq!(verdict, expected, "{peer} {hello:?}");
     }
 

@@ -9,7 +9,7 @@ use quinn::{
     TransportConfig,
 };
 
-use super::Profile;
+use super::{Profile, bulk};
 use crate::id::{NodeId, Role};
 use crate::tls::NodeTls;
 
@@ -84,9 +84,13 @@ pub(super) fn client(
     let (idle, keep_alive) = match profile {
         Profile::Raft => (Duration::from_secs(3), Duration::from_millis(500)),
         Profile::Requests => (Duration::from_secs(5), Duration::from_secs(1)),
+        Profile::Bulk => (ACCEPTED_IDLE, Duration::from_secs(1)),
     };
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(transport(idle, Some(keep_alive)));
+    if profile == Profile::Bulk {
+        config.initial_dst_cid_provider(Arc::new(bulk::marked_id));
+    }
     Ok(config)
 }
 

@@ -75,6 +75,8 @@ pub enum Open {
     ModelKey,
     /// Controller to agent, bidirectional: a worker's last lines (`wire::logs`).
     Logs,
+    /// Agent to a controller or an agent, bidirectional: pieces of model files (`izar-spread`).
+    Pieces,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;

@@ -28,6 +28,8 @@ spec:
           {{- include "izar.container" . | nindent 10 }}
           args: [agent]
           env: {{- include "izar.env" . | nindent 12 }}
+          ports:
+            - {name: spread, containerPort: 7444, protocol: UDP}
           startupProbe:
             exec: {command: [izar-container, alive]}
             periodSeconds: 2

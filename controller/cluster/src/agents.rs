@@ -18,6 +18,7 @@ use izar_consensus::raft::Raft;
 use izar_scheduler::fleet::{Fleet, Unsized};
 use izar_scheduler::queue::Room;
 use izar_sizing::Footprint;
+use izar_spread::Seed;
 use izar_state::repairs::OpenRepair;
 use izar_state::{Config, Deployment, Model};
 use tokio::net::TcpListener;
@@ -54,6 +55,7 @@ pub struct Agents {
 struct Inner {
     raft: Raft,
     store: Store,
+    seed: Arc<Seed>,
     keyring: Keyring,
     roster: Arc<Roster>,
     tripwires: Arc<Tripwires>,
@@ -83,6 +85,7 @@ impl Agents {
         let tripwires = Arc::new(Tripwires::default());
         let inner = Inner {
             raft,
+            seed: Seed::new(store.clone()),
             store,
             keyring,
             roster,

@@ -324,10 +324,15 @@ impl Catalog {
         address: SocketAddr,
         file: &File,
     ) -> Result<(), String> {
-        let connecting =
-            self.0
-                .endpoint
-                .connect(address, Role::Controller, Some(node), Profile::Requests);
+        let profile = if izar_spread::is_spread(file.bytes) {
+            Profile::Bulk
+        } else {
+            Profile::Requests
+        };
+        let connecting = self
+            .0
+            .endpoint
+            .connect(address, Role::Controller, Some(node), profile);
         let connection: quic::Connection = connecting.await.map_err(|e| e.to_string())?;
         let result = blob::fetch(&connection, file, &self.0.store, |_| ()).await;
         connection.close("done");

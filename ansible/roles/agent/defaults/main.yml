@@ -10,7 +10,7 @@ agent_settings: {}
 # agent_settings: {gpu: {mode: act}} (docs/gpus.md).
 # Its earlier name, agent_remediation, still works.
 agent_gpu_repair: "{{ agent_remediation | default(false) }}"
-# Networks of the controllers. Default: those in the unit, which are all private networks.
+# Networks of the controllers and the other agents. Default: those in the unit, which are all private networks.
 agent_networks: []
 # A directory for model files, as in /srv/models. Empty: they are in the data directory.
 agent_models_dir: ""

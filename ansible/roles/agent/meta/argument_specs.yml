@@ -31,7 +31,7 @@ argument_specs:
       agent_networks:
         type: list
         elements: str
-        description: Networks of the controllers; others are blocked.
+        description: Networks of the controllers and the other agents; others are blocked.
       agent_within_s:
         type: int
         description: Seconds for running answers to finish before they move to other agents.

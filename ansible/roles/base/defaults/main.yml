@@ -6,5 +6,5 @@ base_free_mib: 2048
 base_clock_s: 10
 # Whether to refuse hosts that run another version (site.yml does, upgrade.yml does not).
 base_same_version: true
-# Whether to check that the other hosts reach a new controller's ports.
+# Whether to check that the other hosts reach a new controller's ports, and that agents reach each other.
 base_check_firewall: true

@@ -1,4 +1,4 @@
-"""Finds out whether firewalls let traffic reach a server on which no controller runs yet.
+"""Finds out whether firewalls let traffic reach a server on which no controller runs yet, or a running agent.
 
     reach.py listen PORT...    answers in the background, and prints the id of that process
     reach.py try PORT...       prints the ports that do not answer
@@ -19,6 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 LISTEN_S = 300
 ATTEMPTS = 3
 ATTEMPT_S = 2
+# A QUIC packet of a reserved version, which a daemon answers with its own versions.
+PROBE = b"\xc0\x1a\x2a\x3a\x4a\x08".ljust(1200, b"\0")
 
 
 class Port:
@@ -74,7 +76,7 @@ def answers(text: str) -> bool:
                 client.settimeout(ATTEMPT_S)
                 client.connect(port.address)
                 if not port.is_tcp:
-                    client.send(b"?")
+                    client.send(PROBE)
                     client.recv(1)
                 return True
     return False

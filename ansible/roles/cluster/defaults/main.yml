@@ -8,6 +8,8 @@ cluster_address: "{{ ansible_host | default(inventory_hostname) }}"
 cluster_quic_port: 7400
 # The controllers' UDP port for the other site, if there is one.
 cluster_partner_port: 7401
+# The agents' UDP port, on which they pass model files on to each other.
+cluster_spread_port: 7402
 
 # The unpacked release on the control node, from which this playbook runs. It provides the PKI tools and unit files.
 cluster_files: "{{ playbook_dir | dirname | dirname }}"

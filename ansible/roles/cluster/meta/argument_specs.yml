@@ -24,6 +24,9 @@ argument_specs:
       cluster_partner_port:
         type: int
         description: The controllers' UDP port for the other site.
+      cluster_spread_port:
+        type: int
+        description: The agents' UDP port for each other.
       cluster_files:
         type: path
         description: The release, unpacked on the control node.

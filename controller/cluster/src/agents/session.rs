@@ -17,7 +17,7 @@ use super::assignment::assignment;
 use super::tripwire::Tripwire;
 use super::{Agents, Inner, keys};
 
-/// Files that one agent may fetch from this controller at once; further requests wait. An agent
+/// Whole files that an agent may fetch from here at once; further requests wait. An agent
 /// fetches one file at a time, and the second place is for a request that it has just given up.
 const BLOBS_PER_AGENT: usize = 2;
 
@@ -66,6 +66,7 @@ pub(super) async fn serve(agents: &Agents, connection: Connection) {
                     }
                 });
             }
+            Ok((Open::Pieces, tx, rx)) => agents.inner.seed.serve(&connection, tx, rx),
             Ok((Open::ModelKey, tx, rx)) => {
                 let (inner, agent) = (agents.inner.clone(), agent.clone());
                 agents.inner.tasks.spawn(async move {

@@ -1,0 +1,95 @@
+//! Keeps large transfers from delaying Raft and answers, although they share a port and a link.
+//!
+//! Both ends drive a bulk connection on threads of low priority. The accepting end must decide that
+//! before the handshake, so the dialling end marks its first connection id. The mark grants nothing,
+//! and version 0.1.0 ignores it. A bulk connection also sends less as soon as packets queue on the
+//! way, whereas an ordinary one fills the queue until packets are lost.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use quinn::ConnectionId;
+use tokio::runtime::{Builder, Handle, Runtime};
+
+const MARK: &[u8] = b"bulk";
+/// A quarter of the cores, up to this many, encrypt and send.
+const THREADS: usize = 8;
+/// The most time that packets should spend in queues.
+const QUEUE_DELAY: Duration = Duration::from_millis(5);
+/// How often the window is adjusted, unless a round trip takes longer.
+const ADJUST_EVERY: Duration = Duration::from_millis(20);
+/// Limits of unacknowledged bytes. The lower one keeps a transfer going on a link that others fill.
+const WINDOW_MIN: u64 = 16 << 10;
+const WINDOW_MAX: u64 = 16 << 20;
+
+/// The threads for large transfers, including blocking ones. They start at the first call.
+pub fn runtime() -> &'static Handle {
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        Builder::new_multi_thread()
+            .worker_threads((cores / 4).clamp(1, THREADS))
+            .thread_name("bulk")
+            .on_thread_start(crate::priority::lower)
+            .enable_all()
+            .build()
+            .expect("the process may start threads")
+    });
+    RUNTIME.handle()
+}
+
+/// Starts a connection. quinn drives it on the runtime that is current at this moment.
+pub(super) fn drive_if<T>(is_bulk: bool, start: impl FnOnce() -> T) -> T {
+    let _threads = is_bulk.then(|| runtime().enter());
+    start()
+}
+
+pub(super) fn marked_id() -> ConnectionId {
+    ConnectionId::new(&[MARK, &rand::random::<[u8; 16]>()].concat())
+}
+
+pub(super) fn is_marked(id: &ConnectionId) -> bool {
+    id.starts_with(MARK)
+}
+
+/// Adjusts how much a connection may send ahead, until the peer closes it or is gone.
+pub(super) async fn yield_to_others(connection: quinn::Connection) {
+    let mut window = WINDOW_MIN;
+    let mut shortest = connection.rtt();
+    let mut sent = 0;
+    while connection.close_reason().is_none() {
+        connection.set_send_window(window);
+        tokio::time::sleep(connection.rtt().max(ADJUST_EVERY)).await;
+
+        let stats = connection.stats();
+        shortest = shortest.min(stats.path.rtt);
+        // A window that was not used says nothing about the link.
+        if stats.udp_tx.bytes - sent >= window {
+            window = next_window(window, shortest, stats.path.rtt);
+            sent = stats.udp_tx.bytes;
+        }
+    }
+}
+
+/// The window with which a round trip would take `QUEUE_DELAY` longer than the shortest one.
+fn next_window(window: u64, shortest: Duration, rtt: Duration) -> u64 {
+    let factor = (shortest + QUEUE_DELAY).div_duration_f64(rtt);
+    ((window as f64 * factor.clamp(0.5, 2.0)) as u64).clamp(WINDOW_MIN, WINDOW_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_fills_the_link_but_not_its_queue() {
+        for (bytes_per_s, base_us) in [(12.5e6, 200), (1.25e9, 100), (125e6, 30_000)] {
+            let base = Duration::from_micros(base_us);
+            let rtt = |window| base.max(Duration::from_secs_f64(window as f64 / bytes_per_s));
+            for first in [WINDOW_MIN, WINDOW_MAX] {
+                let window = (0..50).fold(first, |now, _| next_window(now, base, rtt(now)));
+                let queued = rtt(window) - base;
+                assert!(queued > Duration::ZERO && queued < 2 * QUEUE_DELAY);
+            }
+        }
+    }
+}

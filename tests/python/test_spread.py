@@ -1,0 +1,43 @@
+"""A large model file reaches a second agent from the first one, and stays encrypted."""
+
+import hashlib
+import json
+import shutil
+import struct
+
+from cluster import ROOT, Cluster, until
+
+PADDING = b"patient!" * (600 << 10)
+
+
+class Spread(Cluster):
+    OPTIONS = "--controllers 1 --agents 2"
+
+    def write_model(self):
+        """The tiny model with an unused tensor, which makes it large enough to travel in pieces."""
+        path = shutil.copytree(ROOT / "tests/golden/llama", self.folder / "large") / "model.safetensors"
+        tiny = path.read_bytes()
+        start = 8 + struct.unpack_from("<Q", tiny)[0]
+        data = tiny[start:]
+        padding = {"dtype": "F16", "shape": [len(PADDING) // 2], "data_offsets": [len(data), len(data) + len(PADDING)]}
+        header = json.dumps(json.loads(tiny[8:start]) | {"padding": padding}).encode()
+        header += b" " * (-len(header) % 8)
+        path.write_bytes(struct.pack("<Q", len(header)) + header + data + PADDING)
+        return path.parent
+
+    def test_an_agent_passes_on_encrypted_weights(self):
+        self.izar(f"models import {self.write_model()} --name large --encrypt")
+        self.serve("large", "large", "--replicas 1 --cache-mib 8")
+        # The controller keeps the hashes of the pieces, but can no longer send any.
+        (hashes,) = self.folder.glob("cluster/c1/data/blobs/*.pieces")
+        hashes.with_suffix("").write_bytes(b"")
+
+        self.izar("models deploy large --name large --replicas 2 --cache-mib 8")
+        until(
+            lambda: any(one["name"] == "large" and one["ready"] == 2 for one in self.izar("models list")["deployments"])
+        )
+        for agent in ("a1", "a2"):
+            stored = (self.folder / f"cluster/{agent}/data/blobs/{hashes.stem}").read_bytes()
+            self.assertEqual(hashlib.sha256(stored).hexdigest(), hashes.stem)
+            self.assertEqual(stored.count(b"patient!"), 0)
+        until(hashes.with_suffix(".damaged").exists)
