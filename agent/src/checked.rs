@@ -29,12 +29,8 @@ pub fn checked(config: Config) -> Checked {
         reason,
     };
     let unusable = daemon::unusable(&config);
-    let Config {
-        data_dir,
-        tls,
-        controllers,
-        ..
-    } = config;
+    let controllers = config.known_controllers().current();
+    let Config { data_dir, tls, .. } = config;
     Checked {
         identity: identity.to_string(),
         data_dir,

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use izar_common::controllers::Known;
 use izar_common::health::gpu::GPUS;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::{config, tls};
@@ -265,6 +266,11 @@ impl Config {
             .check()
             .map_err(|error| anyhow::anyhow!("gpu.limits.{error}"))?;
         Ok(())
+    }
+
+    /// The configured controllers, and those that an earlier process has learned of.
+    pub fn known_controllers(&self) -> Known {
+        Known::open(&self.controllers, self.data_dir.join("controllers.json"))
     }
 
     /// The address of the agent's own UDP socket: any free port, on loopback if all controllers are

@@ -72,6 +72,7 @@ impl Daemon {
         );
         let store = blob::Store::for_models(models, SHARED_LOG_MIB, 0)?;
         let endpoint = Arc::new(quic::Endpoint::bind(config.bind(), &node_tls)?);
+        let controllers = config.known_controllers();
         let facts = Facts::of_this_machine(config.labels.clone());
         let exe = std::env::current_exe().context("find this program's own file")?;
 
@@ -115,7 +116,7 @@ impl Daemon {
         let cards = tokio::sync::watch::Sender::new(None);
         let link = Link::start(
             endpoint.clone(),
-            &config.controllers,
+            controllers.clone(),
             workers.clone(),
             sources,
             facts,
@@ -146,7 +147,6 @@ impl Daemon {
         ));
         watches.spawn(sweep::run(workers.assignments(), store));
         if service::is_managed() {
-            let controllers = config.controllers.len();
             watches.spawn(status::report(
                 link.sessions(),
                 controllers,

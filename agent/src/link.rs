@@ -4,14 +4,15 @@
 //! The agent reopens a lost session, with growing waits. It treats all controllers alike: each gets
 //! the same reports, and the newest assignment counts, no matter which of them sent it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_common::controllers::Known;
 use izar_common::disk;
 use izar_common::health::{Machine, Report};
-use izar_common::id::{Role, WorkerId};
+use izar_common::id::{NodeId, Role, WorkerId};
 use izar_common::prefix::Sketch;
 use izar_common::quic::{Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::tls::Certificates;
@@ -155,13 +156,16 @@ struct Parts {
     jobs: TaskTracker,
     /// The number of open sessions.
     sessions: watch::Sender<usize>,
+    controllers: Known,
+    /// The controllers that have a session. One may be known under several addresses.
+    linked: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl Link {
     /// Opens a session with each controller, and reopens it whenever it is lost.
     pub fn start(
         endpoint: Arc<Endpoint>,
-        controllers: &[SocketAddr],
+        controllers: Known,
         workers: Workers,
         sources: Sources,
         facts: Facts,
@@ -184,6 +188,8 @@ impl Link {
             tasks: tasks.clone(),
             jobs: jobs.clone(),
             sessions: sessions_tx,
+            controllers,
+            linked: watch::Sender::default(),
         });
         tasks.spawn(
             stop.clone()
@@ -192,9 +198,7 @@ impl Link {
                     parts.pixels.clone().expire(),
                 )),
         );
-        for controller in controllers {
-            tasks.spawn(keep(parts.clone(), *controller));
-        }
+        tasks.spawn(stop.clone().run_until_cancelled_owned(keep_all(parts)));
         Self {
             stop,
             tasks,
@@ -223,11 +227,21 @@ impl Link {
     }
 }
 
-/// Keeps the session with one controller.
+/// Keeps a session with each controller, as they come and go.
+async fn keep_all(parts: Arc<Parts>) {
+    let dial = |address| {
+        // In a task of its own, so that it closes its session when the agent stops.
+        let keeping = parts.tasks.spawn(keep(parts.clone(), address));
+        async move { drop(keeping.await) }
+    };
+    parts.controllers.follow(dial).await;
+}
+
+/// Keeps the session with the controller at one address, while that is wanted.
 async fn keep(parts: Arc<Parts>, controller: SocketAddr) {
     let mut backoff = Backoff::new(DIAL_FIRST, DIAL_MOST);
     let mut logged_down = false;
-    loop {
+    while parts.controllers.wanted().contains(&controller) {
         let dialled = parts
             .endpoint
             .connect(controller, Role::Controller, None, Profile::Requests);
@@ -237,12 +251,23 @@ async fn keep(parts: Arc<Parts>, controller: SocketAddr) {
                 logged_down = false;
                 let opened = Instant::now();
                 let node = connection.peer().node.clone();
+                if !parts
+                    .linked
+                    .send_if_modified(|linked| linked.insert(node.clone()))
+                {
+                    connection.close("there is a session at another address");
+                    let mut linked = parts.linked.subscribe();
+                    let ended = linked.wait_for(|linked| !linked.contains(&node));
+                    parts.stop.run_until_cancelled(ended).await;
+                    continue;
+                }
                 log::info!(controller:% = node, address:% = controller; "session opened");
                 parts.sources.add(controller, connection.clone());
                 parts.sessions.send_modify(|sessions| *sessions += 1);
                 let ended = session(&parts, &connection).await;
                 parts.sessions.send_modify(|sessions| *sessions -= 1);
                 parts.sources.remove(controller);
+                parts.linked.send_if_modified(|linked| linked.remove(&node));
                 // A controller that refuses this agent ends each session at once.
                 if opened.elapsed() >= REPORT_EVERY {
                     backoff.reset();
@@ -398,6 +423,7 @@ async fn take_messages(
     mut rx: Receiver,
 ) -> Result<(), wire::Error> {
     let mut tripwire = JoinSet::new();
+    let mut removal = JoinSet::new();
     while let Some(message) = rx.next().await? {
         match message {
             Down::Assignment(assignment) => {
@@ -415,10 +441,30 @@ async fn take_messages(
                     words,
                 ));
             }
+            Down::Controllers(Tagged(list)) => {
+                let life = list.life;
+                parts.controllers.learn(list);
+                if removal.is_empty() {
+                    removal.spawn(close_when_removed(
+                        parts.controllers.clone(),
+                        connection.clone(),
+                        life,
+                    ));
+                }
+            }
             Down::Revoked(revocations) => parts.endpoint.revoke(revocations),
         }
     }
     Ok(())
+}
+
+/// Takes no more jobs from a removed controller, which may be cut off and not know that.
+async fn close_when_removed(controllers: Known, connection: Connection, life: u64) {
+    let mut lists = controllers.changes();
+    while !controllers.is_removed(&connection.peer().node, life) {
+        let _ = lists.changed().await;
+    }
+    connection.close("this controller was removed from its site");
 }
 
 /// Keeps a TCP connection open to a controller. The kernel closes it the moment this process dies,

@@ -1,8 +1,8 @@
-# Adds an agent, or replaces a lost agent or controller with a new server: -e node=NAME, as in the inventory.
+# Adds an agent or a controller, or replaces a lost one with a new server: -e node=NAME, as in the inventory.
 #
-# A new server for a lost controller keeps its name, number and address, and starts with an empty disk. It copies the state
-# from the leader, for which every other controller of the site must run. A site cannot get more controllers than it
-# started with. The rest of the cluster is not touched.
+# A controller starts with an empty disk, and copies the state from the leader, for which every other controller of the site
+# must run. To add two, put both into the inventory and run this for each. The other hosts are not touched; site.yml updates
+# their configuration afterwards.
 ---
 - name: Check that the node can be added
   hosts: localhost
@@ -65,12 +65,26 @@
     - role: pki
       vars:
         pki_role: controller
-    - role: controller
   tasks:
+    - name: Make it a member of its site
+      ansible.builtin.include_role:
+        name: controller
+        tasks_from: join
+    - name: Start it
+      ansible.builtin.include_role:
+        name: controller
     - name: Wait until it is ready
       ansible.builtin.include_role:
         name: controller
         tasks_from: gate
+      when: not ansible_check_mode
+    - name: Wait until it votes
+      ansible.builtin.command: izar --json controllers list
+      register: node_members
+      changed_when: false
+      until: node_members.rc == 0 and 'joining' not in (node_members.stdout | from_json).controllers | map(attribute='stage')
+      retries: 60
+      delay: 1
       when: not ansible_check_mode
 
 - name: Install an agent

@@ -1,25 +1,28 @@
-# Removes an agent for good: -e node=NAME. The agent is drained and stopped, and its keys and data are deleted; its programs
-# stay. Delete it from the inventory afterwards.
+# Removes an agent or a controller for good: -e node=NAME. It is drained and stopped, and its keys and data are deleted; its
+# programs stay. Delete it from the inventory afterwards, and after a controller, run site.yml.
 #
-# Controllers cannot be removed yet.
+# A controller also needs -e remove_controller=true. If its server is lost, run `izar controllers remove` instead.
 ---
 - name: Check that the node can be removed
   hosts: localhost
   gather_facts: false
   tasks:
-    - name: Check that it is an agent
+    - name: Check that it is in the inventory
       ansible.builtin.assert:
         that:
           - node is defined
-          - node in groups['agents'] | default([])
-          - node not in groups['controllers'] | default([])
+          - node in groups['agents'] | default([]) + groups['controllers'] | default([])
         fail_msg: >-
-          -e node={{ node | default('NAME') }}: it must be in the inventory's group agents, and not in controllers;
-          a site's controllers cannot be removed, only replaced (add_node.yml)
+          -e node={{ node | default('NAME') }}: it must be in the inventory, in the group agents or controllers
+        quiet: true
+    - name: Check that a controller is meant
+      ansible.builtin.assert:
+        that: node not in groups['controllers'] | default([]) or remove_controller | default(false) | bool
+        fail_msg: "{{ node }} is a controller; to remove it and delete its data, add -e remove_controller=true"
         quiet: true
 
 - name: Remove the agent
-  hosts: "{{ node | default('none') }}"
+  hosts: "{{ node | default('none') }}:&agents"
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -35,4 +38,15 @@
     - name: Delete what belongs to it
       ansible.builtin.include_role:
         name: agent
+        tasks_from: remove
+
+- name: Remove the controller
+  hosts: "{{ node | default('none') }}:&controllers"
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Take it out of its site, and delete what belongs to it
+      ansible.builtin.include_role:
+        name: controller
         tasks_from: remove

@@ -13,6 +13,7 @@ mod credential;
 mod damage;
 mod machine;
 mod master_key;
+mod members;
 mod reader;
 mod secrecy;
 mod separation;

@@ -15,6 +15,7 @@ mod bundle;
 mod cache;
 mod chat;
 mod common;
+mod controllers;
 mod dev;
 mod doctor;
 mod drain;
@@ -106,6 +107,9 @@ enum Command {
     /// Download, import and deploy models
     #[command(subcommand)]
     Models(models::Command),
+    /// List, add, move and remove controllers
+    #[command(subcommand)]
+    Controllers(controllers::Command),
     /// List, cordon and drain agents
     #[command(subcommand)]
     Agents(listings::Agents),
@@ -256,6 +260,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Acts(options) => acts::list(options, &common).await,
             Command::Audit(command) => audit::run(command, &common).await,
             Command::Models(command) => models::run(command, &common).await,
+            Command::Controllers(command) => controllers::run(command, &common).await,
             Command::Agents(command) => listings::agents(command, &common).await,
             Command::Gpus(command) => gpus::run(command, &common).await,
             Command::Requests(command) => listings::requests(command, &common).await,

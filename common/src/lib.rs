@@ -12,6 +12,7 @@
 //! - `config`, `logging`, `events`: configuration files and logs.
 //! - `service`, `vitals`, `disk`, `secrecy`: running under systemd, detecting hanging loops and full
 //!   disks, keeping memory private.
+//! - `controllers`: follows the addresses of a site's controllers.
 //! - `priority`: threads that give way to requests.
 #![forbid(unsafe_code)]
 
@@ -20,6 +21,7 @@ pub mod chat;
 pub mod checked;
 pub mod clock;
 pub mod config;
+pub mod controllers;
 pub mod disk;
 pub mod draft;
 pub mod engines;

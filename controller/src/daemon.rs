@@ -38,7 +38,7 @@ use izar_consensus::backup::{erasures, receipt};
 use izar_consensus::mend::Mender;
 use izar_consensus::raft::{self, Raft};
 use izar_consensus::rejoin::{self, Giver};
-use izar_consensus::{migrate, scrub};
+use izar_consensus::{members, migrate, scrub};
 use izar_gateway::Gateway;
 use izar_inference::Inference;
 use izar_inference::cache::Cache;
@@ -177,11 +177,17 @@ impl Daemon {
             None => Sites::alone(raft.clone()),
         };
         background(Box::pin(sites.clone().run()));
+        background(Box::pin(members::complete_changes(raft.clone())));
+        background(Box::pin(members::news::run(
+            raft.clone(),
+            options.clone(),
+            endpoint.clone(),
+            master_key.clone(),
+        )));
         let mender = Mender {
             raft: raft.clone(),
             endpoint: endpoint.clone(),
             key: master_key.clone(),
-            members: options.members.clone(),
         };
         background(Box::pin(mender.run()));
         let scrubbed = raft.clone();
@@ -200,12 +206,12 @@ impl Daemon {
         let agents = Agents::start(raft.clone(), store.clone(), keyring.clone());
         let upgrade = Upgrade::new(&options, raft.clone(), agents.clone());
         background(Box::pin(upgrade.clone().run()));
-        let others = config.others();
+        let group = raft.clone();
         let catalog = Catalog::start(
             raft.config(),
             store.clone(),
             endpoint.clone(),
-            others,
+            move || group.others(),
             config.partner.as_ref().map(|_| sites.clone()),
             &links,
             links_end.clone(),
@@ -291,7 +297,7 @@ impl Daemon {
             cluster: config.cluster.clone(),
             one: Arc::new(Semaphore::new(1)),
         };
-        let leaving = Leaving::new(raft.clone(), endpoint.clone(), config.others());
+        let leaving = Leaving::new(raft.clone(), endpoint.clone());
         let peers = Peers {
             driver: driver.clone(),
             store: store.clone(),
@@ -354,9 +360,7 @@ impl Daemon {
                     .plaintext
                     .map(|address| format!("http://{address}")),
             },
-            members: members(&config),
             roles: config.admin.roles.clone(),
-            others: config.others(),
         });
         let serving = TaskTracker::new();
         let admin = match admin {
@@ -394,10 +398,10 @@ impl Daemon {
         }
         background(Box::pin(close_orphans(raft.clone())));
         background(Box::pin(expiry::run(raft.clone())));
-        let trail = audit::fetch::run(raft.on_disk(), endpoint.clone(), config.others());
+        let trail = audit::fetch::run(raft.clone(), endpoint.clone());
         background(Box::pin(trail));
         measured::comparison(&metrics, monitor.snapshots());
-        background(Box::pin(monitor.run(endpoint.clone(), config.others())));
+        background(Box::pin(monitor.run(endpoint.clone())));
         background(Box::pin(alerts.run()));
         let (dates, disk_of) = (certificates.clone(), config.data_dir.clone());
         measured::machine(&metrics, certificates.clone(), seen.clone());
@@ -405,10 +409,10 @@ impl Daemon {
         measured::fall_backs(&metrics, agents.clone());
         sites.measure(&metrics);
         measured::clock(&metrics, raft.state().clone(), ahead_ms.clone());
-        let (staying, asking, others) = (leaving.clone(), endpoint.clone(), config.others());
+        let (staying, asking, group) = (leaving.clone(), endpoint.clone(), raft.clone());
         background(Box::pin(async move { staying.watch().await }));
         background(Box::pin(async move {
-            peers::watch_clocks(&asking, &others, &ahead_ms, &clock).await
+            peers::watch_clocks(&asking, &group, &ahead_ms, &clock).await
         }));
         background(Box::pin(async move { dates.watch_dates().await }));
         background(Box::pin(async move { disk::watch(&disk_of, &seen).await }));
@@ -450,6 +454,18 @@ impl Daemon {
         let options = self.options.clone();
         self.stop().await;
         raft::rebuild::set_behind(&options)
+    }
+
+    /// Resolves when this controller was removed from its site.
+    pub async fn removed(&self) {
+        members::removed(&self.raft).await;
+    }
+
+    /// Stops for good.
+    pub async fn stop_removed(self) -> anyhow::Result<()> {
+        let noted = members::note_removal(&self.options).await;
+        self.stop().await;
+        noted.context("record the removal in the data directory")
     }
 
     /// Hands over leadership and clients, gives running requests time to finish, then closes
@@ -556,15 +572,6 @@ fn check_identity(config: &Config, tls: &tls::NodeTls) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn members(config: &Config) -> Vec<izar_admin_types::Member> {
-    let view = |m: &izar_config::Member| izar_admin_types::Member {
-        node: m.node.clone(),
-        address: m.address.to_string(),
-        program: None,
-    };
-    config.members.iter().map(view).collect()
-}
-
 /// Binds an address without listening on it, so that clients use another controller until this one
 /// is ready.
 fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpSocket> {
@@ -647,6 +654,7 @@ impl Peers {
                         let served = match open {
                             Open::Explain => control::explain::serve(&peers.inference, sender, receiver).await,
                             Open::Rejoin => peers.giver.serve(&peer, sender, receiver).await,
+                            Open::Members => members::news::serve(&peers.giver.raft, &peers.giver.key, sender, receiver).await,
                             Open::Reading => peers.monitor.serve(sender).await,
                             Open::About => peers::serve(peers.leaving.presence(), sender).await,
                             _ => blob::serve_from([&peers.store, &peers.trail], sender, receiver).await,

@@ -104,6 +104,10 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
                     // systemd restarts the service after a failure, but not after a clean exit.
                     anyhow::bail!("this controller was disconnected for too long; after a restart, it takes the state from another one");
                 }
+                () = daemon.removed() => {
+                    service::stopping("removed from its site");
+                    return service::extending(daemon.stop_removed()).await;
+                }
                 _ = terminate.recv() => break,
                 _ = interrupt.recv() => break,
                 () = &mut lifeline, if arguments.stdin_lifeline => break,

@@ -24,6 +24,7 @@ use samples::{hash, job, name};
 
 mod agent;
 pub mod commands;
+pub mod members;
 pub mod samples;
 pub mod sites;
 mod spread;
@@ -146,6 +147,7 @@ fn no_message_is_without_golden_bytes() {
         "ExplainAnswer",
         "RejoinRequest",
         "RejoinAnswer",
+        "SealedMembers",
         "About",
         "ReadingAnswer",
         "BlobAnswer",
@@ -247,6 +249,7 @@ fn handshake(frames: &mut Frames) {
         Open::ModelKey => "model-key",
         Open::Logs => "logs",
         Open::Pieces => "pieces",
+        Open::Members => "members",
     };
     let (jobs, peers) = (
         [Open::Job, Open::Resume, Open::Recall],
@@ -263,6 +266,7 @@ fn handshake(frames: &mut Frames) {
         Open::ModelKey,
         Open::Logs,
         Open::Pieces,
+        Open::Members,
     ]
     .into_iter()
     .chain(jobs)
@@ -273,6 +277,11 @@ fn handshake(frames: &mut Frames) {
 }
 
 fn peer(frames: &mut Frames) {
+    frames.check(
+        "sealed-members",
+        "plain",
+        &wire::peer::SealedMembers(vec![7; 40]),
+    );
     let reading = ReadingAnswer(r#"{"running":3}"#.into());
     frames.check("reading-answer", "plain", &reading);
     let wrapped = WrappedKey {

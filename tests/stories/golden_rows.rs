@@ -24,10 +24,11 @@ use crate::golden_bytes::commands::{
     set_options, set_safeguards,
 };
 use crate::golden_bytes::hex;
+use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 42] = [
+const KINDS: [&str; 43] = [
     "head",
     "tenant",
     "project",
@@ -70,6 +71,7 @@ const KINDS: [&str; 42] = [
     "sweep",
     "walk",
     "master-keys",
+    "members",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -194,13 +196,17 @@ fn rows_of_level_2() -> Vec<Row> {
         4,
         &batch(
             &origin,
-            vec![Command::SetOptions { was, new }, set_asleep(deployment)],
+            vec![
+                Command::SetOptions { was, new },
+                set_asleep(deployment),
+                set_members(),
+            ],
         ),
     );
     rows.extend(
         state
             .rows()
-            .filter(|row| KINDS[usize::from(row.key[0])] == "asleep"),
+            .filter(|row| ["asleep", "members"].contains(&KINDS[usize::from(row.key[0])])),
     );
     rows
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use izar_common::controllers::Known;
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::service;
 use tokio::sync::watch;
@@ -13,13 +14,14 @@ use crate::worker::Workers;
 const GAP: Duration = Duration::from_secs(1);
 
 /// Updates the line until the agent stops.
-pub async fn report(mut sessions: watch::Receiver<usize>, controllers: usize, workers: Workers) {
+pub async fn report(mut sessions: watch::Receiver<usize>, controllers: Known, workers: Workers) {
     let (mut changes, mut shown) = (workers.changes(), String::new());
+    let mut lists = controllers.changes();
     loop {
         changes.mark_unchanged();
         let line = status_line(
             *sessions.borrow_and_update(),
-            controllers,
+            controllers.current().len(),
             &workers.report(),
         );
         if line != shown {
@@ -30,6 +32,7 @@ pub async fn report(mut sessions: watch::Receiver<usize>, controllers: usize, wo
         let changed = tokio::select! {
             changed = sessions.changed() => changed,
             changed = changes.changed() => changed,
+            changed = lists.changed() => changed,
         };
         if changed.is_err() {
             return;

@@ -86,7 +86,7 @@ impl Agent {
         let gpus = Gpus::start(Default::default(), dir);
         let link = Link::start(
             endpoint.clone(),
-            controllers,
+            izar_common::controllers::Known::open(controllers, dir.join("controllers.json")),
             workers.clone(),
             sources,
             facts,

@@ -89,6 +89,7 @@ async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
             findings.push(Finding::warning("peer", format!("{error:#}"), fix));
         }
     }
+    findings.extend(super::members::examine(admin).await);
     findings.extend(super::sites::examine(admin).await);
     findings.push(super::reader::examine(admin).await);
     findings.push(super::separation::examine(admin).await);

@@ -304,7 +304,13 @@ fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
         | (
             Controller,
             Controller,
-            Open::Blob | Open::Explain | Open::Rejoin | Open::About | Open::Partner | Open::Reading,
+            Open::Blob
+            | Open::Explain
+            | Open::Rejoin
+            | Open::About
+            | Open::Partner
+            | Open::Reading
+            | Open::Members,
         ) => Some(Direction::Both),
         (Controller, Controller, Open::RaftUrgent | Open::RaftBulk | Open::Propose) => {
             Some(Direction::One)

@@ -108,6 +108,8 @@ pub enum Down {
     /// All revoked certificates, which the agent must refuse. Sent first on every session, and
     /// after each change.
     Revoked(Vec<Revocation>),
+    /// The site's controllers. Sent on every session, and after each change. Level 2.
+    Controllers(Tagged<super::peer::Controllers>),
 }
 impl Wire for Down {
     const TYPE: u16 = 17;

@@ -77,6 +77,8 @@ pub enum Open {
     Logs,
     /// Agent to a controller or an agent, bidirectional: pieces of model files (`izar-spread`).
     Pieces,
+    /// Controller to controller, bidirectional: both send their lists of members (`wire::peer`).
+    Members,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;

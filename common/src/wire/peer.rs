@@ -4,6 +4,9 @@
 //! Raft's protobuf is never parsed from network or disk; `controller/raft/message` converts field
 //! by field.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 
 use super::Wire;
@@ -169,6 +172,24 @@ pub enum RejoinAnswer {
 impl Wire for RejoinAnswer {
     const TYPE: u16 = 55;
     const LIMIT: usize = 1 << 10;
+}
+
+/// The newest list of members that a controller knows, as JSON under the master key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedMembers(#[serde(with = "raw")] pub Vec<u8>);
+impl Wire for SealedMembers {
+    const TYPE: u16 = 63;
+    const LIMIT: usize = 16 << 10;
+}
+
+/// The controllers of a site, for its agents or the other site.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Controllers {
+    /// The life of the site, from 1.
+    pub life: u64,
+    /// Counts the changes in that life. While it is 0, only configured addresses are used.
+    pub version: u64,
+    pub addresses: BTreeMap<NodeId, SocketAddr>,
 }
 
 /// How long a controller intends to stay; the longest comes first.

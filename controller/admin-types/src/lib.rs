@@ -11,6 +11,7 @@ pub mod access;
 mod agents;
 pub mod alerts;
 pub mod audit;
+pub mod controllers;
 mod deployments;
 pub mod filters;
 pub mod gpus;

@@ -14,6 +14,7 @@ pub mod audit;
 pub mod backup;
 pub mod cache;
 pub mod console;
+mod controllers;
 mod deploy;
 mod download;
 mod drain;
@@ -47,7 +48,6 @@ pub mod storage;
 mod tenants;
 mod usage;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -65,7 +65,7 @@ use izar_cluster::leave::Leaving;
 use izar_cluster::rotation::Rotation;
 use izar_cluster::sites::Sites;
 use izar_cluster::upgrade::Upgrade;
-use izar_common::id::{ClusterId, NodeId};
+use izar_common::id::ClusterId;
 use izar_common::seal::{MasterKey, Pepper};
 use izar_common::{blob, quic};
 use izar_consensus::raft::Raft;
@@ -119,11 +119,8 @@ pub struct Parts {
     pub peers: Arc<quic::Endpoint>,
     /// The addresses of the API.
     pub api: view::Api,
-    pub members: Vec<view::Member>,
     /// The Unix groups that have each role; `None`: every user of the socket has all roles.
     pub roles: Option<roles::Groups>,
-    /// The other controllers and their addresses.
-    pub others: Vec<(NodeId, SocketAddr)>,
 }
 
 /// The admin API of a controller.

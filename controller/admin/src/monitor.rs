@@ -114,18 +114,24 @@ impl Monitor {
     }
 
     /// Takes snapshots for ever. Cancellation-safe.
-    pub async fn run(self, endpoint: Arc<quic::Endpoint>, others: Vec<(NodeId, SocketAddr)>) {
-        let peer = |(node, address)| Peer {
-            node,
-            address,
-            connection: None,
-        };
-        let mut peers: Vec<Peer> = others.into_iter().map(peer).collect();
+    pub async fn run(self, endpoint: Arc<quic::Endpoint>) {
+        let mut peers: Vec<Peer> = Vec::new();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last = Instant::now();
         loop {
             ticks.tick().await;
+            let others = self.parts.raft.others().into_iter();
+            let current = others.map(|(node, address)| {
+                let known = peers.iter_mut().find(|peer| peer.node == node);
+                Peer {
+                    connection: known.and_then(|peer| peer.connection.take()),
+                    node,
+                    address,
+                }
+            });
+            peers = current.collect();
+
             let (own, now, now_ms) = (self.reading(), Instant::now(), wall_ms());
             let asked = peers.iter_mut().map(|peer| peer.ask(&endpoint));
             let mut controllers: BTreeMap<_, _> =

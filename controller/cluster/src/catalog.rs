@@ -62,7 +62,8 @@ pub struct Catalog(Arc<Inner>);
 struct Inner {
     store: blob::Store,
     endpoint: Arc<Endpoint>,
-    peers: Vec<(NodeId, SocketAddr)>,
+    /// Returns the other controllers, which may change.
+    peers: Box<dyn Fn() -> Vec<(NodeId, SocketAddr)> + Send + Sync>,
     partner: Option<Sites>,
     texts: RwLock<HashMap<Hash, Arc<Text>>>,
     /// The state of each part; only its own lane changes it.
@@ -102,7 +103,7 @@ impl Catalog {
         config: watch::Receiver<Arc<Config>>,
         store: blob::Store,
         endpoint: Arc<Endpoint>,
-        peers: Vec<(NodeId, SocketAddr)>,
+        peers: impl Fn() -> Vec<(NodeId, SocketAddr)> + Send + Sync + 'static,
         partner: Option<Sites>,
         tasks: &TaskTracker,
         end: CancellationToken,
@@ -112,7 +113,7 @@ impl Catalog {
         let catalog = Self(Arc::new(Inner {
             store,
             endpoint,
-            peers,
+            peers: Box::new(peers),
             partner,
             texts,
             text_parts,
@@ -295,7 +296,7 @@ impl Catalog {
             return Ok(());
         }
         let mut reasons = Vec::new();
-        for (node, address) in &self.0.peers {
+        for (node, address) in &(self.0.peers)() {
             match self.fetch_from(node, *address, file).await {
                 Ok(()) => return Ok(()),
                 Err(reason) => reasons.push(format!("{node}: {reason}")),

@@ -6,7 +6,6 @@
 //! or the whole site stops.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +29,6 @@ pub struct Leaving {
     own: Own,
     raft: Raft,
     endpoint: Arc<Endpoint>,
-    others: Arc<[(NodeId, SocketAddr)]>,
 }
 
 /// No other controller serves clients. Contains what the others do instead, in words.
@@ -41,12 +39,11 @@ pub struct Leaving {
 pub struct LastToServe(String);
 
 impl Leaving {
-    pub fn new(raft: Raft, endpoint: Arc<Endpoint>, others: Vec<(NodeId, SocketAddr)>) -> Self {
+    pub fn new(raft: Raft, endpoint: Arc<Endpoint>) -> Self {
         Self {
             own: Own::default(),
             raft,
             endpoint,
-            others: others.into(),
         }
     }
 
@@ -122,10 +119,10 @@ impl Leaving {
     /// Asks the others what they are doing. Does not wait for those that are known to be away.
     async fn ask(&self, away: &BTreeSet<NodeId>) -> Others {
         let here: Vec<_> = self
-            .others
-            .iter()
+            .raft
+            .others()
+            .into_iter()
             .filter(|(node, _)| !away.contains(node))
-            .cloned()
             .collect();
         let peers = peers::ask_all(&self.endpoint, &here).await;
         peers

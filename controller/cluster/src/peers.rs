@@ -14,6 +14,7 @@ use izar_common::id::{NodeId, Role};
 use izar_common::quic::{self, Profile, Sender};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{About, Presence};
+use izar_consensus::raft::Raft;
 use serde::{Deserialize, Serialize};
 
 /// Longest wait for another controller, because an operator is waiting, too.
@@ -27,12 +28,13 @@ const COMPARE_EVERY: Duration = Duration::from_secs(30);
 /// requests, for example at night, this clock catches up with the last record.
 pub async fn watch_clocks(
     endpoint: &quic::Endpoint,
-    others: &[(NodeId, SocketAddr)],
+    raft: &Raft,
     ahead_ms: &AtomicU64,
     clock: &Clock,
 ) {
     loop {
-        let ahead: Vec<i64> = ask_all(endpoint, others)
+        let others = raft.others();
+        let ahead: Vec<i64> = ask_all(endpoint, &others)
             .await
             .into_iter()
             .filter_map(|peer| peer.ahead_ms)

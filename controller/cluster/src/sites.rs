@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, ensure};
 use futures_util::future;
+use izar_common::controllers::Known;
 use izar_common::id::{NodeId, SiteId};
 use izar_common::manifest::File;
 use izar_common::seal::{MasterKey, Pepper};
@@ -84,6 +85,8 @@ struct Link {
     pepper: Arc<Pepper>,
     master_key: Arc<MasterKey>,
     contacts: Contacts,
+    /// Where the partner's controllers are.
+    controllers: Known,
     informant: OnceLock<Informant>,
 }
 
@@ -150,6 +153,10 @@ impl Sites {
         tls.remember_revoked(data_dir.join("partner-revoked.json"));
         let endpoint = quic::Endpoint::bind(settings.listen, &tls).context("partner.listen")?;
         let link = Link {
+            controllers: Known::open(
+                &settings.controllers,
+                data_dir.join("partner-controllers.json"),
+            ),
             settings,
             endpoint,
             raft: raft.clone(),
@@ -168,7 +175,12 @@ impl Sites {
     /// Runs the link. Cancellation-safe.
     pub async fn run(self) {
         if let Some(link) = &self.link {
-            tokio::join!(link.keep_contact(), link.lead(), link.obey_drills());
+            tokio::join!(
+                link.dial_all(),
+                link.accept_all(),
+                link.lead(),
+                link.obey_drills()
+            );
         }
     }
 

@@ -50,7 +50,6 @@ pub struct Upgrade(Arc<Inner>);
 struct Inner {
     raft: Raft,
     agents: Agents,
-    members: Vec<NodeId>,
     data_dir: PathBuf,
     started: Instant,
     obstacles: watch::Sender<Obstacles>,
@@ -61,11 +60,9 @@ struct Inner {
 
 impl Upgrade {
     pub fn new(options: &raft::Options, raft: Raft, agents: Agents) -> Self {
-        let members = options.members.iter().map(|member| member.node.clone());
         Self(Arc::new(Inner {
             raft,
             agents,
-            members: members.collect(),
             data_dir: options.data_dir.clone(),
             started: Instant::now(),
             obstacles: watch::Sender::default(),
@@ -116,7 +113,7 @@ impl Upgrade {
 
     /// Returns once the group knows the level that this controller agrees to now.
     pub async fn report(&self) -> Result<(), Unavailable> {
-        let Inner { raft, members, .. } = &*self.0;
+        let raft = &self.0.raft;
         let mut reported = self.0.reported.lock().await;
         let stored = || {
             raft.state()
@@ -133,7 +130,7 @@ impl Upgrade {
         if stored().as_ref() != Some(&program) {
             let command = Command::ReportProgram {
                 program: program.clone(),
-                members: members.clone(),
+                members: raft.members().nodes(),
             };
             raft.propose(command).await?;
         }

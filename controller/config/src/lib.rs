@@ -1,8 +1,7 @@
 //! The controller's configuration: a TOML file that is read once, and checked completely before
 //! anything starts.
 //!
-//! `[[members]]` only matters for the first start. After that, the addresses of members are in the
-//! replicated state. Only names, addresses and key files have no default.
+//! Only names, addresses and key files have no default.
 //!
 //! Uses the crates whose settings it holds. The daemon and the offline commands of `izar` read it.
 #![forbid(unsafe_code)]
@@ -45,7 +44,8 @@ pub struct Config {
     /// This node's certificate for QUIC, issued by the cluster's CA (`izar pki issue`).
     pub tls: tls::Files,
     pub quic: Quic,
-    /// The controllers of this site, the same in every controller's configuration.
+    /// The controllers that the site starts or is restored with, the same in every file. After a change with
+    /// `izar controllers`, they only serve to find the current ones.
     pub members: Vec<Member>,
     /// The other site. Default: none.
     #[serde(default)]
@@ -316,11 +316,7 @@ impl Config {
 
     fn check(&self) -> anyhow::Result<()> {
         self.cache.check()?;
-        let count = self.members.len();
-        ensure!(
-            count == 1 || count % 2 == 1,
-            "members: {count} controllers; use 1, 3 or 5 (one more than an odd number tolerates no more failures)"
-        );
+
         for (i, a) in self.members.iter().enumerate() {
             ensure!(a.id > 0, "members: {} has id 0, but ids start at 1", a.node);
             for b in &self.members[..i] {
@@ -401,15 +397,6 @@ impl Config {
             .with_consoles(&self.console.controllers)
             .map_err(anyhow::Error::msg)
             .context("console.controllers")
-    }
-
-    /// The other controllers and their addresses.
-    pub fn others(&self) -> Vec<(NodeId, SocketAddr)> {
-        self.members
-            .iter()
-            .filter(|m| m.node != self.node)
-            .map(|m| (m.node.clone(), m.address))
-            .collect()
     }
 
     /// The settings for the Raft driver.

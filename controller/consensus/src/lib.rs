@@ -6,6 +6,7 @@
 
 pub mod backup;
 mod format0;
+pub mod members;
 pub mod mend;
 pub mod migrate;
 pub mod raft;

@@ -39,7 +39,6 @@ pub struct Mender {
     pub raft: Raft,
     pub endpoint: Arc<Endpoint>,
     pub key: Arc<MasterKey>,
-    pub members: Vec<Member>,
 }
 
 /// The texts that each member was last asked for, and when, by its number.
@@ -115,11 +114,7 @@ impl Mender {
     async fn mend(&self, asked: &mut Asked) -> (Missing, bool) {
         let mut left = missing(&self.raft).await;
         let mut all_answered = true;
-        for member in self
-            .members
-            .iter()
-            .filter(|member| member.node != self.raft.origin().node)
-        {
+        for member in &self.raft.peers() {
             let was_asked = asked.get(&member.id).is_some_and(|(texts, at)| {
                 at.elapsed() < ASK_AGAIN && left.keys().all(|id| texts.contains_key(id))
             });

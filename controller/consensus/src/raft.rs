@@ -44,6 +44,7 @@ mod purge;
 mod reads;
 pub mod rebuild;
 mod rejoining;
+pub(crate) mod roster;
 mod start;
 mod strain;
 pub mod tail;
@@ -52,6 +53,7 @@ mod writer;
 
 use izar_state::command::{Batch, Command, Origin, Rejection, Reply};
 use izar_state::level::{FIRST, Program};
+use izar_state::members::Membership;
 use izar_state::store::Reader;
 use izar_state::{Config, State};
 
@@ -81,7 +83,7 @@ pub struct Options {
     pub cluster: ClusterId,
     pub site: SiteId,
     pub node: NodeId,
-    /// All voters of the site, this node among them.
+    /// The members in the configuration, this node among them. [`Raft::members`] has the current ones.
     pub members: Vec<Member>,
     pub tick: Duration,
     pub election_ticks: usize,
@@ -113,8 +115,8 @@ impl Options {
     }
 }
 
-/// A voter.
-#[derive(Debug, Clone)]
+/// A controller of the site.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// Raft's number for it, from 1; never reused.
     pub id: u64,
@@ -365,6 +367,69 @@ impl Raft {
         &self.tail
     }
 
+    /// The newest list of members that this node knows.
+    pub fn members(&self) -> Arc<Membership> {
+        // A caller may get its reply before the raft loop has seen the change.
+        let config = self.config.borrow().clone();
+        if let Some(list) = &config.members {
+            self.net.learn(list);
+        }
+        self.net.members()
+    }
+
+    /// The same list, unless it comes from a configuration that lacks some members.
+    pub fn whole_members(&self) -> Option<Arc<Membership>> {
+        Some(self.members()).filter(|list| list.version > 0 || self.net.has_founders)
+    }
+
+    /// Follows the list of members.
+    pub fn watch_members(&self) -> watch::Receiver<Arc<Membership>> {
+        self.net.lists.subscribe()
+    }
+
+    /// The members in the configuration file.
+    pub fn configured_members(&self) -> &[Member] {
+        &self.net.configured
+    }
+
+    /// The other members.
+    pub fn peers(&self) -> Vec<Member> {
+        let members = self.members();
+        members
+            .iter()
+            .filter(|one| one.node != self.origin.node)
+            .map(Member::from)
+            .collect()
+    }
+
+    /// The names and addresses of the other members.
+    pub fn others(&self) -> Vec<(NodeId, SocketAddr)> {
+        self.peers()
+            .into_iter()
+            .map(|peer| (peer.node, peer.address))
+            .collect()
+    }
+
+    /// Raft's number for this member.
+    pub(crate) fn id(&self) -> u64 {
+        self.net.me
+    }
+
+    /// Takes note of another controller's list.
+    pub(crate) fn hear_of(&self, list: &Membership) {
+        // A site's only member cannot miss a change. It has lost its disk and begun another history, which
+        // must not mix with the site's.
+        let is_alone = |own: Arc<Membership>| {
+            own.version == 0 && own.members.len() == 1 && own.life == list.life
+        };
+        if list.version > 0 && self.whole_members().is_some_and(is_alone) {
+            return ::log::error!(
+                "this controller runs alone, but its site has more; stop it, list them in members, and start it with an empty data directory"
+            );
+        }
+        self.net.learn(list);
+    }
+
     /// The other members that this one cannot reach, and for how long.
     pub fn away(&self) -> Vec<(NodeId, Duration)> {
         self.net.away()
@@ -435,7 +500,11 @@ impl Driver {
                 _ => anyhow::bail!("not a raft stream: {open:?}"),
             }
         };
-        let ended = self.end.run_until_cancelled(read).await;
+        let mut lists = self.net.lists.subscribe();
+        let ended = tokio::select! {
+        ended = self.end.run_until_cancelled(read) => ended,
+        _ = lists.wait_for(|list| list.by_id(id).is_none()) => None,
+        };
         quic::stop(&mut stream);
         let Some(Err(error)) = ended else { return None };
         match error.downcast::<wire::Error>() {
@@ -492,7 +561,14 @@ impl Driver {
                 "a proposal on behalf of {}",
                 batch.origin.node
             );
-            if !self.inbox.propose(bytes.into()) {
+            let mut lists = batch.commands.iter().filter_map(Command::new_members);
+            if let Some(list) = lists.next() {
+                ensure!(
+                    lists.next().is_none(),
+                    "a proposal changes the members twice"
+                );
+                self.inbox.propose_change(bytes.into(), list.clone());
+            } else if !self.inbox.propose(bytes.into()) {
                 ::log::debug!(peer:%; "dropped a proposal: too many are waiting");
             }
         }

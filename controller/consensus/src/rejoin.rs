@@ -50,6 +50,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::backup::restore;
 use crate::backup::take::{Given, Taking};
+use crate::members::{self, news::Search};
 use crate::raft::terms::life_of;
 use crate::raft::{self, Member, Memory, Position, Raft, rebuild};
 pub use transfer::Sending;
@@ -158,8 +159,9 @@ pub async fn remember(
 ) -> anyhow::Result<()> {
     // Check first that the directory belongs to this node, before any other member is asked.
     raft::claim_data_dir(options)?;
+    members::refuse_removed(options)?;
     let memory = raft::memory(options)?;
-    if memory == Memory::Begun || options.members.len() == 1 {
+    if memory == Memory::Begun || Search::new(options)?.options().members.len() == 1 {
         return Ok(());
     }
     if memory == Memory::Behind {
@@ -200,10 +202,14 @@ async fn refill(
     key: &Arc<MasterKey>,
 ) -> anyhow::Result<()> {
     let mut reported = String::new();
+    let mut search = Search::new(options)?;
     loop {
         if rebuild::refill(options)? {
             return Ok(());
         }
+        search.ask(endpoint, key).await;
+        ensure!(!search.is_stranger(), raft::roster::removal(options));
+        let options = &search.options();
         let others = options
             .members
             .iter()
@@ -330,21 +336,30 @@ async fn join(
     endpoint: &Arc<Endpoint>,
     key: &Arc<MasterKey>,
 ) -> anyhow::Result<()> {
-    let others: Vec<&Member> = options
-        .members
-        .iter()
-        .filter(|member| member.node != options.node)
-        .collect();
+    let mut search = Search::new(options)?;
     let (mut last, mut reported) = (String::new(), String::new());
     loop {
+        let options = &search.options();
+        let others: Vec<&Member> = options
+            .members
+            .iter()
+            .filter(|member| member.node != options.node)
+            .collect();
         let answers = future::join_all(others.iter().map(|member| ask(endpoint, member))).await;
         let answers: Vec<_> = others
             .iter()
             .map(|member| member.node.clone())
             .zip(answers)
             .collect();
-        let reason = match decide(memory, &answers) {
+        let next = decide(memory, &answers);
+        if next != Next::Begin && search.ask(endpoint, key).await {
+            continue;
+        }
+        let reason = match next {
             Next::Begin => return Ok(()),
+            _ if search.is_stranger() => {
+                "it is not a controller of this site; run izar controllers add".into()
+            }
             Next::Wait(reason) => reason,
             Next::Join { leader, newest } => {
                 let member = others
@@ -562,11 +577,12 @@ impl Giver {
                 // still leads and has applied everything that was committed.
                 let sure = !lead.here || self.raft.read_index().await.is_ok();
                 // A later life begins with a state that is in no log, so a member without data must
-                // receive that state.
-                let known = self
-                    .raft
-                    .state()
-                    .read(|state| state.starts_of(peer) > 0 || state.incarnation() > 1);
+                // receive that state. After a change of members, it cannot know who voted at first.
+                let known = self.raft.state().read(|state| {
+                    state.starts_of(peer) > 0
+                        || state.incarnation() > 1
+                        || state.members().is_some()
+                });
                 if known {
                     self.raft.hold_log_for(peer);
                 }

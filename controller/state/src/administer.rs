@@ -80,6 +80,7 @@ impl State {
             Command::Undeploy(id) => json!(config.deployments.get(id)),
             Command::SetOptions { new, .. } => json!(config.options_of(&new.deployment)),
             Command::SetSafeguards(_) => json!(config.safeguards),
+            Command::SetMembers(_) => json!(config.members),
             Command::SetAlias { alias, .. } => json!(config.aliases.get(alias)),
             Command::SetStanding { agent, .. } => json!(config.standings.get(agent)),
             Command::ReleaseGpu { gpu, .. } => json!(config.gpus.get(gpu)),

@@ -19,6 +19,7 @@ use crate::filters::Filter;
 use crate::last_backup::LastBackup;
 use crate::level::{FIRST, Program};
 use crate::master_keys;
+use crate::members::Membership;
 use crate::options::{DeploymentOptions, Options};
 use crate::partner::Subject;
 use crate::policy::Policy;
@@ -237,6 +238,8 @@ pub enum Command {
     },
     UpdateMasterKeys(Tagged<master_keys::Update>),
     ResealSecrets(Vec<Tagged<master_keys::Resealed>>),
+    /// Replaces the list of this site's controllers. Refused unless it has the next version.
+    SetMembers(Tagged<Membership>),
 }
 
 /// What a call does.
@@ -346,6 +349,7 @@ impl Command {
             Command::ClearCache(_)
             | Command::UpdateMasterKeys(_)
             | Command::ResealSecrets(_)
+            | Command::SetMembers(_)
             | Command::SetNote { .. }
             | Command::Remove(_)
             | Command::SetAsleep { .. } => izar_common::wire::level::SECOND,
@@ -367,6 +371,18 @@ impl Command {
                 other => matches!(other, SharedRow::Exchange(..) | SharedRow::Part(..)),
             }),
             _ => false,
+        }
+    }
+
+    /// The list of controllers that the command sets. Raft must know, because it counts votes by it.
+    pub fn new_members(&self) -> Option<&Membership> {
+        match self {
+            Command::SetMembers(list) => Some(&list.0),
+            Command::Administer {
+                effect: Effect::Change(command),
+                ..
+            } => command.new_members(),
+            _ => None,
         }
     }
 
@@ -412,6 +428,7 @@ impl Command {
                 Command::CreateKey(key) => POLICY + key.note.len(),
                 Command::SetPolicy { .. } | Command::PutProject(_) => POLICY,
                 Command::PutFilter(filter) => filter.text.len(),
+                Command::SetMembers(list) => list.members.len() * FIXED,
                 Command::OpenTurn(opening) | Command::AdoptTurn(opening) => {
                     (opening.details.hits.len() + opening.details.sources.len()) * NAME
                         + opening.details.parameters.len()

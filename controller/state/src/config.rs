@@ -10,6 +10,7 @@ use crate::audit::{LegalHold, TextKey};
 use crate::filters::Filter;
 use crate::keys::Credential;
 use crate::master_keys::MasterKeys;
+use crate::members::Membership;
 use crate::options::DeploymentOptions;
 use crate::removals::Removal;
 use crate::repairs::OpenRepair;
@@ -41,6 +42,8 @@ pub struct Config {
     pub revoked: Revoked,
     pub master_keys: MasterKeys,
     pub plan: Plan,
+    /// Absent until the controllers change for the first time.
+    pub members: Option<Tagged<Membership>>,
     pub safeguards: Option<Tagged<Safeguards>>,
 
     // Everything below is computed for the readers by `State::config_snapshot`.

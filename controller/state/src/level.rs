@@ -170,6 +170,19 @@ impl State {
             node: node.clone(),
             program: program.clone(),
         });
+        // The reporter may not have known the newest member.
+        let replicated = self.members().map(|list| list.nodes());
+        self.raise_level(step, replicated.as_deref().unwrap_or(members));
+    }
+
+    pub(super) fn forget_program(&mut self, step: &mut Step, node: &NodeId) {
+        if let Some((node, program)) = self.programs.remove_entry(node) {
+            step.delete(&Running { node, program });
+        }
+    }
+
+    /// Raises the level to the highest that all `members` agree to.
+    pub(super) fn raise_level(&mut self, step: &mut Step, members: &[NodeId]) {
         let lowest = members
             .iter()
             .map(|member| self.programs.get(member).map_or(0, |program| program.level))

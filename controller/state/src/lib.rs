@@ -46,6 +46,7 @@ pub mod keys;
 pub mod last_backup;
 pub mod level;
 pub mod master_keys;
+pub mod members;
 pub mod merkle;
 mod migrated;
 pub mod models;
@@ -389,6 +390,7 @@ impl State {
                 all.iter().for_each(|one| self.reseal_secret(step, one));
                 Ok(())
             }
+            Command::SetMembers(new) => self.set_members(step, new),
             Command::ClearCache(tenant) => self.clear_cache(step, tenant.as_ref()),
             Command::SetSafeguards(new) => {
                 self.store_safeguards(step, new.clone());

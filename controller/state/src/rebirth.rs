@@ -66,6 +66,8 @@ impl State {
         }
         // Controllers may run other versions now; each reports its own when it starts.
         self.programs.clear();
+        // The configuration names the controllers of the new life.
+        self.config.members = None;
         self.end_life();
         self.audit(
             &mut step,

@@ -127,6 +127,8 @@ pub enum Rejection {
     UnknownItem(ItemId),
     #[error("it has already ended")]
     Finished,
+    #[error("another command changed the controllers at the same time; see izar controllers list")]
+    MembersChanged,
 }
 
 /// Why an [`Order`] or a request was refused.

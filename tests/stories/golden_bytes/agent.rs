@@ -198,6 +198,7 @@ pub fn agent(frames: &mut Frames) {
         Down::Assignment(_) => "assignment",
         Down::Tripwire(_) => "tripwire",
         Down::Revoked(_) => "revoked",
+        Down::Controllers(_) => "controllers",
     };
     let assignment = Down::Assignment(Assignment {
         generation,
@@ -212,7 +213,13 @@ pub fn agent(frames: &mut Frames) {
         files: vec![300, 1 << 60],
     });
     let tripwire = Down::Tripwire(std::array::from_fn(|i| i as u8));
-    for message in [assignment, tripwire, Down::Revoked(vec![revocation()])] {
+    let controllers = Down::Controllers(super::members::published());
+    for message in [
+        assignment,
+        tripwire,
+        controllers,
+        Down::Revoked(vec![revocation()]),
+    ] {
         frames.check("down", down(&message), &message);
     }
     frames.check("key-request", "plain", &KeyRequest { revision: hash(9) });

@@ -89,6 +89,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::ResealSecrets(_) => "reseal-secrets",
         Command::ClearCache(_) => "clear-cache",
         Command::SetSafeguards(_) => "set-safeguards",
+        Command::SetMembers(_) => "set-members",
         Command::SetNote { .. } => "set-note",
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
@@ -127,6 +128,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain([
             set_safeguards(),
             remove(),
+            super::members::set_members(),
             set_asleep(name("echo")),
             Command::SetNote {
                 key: name("key-1"),

@@ -64,6 +64,7 @@ pub(super) fn messages(frames: &mut Frames) {
 
     for request in [
         Request::Standing,
+        Request::Controllers,
         Request::Merge(shipment),
         Request::HandOver(need),
         Request::Digest(horizon),
@@ -76,6 +77,7 @@ pub(super) fn messages(frames: &mut Frames) {
     ] {
         let variant = match request {
             Request::Standing => "standing",
+            Request::Controllers => "controllers",
             Request::Merge(_) => "merge",
             Request::HandOver(_) => "hand-over",
             Request::Digest(_) => "digest",
@@ -88,6 +90,7 @@ pub(super) fn messages(frames: &mut Frames) {
     for answer in [
         Answer::Failed(Failure::Refused(Refusal::Unacknowledged)),
         Answer::Done,
+        Answer::Controllers(super::members::published()),
         Answer::Standing(standing().into()),
         Answer::Merged { trail: 300 },
         Answer::Digest(digest),
@@ -96,6 +99,7 @@ pub(super) fn messages(frames: &mut Frames) {
         let variant = match answer {
             Answer::Failed(_) => "failed",
             Answer::Done => "done",
+            Answer::Controllers(_) => "controllers",
             Answer::Standing(_) => "standing",
             Answer::Merged { .. } => "merged",
             Answer::Digest(_) => "digest",

@@ -113,6 +113,7 @@ impl From<Rejection> for Error {
             | Rejection::HasAlias { .. }
             | Rejection::ModelInUse { .. }
             | Rejection::OutdatedPlan
+            | Rejection::MembersChanged
             | Rejection::ChangedMeanwhile(_)
             | Rejection::Level { .. }
             | Rejection::NotHeld(_)

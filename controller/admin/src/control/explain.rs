@@ -3,6 +3,7 @@
 //! The record of the turn is replicated. The details (where it waited, why it moved) are only on
 //! the controllers that handled the request, so this asks all of them.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::Json;
@@ -43,10 +44,10 @@ pub async fn explain(
 ) -> Result<Json<Explained>, Error> {
     let turn = parse(&id)?;
     let parts = &control.parts;
-    let asked = parts
-        .others
+    let others = parts.raft.others();
+    let asked = others
         .iter()
-        .map(|(node, _)| ask(&control, node, turn));
+        .map(|(node, address)| ask(&control, node, *address, turn));
     let (answers, far) = tokio::join!(
         future::join_all(asked),
         parts
@@ -60,7 +61,7 @@ pub async fn explain(
     });
     let (mut stories, mut unreachable): (Vec<Story>, Vec<NodeId>) =
         (here.into_iter().collect(), Vec::new());
-    for ((node, _), answer) in parts.others.iter().zip(answers) {
+    for ((node, _), answer) in others.iter().zip(answers) {
         match answer {
             Some(trace) => stories.extend(trace.map(|trace| Story {
                 node: node.clone(),
@@ -109,18 +110,18 @@ pub async fn explain(
 }
 
 /// Asks another controller. `None` means that it did not answer.
-async fn ask(control: &Control, node: &NodeId, turn: TurnId) -> Option<Option<Trace>> {
-    let (_, address) = control
-        .parts
-        .others
-        .iter()
-        .find(|(other, _)| other == node)?;
+async fn ask(
+    control: &Control,
+    node: &NodeId,
+    address: SocketAddr,
+    turn: TurnId,
+) -> Option<Option<Trace>> {
     let asking = async {
         let connecting =
             control
                 .parts
                 .peers
-                .connect(*address, Role::Controller, Some(node), Profile::Requests);
+                .connect(address, Role::Controller, Some(node), Profile::Requests);
         let connection = connecting.await.ok()?;
         let (mut tx, mut rx) = connection.open_bi(Open::Explain).await.ok()?;
         tx.send(&ExplainRequest { turn }).await.ok()?;

@@ -39,7 +39,7 @@ impl Control {
             newest: NEWEST,
             ..Level::default()
         };
-        for node in parts.members.iter().map(|member| &member.node) {
+        for node in &parts.raft.members().nodes() {
             let reading = snapshot.controllers.get(node).and_then(Option::as_ref);
             let obstacles = match *node == parts.raft.origin().node {
                 true => Some(parts.upgrade.obstacles()),

@@ -104,9 +104,10 @@ impl Control {
             .raft
             .state()
             .read(|state| (state.level(), state.programs().clone()));
-        let member = |m: &view::Member| view::Member {
+        let member = |m: &izar_state::members::Controller| view::Member {
             program: programs.get(&m.node).cloned(),
-            ..m.clone()
+            node: m.node.clone(),
+            address: m.address.to_string(),
         };
         let refused = BTreeMap::from([
             ("peers".to_owned(), parts.peers.refused()),
@@ -123,7 +124,7 @@ impl Control {
             incarnation: config.incarnation,
             level,
             upgrade: Some(self.level()),
-            members: parts.members.iter().map(member).collect(),
+            members: parts.raft.members().iter().map(member).collect(),
             api: parts.api.clone(),
             agents: fleet
                 .agents
@@ -283,6 +284,6 @@ pub async fn turns(
 
 pub async fn peers(Extract(control): Shared) -> Json<Peers> {
     Json(Peers {
-        peers: ask_all(&control.parts.peers, &control.parts.others).await,
+        peers: ask_all(&control.parts.peers, &control.parts.raft.others()).await,
     })
 }

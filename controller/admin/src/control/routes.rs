@@ -11,9 +11,9 @@ use axum::routing::{delete, get, post, put};
 use super::error::Error;
 use super::roles::{self, Role};
 use super::{
-    Control, Shared, acts, agents, alerts, audit, backup, cache, deploy, download, drain, explain,
-    filters, gpus, keys, level, listings, logs, models, options, overview, pulls, reader, redeploy,
-    removals, revocations, separation, sites, sizing, storage, tenants, usage,
+    Control, Shared, acts, agents, alerts, audit, backup, cache, controllers, deploy, download,
+    drain, explain, filters, gpus, keys, level, listings, logs, models, options, overview, pulls,
+    reader, redeploy, removals, revocations, separation, sites, sizing, storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -59,6 +59,7 @@ fn reading() -> Routes {
         .route("/v1/filters", get(filters::list))
         .route("/v1/requests", get(listings::requests))
         .route("/v1/turns", get(listings::turns))
+        .route("/v1/controllers", get(controllers::list))
         .route("/v1/peers", get(listings::peers))
         .route("/v1/sites", get(sites::overview))
         .route("/v1/sites/comparison", get(sites::compare))
@@ -104,6 +105,14 @@ fn system() -> Routes {
         .route("/v1/agents/{name}", delete(agents::forget_agent))
         .route("/v1/agents/{name}/standing", put(agents::set_standing))
         .route("/v1/agents/{name}/workers", delete(agents::evict))
+        .route(
+            "/v1/controllers/{name}",
+            post(controllers::add).delete(controllers::remove),
+        )
+        .route(
+            "/v1/controllers/{name}/address",
+            put(controllers::set_address),
+        )
         .route("/v1/gpus/release", post(gpus::release))
         .route("/v1/sites/{name}/lost", post(sites::declare_lost))
         .route("/v1/sites/drill", post(sites::drill))

@@ -151,7 +151,7 @@ impl World {
             raft.config(),
             store.clone(),
             endpoint.clone(),
-            Vec::new(),
+            Vec::new,
             None,
             &tasks,
             end.clone(),

@@ -227,6 +227,8 @@ async fn write_orders(
     // date.
     let mut revoked = inner.raft.config().borrow().revoked.clone();
     tx.send(&Down::Revoked(revoked.iter().collect())).await?;
+    let mut listed = None;
+    send_controllers(inner, level, &mut listed, &mut tx).await?;
     while inner.raft.read_index().await.is_err() {
         tokio::time::sleep(FRESH_RETRY).await;
     }
@@ -238,6 +240,7 @@ async fn write_orders(
             revoked = now.revoked.clone();
             tx.send(&Down::Revoked(revoked.iter().collect())).await?;
         }
+        send_controllers(inner, level, &mut listed, &mut tx).await?;
         let wanted = assignment(&now, agent, level);
         // The record of a GPU may change twice between two rounds. The agent must still learn that
         // there was a change.
@@ -265,6 +268,21 @@ async fn write_orders(
             std::future::pending::<()>().await;
         }
     }
+}
+
+/// Sends the site's controllers, unless the agent is too old or has this version of the list.
+async fn send_controllers(
+    inner: &Inner,
+    level: u16,
+    sent: &mut Option<u64>,
+    tx: &mut Sender,
+) -> Result<(), wire::Error> {
+    let members = inner.raft.members();
+    if level >= wire::level::SECOND && sent.replace(members.version) != Some(members.version) {
+        let list = members.published(|member| member.address);
+        tx.send(&Down::Controllers(wire::Tagged(list))).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use izar_common::blob;
 use izar_common::id::{NodeId, Role};
 use izar_common::manifest::File;
 use izar_common::quic::{Endpoint, Profile};
+use izar_consensus::raft::Raft;
 use izar_state::store::{Reader, Sealed};
 
 /// Pauses before the others are asked again for segments that none of them had: the shortest and
@@ -19,16 +20,17 @@ use izar_state::store::{Reader, Sealed};
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
 
 /// Fetches missing segments after the start, and whenever one is lost. Cancellation-safe.
-pub async fn run(disk: Reader, endpoint: Arc<Endpoint>, peers: Vec<(NodeId, SocketAddr)>) {
+pub async fn run(raft: Raft, endpoint: Arc<Endpoint>) {
+    let disk = raft.on_disk();
     loop {
         let mut losses = disk.sealed().losses();
-        complete(&disk, &endpoint, &peers).await;
+        complete(&disk, &endpoint, &raft).await;
         let _ = losses.recv().await;
     }
 }
 
 /// Fetches segments until none is missing. A member that has all of them seals later ones itself.
-async fn complete(disk: &Reader, endpoint: &Endpoint, peers: &[(NodeId, SocketAddr)]) {
+async fn complete(disk: &Reader, endpoint: &Endpoint, raft: &Raft) {
     let (mut pause, mut reported) = (AGAIN.0, false);
     loop {
         let missing = match disk.missing() {
@@ -40,7 +42,7 @@ async fn complete(disk: &Reader, endpoint: &Endpoint, peers: &[(NodeId, SocketAd
         };
         let mut absent = 0;
         for sealed in &missing {
-            if !fetched(disk, endpoint, peers, sealed).await {
+            if !fetched(disk, endpoint, &raft.others(), sealed).await {
                 absent += 1;
             }
         }

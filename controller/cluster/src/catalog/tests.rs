@@ -73,7 +73,7 @@ impl Site {
             config,
             self.store.clone(),
             endpoint,
-            peers,
+            move || peers.clone(),
             None,
             &self.tasks,
             self.end.clone(),

@@ -12,6 +12,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{NodeId, Role};
 use izar_common::quic::{ConnectError, Connection, Profile};
 use izar_common::seal::Under;
+use izar_common::wire::level;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -22,9 +23,11 @@ use super::protocol::{self, Answer, Failure, PROOF, Request, Standing};
 /// How often a controller's standing is polled. A new leader must be found well within the time
 /// that clients wait for acknowledgements.
 const HEARTBEAT: Duration = Duration::from_millis(500);
+/// How often a controller is asked for its site's members.
+const MEMBERS_EVERY: Duration = Duration::from_secs(3);
 /// Pause before an address is dialled again.
 const REDIAL: Duration = Duration::from_millis(250);
-/// Accepted connections: five controllers, and room for those that are about to time out.
+/// Accepted connections: seven controllers, and room for those that are about to time out.
 const CONNECTIONS: usize = 32;
 /// A problem that has not recurred for this long is over. All retry intervals are shorter.
 const PROBLEM_LASTS: Duration = Duration::from_secs(4);
@@ -130,14 +133,15 @@ impl Contacts {
 }
 
 impl Link {
-    /// Dials and accepts connections, and serves them. Cancellation-safe.
-    pub(super) async fn keep_contact(self: &Arc<Self>) {
-        let _dialling: JoinSet<_> = self
-            .settings
-            .controllers
-            .iter()
-            .map(|address| self.clone().dial(*address))
-            .collect();
+    /// Dials the partner's controllers, and serves the connections. Cancellation-safe.
+    pub(super) async fn dial_all(self: &Arc<Self>) {
+        self.controllers
+            .follow(|address| self.clone().dial(address))
+            .await;
+    }
+
+    /// Accepts connections, and serves them. Cancellation-safe.
+    pub(super) async fn accept_all(self: &Arc<Self>) {
         let mut accepted = JoinSet::new();
         while let Some(connection) = self.endpoint.accept().await {
             while accepted.try_join_next().is_some() {}
@@ -152,7 +156,7 @@ impl Link {
         const MISMATCH: &str =
             "both sites need the same CA and cluster name, and must name each other in [partner]";
         let activity = format!("connecting to {address}");
-        loop {
+        while self.controllers.wanted().contains(&address) {
             match self
                 .endpoint
                 .connect(address, Role::Controller, None, Profile::Raft)
@@ -162,6 +166,7 @@ impl Link {
                     self.contacts.history().problems.remove(&activity);
                     self.clone().attend(connection).await;
                 }
+                Err(_) if !self.is_missed(address) => sleep(MEMBERS_EVERY).await,
                 Err(ConnectError::Unreachable { .. }) => {
                     self.contacts.complain(&activity, NO_ANSWER)
                 }
@@ -176,6 +181,31 @@ impl Link {
         }
     }
 
+    /// Whether it is a problem that nothing answers at an address. Its controller may have been removed,
+    /// or be connected in another way.
+    fn is_missed(&self, address: SocketAddr) -> bool {
+        let connected = self.contacts.all();
+        self.controllers.changed_list().is_none_or(|list| {
+            list.addresses
+                .iter()
+                .any(|(node, listed)| *listed == address && !connected.contains_key(node))
+        })
+    }
+
+    /// Learns the partner's members from one of them. Never returns.
+    async fn follow_members(&self, connection: &Connection) {
+        loop {
+            if connection.level() >= level::SECOND
+                && self.check_secrets(connection.stable_id()).await.is_ok()
+                && let Ok(Answer::Controllers(list)) =
+                    protocol::ask(connection, &Request::Controllers).await
+            {
+                self.controllers.learn(list.0);
+            }
+            sleep(MEMBERS_EVERY).await;
+        }
+    }
+
     /// Uses a connection until it closes.
     async fn attend(self: Arc<Self>, connection: Connection) {
         self.contacts.history().alive = Some(Instant::now());
@@ -184,6 +214,7 @@ impl Link {
             () = self.drill_begins() => {}
             () = self.serve(&connection) => {}
             () = self.follow(&connection) => {}
+            () = self.follow_members(&connection) => {}
         }
         connection.close("done");
         self.contacts

@@ -7,8 +7,9 @@ use std::time::Duration;
 use izar_common::id::{Hash, TurnId};
 use izar_common::quic::{self, Connection};
 use izar_common::tls::Revocation;
-use izar_common::wire::Wire;
 use izar_common::wire::handshake::Open;
+use izar_common::wire::peer::Controllers;
+use izar_common::wire::{Tagged, Wire};
 use izar_state::sites::digest::{Digest, Horizon};
 use izar_state::sites::feed::{Backlog, Feed, Shipment};
 use izar_state::sites::rights::Need;
@@ -28,7 +29,12 @@ pub enum Request {
     HandOver(Need),
     Digest(Horizon),
     Inquire(Question),
-    Drill { fault: Fault, seconds: u64 },
+    Drill {
+        fault: Fault,
+        seconds: u64,
+    },
+    /// Level 2.
+    Controllers,
 }
 
 /// What an operator wants to know about the other site.
@@ -53,6 +59,7 @@ pub enum Answer {
     },
     Digest(Digest),
     Json(String),
+    Controllers(Tagged<Controllers>),
 }
 
 /// A controller's description of itself and its site.

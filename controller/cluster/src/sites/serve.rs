@@ -1,11 +1,13 @@
 //! Answers the requests of the partner's controllers. A request that does not decode is never proposed.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::Role;
 use izar_common::quic::{self, Connection, Receiver, Sender};
+use izar_common::wire::Tagged;
 use izar_common::wire::handshake::Open;
 use izar_state::audit;
 use izar_state::sites::feed::{Backlog, Shipment};
@@ -71,6 +73,13 @@ impl Link {
         }
         match request {
             Request::Standing => Ok(Answer::Standing(self.standing().into())),
+            Request::Controllers => {
+                let list = self.raft.members().published(|member| {
+                    let usual = SocketAddr::new(member.address.ip(), self.settings.listen.port());
+                    member.partner_address.unwrap_or(usual)
+                });
+                Ok(Answer::Controllers(Tagged(list)))
+            }
             Request::Merge(shipment) => self.merge(shipment).await,
             Request::HandOver(need) => order(&self.raft, Order::HandOver(need))
                 .await
@@ -87,7 +96,7 @@ impl Link {
     }
 
     /// Waits until the controller at the other end has shown the same secrets.
-    async fn check_secrets(&self, connection: usize) -> Result<(), Failure> {
+    pub(super) async fn check_secrets(&self, connection: usize) -> Result<(), Failure> {
         let mut known = self.contacts.known.subscribe();
         let shown = timeout(
             PATIENCE,

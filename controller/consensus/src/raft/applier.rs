@@ -119,6 +119,7 @@ impl Applier {
         if let Some(why) = self.program.outgrown(level) {
             bail!(why);
         }
+        // Before the applied index, because the raft loop takes its voters from here.
         if let Some(config) = config {
             self.config.send_replace(Arc::new(config));
         }
@@ -175,20 +176,23 @@ fn checkpoint_of((_, batch): &Decoded) -> Option<(&NodeId, &Tree)> {
 /// An entry that does not decode is damaged or comes from a newer version. Skipping it would make
 /// this node's state differ from that of the others.
 pub fn batch_of(entry: &Entry) -> anyhow::Result<Option<Batch>> {
-    ensure!(
-        entry.entry_type == EntryType::EntryNormal,
-        "entry {} changes the membership, which this version does not support",
-        entry.index
-    );
-    if entry.data.is_empty() {
+    let bytes = match entry.entry_type {
+        EntryType::EntryNormal => &entry.data,
+        EntryType::EntryConfChange => &entry.context,
+        EntryType::EntryConfChangeV2 => bail!(
+            "entry {} changes the members in a way that this version does not support",
+            entry.index
+        ),
+    };
+    if bytes.is_empty() {
         return Ok(None);
     }
-    let (batch, length) = wire::decode::<Batch>(&entry.data).with_context(|| {
+    let (batch, length) = wire::decode::<Batch>(bytes).with_context(|| {
         let Program { version, .. } = Program::own();
         format!("entry {} does not decode: it is damaged, or of a later version than this one ({version})", entry.index)
     })?;
     ensure!(
-        length == entry.data.len(),
+        length == bytes.len(),
         "entry {} has trailing bytes",
         entry.index
     );

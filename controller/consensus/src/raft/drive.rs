@@ -8,20 +8,21 @@ use std::time::{Duration, Instant};
 use ::raft::eraftpb::Entry;
 use izar_common::events;
 use izar_common::vitals::Vital;
+use izar_state::Config;
 use tokio::sync::watch;
 
+use super::Leadership;
 use super::inbox::Inbox;
 use super::net::Net;
 use super::node::{Effects, Lead, Node};
 use super::reads::{self, Answer};
 use super::writer::Job;
-use super::{Leadership, Member};
 
 /// What the loop works with.
 pub struct Loop {
     pub me: u64,
     pub tick: Duration,
-    pub members: Vec<Member>,
+    pub config: watch::Receiver<Arc<Config>>,
     pub inbox: Arc<Inbox>,
     pub net: Arc<Net>,
     pub jobs: SyncSender<Job>,
@@ -35,13 +36,20 @@ pub struct Loop {
 
 impl Loop {
     /// Runs until the inbox says to stop. What must still be written is with the writer by then.
-    pub fn run(self, mut node: Node) {
+    pub fn run(mut self, mut node: Node) {
         let vital = Vital::new("raft");
         let mut last = Instant::now();
         loop {
             let wait = node.ticks_to_wait();
             vital.promise(self.tick * wait as u32);
-            let inputs = self.inbox.take(last + self.tick * wait as u32);
+            let mut inputs = self.inbox.take(last + self.tick * wait as u32);
+            // After the inputs, so that the list is at least as new as their applied index.
+            if self.config.has_changed().unwrap_or(false) {
+                inputs.members = self.config.borrow_and_update().members.as_deref().cloned();
+            }
+            if let Some(list) = &inputs.members {
+                self.net.learn(list);
+            }
             let stop = inputs.shutdown;
             let passed = last.elapsed().as_nanos() / self.tick.as_nanos();
             let ticks = passed.min(wait as u128) as u32;
@@ -96,7 +104,8 @@ impl Loop {
     }
 
     fn tell(&self, lead: Lead) {
-        let member = self.members.iter().find(|member| member.id == lead.leader);
+        let members = self.net.members();
+        let member = members.by_id(lead.leader);
         let leader = member.map(|member| member.node.clone());
         log::info!(message_id = events::LEADER_CHANGED, leader = leader.as_ref().map_or("none", |node| node.as_str()), term = lead.term; "the leader changed");
         let before = self.leadership.borrow().leaderless_since;

@@ -9,6 +9,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
+use izar_state::members::Membership;
 use raft::eraftpb::Message;
 use tokio::sync::Notify;
 
@@ -39,6 +40,10 @@ pub struct Inputs {
     pub urgent: VecDeque<Message>,
     pub bulk: VecDeque<Message>,
     pub proposals: VecDeque<Bytes>,
+    /// The newest proposal that changes the members, and its list.
+    pub change: Option<(Bytes, Membership)>,
+    /// The members as of `applied` or a later entry, if they may have changed.
+    pub members: Option<Membership>,
     /// The newest read-index request; its answer also answers older ones.
     pub read: Option<Vec<u8>>,
     /// Peers to which a message could not be delivered.
@@ -155,6 +160,11 @@ impl Inbox {
             self.filled.notify_one();
         }
         room
+    }
+
+    /// Adds an encoded batch that sets `list`. It replaces one that waits, which is then sent again.
+    pub fn propose_change(&self, batch: Bytes, list: Membership) {
+        self.put(|inputs| inputs.change = Some((batch, list)));
     }
 
     /// Takes everything out. If there is nothing, waits until `deadline`.

@@ -7,19 +7,24 @@
 //! is reported, which it is designed for.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use izar_common::id::{NodeId, Role};
 use izar_common::quic::{Connection, Endpoint, Profile};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{Proposal, RaftBatch};
+use izar_state::members::{Membership, Stage};
 use raft::eraftpb::{Message, MessageType};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 
 use super::inbox::Inbox;
+use super::roster::Roster;
 use super::{Member, message};
 
 /// Votes and read-index requests that wait for a peer. An election sends a few; if there are more,
@@ -37,15 +42,22 @@ const PROPOSALS: usize = 64;
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// The connections to all peers. Sending never waits.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Net {
-    peers: BTreeMap<u64, Arc<Peer>>,
+    pub me: u64,
+    /// The members in the configuration file.
+    pub configured: Vec<Member>,
+    /// Whether the list of version 0 is complete.
+    pub has_founders: bool,
+    /// The newest committed list that this node knows. It may be ahead of the state.
+    pub lists: watch::Sender<Arc<Membership>>,
+    peers: ArcSwap<BTreeMap<u64, Arc<Peer>>>,
 }
 
 #[derive(Debug)]
 struct Peer {
     id: u64,
-    member: Member,
+    node: NodeId,
     up: AtomicBool,
     /// Since when there has been no connection.
     away_since: Mutex<Option<Instant>>,
@@ -72,60 +84,78 @@ struct Bulk {
 
 impl Net {
     /// Prepares a connection to every member except this node.
-    pub fn new(members: &[Member], me: u64) -> Self {
-        let peer = |member: &Member| {
-            let peer = Peer {
-                id: member.id,
-                member: member.clone(),
-                up: AtomicBool::new(false),
-                away_since: Mutex::new(Some(Instant::now())),
-                urgent: Mutex::default(),
-                urgent_filled: Notify::new(),
-                bulk: Mutex::default(),
-                bulk_filled: Notify::new(),
-                proposals: Mutex::default(),
-                proposals_filled: Notify::new(),
-            };
-            (member.id, Arc::new(peer))
+    pub fn new(roster: Roster, configured: Vec<Member>) -> Self {
+        let net = Self {
+            me: roster.me,
+            configured,
+            has_founders: roster.has_founders,
+            lists: watch::Sender::new(Arc::new(roster.newest)),
+            peers: ArcSwap::default(),
         };
-        Self {
-            peers: members
-                .iter()
-                .filter(|member| member.id != me)
-                .map(peer)
-                .collect(),
+        net.set_peers(&net.members());
+        net
+    }
+
+    pub fn members(&self) -> Arc<Membership> {
+        self.lists.borrow().clone()
+    }
+
+    /// Follows a committed list, if it is newer and of this life.
+    pub fn learn(&self, list: &Membership) {
+        let is_newer = self.lists.send_if_modified(|known| {
+            let is_newer = list.life == known.life && list.version > known.version;
+            if is_newer {
+                self.set_peers(list);
+                *known = Arc::new(list.clone());
+            }
+            is_newer
+        });
+        if is_newer {
+            log::info!(version = list.version, members = list.members.len(), voters = list.voters().len(); "the site's controllers changed");
         }
+    }
+
+    fn set_peers(&self, list: &Membership) {
+        let before = self.peers.load_full();
+        let peers = list.iter().filter(|one| one.id != self.me).map(|one| {
+            let kept = before.get(&one.id).cloned();
+            (
+                one.id,
+                kept.unwrap_or_else(|| Arc::new(Peer::new(one.id, one.node.clone()))),
+            )
+        });
+        self.peers.store(Arc::new(peers.collect()));
     }
 
     /// Returns the peers that cannot be reached, and for how long.
     pub fn away(&self) -> Vec<(NodeId, Duration)> {
-        let away = |peer: &Arc<Peer>| {
-            Some((
-                peer.member.node.clone(),
-                (*lock(&peer.away_since))?.elapsed(),
-            ))
-        };
-        self.peers.values().filter_map(away).collect()
+        let away =
+            |peer: &Arc<Peer>| Some((peer.node.clone(), (*lock(&peer.away_since))?.elapsed()));
+        self.peers.load().values().filter_map(away).collect()
     }
 
     /// Whether this member and the peers that it reaches are a majority.
     pub fn has_majority(&self) -> bool {
-        let members = self.peers.len() + 1;
-        members - self.away().len() > members / 2
+        let (members, away) = (self.members(), self.away());
+        let voters = || members.at(Stage::Voting);
+        let reached = voters().filter(|voter| away.iter().all(|(node, _)| *node != voter.node));
+        reached.count() > voters().count() / 2
     }
 
     /// Raft's number of a peer.
     pub fn id_of(&self, node: &NodeId) -> Option<u64> {
         self.peers
+            .load()
             .values()
-            .find(|peer| peer.member.node == *node)
+            .find(|peer| peer.node == *node)
             .map(|peer| peer.id)
     }
 
     /// Queues messages for sending. What cannot be sent is dropped and reported to `inbox`.
     pub fn send(&self, messages: Vec<Message>, inbox: &Inbox) {
+        let peers = self.peers.load();
         for message in messages {
-            let Some(peer) = self.peers.get(&message.to) else {
+            let Some(peer) = peers.get(&message.to) else {
                 continue;
             };
             let delivered = match message.msg_type {
@@ -143,7 +173,8 @@ impl Net {
 
     /// Queues a batch for the leader. If it is lost, its proposer sends it again.
     pub fn propose(&self, leader: &NodeId, batch: Bytes) {
-        let Some(peer) = self.peers.values().find(|peer| peer.member.node == *leader) else {
+        let peers = self.peers.load();
+        let Some(peer) = peers.values().find(|peer| peer.node == *leader) else {
             return;
         };
         if !peer.up.load(Ordering::Acquire) {
@@ -157,14 +188,40 @@ impl Net {
         peer.proposals_filled.notify_one();
     }
 
-    /// Returns the tasks that keep a connection to each peer.
-    pub fn dialers(
-        &self,
-        endpoint: &Arc<Endpoint>,
-        inbox: &Arc<Inbox>,
-    ) -> Vec<impl Future<Output = ()> + use<>> {
-        let dial = |peer: &Arc<Peer>| peer.clone().dial(endpoint.clone(), inbox.clone());
-        self.peers.values().map(dial).collect()
+    /// Keeps a connection to each peer until this future is dropped.
+    pub async fn dial_all(self: Arc<Self>, endpoint: Arc<Endpoint>, inbox: Arc<Inbox>) {
+        let mut lists = self.lists.subscribe();
+        let mut tasks = JoinSet::new();
+        let mut dialled = BTreeMap::new();
+        loop {
+            let peers = self.peers.load_full();
+            for (id, peer) in peers.iter() {
+                let dial = || {
+                    peer.clone()
+                        .dial(self.clone(), endpoint.clone(), inbox.clone())
+                };
+                dialled.entry(*id).or_insert_with(|| tasks.spawn(dial()));
+            }
+            dialled.retain(|id, task| {
+                let stays = peers.contains_key(id);
+                if !stays {
+                    task.abort();
+                }
+                stays
+            });
+            while tasks.try_join_next().is_some() {}
+            let _ = lists.changed().await;
+        }
+    }
+
+    /// Where to dial a peer. Every other attempt uses the configuration file, so that a site whose
+    /// addresses have all changed at once can still form the majority that records them.
+    fn address_of(&self, peer: &Peer, failures: u64) -> Option<SocketAddr> {
+        let listed = self.members().by_id(peer.id)?.address;
+        match self.configured.iter().find(|one| one.node == peer.node) {
+            Some(configured) if failures % 2 == 1 => Some(configured.address),
+            _ => Some(listed),
+        }
     }
 }
 
@@ -173,6 +230,21 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Peer {
+    fn new(id: u64, node: NodeId) -> Self {
+        Self {
+            id,
+            node,
+            up: AtomicBool::new(false),
+            away_since: Mutex::new(Some(Instant::now())),
+            urgent: Mutex::default(),
+            urgent_filled: Notify::new(),
+            bulk: Mutex::default(),
+            bulk_filled: Notify::new(),
+            proposals: Mutex::default(),
+            proposals_filled: Notify::new(),
+        }
+    }
+
     fn put_urgent(&self, message: Message) {
         let mut urgent = lock(&self.urgent);
         match message.msg_type {
@@ -245,18 +317,18 @@ impl Peer {
     }
 
     /// Keeps a connection to the peer until this future is dropped.
-    async fn dial(self: Arc<Self>, endpoint: Arc<Endpoint>, inbox: Arc<Inbox>) {
+    async fn dial(self: Arc<Self>, net: Arc<Net>, endpoint: Arc<Endpoint>, inbox: Arc<Inbox>) {
         let mut pause = BACK_OFF.0;
-        let mut reported = false;
-        loop {
-            let Member { node, address, .. } = &self.member;
+        let mut failures = 0;
+        let node = &self.node;
+        while let Some(address) = net.address_of(&self, failures) {
             match endpoint
-                .connect(*address, Role::Controller, Some(node), Profile::Raft)
+                .connect(address, Role::Controller, Some(node), Profile::Raft)
                 .await
             {
                 Ok(connection) => {
                     log::info!(peer:% = node; "connected to a peer");
-                    (pause, reported) = (BACK_OFF.0, false);
+                    (pause, failures) = (BACK_OFF.0, 0);
                     self.up.store(true, Ordering::Release);
                     *lock(&self.away_since) = None;
                     let error = self.serve(&connection).await;
@@ -267,11 +339,11 @@ impl Peer {
                     inbox.unreachable(self.id);
                     log::info!(peer:% = node, reason = format!("{error:#}"); "lost a peer");
                 }
-                Err(error) if !reported => {
-                    reported = true;
+                Err(error) if failures == 0 => {
+                    failures = 1;
                     log::info!(peer:% = node, address:% = address, reason = format!("{error:#}"); "cannot reach a peer");
                 }
-                Err(_) => {}
+                Err(_) => failures += 1,
             }
             let jitter = 0.5 + rand::random::<f64>() / 2.0;
             tokio::time::sleep(pause.mul_f64(jitter)).await;
@@ -351,14 +423,27 @@ impl Peer {
 mod tests {
     use super::*;
 
+    impl Net {
+        /// The connections of member 1.
+        pub fn among(ids: &[u64]) -> Self {
+            let member = |id: u64| Member {
+                id,
+                node: NodeId::new(&format!("c{id}")).unwrap(),
+                address: "127.0.0.1:1".parse().unwrap(),
+            };
+            let members: Vec<_> = ids.iter().copied().map(member).collect();
+            let roster = Roster {
+                me: 1,
+                newest: crate::raft::roster::configured(&members, 1),
+                has_founders: true,
+            };
+            Self::new(roster, members)
+        }
+    }
+
     fn net(up: bool) -> Net {
-        let member = |id: u64| Member {
-            id,
-            node: NodeId::new(&format!("c{id}")).unwrap(),
-            address: "127.0.0.1:1".parse().unwrap(),
-        };
-        let net = Net::new(&[member(1), member(2)], 1);
-        net.peers[&2].up.store(up, Ordering::Release);
+        let net = Net::among(&[1, 2]);
+        net.peers.load()[&2].up.store(up, Ordering::Release);
         net
     }
 
@@ -384,7 +469,7 @@ mod tests {
                 .collect(),
             &inbox,
         );
-        let waiting = net.peers[&2].take_urgent();
+        let waiting = net.peers.load()[&2].take_urgent();
         assert_eq!(waiting.iter().map(|m| m.commit).collect::<Vec<_>>(), [3]);
     }
 
@@ -401,14 +486,14 @@ mod tests {
                 .unreachable
                 .contains(&2)
         );
-        let frames: Vec<_> = std::iter::repeat_with(|| net.peers[&2].take_bulk())
+        let frames: Vec<_> = std::iter::repeat_with(|| net.peers.load()[&2].take_bulk())
             .take_while(|f| !f.is_empty())
             .collect();
         assert_eq!(
             frames.iter().map(|f| f[0].commit).collect::<Vec<_>>(),
             [2, 3]
         );
-        assert_eq!(lock(&net.peers[&2].bulk).bytes, 0);
+        assert_eq!(lock(&net.peers.load()[&2].bulk).bytes, 0);
     }
 
     #[test]
@@ -421,6 +506,6 @@ mod tests {
                 .unreachable
                 .contains(&2)
         );
-        assert!(net.peers[&2].take_bulk().is_empty());
+        assert!(net.peers.load()[&2].take_bulk().is_empty());
     }
 }

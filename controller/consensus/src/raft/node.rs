@@ -12,10 +12,13 @@
 //! being written, unless the answer's term is being written as well. It promises nothing but the
 //! term, and a slow fsync must not look like a dead follower.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+mod changes;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use izar_state::members::{self, Membership};
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use raft::{ReadOnlyOption, ReadState, StateRole};
 
@@ -124,6 +127,10 @@ pub struct Node {
     quiet: usize,
     /// Whether the last heartbeat was left out.
     left_out: bool,
+    /// The version of the list by which votes are counted.
+    members_version: u64,
+    /// This member's place among the voters.
+    rank: usize,
 }
 
 impl std::fmt::Debug for Node {
@@ -136,20 +143,25 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Starts from an opened log. `applied` is the index that the state has on disk.
+    /// Starts from an opened log. `applied` is the index that the state has on disk, and `members` its
+    /// list, which replaces the log's voters.
     pub fn new(
         id: u64,
         log: Log,
         applied: u64,
+        members: Option<&Membership>,
         times: Times,
         log_bytes: u64,
     ) -> anyhow::Result<Self> {
         let voters = raft::Storage::initial_state(&log)?.conf_state.voters;
-        let timeout = times.election_timeout(voters.iter().filter(|voter| **voter < id).count());
+        let last_rank = voters
+            .len()
+            .max(members.map_or(0, |list| list.members.len()))
+            .max(members::LIMIT);
         let config = raft::Config {
             id,
-            min_election_tick: timeout.start,
-            max_election_tick: timeout.end,
+            min_election_tick: times.election_timeout(0).start,
+            max_election_tick: times.election_timeout(last_rank).end,
             election_tick: times.election_ticks,
             heartbeat_tick: times.heartbeat_ticks,
             applied,
@@ -165,13 +177,9 @@ impl Node {
             max_committed_size_per_ready: COMMITTED_BYTES,
             ..raft::Config::default()
         };
-        let mut raw = raft::RawNode::new(&config, log, &super::logger::logger())?;
-        if raw.raft.prs().is_singleton() {
-            // A single member need not wait for an election timeout.
-            raw.campaign()?;
-        }
+        let raw = raft::RawNode::new(&config, log, &super::logger::logger())?;
         let hard_state = raw.raft.hard_state();
-        Ok(Self {
+        let mut node = Self {
             raw,
             hard_state,
             unlogged: false,
@@ -189,7 +197,18 @@ impl Node {
             rejoining: Rejoining::default(),
             quiet: 0,
             left_out: false,
-        })
+            members_version: 0,
+            rank: voters.iter().filter(|voter| **voter < id).count(),
+        };
+        if let Some(list) = members {
+            node.set_members(list);
+        }
+        if node.is_only_voter() {
+            // It need not wait for an election timeout.
+            node.raw.campaign()?;
+        }
+        node.stagger_election();
+        Ok(node)
     }
 
     /// Returns the number of ticks until a timeout can expire. Until then, this node need not be
@@ -260,6 +279,9 @@ impl Node {
         for batch in inputs.proposals {
             self.propose(batch);
         }
+        if let Some((batch, list)) = inputs.change {
+            self.propose_change(batch, &list);
+        }
         if let Some(context) = inputs.read {
             self.raw.read_index(context);
         }
@@ -282,6 +304,7 @@ impl Node {
             });
         }
         self.notice_lead(&mut effects);
+        self.stagger_election();
         if ticks > 0 {
             self.notice_compaction(ticks, &mut effects);
         }
@@ -297,7 +320,17 @@ impl Node {
         })
     }
 
+    fn is_only_voter(&self) -> bool {
+        self.raw.raft.promotable() && self.raw.raft.prs().is_singleton()
+    }
+
     fn tick(&mut self) {
+        // The last voter wins at once, and the crate expects a new leader's log to be on disk.
+        let raft = &self.raw.raft;
+        let is_writing = raft.raft_log.persisted < raft.raft_log.last_index();
+        if is_writing && raft.state != StateRole::Leader && self.is_only_voter() {
+            return;
+        }
         // A hand-over blocks proposals until this clock ends it.
         if !self.strain.tick() && self.raw.raft.lead_transferee.is_none() {
             let elapsed = &mut self.raw.raft.election_elapsed;
@@ -312,6 +345,9 @@ impl Node {
             self.raw.on_persist_ready(inputs.persisted);
             let persisted = self.raw.raft.raft_log.persisted;
             self.raw.mut_store().evict(persisted);
+        }
+        if let Some(list) = &inputs.members {
+            self.set_members(list);
         }
         if inputs.applied > self.applied {
             self.applied = inputs.applied;
@@ -393,10 +429,11 @@ impl Node {
         if raft.state != StateRole::Leader {
             return;
         }
+        let voters = self.voters();
         let others = raft
             .prs()
             .iter()
-            .filter(|(id, _)| **id != raft.id && to.contains(id));
+            .filter(|(id, _)| **id != raft.id && to.contains(id) && voters.contains(id));
         let best = others
             .max_by_key(|(_, progress)| (progress.recent_active, progress.matched))
             .map(|(id, _)| *id);
@@ -408,7 +445,7 @@ impl Node {
     fn ready(&mut self, effects: &mut Effects) {
         let mut ready = self.raw.ready();
         let number = ready.number();
-        effects.messages.extend(ready.take_messages());
+        let mut leading = ready.take_messages();
         effects.committed.extend(ready.take_committed_entries());
         effects.reads.extend(ready.take_read_states());
         let mut held = ready.take_persisted_messages();
@@ -423,6 +460,12 @@ impl Node {
             }
             self.hard_state = hard_state.clone();
             self.unlogged = true;
+        }
+        // A single voter leads before its term is on disk. After a crash it would use that term again, for
+        // other entries than a learner has.
+        match self.persisted >= self.term_changed {
+            true => effects.messages.append(&mut leading),
+            false => held.append(&mut leading),
         }
         let must_write = ready.must_sync();
         self.raw.mut_store().append(&entries);
@@ -502,10 +545,9 @@ impl Node {
             return self.silent.clear();
         }
         let progress = self.raw.raft.prs();
-        let ids: HashSet<u64> = progress.conf().voters().ids().iter().collect();
+        // Learners count too: they need the log, and must not keep what is erased.
         let voters: Vec<Voter> = progress
             .iter()
-            .filter(|(id, _)| ids.contains(id))
             .map(|(id, progress)| {
                 let silent = self.silent.entry(*id).or_default();
                 // The crate resets this with every election timeout, within which several

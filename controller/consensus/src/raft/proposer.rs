@@ -16,6 +16,7 @@ use bytes::Bytes;
 use izar_common::clock::Clock;
 use izar_common::wire;
 use izar_state::command::{Batch, Command, Origin, Reply};
+use izar_state::members::Membership;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -64,6 +65,8 @@ pub struct Unsettled {
 #[derive(Debug)]
 struct Sent {
     frame: Bytes,
+    /// The list of members that the batch sets.
+    members: Option<Membership>,
     replies: Vec<oneshot::Sender<Reply>>,
     first: Instant,
     last: Instant,
@@ -154,6 +157,7 @@ impl Proposer {
     /// Puts waiting commands into the next batch and sends it.
     fn send_next(&self, backlog: &mut VecDeque<Waiting>, next_seq: &mut u64) {
         let (mut commands, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut members = None;
         while let Some(Waiting { command, reply }) = backlog.pop_front() {
             if reply.is_closed() {
                 continue;
@@ -166,8 +170,13 @@ impl Proposer {
                 break;
             }
             bytes += weight;
+            members = command.new_members().cloned();
             commands.push(command);
             replies.push(reply);
+            // One entry must not change the members twice.
+            if members.is_some() {
+                break;
+            }
         }
         if commands.is_empty() {
             return;
@@ -189,19 +198,23 @@ impl Proposer {
             seq,
             Sent {
                 frame: frame.clone(),
+                members: members.clone(),
                 replies,
                 first: now,
                 last: now,
             },
         );
         drop(unsettled);
-        self.send(frame);
+        self.send(frame, members);
     }
 
-    fn send(&self, frame: Bytes) {
+    fn send(&self, frame: Bytes, members: Option<Membership>) {
         let leadership = self.leadership.borrow();
         if leadership.here {
-            self.inbox.propose(frame);
+            match members {
+                Some(list) => self.inbox.propose_change(frame, list),
+                None => _ = self.inbox.propose(frame),
+            }
         } else if let Some(leader) = &leadership.leader {
             self.net.propose(leader, frame);
         }
@@ -213,10 +226,10 @@ impl Proposer {
         let mut frames = Vec::new();
         for sent in self.unsettled.lock().values_mut().filter(|sent| due(sent)) {
             sent.last = now;
-            frames.push(sent.frame.clone());
+            frames.push((sent.frame.clone(), sent.members.clone()));
         }
-        for frame in frames {
-            self.send(frame);
+        for (frame, members) in frames {
+            self.send(frame, members);
         }
     }
 

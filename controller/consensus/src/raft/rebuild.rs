@@ -266,6 +266,14 @@ pub fn finish_joining(
     let me = me
         .with_context(|| format!("{} is not among the members", options.node))?
         .id;
+    // It may have voted for any voter, so it must have asked them all for their terms.
+    let was_asked = |id: u64| options.members.iter().any(|member| member.id == id);
+    ensure!(
+        state
+            .members()
+            .is_none_or(|list| list.voters().into_iter().all(was_asked)),
+        "the site's controllers changed during the copy; start this one again"
+    );
     let base = Position {
         index: state.applied(),
         term,

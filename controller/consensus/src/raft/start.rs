@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use izar_common::clock::Clock;
 use izar_common::quic::Endpoint;
 use izar_state::Config;
@@ -23,6 +23,7 @@ use super::net::Net;
 use super::node::{Node, Times};
 use super::proposer::{self, Proposer, Unsettled, Waiting};
 use super::reads::{self, Answer, Reads};
+use super::roster::Roster;
 use super::tail::Tail;
 use super::writer::{self, LoggedCommit};
 use super::{
@@ -33,7 +34,7 @@ use crate::texts::{self, Texts};
 
 /// The opened contents of the data directory.
 pub struct Found {
-    me: u64,
+    roster: Roster,
     log: log::Opened,
     state: izar_state::store::Opened,
     texts: texts::Writer,
@@ -42,13 +43,7 @@ pub struct Found {
 /// Checks and opens the data directory, or creates its contents.
 pub fn open(options: &Options) -> anyhow::Result<Found> {
     marker::claim(options)?;
-    let me = options
-        .members
-        .iter()
-        .find(|member| member.node == options.node);
-    let me = me
-        .with_context(|| format!("{} is not among the members", options.node))?
-        .id;
+
     let (log_path, state_path) = (
         options.data_dir.join(LOG_FILE),
         options.data_dir.join(STATE_FILE),
@@ -72,11 +67,7 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
     if let Some(why) = options.program.outgrown(state.state.level()) {
         bail!(why);
     }
-    ensure!(
-        state.voters == ids,
-        "the group has the members {:?}, but the configuration names {ids:?}; this version cannot change the members",
-        state.voters
-    );
+    let roster = Roster::open(options, &state.state, &state.voters)?;
     let log = log::Disk::open(&log_path)?;
     let (applied, commit) = (state.state.applied(), log.hard_state.commit);
     ensure!(
@@ -92,7 +83,7 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
     }
     let texts = options.open_texts(&state.state, Some(log.incarnation))?;
     Ok(Found {
-        me,
+        roster,
         log,
         state,
         texts,
@@ -133,7 +124,7 @@ pub fn run(
     clock: Arc<Clock>,
 ) -> (Raft, Driver) {
     let Found {
-        me,
+        roster,
         log,
         texts,
         state:
@@ -155,11 +146,11 @@ pub fn run(
         "raft starts"
     );
     let common = Common {
-        me,
+        me: roster.me,
         origin,
         clock,
         inbox: Arc::default(),
-        net: Arc::new(Net::new(&options.members, me)),
+        net: Arc::new(Net::new(roster, options.members.clone())),
         unsettled: Arc::default(),
         state: izar_state::Shared::new(state),
         texts: texts.reader(),
@@ -179,6 +170,7 @@ fn start_threads(
     let (applied_index, snapshot) = common
         .state
         .read(|state| (state.applied(), state.config_snapshot()));
+    let members = snapshot.members.clone();
     let (config_tx, config) = watch::channel(Arc::new(snapshot));
     let (applied_tx, applied) = watch::channel(applied_index);
     // Publish the term before the first tick, so that a member with a log is not taken for a new
@@ -209,7 +201,7 @@ fn start_threads(
     let drive = Loop {
         me,
         tick: options.tick,
-        members: options.members.clone(),
+        config: config.clone(),
         inbox: inbox.clone(),
         net: net.clone(),
         jobs,
@@ -252,7 +244,7 @@ fn start_threads(
     };
     let threads = vec![
         thread("raft", move || {
-            let node = Node::new(me, log, applied_index, times, log_bytes);
+            let node = Node::new(me, log, applied_index, members.as_deref(), times, log_bytes);
             drive.run(node.unwrap_or_else(|error| fatal("start raft", &error)));
         }),
         thread("raft-log", move || {
@@ -333,10 +325,8 @@ fn start_tasks(
         end: end.clone(),
     };
     tasks.spawn(reads.run());
-    for dialer in net.dialers(endpoint, &inbox) {
-        let end = end.clone();
-        tasks.spawn(async move { end.run_until_cancelled(dialer).await.unwrap_or_default() });
-    }
+    let dialling = net.clone().dial_all(endpoint.clone(), inbox.clone());
+    tasks.spawn(end.clone().run_until_cancelled_owned(dialling));
     tasks.spawn(compact(compactable, commands.clone(), end.clone()));
     let (net_too, inbox_too) = (net.clone(), inbox.clone());
     let durable = Durable {

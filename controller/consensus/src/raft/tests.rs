@@ -683,7 +683,7 @@ async fn a_data_directory_of_another_member_or_without_its_log_is_refused() {
         members: vec![other],
         ..mine.clone()
     };
-    assert!(refused(moved).contains("this version cannot change the members"));
+    assert!(refused(moved).contains("use izar controllers to change it"));
     std::fs::remove_file(mine.data_dir.join(LOG_FILE)).unwrap();
     assert!(refused(mine).contains("receives the group's state"));
 }

@@ -174,7 +174,7 @@ mod tests {
         }
         drop(sender);
         let (inbox, logged) = (Inbox::default(), Arc::new(LoggedCommit::default()));
-        run(opened.disk, &jobs, &inbox, &Net::default(), &logged);
+        run(opened.disk, &jobs, &inbox, &Net::among(&[1]), &logged);
         assert_eq!(inbox.take(Instant::now()).persisted, 3);
         assert!(logged.wait(1, Duration::ZERO) && !logged.wait(2, Duration::ZERO));
         let opened = Disk::open(&path).unwrap();

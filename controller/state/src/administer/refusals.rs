@@ -100,6 +100,7 @@ pub fn text(rejection: &Rejection) -> String {
         ),
         Rejection::UnknownItem(id) => format!("there is no item {id}"),
         Rejection::Finished => "it has already ended".into(),
+        Rejection::MembersChanged => "the controllers have changed meanwhile".into(),
     }
 }
 
@@ -277,6 +278,7 @@ mod tests {
             Refusal::NoRights.into(),
             Refusal::CatchingUp.into(),
             Refusal::Unacknowledged.into(),
+            Rejection::MembersChanged,
         ]
     }
 

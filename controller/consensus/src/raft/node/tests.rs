@@ -1,5 +1,7 @@
 //! One Raft node, whose inputs, ticks and disk are controlled by the test.
 
+mod changes;
+
 use std::collections::VecDeque;
 
 use super::*;
@@ -25,6 +27,7 @@ fn bench(voters: &[u64]) -> Bench {
         1,
         Log::new(&disk, voters.to_vec()),
         0,
+        None,
         TIMES,
         compaction::BYTES,
     )

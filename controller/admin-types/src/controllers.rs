@@ -1,0 +1,31 @@
+//! The controllers of a site, and how far their changes have got.
+
+use std::net::SocketAddr;
+
+use izar_common::id::NodeId;
+use izar_state::members::Stage;
+use serde::{Deserialize, Serialize};
+
+/// `GET /v1/controllers`, and the answer to each change. Listing also works without a quorum.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ControllerList {
+    /// The controller that answers.
+    pub node: NodeId,
+    pub leader: Option<NodeId>,
+    /// Whether `members` in its configuration file differs from this list.
+    pub file_differs: bool,
+    pub controllers: Vec<ControllerView>,
+}
+
+/// One controller.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ControllerView {
+    pub node: NodeId,
+    /// Its number in Raft.
+    pub id: u64,
+    pub address: SocketAddr,
+    pub partner_address: Option<SocketAddr>,
+    pub stage: Stage,
+    /// Whether the answering controller is connected to it.
+    pub connected: bool,
+}

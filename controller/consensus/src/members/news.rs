@@ -1,0 +1,188 @@
+//! Tells controllers about changes of members that the log cannot bring them.
+//!
+//! One that was away may not know the leader, or that it was removed. One without data has only its
+//! configuration. So controllers regularly exchange their newest lists, all of which are committed. A
+//! list may come from a sender that is not known yet, so it is sealed under the master key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures_util::future;
+use izar_common::disk;
+use izar_common::id::Role;
+use izar_common::quic::{self, Endpoint, Profile, Receiver, Sender};
+use izar_common::seal::MasterKey;
+use izar_common::wire::handshake::Open;
+use izar_common::wire::level;
+use izar_common::wire::peer::SealedMembers;
+use izar_state::members::{Membership, Stage};
+use tokio::time::timeout;
+
+use crate::raft::{Member, Options, Raft, roster};
+
+/// The time between two exchanges, and the limit of each.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The context under which lists are sealed.
+const CONTEXT: &[u8] = b"members";
+
+/// Exchanges lists with the other controllers, and saves the newest. Cancellation-safe.
+pub async fn run(raft: Raft, options: Options, endpoint: Arc<Endpoint>, key: Arc<MasterKey>) {
+    // Saving waits for no peer: a member that is behind stops soon after the news, and then needs the file.
+    tokio::join!(
+        keep_saving(&raft, &options),
+        keep_exchanging(&raft, &options, &endpoint, &key)
+    );
+}
+
+async fn keep_saving(raft: &Raft, options: &Options) {
+    let (mut lists, file) = (raft.watch_members(), options.data_dir.join(roster::FILE));
+    loop {
+        let list = lists.borrow_and_update().clone();
+        if list.version > 0
+            && let Err(error) = disk::save_json(&file, &*list).await
+        {
+            log::warn!(error:%; "cannot save the list of controllers");
+        }
+        let _ = lists.changed().await;
+    }
+}
+
+async fn keep_exchanging(raft: &Raft, options: &Options, endpoint: &Endpoint, key: &MasterKey) {
+    let mut lists = raft.watch_members();
+    loop {
+        let list = lists.borrow_and_update().clone();
+        let is_leaderless = raft.leadership().borrow().leader.is_none();
+        if list.version > 0 || is_leaderless {
+            let mut asked = raft.peers();
+            if is_leaderless {
+                // The file may name controllers that this one has not heard of.
+                let is_new = |one: &&Member| !asked.contains(one) && one.node != options.node;
+                let more: Vec<Member> = options.members.iter().filter(is_new).cloned().collect();
+                asked.extend(more);
+            }
+            let own = raft.whole_members();
+            let exchanges = asked.iter().map(|member| async {
+                if let Some(list) = exchange(endpoint, key, member, own.as_deref()).await {
+                    raft.hear_of(&list);
+                }
+            });
+            future::join_all(exchanges).await;
+        }
+        let _ = timeout(INTERVAL, lists.changed()).await;
+    }
+}
+
+/// Answers on a stream that a controller opened with `Open::Members`.
+pub async fn serve(
+    raft: &Raft,
+    key: &MasterKey,
+    mut tx: Sender,
+    mut rx: Receiver,
+) -> anyhow::Result<()> {
+    if let Some(list) = timeout(INTERVAL, receive(key, &mut rx)).await?? {
+        raft.hear_of(&list);
+    }
+    send(key, raft.whole_members().as_deref(), &mut tx).await
+}
+
+/// Finds the members for a controller that must copy the state before it can start.
+pub(crate) struct Search {
+    configured: Options,
+    newest: Option<Membership>,
+}
+
+impl Search {
+    pub fn new(options: &Options) -> anyhow::Result<Self> {
+        Ok(Self {
+            configured: options.clone(),
+            newest: roster::saved(options)?,
+        })
+    }
+
+    /// The options with the members as far as they are known. Others that are joining are left out: they
+    /// have never asked for a vote, and may have no state.
+    pub fn options(&self) -> Options {
+        let mut options = self.configured.clone();
+        let Some(list) = self.newest.as_ref().filter(|_| !self.is_stranger()) else {
+            return options;
+        };
+        let members = list
+            .iter()
+            .filter(|one| one.stage != Stage::Joining || one.node == options.node)
+            .map(|one| {
+                let mut configured = self.configured.members.iter();
+                // Before the first change, each file has its own addresses.
+                let own = configured.find(|own| list.version == 0 && own.node == one.node);
+                Member {
+                    address: own.map_or(one.address, |own| own.address),
+                    ..one.into()
+                }
+            });
+        options.members = members.collect();
+        options
+    }
+
+    /// Whether the site is known not to have this controller.
+    pub fn is_stranger(&self) -> bool {
+        let lacks = |list: &Membership| list.get(&self.configured.node).is_none();
+        self.newest.as_ref().is_some_and(lacks)
+    }
+
+    /// Asks all known members for their lists. Returns whether that has changed [`Search::options`].
+    pub async fn ask(&mut self, endpoint: &Endpoint, key: &MasterKey) -> bool {
+        let before = self.options().members;
+        let configured = self.configured.members.iter();
+        let asked: Vec<_> = configured
+            .filter(|member| !before.contains(member))
+            .chain(&before)
+            .filter(|member| member.node != self.configured.node)
+            .map(|member| exchange(endpoint, key, member, None))
+            .collect();
+        let lists = future::join_all(asked).await.into_iter().flatten();
+        self.newest = lists
+            .chain(self.newest.take())
+            .max_by_key(|list| (list.life, list.version));
+        self.options().members != before
+    }
+}
+
+/// Sends a list to a controller, and returns the one that it has.
+async fn exchange(
+    endpoint: &Endpoint,
+    key: &MasterKey,
+    member: &Member,
+    own: Option<&Membership>,
+) -> Option<Membership> {
+    let Member { node, address, .. } = member;
+    let asking = async {
+        let connecting =
+            endpoint.connect(*address, Role::Controller, Some(node), Profile::Requests);
+        let connection = connecting.await?;
+        ensure!(connection.level() >= level::SECOND, "it is too old");
+        let (mut tx, mut rx) = connection.open_bi(Open::Members).await?;
+        send(key, own, &mut tx).await?;
+        let list = receive(key, &mut rx).await;
+        connection.close("done");
+        list
+    };
+    timeout(INTERVAL, asking)
+        .await
+        .ok()?
+        .unwrap_or_else(|error| {
+            log::debug!(node:%, error:%; "a controller did not send its list of members");
+            None
+        })
+}
+
+async fn send(key: &MasterKey, list: Option<&Membership>, tx: &mut Sender) -> anyhow::Result<()> {
+    let sealed = key.seal(CONTEXT, &serde_json::to_vec(&list)?);
+    tx.send(&SealedMembers(sealed)).await?;
+    quic::finish(tx);
+    Ok(())
+}
+
+async fn receive(key: &MasterKey, rx: &mut Receiver) -> anyhow::Result<Option<Membership>> {
+    let SealedMembers(sealed) = rx.expect().await?;
+    Ok(serde_json::from_slice(&key.open(CONTEXT, &sealed)?)?)
+}
