@@ -128,7 +128,7 @@ impl Caller {
 /// Finds the caller that an API key belongs to.
 pub fn authenticate(secret: &str, pepper: &Pepper, config: &Config) -> Result<Caller, Error> {
     check_caught_up(config)?;
-    let find = |pepper: &Pepper| config.keys_by_hash.get(&pepper.keyed_hash(secret));
+    let find = |pepper: &Pepper| config.keys.with_hash(&pepper.keyed_hash(secret));
     let key = pepper.accepted().find_map(find).ok_or(Error::WrongKey)?;
     Caller::of(key, config)
 }
@@ -195,9 +195,6 @@ pub(super) mod tests {
             note: String::new(),
         };
         let mut config = Config::default();
-        config
-            .keys_by_hash
-            .insert(pepper.keyed_hash(SECRET), key.id.clone());
         config.keys.insert(key.id.clone(), key);
         config
             .tenants

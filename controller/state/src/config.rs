@@ -1,6 +1,8 @@
 //! The configuration: what operators decided and the leader planned. Agents and gateways follow it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, OnceLock};
 
 use izar_common::id::{DeploymentId, GpuId, Hash, HoldId, KeyId, NodeId, ProjectId, TenantId};
 use izar_common::tls::Revoked;
@@ -27,7 +29,7 @@ pub struct Config {
     pub filters: BTreeMap<ProjectId, Filter>,
     pub holds: BTreeMap<HoldId, LegalHold>,
     pub text_keys: BTreeMap<Hash, TextKey>,
-    pub keys: BTreeMap<KeyId, Key>,
+    pub keys: Keys,
     pub models: BTreeMap<Hash, Model>,
     pub deployments: BTreeMap<DeploymentId, Deployment>,
     pub options: BTreeMap<DeploymentId, DeploymentOptions>,
@@ -47,7 +49,6 @@ pub struct Config {
     pub safeguards: Option<Tagged<Safeguards>>,
 
     // Everything below is computed for the readers by `State::config_snapshot`.
-    pub keys_by_hash: HashMap<Hash, KeyId>,
     /// Deployments that this site does not serve: they are limited to the other site, or their model has not
     /// arrived. Readers find neither them nor their aliases in the maps above.
     pub elsewhere: BTreeMap<DeploymentId, Deployment>,
@@ -61,6 +62,48 @@ pub struct Config {
     /// How often the cluster was rebuilt after losing its quorum for good. 1 until then.
     pub incarnation: u64,
 }
+
+/// All keys. Copies of the configuration share them until a key changes.
+#[derive(Debug, Clone, Default)]
+pub struct Keys {
+    by_id: Arc<BTreeMap<KeyId, Key>>,
+    /// The first reader computes it, outside of the state's lock.
+    by_hash: Arc<OnceLock<HashMap<Hash, KeyId>>>,
+}
+
+impl Keys {
+    /// The bearer key whose secret has this hash.
+    pub fn with_hash(&self, hash: &Hash) -> Option<&KeyId> {
+        let bearers = self.by_id.values().filter_map(|key| match key.credential {
+            Credential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
+            Credential::Pair { .. } => None,
+        });
+        self.by_hash.get_or_init(|| bearers.collect()).get(hash)
+    }
+}
+
+impl Deref for Keys {
+    type Target = BTreeMap<KeyId, Key>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.by_id
+    }
+}
+
+impl DerefMut for Keys {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        self.by_hash = Arc::default();
+        Arc::make_mut(&mut self.by_id)
+    }
+}
+
+impl PartialEq for Keys {
+    fn eq(&self, other: &Self) -> bool {
+        self.by_id == other.by_id
+    }
+}
+
+impl Eq for Keys {}
 
 impl Config {
     /// A deployment of either site.
@@ -80,14 +123,6 @@ impl Config {
 impl State {
     /// Copies the configuration for its readers.
     pub fn config_snapshot(&self) -> Config {
-        let bearers = self
-            .config
-            .keys
-            .values()
-            .filter_map(|key| match key.credential {
-                Credential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
-                Credential::Pair { .. } => None,
-            });
         let is_served = |(_, deployment): &(DeploymentId, Deployment)| {
             let sites = &deployment.constraints.sites;
             (sites.is_empty() || sites.contains(self.site()))
@@ -109,7 +144,6 @@ impl State {
             elsewhere,
             aliases,
             is_catching_up: self.is_catching_up(),
-            keys_by_hash: bearers.collect(),
             rolling: self.rolling(),
             applied: self.head.config_index,
             incarnation: self.head.incarnation,

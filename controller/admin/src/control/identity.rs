@@ -84,7 +84,7 @@ fn note_refusal(control: &Control, head: &Parts, status: StatusCode) {
     let config = control.parts.raft.config().borrow().clone();
     let key = bearer(&head.headers).and_then(|secret| {
         let mut peppers = control.parts.pepper.accepted();
-        let id = peppers.find_map(|pepper| config.keys_by_hash.get(&pepper.keyed_hash(secret)))?;
+        let id = peppers.find_map(|pepper| config.keys.with_hash(&pepper.keyed_hash(secret)))?;
         config.keys.get(id)
     });
     let route = route.as_str().trim_start_matches("/admin");

@@ -217,7 +217,7 @@ impl World {
             (
                 &c.tenants,
                 &c.projects,
-                &c.keys,
+                &*c.keys,
                 &c.models,
                 &c.deployments,
                 &c.aliases,
