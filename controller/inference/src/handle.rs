@@ -24,6 +24,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::cache::Cache;
 use crate::cache_use::{self, CacheUse};
+use crate::disks::Disks;
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::memory::Memory;
@@ -90,6 +91,7 @@ pub struct Shared {
     pub(crate) cache: Cache,
     pub(crate) decoded: Arc<decoded::Cache>,
     pub(crate) keyring: Keyring,
+    pub(crate) disks: Disks,
     pub(crate) calendar: Calendar,
     pub(crate) queues: Queues,
     pub(crate) running_per_key: Permits<KeyId>,
@@ -144,6 +146,7 @@ impl Inference {
             decoded,
             word_lists: screening::Lists::default(),
             requests: running::List::default(),
+            disks: Disks::default(),
             calendar: Calendar::default(),
             running_per_key: Permits::new(usize::MAX),
             running_total: Arc::new(Semaphore::new(limits.turns.min(Semaphore::MAX_PERMITS))),

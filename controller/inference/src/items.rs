@@ -1,9 +1,6 @@
 //! The items of a project (`state/items`): sealed before they are replicated, opened when they are read.
 
-use std::path::Path;
-
 use izar_common::clock::wall_ms;
-use izar_common::disk;
 use izar_common::id::{ItemId, ProjectId};
 use izar_state::State;
 use izar_state::command::{Command, Reply};
@@ -14,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::{Inference, contexts};
+use crate::{Inference, contexts, disks};
 
 /// What the id of an uploaded file begins with.
 pub const FILE_PREFIX: &str = "file-";
@@ -116,7 +113,7 @@ impl<'a> Writer<'a> {
         let config = inference.config();
         let tenant = config.tenants.get(&item.tenant).ok_or(Error::WrongKey)?;
         if !item.kind.needs_no_room() {
-            check_disks(inference, tenant.storage.clone()).await?;
+            disks::check(inference, &item.tenant).await?;
         }
         let id = TextId::part(item.id, self.written);
         let sealed = Box::pin(inference.keyring.seal(tenant, &id.0, plain)).await?;
@@ -141,25 +138,6 @@ impl Drop for Writer<'_> {
                 .tasks
                 .spawn(async move { order(&inference, abandon).await });
         }
-    }
-}
-
-/// A controller whose disk is full stops, so uploads must end well before that.
-async fn check_disks(inference: &Inference, storage: Option<String>) -> Result<(), Error> {
-    let texts = inference.raft.texts().clone();
-    let is_full = tokio::task::spawn_blocking(move || {
-        let folders = storage.iter().map(Path::new).chain([texts.home()]);
-        folders
-            .filter_map(disk::room)
-            .any(|(free, total)| disk::is_nearly_full(free, total))
-    });
-    match is_full.await {
-        Ok(false) => Ok(()),
-        Ok(true) => {
-            log::warn!("a file was refused, because a disk is nearly full");
-            Err(Error::DiskFull)
-        }
-        Err(_) => Err(Error::Stopping),
     }
 }
 

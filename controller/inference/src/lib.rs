@@ -18,6 +18,7 @@ pub mod compute;
 pub mod contexts;
 pub mod cursor;
 mod decoded;
+mod disks;
 pub mod error;
 pub mod evidence;
 pub mod generation;

@@ -20,8 +20,6 @@ use super::policy::{self, Changes};
 
 /// The longest time that conversations can be kept: ten years.
 const CONTEXT_HOURS: u32 = 87_600;
-/// The most space for a tenant's conversations. A controller reads all of them when it starts.
-const CONTEXT_MIB: u32 = 16_384;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -77,7 +75,7 @@ pub async fn put_tenant(
         tenant.context_hours = in_range("context_hours", hours, 1, CONTEXT_HOURS)?;
     }
     if let Some(mib) = order.context_mib {
-        tenant.context_mib = in_range("context_mib", mib, 0, CONTEXT_MIB)?;
+        tenant.context_mib = mib;
     }
     if let Some(storage) = order.storage {
         tenant.storage = tokio::task::block_in_place(|| check_storage(storage))?;

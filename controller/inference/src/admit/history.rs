@@ -19,6 +19,7 @@ use super::Query;
 use super::images::{self, attachments, pixel_bytes};
 use super::tokenize::{chat_bytes, tokenize};
 use crate::contexts::{self, Past, Pending};
+use crate::disks;
 use crate::error::Error;
 use crate::input::{Prompt, Store};
 use crate::memory::Charge;
@@ -152,17 +153,36 @@ async fn find(
             .read(|state| state.partner().is_some() && state.turn(&turn).is_none())
     };
     let link = match is_new || is_unrecorded() {
-        true => keep.unwrap_or_else(can_keep).then_some(Link {
-            context,
-            parent,
-            branches,
-        }),
+        true if !keep.unwrap_or_else(can_keep) => None,
+        true => match check_disks(inference, query).await {
+            Ok(()) => Some(Link {
+                context,
+                parent,
+                branches,
+            }),
+            Err(Error::DiskFull) if keep.is_none() => None,
+            Err(error) => return Err(error),
+        },
         false => recorded_link(inference, query)?,
     };
     Ok((
         link,
         ancestry(chain, link.map_or(parent, |link| link.parent)),
     ))
+}
+
+/// A request in the background was checked when it was accepted.
+async fn check_disks(inference: &Inference, query: &Query) -> Result<(), Error> {
+    let caller = &query.caller;
+    let is_accepted = |state: &State| {
+        state
+            .background(&caller.project.id, query.ctx.turn)
+            .is_some()
+    };
+    match disks::check(inference, &caller.tenant).await {
+        Err(Error::DiskFull) if inference.raft.state().read(is_accepted) => Ok(()),
+        checked => checked,
+    }
 }
 
 /// A repeated or resumed turn keeps its place, whatever has followed it since.
