@@ -26,6 +26,27 @@ pub struct Refused {
     text: String,
 }
 
+/// A list that is read page by page.
+pub struct Pages<'a> {
+    api: &'a Api,
+    /// The paths of two pages.
+    first: String,
+    next: Option<String>,
+}
+
+impl Pages<'_> {
+    pub async fn next(&mut self) -> anyhow::Result<Option<Vec<Value>>> {
+        let Some(path) = self.next.take() else {
+            return Ok(None);
+        };
+        let page = self.api.get(&path).await?;
+        if page["has_more"] == true {
+            self.next = Some(format!("{}&after={}", self.first, text(&page["last_id"])));
+        }
+        Ok(Some(page["data"].as_array().cloned().unwrap_or_default()))
+    }
+}
+
 impl Api {
     pub fn new(access: &Access, common: &Common) -> anyhow::Result<Self> {
         let (endpoints, key) = access.resolve(common)?;
@@ -54,14 +75,21 @@ impl Api {
 
     /// Reads all pages of a list.
     pub async fn list(&self, path: &str) -> anyhow::Result<Vec<Value>> {
-        let (mut all, mut after) = (Vec::new(), String::new());
-        loop {
-            let page = self.get(&format!("{path}?limit=1000{after}")).await?;
-            all.extend(page["data"].as_array().into_iter().flatten().cloned());
-            if page["has_more"] != true {
-                return Ok(all);
-            }
-            after = format!("&after={}", text(&page["last_id"]));
+        let mut all = Vec::new();
+        let mut pages = self.pages(path, "");
+        while let Some(page) = pages.next().await? {
+            all.extend(page);
+        }
+        Ok(all)
+    }
+
+    /// Begins to read a list. Each of the `filters` is written as `&name=value`.
+    pub fn pages(&self, path: &str, filters: &str) -> Pages<'_> {
+        let first = format!("{path}?limit=1000{filters}");
+        Pages {
+            api: self,
+            next: Some(first.clone()),
+            first,
         }
     }
 

@@ -2,8 +2,10 @@
 
 mod add;
 mod folders;
+mod list;
 mod read;
 mod reindex;
+mod remove;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -173,23 +175,7 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             })
         }
         Command::List { name: Some(name) } => {
-            let documents = api
-                .list(&format!(
-                    "/v1/vector_stores/{}/files",
-                    find(&api, &name).await?
-                ))
-                .await?;
-            let columns = [
-                ("FILE", "/filename"),
-                ("ID", "/id"),
-                ("STATUS", "/status"),
-                ("ATTRIBUTES", "/attributes"),
-            ];
-            show::print(as_json, &documents, |all| table(all, &columns))?;
-            if !as_json {
-                documents.iter().for_each(read::show_warnings);
-            }
-            Ok(())
+            list::run(&api, &find(&api, &name).await?, as_json).await
         }
         Command::Add {
             name,
@@ -267,7 +253,7 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             all,
             consent,
         } => {
-            remove(
+            remove::run(
                 &api,
                 &find(&api, &name).await?,
                 &files,
@@ -297,73 +283,6 @@ fn progress(at: usize, count: usize, name: &str, as_json: bool) {
     if count > 1 && !as_json {
         eprintln!("[{}/{count}] {name}", at + 1);
     }
-}
-
-async fn remove(
-    api: &Api,
-    store: &str,
-    files: &[String],
-    only: &Only,
-    all: bool,
-    consent: erase::Consent,
-    as_json: bool,
-) -> anyhow::Result<()> {
-    let mut documents = api
-        .list(&format!("/v1/vector_stores/{store}/files"))
-        .await?;
-    let is_named =
-        |document: &Value, name: &String| document["filename"] == *name || document["id"] == *name;
-    if let Some(name) = files
-        .iter()
-        .find(|name| !documents.iter().any(|document| is_named(document, name)))
-    {
-        bail!("the knowledge base has no file {name}; nothing was removed");
-    }
-    documents.retain(|document| {
-        let has = |(key, value): &(String, String)| {
-            document["attributes"]
-                .get(key)
-                .is_some_and(|own| text(own) == *value)
-        };
-        (files.is_empty() || files.iter().any(|name| is_named(document, name)))
-            && only.conditions.iter().all(has)
-    });
-    ensure!(
-        all || !documents.is_empty(),
-        "no document has these attributes; nothing was removed"
-    );
-    if consent.is_needed(as_json) {
-        let mut what: Vec<_> = documents
-            .iter()
-            .map(|document| printable::line(&text(&document["filename"])))
-            .collect();
-        what.extend(all.then(|| "the knowledge base".into()));
-        erase::confirm(&(what.join(", ") + " and the stored turns that used them")).await?;
-    }
-    for document in &documents {
-        api.delete(&format!("/v1/files/{}", text(&document["id"])))
-            .await?;
-    }
-    if all {
-        api.delete(&format!("/v1/vector_stores/{store}")).await?;
-    }
-    show::print(as_json, &documents, |removed| {
-        let lines: String = removed
-            .iter()
-            .map(|document| {
-                format!(
-                    "removed {}\n",
-                    printable::line(&text(&document["filename"]))
-                )
-            })
-            .collect();
-        lines
-            + if all {
-                "removed the knowledge base\n"
-            } else {
-                ""
-            }
-    })
 }
 
 impl Only {

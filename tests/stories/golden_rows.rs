@@ -21,14 +21,14 @@ use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{
     all_commands, audit_commands, batch, item_commands, master_key_commands, remove, set_asleep,
-    set_options, set_safeguards,
+    set_options, set_safeguards, tag_file,
 };
 use crate::golden_bytes::hex;
 use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 43] = [
+const KINDS: [&str; 44] = [
     "head",
     "tenant",
     "project",
@@ -72,6 +72,7 @@ const KINDS: [&str; 43] = [
     "walk",
     "master-keys",
     "members",
+    "tags",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -211,6 +212,25 @@ fn rows_of_level_2() -> Vec<Row> {
     rows
 }
 
+fn row_of_tags() -> Option<Row> {
+    let [mut put, ..] = item_commands();
+    if let Command::Items(items::Order::Put(part, _)) = &mut put {
+        let digest = izar_common::blob::hash(b"");
+        part.item.kind = items::Kind::File { digest };
+        part.item.parts = 1;
+        part.index = 0;
+    }
+    let origin = Origin {
+        node: name("c1"),
+        incarnation: 1,
+    };
+    let mut state = State::new(name("east"));
+    state.apply(1, &batch(&origin, vec![put, tag_file()]));
+    state
+        .rows()
+        .find(|row| KINDS[usize::from(row.key[0])] == "tags")
+}
+
 /// The rows of a repair and an erasure that are too large for one entry.
 fn rows_of_unfinished_work() -> Vec<Row> {
     let mut state = state();
@@ -262,6 +282,7 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         .rows()
         .chain(rows_of_level_2())
         .chain(rows_of_unfinished_work())
+        .chain(row_of_tags())
         .collect();
     rows.sort_by(|a, b| a.key.cmp(&b.key));
     let mut golden = Vec::new();

@@ -3,17 +3,19 @@
 //! A file that is there already is skipped, so an interrupted run can be repeated. A copy with another
 //! name or other attributes is added with a note, because filters and removals go by those.
 
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use izar_common::blob;
-use izar_common::id::Hash;
 use serde_json::{Value, json};
 
+use super::list::{self, JsonArray};
 use super::{LOOK, folders, progress, read};
 use crate::api::{Api, text};
 use crate::{printable, show};
+
+/// How many documents with the same name or content are looked at for a note.
+const SIMILAR: usize = 20;
 
 /// A knowledge base that files are added to.
 struct Target<'a> {
@@ -21,9 +23,6 @@ struct Target<'a> {
     /// The route of its documents.
     path: String,
     attributes: Value,
-    documents: Vec<Value>,
-    /// The hashes of files by their ids. A stored file is downloaded only if a new one has its size.
-    hashes: HashMap<String, Hash>,
 }
 
 /// A file that fails does not stop the others.
@@ -36,17 +35,14 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let files = folders::expand(paths)?;
     let path = format!("/v1/vector_stores/{store}/files");
-    let mut documents = api.list(&path).await?;
-    documents.retain(|document| document["status"] != "failed");
-    let mut target = Target {
+    let target = Target {
         api,
         path,
         attributes,
-        documents,
-        hashes: HashMap::new(),
     };
 
-    let mut added = Vec::new();
+    let mut output = JsonArray::new(as_json);
+    let mut failed = 0;
     for (at, file) in files.iter().enumerate() {
         let name = printable::line(&file.to_string_lossy());
         progress(at, files.len(), &name, as_json);
@@ -56,13 +52,15 @@ pub async fn run(
                     println!("{outcome} {name} ({})", text(&document["id"]));
                     read::show_warnings(&document);
                 }
-                added.push(document);
+                output.push(&document)?;
             }
-            Err(error) => show::error(&error.context(name)),
+            Err(error) => {
+                failed += 1;
+                show::error(&error.context(name));
+            }
         }
     }
-    show::print(as_json, &added, |_| String::new())?;
-    let failed = files.len() - added.len();
+    output.finish()?;
     ensure!(
         failed == 0,
         "{failed} of {} files were not added",
@@ -73,21 +71,29 @@ pub async fn run(
 
 impl Target<'_> {
     /// Returns what was done, and the document. `shown` names the file in notes.
-    async fn add(&mut self, file: &Path, shown: &str) -> anyhow::Result<(&'static str, Value)> {
+    async fn add(&self, file: &Path, shown: &str) -> anyhow::Result<(&'static str, Value)> {
         let content = std::fs::read(file).context("read the file")?;
-        let hash = blob::hash(&content);
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let is_namesake = |document: &&Value| {
+        let is_namesake = |document: &Value| {
             document["filename"] == *name && document["attributes"] == self.attributes
         };
-        let namesakes: Vec<Value> = self.documents.iter().filter(is_namesake).cloned().collect();
-        let copies = self.copies(content.len(), hash).await?;
-        if let Some(same) = copies.iter().find(|copy| namesakes.contains(copy)) {
-            return Ok(("already there:", self.wait(same.clone()).await?));
+        let filters = format!("{}&file_bytes={}", list::named(&name), content.len());
+        let mut pages = self.api.pages(&self.path, &filters);
+        while let Some(mut documents) = pages.next().await? {
+            documents.retain(is_namesake);
+            if let Some(same) = self.find_copy(documents, &content).await? {
+                return Ok(("already there:", self.wait(same).await?));
+            }
         }
 
+        let copies = self
+            .similar(&format!("&file_sha256={}", blob::hash(&content)))
+            .await?;
+        let copy = self.find_copy(copies, &content).await?;
+        let mut namesakes = self.similar(&list::named(&name)).await?;
+        namesakes.retain(|document| is_namesake(document) && document["status"] != "failed");
         let document = self.upload(&name, &content).await?;
-        if let Some(copy) = copies.first() {
+        if let Some(copy) = copy {
             let other = printable::line(&text(&copy["filename"]));
             eprintln!(
                 "izar: note: {shown} is a duplicate of {other} ({})",
@@ -99,30 +105,35 @@ impl Target<'_> {
                 text(&other["id"])
             );
         }
-        self.hashes.insert(text(&document["id"]), hash);
-        self.documents.push(document.clone());
         Ok(("added", document))
     }
 
-    /// The documents with this content.
-    async fn copies(&mut self, bytes: usize, hash: Hash) -> anyhow::Result<Vec<Value>> {
-        let mut copies = Vec::new();
-        for document in self
-            .documents
-            .iter()
-            .filter(|document| document["file_bytes"] == bytes)
-        {
+    /// The newest documents that pass a filter.
+    async fn similar(&self, filter: &str) -> anyhow::Result<Vec<Value>> {
+        let page = self
+            .api
+            .get(&format!("{}?limit={SIMILAR}{filter}", self.path))
+            .await?;
+        Ok(page["data"].as_array().cloned().unwrap_or_default())
+    }
+
+    /// The first of some documents that has this content, and has not failed.
+    async fn find_copy(
+        &self,
+        mut documents: Vec<Value>,
+        content: &[u8],
+    ) -> anyhow::Result<Option<Value>> {
+        documents.retain(|document| {
+            document["file_bytes"] == content.len() && document["status"] != "failed"
+        });
+        for document in documents {
             let id = text(&document["id"]);
-            if !self.hashes.contains_key(&id) {
-                let stored = self.api.download(&format!("/v1/files/{id}/content")).await;
-                let stored = stored.with_context(|| format!("compare it with {id}"))?;
-                self.hashes.insert(id.clone(), blob::hash(&stored));
-            }
-            if self.hashes[&id] == hash {
-                copies.push(document.clone());
+            let stored = self.api.download(&format!("/v1/files/{id}/content")).await;
+            if stored.with_context(|| format!("compare it with {id}"))? == content {
+                return Ok(Some(document));
             }
         }
-        Ok(copies)
+        Ok(None)
     }
 
     /// Adds a file, or leaves nothing of it.

@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use serde_json::{Value, json};
 
+use super::list::JsonArray;
 use super::{LOOK, progress};
 use crate::api::{Api, text};
 use crate::{printable, show};
@@ -10,33 +11,40 @@ use crate::{printable, show};
 /// A file that fails does not stop the others.
 pub async fn run(api: &Api, store: &str, as_json: bool) -> anyhow::Result<()> {
     let path = format!("/v1/vector_stores/{store}/files");
-    let documents = api.list(&path).await?;
-    let mut done = Vec::new();
-    for (at, before) in documents.iter().enumerate() {
-        let name = printable::line(&text(&before["filename"]));
-        progress(at, documents.len(), &name, as_json);
-        match reindex(api, &format!("{path}/{}", text(&before["id"]))).await {
-            Ok(document) => {
-                if !as_json {
-                    let outcome = if document == *before {
-                        "up to date:"
-                    } else {
-                        "reindexed"
-                    };
-                    println!("{outcome} {name} ({})", text(&document["id"]));
-                    super::read::show_warnings(&document);
+    let store = api.get(&format!("/v1/vector_stores/{store}")).await?;
+    let total = store["file_counts"]["total"].as_u64().unwrap_or_default() as usize;
+    let mut output = JsonArray::new(as_json);
+    let (mut tried, mut failed) = (0, 0);
+    let mut pages = api.pages(&path, "");
+    while let Some(documents) = pages.next().await? {
+        for before in &documents {
+            let name = printable::line(&text(&before["filename"]));
+            progress(tried, total, &name, as_json);
+            tried += 1;
+            match reindex(api, &format!("{path}/{}", text(&before["id"]))).await {
+                Ok(document) => {
+                    if !as_json {
+                        let outcome = if document == *before {
+                            "up to date:"
+                        } else {
+                            "reindexed"
+                        };
+                        println!("{outcome} {name} ({})", text(&document["id"]));
+                        super::read::show_warnings(&document);
+                    }
+                    output.push(&document)?;
                 }
-                done.push(document);
+                Err(error) => {
+                    failed += 1;
+                    show::error(&error.context(name));
+                }
             }
-            Err(error) => show::error(&error.context(name)),
         }
     }
-    show::print(as_json, &done, |_| String::new())?;
-    let failed = documents.len() - done.len();
+    output.finish()?;
     ensure!(
         failed == 0,
-        "{failed} of {} files were not reindexed, and stay as they were",
-        documents.len()
+        "{failed} of {tried} files were not reindexed, and stay as they were"
     );
     Ok(())
 }

@@ -161,10 +161,7 @@ pub fn find(
     id: ItemId,
     is_wanted: impl Fn(&Kind) -> bool,
 ) -> Result<Item, Error> {
-    let found = inference
-        .raft
-        .state()
-        .read(|state| state.item(project, id).cloned());
+    let found = inference.raft.state().read(|state| state.item(project, id));
     found
         .filter(|item| is_wanted(&item.kind))
         .ok_or_else(|| unknown(id))
@@ -174,9 +171,8 @@ pub fn find(
 pub fn owned(inference: &Inference, owner: &Item, kind: &Kind) -> Vec<Item> {
     let of_kind = |state: &State| {
         state
-            .owned(owner)
+            .owned(owner, kind.class())
             .filter(|item| item.kind == *kind)
-            .cloned()
             .collect()
     };
     inference.raft.state().read(of_kind)
@@ -184,10 +180,7 @@ pub fn owned(inference: &Inference, owner: &Item, kind: &Kind) -> Vec<Item> {
 
 /// See [`State::ending`].
 pub fn ending(inference: &Inference, item: &Item) -> Option<Item> {
-    inference
-        .raft
-        .state()
-        .read(|state| state.ending(item).cloned())
+    inference.raft.state().read(|state| state.ending(item))
 }
 
 pub async fn label<T: DeserializeOwned + Send + 'static>(

@@ -80,7 +80,7 @@ pub fn adapter(inference: &Inference, caller: &Caller, wanted: &str) -> Option<I
     let item = inference
         .raft
         .state()
-        .read(|state| state.item(&caller.project.id, id).cloned())?;
+        .read(|state| state.item(&caller.project.id, id))?;
     matches!(&item.kind, items::Kind::Adapter { name, .. } if name.as_str() == wanted)
         .then_some(item)
 }

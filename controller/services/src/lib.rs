@@ -4,6 +4,7 @@
 //! Uses `izar-inference` and `izar-documents`. It knows no HTTP.
 #![forbid(unsafe_code)]
 
+pub mod file_tags;
 pub mod knowledge;
 pub mod runner;
 pub mod speech;

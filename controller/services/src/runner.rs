@@ -10,14 +10,14 @@ use std::time::Duration;
 use izar_inference::error::Error;
 use izar_inference::items::{self, Failure};
 use izar_inference::{Inference, internal};
-use izar_state::State;
-use izar_state::items::{Item, Kind};
+use izar_state::items::{Class, Item, Kind};
+use izar_state::{Shared, State};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::knowledge::{self, Knowledge};
-use crate::tuning;
 use crate::tuning::slots::{SLOTS, Slots};
+use crate::{file_tags, tuning};
 
 /// How many documents the site works on at once, unless more tenants have one.
 const DOCUMENTS: usize = 4;
@@ -34,6 +34,13 @@ const PATIENCE: Duration = Duration::from_secs(3600);
 /// Works whenever this controller leads, until it is dropped.
 pub async fn run(inference: Inference, knowledge: Knowledge) {
     inference.settle().await;
+    tokio::select! {
+        () = run_backlog(inference.clone(), knowledge) => {}
+        () = file_tags::run(&inference) => {}
+    }
+}
+
+async fn run_backlog(inference: Inference, knowledge: Knowledge) {
     let (mut applied, mut running) = (inference.raft.applied(), BTreeMap::new());
     let (mut seen, mut looked) = (None, Instant::now());
     let slots = Arc::new(Slots::default());
@@ -43,7 +50,7 @@ pub async fn run(inference: Inference, knowledge: Knowledge) {
         if seen != now || looked.elapsed() >= LOOK_ANYWAY {
             (seen, looked) = (now, Instant::now());
             let due = if leads {
-                inference.raft.state().read(due)
+                due(inference.raft.state())
             } else {
                 Vec::new()
             };
@@ -70,25 +77,21 @@ pub async fn run(inference: Inference, knowledge: Knowledge) {
 
 /// Each tenant's oldest document and oldest job, so that none waits for another's backlog. Places that
 /// are left go to the next ones.
-fn due(state: &State) -> Vec<Item> {
+fn due(state: &Shared) -> Vec<Item> {
     let mut due = Vec::new();
-    for (kind, count) in [(Kind::Document, DOCUMENTS), (Kind::Job, SLOTS)] {
-        let mut all: Vec<&Item> = state
-            .unfinished_items()
-            .filter(|item| item.kind == kind)
-            .collect();
-        all.sort_unstable_by_key(|item| (&item.tenant, item.id));
-        let tenants = all.chunk_by(|a, b| a.tenant == b.tenant);
-        let mut firsts: Vec<_> = tenants
-            .flat_map(|own| own.iter().take(count).enumerate())
-            .collect();
+    for (class, count) in [(Class::Document, DOCUMENTS), (Class::Job, SLOTS)] {
+        let mut firsts = Vec::new();
+        for tenant in state.read(|state| state.tenants_with_backlog(class)) {
+            let oldest = state.read(|state| state.backlog(class, &tenant, count));
+            firsts.extend(oldest.into_iter().enumerate());
+        }
         firsts.sort_unstable_by_key(|(place, item)| (*place, item.id));
         let tenants = firsts.partition_point(|(place, _)| *place == 0);
         due.extend(
             firsts
                 .into_iter()
                 .take(count.max(tenants))
-                .map(|(_, item)| (*item).clone()),
+                .map(|(_, item)| item),
         );
     }
     due

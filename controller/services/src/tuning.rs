@@ -105,11 +105,11 @@ pub fn base(inference: &Inference, caller: &Caller, name: &str) -> Result<Served
 
 /// Checks that the caller's tenant may queue another job.
 pub fn check_queue(inference: &Inference, caller: &Caller) -> Result<(), Error> {
-    let is_own = |item: &&Item| item.kind == Kind::Job && item.tenant == caller.tenant;
-    let jobs = inference
-        .raft
-        .state()
-        .read(|state| state.unfinished_items().filter(is_own).count());
+    let jobs = inference.raft.state().read(|state| {
+        state
+            .backlog(Kind::Job.class(), &caller.tenant, JOB_LIMIT)
+            .len()
+    });
     if jobs < JOB_LIMIT {
         return Ok(());
     }

@@ -5,7 +5,7 @@
 //! wherever the entry is, so `apply` does not depend on when a member flushes.
 //!
 //! Indexes are local: no digest, backup or peer sees them. They must be a function of the rows,
-//! because any member may build them anew (`store/reindex`).
+//! because any member may build them anew (`store/reindex`). Only `items/stores/changes` has a history.
 //!
 //! Reads do not return errors. No caller could continue without its row, so damage panics, and the
 //! store then refuses to write, which ends the process.
@@ -28,7 +28,7 @@ mod scan;
 pub mod sums;
 
 /// The layout of the indexes. Raise it with any change to them; the next start rebuilds them.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// The position of a change whose log entry is still being applied.
 const UNFINISHED: u64 = u64::MAX;

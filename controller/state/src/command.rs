@@ -336,6 +336,7 @@ impl Command {
                 part.item.kind.level()
             }
             Command::Items(items::Order::Abandon(..) | items::Order::Remove { .. }) => FIRST,
+            Command::Items(items::Order::Tag(_)) => SECOND,
             Command::Administer { effect, .. } => match effect {
                 Effect::Change(command) => command.level(),
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,

@@ -17,7 +17,7 @@ impl State {
             || self.expired_contexts(now_ms).next().is_some()
             || self.expired_erasures(now_ms).next().is_some()
             || self.backgrounds.expired(now_ms).next().is_some()
-            || self.items.expired(now_ms).next().is_some()
+            || self.expired_items(now_ms).next().is_some()
             || self.expired_grants(now_ms).next().is_some()
             || self.alerts.has_expired(now_ms)
     }
@@ -49,7 +49,7 @@ impl State {
         for name in first(limit, self.backgrounds.expired(now_ms)) {
             self.remove_background(step, name);
         }
-        for name in first(limit, self.items.expired(now_ms)) {
+        for name in first(limit, self.expired_items(now_ms)) {
             self.drop_item(step, &name);
         }
         for grant in first(EXPIRED_AT_ONCE, self.expired_grants(now_ms)) {

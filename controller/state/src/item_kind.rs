@@ -56,3 +56,47 @@ pub struct Training {
     /// Of all epochs together.
     pub tokens: u64,
 }
+
+/// A [`Kind`] without its fields. Indexes on disk hold its number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Class {
+    File,
+    Store,
+    Document,
+    Batch,
+    Passages,
+    Job,
+    Progress,
+    Checkpoint,
+    Adapter,
+    Failure,
+    BatchJob,
+    BatchResults,
+    BatchStop,
+    BatchEnd,
+    Image,
+    Request,
+}
+
+impl Kind {
+    pub fn class(&self) -> Class {
+        match self {
+            Self::File { .. } => Class::File,
+            Self::Store => Class::Store,
+            Self::Document => Class::Document,
+            Self::Batch => Class::Batch,
+            Self::Passages => Class::Passages,
+            Self::Job => Class::Job,
+            Self::Progress => Class::Progress,
+            Self::Checkpoint => Class::Checkpoint,
+            Self::Adapter { .. } => Class::Adapter,
+            Self::Failure => Class::Failure,
+            Self::BatchJob => Class::BatchJob,
+            Self::BatchResults => Class::BatchResults,
+            Self::BatchStop => Class::BatchStop,
+            Self::BatchEnd => Class::BatchEnd,
+            Self::Image { .. } => Class::Image,
+            Self::Request => Class::Request,
+        }
+    }
+}

@@ -8,25 +8,34 @@
 //! An item is stored in parts, each a sealed text (`text`). The first part is its label, which has
 //! everything that could be personal, such as a file's name. Nobody sees an item before all its parts are
 //! here.
+//!
+//! The rows and all that is derived from them are on disk (`bulk`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use izar_common::id::{ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId};
 use izar_common::wire::peer::raw;
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::Event;
 use crate::contexts::OVERHEAD_BYTES;
 use crate::erasures::Erasure;
-pub use crate::item_kind::{Kind, Training};
+pub use crate::item_kind::{Class, Kind, Training};
 use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::text::TextId;
 use crate::{State, Step};
 
 pub mod attachments;
+mod backlog;
 pub mod batches;
+mod index;
+mod lists;
+pub mod stores;
+pub mod tags;
+
+pub use lists::{LISTED, Window};
 
 /// The most bytes of content in a part.
 pub const PART_BYTES: usize = 1 << 20;
@@ -78,30 +87,18 @@ pub enum Order {
         project: ProjectId,
         item: ItemId,
     },
+    /// Stores the tags of some files.
+    Tag(Vec<Tagged<tags::Tags>>),
 }
 
 /// Identifies an item.
 pub type Name = (ProjectId, ItemId);
 
-/// All items. Everything but `all` is derived.
+/// Counts the changes to items in this process.
 #[derive(Debug, Default)]
 pub(super) struct Items {
-    all: BTreeMap<Name, Vec<Part>>,
-    /// Each owner with each item that it owns.
-    owned: BTreeSet<(ItemId, ItemId)>,
-    /// Those that lack parts.
-    partial: BTreeSet<Name>,
-    /// Attachments whose exchange or request is not here.
-    unclaimed: BTreeSet<Name>,
-    /// Documents and jobs without a result or a failure.
-    unfinished: BTreeSet<Name>,
-    batches: batches::Index,
-    /// Counts changes in this process.
     version: u64,
 }
-
-const FIRST: ItemId = ItemId(TurnId(0));
-const LAST: ItemId = ItemId(TurnId(u128::MAX));
 
 impl Kind {
     /// The feature level that knows it.
@@ -184,142 +181,42 @@ impl Order {
     pub(super) fn text(&self) -> Option<&[u8]> {
         match self {
             Self::Put(_, sealed) | Self::Import(_, sealed) => Some(sealed),
-            Self::Abandon(..) | Self::Remove { .. } => None,
+            Self::Abandon(..) | Self::Remove { .. } | Self::Tag(_) => None,
         }
     }
 }
 
 impl Items {
-    fn get(&self, name: &Name) -> Option<&Item> {
-        whole(self.all.get(name)?)
-    }
-
-    fn of(&self, project: &ProjectId) -> impl DoubleEndedIterator<Item = &[Part]> + use<'_> {
-        let names = (project.clone(), FIRST)..=(project.clone(), LAST);
-        self.all.range(names).map(|(_, parts)| &parts[..])
-    }
-
-    fn owned_by(&self, owner: ItemId) -> impl DoubleEndedIterator<Item = ItemId> {
-        self.owned
-            .range((owner, FIRST)..=(owner, LAST))
-            .map(|(_, id)| *id)
-    }
-
-    fn children(&self, (project, parent): Name) -> impl DoubleEndedIterator<Item = &Item> {
-        let owned = self
-            .owned_by(parent)
-            .filter_map(move |id| self.get(&(project.clone(), id)));
-        owned.filter(move |item| item.owners.last() == Some(&parent))
-    }
-
-    fn ending(&self, name: Name) -> Option<&Item> {
-        let endings = self.children(name).filter(|item| item.kind.is_ending());
-        endings.min_by_key(|item| item.kind == Kind::Failure)
-    }
-
-    /// Notes that other items are visible now.
     pub fn touch(&mut self) {
         self.version += 1;
     }
-
-    /// Updates what is derived from an item that has changed.
-    fn refresh(&mut self, item: &Item) {
-        self.version += 1;
-        self.refresh_batch(item);
-        let name = item.name();
-        match self.all.get(&name).map(|parts| whole(parts)) {
-            Some(None) => self.partial.insert(name),
-            _ => self.partial.remove(&name),
-        };
-        for id in item.owners.last().into_iter().chain([&item.id]) {
-            let name = (item.project.clone(), *id);
-            let is_work = self
-                .get(&name)
-                .is_some_and(|item| matches!(item.kind, Kind::Document | Kind::Job));
-            match is_work && self.ending(name.clone()).is_none() {
-                true => self.unfinished.insert(name),
-                false => self.unfinished.remove(&name),
-            };
-        }
-    }
-
-    pub fn part(&self, project: &ProjectId, id: ItemId, index: u16) -> Option<&Part> {
-        let parts = self.all.get(&(project.clone(), id))?;
-        let at = parts.binary_search_by_key(&index, |part| part.index);
-        Some(&parts[at.ok()?])
-    }
-
-    pub fn texts(&self) -> impl Iterator<Item = (&TenantId, TextId)> {
-        self.all
-            .values()
-            .flatten()
-            .map(|part| (&part.item.tenant, part.text()))
-    }
-
-    /// The unfinished items that have waited too long for their next part, and unclaimed attachments.
-    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
-        let is_old = move |part: &Part| part.at_ms + PATIENCE_MS <= now_ms;
-        self.partial
-            .union(&self.unclaimed)
-            .filter(move |name| self.all[name].iter().all(is_old))
-            .cloned()
-    }
-}
-
-fn whole(parts: &[Part]) -> Option<&Item> {
-    let item = &parts.first()?.item;
-    (parts.len() == usize::from(item.parts)).then_some(item)
 }
 
 impl State {
     /// A whole item of a project. One from the other site is hidden until its owners have arrived.
-    pub fn item(&self, project: &ProjectId, id: ItemId) -> Option<&Item> {
-        let find = |id: &ItemId| self.items.get(&(project.clone(), *id));
-        find(&id).filter(|item| {
+    pub fn item(&self, project: &ProjectId, id: ItemId) -> Option<Item> {
+        self.whole_item(project, id).filter(|item| {
             self.owns(&item.tenant, project)
+                && item
+                    .owning_items()
+                    .iter()
+                    .all(|id| self.is_whole(project, *id))
                 && !self.is_hidden(item)
-                && item.owning_items().iter().all(|id| find(id).is_some())
         })
     }
 
-    /// The items of a project, oldest first.
-    pub fn items<'a>(
+    /// The items of one class that an item owns, directly or not, oldest first.
+    pub fn owned<'a>(
         &'a self,
-        project: &'a ProjectId,
-    ) -> impl DoubleEndedIterator<Item = &'a Item> {
-        self.items
-            .of(project)
-            .filter_map(|parts| self.item(project, parts[0].item.id))
-    }
-
-    /// The items that an item owns, directly or not, oldest first.
-    pub fn owned<'a>(&'a self, owner: &'a Item) -> impl DoubleEndedIterator<Item = &'a Item> {
-        self.items
-            .owned_by(owner.id)
+        owner: &'a Item,
+        class: Class,
+    ) -> impl DoubleEndedIterator<Item = Item> {
+        // Otherwise, all that a removed store still owns would be read in vain.
+        let ids =
+            (!self.is_hidden(owner)).then(|| self.owned_ids_of(&owner.project, owner.id, class));
+        ids.into_iter()
+            .flatten()
             .filter_map(|id| self.item(&owner.project, id))
-    }
-
-    /// The result of a document or a job, or else its failure.
-    pub fn ending(&self, item: &Item) -> Option<&Item> {
-        self.items.ending(item.name())
-    }
-
-    /// The documents and jobs that this site has to work on, by project, oldest first.
-    pub fn unfinished_items(&self) -> impl Iterator<Item = &Item> {
-        self.work_of_site(&self.items.unfinished)
-    }
-
-    /// Those of the named items that the other site does not work on.
-    fn work_of_site<'a>(&'a self, names: &'a BTreeSet<Name>) -> impl Iterator<Item = &'a Item> {
-        let all = names
-            .iter()
-            .filter_map(|(project, id)| self.item(project, *id));
-        let is_elsewhere = |item: &Item| {
-            self.partner()
-                .is_some_and(|partner| partner.site == item.site)
-                && !self.is_partner_lost()
-        };
-        all.filter(move |item| !is_elsewhere(item))
     }
 
     /// Grows with every change to items. It means nothing to another process.
@@ -327,42 +224,27 @@ impl State {
         self.items.version
     }
 
-    /// The parts that go to the other site and into a tenant's backup.
-    pub fn lasting_parts(&self) -> impl Iterator<Item = &Part> {
-        let is_lasting =
-            |parts: &&Vec<Part>| whole(parts).is_some_and(|item| item.kind.is_lasting());
-        self.items.all.values().filter(is_lasting).flatten()
+    /// Whether a part goes to the other site and into a tenant's backup.
+    pub fn is_lasting(&self, part: &Part) -> bool {
+        let item = &part.item;
+        item.kind.is_lasting() && self.is_whole(&item.project, item.id) && !self.is_hidden(item)
     }
 
-    pub(crate) fn is_lasting_part(&self, part: &Part) -> bool {
-        part.item.kind.is_lasting() && self.items.get(&part.item.name()).is_some()
+    /// All such parts. It reads every row, so do not hold the state's lock for it.
+    pub fn lasting_parts(&self) -> impl Iterator<Item = Part> {
+        self.parts(None).filter(|part| self.is_lasting(part))
     }
 
-    /// An item, even if it is hidden or lacks parts.
-    pub(crate) fn stored_item(&self, project: &ProjectId, id: ItemId) -> Option<Item> {
-        Some(self.items.all.get(&(project.clone(), id))?[0].item.clone())
+    /// The same for one project.
+    pub fn lasting_parts_of(&self, project: &ProjectId) -> impl Iterator<Item = Part> + use<'_> {
+        self.parts_in(project).filter(|part| self.is_lasting(part))
     }
 
-    pub(crate) fn stored_items(
-        &self,
-        project: &ProjectId,
-        from: ItemId,
-    ) -> impl Iterator<Item = Item> {
-        let names = (project.clone(), from)..=(project.clone(), LAST);
-        self.items
-            .all
-            .range(names)
-            .map(|(_, parts)| parts[0].item.clone())
-    }
-
-    pub(crate) fn owned_ids(
-        &self,
-        project: &ProjectId,
-        owner: ItemId,
-    ) -> impl Iterator<Item = ItemId> {
-        self.items
-            .owned_by(owner)
-            .filter(|id| self.stored_item(project, *id).is_some())
+    /// The unfinished items that have waited too long for their next part, and unclaimed attachments.
+    pub(super) fn expired_items(&self, now_ms: u64) -> impl Iterator<Item = Name> {
+        self.waiting_items()
+            .filter(move |(_, waiting)| waiting.at_ms + PATIENCE_MS <= now_ms)
+            .map(|(name, _)| name)
     }
 
     pub(super) fn change_items(&mut self, step: &mut Step, order: &Order) -> Result<(), Rejection> {
@@ -383,11 +265,11 @@ impl State {
                 }
             }
             Order::Abandon(project, id) => {
-                let name = (project.clone(), *id);
-                if self.items.partial.contains(&name) {
-                    self.drop_item(step, &name);
+                if !self.is_whole(project, *id) {
+                    self.drop_item(step, &(project.clone(), *id));
                 }
             }
+            Order::Tag(all) => all.iter().for_each(|tags| self.set_tags(step, tags)),
             // A client may repeat a request whose answer it lost.
             Order::Remove { project, item, .. } if self.has_erasure(project, item.0) => {}
             Order::Remove { key, project, item } => {
@@ -413,7 +295,7 @@ impl State {
 
     fn put_part(&mut self, step: &mut Step, part: &Part, sealed: &[u8]) -> Result<(), Rejection> {
         let item = &part.item;
-        let parent = item.owners.last().map(|id| (item.project.clone(), *id));
+        let parent = item.owners.last().copied();
         if let Some(gone) = item
             .owning_items()
             .iter()
@@ -422,40 +304,29 @@ impl State {
             return Err(Rejection::UnknownItem(*gone));
         }
         let is_result = item.kind.is_ending() || item.kind.is_scratch();
-        if is_result
-            && parent
-                .as_ref()
-                .is_some_and(|name| !self.items.unfinished.contains(name))
-        {
+        if is_result && parent.is_some_and(|id| !self.is_in_backlog(&item.project, id)) {
             return Err(Rejection::Finished);
         }
-        self.items.check_batch(item)?;
+        self.check_batch(item)?;
         // The room for an image was checked when its turn began.
-        if !item.kind.needs_no_room() && !self.items.is_batch_output(item) && !item.is_image() {
+        if !item.kind.needs_no_room() && !self.is_batch_output(item) && !item.is_image() {
             self.check_storage(&item.tenant)?;
         }
         if !self.merge_part(step, part, sealed) {
             return Err(Rejection::UnknownItem(item.id));
         }
-        if self.items.get(&item.name()).is_none() {
+        if !self.is_whole(&item.project, item.id) {
             return Ok(());
         }
 
-        if let Some(parent) = parent.filter(|_| item.kind.is_scratch()) {
-            let older = self
-                .items
-                .children(parent)
-                .filter(|other| other.kind == item.kind && other.id != item.id);
-            for name in older.map(Item::name).collect::<Vec<_>>() {
-                self.drop_item(step, &name);
-            }
+        if item.kind.is_scratch() {
+            self.drop_siblings(step, item, item.kind.class());
         }
         if !item.kind.is_lasting() {
             return Ok(());
         }
-        self.items.all[&item.name()]
-            .iter()
-            .for_each(|part| step.send(part));
+        self.parts_of(&item.project, item.id)
+            .for_each(|part| step.send(&part));
         // Each line is on record as a turn.
         if item.kind == Kind::BatchResults {
             return Ok(());
@@ -486,40 +357,44 @@ impl State {
         {
             return false;
         }
-        if self.items.is_late_result(item) || self.is_erased_attachment(item) {
+        if self.is_late_result(item) || self.is_erased_attachment(item) {
             return false;
         }
         if !sealed.is_empty() {
             step.put_text(&item.tenant, part.text(), sealed);
         }
-        if self
-            .items
-            .part(&item.project, item.id, part.index)
-            .is_none()
-        {
+        if self.part(&item.project, item.id, part.index).is_none() {
             let part = Part {
                 at_ms: step.at.ms(),
                 ..part.clone()
             };
-            step.save(&part);
-            self.add_part(part);
+            self.bulk.save(step, &part);
+            self.index_part(&part);
         }
         self.drop_replaced_results(step, item);
 
-        let has_ended = item.kind.is_ending() && self.items.get(&item.name()).is_some();
-        if let Some(parent) = item.owners.last().filter(|_| has_ended) {
-            let children = self.items.children((item.project.clone(), *parent));
-            let checkpoints = children.filter(|other| other.kind == Kind::Checkpoint);
-            for name in checkpoints.map(Item::name).collect::<Vec<_>>() {
-                self.drop_item(step, &name);
-            }
+        if item.kind.is_ending() && self.is_whole(&item.project, item.id) {
+            self.drop_siblings(step, item, Class::Checkpoint);
         }
         true
     }
 
+    /// Drops the other whole items of a class that have the same parent.
+    fn drop_siblings(&mut self, step: &mut Step, item: &Item, class: Class) {
+        let Some(&parent) = item.owners.last() else {
+            return;
+        };
+        let others = self
+            .children(&item.project, parent, class)
+            .filter(|other| other.id != item.id);
+        for other in others.collect::<Vec<_>>() {
+            self.drop_item(step, &other.name());
+        }
+    }
+
     /// The items of a project that an erasure covers, whole or not.
     pub(super) fn erased_items(&self, project: &ProjectId) -> Vec<ItemId> {
-        let items = self.items.of(project).map(|parts| &parts[0].item);
+        let items = self.stored_items(project, ItemId(TurnId(0)));
         let erased = items.filter(|item| self.covers_item(&item.tenant, project, item.id));
         erased.map(|item| item.id).collect()
     }
@@ -531,46 +406,26 @@ impl State {
         project: &ProjectId,
         id: ItemId,
     ) -> BTreeSet<ItemId> {
-        let mut all: BTreeSet<ItemId> = self.items.owned_by(id).chain([id]).collect();
+        let mut all: BTreeSet<ItemId> = self.owned_ids(project, id).chain([id]).collect();
         all.retain(|id| self.drop_item(step, &(project.clone(), *id)));
         all
     }
 
     /// Returns whether there was such an item.
     pub(super) fn drop_item(&mut self, step: &mut Step, name: &Name) -> bool {
-        let Some(parts) = self.items.all.remove(name) else {
+        let parts: Vec<Part> = self.parts_of(&name.0, name.1).collect();
+        let Some(Part { item, .. }) = parts.first() else {
             return false;
         };
         for part in &parts {
-            step.delete(part);
+            self.bulk.delete(step, part);
             step.unsend(part);
             step.erase_text(part.text());
-            self.contexts.charge(&part.item.tenant, -part.cost());
+            self.bulk.charge(&part.item.tenant, -part.cost());
         }
-        self.items.unclaimed.remove(name);
-        let item = &parts[0].item;
-        for owner in &item.owners {
-            self.items.owned.remove(&(*owner, item.id));
-        }
-        self.items.refresh(item);
+        self.unindex_item(item);
+        self.drop_tags(step, item);
         true
-    }
-
-    fn add_part(&mut self, part: Part) {
-        self.contexts.charge(&part.item.tenant, part.cost());
-        let item = part.item.clone();
-        if self.is_unclaimed(&item) {
-            self.items.unclaimed.insert(item.name());
-        }
-        self.items
-            .owned
-            .extend(item.owners.iter().map(|owner| (*owner, item.id)));
-        let parts = self.items.all.entry(item.name()).or_default();
-        parts.insert(
-            parts.partition_point(|other| other.index < part.index),
-            part,
-        );
-        self.items.refresh(&item);
     }
 }
 
@@ -581,6 +436,7 @@ impl Wire for Part {
 
 impl Replicated for Part {
     const IS_CONFIG: bool = false;
+    const IS_BULK: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
         let Item { project, id, .. } = &self.item;
@@ -597,12 +453,8 @@ impl Replicated for Part {
         Some((self.item.tenant.clone(), self.text(), self.bytes))
     }
 
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.items.all.values().flatten().for_each(visit);
-    }
-
     fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.add_part(self);
+        state.index_part(&self);
         Ok(())
     }
 }

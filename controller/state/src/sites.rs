@@ -298,7 +298,7 @@ impl State {
                 step.send(Name::from(exchange));
             }
             for part in self.attachments(project, id.0).flatten() {
-                step.send(part);
+                step.send(&part);
             }
         }
         Ok(())

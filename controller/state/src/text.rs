@@ -69,9 +69,13 @@ impl Step {
 impl State {
     /// Every text that exists, with its tenant.
     pub fn texts(&self) -> impl Iterator<Item = (TenantId, TextId)> {
-        let others = self.backgrounds.texts().chain(self.items.texts());
+        let requests = self.backgrounds.texts();
         self.exchange_texts()
-            .chain(others.map(|(tenant, id)| (tenant.clone(), id)))
+            .chain(requests.map(|(tenant, id)| (tenant.clone(), id)))
+            .chain(
+                self.parts(None)
+                    .map(|part| (part.item.tenant.clone(), part.text())),
+            )
     }
 
     /// The ids of all texts, sorted.

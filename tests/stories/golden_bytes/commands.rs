@@ -100,6 +100,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Items(items::Order::Import(..)) => "import-part",
         Command::Items(items::Order::Abandon(..)) => "abandon-item",
         Command::Items(items::Order::Remove { .. }) => "remove-item",
+        Command::Items(items::Order::Tag(_)) => "tag-files",
         Command::Audit(audit::Order::Checkpoint { .. }) => "checkpoint",
         Command::Audit(audit::Order::Calls { .. }) => "calls",
         Command::Audit(audit::Order::Text(_)) => "audit-text",
@@ -123,6 +124,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(audit_commands())
         .chain(item_commands())
         .chain(master_key_commands())
+        .chain([tag_file()])
         .chain([set_options(name("echo"))])
         .chain([Command::ClearCache(Some(name("bank")))])
         .chain([
@@ -642,6 +644,17 @@ pub fn item_commands() -> [Command; 4] {
         },
     ]
     .map(Command::Items)
+}
+
+pub fn tag_file() -> Command {
+    let tags = items::tags::Tags {
+        project: name("default"),
+        file: ItemId(TurnId(18)),
+        key: 1,
+        purpose: 2,
+        name: 3,
+    };
+    Command::Items(items::Order::Tag(vec![izar_common::wire::Tagged(tags)]))
 }
 
 pub fn set_asleep(deployment: DeploymentId) -> Command {

@@ -63,7 +63,7 @@ fn obstacle(
     state: &State,
 ) -> Option<String> {
     // Files come first, because deleting them takes a key.
-    if state.items(id).next().is_some() {
+    if state.has_items(id) {
         return Some(format!(
             "it has files, knowledge bases, batches or tuning jobs; delete them with one of its keys, or erase all of the tenant's data with izar tenants erase {tenant}"
         ));

@@ -6,7 +6,7 @@ use izar_admin_types::{DeletedContexts, Usage};
 use izar_common::id::{ContextId, ProjectId};
 use izar_state::command::{Command, Rejection};
 use izar_state::erasures::{ALL_ITEMS, Erasure};
-use izar_state::items::Kind;
+use izar_state::items::Class;
 use izar_state::reports::{self, ContextPage, Period};
 use izar_state::{Config, State};
 use serde::Deserialize;
@@ -182,27 +182,12 @@ pub async fn erase_tenant(
 }
 
 fn count_items(state: &State, project: &ProjectId, deleted: &mut DeletedContexts) {
-    for item in state.items(project) {
-        match item.kind {
-            Kind::File { .. } => deleted.files += 1,
-            Kind::Store => deleted.knowledge_bases += 1,
-            Kind::Job => deleted.tuning_jobs += 1,
-            Kind::Adapter { .. } => deleted.adapters += 1,
-            Kind::BatchJob => deleted.batch_jobs += 1,
-            // Parts of a knowledge base, a job or a conversation.
-            Kind::Document
-            | Kind::Batch
-            | Kind::Passages
-            | Kind::Progress
-            | Kind::Checkpoint
-            | Kind::Failure
-            | Kind::BatchResults
-            | Kind::BatchStop
-            | Kind::BatchEnd
-            | Kind::Image { .. }
-            | Kind::Request => {}
-        }
-    }
+    let count = |class| state.item_count(project, class) as usize;
+    deleted.files += count(Class::File);
+    deleted.knowledge_bases += count(Class::Store);
+    deleted.tuning_jobs += count(Class::Job);
+    deleted.adapters += count(Class::Adapter);
+    deleted.batch_jobs += count(Class::BatchJob);
 }
 
 fn note_audit_texts(

@@ -16,7 +16,7 @@ use izar_inference::items::{self, File};
 use izar_state::State;
 use izar_state::command::Rejection;
 use izar_state::items::batches::UNFINISHED_LIMIT;
-use izar_state::items::{Item, Kind};
+use izar_state::items::{Class, Item, Kind};
 use izar_state::policy::Operation;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -147,9 +147,9 @@ async fn list(gateway: Gateway, taken: Taken) -> Answered {
     let (gateway, mut page) = (&gateway, Page::of(&taken)?);
     // As in OpenAI's API. A batch with its metadata and errors can have 50 KB.
     page.limit = page.limit.map(|limit| limit.min(100));
-    let all = objects::all(gateway, &taken, |kind| *kind == Kind::BatchJob);
+    let all = objects::all(&taken, Class::BatchJob);
     let write = |item: Item| async move { object(gateway, &item).await.map(Some) };
-    page.list(BATCH_JOB, all, 20, write).await
+    page.list(gateway, &taken, BATCH_JOB, all, write).await
 }
 
 async fn show(gateway: Gateway, taken: Taken) -> Answered {
@@ -237,12 +237,11 @@ async fn object(gateway: &Gateway, item: &Item) -> Result<Value, Error> {
 
 /// How far a batch is, as long as it has no end.
 async fn progress(gateway: &Gateway, batch: &Item) -> Result<Progress, Error> {
-    let newest = gateway.inference.raft.state().read(|state| {
-        state
-            .owned(batch)
-            .rfind(|item| item.kind == Kind::BatchResults)
-            .cloned()
-    });
+    let newest = gateway
+        .inference
+        .raft
+        .state()
+        .read(|state| state.owned(batch, Class::BatchResults).next_back());
     let Some(newest) = newest else {
         return Ok(Progress::default());
     };

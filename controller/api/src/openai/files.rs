@@ -14,8 +14,11 @@ use izar_inference::compute::compute;
 use izar_inference::error::Error;
 use izar_inference::items::{self, File};
 use izar_inference::memory::Charge;
+use izar_services::file_tags;
 use izar_services::tuning::dataset;
-use izar_state::items::{Item, Kind, PART_BYTES};
+use izar_state::State;
+use izar_state::items::tags::Tag;
+use izar_state::items::{Class, Item, Kind, PART_BYTES, Window};
 use izar_state::policy::Operation;
 use serde_json::{Value, json};
 
@@ -100,8 +103,21 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
 }
 
 async fn list(gateway: Gateway, taken: Taken) -> Answered {
-    let (page, gateway) = (&Page::of(&taken)?, &gateway);
-    let all = objects::all(gateway, &taken, |kind| matches!(kind, Kind::File { .. }));
+    let mut page = Page::of(&taken)?;
+    page.limit.get_or_insert(objects::PAGE_LIMIT);
+    let (page, gateway, caller) = (&page, &gateway, &taken.caller);
+    let key = file_tags::key(&gateway.inference);
+    let purpose = page.purpose.as_ref().map(|purpose| {
+        file_tags::digest(
+            &gateway.inference,
+            &caller.tenant,
+            blob::hash(purpose.as_bytes()),
+        )
+    });
+    let ids = |state: &State, window: &Window| match purpose {
+        Some(purpose) => state.tagged_page(&caller.project.id, key, Tag::Purpose(purpose), window),
+        None => state.item_page(&caller.project.id, Class::File, window),
+    };
     let write = |item: Item| async move {
         let label: File = items::label(&gateway.inference, &item).await?;
         let is_wanted = page
@@ -110,7 +126,7 @@ async fn list(gateway: Gateway, taken: Taken) -> Answered {
             .is_none_or(|purpose| *purpose == label.purpose);
         Ok(is_wanted.then(|| object(&item, &label)))
     };
-    page.list(FILE, all, 10_000, write).await
+    page.list(gateway, &taken, FILE, ids, write).await
 }
 
 async fn show(gateway: Gateway, taken: Taken) -> Answered {
@@ -167,10 +183,12 @@ async fn send_parts(gateway: &Gateway, item: &Item, mut memory: Charge) -> Answe
 async fn delete(gateway: Gateway, taken: Taken) -> Answered {
     let item = named(&gateway, &taken)?;
     let adapter = gateway.inference.raft.state().read(|state| {
-        state.owned(&item).find_map(|owned| match &owned.kind {
-            Kind::Adapter { name, .. } => Some(name.clone()),
-            _ => None,
-        })
+        state
+            .owned(&item, Class::Adapter)
+            .find_map(|owned| match &owned.kind {
+                Kind::Adapter { name, .. } => Some(name.clone()),
+                _ => None,
+            })
     });
     if let Some(name) = adapter {
         let message = format!(

@@ -13,7 +13,7 @@ use izar_inference::error::Error;
 use izar_inference::items::{self, Failure, File};
 use izar_inference::models;
 use izar_services::tuning::{self, BATCH_LIMIT, Job, Log, STEP_LIMIT, dataset, plan};
-use izar_state::items::{Item, Kind};
+use izar_state::items::{Class, Item, Kind};
 use izar_state::policy::Operation;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -213,10 +213,7 @@ fn check_suffix(suffix: Option<&str>) -> Result<(), Error> {
 }
 
 async fn list(gateway: Gateway, taken: Taken) -> Answered {
-    let (all, gateway) = (
-        objects::all(&gateway, &taken, |kind| *kind == Kind::Job),
-        &gateway,
-    );
+    let (all, gateway) = (objects::all(&taken, Class::Job), &gateway);
     let conditions = &conditions(&taken)?;
     let write = |item: Item| async move {
         let job = object(gateway, &item).await?;
@@ -227,7 +224,9 @@ async fn list(gateway: Gateway, taken: Taken) -> Answered {
         });
         Ok(is_wanted.then_some(job))
     };
-    Page::of(&taken)?.list(JOB, all, 20, write).await
+    Page::of(&taken)?
+        .list(gateway, &taken, JOB, all, write)
+        .await
 }
 
 /// Reads the filter of a list. One that cannot be read is refused, because scripts cancel what they list.

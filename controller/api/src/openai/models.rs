@@ -5,7 +5,7 @@ use izar_gateway::Gateway;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
 use izar_inference::models;
-use izar_state::items::{Item, Kind};
+use izar_state::items::{Class, Item, Kind};
 use izar_state::{Config, Deployment};
 use serde::Serialize;
 
@@ -93,8 +93,8 @@ pub fn list(gateway: &Gateway, caller: &Caller) -> Vec<u8> {
     let config = &*gateway.inference.config();
     let mut adapters: Vec<Model> = gateway.inference.raft.state().read(|state| {
         state
-            .items(&caller.project.id)
-            .filter_map(|item| adapter(config, item))
+            .items(&caller.project.id, Class::Adapter, ..)
+            .filter_map(|item| adapter(config, &item))
             .collect()
     });
     adapters.retain(|model| {

@@ -10,7 +10,8 @@ use izar_gateway::request::{Endpoint, Taken, count_request, query};
 use izar_gateway::response::typed;
 use izar_inference::error::Error;
 use izar_inference::items;
-use izar_state::items::{Item, Kind};
+use izar_state::State;
+use izar_state::items::{Class, Item, Kind, Window};
 use izar_state::policy::Operation;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -26,6 +27,9 @@ pub const BATCH_JOB: &str = "batch_";
 
 /// The most objects in a page.
 pub const PAGE_LIMIT: usize = 10_000;
+
+/// How many it has if the client names no limit.
+const USUAL_LIMIT: usize = 20;
 
 /// The most pairs in `metadata` and `attributes`, and the longest key and value, as in OpenAI's API.
 const PAIRS: usize = 16;
@@ -43,8 +47,6 @@ pub struct Page {
     order: Option<Order>,
     /// Only for files.
     pub purpose: Option<String>,
-    /// Only for the files of a store: a status.
-    pub filter: Option<String>,
 }
 
 #[derive(Deserialize, PartialEq)]
@@ -107,45 +109,57 @@ impl Page {
         Ok(page)
     }
 
-    /// Lists items by their ids. `write` returns `None` for those that are filtered out.
+    /// Lists items of the caller's project, which `ids` finds page by page. `write` returns nothing for
+    /// those that are filtered out.
     ///
     /// The object that `after` names need not exist any more: clients often delete while they list.
-    pub async fn list<F>(
+    pub async fn list<F, T>(
         &self,
+        gateway: &Gateway,
+        taken: &Taken,
         prefix: &str,
-        mut all: Vec<(ItemId, Item)>,
-        usual: usize,
+        ids: impl Fn(&State, &Window) -> Vec<ItemId>,
         write: impl Fn(Item) -> F,
     ) -> Answered
     where
-        F: Future<Output = Result<Option<Value>, Error>>,
+        F: Future<Output = Result<T, Error>>,
+        T: IntoIterator<Item = Value>,
     {
         let cursor =
             |text: &Option<String>| text.as_deref().map(|text| id(prefix, text)).transpose();
         let (after, before) = (cursor(&self.after)?, cursor(&self.before)?);
         let is_ascending = self.order == Some(Order::Asc);
-        let follows = |a: ItemId, b: ItemId| if is_ascending { a > b } else { a < b };
-        all.retain(|(id, _)| {
-            after.is_none_or(|after| follows(*id, after))
-                && before.is_none_or(|before| follows(before, *id))
-        });
         // A page before a cursor is filled from there.
         let is_backwards = before.is_some() && after.is_none();
-        all.sort_by_key(|(id, _)| *id);
-        if is_ascending == is_backwards {
-            all.reverse();
-        }
+        let mut window = Window {
+            above: if is_ascending { after } else { before },
+            below: if is_ascending { before } else { after },
+            is_descending: is_ascending == is_backwards,
+        };
 
-        let (limit, mut data) = (self.limit.unwrap_or(usual), Vec::new());
-        for (_, item) in all {
-            match write(item).await {
-                Ok(object) => data.extend(object),
-                Err(Error::UnknownItem { .. }) => {}
-                Err(error) => return Err(error),
-            }
-            if data.len() > limit {
+        let state = gateway.inference.raft.state();
+        let limit = self.limit.unwrap_or(USUAL_LIMIT);
+        let mut data = Vec::new();
+        'pages: loop {
+            let page = state.read(|state| ids(state, &window));
+            if !window.advance(&page) {
                 break;
             }
+            for id in page {
+                let Some(item) = state.read(|state| state.item(&taken.caller.project.id, id))
+                else {
+                    continue;
+                };
+                match write(item).await {
+                    Ok(objects) => data.extend(objects),
+                    Err(Error::UnknownItem { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+                if data.len() > limit {
+                    break 'pages;
+                }
+            }
+            tokio::task::yield_now().await;
         }
         let has_more = data.len() > limit;
         data.truncate(limit);
@@ -164,14 +178,9 @@ pub fn list(data: Vec<Value>, has_more: bool) -> Answered {
     )
 }
 
-/// The items of the caller's project that are of a kind, each with its id.
-pub fn all(gateway: &Gateway, taken: &Taken, is_wanted: fn(&Kind) -> bool) -> Vec<(ItemId, Item)> {
-    gateway.inference.raft.state().read(|state| {
-        let wanted = state
-            .items(&taken.caller.project.id)
-            .filter(|item| is_wanted(&item.kind));
-        wanted.map(|item| (item.id, item.clone())).collect()
-    })
+/// Finds all items of a class, for [`Page::list`].
+pub fn all(taken: &Taken, class: Class) -> impl Fn(&State, &Window) -> Vec<ItemId> {
+    move |state, window| state.item_page(&taken.caller.project.id, class, window)
 }
 
 /// Reads the id of an object.

@@ -12,7 +12,7 @@ use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
 use izar_inference::items;
 use izar_services::knowledge::{self, Store, readings};
-use izar_state::items::{Item, Kind};
+use izar_state::items::{Class, Item, Kind};
 use izar_state::policy::Operation;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -101,12 +101,11 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
 }
 
 async fn list(gateway: Gateway, taken: Taken) -> Answered {
-    let (all, gateway) = (
-        objects::all(&gateway, &taken, |kind| *kind == Kind::Store),
-        &gateway,
-    );
+    let (all, gateway) = (objects::all(&taken, Class::Store), &gateway);
     let write = |item: Item| async move { object(gateway, &item).await.map(Some) };
-    Page::of(&taken)?.list(STORE, all, 20, write).await
+    Page::of(&taken)?
+        .list(gateway, &taken, STORE, all, write)
+        .await
 }
 
 async fn show(gateway: Gateway, taken: Taken) -> Answered {
@@ -129,17 +128,17 @@ fn named(gateway: &Gateway, taken: &Taken) -> Result<Item, Error> {
 
 async fn object(gateway: &Gateway, item: &Item) -> Result<Value, Error> {
     let label: Store = items::label(&gateway.inference, item).await?;
-    let (status, counts) =
-        documents::count(gateway, &readings::originals(&gateway.inference, item));
-    let bytes: u64 = gateway
+    let totals = gateway
         .inference
         .raft
         .state()
-        .read(|state| state.owned(item).map(|owned| owned.bytes).sum());
+        .read(|state| state.store_totals(item));
+    let (status, counts) =
+        documents::file_counts([totals.in_progress, totals.completed, totals.failed]);
     Ok(json!({
         "id": format!("{STORE}{}", item.id), "object": "vector_store", "created_at": objects::created(item),
         "name": label.name, "metadata": label.metadata, "model": label.model,
         "vision_model": label.vision_model, "status": status,
-        "file_counts": counts, "usage_bytes": bytes, "last_active_at": null, "expires_at": null,
+        "file_counts": counts, "usage_bytes": totals.bytes, "last_active_at": null, "expires_at": null,
     }))
 }

@@ -77,7 +77,6 @@ pub fn write(
         state
             .lasting_parts()
             .filter(|part| part.item.tenant == *tenant)
-            .cloned()
             .collect()
     });
     // A batch that came back before its results and its end would run again.

@@ -12,7 +12,7 @@ use izar_inference::models::Served;
 use izar_inference::output::Source;
 use izar_inference::{Inference, items};
 use izar_state::State;
-use izar_state::items::{Item, Kind};
+use izar_state::items::Item;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
 
@@ -229,21 +229,10 @@ async fn update(
 
 /// The current readings of a store with their passages. Of those with the same file, the first one counts.
 fn indexed(state: &State, store: &Item) -> BTreeMap<ItemId, (Item, Item)> {
-    let mut by_file = BTreeMap::new();
-    for original in state
-        .owned(store)
-        .filter(|item| readings::is_original(item))
-    {
-        let document = readings::current(state, original);
-        if let Some(passages) = state
-            .ending(document)
-            .filter(|item| item.kind == Kind::Passages)
-        {
-            let both = (document.id, (document.clone(), passages.clone()));
-            by_file.entry(file_of(document)).or_insert(both);
-        }
-    }
-    by_file.into_values().collect()
+    state
+        .searchable(store, None)
+        .map(|one| (one.reading.id, (one.reading, one.passages)))
+        .collect()
 }
 
 impl Loaded {

@@ -11,7 +11,7 @@ use izar_inference::error::Error;
 use izar_inference::{Inference, items};
 use izar_state::State;
 use izar_state::command::Rejection;
-use izar_state::items::{Item, Kind};
+use izar_state::items::{Class, Item, Kind};
 
 use super::{Document, Store};
 
@@ -27,17 +27,13 @@ pub fn edition(inference: &Inference) -> Option<u16> {
 /// The edition of a document that is added to a store. It has none until an old store is reindexed.
 pub async fn edition_in(inference: &Inference, store: &Item) -> Result<Option<u16>, Error> {
     let mut latest = items::label::<Store>(inference, store).await?.edition;
+    let newest = |state: &State| state.owned(store, Class::Document).next_back();
     if latest.is_none()
-        && let Some(newest) = items::owned(inference, store, &Kind::Document).last()
+        && let Some(newest) = inference.raft.state().read(newest)
     {
-        latest = items::label::<Document>(inference, newest).await?.edition;
+        latest = items::label::<Document>(inference, &newest).await?.edition;
     }
     Ok(latest.and(edition(inference)))
-}
-
-/// Whether an item is a document as it was added: only its store and its file own it.
-pub fn is_original(item: &Item) -> bool {
-    item.kind == Kind::Document && item.owners.len() == 2
 }
 
 /// The document that a reading belongs to, which may be itself.
@@ -45,32 +41,12 @@ pub fn original_of(reading: &Item) -> ItemId {
     reading.owners.get(2).copied().unwrap_or(reading.id)
 }
 
-/// The original documents of a store or a file, oldest first.
-pub fn originals(inference: &Inference, owner: &Item) -> Vec<Item> {
-    let mut documents = items::owned(inference, owner, &Kind::Document);
-    documents.retain(is_original);
-    documents
-}
-
-/// The reading that counts: the newest with passages, or else the original.
-pub fn current<'a>(state: &'a State, original: &'a Item) -> &'a Item {
-    let has_passages = |reading: &&Item| {
-        state
-            .ending(reading)
-            .is_some_and(|ending| ending.kind == Kind::Passages)
-    };
-    state
-        .owned(original)
-        .rfind(has_passages)
-        .unwrap_or(original)
-}
-
 /// The passages of the reading that counts, or its failure.
 pub fn ending(inference: &Inference, original: &Item) -> Option<Item> {
     inference
         .raft
         .state()
-        .read(|state| state.ending(current(state, original)).cloned())
+        .read(|state| state.ending(&state.current_reading(original)))
 }
 
 /// Begins a new reading, unless one of today's edition has succeeded or is under way.

@@ -39,6 +39,34 @@ pub enum Index {
     Feed,
     /// Feed, and whether they are erasures or unread texts: counts names.
     Queued,
+    /// Project, item: it has all its parts.
+    Whole,
+    /// Project, item: it lacks parts, or the turn that it is attached to.
+    Waiting,
+    /// Project, owner, class, item.
+    Owned,
+    /// Project, class, item.
+    Listed,
+    /// Project, class: counts these.
+    ListedCount,
+    /// Class, tenant, site, item, project: an unfinished document or job.
+    Backlog,
+    /// Project, batch.
+    UnfinishedBatches,
+    /// Project, store, file, document.
+    Originals,
+    /// Project, store, file: what the file adds to the store.
+    StoreFiles,
+    /// Project, store, status, file.
+    StoreStatus,
+    /// Project, store, which counter.
+    StoreCounts,
+    /// Project, store: the ends of its log. With a sequence number: a change.
+    StoreChanges,
+    /// Project, which tag, its value, file.
+    FilesByTag,
+    /// The key of a file's tags, project, file.
+    FilesByTagKey,
 }
 
 /// A key, or the beginning of some keys.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
 
-use super::{Item, Kind, Name, Part};
+use super::{Item, Kind, Part};
 use crate::contexts::Link;
 use crate::{State, Step};
 
@@ -44,15 +44,22 @@ impl State {
         &'a self,
         project: &'a ProjectId,
         turn: TurnId,
-    ) -> impl Iterator<Item = &'a [Part]> {
-        let owned = self.items.owned_by(ItemId(turn));
-        owned.filter_map(|id| Some(&self.items.all.get(&(project.clone(), id))?[..]))
+    ) -> impl Iterator<Item = Vec<Part>> {
+        let owned: BTreeSet<_> = self.owned_ids(project, ItemId(turn)).collect();
+        owned
+            .into_iter()
+            .map(|id| self.parts_of(project, id).collect())
     }
 
     /// Notes that the exchange or the request of a turn has been added.
     pub(crate) fn claim_attachments(&mut self, project: &ProjectId, turn: TurnId) {
-        for name in self.attachments_where(project, turn, |item| !self.is_unclaimed(item)) {
-            self.items.unclaimed.remove(&name);
+        for item in self.attachments_where(project, turn, |item| !self.is_unclaimed(item)) {
+            if let Some(mut waiting) = self.waiting(project, item.id)
+                && waiting.is_unclaimed
+            {
+                waiting.is_unclaimed = false;
+                self.set_waiting(&item, &waiting);
+            }
         }
     }
 
@@ -65,8 +72,8 @@ impl State {
     ) -> BTreeSet<TurnId> {
         let removed = self.remove_exchanges(step, project, first);
         for turn in &removed {
-            for name in self.attachments_where(project, *turn, Item::is_image) {
-                self.drop_item(step, &name);
+            for item in self.attachments_where(project, *turn, Item::is_image) {
+                self.drop_item(step, &item.name());
             }
         }
         removed
@@ -74,23 +81,21 @@ impl State {
 
     /// Drops the body of a background request, if that is an item.
     pub(crate) fn drop_request_body(&mut self, step: &mut Step, project: &ProjectId, turn: TurnId) {
-        for name in self.attachments_where(project, turn, |item| item.kind == Kind::Request) {
-            self.drop_item(step, &name);
+        for item in self.attachments_where(project, turn, |item| item.kind == Kind::Request) {
+            self.drop_item(step, &item.name());
         }
     }
 
     /// Drops the unclaimed attachments that an erasure of their whole project covers.
     pub(crate) fn drop_erased_attachments(&mut self, step: &mut Step) {
-        let is_erased = |name: &&Name| self.is_erased_attachment(&self.items.all[*name][0].item);
         let erased: Vec<_> = self
-            .items
-            .unclaimed
-            .iter()
-            .filter(is_erased)
-            .cloned()
+            .waiting_items()
+            .filter(|(_, waiting)| waiting.is_unclaimed)
+            .filter_map(|((project, id), _)| self.stored_item(&project, id))
+            .filter(|item| self.is_erased_attachment(item))
             .collect();
-        for name in erased {
-            self.drop_item(step, &name);
+        for item in erased {
+            self.drop_item(step, &item.name());
         }
     }
 
@@ -100,7 +105,7 @@ impl State {
             (Kind::Request, [turn]) => self.background(&item.project, turn.0).is_none(),
             (Kind::Image { .. }, [first, .., turn] | [first @ turn]) => {
                 let chain = self.holding(&item.project, first.0);
-                let mut exchanges = chain.iter().flatten().rev();
+                let mut exchanges = chain.unwrap_or_default().into_iter().rev();
                 !exchanges.any(|exchange| exchange.turn == turn.0)
             }
             _ => false,
@@ -124,11 +129,11 @@ impl State {
         project: &ProjectId,
         turn: TurnId,
         is_wanted: impl Fn(&Item) -> bool,
-    ) -> Vec<Name> {
-        let items = self.attachments(project, turn).map(|parts| &parts[0].item);
-        items
-            .filter(|item| is_wanted(item))
-            .map(Item::name)
-            .collect()
+    ) -> Vec<Item> {
+        let owned: BTreeSet<_> = self.owned_ids(project, ItemId(turn)).collect();
+        let items = owned
+            .into_iter()
+            .filter_map(|id| self.stored_item(project, id));
+        items.filter(is_wanted).collect()
     }
 }

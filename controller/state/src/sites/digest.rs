@@ -158,12 +158,6 @@ impl State {
         for tally in self.tallies(horizon.day..=Day(u32::MAX)) {
             digest.add_row(tally.into(), tally);
         }
-        if !<crate::items::Part as crate::rows::Replicated>::IS_BULK {
-            for part in self.lasting_parts().filter(|part| part.index == 0) {
-                let seed = part.item.id.0.seed();
-                digest.toggle((Class::Items.bucket(seed), seed));
-            }
-        }
         digest
     }
 

@@ -83,16 +83,12 @@ impl State {
 
     pub(super) fn names_but_exchanges(&self) -> impl Iterator<Item = Name> {
         self.names_around(self.erasures())
-            .chain(self.lasting_parts().map(Name::from))
+            .chain(self.lasting_parts().map(|part| Name::from(&part)))
     }
 
     /// The shared rows that are in memory.
     pub(super) fn resident_names(&self) -> impl Iterator<Item = Name> {
-        let mut parts = Vec::new();
-        if !<Part as crate::rows::Replicated>::IS_BULK {
-            parts.extend(self.lasting_parts().map(Name::from));
-        }
-        self.names_around(std::iter::empty()).chain(parts)
+        self.names_around(std::iter::empty())
     }
 
     fn names_around(&self, erasures: impl Iterator<Item = Erasure>) -> impl Iterator<Item = Name> {
@@ -120,7 +116,7 @@ impl State {
             Name::Tally(day, line) => SharedRow::Tally(self.ledger.get(*day, line)?.clone()),
             Name::Nonce(nonce) => SharedRow::Nonce(*nonce),
             Name::Part(project, id, index) => {
-                let part = self.items.part(project, *id, *index)?.clone();
+                let part = self.part(project, *id, *index)?;
                 if self.is_hidden(&part.item) {
                     return None;
                 }

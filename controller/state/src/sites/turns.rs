@@ -56,7 +56,7 @@ impl State {
         let turn = self.turn(&id).filter(|_| self.lives().is_some());
         turn.is_some_and(|turn| {
             let mut parts = self.attachments(&turn.opening.project, id).flatten();
-            parts.any(|part| self.is_unacknowledged(&part.into()))
+            parts.any(|part| self.is_unacknowledged(&Name::from(&part)))
         })
     }
 

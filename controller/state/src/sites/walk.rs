@@ -122,7 +122,7 @@ impl State {
             Feed::Texts => {
                 let parts = self.bulk.rows(Key::row::<Part>().all().from(from));
                 Box::new(parts.map(|part: Part| {
-                    let name = self.is_lasting_part(&part).then(|| Name::from(&part));
+                    let name = self.is_lasting(&part).then(|| Name::from(&part));
                     (rows::key(&part), Vec::from_iter(name))
                 }))
             }

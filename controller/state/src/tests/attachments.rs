@@ -92,7 +92,8 @@ fn erase(state: &mut State, turn: Option<u128>) {
 fn illustrated(state: &State) -> Vec<u128> {
     let project = name("default");
     state
-        .items(&project)
+        .stored_items(&project, ItemId(TurnId(0)))
+        .filter(|item| state.item(&project, item.id).is_some())
         .map(|item| item.id.0.0 >> 16)
         .collect()
 }
@@ -174,7 +175,7 @@ fn a_large_body_stays_at_its_site_until_its_request_is_answered() {
     apply(&mut state, vec![put, Command::Submit { request, sealed }]);
     assert!(state.lasting_parts().next().is_none());
     for state in [&state, &reloaded(&state)] {
-        assert!(state.items.expired(2 * DAY_MS).next().is_none());
+        assert!(state.expired_items(2 * DAY_MS).next().is_none());
     }
     assert!(
         state

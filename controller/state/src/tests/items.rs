@@ -1,9 +1,11 @@
 //! Items: whole or invisible, and gone for good with their owners.
 
+mod indexes;
+
 use izar_common::id::ItemId;
 
 use super::*;
-use crate::items::{Item, Kind, Order, Part};
+use crate::items::{Class, Item, Kind, Order, Part};
 
 fn id(number: u128) -> ItemId {
     ItemId(TurnId(number))
@@ -43,7 +45,8 @@ fn remove(number: u128) -> Command {
 
 fn visible(state: &State) -> Vec<u128> {
     state
-        .items(&name("default"))
+        .stored_items(&name("default"), id(0))
+        .filter(|item| state.item(&item.project, item.id).is_some())
         .map(|item| item.id.0.0)
         .collect()
 }
@@ -83,10 +86,10 @@ fn a_removed_file_takes_all_that_it_owns_and_no_copy_brings_any_back() {
             put(3, Kind::Document, &[2, 1]),
         ],
     );
-    assert_eq!(state.unfinished_items().count(), 1);
+    assert_eq!(state.backlog(Class::Document, &name("default"), 9).len(), 1);
     check(&mut state, put(4, Kind::Passages, &[2, 1, 3]), Ok(()));
-    assert_eq!(state.unfinished_items().count(), 0);
-    let backup: Vec<Part> = state.lasting_parts().cloned().collect();
+    assert_eq!(state.backlog(Class::Document, &name("default"), 9).len(), 0);
+    let backup: Vec<Part> = state.lasting_parts().collect();
 
     check(&mut state, remove(1), Ok(()));
     check(
@@ -123,7 +126,7 @@ fn a_batch_ends_once_and_then_has_no_results_in_whichever_order_its_items_arrive
         put(9, Kind::BatchStop, &[1]),
         Err(Rejection::Finished),
     );
-    let mut parts: Vec<Part> = first.lasting_parts().cloned().collect();
+    let mut parts: Vec<Part> = first.lasting_parts().collect();
 
     apply(
         &mut first,
@@ -134,7 +137,7 @@ fn a_batch_ends_once_and_then_has_no_results_in_whichever_order_its_items_arrive
     }
     assert_eq!(visible(&first), [1, 3, 4, 5]);
 
-    parts.extend(first.lasting_parts().skip(2).cloned());
+    parts.extend(first.lasting_parts().skip(2));
     parts.push(part(6, Kind::BatchResults, &[1], (0, 2)));
     for _ in 0..parts.len() {
         parts.rotate_left(1);
@@ -163,7 +166,7 @@ fn a_job_keeps_one_checkpoint_until_it_ends_once() {
 
     let rows: Vec<_> = state.rows().map(|row| row.value).collect();
     let mut state = State::from_rows(name("east"), state.applied(), rows).unwrap();
-    assert_eq!(state.unfinished_items().count(), 1);
+    assert_eq!(state.backlog(Class::Job, &name("default"), 9).len(), 1);
     check(&mut state, put(5, Kind::Failure, &[1, 2]), Ok(()));
     check(
         &mut state,

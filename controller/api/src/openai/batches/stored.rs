@@ -147,7 +147,7 @@ pub async fn mark<T: DeserializeOwned + Send + 'static>(
     kind: Kind,
 ) -> Result<Option<(u64, T)>, Error> {
     let state = gateway.inference.raft.state();
-    let Some(mark) = state.read(|state| state.batch_mark(batch, &kind).cloned()) else {
+    let Some(mark) = state.read(|state| state.batch_mark(batch, &kind)) else {
         return Ok(None);
     };
     Ok(Some((

@@ -1,5 +1,7 @@
 //! The files of a knowledge base, which are added one by one or in batches.
 
+mod list;
+
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
 use izar_documents::index::Embedded;
@@ -9,6 +11,7 @@ use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
 use izar_inference::items::{self, Failure, File};
 use izar_services::knowledge::{self, Document, Store, file_of, readings};
+use izar_state::items::stores::Status;
 use izar_state::items::{Item, Kind};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -67,7 +70,11 @@ struct Additions {
 pub fn routes(routes: Routes) -> Routes {
     routes
         .add(MethodFilter::POST, "/v1/vector_stores/{id}/files", create)
-        .add(MethodFilter::GET, "/v1/vector_stores/{id}/files", list)
+        .add(
+            MethodFilter::GET,
+            "/v1/vector_stores/{id}/files",
+            list::of_store,
+        )
         .add(
             MethodFilter::GET,
             "/v1/vector_stores/{id}/files/{file}",
@@ -101,7 +108,7 @@ pub fn routes(routes: Routes) -> Routes {
         .add(
             MethodFilter::GET,
             "/v1/vector_stores/{id}/file_batches/{batch}/files",
-            list_batch,
+            list::of_batch,
         )
 }
 
@@ -259,11 +266,6 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
     answer(&object(&gateway, &added[0]).await?)
 }
 
-async fn list(gateway: Gateway, taken: Taken) -> Answered {
-    let documents = readings::originals(&gateway.inference, &named(&gateway, &taken)?);
-    page(&gateway, &taken, documents).await
-}
-
 async fn show(gateway: Gateway, taken: Taken) -> Answered {
     polled(&object(&gateway, &named_documents(&gateway, &taken)?[0]).await?)
 }
@@ -362,47 +364,28 @@ async fn create_batch(gateway: Gateway, taken: Taken) -> Answered {
         Kind::Batch,
         vec![store.id],
     );
-    answer(&batch_object(
-        &gateway,
-        &items::put(&gateway.inference, batch, &ids, &[]).await?,
-        &added,
-    ))
+    answer(
+        &batch_object(
+            &gateway,
+            &items::put(&gateway.inference, batch, &ids, &[]).await?,
+            &added,
+        )
+        .await,
+    )
 }
 
 async fn show_batch(gateway: Gateway, taken: Taken) -> Answered {
     let (batch, documents) = named_batch(&gateway, &taken).await?;
-    polled(&batch_object(&gateway, &batch, &documents))
-}
-
-async fn list_batch(gateway: Gateway, taken: Taken) -> Answered {
-    page(&gateway, &taken, named_batch(&gateway, &taken).await?.1).await
-}
-
-async fn page(gateway: &Gateway, taken: &Taken, documents: Vec<Item>) -> Answered {
-    let page = &Page::of(taken)?;
-    let all = documents
-        .into_iter()
-        .map(|document| (file_of(&document), document));
-    let write = |document: Item| async move {
-        let is_wanted = |object: &Value| {
-            page.filter
-                .as_ref()
-                .is_none_or(|status| object["status"] == **status)
-        };
-        Ok(Some(object(gateway, &document).await?).filter(is_wanted))
-    };
-    page.list(FILE, all.collect(), 20, write).await
+    polled(&batch_object(&gateway, &batch, &documents).await)
 }
 
 /// The documents of a file in a store. There are two if both sites have added it at the same time.
 fn documents_of(gateway: &Gateway, store: &Item, file: ItemId) -> Vec<Item> {
-    let file = items::find(&gateway.inference, &store.project, file, |_| true);
-    let mut documents = file.map_or_else(
-        |_| Vec::new(),
-        |file| readings::originals(&gateway.inference, &file),
-    );
-    documents.retain(|document| document.owners[0] == store.id);
-    documents
+    gateway
+        .inference
+        .raft
+        .state()
+        .read(|state| state.originals(store, file))
 }
 
 fn named_documents(gateway: &Gateway, taken: &Taken) -> Result<Vec<Item>, Error> {
@@ -416,32 +399,30 @@ fn named_documents(gateway: &Gateway, taken: &Taken) -> Result<Vec<Item>, Error>
 async fn named_batch(gateway: &Gateway, taken: &Taken) -> Result<(Item, Vec<Item>), Error> {
     let batch = objects::find(gateway, taken, BATCH, objects::segment(taken, 3))?;
     let ids: Vec<ItemId> = items::label(&gateway.inference, &batch).await?;
-    let documents = ids
-        .iter()
-        .filter_map(|id| items::find(&gateway.inference, &batch.project, *id, |_| true).ok());
-    let documents = documents.collect();
+    let mut documents = Vec::new();
+    for id in ids {
+        documents.extend(items::find(&gateway.inference, &batch.project, id, |_| true).ok());
+        tokio::task::consume_budget().await;
+    }
     Ok((batch, documents))
 }
 
 fn status(ending: Option<&Item>) -> &'static str {
-    match ending.map(|item| &item.kind) {
-        None => "in_progress",
-        Some(Kind::Failure) => "failed",
-        Some(_) => "completed",
+    status_name(Status::of(ending))
+}
+
+fn status_name(status: Status) -> &'static str {
+    match status {
+        Status::InProgress => "in_progress",
+        Status::Completed => "completed",
+        Status::Failed => "failed",
     }
 }
 
-/// The status of some documents together, and their `file_counts`.
-pub fn count(gateway: &Gateway, documents: &[Item]) -> (&'static str, Value) {
-    let all: Vec<_> = gateway.inference.raft.state().read(|state| {
-        documents
-            .iter()
-            .map(|one| status(state.ending(readings::current(state, one))))
-            .collect()
-    });
-    let [running, completed, failed] = ["in_progress", "completed", "failed"]
-        .map(|name| all.iter().filter(|one| **one == name).count());
-    let counts = json!({"in_progress": running, "completed": completed, "failed": failed, "cancelled": 0, "total": all.len()});
+/// The status of some documents together, and their `file_counts`, from their numbers by [`Status`].
+pub fn file_counts([running, completed, failed]: [u64; 3]) -> (&'static str, Value) {
+    let total = running + completed + failed;
+    let counts = json!({"in_progress": running, "completed": completed, "failed": failed, "cancelled": 0, "total": total});
     (
         if running > 0 {
             "in_progress"
@@ -498,8 +479,13 @@ async fn last_error(gateway: &Gateway, ending: Option<&Item>) -> Result<Value, E
     })
 }
 
-fn batch_object(gateway: &Gateway, batch: &Item, documents: &[Item]) -> Value {
-    let (status, counts) = count(gateway, documents);
+async fn batch_object(gateway: &Gateway, batch: &Item, documents: &[Item]) -> Value {
+    let mut counts = [0; 3];
+    for document in documents {
+        counts[Status::of(readings::ending(&gateway.inference, document).as_ref()) as usize] += 1;
+        tokio::task::consume_budget().await;
+    }
+    let (status, counts) = file_counts(counts);
     json!({
         "id": format!("{BATCH}{}", batch.id), "object": "vector_store.files_batch",
         "created_at": objects::created(batch), "vector_store_id": format!("{STORE}{}", batch.owners[0]),

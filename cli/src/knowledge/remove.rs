@@ -1,0 +1,114 @@
+//! `izar knowledge remove`: finds all the documents first, so that a mistake removes none.
+
+use std::collections::BTreeMap;
+
+use anyhow::ensure;
+use serde_json::Value;
+
+use super::Only;
+use super::list::{self, JsonArray};
+use crate::api::{Api, Refused, text};
+use crate::{erase, printable, show};
+
+/// How many files the question before an erasure names.
+const NAMED: usize = 100;
+
+pub async fn run(
+    api: &Api,
+    store: &str,
+    files: &[String],
+    only: &Only,
+    all: bool,
+    consent: erase::Consent,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let path = format!("/v1/vector_stores/{store}/files");
+    let names = select(api, &path, files, only).await?;
+    ensure!(
+        all || !names.is_empty(),
+        "no document has these attributes; nothing was removed"
+    );
+    if consent.is_needed(as_json) {
+        let mut what: Vec<_> = names.values().rev().take(NAMED).cloned().collect();
+        what.extend((names.len() > NAMED).then(|| format!("{} more files", names.len() - NAMED)));
+        what.extend(all.then(|| "the knowledge base".into()));
+        erase::confirm(&(what.join(", ") + " and the stored turns that used them")).await?;
+    }
+
+    let mut output = JsonArray::new(as_json);
+    for (id, name) in names.iter().rev() {
+        let document = match as_json {
+            true => Some(api.get(&format!("{path}/{id}")).await?),
+            false => None,
+        };
+        api.delete(&format!("/v1/files/{id}")).await?;
+        match document {
+            Some(document) => output.push(&document)?,
+            None => show::write(&format!("removed {name}\n"))?,
+        }
+    }
+    if all {
+        api.delete(&format!("/v1/vector_stores/{store}")).await?;
+        if !as_json {
+            show::write("removed the knowledge base\n")?;
+        }
+    }
+    output.finish()
+}
+
+/// The names of the files to remove, by their ids.
+async fn select(
+    api: &Api,
+    path: &str,
+    files: &[String],
+    only: &Only,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut names = BTreeMap::new();
+    let mut consider = |document: &Value| {
+        let has = |(key, value): &(String, String)| {
+            document["attributes"]
+                .get(key)
+                .is_some_and(|own| text(own) == *value)
+        };
+        if only.conditions.iter().all(has) {
+            names.insert(
+                text(&document["id"]),
+                printable::line(&text(&document["filename"])),
+            );
+        }
+    };
+    if files.is_empty() {
+        let mut pages = api.pages(path, "");
+        while let Some(documents) = pages.next().await? {
+            documents.iter().for_each(&mut consider);
+        }
+    }
+    for name in files {
+        let mut is_known = with_id(api, path, name)
+            .await?
+            .inspect(&mut consider)
+            .is_some();
+        let mut pages = api.pages(path, &list::named(name));
+        while let Some(mut documents) = pages.next().await? {
+            documents.retain(|document| document["filename"] == *name);
+            is_known |= !documents.is_empty();
+            documents.iter().for_each(&mut consider);
+        }
+        ensure!(
+            is_known,
+            "the knowledge base has no file {name}; nothing was removed"
+        );
+    }
+    Ok(names)
+}
+
+async fn with_id(api: &Api, path: &str, id: &str) -> anyhow::Result<Option<Value>> {
+    let digits = id.strip_prefix("file-");
+    if !digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
+        return Ok(None);
+    }
+    match api.get(&format!("{path}/{id}")).await {
+        Err(error) if matches!(error.downcast_ref(), Some(Refused { status: 404, .. })) => Ok(None),
+        document => document.map(Some),
+    }
+}

@@ -1,0 +1,134 @@
+//! Lists the files of a knowledge base, or of a batch in it, from the index that fits the filters best.
+
+use std::collections::BTreeMap;
+
+use izar_common::blob;
+use izar_common::id::{Hash, ItemId};
+use izar_gateway::Gateway;
+use izar_gateway::request::{Taken, query};
+use izar_inference::error::Error;
+use izar_inference::{Inference, items};
+use izar_services::file_tags;
+use izar_services::knowledge::file_of;
+use izar_state::State;
+use izar_state::items::stores::Status;
+use izar_state::items::tags::Tag;
+use izar_state::items::{Item, Kind, Window};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{documents_of, named, named_batch, object, status_name};
+use crate::openai::objects::{Answered, FILE, Page};
+
+#[derive(Deserialize)]
+struct Filters {
+    #[serde(rename = "filter")]
+    status: Option<String>,
+    // OpenAI does not have these. A name is given as a hash, because proxies log URLs.
+    filename_sha256: Option<Hash>,
+    file_sha256: Option<Hash>,
+    file_bytes: Option<u64>,
+}
+
+pub async fn of_store(gateway: Gateway, taken: Taken) -> Answered {
+    let store = named(&gateway, &taken)?;
+    let filters = Filters::of(&taken)?;
+    let key = file_tags::key(&gateway.inference);
+    let tag = filters.tag(&gateway.inference, &store);
+    let status = Status::ALL
+        .into_iter()
+        .find(|status| filters.status.as_deref() == Some(status_name(*status)));
+    let ids = |state: &State, window: &Window| match tag {
+        // No document is ever `cancelled`.
+        _ if filters.status.is_some() && status.is_none() => Vec::new(),
+        Some(tag) => state.tagged_page(&store.project, key, tag, window),
+        None => state.store_page(&store, status, window),
+    };
+    let write =
+        |file: Item| filters.objects(&gateway, documents_of(&gateway, &store, file.id), file);
+    Page::of(&taken)?
+        .list(&gateway, &taken, FILE, ids, write)
+        .await
+}
+
+pub async fn of_batch(gateway: Gateway, taken: Taken) -> Answered {
+    let mut by_file: BTreeMap<ItemId, Vec<Item>> = BTreeMap::new();
+    for document in named_batch(&gateway, &taken).await?.1 {
+        by_file
+            .entry(file_of(&document))
+            .or_default()
+            .push(document);
+    }
+    let filters = Filters::of(&taken)?;
+    let ids = |_: &State, window: &Window| window.page(by_file.keys().copied());
+    let write = |file: Item| filters.objects(&gateway, by_file[&file.id].clone(), file);
+    Page::of(&taken)?
+        .list(&gateway, &taken, FILE, ids, write)
+        .await
+}
+
+impl Filters {
+    fn of(taken: &Taken) -> Result<Self, Error> {
+        let filters: Self = query(&taken.head.uri)?;
+        if filters.file_bytes.is_some() && filters.filename_sha256.is_none() {
+            return Err(Error::invalid(
+                "file_bytes",
+                "`file_bytes` needs `filename_sha256`",
+            ));
+        }
+        Ok(filters)
+    }
+
+    fn tag(&self, inference: &Inference, store: &Item) -> Option<Tag> {
+        if let Some(digest) = self.content_digest(inference, store) {
+            return Some(Tag::Content(digest));
+        }
+        let name = file_tags::digest(inference, &store.tenant, self.filename_sha256?);
+        Some(
+            self.file_bytes
+                .map_or(Tag::Name(name), |bytes| Tag::NameAndSize(name, bytes)),
+        )
+    }
+
+    fn content_digest(&self, inference: &Inference, item: &Item) -> Option<Hash> {
+        Some(
+            inference
+                .audit
+                .key()
+                .digest(&item.tenant, self.file_sha256?),
+        )
+    }
+
+    /// Describes those of a file's documents that pass.
+    async fn objects(
+        &self,
+        gateway: &Gateway,
+        documents: Vec<Item>,
+        file: Item,
+    ) -> Result<Vec<Value>, Error> {
+        let mut objects = Vec::new();
+        if !documents.is_empty() && self.allows(&gateway.inference, &file).await? {
+            for document in documents {
+                objects.push(object(gateway, &document).await?);
+            }
+        }
+        if let Some(status) = &self.status {
+            objects.retain(|object| object["status"] == **status);
+        }
+        Ok(objects)
+    }
+
+    async fn allows(&self, inference: &Inference, file: &Item) -> Result<bool, Error> {
+        let digest = self.content_digest(inference, file);
+        if digest.is_some_and(|digest| file.kind != Kind::File { digest })
+            || self.file_bytes.is_some_and(|bytes| bytes != file.bytes)
+        {
+            return Ok(false);
+        }
+        let Some(wanted) = self.filename_sha256 else {
+            return Ok(true);
+        };
+        let label: items::File = items::label(inference, file).await?;
+        Ok(blob::hash(label.name.as_bytes()) == wanted)
+    }
+}

@@ -1,0 +1,112 @@
+"""Lists that are longer than a page of their index, with cursors and filters, and a disk that fills up."""
+
+import hashlib
+import json
+import pathlib
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import openai
+
+from cluster import IZAR, Cluster, until
+from test_knowledge import add
+
+
+def sha256(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
+
+
+class Lists(Cluster):
+    OPTIONS = "--controllers 1"
+
+    def knowledge(self, *words):
+        return subprocess.run([IZAR, "knowledge", "--ready-file", self.file, *words], capture_output=True, text=True, check=False)
+
+    def test_files_are_listed_from_any_cursor_and_by_purpose(self):
+        self.izar("projects set many")
+        client = self.openai(self.izar("keys create --project many"))
+        with ThreadPoolExecutor(8) as pool:
+            files = list(pool.map(lambda n: client.files.create(file=("a.txt", b"a"), purpose="assistants" if n % 100 else "user_data"), range(270)))
+        ids = sorted(file.id for file in files)
+
+        def page(**query):
+            listed = client.files.list(extra_query=query)
+            return [file.id for file in listed.data], listed.has_more
+
+        for _ in range(2):
+            self.assertEqual(page(), (ids[::-1], False))
+            self.assertEqual(page(order="asc", after=ids[3], limit=260), (ids[4:264], True))
+            self.assertEqual(page(before=ids[3], limit=2), ([ids[5], ids[4]], True))
+            self.assertEqual(page(after=ids[5], before=ids[3]), ([ids[4]], False))
+            self.assertEqual(page(after=ids[3], before=ids[5]), ([], False))
+            self.assertEqual(page(order="asc", after="file-" + "f" * 32), ([], False))
+            self.assertEqual(page(order="asc", purpose="user_data"), (sorted(file.id for file in files[::100]), False))
+            self.assertEqual(page(purpose="unheard-of"), ([], False))
+            self.kill(0)
+            self.recover()
+
+    def test_documents_are_found_by_status_name_and_content(self):
+        client = self.openai()
+        store, other = client.vector_stores.create(name="ward"), client.vector_stores.create()
+        a, longer, copy, blank = (add(client, store, file) for file in (("a.txt", b"one"), ("a.txt", b"three"), ("b.txt", b"one"), ("c.txt", b"\n")))
+        add(client, other, ("a.txt", b"one"))
+
+        def listed(**query):
+            return list(client.vector_stores.files.list(store.id, order="asc", limit=1, extra_query=query))
+
+        self.assertEqual([listed(filter=status) for status in ("completed", "failed", "cancelled")], [[a, longer, copy], [blank], []])
+        self.assertEqual(listed(filename_sha256=sha256(b"a.txt")), [a, longer])
+        self.assertEqual(listed(filename_sha256=sha256(b"a.txt"), file_bytes=5), [longer])
+        self.assertEqual(listed(file_sha256=sha256(b"one")), [a, copy])
+        self.assertEqual(listed(file_sha256=sha256(b"one"), filename_sha256=sha256(b"b.txt")), [copy])
+        for wrong in ({"file_sha256": "x"}, {"file_bytes": 3}):
+            self.assertRaises(openai.BadRequestError, listed, **wrong)
+
+        self.assertIn("nothing was removed", self.knowledge("remove", "ward", "b.txt", "file-0", "--yes").stderr)
+        removed = json.loads(self.knowledge("--json", "remove", "ward", "a.txt", blank.id, "--yes").stdout)
+        self.assertEqual([one["id"] for one in removed], [blank.id, longer.id, a.id])
+        self.assertEqual([one["id"] for one in json.loads(self.knowledge("--json", "list", "ward").stdout)], [copy.id])
+        store = client.vector_stores.retrieve(store.id)
+        self.assertEqual((store.file_counts.total, store.usage_bytes), (1, copy.usage_bytes))
+
+    def small_disk(self):
+        """Mounts 20 MiB in a namespace, and returns a path that leads there."""
+        if subprocess.run(["unshare", "--mount", "--map-root-user", "true"], check=False).returncode:
+            self.skipTest("this kernel allows no mount namespace")
+        folder = self.folder / "disk"
+        folder.mkdir()
+        script = f"mount -t tmpfs -o size=20m tmpfs {folder} && echo && exec cat"
+        holder = self.enterClassContext(subprocess.Popen(["unshare", "--mount", "--map-root-user", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        self.addClassCleanup(self.stop)
+        self.assertTrue(holder.stdout.readline())
+        return pathlib.Path(f"/proc/{holder.pid}/root{folder}")
+
+    def test_only_the_disk_limits_a_large_tenant(self):
+        disk = self.small_disk()
+        self.izar(f"tenants set large --context-mib 10000000 --storage {disk}")
+        self.izar("projects set large --tenant large")
+        client = self.openai(self.izar("keys create --project large"))
+
+        def respond(client=client, **options):
+            return client.responses.create(model="echo", input="hello", max_output_tokens=16, **options)
+
+        def refusal(call, **options):
+            try:
+                call(**options)
+            except openai.APIStatusError as error:
+                return error.status_code, error.code
+            return None
+
+        kept = respond(store=True)
+        (disk / "filler").write_bytes(bytes(18 << 20))
+        full = (507, "disk_full")
+        self.assertEqual(until(lambda: refusal(respond, store=True)), full)
+        self.assertEqual(refusal(respond, background=True), full)
+        self.assertEqual(refusal(client.files.create, file=("a.txt", b"a"), purpose="assistants"), full)
+        # A client that has not asked for storage gets its answer.
+        self.assertRaises(openai.NotFoundError, client.responses.retrieve, respond().id)
+        self.assertIsNone(refusal(respond, client=self.openai(), store=True))
+        self.assertEqual(client.responses.retrieve(kept.id).output_text, kept.output_text)
+
+        (disk / "filler").unlink()
+        until(lambda: not refusal(respond, store=True))
