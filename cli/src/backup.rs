@@ -7,6 +7,7 @@
 
 pub mod coverage;
 mod list;
+pub mod lists;
 pub mod progress;
 pub mod source;
 mod verify;
@@ -98,23 +99,26 @@ pub struct KeySource {
     /// Configuration file of the controller
     #[arg(long, default_value = "/etc/izar/controller.toml")]
     pub config: PathBuf,
-    /// File with the master key [default: from the configuration]
+    /// File with the master key; repeat it if the key was replaced [default: from the configuration]
     #[arg(long)]
-    pub master_key: Option<PathBuf>,
+    pub master_key: Vec<PathBuf>,
 }
 
 impl KeySource {
     pub fn load(&self) -> anyhow::Result<MasterKey> {
-        let path = match &self.master_key {
-            Some(path) => path.clone(),
-            None => {
-                Config::load(&self.config)
-                    .context("find the master key (--master-key names its file)")?
-                    .secrets
-                    .master_key
-            }
-        };
-        Ok(MasterKey::load(path)?)
+        if let Some((first, others)) = self.master_key.split_first() {
+            let others: Result<Vec<_>, _> = others.iter().map(MasterKey::load).collect();
+            return Ok(MasterKey::load(first)?.accepting(others?));
+        }
+        let secrets = Config::load(&self.config)
+            .context("find the master key (--master-key names its file)")?
+            .secrets;
+        // They may be credentials that only the daemon gets. A file that needs one says so.
+        let others = secrets
+            .next_master_key
+            .iter()
+            .chain(&secrets.previous_master_key);
+        Ok(MasterKey::load(&secrets.master_key)?.accepting(others.flat_map(MasterKey::load)))
     }
 }
 

@@ -19,11 +19,11 @@ use izar_consensus::backup::coverage::Coverage;
 use izar_consensus::backup::erasures;
 use izar_consensus::backup::restore::{Restored, restore as restore_member};
 use izar_consensus::raft::rebuild::{Reach, remains};
-use izar_store::place::{self, Place, erasure_lists};
+use izar_store::place::{self, Place};
 use serde::Serialize;
 
 use crate::backup::progress::Progress;
-use crate::backup::{KeySource, coverage, missing_trail, models, source};
+use crate::backup::{KeySource, coverage, lists, missing_trail, models, source};
 use crate::{Common, show};
 
 /// Restore the cluster from a backup; run this on every controller, with the same file
@@ -74,10 +74,16 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
     let config = config(&command.key, command.data_dir)?;
     let options = config.raft_options();
     let key = command.key.load()?;
-    let lists = erasure_lists(&command.file, &options.cluster, &options.site).await?;
+    let runtime = tokio::runtime::Handle::current();
+    let file = command.file.clone();
     let node = options.node.clone();
     let restore = move |name: &str, beside: Beside<'_>| {
         let chain = Chain::open(beside(name)?, &key, beside)?;
+        let found = runtime.block_on(lists::find(&file, &chain.newest.header, &key))?;
+        if let Some(locked) = found.locked {
+            ensure!(command.without_erasures, locked);
+        }
+        let lists = found.usable;
         let lists = (command.without_erasures || !lists.is_empty()).then_some(&lists[..]);
         restore_member(
             chain,

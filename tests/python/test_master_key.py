@@ -158,6 +158,7 @@ class OneSite(Replacing):
             self.reach("switching")
             self.restart(self.switched, 0)
             self.export("meanwhile", 1)
+            self.izar(f"backup --incremental --to {self.backups}")
             self.restart(self.switched, 1, 2)
 
             leader = self.leader()
@@ -182,8 +183,9 @@ class OneSite(Replacing):
         self.assertEqual(self.openai(at=leader).files.content(large.id).read(), content)
         self.check_trail(old_audit_key)
 
-        new_backup = self.izar(f"backup --to {self.backups}")["kept_as"]
-        self.izar(f"backup verify {new_backup} --master-key {self.new}")
+        new_backup = self.izar(f"backup --incremental --to {self.backups}")["kept_as"]
+        verified = self.izar(f"backup verify {new_backup} --master-key {self.new}")
+        self.assertEqual(verified["bases"], [], "the last backup has texts under the old key")
         self.izar(f"backup verify {old_backup} --master-key {self.old}")
         for backup, wrong in ((old_backup, self.new), (new_backup, self.old)):
             self.assertIn("another master key", self.fails(f"backup verify {backup} --master-key {wrong}"))

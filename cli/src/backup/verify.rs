@@ -6,10 +6,9 @@ use izar_consensus::backup::chain::{Beside, Chain};
 use izar_consensus::backup::coverage::Coverage;
 use izar_consensus::backup::load::{NeededModel, verify};
 use izar_consensus::backup::{Header, erasures, segment};
-use izar_store::place::erasure_lists;
 use serde::Serialize;
 
-use super::{KeySource, coverage, source};
+use super::{KeySource, coverage, lists, source};
 use crate::{Common, show};
 
 /// The contents of a verified backup.
@@ -41,7 +40,7 @@ pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow:
         let mut loaded = verify(chain)?;
         let mut missing = 0;
         for sealed in &loaded.segments.sealed {
-            let name = segment::file_name(&loaded.header.cluster, &loaded.header.site, sealed);
+            let name = segment::name_beside(&loaded.header, &loaded.state, sealed);
             match beside(&name).ok() {
                 Some(input) => {
                     drop(segment::read(sealed, &key, input).with_context(|| name.clone())?)
@@ -54,11 +53,13 @@ pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow:
         }
         let header = &loaded.header;
         if header.conversations {
-            let lists = runtime.block_on(erasure_lists(&shown, &header.cluster, &header.site))?;
-            if lists.is_empty() {
+            let lists = runtime.block_on(lists::find(&shown, header, &key))?;
+            if let Some(locked) = lists.locked {
+                eprintln!("warning: for a restore, {locked}");
+            } else if lists.usable.is_empty() {
                 loaded.coverage.missing.push("an .izarerased file".into());
             }
-            erasures::verify(&lists, &key, beside)?;
+            erasures::verify(&lists.usable, &key, beside)?;
         }
         anyhow::Ok((loaded, bases, missing))
     };

@@ -153,16 +153,14 @@ async fn segments(control: &Control) -> Result<Vec<(String, Sealed)>, Error> {
         .await
         .expect("reading does not panic");
     let listed = listed.map_err(|error| Error::Internal(format!("{error:#}")))?;
-    let site = control
-        .parts
-        .raft
-        .state()
-        .read(|state| state.site().clone());
+    let parts = &control.parts;
+    let key = parts.master_key.fingerprint();
     let named = |sealed: Sealed| {
-        (
-            segment::file_name(&control.parts.cluster, &site, &sealed),
-            sealed,
-        )
+        let name = parts
+            .raft
+            .state()
+            .read(|state| segment::name_under(&parts.cluster, state, &key, &sealed));
+        (name, sealed)
     };
     Ok(listed.into_iter().map(named).collect())
 }

@@ -220,7 +220,7 @@ impl Contents {
             coverage: Coverage::of(&self.state, header, &summary, &absent, has_file),
             segments: self
                 .listed()
-                .map(|sealed| segment::file_name(&header.cluster, &header.site, sealed))
+                .map(|sealed| segment::name_beside(header, &self.state, sealed))
                 .collect(),
             full_because: None,
         };

@@ -36,6 +36,8 @@ pub struct Inventory {
     /// The number of backups in the chain, and the time of the full one.
     length: usize,
     full_ms: u64,
+    /// The round of the master keys, if its texts may be under more than one.
+    pub key_round: Option<u64>,
     #[serde(skip)]
     ids: Vec<GroupId>,
     /// Those of its base, sorted.
@@ -49,6 +51,7 @@ impl Inventory {
         Self {
             group_bytes: (bytes / GROUPS).max(SMALLEST_GROUP_BYTES),
             length: 1,
+            key_round: None,
             full_ms: header.taken_ms,
             header,
             ids: Vec::new(),
@@ -61,7 +64,7 @@ impl Inventory {
         let (old, new) = (&base.header, &self.header);
         // Texts are sealed again while their rows stay the same.
         ensure!(
-            old.master_key == new.master_key,
+            old.master_key == new.master_key && base.key_round == self.key_round,
             "the master key was replaced"
         );
         ensure!(

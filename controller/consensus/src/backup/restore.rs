@@ -15,7 +15,7 @@ use izar_common::blob;
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
 use izar_state::rebirth::LAST_LIFE;
-use izar_state::store::{Sealed, Segments};
+use izar_state::store::Segments;
 use izar_state::text::TextChange;
 use izar_state::{Config, State};
 use serde::{Deserialize, Serialize};
@@ -85,7 +85,7 @@ pub fn restore<R: Read>(
     // First, because `--keep` may replace a list during a long restore.
     erasures::leave(erased, key, beside, &options.data_dir).context("copy the erasures")?;
     let mut loaded = receive(chain, options, models_folder)?;
-    let missing_segments = bring(&loaded.segments.sealed, key, options, beside)?;
+    let missing_segments = bring(&loaded, key, options, beside)?;
     let receipt = serde_json::to_vec(&Receipt::new(&loaded.header))?;
     write_synced(&options.data_dir.join(receipt::FILE), &receipt)?;
     if let Some(partner) = &options.partner {
@@ -170,15 +170,15 @@ fn receive<R: Read>(
 /// missing or unreadable: this does not stop the restore, because the state is more important than
 /// a part of the trail, and another member may have that part.
 fn bring(
-    sealed: &[Sealed],
+    loaded: &Loaded,
     key: &MasterKey,
     options: &raft::Options,
     beside: Beside<'_>,
 ) -> anyhow::Result<usize> {
     let into = blob::Store::open(rebuild::sealed_segments(options))?;
     let mut missing = 0;
-    for sealed in sealed {
-        let name = segment::file_name(&options.cluster, &options.site, sealed);
+    for sealed in &loaded.segments.sealed {
+        let name = segment::name_beside(&loaded.header, &loaded.state, sealed);
         match beside(&name).and_then(|input| segment::read(sealed, key, input)) {
             Ok(file) => drop(into.add_bytes(&file)?),
             Err(_) => missing += 1,

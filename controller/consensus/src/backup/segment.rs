@@ -13,7 +13,10 @@ use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::id::{ClusterId, SiteId};
 use izar_common::seal::MasterKey;
+use izar_state::State;
 use izar_state::store::Sealed;
+
+use super::Header;
 
 /// The extension of its name.
 const ENDING: &str = ".izaraudit";
@@ -28,6 +31,21 @@ pub fn file_name(cluster: &ClusterId, site: &SiteId, sealed: &Sealed) -> String 
     )
 }
 
+/// The name of a segment's file under the master key with this fingerprint. Files are never
+/// overwritten, so each key after the first has its own.
+pub fn name_under(cluster: &ClusterId, state: &State, key: &str, sealed: &Sealed) -> String {
+    let mut name = file_name(cluster, state.site(), sealed);
+    if state.master_keys().is_successor(key) {
+        name.insert_str(name.len() - ENDING.len(), &format!(".{key}"));
+    }
+    name
+}
+
+/// The name of a segment's file next to the backup of this state.
+pub fn name_beside(backup: &Header, state: &State, sealed: &Sealed) -> String {
+    name_under(&backup.cluster, state, &backup.master_key, sealed)
+}
+
 /// Returns the number of the segment in a file of this name, if it belongs to this cluster and
 /// site.
 pub fn number_of(name: &str, cluster: &ClusterId, site: &SiteId) -> Option<u64> {
@@ -35,6 +53,7 @@ pub fn number_of(name: &str, cluster: &ClusterId, site: &SiteId) -> Option<u64> 
         .strip_prefix(&format!("{cluster}-{site}-"))?
         .strip_suffix(ENDING)?;
     let (number, hash) = rest.split_once('-')?;
+    let hash = hash.split_once('.').map_or(hash, |(hash, _key)| hash);
     (number.len() == 12 && hash.len() == 64).then(|| number.parse().ok())?
 }
 
@@ -97,6 +116,8 @@ mod tests {
             "west".parse().unwrap(),
         );
         let name = file_name(&cluster, &site, &sealed);
+        let under_later_key = name.replace(ENDING, ".0a.izaraudit");
+        assert_eq!(number_of(&under_later_key, &cluster, &site), Some(7));
         assert_eq!(
             (
                 number_of(&name, &cluster, &site),

@@ -190,6 +190,8 @@ impl Chaining {
             },
             bytes,
         );
+        let keys = state.master_keys();
+        inventory.key_round = keys.is_changing().then_some(keys.round);
         let continued = self.bases.iter().try_for_each(|bases| {
             inventory.continue_from(Inventory::load(&self.data_dir, bases, key)?)
         });
