@@ -11,6 +11,7 @@ mod engine;
 mod extras;
 mod layout;
 pub mod model;
+mod objects;
 mod published;
 mod roster;
 
@@ -87,6 +88,10 @@ pub struct Options {
     /// Serve the model with this external engine, whose program is on the PATH
     #[arg(long, value_parser = ["llama.cpp", "vllm", "sglang"], conflicts_with = "quant")]
     engine: Option<String>,
+    /// Keep uploaded files and model files in s3://BUCKET/PREFIX, with the same AWS_* variables as
+    /// `izar backup`
+    #[arg(long, value_name = "URL")]
+    objects: Option<String>,
     /// Folder for the cluster's data, which is kept and used again next time [default: a temporary
     /// folder]
     #[arg(long)]
@@ -180,6 +185,7 @@ impl Options {
             default_port: DEFAULT_PORT,
             threads_per_agent: (cores / (self.sites * self.agents)).max(1),
             log_level: self.log_level.clone(),
+            objects: self.objects.clone(),
             engines: self
                 .engine
                 .as_deref()

@@ -14,6 +14,7 @@ mod damage;
 mod machine;
 mod master_key;
 mod members;
+mod objects;
 mod reader;
 mod secrecy;
 mod separation;

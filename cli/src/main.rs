@@ -34,6 +34,7 @@ mod metrics;
 mod migrate;
 mod models;
 mod names;
+mod objects;
 mod pki;
 mod policy;
 mod programs;
@@ -139,6 +140,11 @@ enum Command {
     /// Empty the answer cache
     #[command(subcommand)]
     Cache(cache::Command),
+    /// Show the object store, or adopt its objects after a restore
+    Objects {
+        #[command(subcommand)]
+        command: Option<objects::Command>,
+    },
     /// Show the feature level, hold it during an upgrade, or release it
     Level {
         #[command(subcommand)]
@@ -269,6 +275,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Metrics => metrics::run(&common).await,
             Command::Drain { force } => drain::drain(force, &common).await,
             Command::Cache(command) => cache::run(command, &common).await,
+            Command::Objects { command } => objects::run(command, &common).await,
             Command::Level { command } => level::run(command, &common).await,
             Command::MasterKey => master_key::run(&common).await,
             Command::Undrain => drain::undrain(&common).await,

@@ -232,6 +232,9 @@ fn progress(progress: &Progress) -> String {
         _ if !progress.storage_usable => {
             "pending: this controller cannot use a tenant's storage, or a file there is damaged; see its log"
         }
+        _ if progress.objects_deleted == Some(false) => {
+            "pending: the object store has not deleted every file yet; see izar objects"
+        }
         (false, _) => {
             "pending: the Raft log is not purged yet, or hidden data is still being removed; that takes seconds once every controller is running, and minutes for a million turns"
         }

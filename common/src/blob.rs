@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use anyhow::Context as _;
 use ring::digest;
@@ -18,6 +18,7 @@ use tokio::sync::{Semaphore, broadcast};
 use crate::id::Hash;
 
 mod check;
+mod reader;
 mod space;
 mod sparse;
 mod staging;
@@ -25,6 +26,7 @@ mod sweep;
 mod transfer;
 
 pub use check::{Loss, damaged_in};
+pub use reader::Remote;
 pub use space::models_folder;
 pub use sparse::Sparse;
 pub use staging::{Progress, Staged};
@@ -108,6 +110,7 @@ struct Inner {
     /// The files that this process has found intact.
     intact: Mutex<HashMap<Hash, check::Intact>>,
     losses: broadcast::Sender<Loss>,
+    remote: OnceLock<Weak<dyn Remote>>,
 }
 
 impl Store {
@@ -136,6 +139,7 @@ impl Store {
             held: Arc::default(),
             intact: Mutex::default(),
             losses: broadcast::Sender::new(check::LOSSES),
+            remote: OnceLock::new(),
         };
         Ok(Self(Arc::new(inner)))
     }

@@ -34,6 +34,7 @@ pub mod manifest;
 pub mod prefix;
 pub mod priority;
 pub mod quic;
+pub mod read_at;
 pub mod scrub;
 pub mod seal;
 pub mod secrecy;

@@ -23,6 +23,7 @@ use izar_cluster::catalog::{self, Catalog};
 use izar_cluster::kms::Keyring;
 use izar_cluster::leave::Leaving;
 use izar_cluster::metrics::Metrics;
+use izar_cluster::objects::{Bucket, Objects};
 use izar_cluster::problems::Problems;
 use izar_cluster::rotation::{self, Rotation};
 use izar_cluster::sites::{self, Sites};
@@ -115,6 +116,7 @@ impl Daemon {
         let master_key = Arc::new(master_key);
         let api_tls = tls::ApiTls::load(&config.api.cert, &config.api.key)?;
         let oidc = oidc(&config)?;
+        let bucket = config.objects.clone().map(Bucket::new).transpose()?;
         let receivers = alerts::receivers(&config.alerts)?;
         let problems = Problems::default();
         let traces = match &config.traces {
@@ -162,6 +164,11 @@ impl Daemon {
         };
         background(Box::pin(refuse_revoked(raft.config(), endpoint.clone())));
         background(Box::pin(migrate::name_pepper(raft.clone(), pepper.clone())));
+        let kms = config.kms.clone().map(|kms| (kms, raft.state().clone()));
+        let keyring = Keyring::new(master_key.clone(), kms, problems.clone());
+        let audit = Audit::new(raft.clone(), &master_key, keyring.clone(), &config.data_dir);
+        let objects = Objects::new(bucket, raft.clone(), keyring.clone(), audit.clone(), &store);
+        background(Box::pin(objects.clone().run(store.clone())));
         let sites = match config.partner.clone() {
             Some(settings) => {
                 let parts = sites::Parts {
@@ -169,6 +176,7 @@ impl Daemon {
                     store: store.clone(),
                     pepper: pepper.clone(),
                     master_key: master_key.clone(),
+                    objects: objects.clone(),
                     tls: &node_tls,
                     data_dir: &config.data_dir,
                 };
@@ -197,9 +205,6 @@ impl Daemon {
             store.clone(),
             pass,
         )));
-        let kms = config.kms.clone().map(|kms| (kms, raft.state().clone()));
-        let keyring = Keyring::new(master_key.clone(), kms, problems.clone());
-        let audit = Audit::new(raft.clone(), &master_key, keyring.clone(), &config.data_dir);
         background(Box::pin(
             audit.clone().run(config.audit.clone(), problems.clone()),
         ));
@@ -240,6 +245,7 @@ impl Daemon {
             sites: sites.clone(),
             agents: agents.clone(),
             catalog,
+            objects: objects.clone(),
             cache,
             audit: audit.clone(),
             metrics: metrics.clone(),
@@ -408,6 +414,7 @@ impl Daemon {
         measured::agents(&metrics, &agents);
         measured::fall_backs(&metrics, agents.clone());
         sites.measure(&metrics);
+        objects.measure(&metrics);
         measured::clock(&metrics, raft.state().clone(), ahead_ms.clone());
         let (staying, asking, group) = (leaving.clone(), endpoint.clone(), raft.clone());
         background(Box::pin(async move { staying.watch().await }));
@@ -508,6 +515,13 @@ pub fn unusable(config: &Config) -> Vec<String> {
     let looks = [
         ("tls", node_tls(config).map(drop)),
         ("admin.oidc", oidc(config).map(drop)),
+        (
+            "objects",
+            config
+                .objects
+                .iter()
+                .try_for_each(|objects| objects.client().map(drop)),
+        ),
         ("receivers", alerts::receivers(&config.alerts).map(drop)),
         (
             "traces",

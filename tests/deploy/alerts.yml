@@ -297,6 +297,18 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: b, site: e, severity: critical}
             exp_annotations: {summary: "the controllers at site e have different data; izar alerts list says which"}
+  # Not for a short failure of the object store.
+  - interval: 1m
+    input_series:
+      - series: 'izar_object_store_failing{cluster="b",site="e",node="c1"}'
+        values: '0 1 0 1x4'
+    alert_rule_test:
+      - {eval_time: 3m, alertname: IzarObjectStoreFails, exp_alerts: []}
+      - eval_time: 5m
+        alertname: IzarObjectStoreFails
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, node: c1, severity: critical}
+            exp_annotations: {summary: "c1 cannot use the object store; izar objects says why"}
   # For as long as the clocks differ.
   - interval: 1m
     input_series:

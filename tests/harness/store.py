@@ -1,6 +1,7 @@
 """An S3-compatible store over HTTPS that checks signatures and permissions: moto, from the package index. Kept in memory.
 
-Arguments: certificate, key, CA. Prints one line of JSON with the port, and the key_id and secret of a user with the
+Arguments: certificate, key, CA; without them, it speaks plain HTTP.
+Prints one line of JSON with the port, and the key_id and secret of a user with the
 permissions that backups need in the bucket `backups`, and none in the bucket `foreign`. Each line of its input is the name of
 a bucket, to which it replies with the objects in that bucket and the number of unfinished uploads. Exits when its input ends.
 """
@@ -24,11 +25,11 @@ class Silent(WSGIRequestHandler):
         pass
 
 
-certificate, key, ca = sys.argv[1:]
+certificate, key, ca = sys.argv[1:] or (None, None, None)
 application = DomainDispatcherApplication(create_backend_app)
-server = make_server("127.0.0.1", 0, application, threaded=True, request_handler=Silent, ssl_context=(certificate, key))
+server = make_server("127.0.0.1", 0, application, threaded=True, request_handler=Silent, ssl_context=ca and (certificate, key))
 threading.Thread(target=server.serve_forever, daemon=True).start()
-url = f"https://127.0.0.1:{server.server_port}"
+url = f"{'https' if ca else 'http'}://127.0.0.1:{server.server_port}"
 
 anybody = {"endpoint_url": url, "verify": ca, "region_name": "us-east-1"}
 anybody |= {"aws_access_key_id": "none", "aws_secret_access_key": "none"}

@@ -133,6 +133,7 @@ fn each_library_has_one_home() {
                 "common/src/tls",
                 "controller/api/src",
                 "controller/cluster/src/audit/syslog",
+                "controller/s3/src/transport",
                 "cli/src",
                 "cli/client/src",
                 "tests/harness/client",
@@ -261,7 +262,7 @@ fn each_library_has_one_home() {
         ),
         ("raft", &["controller/consensus/src/raft"]),
         ("slog", &["controller/consensus/src/raft"]),
-        ("object_store", &["cli/store/src"]),
+        ("object_store", &["controller/s3/src", "cli/store/src"]),
         ("prometheus_client", &["controller/cluster/src/metrics"]),
         ("tar", &["cli/src/bundle"]),
         (

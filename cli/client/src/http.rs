@@ -46,16 +46,11 @@ impl Endpoint {
     /// Parses `https://host:port`, which needs the CA's file, or `http://host:port`. A trailing
     /// `/v1` is ignored.
     pub fn new(url: &str, ca: Option<&Path>) -> anyhow::Result<Self> {
-        Self::with_min_tls(url, ca, MinVersion::Tls13)
-    }
-
-    /// Like `new`, for an outside service.
-    pub fn with_min_tls(url: &str, ca: Option<&Path>, min_tls: MinVersion) -> anyhow::Result<Self> {
         let (secure, host, port) = parse(url)?;
         let tls = match (secure, ca) {
             (false, _) => None,
             (true, Some(ca)) => Some((
-                connector(ca, min_tls)?,
+                connector(ca)?,
                 ServerName::try_from(host.clone()).context("the host's name")?,
             )),
             (true, None) => bail!("{url}: https needs the CA's file (--ca)"),
@@ -197,8 +192,8 @@ fn watch_silence(tcp: &TcpStream, limit: Duration) -> nix::Result<()> {
     setsockopt(tcp, sockopt::TcpUserTimeout, &(limit.as_millis() as u32))
 }
 
-fn connector(ca: &Path, min_tls: MinVersion) -> anyhow::Result<TlsConnector> {
-    let mut config = ClientConfig::clone(&*tls::service_client(ca, min_tls)?);
+fn connector(ca: &Path) -> anyhow::Result<TlsConnector> {
+    let mut config = ClientConfig::clone(&*tls::service_client(ca, MinVersion::Tls13)?);
     // These clients only support HTTP/1.1.
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsConnector::from(Arc::new(config)))

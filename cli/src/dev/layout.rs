@@ -47,6 +47,8 @@ pub struct Wanted {
     pub log_level: String,
     /// The tables of external engines, as TOML.
     pub engines: String,
+    /// The URL of the object store.
+    pub objects: Option<String>,
 }
 
 /// A prepared folder. It is locked, so that only one `izar dev` uses it.
@@ -273,7 +275,11 @@ impl Layout {
         std::fs::create_dir_all(&logs).with_context(|| format!("create {}", logs.display()))?;
         let metrics = self.metrics_token_sha256()?;
         for controller in &self.controllers {
-            let text = self.controller_toml(controller, wanted, metrics);
+            let mut text = self.controller_toml(controller, wanted, metrics);
+            if let Some(url) = &wanted.objects {
+                text +=
+                    &super::objects::table(url, controller.site, &self.dir).context("--objects")?;
+            }
             self.write_config(&controller.id, "controller.toml", &text)?;
         }
         for (site, agent) in &self.agents {
@@ -475,6 +481,7 @@ mod tests {
             threads_per_agent: 1,
             log_level: "info".into(),
             engines: String::new(),
+            objects: None,
         }
     }
 

@@ -6,4 +6,3 @@
 mod bucket;
 pub mod place;
 pub mod prune;
-mod transport;

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use izar_common::seal::DataKey;
 
-use crate::source::{Extent, Source};
+use crate::source::{Extent, Location, Source};
 pub use parts::find as parts;
 pub use types::{GgmlType, Value};
 pub use write::{Writer, put_q8_0};
@@ -98,11 +98,14 @@ impl File {
         Self::open_all(&parts::find(path)?, None)
     }
     /// Opens all files of a model in order, whatever their names are. `key` decrypts encrypted files.
-    pub fn open_all(paths: &[PathBuf], key: Option<&DataKey>) -> Result<Self, Error> {
+    pub fn open_all(
+        paths: &[impl Into<Location> + Clone],
+        key: Option<&DataKey>,
+    ) -> Result<Self, Error> {
         let count = paths.len();
         let mut files = Vec::with_capacity(count);
         for (index, path) in paths.iter().enumerate() {
-            let opened = open(path, key).map_err(|source| match count {
+            let opened = open(path.clone(), key).map_err(|source| match count {
                 1 => source,
                 _ => Error::Part {
                     number: index + 1,
@@ -263,7 +266,10 @@ pub fn check_header(input: &mut dyn Read, length: u64) -> Result<(), Error> {
     parse::lenient_header(input, length).map(drop)
 }
 
-fn open(path: &Path, key: Option<&DataKey>) -> Result<(Source, parse::Header), Error> {
+fn open(
+    path: impl Into<Location>,
+    key: Option<&DataKey>,
+) -> Result<(Source, parse::Header), Error> {
     let (source, length) = Source::open(path, key).map_err(Error::Read)?;
     let header = parse::header(source.reader(length), length)?;
     Ok((source, header))

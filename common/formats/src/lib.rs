@@ -15,3 +15,5 @@ pub mod published;
 mod pytorch;
 pub mod safetensors;
 mod source;
+
+pub use source::Location;

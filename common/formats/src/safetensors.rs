@@ -10,12 +10,11 @@ mod checkpoint;
 mod header;
 
 use std::collections::HashMap;
-use std::path::Path;
 
 use izar_common::seal::DataKey;
 
 use crate::pytorch;
-use crate::source::{Extent, Source, Transposed};
+use crate::source::{Extent, Location, Source, Transposed};
 pub use checkpoint::{Checkpoint, Fault, INDEX};
 pub use header::Dtype;
 
@@ -68,13 +67,13 @@ pub struct File {
 
 impl File {
     /// Opens a file and reads everything except the tensors' data. `key` decrypts an encrypted file.
-    pub fn open(path: &Path, key: Option<&DataKey>) -> Result<Self, Error> {
+    pub fn open(path: impl Into<Location>, key: Option<&DataKey>) -> Result<Self, Error> {
         let (source, length) = Source::open(path, key).map_err(Error::Read)?;
         let tensors = header::read(source.reader(length), length)?;
         Ok(Self::new(source, tensors))
     }
     /// Like [`File::open`], for a file that `torch.save` has written.
-    fn open_pytorch(path: &Path, key: Option<&DataKey>) -> Result<Self, Error> {
+    fn open_pytorch(path: impl Into<Location>, key: Option<&DataKey>) -> Result<Self, Error> {
         let (source, length) = Source::open(path, key).map_err(Error::Read)?;
         let tensors = pytorch::read(&source, length).map_err(Error::Pytorch)?;
         Ok(Self::new(source, tensors))

@@ -5,10 +5,10 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use izar_common::read_at::ReadAt;
 use izar_common::seal::DataKey;
 use izar_common::seal::file::SealedFile;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
@@ -18,9 +18,22 @@ use crate::published;
 /// How much of a file's header is read at once.
 const BUFFER_BYTES: usize = 256 << 10;
 
+/// Where a model file is.
+#[derive(Debug, Clone)]
+pub enum Location {
+    Path(PathBuf),
+    Open(Arc<dyn ReadAt>),
+}
+
+impl<P: AsRef<Path>> From<P> for Location {
+    fn from(path: P) -> Self {
+        Self::Path(path.as_ref().to_owned())
+    }
+}
+
 #[derive(Debug, Clone)]
 pub(crate) enum Source {
-    Disk(Arc<File>),
+    Plain(Arc<dyn ReadAt>),
     Sealed(Arc<SealedFile>),
     Memory(Arc<Vec<u8>>),
     Transposed(Arc<Transposed>),
@@ -61,10 +74,11 @@ impl Extent {
     pub fn prefetch(&self, row: u64, bytes: u64) {
         let offset = self.offset + row * bytes;
         let (file, at, bytes) = match &self.source {
-            Source::Disk(file) => (&**file, offset, bytes),
+            Source::Plain(file) => (&**file, offset, bytes),
             Source::Sealed(file) => file.locate(offset),
             Source::Memory(_) | Source::Transposed(_) => return,
         };
+        let Some(file) = file.on_disk() else { return };
         // Only a hint: reading the row reports any error.
         let _ = posix_fadvise(
             file,
@@ -77,17 +91,23 @@ impl Extent {
 
 impl Source {
     /// Opens a file, which is encrypted if there is a key. Also returns the length of its content.
-    pub(crate) fn open(path: &Path, key: Option<&DataKey>) -> io::Result<(Self, u64)> {
-        let file = File::open(path)?;
+    pub(crate) fn open(
+        path: impl Into<Location>,
+        key: Option<&DataKey>,
+    ) -> io::Result<(Self, u64)> {
+        let file: Arc<dyn ReadAt> = match path.into() {
+            Location::Path(path) => Arc::new(File::open(path)?),
+            Location::Open(file) => file,
+        };
         let Some(key) = key else {
-            let length = file.metadata()?.len();
-            let source = Self::Disk(file.into());
+            let length = file.length()?;
+            let source = Self::Plain(file);
             published::refuse_pointer(
                 &source.read(0, length.min(published::POINTER.len() as u64))?,
             )?;
             return Ok((source, length));
         };
-        let file = Arc::new(SealedFile::open(file, key)?);
+        let file = Arc::new(SealedFile::new(file, key)?);
         Ok((Self::Sealed(file.clone()), file.bytes))
     }
 
@@ -98,9 +118,9 @@ impl Source {
             Self::Memory(all) => Ok(all[offset as usize..(offset + bytes) as usize].to_vec()),
             Self::Sealed(file) => file.read(offset, bytes),
             Self::Transposed(matrix) => matrix.read(offset, bytes),
-            Self::Disk(file) => {
+            Self::Plain(file) => {
                 let mut into = vec![0; bytes as usize];
-                file.read_exact_at(&mut into, offset)?;
+                file.read_range(&mut into, offset)?;
                 Ok(into)
             }
         }

@@ -4,7 +4,7 @@
 //! disk do not wait for each other at every piece.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use super::{PIECE_BYTES, Store, finish, hash_reader};
 use crate::id::Hash;
 use crate::manifest;
 use crate::quic::{self, Connection, Receiver, Sender};
+use crate::read_at::Sequential;
 use crate::wire;
 use crate::wire::handshake::Open;
 use crate::wire::peer::{BlobAnswer, BlobRequest};
@@ -297,11 +298,10 @@ async fn send(
         .acquire()
         .await
         .expect("the semaphore is never closed");
-    let path = store.path(&request.hash);
+    let source = store.clone();
     let opened = blocking(move || {
-        let mut file = File::open(path)?;
-        let bytes = file.metadata()?.len();
-        file.seek(SeekFrom::Start(request.offset.min(bytes)))?;
+        let file = Sequential::new(source.reader(&request.hash)?, request.offset)?;
+        let bytes = file.length;
         Ok((file, bytes))
     })
     .await;
@@ -326,7 +326,7 @@ async fn send(
     sent
 }
 
-async fn send_rest(tx: &mut Sender, mut file: File, rate: Option<u64>) -> anyhow::Result<()> {
+async fn send_rest(tx: &mut Sender, mut file: Sequential, rate: Option<u64>) -> anyhow::Result<()> {
     loop {
         let begun = tokio::time::Instant::now();
         let (back, piece) = blocking(move || {

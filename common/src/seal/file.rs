@@ -8,12 +8,13 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 use ring::aead;
 
 use super::stream::{Broken, nonce};
 use super::{DataKey, TAG_BYTES, random};
+use crate::read_at::ReadAt;
 
 const MAGIC: &[u8; 8] = b"izarsf01";
 const HEADER_BYTES: usize = MAGIC.len() + 16;
@@ -25,7 +26,7 @@ const PURPOSE: &str = "file";
 /// A sealed file that is open for reading.
 #[derive(Debug)]
 pub struct SealedFile {
-    file: File,
+    file: Arc<dyn ReadAt>,
     key: aead::LessSafeKey,
     /// The length of its plain content.
     pub bytes: u64,
@@ -59,9 +60,14 @@ pub fn seal(
 impl SealedFile {
     /// Fails if the key is wrong or the file is truncated.
     pub fn open(file: File, key: &DataKey) -> io::Result<Self> {
+        Self::new(Arc::new(file), key)
+    }
+
+    /// Like `open`, for a file that need not be on a disk.
+    pub fn new(file: Arc<dyn ReadAt>, key: &DataKey) -> io::Result<Self> {
         let mut header = [0; HEADER_BYTES];
-        file.read_exact_at(&mut header, 0)?;
-        let stored = file.metadata()?.len().saturating_sub(HEADER_BYTES as u64);
+        file.read_range(&mut header, 0)?;
+        let stored = file.length()?.saturating_sub(HEADER_BYTES as u64);
         let sealed = Self {
             key: key.cipher().stream_key(PURPOSE, &header),
             bytes: stored.saturating_sub(stored.div_ceil(STORED_BYTES) * TAG_BYTES as u64),
@@ -91,9 +97,9 @@ impl SealedFile {
     }
 
     /// The file, and where in it a plain offset is stored.
-    pub fn locate(&self, offset: u64) -> (&File, u64, u64) {
+    pub fn locate(&self, offset: u64) -> (&dyn ReadAt, u64, u64) {
         let at = HEADER_BYTES as u64 + offset / CHUNK_BYTES * STORED_BYTES;
-        (&self.file, at, STORED_BYTES)
+        (&*self.file, at, STORED_BYTES)
     }
 
     /// Decrypts a chunk to the beginning of `into`; returns its length.
@@ -101,7 +107,7 @@ impl SealedFile {
         let length = CHUNK_BYTES.min(self.bytes - number * CHUNK_BYTES);
         let stored = &mut into[..length as usize + TAG_BYTES];
         self.file
-            .read_exact_at(stored, self.locate(number * CHUNK_BYTES).1)?;
+            .read_range(stored, self.locate(number * CHUNK_BYTES).1)?;
         let nonce = nonce(number, number == last_chunk(self.bytes));
         match self.key.open_in_place(nonce, aead::Aad::empty(), stored) {
             Ok(_) => Ok(length),

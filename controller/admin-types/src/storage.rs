@@ -18,6 +18,33 @@ pub struct Kept {
     pub kept_as: String,
 }
 
+/// `GET /v1/objects`: the object store, as one controller sees it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ObjectStore {
+    /// Its bucket and prefix, if one is configured.
+    pub url: Option<String>,
+    /// New files go there. That needs feature level 2.
+    pub active: bool,
+    pub problem: Option<String>,
+    /// This site's folders under the prefix, oldest first. Each restore adds one.
+    pub folders: Vec<String>,
+    /// The site was restored, and may not delete its earlier objects yet.
+    pub needs_adoption: bool,
+    /// Removed files whose objects are not deleted yet.
+    pub pending_deletions: u64,
+    /// Parts of files that wait on the controllers' disks.
+    pub pending_moves: u64,
+}
+
+/// `POST /v1/objects/adopt`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Adoption {
+    /// Folders that the store lacks are gone for good.
+    #[serde(default)]
+    pub lost: bool,
+}
+
 /// What was emptied.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Cleared {
@@ -45,6 +72,9 @@ pub struct Progress {
     pub log_purged: bool,
     /// It is listed next to the latest backup, if there is one.
     pub listed_with_backups: bool,
+    /// The object store has deleted its files. Absent without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub objects_deleted: Option<bool>,
     /// The other site has received it, and all of the above holds there too. True without another site.
     pub confirmed_by_partner: bool,
 }

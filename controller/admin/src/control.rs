@@ -28,6 +28,7 @@ pub mod level;
 mod listings;
 mod logs;
 mod models;
+mod objects;
 pub mod oidc;
 mod options;
 mod orders;

@@ -58,6 +58,8 @@ pub struct Reading {
     /// How far another controller's clock is ahead.
     pub clock_ahead_ms: u64,
     pub problems: Vec<String>,
+    /// Why it cannot use the object store.
+    pub object_store: Option<String>,
     /// What keeps it from agreeing to a higher feature level.
     pub obstacles: Obstacles,
     pub fingerprints: Fingerprints,
@@ -190,6 +192,7 @@ impl Monitor {
             machine: expiries.map(|(_, expires)| expires).min().map(machine),
             clock_ahead_ms: parts.clock_ahead_ms.load(Relaxed),
             problems: parts.problems.list(),
+            object_store: parts.inference.objects.problem(),
             obstacles: parts.upgrade.obstacles(),
             fingerprints: parts.raft.fingerprints(),
             master_key: Some(parts.rotation.report()),

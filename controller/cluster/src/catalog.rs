@@ -6,6 +6,8 @@
 //! controllers, or else from the other site; weights cross that link only once they are deployed here.
 //! Texts are fetched in a lane of their own, so that requests do not wait for another
 //! model's gigabytes of weights. The files of removed models are deleted (`sweep`).
+//!
+//! With an object store, controllers copy only texts from each other. Whoever has the weights moves them there.
 
 mod lane;
 pub mod sweep;
@@ -243,6 +245,11 @@ impl Catalog {
         }
     }
 
+    /// Whether such files go to the object store.
+    fn is_moved(&self, kind: Kind) -> bool {
+        kind == Kind::Files && self.0.store.moves_files()
+    }
+
     fn hold(&self, kind: Kind, revision: Hash, part: Part) {
         self.parts(kind)
             .write()
@@ -258,7 +265,7 @@ impl Catalog {
         file: &File,
         is_needed: bool,
     ) {
-        let result = match self.obtain(file, is_needed).await {
+        let result = match self.obtain(kind, file, is_needed).await {
             Ok(()) if kind == Kind::Texts => self.load(revision, file).await,
             other => other,
         };
@@ -271,11 +278,12 @@ impl Catalog {
             }
             Err(Failure::Absent(reason)) => {
                 // With two sites, other controllers wait for the leader's copy, however long it takes.
-                let is_expected = self
-                    .0
-                    .partner
-                    .as_ref()
-                    .is_some_and(|sites| !is_needed || !sites.fetches_files());
+                let is_expected = self.is_moved(kind)
+                    || self
+                        .0
+                        .partner
+                        .as_ref()
+                        .is_some_and(|sites| !is_needed || !sites.fetches_files());
                 if lane.failed(&revision, Instant::now()) == QUIET_FAILURES && !is_expected {
                     log::warn!(revision:%, file = file.name, reason; "model file cannot be fetched yet");
                 }
@@ -290,13 +298,17 @@ impl Catalog {
     }
 
     /// Makes sure that a file is in the store, asking one peer after the other for it.
-    async fn obtain(&self, file: &File, is_needed: bool) -> Result<(), Failure> {
+    async fn obtain(&self, kind: Kind, file: &File, is_needed: bool) -> Result<(), Failure> {
         let _hold = self.0.store.hold().await;
-        if self.0.store.has(&file.hash) {
+        if self.0.store.has(&file.hash) || self.0.store.is_remote(&file.hash) {
             return Ok(());
         }
         let mut reasons = Vec::new();
-        for (node, address) in &(self.0.peers)() {
+        let is_moved = self.is_moved(kind);
+        if is_moved {
+            reasons.push("it is not in the object store yet".to_owned());
+        }
+        for (node, address) in (self.0.peers)().iter().filter(|_| !is_moved) {
             match self.fetch_from(node, *address, file).await {
                 Ok(()) => return Ok(()),
                 Err(reason) => reasons.push(format!("{node}: {reason}")),

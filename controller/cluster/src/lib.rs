@@ -13,6 +13,7 @@ pub mod import;
 pub mod kms;
 pub mod leave;
 pub mod metrics;
+pub mod objects;
 pub mod outbound;
 pub mod peers;
 pub mod problems;

@@ -31,6 +31,7 @@ use izar_state::sites::Order;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::objects::Objects;
 use contacts::Contacts;
 pub use drill::LONGEST_S as LONGEST_DRILL_S;
 use protocol::{Answer, Failure, Question, Request};
@@ -68,6 +69,7 @@ pub struct Sites {
 pub struct Parts<'a> {
     pub raft: Raft,
     pub store: blob::Store,
+    pub objects: Arc<Objects>,
     pub pepper: Arc<Pepper>,
     pub master_key: Arc<MasterKey>,
     pub tls: &'a NodeTls,
@@ -82,6 +84,7 @@ struct Link {
     endpoint: quic::Endpoint,
     raft: Raft,
     store: blob::Store,
+    objects: Arc<Objects>,
     pepper: Arc<Pepper>,
     master_key: Arc<MasterKey>,
     contacts: Contacts,
@@ -144,6 +147,7 @@ impl Sites {
         let Parts {
             raft,
             store,
+            objects,
             pepper,
             master_key,
             tls,
@@ -161,6 +165,7 @@ impl Sites {
             endpoint,
             raft: raft.clone(),
             store,
+            objects,
             pepper,
             master_key,
             contacts: Contacts::default(),

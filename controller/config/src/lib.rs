@@ -14,7 +14,7 @@ use anyhow::{Context, bail, ensure};
 use izar_admin::alerts;
 use izar_admin::control::{console, oidc, roles};
 use izar_cluster::rotation::rules::Held;
-use izar_cluster::{audit, kms, sites, traces};
+use izar_cluster::{audit, kms, objects, sites, traces};
 use izar_common::id::{ClusterId, Hash, Identity, NodeId, Role, SiteId};
 use izar_common::seal::{self, MasterKey, Pepper};
 use izar_common::{config, tls};
@@ -64,6 +64,9 @@ pub struct Config {
     /// The KMS that wraps the keys of models and tenants. Default: none.
     #[serde(default)]
     pub kms: Option<kms::Settings>,
+    /// The object store for uploaded files and model files. Default: none.
+    #[serde(default)]
+    pub objects: Option<objects::Settings>,
     #[serde(default)]
     pub cache: cache::Settings,
     #[serde(default)]
@@ -291,6 +294,12 @@ impl Config {
                 .syslog
                 .as_mut()
                 .and_then(|syslog| syslog.ca.as_mut()),
+        )
+        .chain(
+            config
+                .objects
+                .iter_mut()
+                .flat_map(|objects| [&mut objects.secret_file, &mut objects.ca]),
         )
         .chain(config.alerts.files())
         .chain(config.models_dir.as_mut())

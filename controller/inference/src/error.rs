@@ -4,7 +4,7 @@
 //! same table. A message names the thing that is wrong. It never contains a prompt, an answer or a
 //! key.
 
-use izar_cluster::kms;
+use izar_cluster::{kms, objects};
 use izar_common::chat::Class;
 use izar_common::id::TurnId;
 use izar_consensus::raft::Unavailable;
@@ -68,6 +68,8 @@ pub enum Error {
         "this controller cannot read the stored conversation; use another controller, or ask an operator to repair or restore the tenant's storage"
     )]
     MissingText,
+    #[error("the object store is unavailable: {reason}; retry later, or ask an operator")]
+    ObjectStore { reason: String },
     #[error(
         "metrics are only available on the admin socket (`izar metrics`); to serve them here, set \
          api.metrics_token_sha256 in the controller's configuration"
@@ -323,6 +325,7 @@ impl Error {
             Error::DiskFull => row(507, SERVER, "disk_full", None),
             Error::ContextBusy => row(409, REQUEST, "context_busy", Some(1)),
             Error::MissingText => row(503, SERVER, "storage_unavailable", Some(1)),
+            Error::ObjectStore { .. } => row(503, SERVER, "object_store_unavailable", Some(2)),
             Error::NoMetrics => row(403, REQUEST, "metrics_not_shown", None),
             Error::WrongMetricsToken => row(401, REQUEST, "invalid_metrics_token", None),
             Error::Invalid { .. } => row(400, REQUEST, "invalid_value", None),
@@ -447,6 +450,19 @@ impl From<kms::Error> for Error {
         match error {
             kms::Error::Kms { .. } => Error::NoDataKey,
             kms::Error::Damaged => Error::wrong_master_key(),
+        }
+    }
+}
+
+impl From<objects::Error> for Error {
+    fn from(error: objects::Error) -> Self {
+        match error {
+            objects::Error::Store(error) => Error::ObjectStore {
+                reason: error.reason,
+            },
+            objects::Error::Key(error) => error.into(),
+            objects::Error::Unavailable(error) => error.into(),
+            objects::Error::Rejected(error) => error.into(),
         }
     }
 }

@@ -11,6 +11,7 @@ use izar_cluster::audit::Audit;
 use izar_cluster::catalog::Catalog;
 use izar_cluster::kms::Keyring;
 use izar_cluster::metrics::{Kind, Metrics};
+use izar_cluster::objects::Objects;
 use izar_cluster::sites::Sites;
 use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, TurnId};
@@ -56,6 +57,7 @@ pub struct Parts {
     pub sites: Sites,
     pub agents: Agents,
     pub catalog: Catalog,
+    pub objects: Arc<Objects>,
     pub cache: Cache,
     pub audit: Audit,
     pub metrics: Arc<Metrics>,
@@ -88,6 +90,7 @@ pub struct Shared {
     pub(crate) config: watch::Receiver<Arc<Config>>,
     pub(crate) sites: Sites,
     pub catalog: Catalog,
+    pub objects: Arc<Objects>,
     pub(crate) cache: Cache,
     pub(crate) decoded: Arc<decoded::Cache>,
     pub(crate) keyring: Keyring,
@@ -136,6 +139,7 @@ impl Inference {
             sites: parts.sites,
             agents: parts.agents,
             catalog: parts.catalog,
+            objects: parts.objects,
             cache: parts.cache,
             audit: parts.audit,
             pepper: parts.pepper,

@@ -91,6 +91,9 @@ impl<'a> Writer<'a> {
         label: &impl Serialize,
         bytes: usize,
     ) -> Result<Self, Error> {
+        if inference.objects.takes(&item) {
+            inference.objects.check_writable()?;
+        }
         let label = serde_json::to_vec(label).expect("strings and numbers are JSON");
         item.bytes = bytes as u64;
         item.parts = u16::try_from(1 + bytes.div_ceil(PART_BYTES)).expect("no content has 64 GiB");
@@ -106,6 +109,11 @@ impl<'a> Writer<'a> {
     /// Stores the next [`PART_BYTES`] of the content, or its rest.
     pub async fn write(&mut self, plain: &[u8]) -> Result<(), Error> {
         let (inference, item) = (self.inference, &self.item);
+        if self.written > 0 && inference.objects.takes(item) {
+            Box::pin(inference.objects.put(item, self.written, plain)).await?;
+            self.written += 1;
+            return Ok(());
+        }
         let _place = match plain.len() > SMALL_PART_BYTES {
             true => Some(inference.shares.parts.enter(&item.tenant).await?),
             false => None,
@@ -210,9 +218,11 @@ pub async fn part(inference: &Inference, item: &Item, index: u16) -> Result<Vec<
         Some,
     )
     .await;
-    opened
-        .map(|mut parts| parts.remove(0))
-        .map_err(|error| explain(inference, item, error))
+    let text = opened
+        .map_err(|error| explain(inference, item, error))?
+        .remove(0);
+    let content = Box::pin(inference.objects.content(item, index, text)).await;
+    content.map_err(|error| explain(inference, item, error.into()))
 }
 
 /// The item may have been removed since it was found.

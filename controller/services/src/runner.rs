@@ -109,6 +109,10 @@ async fn complete(inference: Inference, slots: Arc<Slots>, item: Item) {
         if item.kind == Kind::Job && began.elapsed() > PATIENCE / 10 {
             failing_since = Instant::now();
         }
+        // Work waits for as long as the object store fails. A single lost object is no such failure.
+        if matches!(error, Error::ObjectStore { .. }) && inference.objects.problem().is_some() {
+            failing_since = Instant::now();
+        }
         if !error.row().repeatable || failing_since.elapsed() > PATIENCE {
             let failure = match &error {
                 Error::Invalid { .. } | Error::Unsupported { .. } => {

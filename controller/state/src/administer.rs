@@ -101,6 +101,10 @@ impl State {
             ) => {
                 json!(config.holds.get(name))
             }
+            Command::Objects(_) => {
+                let owners: Vec<u64> = self.spaces().iter().map(|space| space.owner).collect();
+                json!({"owners": owners})
+            }
             Command::NoteBackup(_) => json!(self.last_backup),
             Command::Erase {
                 project,

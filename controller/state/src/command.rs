@@ -240,6 +240,7 @@ pub enum Command {
     ResealSecrets(Vec<Tagged<master_keys::Resealed>>),
     /// Replaces the list of this site's controllers. Refused unless it has the next version.
     SetMembers(Tagged<Membership>),
+    Objects(crate::objects::Order),
 }
 
 /// What a call does.
@@ -351,6 +352,7 @@ impl Command {
             | Command::UpdateMasterKeys(_)
             | Command::ResealSecrets(_)
             | Command::SetMembers(_)
+            | Command::Objects(_)
             | Command::SetNote { .. }
             | Command::Remove(_)
             | Command::SetAsleep { .. } => izar_common::wire::level::SECOND,
@@ -367,6 +369,7 @@ impl Command {
             | Command::ResealSecrets(_)
             | Command::Audit(audit::Order::AddTextKey(_)) => true,
             Command::Items(order) => order.text().is_some(),
+            Command::Objects(order) => order.text().is_some(),
             Command::Sites(Order::Merge(shipment)) => shipment.rows.iter().any(|row| match row {
                 SharedRow::Decision(decision) => decision.is_text_key(),
                 other => matches!(other, SharedRow::Exchange(..) | SharedRow::Part(..)),
@@ -444,6 +447,7 @@ impl Command {
                 Command::Alerts(order) => order.weight(),
                 Command::Audit(order) => order.weight(),
                 Command::Items(order) => order.text().map_or(0, <[u8]>::len),
+                Command::Objects(order) => order.text().map_or(0, <[u8]>::len),
                 Command::RepeatErasures(all) => all.len() * FIXED,
                 Command::ResealSecrets(all) => all.len() * FIXED,
                 Command::ImportExchanges(all) => {

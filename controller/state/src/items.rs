@@ -362,6 +362,7 @@ impl State {
         }
         if !sealed.is_empty() {
             step.put_text(&item.tenant, part.text(), sealed);
+            self.note_arrived(step, part);
         }
         if self.part(&item.project, item.id, part.index).is_none() {
             let part = Part {
@@ -425,6 +426,7 @@ impl State {
         }
         self.unindex_item(item);
         self.drop_tags(step, item);
+        self.note_dropped(step, item);
         true
     }
 }

@@ -51,6 +51,7 @@ pub mod merkle;
 mod migrated;
 pub mod models;
 pub mod nonces;
+pub mod objects;
 pub mod options;
 mod partner;
 pub mod plan;
@@ -147,6 +148,7 @@ pub struct State {
     epochs: BTreeMap<TenantId, caching::Epoch>,
     backgrounds: background::Backgrounds,
     items: items::Items,
+    objects: objects::Objects,
     sites: sites::Sites,
     alerts: alerts::Alerts,
     origins: Origins,
@@ -180,6 +182,7 @@ impl State {
             epochs: BTreeMap::new(),
             backgrounds: background::Backgrounds::default(),
             items: items::Items::default(),
+            objects: objects::Objects::default(),
             sites: sites::Sites::default(),
             alerts: alerts::Alerts::default(),
             origins: Origins::default(),
@@ -322,6 +325,7 @@ impl State {
             Command::ResumeTurn { turn, key, origin } => self.resume_turn(step, *turn, key, origin),
             Command::AdoptTurn(opening) => self.adopt_turn(step, opening),
             Command::Items(order) => self.change_items(step, order),
+            Command::Objects(order) => self.change_objects(step, order),
             Command::Sites(order) => self.run_order(step, order),
             Command::Alerts(order) => self.change_alerts(step, order),
             Command::Audit(order) => self.run_audit_order(step, order),

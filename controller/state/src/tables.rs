@@ -35,7 +35,7 @@ use crate::usage::Tally;
 use crate::{Digest, State, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 44] = [
+static KINDS: [Kind; 46] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -80,6 +80,8 @@ static KINDS: [Kind; 44] = [
     Kind::of::<crate::master_keys::Stored>(),
     Kind::of::<crate::members::Stored>(),
     Kind::of::<crate::items::tags::Stored>(),
+    Kind::of::<crate::objects::Stored>(),
+    Kind::of::<crate::objects::Task>(),
 ];
 
 /// What the value of a row says about it.

@@ -12,6 +12,7 @@ use crate::turns::{Opening, Outcome};
 mod access;
 mod attachments;
 mod items;
+mod objects;
 mod stored;
 
 fn check(state: &mut State, command: Command, expected: Result<(), Rejection>) {

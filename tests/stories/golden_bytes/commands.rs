@@ -93,6 +93,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::SetNote { .. } => "set-note",
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
+        Command::Objects(order) => super::objects::label(order),
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
         Command::RemoveFilter(_) => "remove-filter",
@@ -122,6 +123,7 @@ pub(super) fn commands(frames: &mut Frames) {
     for command in all_commands(&origin)
         .into_iter()
         .chain(audit_commands())
+        .chain(super::objects::commands())
         .chain(item_commands())
         .chain(master_key_commands())
         .chain([tag_file()])

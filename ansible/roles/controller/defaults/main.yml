@@ -11,7 +11,8 @@ controller_log_level: info
 controller_allowed_origins: []
 # More tables for controller.toml, as in {limits: {connections: 1000}, raft: {tick_ms: 20}}.
 controller_settings: {}
-# Secrets of alert receivers, Redis and the KMS, from a vault, as in {smtp: …}. Each becomes /etc/izar/NAME.secret.
+# Secrets of alert receivers, Redis, the KMS and the object store, from a vault, as in {smtp: …}.
+# Each becomes /etc/izar/NAME.secret.
 controller_secrets: {}
 # More settings for the link to the other site, as in {model_mbit: 100, drills: true}.
 controller_partner: {}

@@ -35,7 +35,7 @@ argument_specs:
         description: More tables for controller.toml.
       controller_secrets:
         type: dict
-        description: Secrets of alert receivers, Redis and the KMS, by the name of their file.
+        description: Secrets of alert receivers, Redis, the KMS and the object store, by the name of their file.
       controller_partner:
         type: dict
         description: More settings for the link to the other site.

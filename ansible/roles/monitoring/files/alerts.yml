@@ -164,6 +164,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the controllers at site {{ $labels.site }} have different data; izar alerts list says which"
+      - alert: IzarObjectStoreFails
+        expr: max by (cluster, site, node) (izar_object_store_failing) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} cannot use the object store; izar objects says why"
       - alert: IzarClocksApart
         expr: max by (cluster, site) (izar_clock_ahead_seconds) > 0.5
         for: 5m

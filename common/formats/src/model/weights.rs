@@ -29,6 +29,7 @@ use super::whisper::Whisper;
 use crate::gguf::{self, GgmlType};
 use crate::published;
 use crate::safetensors::INDEX;
+use crate::source::Location;
 use container::Container;
 pub use folder::Folder;
 pub use stored::{Number, Raw, Stored};
@@ -69,11 +70,11 @@ impl Source {
     /// decrypts them if they are encrypted.
     pub fn of(
         manifest: &Manifest,
-        paths: &[PathBuf],
+        paths: &[impl Into<Location> + Clone],
         key: Option<&DataKey>,
     ) -> Result<Self, Error> {
         let names = manifest.files.iter().map(|file| file.name.as_str());
-        let named: Vec<_> = names.zip(paths.iter().map(PathBuf::as_path)).collect();
+        let named: Vec<_> = names.zip(paths.iter().cloned().map(Into::into)).collect();
         match manifest.kind {
             Kind::Gguf => Self::gguf(named.first().map_or("*.gguf", |(name, _)| name), paths, key),
             Kind::Safetensors | Kind::Echo { .. } => {
@@ -85,7 +86,11 @@ impl Source {
     }
 
     /// Opens a model in one or several GGUF files, given in order. Errors call it `name`.
-    fn gguf(name: &str, paths: &[PathBuf], key: Option<&DataKey>) -> Result<Self, Error> {
+    fn gguf(
+        name: &str,
+        paths: &[impl Into<Location> + Clone],
+        key: Option<&DataKey>,
+    ) -> Result<Self, Error> {
         let file = gguf::File::open_all(paths, key).map_err(|source| Error::Gguf {
             file: name.to_owned(),
             source,
@@ -119,9 +124,9 @@ impl Source {
             paths.push(entry.map_err(read)?.path());
         }
         paths.sort();
-        let mut named: Vec<(&str, &Path)> = paths
+        let mut named: Vec<(&str, Location)> = paths
             .iter()
-            .filter_map(|p| Some((p.file_name()?.to_str()?, p.as_path())))
+            .filter_map(|p| Some((p.file_name()?.to_str()?, p.into())))
             .collect();
         let names: Vec<_> = named.iter().map(|(name, _)| *name).collect();
         if !names.contains(&INDEX) {

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use super::header::Unique;
 use super::{Error, File, Tensor};
 use crate::published;
-use crate::source::Extent;
+use crate::source::{Extent, Location};
 
 /// The file name of the index.
 pub const INDEX: &str = "model.safetensors.index.json";
@@ -67,7 +67,7 @@ impl Checkpoint {
     /// Opens files, each with its name in the checkpoint's folder, and checks them against the
     /// index if there is one. Files that the index does not name are ignored.
     pub fn open(
-        files: &[(&str, &Path)],
+        files: &[(&str, Location)],
         index: Option<&[u8]>,
         key: Option<&DataKey>,
     ) -> Result<Self, Fault> {
@@ -85,7 +85,7 @@ impl Checkpoint {
             } else {
                 File::open
             };
-            let file = open(path, key).map_err(|source| Fault {
+            let file = open(path.clone(), key).map_err(|source| Fault {
                 file: (*name).to_owned(),
                 source,
             })?;

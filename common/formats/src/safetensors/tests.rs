@@ -197,7 +197,7 @@ impl Shards {
         let files: Vec<_> = names
             .iter()
             .copied()
-            .zip(paths.iter().map(|p| p.as_path()))
+            .zip(paths.iter().map(Location::from))
             .collect();
         let index =
             map.map(|map| json!({"metadata": {"total_size": 4}, "weight_map": map}).to_string());

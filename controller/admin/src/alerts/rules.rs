@@ -264,6 +264,16 @@ fn controllers_differ(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
 }
 
+fn object_store_fails(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    for (node, reading) in &facts.snapshot.controllers {
+        match reading.as_ref().map(|reading| &reading.object_store) {
+            Some(Some(problem)) => found.add(node, problem),
+            Some(None) => {}
+            None => drop(found.unknown.insert(node.to_string(), None)),
+        }
+    }
+}
+
 fn clocks_apart(facts: &Facts<'_>, limit_s: f64, found: &mut Findings) {
     let readings = facts.snapshot.readings();
     let most_ms = readings.map(|(_, reading)| reading.clock_ahead_ms).max();

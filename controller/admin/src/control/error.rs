@@ -4,8 +4,8 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
-use izar_cluster::kms;
 use izar_cluster::sites::protocol::Failure;
+use izar_cluster::{kms, objects};
 use izar_consensus::raft::Unavailable;
 use izar_state::command::Rejection;
 use serde_json::json;
@@ -35,6 +35,8 @@ pub enum Error {
     /// There is no quorum now. The caller can try again.
     #[error("the cluster cannot commit changes right now: {0}")]
     Unavailable(String),
+    #[error("the object store is unavailable: {0}")]
+    ObjectStore(String),
     #[error("{0}")]
     Internal(String),
 }
@@ -47,7 +49,9 @@ impl Error {
             Self::Forbidden | Self::Role(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Conflict(_) => StatusCode::CONFLICT,
-            Self::Unavailable(_) | Self::Provider => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Unavailable(_) | Self::ObjectStore(_) | Self::Provider => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
@@ -74,6 +78,17 @@ impl From<Unavailable> for Error {
 impl From<kms::Error> for Error {
     fn from(error: kms::Error) -> Self {
         Self::Conflict(error.to_string())
+    }
+}
+
+impl From<objects::Error> for Error {
+    fn from(error: objects::Error) -> Self {
+        match error {
+            objects::Error::Store(error) => Self::ObjectStore(error.detail),
+            objects::Error::Key(error) => error.into(),
+            objects::Error::Unavailable(error) => error.into(),
+            objects::Error::Rejected(error) => error.into(),
+        }
     }
 }
 

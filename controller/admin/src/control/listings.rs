@@ -179,7 +179,7 @@ pub async fn models(
     let mut models: Vec<view::ModelView> = config
         .models
         .values()
-        .map(|m| view::model(m, &config, |hash| store.received(hash)))
+        .map(|m| view::model(m, &config, |hash| store.available(hash)))
         .collect();
     models.sort_by(|a, b| (&a.name, a.registered_ms).cmp(&(&b.name, b.registered_ms)));
     Ok(Json(view::Models { models }))

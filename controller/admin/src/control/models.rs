@@ -90,6 +90,9 @@ pub(super) async fn register(
         return Err(Error::Invalid("set either path or pull".into()));
     }
     let source = check_source(&order)?;
+    if matches!(source, Source::Files { .. }) && control.parts.store.moves_files() {
+        control.parts.inference.objects.check_writable()?;
+    }
     let key = match order.encrypt {
         true => Some(control.parts.keyring.model_key().await?),
         false => None,
@@ -147,7 +150,7 @@ pub(super) async fn register(
     let config = control.parts.raft.config().borrow().clone();
     let model = config.models.get(&model.revision).unwrap_or(&model);
     Ok(Json(view::model(model, &config, |hash| {
-        control.parts.store.received(hash)
+        control.parts.store.available(hash)
     })))
 }
 
@@ -220,7 +223,7 @@ pub async fn remove_model(
 ) -> Result<Json<ModelView>, Error> {
     let config = control.current().await?;
     let model = find_one(&wanted, &config)?;
-    let view = view::model(model, &config, |hash| control.parts.store.received(hash));
+    let view = view::model(model, &config, |hash| control.parts.store.available(hash));
     control.order(Command::RemoveModel(model.revision)).await?;
     log::info!(model = model.manifest.name, revision:% = model.revision; "model removed");
     Ok(Json(view))

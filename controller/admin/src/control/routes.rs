@@ -12,8 +12,9 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, controllers, deploy, download,
-    drain, explain, filters, gpus, keys, level, listings, logs, models, options, overview, pulls,
-    reader, redeploy, removals, revocations, separation, sites, sizing, storage, tenants, usage,
+    drain, explain, filters, gpus, keys, level, listings, logs, models, objects, options, overview,
+    pulls, reader, redeploy, removals, revocations, separation, sites, sizing, storage, tenants,
+    usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -68,6 +69,7 @@ fn reading() -> Routes {
         .route("/v1/erasures", get(storage::progress))
         .route("/v1/master-key", get(storage::master_key))
         .route("/v1/damage", get(storage::damage))
+        .route("/v1/objects", get(objects::show))
         .route("/v1/usage", get(usage::usage))
         .route("/v1/requests/{id}", get(explain::explain))
         .route("/metrics", get(metrics))
@@ -119,6 +121,7 @@ fn system() -> Routes {
         .route("/v1/alerts/silence", post(alerts::silence))
         .route("/v1/alerts/unsilence", post(alerts::unsilence))
         .route("/v1/alerts/test", post(alerts::test))
+        .route("/v1/objects/adopt", post(objects::adopt))
         .route("/v1/cache", delete(cache::clear_all))
         .route("/v1/tenants/{name}/cache", delete(cache::clear_tenant))
         .route("/v1/drain", post(drain::drain))

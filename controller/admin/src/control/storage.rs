@@ -19,6 +19,7 @@ use izar_consensus::backup::{erasures, tenant};
 use izar_consensus::scrub::{self, Damage};
 use izar_state::command::{Command, Rejection};
 use izar_state::items;
+use izar_state::objects::Queue;
 use izar_state::text::TextId;
 use tokio::sync::mpsc;
 
@@ -59,7 +60,10 @@ pub(super) async fn progress(Extract(control): Shared) -> Result<Json<Progress>,
             .inquire::<Progress>(Question::Erasures)
             .await;
         let is_complete = |(_, there): &(_, Progress)| {
-            there.storage_usable && there.log_purged && there.listed_with_backups
+            there.objects_deleted != Some(false)
+                && there.storage_usable
+                && there.log_purged
+                && there.listed_with_backups
         };
         progress.confirmed_by_partner &= !answers.is_empty() && answers.iter().all(is_complete);
     }
@@ -75,6 +79,9 @@ impl Control {
             listed_with_backups: state
                 .last_backup()
                 .is_none_or(|backup| backup.applied >= state.last_erasure()),
+            objects_deleted: (!state.spaces().is_empty()).then(|| {
+                !state.has_pending_erasures() && state.count_object_tasks(Queue::FileDeletions) == 0
+            }),
             confirmed_by_partner: state.unacknowledged_erasures() == 0,
         })
     }
@@ -98,11 +105,14 @@ pub(super) async fn backup(
     control.note_local("idle", "backup started").await;
     Ok(streamed(give(move |out| {
         let _place = place;
+        let objects = &control.parts.inference.objects;
+        let runtime = tokio::runtime::Handle::current();
         tenant::write(
             &control.parts.raft,
             &tenant,
             &projects,
             &control.parts.master_key,
+            |part, sealed| Ok(runtime.block_on(objects.full_text(part, sealed))?),
             out,
         )
     })))
@@ -159,6 +169,7 @@ async fn import(
         let batch = match batch {
             tenant::Batch::Exchanges(batch) => batch,
             tenant::Batch::Part(part, sealed) => {
+                super::objects::wait_for_room(control).await?;
                 control
                     .order(Command::Items(items::Order::Import(*part, sealed)))
                     .await?;

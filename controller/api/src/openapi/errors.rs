@@ -76,6 +76,9 @@ fn run() -> Vec<Error> {
             id: "file-1".into(),
         },
         Error::DiskFull,
+        Error::ObjectStore {
+            reason: "it cannot be reached".into(),
+        },
         Error::ContextBusy,
         Error::MissingText,
         Error::StorageFull { mib: 1024 },

@@ -171,6 +171,13 @@ impl World {
                 sites: izar_cluster::sites::Sites::alone(raft.clone()),
                 agents: agents.clone(),
                 catalog,
+                objects: izar_cluster::objects::Objects::new(
+                    None,
+                    raft.clone(),
+                    keyring.clone(),
+                    audit.clone(),
+                    &store,
+                ),
                 cache: izar_inference::cache::Cache::new(&Default::default()).unwrap(),
                 audit: audit.clone(),
                 metrics: metrics.clone(),

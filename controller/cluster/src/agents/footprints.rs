@@ -1,6 +1,6 @@
 //! Reads how much memory each deployed language model needs, for the planner.
 //!
-//! Every controller has every model's files, so this is soft state, and covers models that an earlier
+//! Every controller can read every model's files, so this is soft state, and covers models that an earlier
 //! release imported. Only headers are read, beside the planner's loop, which a slow disk or KMS must
 //! not delay.
 
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::engines::EngineKind;
+use izar_formats::Location;
 use izar_formats::model::weights::Source;
 use izar_scheduler::fleet::Unsized;
 use izar_sizing::Footprint;
@@ -64,7 +65,7 @@ pub(super) async fn get(inner: &Inner, model: &Model) -> Result<Arc<Footprint>, 
         .manifest
         .files
         .iter()
-        .all(|file| inner.store.has(&file.hash))
+        .all(|file| inner.store.has(&file.hash) || inner.store.is_remote(&file.hash))
     {
         true => read(inner, model.clone())
             .await
@@ -90,11 +91,18 @@ async fn read(inner: &Inner, model: Model) -> anyhow::Result<Arc<Footprint>> {
         Some(wrapped) => Some(inner.keyring.open_model_key(wrapped).await?),
         None => None,
     };
-    let paths: Vec<_> = manifest
-        .files
-        .iter()
-        .map(|file| inner.store.path(&file.hash))
-        .collect();
-    let read = move || Footprint::read(&Source::of(&manifest, &paths, key.as_ref())?);
+    let store = inner.store.clone();
+    let read = move || -> anyhow::Result<Footprint> {
+        let opened = manifest
+            .files
+            .iter()
+            .map(|file| store.reader(&file.hash).map(Location::Open));
+        let files = opened.collect::<Result<Vec<_>, _>>()?;
+        Ok(Footprint::read(&Source::of(
+            &manifest,
+            &files,
+            key.as_ref(),
+        )?)?)
+    };
     Ok(Arc::new(tokio::task::spawn_blocking(read).await??))
 }

@@ -201,6 +201,7 @@ impl Link {
             shipment = spawn_blocking(move || with_texts(shipment, &texts))
                 .await
                 .map_err(Failure::other)?;
+            self.add_objects(&mut shipment).await;
         }
 
         let Answer::Merged { trail } = self
@@ -221,6 +222,27 @@ impl Link {
             sleep(READ_AGAIN).await;
         }
         Ok(is_complete)
+    }
+
+    /// Replaces pointers by full texts, because the partner must not depend on this site's object store. What
+    /// cannot be read now is sent again later.
+    async fn add_objects(&self, shipment: &mut Shipment) {
+        for row in &mut shipment.rows {
+            if let SharedRow::Part(part, sealed) = row
+                && !sealed.is_empty()
+            {
+                match self
+                    .objects
+                    .full_text(part, std::mem::take(sealed).into())
+                    .await
+                {
+                    Ok(full) => *sealed = full.into(),
+                    Err(error) => self
+                        .contacts
+                        .complain("reading objects", Failure::other(error)),
+                }
+            }
+        }
     }
 
     /// Resends the rows of buckets that show the same difference twice in a row. The partner's

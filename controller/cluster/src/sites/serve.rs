@@ -10,7 +10,7 @@ use izar_common::quic::{self, Connection, Receiver, Sender};
 use izar_common::wire::Tagged;
 use izar_common::wire::handshake::Open;
 use izar_state::audit;
-use izar_state::sites::feed::{Backlog, Shipment};
+use izar_state::sites::feed::{Backlog, Feed, Shipment};
 use izar_state::sites::merge::SharedRow;
 use izar_state::sites::{Order, Refusal};
 use izar_state::text::TextId;
@@ -109,6 +109,11 @@ impl Link {
     }
 
     async fn merge(&self, mut shipment: Box<Shipment>) -> Result<Answer, Failure> {
+        if shipment.feed == Feed::Texts && self.objects.is_behind() {
+            return Err(Failure::other(
+                "files wait for the other site's object store; run there: izar objects",
+            ));
+        }
         // Every member must be able to read the records, not only this one.
         let level = self.raft.state().read(|state| state.level());
         let decodes = || {

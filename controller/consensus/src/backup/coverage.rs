@@ -72,6 +72,10 @@ impl Coverage {
             }
         }
 
+        if !state.spaces().is_empty() {
+            omitted.push("the content of uploaded files in the object store; izar tenants backup includes it".to_owned());
+        }
+
         for (revision, manifest) in state.manifests() {
             let name = &manifest.name;
             if !has_file(&manifest.text.hash) {

@@ -6,6 +6,7 @@
 use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
+use bytes::Bytes;
 use izar_common::id::{ProjectId, TenantId};
 use izar_common::seal::MasterKey;
 use izar_common::wire::{self, Wire};
@@ -36,11 +37,14 @@ pub fn file_name(tenant: &TenantId, now_ms: u64) -> String {
 }
 
 /// Writes the conversations of a tenant's projects. Blocks on the disk and on the receiver.
+///
+/// `full_text` adds what a part has in the object store.
 pub fn write(
     raft: &Raft,
     tenant: &TenantId,
     projects: &[ProjectId],
     key: &MasterKey,
+    full_text: impl Fn(&Part, Bytes) -> anyhow::Result<Bytes>,
     out: impl Write,
 ) -> anyhow::Result<()> {
     let mut list = list::Writer::begin(out, key, &purpose(tenant))?;
@@ -82,16 +86,19 @@ pub fn write(
     // A batch that came back before its results and its end would run again.
     parts.sort_by_key(|part| part.item.kind == Kind::BatchJob);
     for part in parts {
-        let Some(sealed) = raft.texts().read(part.text())? else {
-            let (project, id) = part.item.name();
-            let was_removed = raft
-                .state()
-                .read(|state| state.item(&project, id).is_none());
-            ensure!(
-                was_removed,
-                "this controller is missing part of item {id}; use another controller, or restore or delete that item"
-            );
-            continue;
+        let (project, id) = part.item.name();
+        let stored = raft.texts().read(part.text())?.with_context(|| {
+            format!("this controller is missing part of item {id}; use another controller, or restore or delete that item")
+        });
+        let sealed = match stored.and_then(|sealed| full_text(&part, sealed)) {
+            Err(_)
+                if raft
+                    .state()
+                    .read(|state| state.item(&project, id).is_none()) =>
+            {
+                continue;
+            }
+            sealed => sealed?,
         };
         list.push(&wire::to_bytes(&part))?;
         list.push(&sealed)?;

@@ -67,6 +67,8 @@ pub enum Index {
     FilesByTag,
     /// The key of a file's tags, project, file.
     FilesByTagKey,
+    /// Queue: counts the tasks for the object store.
+    ObjectTasks,
 }
 
 /// A key, or the beginning of some keys.

@@ -2,7 +2,6 @@
 //! files.
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
 
 use izar_common::chat::Token;
 use izar_common::seal::DataKey;
@@ -20,7 +19,7 @@ use crate::model::whisper::Whisper;
 use crate::model::{Error, classes};
 use crate::published;
 use crate::safetensors::{Checkpoint, Dtype, Fault, INDEX};
-use crate::source::Source;
+use crate::source::{Location, Source};
 
 /// The largest JSON file that is read from a model folder. Configurations have a few kilobytes, and
 /// the largest known index has 12 MB.
@@ -41,7 +40,7 @@ pub struct Folder {
     json: HashMap<String, Vec<u8>>,
     tensors: Checkpoint,
     quantization: Quantization,
-    tokenizer: Option<PathBuf>,
+    tokenizer: Option<Location>,
     key: Option<DataKey>,
     /// Whether its vision layers are used, if it has any.
     pub(super) reads_images: bool,
@@ -49,7 +48,7 @@ pub struct Folder {
 
 impl Folder {
     /// Opens files, each with its name in the checkpoint's folder.
-    pub fn open(files: &[(&str, &Path)], key: Option<&DataKey>) -> Result<Self, Error> {
+    pub fn open(files: &[(&str, Location)], key: Option<&DataKey>) -> Result<Self, Error> {
         let mut json = HashMap::new();
         for (name, path) in files
             .iter()
@@ -59,8 +58,8 @@ impl Folder {
         }
         let tensors: Vec<_> = files
             .iter()
-            .copied()
             .filter(|(name, _)| published::is_weights(name))
+            .cloned()
             .collect();
         if tensors.is_empty() {
             return Err(Error::NoFile("*.safetensors".into()));
@@ -72,7 +71,7 @@ impl Folder {
             .and_then(|text| Quantization::from_json(text));
         Ok(Self {
             quantization: declared.unwrap_or_else(Quantization::channel_int8),
-            tokenizer: tokenizer.map(|(_, path)| path.to_path_buf()),
+            tokenizer: tokenizer.map(|(_, path)| path.clone()),
             json,
             key: key.cloned(),
             reads_images: false,
@@ -276,12 +275,12 @@ fn safetensors(fault: Fault) -> Error {
     }
 }
 
-fn read_json(name: &str, path: &Path, key: Option<&DataKey>) -> Result<Vec<u8>, Error> {
+fn read_json(name: &str, path: &Location, key: Option<&DataKey>) -> Result<Vec<u8>, Error> {
     let read = |source| Error::Read {
         file: name.to_owned(),
         source,
     };
-    let (source, bytes) = Source::open(path, key).map_err(read)?;
+    let (source, bytes) = Source::open(path.clone(), key).map_err(read)?;
     if bytes > JSON_LIMIT {
         let reason = format!("{bytes} bytes, over the limit of {JSON_LIMIT}");
         return Err(Error::Format {

@@ -268,6 +268,18 @@ pub static RULES: &[Rule] = &[
         check: controllers_differ,
     },
     Rule {
+        name: "IzarObjectStoreFails",
+        severity: Severity::Critical,
+        for_s: 60,
+        threshold: Threshold::None,
+        title: ["The object store fails", "对象存储不可用"],
+        advice: [
+            "Run `izar objects` on that controller, and repair the store or make room in it.",
+            "在该控制器上执行 `izar objects` 查看原因，然后修复对象存储或为其扩容。",
+        ],
+        check: object_store_fails,
+    },
+    Rule {
         name: "IzarClocksApart",
         severity: Severity::Warning,
         for_s: 300,

@@ -173,6 +173,9 @@ const FAULTS: &[(&str, Fault)] = &[
     ("ControllersDiffer east", |w| {
         w.controller().fingerprints.other_trail = "c2".parse().ok()
     }),
+    ("ObjectStoreFails c1", |w| {
+        w.controller().object_store = Some("it is full".into())
+    }),
     ("ClocksApart east", |w| w.controller().clock_ahead_ms = 501),
     ("PartnerUnreachable west", |w| w.partner.connected = false),
     ("PartnerLags west", |w| w.partner.outgoing.lag_ms = 10_001),

@@ -5,23 +5,32 @@
 //! The library signs requests and reads answers. This module only transports them, and tells the
 //! library which errors are worth a retry.
 
+use std::path::Path;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context, bail, ensure};
 use futures_util::stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Incoming;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
-use izar_client::http::Endpoint;
+use izar_common::tls::{self, MinVersion};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
 };
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
 
-/// Enough for the largest part at 1 MB/s, and for the store to process it.
+/// Includes the TLS handshake. A resolver takes 5 s to try its second name server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// For the store to process a request. Each MiB of its body adds a second.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
 /// Longest pause in the middle of an answer.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,11 +46,21 @@ fn failed(kind: HttpErrorKind, message: String) -> HttpError {
 
 /// Sends requests to one endpoint.
 #[derive(Clone)]
-pub struct Transport(pub Endpoint);
+pub struct Transport {
+    /// Without the brackets of an IPv6 address.
+    host: String,
+    port: u16,
+    authority: String,
+    tls: Option<(TlsConnector, ServerName<'static>)>,
+}
+
+/// TCP, or TLS over it.
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 impl std::fmt::Debug for Transport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Transport({})", self.0.authority())
+        write!(f, "Transport({})", self.authority)
     }
 }
 
@@ -65,11 +84,67 @@ impl HttpService for Transport {
 }
 
 impl Transport {
+    pub fn new(url: &str, ca: Option<&Path>, min_tls: MinVersion) -> anyhow::Result<Self> {
+        let invalid = || format!("`{url}` is not an endpoint; use https://HOST:PORT");
+        let uri: Uri = url.trim_end_matches('/').parse().with_context(invalid)?;
+        let bracketed = uri.host().with_context(invalid)?;
+        let host = bracketed.trim_matches(['[', ']']).to_owned();
+        let server = ServerName::try_from(host.clone()).with_context(invalid)?;
+        let (usual_port, tls) = match uri.scheme_str() {
+            Some("http") => (80, None),
+            Some("https") => {
+                let ca = ca.context("https needs the CA's file")?;
+                let mut config = Arc::unwrap_or_clone(tls::service_client(ca, min_tls)?);
+                config.alpn_protocols = vec![b"http/1.1".to_vec()];
+                (443, Some((TlsConnector::from(Arc::new(config)), server)))
+            }
+            _ => bail!(invalid()),
+        };
+        let port = uri.port_u16().unwrap_or(usual_port);
+        let authority = format!("{bracketed}:{port}");
+        let (_, written) = url
+            .trim_end_matches('/')
+            .split_once("://")
+            .with_context(invalid)?;
+        ensure!(written == bracketed || written == authority, invalid());
+        Ok(Self {
+            host,
+            port,
+            authority,
+            tls,
+        })
+    }
+
+    async fn dial(&self) -> anyhow::Result<Box<dyn Io>> {
+        // Such names are this machine (RFC 6761), but not every resolver knows that.
+        let host = if self.host.ends_with(".localhost") {
+            "localhost"
+        } else {
+            &self.host
+        };
+        let tcp = TcpStream::connect((host, self.port))
+            .await
+            .with_context(|| format!("connect to {}", self.authority))?;
+        tcp.set_nodelay(true).context("disable Nagle's algorithm")?;
+        let Some((connector, server)) = &self.tls else {
+            return Ok(Box::new(tcp));
+        };
+        let stream = connector.connect(server.clone(), tcp).await;
+        Ok(Box::new(
+            stream.with_context(|| format!("TLS with {}", self.authority))?,
+        ))
+    }
+
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let name = self.0.authority();
+        let name = &self.authority;
+        let limit =
+            ANSWER_TIMEOUT + Duration::from_secs(request.body().content_length() as u64 >> 20);
         let unreachable =
             |error: anyhow::Error| failed(HttpErrorKind::Connect, format!("{error:#}"));
-        let stream = TokioIo::new(self.0.connect().await.map_err(unreachable)?);
+        let dialed = timeout(CONNECT_TIMEOUT, self.dial())
+            .await
+            .with_context(|| format!("{name} did not answer within {CONNECT_TIMEOUT:?}"));
+        let stream = TokioIo::new(dialed.flatten().map_err(unreachable)?);
         let broke_off = |error: hyper::Error| {
             failed(
                 HttpErrorKind::Interrupted,
@@ -88,15 +163,11 @@ impl Transport {
             .uri
             .path_and_query()
             .map_or_else(Uri::default, |path| path.clone().into());
-        let answer = timeout(
-            ANSWER_TIMEOUT,
-            sender.send_request(Request::from_parts(parts, body)),
-        )
-        .await;
+        let answer = timeout(limit, sender.send_request(Request::from_parts(parts, body))).await;
         let silent = || {
             failed(
                 HttpErrorKind::Timeout,
-                format!("{name} did not answer within {ANSWER_TIMEOUT:?}"),
+                format!("{name} did not answer within {limit:?}"),
             )
         };
         let (parts, body) = answer

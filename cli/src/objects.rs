@@ -1,0 +1,43 @@
+//! `izar objects`: shows the object store, and adopts its objects after a restore.
+
+use clap::Subcommand;
+use izar_admin_types::storage::{Adoption, ObjectStore};
+
+use crate::{Common, show};
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Let a restored site delete its earlier objects; never on a copy of a site that is still in use
+    Adopt {
+        /// Also accept that objects which the store lacks are gone for good
+        #[arg(long)]
+        lost: bool,
+    },
+}
+
+pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()> {
+    let admin = common.admin();
+    let store: ObjectStore = match command {
+        None => admin.get("/v1/objects").await?,
+        Some(Command::Adopt { lost }) => {
+            admin.post("/v1/objects/adopt", &Adoption { lost }).await?
+        }
+    };
+    show::print(common.json, &store, human)
+}
+
+fn human(store: &ObjectStore) -> String {
+    let mut text = match (&store.url, &store.problem) {
+        (_, Some(problem)) => format!("the object store fails: {problem}\n"),
+        (None, _) => return "no object store is configured; files are on the controllers\n".into(),
+        (Some(url), _) if store.active => format!("{url} is in use\n"),
+        (Some(url), _) => format!("{url} takes files from feature level 2; see: izar level\n"),
+    };
+    text += &format!("folders: {}\n", store.folders.join(", "));
+    text += &format!("files to delete: {}\n", store.pending_deletions);
+    text += &format!("parts to move there: {}\n", store.pending_moves);
+    if store.needs_adoption {
+        text += "this site was restored; if it replaces the original, run: izar objects adopt\n";
+    }
+    text
+}

@@ -1,0 +1,101 @@
+//! Reads a model's file from the store, for agents, backups and the planner. It keeps nothing on disk.
+//!
+//! Requests start small, because the planner reads only headers, and double while reading is in order.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use izar_common::read_at::ReadAt;
+use izar_state::objects::ModelFile;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use super::Bucket;
+
+/// The size of a model's objects. This is a format.
+pub(super) const CHUNK_BYTES: u64 = 8 << 20;
+const FIRST_REQUEST_BYTES: usize = 64 << 10;
+
+#[derive(Debug)]
+pub(super) struct Reader {
+    bucket: Arc<Bucket>,
+    file: ModelFile,
+    runtime: Handle,
+    /// The last answer, and its offset in the file.
+    window: Mutex<(u64, Bytes)>,
+}
+
+pub(super) fn chunk_name(file: &ModelFile, number: u64) -> String {
+    format!("{}/{}/{number}", file.space, file.folder())
+}
+
+impl Reader {
+    pub fn new(bucket: Arc<Bucket>, file: ModelFile, runtime: Handle) -> Self {
+        Self {
+            bucket,
+            file,
+            runtime,
+            window: Mutex::default(),
+        }
+    }
+
+    /// Returns `wanted` bytes, or the rest of their chunk.
+    fn fetch(&self, offset: u64, wanted: usize) -> io::Result<Bytes> {
+        let start = offset % CHUNK_BYTES;
+        let length = (wanted as u64)
+            .min(CHUNK_BYTES - start)
+            .min(self.file.bytes - offset);
+        let name = chunk_name(&self.file, offset / CHUNK_BYTES);
+        let bucket = self.bucket.clone();
+        let (sender, answer) = oneshot::channel();
+        // Unlike `block_on`, a task simply ends if the runtime stops.
+        self.runtime.spawn(async move {
+            let found = bucket
+                .get(&name, start..start + length)
+                .await
+                .and_then(|found| {
+                    let whole = found.filter(|bytes| bytes.len() as u64 == length);
+                    whole.ok_or_else(|| bucket.damaged(&name))
+                });
+            let _ = sender.send(found);
+        });
+        let found = answer.blocking_recv().map_err(io::Error::other)?;
+        found.map_err(|error| {
+            // An agent only sees that its transfer ends.
+            log::warn!(error:%; "cannot read a model file from the object store");
+            io::Error::other(error)
+        })
+    }
+}
+
+impl ReadAt for Reader {
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.file.bytes)
+    }
+
+    fn read_range(&self, mut into: &mut [u8], mut offset: u64) -> io::Result<()> {
+        if offset.saturating_add(into.len() as u64) > self.file.bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut window = self
+            .window
+            .lock()
+            .expect("no panic while the window is held");
+        let (start, bytes) = &mut *window;
+        while !into.is_empty() {
+            let end = *start + bytes.len() as u64;
+            if !(*start..end).contains(&offset) {
+                let ahead = if offset == end { 2 * bytes.len() } else { 0 };
+                *bytes = self.fetch(offset, into.len().max(ahead).max(FIRST_REQUEST_BYTES))?;
+                *start = offset;
+            }
+            let rest = &bytes[(offset - *start) as usize..];
+            let count = rest.len().min(into.len());
+            into[..count].copy_from_slice(&rest[..count]);
+            into = &mut into[count..];
+            offset += count as u64;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,216 @@
+//! Says where a store is, and with which key it is used.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context, bail, ensure};
+use izar_common::tls::MinVersion;
+
+/// The address of the store, and the credentials for it.
+pub struct Access {
+    pub endpoint: String,
+    pub region: String,
+    pub key_id: String,
+    pub secret: String,
+    pub token: Option<String>,
+    pub ca: Option<PathBuf>,
+    pub min_tls: MinVersion,
+    /// Whether the bucket's name goes before the host's name, instead of into the path.
+    pub is_virtual: bool,
+    pub names: &'static Names,
+}
+
+/// What errors call the settings.
+#[derive(Debug)]
+pub struct Names {
+    pub endpoint: &'static str,
+    pub region: &'static str,
+    pub key_id: &'static str,
+    pub secret: &'static str,
+    pub ca: &'static str,
+    /// These two include their value.
+    pub tls_12: &'static str,
+    pub virtual_host: &'static str,
+}
+
+const VARIABLES: Names = Names {
+    endpoint: "AWS_ENDPOINT_URL",
+    region: "AWS_REGION",
+    key_id: "AWS_ACCESS_KEY_ID",
+    secret: "AWS_SECRET_ACCESS_KEY",
+    ca: "SSL_CERT_FILE",
+    tls_12: "IZAR_S3_MIN_TLS=1.2",
+    virtual_host: "IZAR_S3_ADDRESSING=virtual",
+};
+
+impl Access {
+    /// The access that a command's environment names.
+    pub fn from_environment() -> anyhow::Result<Self> {
+        Self::read(|name| std::env::var(name).ok())
+    }
+
+    /// Reads the environment variables. An empty one counts as unset, because a line in an
+    /// environment file may be left empty.
+    fn read(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
+        let get = |name: &str| variable(name).filter(|value| !value.is_empty());
+        let need = |name: &str| {
+            get(name).with_context(|| {
+                format!("{name} is not set: the access key of the store comes from the environment")
+            })
+        };
+        let region = get("AWS_REGION")
+            .or_else(|| get("AWS_DEFAULT_REGION"))
+            .unwrap_or_else(|| "us-east-1".to_owned());
+        let endpoint = get("AWS_ENDPOINT_URL_S3").or_else(|| get("AWS_ENDPOINT_URL"));
+        let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+        let plain = get("AWS_ALLOW_HTTP").is_some_and(|value| value == "true")
+            || on_this_machine(&endpoint);
+        ensure!(
+            endpoint.starts_with("https://") || plain && endpoint.starts_with("http://"),
+            "AWS_ENDPOINT_URL: {endpoint} does not use https. AWS_ALLOW_HTTP=true allows this: backups are still encrypted, but others on the network could destroy them or use the access key"
+        );
+        let min_tls = match get("IZAR_S3_MIN_TLS").as_deref() {
+            None | Some("1.3") => MinVersion::Tls13,
+            Some("1.2") => MinVersion::Tls12,
+            Some(other) => bail!("IZAR_S3_MIN_TLS is {other:?}; use 1.2 or 1.3"),
+        };
+        let is_virtual = match get("IZAR_S3_ADDRESSING").as_deref() {
+            None | Some("path") => false,
+            Some("virtual") => true,
+            Some(other) => bail!("IZAR_S3_ADDRESSING is {other:?}; use path or virtual"),
+        };
+        Ok(Self {
+            names: &VARIABLES,
+            min_tls,
+            is_virtual,
+            region,
+            key_id: need("AWS_ACCESS_KEY_ID")?,
+            secret: need("AWS_SECRET_ACCESS_KEY")?,
+            token: get("AWS_SESSION_TOKEN"),
+            ca: get("SSL_CERT_FILE").map(PathBuf::from),
+            endpoint,
+        })
+    }
+}
+
+/// Whether a URL has a loopback address.
+pub fn on_this_machine(url: &str) -> bool {
+    let host = url
+        .parse::<hyper::Uri>()
+        .ok()
+        .and_then(|uri| uri.host().map(str::to_owned))
+        .unwrap_or_default();
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+/// The address of a bucket that is a virtual host of its store.
+pub(crate) fn virtual_host(endpoint: &str, bucket: &str, names: &Names) -> anyhow::Result<String> {
+    let uri: hyper::Uri = endpoint.parse().context(names.endpoint)?;
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    ensure!(
+        host.parse::<IpAddr>().is_err(),
+        "{} needs a host name in {}, not the address {host}",
+        names.virtual_host,
+        names.endpoint
+    );
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    ensure!(
+        bucket.bytes().all(is_allowed),
+        "bucket {bucket:?} cannot be a part of a host name; do not set {}",
+        names.virtual_host
+    );
+    Ok(endpoint
+        .trim_end_matches('/')
+        .replacen("://", &format!("://{bucket}."), 1))
+}
+
+/// Splits `s3://bucket/prefix`.
+pub fn split(url: &str) -> anyhow::Result<(&str, &str)> {
+    let rest = url
+        .strip_prefix(SCHEME)
+        .with_context(|| format!("`{url}` does not begin with {SCHEME}"))?;
+    let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+    ensure!(
+        !bucket.is_empty(),
+        "`{url}` has no bucket name; use s3://BUCKET/PREFIX"
+    );
+    Ok((bucket, prefix.trim_matches('/')))
+}
+
+/// The beginning of a bucket's URL.
+pub const SCHEME: &str = "s3://";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(variables: &[(&str, &str)]) -> anyhow::Result<Access> {
+        Access::read(|name| {
+            variables
+                .iter()
+                .find(|(n, _)| *n == name)
+                .map(|(_, value)| (*value).to_owned())
+        })
+    }
+
+    const KEY: [(&str, &str); 2] = [
+        ("AWS_ACCESS_KEY_ID", "id"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+    ];
+
+    #[test]
+    fn only_this_machine_is_used_without_tls_unless_allowed() {
+        let allowed = |endpoint: &str, allow_http: &str| {
+            read(&[
+                KEY[0],
+                KEY[1],
+                ("AWS_ENDPOINT_URL", endpoint),
+                ("AWS_ALLOW_HTTP", allow_http),
+            ])
+            .is_ok()
+        };
+        for endpoint in [
+            "https://minio.example:9000",
+            "http://127.0.0.1:9000",
+            "http://[::1]:9000",
+            "http://localhost",
+        ] {
+            assert!(allowed(endpoint, ""), "{endpoint}");
+        }
+        for endpoint in [
+            "http://10.0.0.1:9000",
+            "http://127.0.0.1.example",
+            "http://localhost.example:1",
+        ] {
+            assert!(
+                !allowed(endpoint, "") && allowed(endpoint, "true"),
+                "{endpoint}"
+            );
+        }
+        assert!(!allowed("ftp://127.0.0.1", "true"));
+    }
+
+    #[test]
+    fn a_missing_variable_is_named_and_others_have_defaults() {
+        let error = read(&[KEY[0], ("AWS_SECRET_ACCESS_KEY", "")])
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            error.contains("AWS_SECRET_ACCESS_KEY is not set"),
+            "{error}"
+        );
+        let access = read(&[KEY[0], KEY[1], ("AWS_REGION", "eu-central-1")]).unwrap();
+        assert_eq!(access.endpoint, "https://s3.eu-central-1.amazonaws.com");
+    }
+
+    #[test]
+    fn a_virtual_host_has_the_bucket_before_the_name_of_the_store() {
+        let address = virtual_host("https://obs.example:9000/", "obs", &VARIABLES).unwrap();
+        assert_eq!(address, "https://obs.obs.example:9000");
+        assert!(virtual_host("https://[::1]:9000", "b", &VARIABLES).is_err());
+        assert!(virtual_host("https://obs.example", "a_b", &VARIABLES).is_err());
+        assert!(read(&[KEY[0], KEY[1], ("IZAR_S3_ADDRESSING", "true")]).is_err());
+    }
+}

@@ -1,0 +1,143 @@
+//! The client for S3-compatible stores, for backups and for a controller's objects.
+//!
+//! Uses only `izar-common`. The caller always gives the access key, and the transport connects to one
+//! endpoint, so no metadata service is ever asked.
+#![forbid(unsafe_code)]
+
+mod access;
+mod error;
+mod transport;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use futures_util::{StreamExt, TryStreamExt};
+use hyper::body::Bytes;
+use izar_common::tls::MinVersion;
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::path::Path;
+use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
+
+pub use access::{Access, Names, SCHEME, on_this_machine, split};
+pub use error::Error;
+use transport::Transport;
+
+/// A failing request is not repeated after this time.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
+/// The objects under one prefix of a bucket. Their names may have slashes.
+#[derive(Debug, Clone)]
+pub struct Client {
+    /// For uploads in parts, and streams.
+    pub store: Arc<AmazonS3>,
+    pub bucket: String,
+    pub prefix: Path,
+    endpoint: String,
+    region: String,
+    min_tls: MinVersion,
+    names: &'static Names,
+}
+
+impl Client {
+    /// Parses `s3://bucket/prefix`, without connecting to the store.
+    pub fn new(url: &str, access: Access, retries: usize) -> anyhow::Result<Self> {
+        let (bucket, prefix) = split(url)?;
+        let names = access.names;
+        let endpoint = if access.is_virtual {
+            access::virtual_host(&access.endpoint, bucket, names)?
+        } else {
+            access.endpoint
+        };
+        let transport = Transport::new(&endpoint, access.ca.as_deref(), access.min_tls)
+            .with_context(|| format!("see {}, and {} for its CA", names.endpoint, names.ca))?;
+        // The library panics if these do not fit into a URL or a header.
+        let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
+        anyhow::ensure!(
+            bucket.bytes().all(is_name),
+            "{bucket:?} is not the name of a bucket"
+        );
+        for (name, value) in [
+            (names.key_id, &access.key_id),
+            (names.region, &access.region),
+        ] {
+            anyhow::ensure!(
+                !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic()),
+                "{name} must be ASCII without spaces, and not empty"
+            );
+        }
+
+        let retry = RetryConfig {
+            backoff: BackoffConfig {
+                max_backoff: LONGEST_PAUSE,
+                ..BackoffConfig::default()
+            },
+            max_retries: retries,
+            retry_timeout: RETRY_TIMEOUT,
+        };
+        let mut builder = AmazonS3Builder::new()
+            .with_endpoint(&endpoint)
+            .with_virtual_hosted_style_request(access.is_virtual)
+            .with_region(&access.region)
+            .with_bucket_name(bucket)
+            .with_access_key_id(access.key_id)
+            .with_secret_access_key(access.secret)
+            .with_retry(retry)
+            // Some stores do not support bulk deletes.
+            .with_disable_bulk_delete(true)
+            .with_http_connector(transport);
+        if let Some(token) = access.token {
+            builder = builder.with_token(token);
+        }
+        Ok(Self {
+            store: Arc::new(builder.build().with_context(|| url.to_owned())?),
+            bucket: bucket.to_owned(),
+            prefix: Path::parse(prefix)?,
+            endpoint,
+            region: access.region,
+            min_tls: access.min_tls,
+            names,
+        })
+    }
+
+    /// Stores or replaces an object.
+    pub async fn put(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        let stored = self.store.put(&self.path(name), content.into()).await;
+        stored.map(drop).map_err(|error| self.explain(error))
+    }
+
+    /// Reads a range of an object, or less if it ends earlier. `None` if there is no such object.
+    pub async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, Error> {
+        self.if_present(self.store.get_range(&self.path(name), range).await)
+    }
+
+    /// The last parts of the names of at most `limit` objects in a folder.
+    pub async fn list(&self, folder: &str, limit: usize) -> Result<Vec<String>, Error> {
+        let objects = self.store.list(Some(&self.path(folder))).take(limit);
+        let names =
+            objects.map_ok(|object| object.location.filename().unwrap_or_default().to_owned());
+        names
+            .try_collect()
+            .await
+            .map_err(|error| self.explain(error))
+    }
+
+    /// Deletes an object, if it exists.
+    pub async fn delete(&self, name: &str) -> Result<(), Error> {
+        self.if_present(self.store.delete(&self.path(name)).await)
+            .map(drop)
+    }
+
+    fn path(&self, name: &str) -> Path {
+        name.split('/').fold(self.prefix.clone(), Path::join)
+    }
+
+    fn if_present<T>(&self, result: object_store::Result<T>) -> Result<Option<T>, Error> {
+        match result.map_err(|error| self.explain(error)) {
+            Err(error) if error.is_missing => Ok(None),
+            other => other.map(Some),
+        }
+    }
+}

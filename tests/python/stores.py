@@ -1,0 +1,144 @@
+"""Gives a test's cluster an object store, behind a relay that can fail in the ways of a store."""
+
+import contextlib
+import http.client
+import http.server
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from unittest import mock
+
+import boto3
+
+from cluster import IZAR, ROOT, until
+
+BUCKET = "backups"
+# Decides by method and path: "down", "slow", "full", "denied", or None for no fault.
+Fault = Callable[[str, str], str | None]
+REFUSALS = {"full": (507, "StorageFull"), "denied": (403, "AccessDenied")}
+
+
+class Forward(http.server.BaseHTTPRequestHandler):
+    """Passes one request on. A slow one still reaches the store, once the fault ends."""
+
+    def forward(self) -> None:
+        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        fault = self.server.fault(self.command, self.path)
+        if fault == "down":
+            return
+        if fault == "slow":
+            self.server.healed.wait()
+        if fault in REFUSALS:
+            status, code = REFUSALS[fault]
+            content = f"<Error><Code>{code}</Code></Error>".encode()
+            headers = [("content-length", str(len(content)))]
+        else:
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.server.target)) as store:
+                store.request(self.command, self.path, body or None, dict(self.headers))
+                answer = store.getresponse()
+                status, headers, content = answer.status, answer.getheaders(), answer.read()
+        self.send_response_only(status)
+        for name, value in headers:
+            if name.lower() not in ("transfer-encoding", "connection"):
+                self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(content)
+
+    do_GET = do_PUT = do_DELETE = forward
+
+    def handle(self) -> None:
+        with contextlib.suppress(ConnectionError):
+            super().handle()
+
+
+class Relay(http.server.ThreadingHTTPServer):
+    request_queue_size = 256
+
+    def __init__(self, target: int) -> None:
+        super().__init__(("127.0.0.1", 0), Forward)
+        self.target = target
+        self.fault: Fault = lambda *_: None
+        self.healed = threading.Event()
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+
+def connect(store: dict) -> object:
+    return boto3.client(
+        "s3",
+        endpoint_url=f"http://127.0.0.1:{store['port']}",
+        region_name="us-east-1",
+        aws_access_key_id=store["key_id"],
+        aws_secret_access_key=store["secret"],
+    )
+
+
+class WithStore:
+    """Goes before `Cluster` among the bases of a test class."""
+
+    uses_store = True
+
+    @classmethod
+    def open_store(cls) -> dict:
+        """Starts the mock, and returns its port, key_id and secret."""
+        line = [sys.executable, ROOT / "tests/harness/store.py"]
+        process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        cls.addClassCleanup(process.communicate)
+        return json.loads(process.stdout.readline())
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.store = cls.open_store()
+        cls.s3 = connect(cls.store)
+        cls.prefix = cls.__name__
+        cls.relay = Relay(cls.store["port"])
+        cls.addClassCleanup(cls.relay.server_close)
+        cls.addClassCleanup(cls.relay.shutdown)
+        super().setUpClass()
+
+    @classmethod
+    def start(cls, seconds: int = 180) -> None:
+        if not cls.uses_store:
+            super().start(seconds)
+            return
+        variables = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "IZAR_S3_"))}
+        variables["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{cls.relay.server_port}"
+        variables["AWS_ACCESS_KEY_ID"] = cls.store["key_id"]
+        variables["AWS_SECRET_ACCESS_KEY"] = cls.store["secret"]
+        options = f"{cls.OPTIONS} --objects s3://{BUCKET}/{cls.prefix}"
+        with mock.patch.dict(os.environ, variables, clear=True), mock.patch.object(cls, "OPTIONS", options):
+            super().start(seconds)
+        cls.wait_for_store()
+
+    @classmethod
+    def wait_for_store(cls) -> None:
+        def works() -> bool:
+            views = [cls.izar("objects", at) for at in range(len(cls.controllers()))]
+            return all(view["active"] and view["folders"] and not view["problem"] for view in views)
+
+        until(works)
+
+    @classmethod
+    def objects(cls, word: str = "/files/") -> set[str]:
+        """The objects whose names have a word, or the id of a file."""
+        pages = cls.s3.get_paginator("list_objects_v2").paginate(Bucket=BUCKET, Prefix=cls.prefix)
+        names = (one["Key"] for page in pages for one in page.get("Contents", []))
+        return {name for name in names if word.removeprefix("file-") in name}
+
+    @contextlib.contextmanager
+    def failing(self, fault: Fault) -> Iterator[None]:
+        self.relay.healed.clear()
+        self.relay.fault = fault
+        try:
+            yield
+        finally:
+            self.relay.fault = lambda *_: None
+            self.relay.healed.set()
+        self.wait_for_store()
+
+    def output(self, words: str) -> str:
+        """What a command prints for people, whatever its exit code."""
+        line = [IZAR, "--socket", self.config(0).with_name("admin.sock"), *words.split()]
+        return subprocess.run(line, capture_output=True, text=True, check=False).stdout
