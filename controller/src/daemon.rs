@@ -254,7 +254,8 @@ impl Daemon {
             provisional,
         };
         let inference = Inference::new(parts, config.limits.clone());
-        let knowledge = Knowledge::new(inference.clone());
+        let storage_folder = raft.state().read(|state| options.storage_folder(state));
+        let knowledge = Knowledge::new(inference.clone(), &config.data_dir, &storage_folder);
         let indexes = knowledge.clone();
         let rotation = Rotation::new(rotation::Parts {
             raft: raft.clone(),
@@ -393,10 +394,11 @@ impl Daemon {
             .run_until_cancelled_owned(erasures::repeat(raft.clone(), &config.data_dir)?);
         let jobs = shutdown
             .clone()
-            .run_until_cancelled_owned(izar_services::runner::run(inference.clone(), knowledge));
+            .run_until_cancelled_owned(izar_services::runner::run(inference.clone()));
+        let indexes = shutdown.clone().run_until_cancelled_owned(knowledge.run());
         serving.spawn(async move {
             if erased.await.is_some() {
-                tokio::join!(api, jobs);
+                tokio::join!(api, jobs, indexes);
             }
         });
         if let Some(oidc) = oidc {

@@ -4,7 +4,7 @@
     cargo build --release && python3 tests/bench/hospital.py [documents] [speech] [training] [adapters]
 
 Izar is measured through its API, in a cluster that this program starts. Both sides use all cores. Prints the
-medians and their ratio. The search is measured by files/examples/search.rs.
+medians and their ratio. The search is measured by controller/search/examples/search.rs.
 """
 
 import argparse

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import openai
 from cluster import ROOT, until
 from test_filter import Projects
+from test_knowledge import add, found, segments
 
 MODEL = ROOT / "tests/golden/llama"
 SOFTHSM = "/usr/lib/softhsm/libsofthsm2.so"
@@ -130,6 +131,20 @@ class Kms(Models):
             self.assertIn("the PIN is wrong", self.fails(command))
         (self.hsm / "pin").write_text("1234")
         self.izar(command)
+
+    def test_a_search_index_needs_the_tenants_key_and_outlasts_its_absence(self):
+        store = self.api().vector_stores.create()
+        add(self.api(), store, ("a.txt", b"quinoa"))
+        (segment,) = until(lambda: segments(self.config(2).parent, store))
+        # The passages stay under the master key, so only the index needs the HSM.
+        self.change(f"tenants set {self.project} --kms-key ward")
+        until(lambda: b"ward" in content(segment.with_name("manifest")))
+        with self.token_removed():
+            self.kill(2)
+            self.recover()
+            self.assertRaisesRegex(openai.InternalServerError, "key for stored", found, self.api(2), store, "quinoa")
+        self.assertEqual((found(self.api(2), store, "quinoa"), segment.exists()), (["a.txt"], True))
+        self.api().vector_stores.delete(store.id)
 
     def test_a_tenants_conversations_need_its_key_in_the_hsm(self):
         store = lambda: self.api().responses.create(model="echo", input="hello", max_output_tokens=4, store=True)

@@ -22,6 +22,11 @@ def found(client, store, query, **options):
     return [hit.filename for hit in client.vector_stores.search(store.id, query=query, **BY_WORDS, **options)]
 
 
+def segments(folder, store):
+    """The files of a store's indexes anywhere below a folder."""
+    return set(folder.rglob(f"{store.id.removeprefix('vs_')}/*.segment"))
+
+
 class Knowledge(Cluster):
     def test_documents_of_every_format_are_found_on_every_controller(self):
         key = self.change("keys create")
@@ -201,6 +206,7 @@ class Sites(TwoSites):
         shared, large = add(a, store, ("shared.txt", b"<p>aspirin<s>x</s>")), bytes(range(256)) * 10_000
         upload = a.files.create(file=("large.bin", large), purpose="user_data")
         self.settle()
+        holders = until(lambda: segments(self.config(B).parent, store))
         self.assertEqual((found(b, store, "aspirin"), b.files.content(upload.id).read() == large), (["shared.txt"], True))
         self.assertEqual(b.vector_stores.files.list(store.id).data[0].warnings[0]["code"], "struck_text")
 
@@ -211,4 +217,5 @@ class Sites(TwoSites):
             a.files.delete(shared.id)
         for client in (a, b):
             self.assertEqual((found(client, store, "aspirin"), found(client, second, "aspirin")), (["from-b.txt"], []))
+        until(lambda: not any(holder.exists() for holder in holders))
         self.assertEqual(self.izar("sites compare")["differing"], 0)

@@ -791,15 +791,14 @@ class Settings(Calls):
         self.check_refused(row, self.upload("x" * (9 << 20)), "memory_share")
 
     @exceeds("memory for search indexes", 20_000)
-    def test_indexes(self, row):
+    def test_indexes(self, _):
         def filled(text):
             path = f"/v1/vector_stores/{self.store(file_ids=[self.upload(text).json()['id']]).json()['id']}"
             until(lambda: self.api.get(path).json()["file_counts"]["completed"])
             return lambda: self.post(f"{path}/search", {"query": "w1"})
 
-        self.check_refused(row, filled(" ".join(words(2000)))(), "may use 15000")
-        # Together these exceed the budget, so they take turns.
-        for search in [filled(" ".join(words(300 + n))) for n in range(8)] * 2:
+        # None of these fits into the cache.
+        for search in [filled(" ".join(words(2000 + n))) for n in range(2)] * 2:
             self.assertTrue(search().raise_for_status().json()["data"])
 
     @exceeds("silence of a worker", 500)

@@ -157,14 +157,14 @@ fn each_library_has_one_home() {
             "hanconv",
             &[
                 "controller/state/src/filter/fold",
-                "controller/documents/src/index/fold",
+                "controller/search/src/words/fold",
             ],
         ),
         (
             "icu_normalizer",
             &[
                 "controller/state/src/filter/fold",
-                "controller/documents/src/index/fold",
+                "controller/search/src/words/fold",
                 "controller/documents/src/document/pdf/fonts",
             ],
         ),
@@ -175,6 +175,7 @@ fn each_library_has_one_home() {
             &[
                 "controller/inference/src/cache",
                 "controller/inference/src/decoded",
+                "controller/search/src/cache",
                 "agent/src/link/pixels",
             ],
         ),
@@ -188,8 +189,8 @@ fn each_library_has_one_home() {
         ),
         ("seccompiler", &["controller/documents/src/reader/confine"]),
         ("roxmltree", &["controller/documents/src/document"]),
-        ("tantivy", &["controller/documents/src/index/words"]),
-        ("jieba_rs", &["controller/documents/src/index/words"]),
+        ("tantivy", &["controller/search/src/words"]),
+        ("jieba_rs", &["controller/search/src/words"]),
         ("symphonia", &["controller/documents/src/audio"]),
         ("rusty_opus", &["controller/documents/src/audio"]),
         ("rubato", &["controller/documents/src/audio"]),

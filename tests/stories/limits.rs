@@ -8,11 +8,7 @@ use izar_inference::limits::Limits;
 fn the_page_of_limits_states_every_default() {
     let page = izar_tests::binaries::repository().join("docs/limits.md");
     let page = std::fs::read_to_string(page).unwrap().replace('`', "");
-    let defaults = serde_json::to_value(Limits {
-        index_bytes: Some(Limits::default().index_budget(&Default::default())),
-        ..Limits::default()
-    })
-    .unwrap();
+    let defaults = serde_json::to_value(Limits::default()).unwrap();
     let mut missing = defaults.as_object().unwrap().clone();
     for row in page.lines() {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();

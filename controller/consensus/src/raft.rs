@@ -99,17 +99,17 @@ pub struct Options {
 }
 
 impl Options {
+    /// The name of this controller's folder in a tenant's storage. With the life in it, neither a restore
+    /// nor a drill erases texts that are newer than its backup.
+    pub fn storage_folder(&self, state: &State) -> String {
+        let life = state.incarnation();
+        format!("{}-{}-{}.{life}", self.cluster, self.site, self.node)
+    }
+
     /// Finds this member's texts. `state` says which ones exist.
     fn open_texts(&self, state: &State, start: Option<u64>) -> anyhow::Result<texts::Writer> {
         let (home, config) = (self.data_dir.join(TEXTS_DIR), state.config_snapshot());
-        // With the life in it, neither a restore nor a drill erases texts that are newer than its backup.
-        let owner = format!(
-            "{}-{}-{}.{}",
-            self.cluster,
-            self.site,
-            self.node,
-            state.incarnation()
-        );
+        let owner = self.storage_folder(state);
         let named = state.texts().map(|(tenant, id)| (tenant.clone(), id));
         texts::Writer::open(home, owner, start, &config, named)
     }

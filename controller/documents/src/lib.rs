@@ -3,7 +3,7 @@
 //! - `document`: the paragraphs of PDFs, office files, web pages and text.
 //! - `encoding`: the text of a file in any usual encoding.
 //! - `passage`: groups paragraphs into passages that an embedding model can read.
-//! - `index`: finds passages by their vectors and their words.
+//! - `embedded`: the stored form of passages and their vectors.
 //! - `image`: the pixels of photos and scans.
 //! - `audio`: the sound of recordings.
 //! - `training`: the conversations of training files.
@@ -16,9 +16,9 @@
 
 pub mod audio;
 pub mod document;
+pub mod embedded;
 pub mod encoding;
 pub mod image;
-pub mod index;
 pub mod passage;
 pub mod reader;
 pub mod training;

@@ -200,6 +200,10 @@ pub enum Error {
     Interrupted { reason: String },
     #[error("the server is shutting down")]
     Stopping,
+    #[error(
+        "this controller cannot use its search index: {reason}; retry, or use another controller"
+    )]
+    NoIndex { reason: String },
     /// The model or the server cannot handle this request. Repeating it will not help.
     #[error("the request failed: {reason}")]
     Failed { reason: String },
@@ -387,6 +391,7 @@ impl Error {
             ),
             Error::Interrupted { .. } => row(503, SERVER, "interrupted", Some(1)),
             Error::Stopping => row(503, SERVER, "stopping", Some(1)),
+            Error::NoIndex { .. } => row(503, SERVER, "storage_unavailable", Some(1)),
             Error::Failed { .. } => row(500, SERVER, "internal_error", None),
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use izar_cluster::agents::Agents;
@@ -78,6 +79,8 @@ pub struct Shared {
     pub provisional: Provisional,
     pub word_lists: screening::Lists,
     pub requests: running::List,
+    /// The log index of the latest erasure of which nothing is left in this controller's search indexes.
+    pub indexes_purged: AtomicU64,
 
     pub limits: Arc<Limits>,
     pub memory: Arc<Memory>,
@@ -93,7 +96,7 @@ pub struct Shared {
     pub objects: Arc<Objects>,
     pub(crate) cache: Cache,
     pub(crate) decoded: Arc<decoded::Cache>,
-    pub(crate) keyring: Keyring,
+    pub keyring: Keyring,
     pub(crate) disks: Disks,
     pub(crate) calendar: Calendar,
     pub(crate) queues: Queues,
@@ -151,6 +154,7 @@ impl Inference {
             word_lists: screening::Lists::default(),
             requests: running::List::default(),
             disks: Disks::default(),
+            indexes_purged: AtomicU64::new(0),
             calendar: Calendar::default(),
             running_per_key: Permits::new(usize::MAX),
             running_total: Arc::new(Semaphore::new(limits.turns.min(Semaphore::MAX_PERMITS))),

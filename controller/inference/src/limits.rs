@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use izar_state::Config;
 use izar_state::policy::Operation;
 use serde::{Deserialize, Serialize};
 
@@ -69,10 +68,9 @@ pub struct Limits {
     /// behind are disconnected. A tenant may use as much as it leaves free, a key half of that;
     /// beyond it, their requests get status 429. Default 1073741824, at least 67108864.
     pub memory_bytes: usize,
-    /// Memory that the search indexes of all knowledge bases may use, in bytes. An index counts twice its
-    /// stored passages, and a tenant gets three quarters. Idle indexes make room for others. Default
-    /// 3221225472, or three times the largest `--context-mib` of a tenant if that is more.
-    pub index_bytes: Option<u64>,
+    /// Memory for the cache of all search indexes, in bytes. What does not fit is read from disk again.
+    /// Default 2147483648.
+    pub index_bytes: u64,
     /// Lines of batches that the site answers at once; others wait. A tenant gets at most half of
     /// them. Default 128.
     pub batch_lines: u32,
@@ -115,7 +113,7 @@ impl Default for Limits {
             stream_silence_ms: 15_000,
             turns: 8192,
             memory_bytes: 1 << 30,
-            index_bytes: None,
+            index_bytes: 2 << 30,
             batch_lines: 128,
             batch_window_ms: 86_400_000,
             worker_silence_ms: 300_000,
@@ -147,7 +145,7 @@ impl Limits {
             ("idle_ms", self.idle_ms),
             ("write_stall_ms", self.write_stall_ms),
             ("stream_silence_ms", self.stream_silence_ms),
-            ("index_bytes", self.index_bytes.unwrap_or(1)),
+            ("index_bytes", self.index_bytes),
             ("turns", self.turns as u64),
             ("batch_lines", self.batch_lines.into()),
             ("batch_window_ms", self.batch_window_ms),
@@ -192,13 +190,6 @@ impl Limits {
             body_ms: self.body_ms.max(600_000),
             ..self.clone()
         }
-    }
-
-    /// `index_bytes`, or its default, with which whatever a tenant may store can be searched.
-    pub fn index_budget(&self, config: &Config) -> u64 {
-        let quotas = config.tenants.values().map(|tenant| tenant.context_mib);
-        let largest = u64::from(quotas.fold(1024, u32::max)) << 20;
-        self.index_bytes.unwrap_or(3 * largest)
     }
 
     pub fn handshake(&self) -> Duration {

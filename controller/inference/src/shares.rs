@@ -23,6 +23,9 @@ const THREADS: usize = 8;
 /// Reader processes. Each may use 2 GiB.
 const READERS: usize = 2;
 
+/// Rewrites of search indexes. Each may use 512 MiB.
+const MERGERS: usize = 2;
+
 /// Parts of files on their way through the log. The record of every request waits behind them.
 const PARTS: usize = 2;
 
@@ -40,6 +43,8 @@ pub struct Shares {
     pub bulk: Pool,
     /// Threads that build search indexes.
     pub indexers: Pool,
+    /// Threads that rewrite their segments.
+    pub mergers: Pool,
     pub readers: Pool,
     /// Reader processes for the images of requests, which must not wait behind documents.
     pub images: Pool,
@@ -63,6 +68,7 @@ impl Shares {
             bodies: Pool::new(threads),
             bulk: Pool::new(threads / 2),
             indexers: Pool::new(threads / 2),
+            mergers: Pool::new(MERGERS),
             readers: Pool::new(READERS),
             images: Pool::new(threads / 2),
             parts: Pool::new(PARTS),

@@ -2,13 +2,13 @@
 //! prompts.
 //!
 //! A knowledge base is a store, its documents and their passages, all items (`state/items`). Each
-//! controller builds its own index from them, in memory.
+//! controller derives its own index from them (`indexes`).
 
 mod filter;
 mod ground;
-mod index_budget;
 mod indexes;
 mod ingest;
+mod lookup;
 mod ranking;
 pub mod readings;
 mod scans;
@@ -19,7 +19,6 @@ use std::sync::Arc;
 use izar_common::id::{DeploymentId, Hash, ItemId};
 use izar_documents::document::{Scans, Warning};
 use izar_inference::auth::Caller;
-use izar_inference::compute::compute;
 use izar_inference::error::Error;
 use izar_inference::input::Retrieval;
 use izar_inference::models::{self, Served, Wanted};
@@ -32,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 pub use ground::ground;
-pub use indexes::{Knowledge, forget_removed};
+pub use indexes::Knowledge;
 pub use ingest::{check_file, ingest};
 pub use scans::vision_model;
 
@@ -138,8 +137,8 @@ async fn retrieve(
 ) -> Result<Vec<Source>, Error> {
     let inference = &knowledge.inference;
     let mut memory = inference.memory.open(&caller.tenant, &caller.key.id);
-    let read = |json| filter::Filter::read(json, &mut memory);
-    let filter = Arc::new(wanted.filter.as_deref().map(read).transpose()?);
+    let read = |json| filter::read(json, &mut memory).map(Arc::new);
+    let filter = wanted.filter.as_deref().map(read).transpose()?;
     if query.is_empty() {
         return Err(Error::invalid("query", "there is no text to search for"));
     }
@@ -159,24 +158,17 @@ async fn retrieve(
         let model = store.embedder(inference, caller)?;
         let texts = vec![format!("{}{query}", store.query_prefix)];
         let embed = internal::embed(inference, caller, ctx, store.model.as_str(), texts);
-        let (index, mut vectors) = tokio::try_join!(indexes::current(knowledge, &item), embed)?;
-
-        let (wanted, query, filter) = (wanted.clone(), query.to_owned(), filter.clone());
-        let search = move || {
-            index.search(
-                &model,
-                &wanted,
-                &query,
-                &vectors.remove(0),
-                Option::as_ref(&filter),
-            )
+        let lookup = lookup::Lookup {
+            knowledge,
+            key: &caller.key.id,
+            store: &item,
+            model,
+            wanted,
+            text: query.into(),
+            vector: embed.await?.remove(0).into(),
+            filter: filter.clone(),
         };
-        let searched = compute(inference, &caller.key.id, None, search).await?;
-        found.extend(
-            searched
-                .ok_or_else(|| failed("the search failed"))?
-                .map_err(failed)?,
-        );
+        found.extend(Box::pin(lookup.run()).await?);
     }
     found.retain(|source| source.score >= wanted.threshold);
     found.sort_by(|a, b| b.score.total_cmp(&a.score));

@@ -15,9 +15,8 @@ use izar_state::{Shared, State};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::knowledge::{self, Knowledge};
 use crate::tuning::slots::{SLOTS, Slots};
-use crate::{file_tags, tuning};
+use crate::{file_tags, knowledge, tuning};
 
 /// How many documents the site works on at once, unless more tenants have one.
 const DOCUMENTS: usize = 4;
@@ -32,15 +31,15 @@ const LOOK_ANYWAY: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(3600);
 
 /// Works whenever this controller leads, until it is dropped.
-pub async fn run(inference: Inference, knowledge: Knowledge) {
+pub async fn run(inference: Inference) {
     inference.settle().await;
     tokio::select! {
-        () = run_backlog(inference.clone(), knowledge) => {}
+        () = run_backlog(inference.clone()) => {}
         () = file_tags::run(&inference) => {}
     }
 }
 
-async fn run_backlog(inference: Inference, knowledge: Knowledge) {
+async fn run_backlog(inference: Inference) {
     let (mut applied, mut running) = (inference.raft.applied(), BTreeMap::new());
     let (mut seen, mut looked) = (None, Instant::now());
     let slots = Arc::new(Slots::default());
@@ -66,7 +65,6 @@ async fn run_backlog(inference: Inference, knowledge: Knowledge) {
                 };
                 running.entry(item.id).or_insert_with(start);
             }
-            knowledge::forget_removed(&knowledge);
         }
         sleep(LOOK).await;
         if let Ok(Err(_)) = tokio::time::timeout(LOOK_ANYWAY, applied.changed()).await {

@@ -1,6 +1,7 @@
 //! A tenant's conversations as a whole: their backup, their restore, and how far erasures have got.
 //! Also what is damaged on this controller, and which master keys the data needs.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use axum::Json;
@@ -75,7 +76,9 @@ impl Control {
     pub(super) fn erasure_progress(&self) -> Progress {
         self.parts.raft.state().read(|state| Progress {
             storage_usable: !self.parts.raft.texts().may_hold_erased(),
-            log_purged: state.purged() >= state.last_erasure() && !state.has_pending_erasures(),
+            log_purged: state.purged() >= state.last_erasure()
+                && !state.has_pending_erasures()
+                && self.parts.inference.indexes_purged.load(Relaxed) >= state.last_erasure(),
             listed_with_backups: state
                 .last_backup()
                 .is_none_or(|backup| backup.applied >= state.last_erasure()),

@@ -188,7 +188,7 @@ impl World {
             let inference = Inference::new(parts, limits);
             Gateway::new(
                 inference.clone(),
-                Knowledge::new(inference),
+                Knowledge::new(inference, dir.path(), "c1"),
                 master_key,
                 crate::DIALECTS,
             )

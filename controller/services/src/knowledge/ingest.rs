@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use izar_documents::document::{Content, Format, Paragraph};
-use izar_documents::index::Embedded;
+use izar_documents::embedded::Embedded;
 use izar_documents::passage::{self, Passage, Size};
 use izar_documents::reader;
 use izar_inference::error::Error;

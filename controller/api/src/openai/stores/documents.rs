@@ -4,7 +4,7 @@ mod list;
 
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
-use izar_documents::index::Embedded;
+use izar_documents::embedded::Embedded;
 use izar_documents::passage::Passage;
 use izar_gateway::request::Taken;
 use izar_gateway::{Gateway, body};

@@ -1,0 +1,80 @@
+//! The stored form of a document's passages and their vectors.
+//!
+//! ```text
+//! length of the JSON (u32, little-endian) | the passages as a JSON array | the vectors, in 8 bits
+//! ```
+
+use std::ops::Range;
+
+use serde_json::value::RawValue;
+
+use crate::passage::Passage;
+
+/// The passages of a document with their vectors.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Embedded {
+    passages: Vec<Passage>,
+    /// `[passages, dimensions]`. Only their directions matter.
+    vectors: Vec<i8>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("stored passages are damaged")]
+pub struct Damaged;
+
+impl Embedded {
+    /// Adds a passage. All vectors must have the same length.
+    pub fn push(&mut self, passage: Passage, vector: &[f32]) {
+        self.passages.push(passage);
+        let largest = vector.iter().fold(1e-20_f32, |most, x| most.max(x.abs()));
+        let round = |x: &f32| (x / largest * f32::from(i8::MAX)).round() as i8;
+        self.vectors.extend(vector.iter().map(round));
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = vec![0; 4];
+        serde_json::to_writer(&mut bytes, &self.passages).expect("strings and numbers are JSON");
+        let length = (bytes.len() - 4) as u32;
+        bytes[..4].copy_from_slice(&length.to_le_bytes());
+        bytes.extend(self.vectors.iter().map(|x| x.cast_unsigned()));
+        bytes
+    }
+
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Damaged> {
+        let (json, vectors) = split(bytes).ok_or(Damaged)?;
+        Ok(Self {
+            passages: serde_json::from_slice(json).map_err(|_| Damaged)?,
+            vectors: vectors.iter().map(|x| x.cast_signed()).collect(),
+        })
+    }
+
+    /// Its passages, in the document's order.
+    pub fn passages(&self) -> &[Passage] {
+        &self.passages
+    }
+
+    pub fn into_vectors(self) -> Vec<i8> {
+        self.vectors
+    }
+}
+
+/// Where each passage is in the stored form, so that [`passage`] can read it alone.
+pub fn spans(bytes: &[u8]) -> Result<Vec<Range<u32>>, Damaged> {
+    let (json, _) = split(bytes).ok_or(Damaged)?;
+    let passages: Vec<&RawValue> = serde_json::from_slice(json).map_err(|_| Damaged)?;
+    let span = |passage: &RawValue| {
+        let start = passage.get().as_ptr().addr() - bytes.as_ptr().addr();
+        start as u32..(start + passage.get().len()) as u32
+    };
+    Ok(passages.into_iter().map(span).collect())
+}
+
+/// Reads the bytes of one of the [`spans`].
+pub fn passage(bytes: &[u8]) -> Result<Passage, Damaged> {
+    serde_json::from_slice(bytes).map_err(|_| Damaged)
+}
+
+fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+}

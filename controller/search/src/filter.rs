@@ -1,0 +1,191 @@
+//! Conditions on the attributes of documents, such as a patient's number.
+//!
+//! A segment keeps the values of each attribute in order, so a comparison is two binary searches.
+
+use std::cmp::Ordering::{self, Equal, Greater, Less};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// A missing attribute, or one of another type, satisfies only `ne` and `nin`.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase", deny_unknown_fields)]
+pub enum Filter {
+    Eq { key: String, value: Value },
+    Ne { key: String, value: Value },
+    Gt { key: String, value: Value },
+    Gte { key: String, value: Value },
+    Lt { key: String, value: Value },
+    Lte { key: String, value: Value },
+    In { key: String, value: Vec<Value> },
+    Nin { key: String, value: Vec<Value> },
+    And { filters: Vec<Filter> },
+    Or { filters: Vec<Filter> },
+}
+
+/// For each key, its values with the numbers of their documents.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Attributes(BTreeMap<String, Vec<(Scalar, usize)>>);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Scalar {
+    Bool(bool),
+    /// The bits of the nearest float, in the order of its value, and what an integer has beyond that.
+    /// Long numbers of patients would be equal as floats.
+    Number(i64, i16),
+    Text(Box<str>),
+}
+
+impl Attributes {
+    pub fn add(&mut self, document: usize, attributes: &Map<String, Value>) {
+        for (key, value) in attributes {
+            self.push(key, Scalar::of(value).map(|value| (value, document)));
+        }
+    }
+
+    /// Adds the documents of another segment that have a new number.
+    pub fn merge(&mut self, other: &Self, numbers: &[Option<usize>]) {
+        for (key, values) in &other.0 {
+            for (value, document) in values {
+                self.push(
+                    key,
+                    numbers[*document].map(|number| (value.clone(), number)),
+                );
+            }
+        }
+    }
+
+    pub fn sort(&mut self) {
+        self.0.values_mut().for_each(|values| values.sort());
+    }
+
+    /// Whether each of `count` documents satisfies a filter. The values must be sorted.
+    pub fn allowed(&self, filter: &Filter, count: usize) -> Vec<bool> {
+        let one = std::slice::from_ref;
+        let (key, values, orders) = match filter {
+            Filter::Eq { key, value } | Filter::Ne { key, value } => {
+                (key, one(value), Equal..=Equal)
+            }
+            Filter::In { key, value } | Filter::Nin { key, value } => {
+                (key, &value[..], Equal..=Equal)
+            }
+            Filter::Gt { key, value } => (key, one(value), Greater..=Greater),
+            Filter::Gte { key, value } => (key, one(value), Equal..=Greater),
+            Filter::Lt { key, value } => (key, one(value), Less..=Less),
+            Filter::Lte { key, value } => (key, one(value), Less..=Equal),
+            Filter::And { filters } => return self.combined(filters, count, true),
+            Filter::Or { filters } => return self.combined(filters, count, false),
+        };
+        let is_negated = matches!(filter, Filter::Ne { .. } | Filter::Nin { .. });
+        let mut allowed = vec![is_negated; count];
+        for value in values.iter().filter_map(Scalar::of) {
+            for (other, document) in self.range(key, &value, &orders) {
+                if std::mem::discriminant(other) == std::mem::discriminant(&value) {
+                    allowed[*document] = !is_negated;
+                }
+            }
+        }
+        allowed
+    }
+
+    fn combined(&self, filters: &[Filter], count: usize, needs_all: bool) -> Vec<bool> {
+        let mut allowed = vec![needs_all; count];
+        for filter in filters {
+            for (sum, one) in allowed.iter_mut().zip(self.allowed(filter, count)) {
+                *sum = if needs_all { *sum & one } else { *sum | one };
+            }
+        }
+        allowed
+    }
+
+    fn range(
+        &self,
+        key: &str,
+        value: &Scalar,
+        orders: &RangeInclusive<Ordering>,
+    ) -> &[(Scalar, usize)] {
+        let all = self.0.get(key).map_or(&[][..], Vec::as_slice);
+        let start = all.partition_point(|(other, _)| other.cmp(value) < *orders.start());
+        let end = all.partition_point(|(other, _)| other.cmp(value) <= *orders.end());
+        &all[start..end]
+    }
+
+    /// Without a value, not even the key is kept: it may be that of a removed document.
+    fn push(&mut self, key: &str, entry: Option<(Scalar, usize)>) {
+        if let Some(entry) = entry {
+            self.0.entry(key.to_owned()).or_default().push(entry);
+        }
+    }
+}
+
+impl Scalar {
+    fn of(value: &Value) -> Option<Self> {
+        match value {
+            Value::Bool(value) => Some(Self::Bool(*value)),
+            Value::String(text) => Some(Self::Text(text.as_str().into())),
+            Value::Number(number) => {
+                let float = number.as_f64()?;
+                let magnitude = float.abs().to_bits().cast_signed();
+                let bits = if float < 0.0 { -magnitude } else { magnitude };
+                let rest = number.as_i128().map_or(0, |whole| whole - float as i128);
+                Some(Self::Number(bits, rest as i16))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn values_compare_exactly_and_only_with_their_own_type() {
+        let patient = 110_101_199_003_070_001_u64;
+        let values = json!([
+            -2.5,
+            -0.0,
+            2024,
+            patient,
+            patient + 1,
+            "2024",
+            "b",
+            true,
+            null
+        ]);
+        let mut attributes = Attributes::default();
+        for (document, value) in values.as_array().unwrap().iter().enumerate() {
+            attributes.add(document, json!({"k": value}).as_object().unwrap());
+        }
+        attributes.sort();
+
+        let is = |kind: &str, value: Value| json!({"type": kind, "key": "k", "value": value});
+        let both = [is("gt", json!(-1)), is("lte", json!(2024))];
+        for (filter, expected) in [
+            (is("eq", json!(2024.0)), "..x......"),
+            (is("eq", json!(patient)), "...x....."),
+            (is("eq", json!(null)), "........."),
+            (is("ne", json!(0)), "x.xxxxxxx"),
+            (is("lt", json!(-2)), "x........"),
+            (is("lt", json!("b")), ".....x..."),
+            (is("gt", json!(patient)), "....x...."),
+            (is("gte", json!(true)), ".......x."),
+            (is("in", json!(["b", 0])), ".x....x.."),
+            (is("nin", json!(["b", 0])), "x.xxxx.xx"),
+            (json!({"type": "and", "filters": both}), ".xx......"),
+            (json!({"type": "or", "filters": both}), "xxxxx...."),
+            (
+                json!({"type": "gte", "key": "bed", "value": 0}),
+                ".........",
+            ),
+        ] {
+            let allowed = attributes.allowed(&Filter::deserialize(&filter).unwrap(), 9);
+            let expected: Vec<_> = expected.chars().map(|c| c == 'x').collect();
+            assert_eq!(allowed, expected, "{filter}");
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Searches the index of one store, and reads the passages that it names.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use izar_common::id::{ItemId, KeyId, TurnId};
+use izar_documents::embedded;
+use izar_inference::compute::compute;
+use izar_inference::error::Error;
+use izar_inference::input::Retrieval;
+use izar_inference::items;
+use izar_inference::models::Served;
+use izar_inference::output::Source;
+use izar_search::{Filter, Found, Hit, Query};
+use izar_state::items::{Item, PART_BYTES};
+
+use super::indexes::{Stale, unavailable};
+use super::{Document, Knowledge, failed, file_of, ranking, readings};
+
+/// How often a search is tried while it meets damage, or documents that were just removed.
+const ATTEMPTS: usize = 4;
+
+/// A search in one store.
+pub struct Lookup<'a> {
+    pub knowledge: &'a Knowledge,
+    pub key: &'a KeyId,
+    pub store: &'a Item,
+    pub model: Served,
+    pub wanted: &'a Retrieval,
+    pub text: Arc<str>,
+    pub vector: Arc<[f32]>,
+    pub filter: Option<Arc<Filter>>,
+}
+
+/// The part of stored passages that was read last, with its item and its index.
+type LastPart = Option<((ItemId, usize), Vec<u8>)>;
+
+impl Lookup<'_> {
+    /// Returns the best passages, best first.
+    pub async fn run(&self) -> Result<Vec<Source>, Error> {
+        let mut stale = Stale::default();
+        let mut result = Ok(Vec::new());
+        for _ in 0..ATTEMPTS {
+            let index = self
+                .knowledge
+                .current(self.store, std::mem::take(&mut stale))
+                .await?;
+            let text = self.text.clone();
+            let vector = self.vector.clone();
+            let filter = self.filter.clone();
+            let word_weight = self.wanted.word_weight.unwrap_or(ranking::WORD_WEIGHT);
+            let limit = self.wanted.limit;
+            let search = move || {
+                index.search(&Query {
+                    text: &text,
+                    vector: &vector,
+                    word_weight,
+                    limit,
+                    filter: filter.as_deref(),
+                })
+            };
+            result = match self.compute(search).await? {
+                Ok(found) => {
+                    let hits = found.best(self.word_weight(&found, &mut stale).await?, limit);
+                    Ok(self.sources(hits, &mut stale).await?)
+                }
+                Err(error) => Err(unavailable(error)),
+            };
+            if result.is_ok() && stale.readings.is_empty() {
+                break;
+            }
+        }
+        result
+    }
+
+    async fn word_weight(&self, found: &Found, stale: &mut Stale) -> Result<f32, Error> {
+        if self.wanted.word_weight.is_none() && found.has_folded {
+            let samples = self
+                .sources(found.best(1.0, ranking::SAMPLES), stale)
+                .await?;
+            let model = self.model.clone();
+            let text = self.text.clone();
+            if !self
+                .compute(move || ranking::can_read(&model, &text, &samples))
+                .await?
+            {
+                return Ok(ranking::WORDS_FIRST);
+            }
+        }
+        Ok(self.wanted.word_weight.unwrap_or(ranking::WORD_WEIGHT))
+    }
+
+    async fn sources(&self, mut hits: Vec<Hit>, stale: &mut Stale) -> Result<Vec<Source>, Error> {
+        // In this order, each part is decrypted once. It is also the order of equal scores.
+        hits.sort_by_key(|hit| (hit.document, hit.span.start));
+        let mut last_part = None;
+        let mut sources = Vec::new();
+        for hit in hits {
+            match self.source(&hit, &mut last_part).await {
+                Ok(source) => sources.push(source),
+                Err(Error::UnknownItem { .. }) => {
+                    stale.readings.insert(hit.document);
+                    stale.needs_comparing |= self.item(hit.document).is_ok();
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        sources.sort_by(|a, b| b.score.total_cmp(&a.score));
+        Ok(sources)
+    }
+
+    async fn source(&self, hit: &Hit, last_part: &mut LastPart) -> Result<Source, Error> {
+        let reading = self.item(hit.document)?;
+        let passages = self.item(hit.source)?;
+        let span = hit.span.start as usize..hit.span.end as usize;
+        let (label, bytes) = tokio::try_join!(
+            items::label::<Document>(&self.knowledge.inference, &reading),
+            self.read(&passages, span, last_part)
+        )?;
+        Ok(Source {
+            file: file_of(&reading),
+            document: readings::original_of(&reading),
+            filename: label.filename,
+            attributes: label.attributes,
+            score: hit.score,
+            passage: embedded::passage(&bytes).map_err(failed)?,
+            is_titled: label.edition.is_some(),
+            reranked: None,
+        })
+    }
+
+    /// Reads a range of an item's content, which may lie in several parts.
+    async fn read(
+        &self,
+        item: &Item,
+        span: Range<usize>,
+        last_part: &mut LastPart,
+    ) -> Result<Vec<u8>, Error> {
+        let mut bytes = Vec::new();
+        for index in span.start / PART_BYTES..span.end.div_ceil(PART_BYTES) {
+            let part = match last_part.take() {
+                Some((name, part)) if name == (item.id, index) => part,
+                _ => items::part(&self.knowledge.inference, item, 1 + index as u16).await?,
+            };
+            let first = index * PART_BYTES;
+            let within = span.start.saturating_sub(first)..PART_BYTES.min(span.end - first);
+            bytes.extend_from_slice(part.get(within).ok_or_else(|| failed(embedded::Damaged))?);
+            *last_part = Some(((item.id, index), part));
+        }
+        Ok(bytes)
+    }
+
+    fn item(&self, id: u128) -> Result<Item, Error> {
+        items::find(
+            &self.knowledge.inference,
+            &self.store.project,
+            ItemId(TurnId(id)),
+            |_| true,
+        )
+    }
+
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let done = compute(&self.knowledge.inference, self.key, None, work).await?;
+        done.ok_or_else(|| failed("the search failed"))
+    }
+}
