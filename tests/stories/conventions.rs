@@ -189,6 +189,7 @@ fn each_library_has_one_home() {
         ),
         ("seccompiler", &["controller/documents/src/reader/confine"]),
         ("roxmltree", &["controller/documents/src/document"]),
+        ("diskann", &["controller/search/src/centroids"]),
         ("tantivy", &["controller/search/src/words"]),
         ("jieba_rs", &["controller/search/src/words"]),
         ("symphonia", &["controller/documents/src/audio"]),

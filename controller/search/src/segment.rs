@@ -115,7 +115,7 @@ impl Segment {
     pub fn centroids(&self) -> io::Result<Arc<Centroids>> {
         self.file.cached(&self.meta.centroids, || {
             let bytes = self.file.read(self.meta.centroids.clone())?;
-            let memory = bytes.capacity();
+            let memory = bytes.len();
             Ok((
                 Centroids::from_bytes(bytes, self.meta.record_bytes)?,
                 memory,
