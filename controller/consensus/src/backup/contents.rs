@@ -240,6 +240,7 @@ impl Contents {
         let mut source = TextSource {
             texts: &self.texts,
             is_included: &is_included,
+            has_pointers: !self.state.spaces().is_empty(),
             absent: TextCounts::default(),
         };
         let digest = match &self.snapshot {

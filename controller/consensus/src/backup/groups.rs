@@ -3,13 +3,15 @@
 //! A group is a run of rows with their texts, a slice of the open audit segment, or a model file. It is
 //! named by a hash. Whether a row ends its run depends only on that row, so a change affects one or two
 //! groups (content-defined chunking). A text does not change while its row exists, so inherited texts
-//! are not even read.
+//! are not even read. The exception are pointers into the object store.
 
 use std::io::{self, Write};
 
 use izar_common::blob::{self, Hasher};
 use izar_common::id::{Hash, TenantId};
+use izar_common::wire;
 use izar_state::describe;
+use izar_state::items::{Kind, Part};
 use izar_state::rows::Row;
 use izar_state::text::{Text, TextId};
 
@@ -32,6 +34,8 @@ pub struct Groups<'a, W: Write> {
 pub struct TextSource<'a> {
     pub texts: &'a Pinned,
     pub is_included: &'a dyn Fn(&TenantId) -> bool,
+    /// Whether the texts of uploaded files may be pointers into an object store.
+    pub has_pointers: bool,
     pub absent: TextCounts,
 }
 
@@ -86,6 +90,11 @@ impl<W: Write> Groups<'_, W> {
                 Some((tenant, id, _)) if (source.is_included)(tenant) => {
                     // A tenant may give up its own storage, and then the base lacks its texts.
                     hasher.update(&id.0);
+                    // A file that is restored from a tenant's backup gets new objects under the same rows.
+                    if source.has_pointers && self.inventory.is_some() && is_part_of_file(row) {
+                        hasher.update(&source.texts.read(*id).unwrap_or_default());
+                        self.writer.keep_alive()?;
+                    }
                     included.push((tenant, *id));
                 }
                 Some((tenant, ..)) => source.absent.add(tenant, 1),
@@ -171,6 +180,11 @@ fn ends_run(Described { row, text }: &Described, group_bytes: u64) -> bool {
     let bytes = row.value.len() as u64 + text.as_ref().map_or(0, |(.., bytes)| u64::from(*bytes));
     let draw = u128::from_be_bytes(id_of(&blob::hash(&row.key))) as u64;
     draw % group_bytes < bytes
+}
+
+fn is_part_of_file(row: &Row) -> bool {
+    wire::decode::<Part>(&row.value)
+        .is_ok_and(|(part, _)| matches!(part.item.kind, Kind::File { .. }))
 }
 
 fn id_of(hash: &Hash) -> GroupId {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use izar_common::id::{ProjectId, TenantId};
 use izar_common::seal::MasterKey;
 use izar_common::wire::{self, Wire};
+use izar_state::State;
 use izar_state::contexts::{Exchange, head_branch_first};
 use izar_state::items::{Kind, Part};
 use izar_state::text::TextId;
@@ -36,7 +37,8 @@ pub fn file_name(tenant: &TenantId, now_ms: u64) -> String {
     )
 }
 
-/// Writes the conversations of a tenant's projects. Blocks on the disk and on the receiver.
+/// Writes the conversations of a tenant's projects as of now, except for what is erased meanwhile.
+/// Blocks on the disk and on the receiver.
 ///
 /// `full_text` adds what a part has in the object store.
 pub fn write(
@@ -48,63 +50,81 @@ pub fn write(
     out: impl Write,
 ) -> anyhow::Result<()> {
     let mut list = list::Writer::begin(out, key, &purpose(tenant))?;
-    for project in projects {
-        let next = |after| {
-            raft.state().read(|state| {
-                state
-                    .contexts(project, after)
-                    .find(|chain| chain[0].tenant == *tenant)
-            })
-        };
-        let mut after = None;
-        while let Some(chain) = next(after) {
-            let (context, expires_ms) = (chain[0].link.context, chain[chain.len() - 1].expires_ms);
-            for exchange in head_branch_first(&chain).cloned() {
-                let Some(sealed) = raft.texts().read(TextId::exchange(exchange.turn))? else {
-                    let was_erased = next(after).is_none_or(|now| !now.contains(&exchange));
-                    ensure!(
-                        was_erased,
-                        "this controller is missing part of {context}; use another controller, or restore or delete that conversation"
-                    );
-                    continue;
-                };
-                list.push(&wire::to_bytes(&Exchange {
-                    expires_ms,
-                    ..exchange
-                }))?;
-                list.push(&sealed)?;
-            }
-            after = Some(context);
+    let snapshot = raft.state().read(State::detached);
+    for chain in projects
+        .iter()
+        .flat_map(|project| snapshot.contexts(project, None))
+    {
+        list.keep_alive()?;
+        if chain[0].tenant == *tenant {
+            write_context(raft, &chain, &mut list)?;
         }
     }
-    let mut parts: Vec<Part> = raft.state().read(|state| {
-        state
-            .lasting_parts()
-            .filter(|part| part.item.tenant == *tenant)
-            .collect()
-    });
-    // A batch that came back before its results and its end would run again.
-    parts.sort_by_key(|part| part.item.kind == Kind::BatchJob);
-    for part in parts {
-        let (project, id) = part.item.name();
-        let stored = raft.texts().read(part.text())?.with_context(|| {
-            format!("this controller is missing part of item {id}; use another controller, or restore or delete that item")
-        });
-        let sealed = match stored.and_then(|sealed| full_text(&part, sealed)) {
-            Err(_)
-                if raft
-                    .state()
-                    .read(|state| state.item(&project, id).is_none()) =>
-            {
-                continue;
+    // Batches come last: one that came back before its results and its end would run again.
+    for batches in [false, true] {
+        for part in projects
+            .iter()
+            .flat_map(|project| snapshot.lasting_parts_of(project))
+        {
+            list.keep_alive()?;
+            if part.item.tenant == *tenant && (part.item.kind == Kind::BatchJob) == batches {
+                write_part(raft, &part, &full_text, &mut list)?;
             }
-            sealed => sealed?,
-        };
-        list.push(&wire::to_bytes(&part))?;
-        list.push(&sealed)?;
+        }
     }
     list.finish()?;
     Ok(())
+}
+
+fn write_context(
+    raft: &Raft,
+    chain: &[Exchange],
+    list: &mut list::Writer<impl Write>,
+) -> anyhow::Result<()> {
+    let context = chain[0].link.context;
+    let expires_ms = chain[chain.len() - 1].expires_ms;
+    for exchange in head_branch_first(chain).cloned() {
+        let Some(sealed) = raft.texts().read(TextId::exchange(exchange.turn))? else {
+            let now = raft.state().read(|state| {
+                state
+                    .context(&exchange.project, context, 0)
+                    .unwrap_or_default()
+            });
+            ensure!(
+                now.iter().all(|stored| stored.turn != exchange.turn),
+                "this controller is missing part of {context}; use another controller, or restore or delete that conversation"
+            );
+            continue;
+        };
+        list.push(&wire::to_bytes(&Exchange {
+            expires_ms,
+            ..exchange
+        }))?;
+        list.push(&sealed)?;
+    }
+    Ok(())
+}
+
+fn write_part(
+    raft: &Raft,
+    part: &Part,
+    full_text: impl Fn(&Part, Bytes) -> anyhow::Result<Bytes>,
+    list: &mut list::Writer<impl Write>,
+) -> anyhow::Result<()> {
+    let (project, id) = part.item.name();
+    let stored = raft.texts().read(part.text())?.with_context(|| {
+        format!("this controller is missing part of item {id}; use another controller, or restore or delete that item")
+    });
+    let was_removed = || {
+        raft.state()
+            .read(|state| state.item(&project, id).is_none())
+    };
+    let sealed = match stored.and_then(|sealed| full_text(part, sealed)) {
+        Err(_) if was_removed() => return Ok(()),
+        sealed => sealed?,
+    };
+    list.push(&wire::to_bytes(part))?;
+    Ok(list.push(&sealed)?)
 }
 
 /// Reads a backup, and passes it to `sink` in batches that fit into a command.

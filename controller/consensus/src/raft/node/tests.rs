@@ -477,3 +477,28 @@ fn a_follower_does_not_pass_on_what_was_meant_for_a_leader() {
         assert_eq!(kinds(&follower.persist().messages), []);
     }
 }
+
+#[test]
+fn a_leader_drops_no_entries_while_a_member_rejoins() {
+    for rejoining in [BTreeSet::new(), BTreeSet::from([2])] {
+        let mut bench = bench(&[1]);
+        bench.node.log_bytes = 20_000;
+        let proposals = vec![Bytes::from(vec![0; 1_000]); 100].into();
+        bench.step(
+            Inputs {
+                proposals,
+                ..Inputs::default()
+            },
+            0,
+        );
+        bench.persist();
+
+        let is_free = rejoining.is_empty();
+        let inputs = Inputs {
+            rejoining,
+            applied: 100,
+            ..Inputs::default()
+        };
+        assert_eq!(bench.step(inputs, 1).compactable.is_some(), is_free);
+    }
+}
