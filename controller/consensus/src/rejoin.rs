@@ -639,7 +639,7 @@ impl Giver {
         tx: &mut Sender,
     ) -> anyhow::Result<()> {
         let store = self.store.clone();
-        let pieces = taking.start(move |hash| store.path(hash), move |_, _| drop(place));
+        let pieces = taking.start(store, move |_, _| drop(place));
         let report = |bytes| {
             self.sending.send_replace(Some((peer.clone(), bytes)));
         };

@@ -238,10 +238,7 @@ impl State {
                 stored?;
             }
             Order::Moved(part, sealed) => {
-                if self
-                    .part(&part.item.project, part.item.id, part.index)
-                    .is_some()
-                {
+                if self.touch_part(step, part) {
                     step.put_text(&part.item.tenant, part.text(), sealed);
                 }
                 self.note_written(step, part);
@@ -287,7 +284,14 @@ impl State {
 
     /// Follows every text of a part that comes through the log.
     pub(super) fn note_arrived(&mut self, step: &mut Step, part: &Part) {
-        if !self.spaces().is_empty() && part.index > 0 && self.belongs_in_store(&part.item) {
+        if self.spaces().is_empty()
+            || part.index == 0
+            || !matches!(part.item.kind, Kind::File { .. })
+        {
+            return;
+        }
+        self.touch_part(step, part);
+        if self.belongs_in_store(&part.item) {
             self.add_task(step, Task::moving(part));
         }
     }
@@ -297,6 +301,20 @@ impl State {
         if !self.spaces().is_empty() && matches!(item.kind, Kind::File { .. }) {
             self.add_task(step, Task::Delete(Folder::of(item)));
         }
+    }
+
+    /// Changes the row of a part whose text is replaced, or incremental backups would keep the old pointer.
+    /// Returns whether there is such a part.
+    fn touch_part(&mut self, step: &mut Step, part: &Part) -> bool {
+        let Some(mut stored) = self.part(&part.item.project, part.item.id, part.index) else {
+            return false;
+        };
+        // The expiry of an unfinished item is indexed by these times.
+        if self.item(&part.item.project, part.item.id).is_some() {
+            stored.at_ms = step.at.ms().max(stored.at_ms + 1);
+            self.bulk.save(step, &stored);
+        }
+        true
     }
 
     /// The item may have been dropped while its object was being written.

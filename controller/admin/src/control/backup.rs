@@ -18,7 +18,6 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
 use izar_admin_types::storage::{Kept, Names};
-use izar_common::id::Hash;
 use izar_consensus::backup::contents::Tenants;
 use izar_consensus::backup::coverage::Sent;
 use izar_consensus::backup::take::{self, Chaining, Taking};
@@ -90,19 +89,15 @@ pub async fn backup(
     } else {
         taking
     };
+    // Keeps the files of models that are removed while the backup runs.
     let (files, hold) = (parts.store.clone(), parts.store.hold().await);
-    let path = move |hash: &Hash| {
-        // Keeps the files of models that are removed while the backup runs.
-        let _ = &hold;
-        files.path(hash)
-    };
     let done = move |header, sent| {
         let mut recent = control.sent_backups.lock().expect(NO_PANIC);
         recent.push_front((header, sent));
         recent.truncate(RECENT);
-        drop(place);
+        drop((place, hold));
     };
-    Ok(streamed(taking.start(path, done)))
+    Ok(streamed(taking.start(files, done)))
 }
 
 /// `GET /v1/backup/sent/{nonce}`: what the backup with this nonce in its header lacks. The client has no

@@ -7,6 +7,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
+use izar_common::blob;
 use izar_common::id::{ClusterId, Hash, NodeId, SiteId, TenantId};
 use izar_common::seal::MasterKey;
 use izar_state::store::{Cut, Held, Sealed, Segment, Snapshot};
@@ -122,6 +123,13 @@ impl Contents {
     /// returns their paths.
     pub fn with_files(mut self, weights: bool, place: impl Fn(&Hash) -> PathBuf) -> Self {
         self.files = ModelFiles::find(&self.state, weights, place);
+        self
+    }
+
+    /// Like `with_files`, for a running member, whose weights may be in the object store.
+    pub fn with_files_of(mut self, weights: bool, store: &blob::Store) -> Self {
+        self = self.with_files(weights, |hash| store.path(hash));
+        self.files.add_remote(&self.state, store);
         self
     }
 

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::Context;
-use izar_common::blob::Hasher;
+use izar_common::blob::{Hasher, Store};
 use izar_common::id::Hash;
+use izar_common::read_at::Sequential;
 use izar_state::State;
 
 use super::groups::Groups;
@@ -20,10 +22,32 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The files that this controller has, by hash.
 #[derive(Debug, Default)]
 pub struct ModelFiles {
-    paths: BTreeMap<Hash, PathBuf>,
+    sources: BTreeMap<Hash, Source>,
     pub has_weights: bool,
     /// How many were found to be damaged in advance.
     pub damaged: u64,
+}
+
+#[derive(Debug)]
+enum Source {
+    Disk(PathBuf),
+    ObjectStore(Store),
+}
+
+impl Source {
+    fn open(&self, hash: &Hash) -> io::Result<Sequential> {
+        match self {
+            Self::Disk(path) => Sequential::new(Arc::new(File::open(path)?), 0),
+            Self::ObjectStore(store) => Sequential::new(store.reader(hash)?, 0),
+        }
+    }
+
+    fn shown(&self, hash: &Hash) -> String {
+        match self {
+            Self::Disk(path) => path.display().to_string(),
+            Self::ObjectStore(_) => format!("{hash} in the object store"),
+        }
+    }
 }
 
 impl ModelFiles {
@@ -50,8 +74,10 @@ impl ModelFiles {
                 continue;
             }
             total_bytes += bytes;
-            if total_bytes > EARLY_BYTES || matches!(is_intact(&path, &hash, || Ok(())), Ok(true)) {
-                found.paths.insert(hash, path);
+            let source = Source::Disk(path);
+            if total_bytes > EARLY_BYTES || matches!(is_intact(&source, &hash, || Ok(())), Ok(true))
+            {
+                found.sources.insert(hash, source);
             } else {
                 found.damaged += 1;
             }
@@ -59,21 +85,30 @@ impl ModelFiles {
         found
     }
 
+    /// Adds the weights that are in the object store, if weights are wanted.
+    pub fn add_remote(&mut self, state: &State, store: &Store) {
+        let files = state.manifests().flat_map(|(_, manifest)| &manifest.files);
+        for file in files.filter(|file| self.has_weights && store.is_remote(&file.hash)) {
+            self.sources
+                .insert(file.hash, Source::ObjectStore(store.clone()));
+        }
+    }
+
     /// Returns the files that the backup has now.
     pub fn write(&self, groups: &mut Groups<'_, impl Write>) -> anyhow::Result<BTreeSet<Hash>> {
         let mut written = BTreeSet::new();
-        for (hash, path) in &self.paths {
+        for (hash, source) in &self.sources {
             if !groups.inherit(hash, 0)? {
-                if !is_intact(path, hash, || groups.writer.keep_alive())? {
+                if !is_intact(source, hash, || groups.writer.keep_alive())? {
                     groups.writer.damaged_file();
                     continue;
                 }
                 let copied = groups.group(hash, |writer| {
-                    let file = File::open(path)?;
-                    writer.file(hash, file.metadata()?.len(), file)?;
+                    let file = source.open(hash)?;
+                    writer.file(hash, file.length, file)?;
                     Ok(true)
                 });
-                copied.with_context(|| format!("read the model file {}", path.display()))?;
+                copied.with_context(|| format!("read the model file {}", source.shown(hash)))?;
             }
             written.insert(*hash);
         }
@@ -83,13 +118,13 @@ impl ModelFiles {
 
 /// Reads a whole file. Only `keep_alive` can fail this; an unreadable file is a damaged one.
 fn is_intact(
-    path: &Path,
+    source: &Source,
     hash: &Hash,
     mut keep_alive: impl FnMut() -> io::Result<()>,
 ) -> io::Result<bool> {
     let mut hasher = Hasher::default();
     let mut piece = vec![0; PIECE_BYTES];
-    if let Ok(mut file) = File::open(path) {
+    if let Ok(mut file) = source.open(hash) {
         while let Ok(bytes @ 1..) = file.read(&mut piece) {
             hasher.update(&piece[..bytes]);
             keep_alive()?;
@@ -97,7 +132,7 @@ fn is_intact(
     }
     let is_intact = hasher.finish() == *hash;
     if !is_intact {
-        log::warn!(path:% = path.display(); "left a damaged model file out of the backup");
+        log::warn!(path = source.shown(hash); "left a damaged model file out of the backup");
     }
     Ok(is_intact)
 }

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use izar_common::blob;
 use izar_common::clock::wall_ms;
-use izar_common::id::{ClusterId, Hash};
+use izar_common::id::ClusterId;
 use izar_common::seal::MasterKey;
 use izar_common::wire::level;
 use izar_state::store::{Cut, Reader, Snapshot};
@@ -110,24 +111,20 @@ impl Taking {
     }
 
     /// Starts the thread. A backup is complete only if it ends with an empty piece. `done` is
-    /// called before that, or dropped after an error; `place` returns the path of a model file.
+    /// called before that, or dropped after an error.
     pub fn start(
         self,
-        place: impl Fn(&Hash) -> PathBuf + Send + 'static,
+        files: blob::Store,
         done: impl FnOnce(Header, Sent) + Send + 'static,
     ) -> mpsc::Receiver<io::Result<Bytes>> {
         give(move |out| {
-            let (header, sent) = self.write(place, out)?;
+            let (header, sent) = self.write(&files, out)?;
             done(header, sent);
             Ok(())
         })
     }
 
-    fn write(
-        self,
-        place: impl Fn(&Hash) -> PathBuf,
-        out: &mut Giving,
-    ) -> anyhow::Result<(Header, Sent)> {
+    fn write(self, files: &blob::Store, out: &mut Giving) -> anyhow::Result<(Header, Sent)> {
         let Self {
             maker,
             key,
@@ -141,7 +138,7 @@ impl Taking {
         } = self;
         let contents = Contents::of_snapshot(cut, snapshot)?
             .with_texts(texts, tenants)
-            .with_files(models, place);
+            .with_files_of(models, files);
         let contents = if trail_listed {
             contents.with_trail_listed()
         } else {

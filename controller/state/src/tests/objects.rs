@@ -145,3 +145,18 @@ fn a_model_file_that_comes_back_is_not_completed_by_the_move_of_the_dropped_one(
         [Task::Delete(first.folder())]
     );
 }
+
+#[test]
+fn a_replaced_pointer_changes_its_row_for_incremental_backups() {
+    let mut state = uploading();
+    order(&mut state, Order::Put(file(1), vec![2]));
+    let (project, id) = file(1).item.name();
+    for command in [
+        Command::Items(Items::Import(file(1), vec![3])),
+        Command::Objects(Order::Moved(file(1), vec![4])),
+    ] {
+        let before = state.part(&project, id, 1).unwrap();
+        assert_eq!(apply(&mut state, vec![command]).texts.len(), 1);
+        assert_ne!(state.part(&project, id, 1).unwrap(), before);
+    }
+}
