@@ -1,4 +1,4 @@
-//! A controller's part of the background scrub (`common/scrub`): texts and the audit trail.
+//! A controller's part of the background scrub (`common/scrub`): texts, rows and the audit trail.
 //!
 //! It only reads. A failed read starts the same mending as one for a request.
 
@@ -18,6 +18,8 @@ use crate::{mend, texts};
 
 /// Texts that are read between two pauses.
 const TEXTS_AT_ONCE: usize = 64;
+/// The same for rows and their index entries.
+const ROWS_AT_ONCE: usize = 2000;
 
 /// `GET /v1/damage`: what is damaged or missing on a node now.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -35,6 +37,7 @@ pub async fn pass(raft: Raft, settings: Settings) -> Vec<String> {
     let mut errors = settings.pass(raft.on_disk().sealed()).await;
     let results = [
         read_texts(&raft, settings).await,
+        read_rows(&raft, settings).await,
         read_trail(raft.on_disk()).await,
     ];
     errors.extend(
@@ -90,6 +93,20 @@ async fn read_texts(raft: &Raft, settings: Settings) -> anyhow::Result<()> {
                 Err(error) => result = Err(error),
             }
         }
+        tokio::time::sleep(settings.time_for(bytes)).await;
+    }
+}
+
+/// Checks the rows, most of which no start reads.
+async fn read_rows(raft: &Raft, settings: Settings) -> anyhow::Result<()> {
+    let mut after = Vec::new();
+    loop {
+        let disk = raft.on_disk();
+        let check = move || disk.snapshot()?.check(&after, ROWS_AT_ONCE);
+        let Some((last, bytes)) = spawn_blocking(check).await?? else {
+            return Ok(());
+        };
+        after = last;
         tokio::time::sleep(settings.time_for(bytes)).await;
     }
 }

@@ -363,6 +363,8 @@ impl State {
         if !sealed.is_empty() {
             step.put_text(&item.tenant, part.text(), sealed);
             self.note_arrived(step, part);
+        } else {
+            step.expect_text(&item.tenant, part.text());
         }
         if self.part(&item.project, item.id, part.index).is_none() {
             let part = Part {

@@ -27,6 +27,8 @@ pub struct Text {
 pub enum TextChange {
     Put(Text),
     Erase(TextId),
+    /// Its row came from the other site without it. It counts as missing until it is put.
+    Expect(TenantId, TextId),
 }
 
 impl TextId {
@@ -61,6 +63,12 @@ impl Step {
             .push(TextChange::Put(Text { tenant, id, sealed }));
     }
 
+    pub(super) fn expect_text(&mut self, tenant: &TenantId, id: TextId) {
+        self.applied
+            .texts
+            .push(TextChange::Expect(tenant.clone(), id));
+    }
+
     pub(super) fn erase_text(&mut self, id: TextId) {
         self.applied.texts.push(TextChange::Erase(id));
     }
@@ -79,17 +87,11 @@ impl State {
     }
 
     /// The ids of all texts, sorted.
+    #[cfg(test)]
     pub fn text_ids(&self) -> Vec<TextId> {
         let mut ids: Vec<_> = self.texts().map(|(_, id)| id).collect();
         ids.sort_unstable();
         ids
-    }
-
-    /// The ids of all texts with their tenants, sorted.
-    pub fn text_owners(&self) -> Vec<(TextId, TenantId)> {
-        let mut all: Vec<_> = self.texts().map(|(tenant, id)| (id, tenant)).collect();
-        all.sort_unstable_by_key(|(id, _)| *id);
-        all
     }
 
     /// Index through which the log must leave no trace on any disk.

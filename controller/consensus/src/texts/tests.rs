@@ -342,6 +342,26 @@ fn the_texts_of_a_file_that_is_gone_at_a_start_are_missing() {
 }
 
 #[test]
+fn a_text_whose_row_came_first_is_missing_until_it_follows() {
+    let mut member = Member::new();
+    member.put(1);
+    for Text { tenant, id, .. } in [text(1), text(2)] {
+        member
+            .writer
+            .as_mut()
+            .unwrap()
+            .apply(TextChange::Expect(tenant, id))
+            .unwrap();
+    }
+    assert_eq!(
+        member.texts().missing_counts(),
+        [(text(2).tenant, 1)].into()
+    );
+    member.put(2);
+    assert!(member.texts().missing_counts().is_empty());
+}
+
+#[test]
 fn a_damaged_index_is_made_again() {
     let (mut member, _) = damaged(|_| ());
     member.writer = None;

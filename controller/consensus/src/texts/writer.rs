@@ -139,6 +139,11 @@ impl Writer {
                 self.texts.unwritten().remove(&id);
                 self.set(id, None)?;
             }
+            TextChange::Expect(tenant, id) => {
+                if self.entry(id)?.is_none() {
+                    self.set(id, Some(Entry::Missing(tenant)))?;
+                }
+            }
         }
         Ok(())
     }

@@ -227,6 +227,8 @@ impl State {
         // A known exchange may lack its text: it came without one, or from a backup.
         if !sealed.is_empty() {
             step.put_text(&exchange.tenant, TextId::exchange(exchange.turn), sealed);
+        } else {
+            step.expect_text(&exchange.tenant, TextId::exchange(exchange.turn));
         }
         if is_new {
             self.remove_background(step, (exchange.project.clone(), exchange.turn));

@@ -186,6 +186,7 @@ impl Twins {
             match change {
                 TextChange::Put(text) => self.texts.insert(text.id),
                 TextChange::Erase(id) => self.texts.remove(&id),
+                TextChange::Expect(..) => false,
             };
         }
         assert!(self.texts.iter().eq(&self.state.text_ids()));

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use izar_common::id::TenantId;
+use izar_common::service;
 use izar_state::Config;
 use izar_state::text::TextId;
 
@@ -126,6 +127,10 @@ impl Writer {
             self.commit_if_large()?;
             if done % LOG_EVERY == 0 {
                 log::info!(folder:% = folder.display(), done, files = unread.len(); "indexing stored texts");
+                service::progress(&format!(
+                    "indexing stored texts: {done} of {} files",
+                    unread.len()
+                ));
             }
         }
         self.may_move.extend(self.segments.keys());

@@ -83,6 +83,7 @@ impl Site {
             match change {
                 TextChange::Put(text) => self.disk.texts.insert(text.id),
                 TextChange::Erase(id) => self.disk.texts.remove(&id),
+                TextChange::Expect(..) => false,
             };
         }
         self.record(&applied.audit);
