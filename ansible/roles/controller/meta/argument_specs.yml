@@ -99,3 +99,5 @@ argument_specs:
   compare: *controller
   majority: *controller
   preflight: *controller
+  join: *controller
+  remove: *controller
