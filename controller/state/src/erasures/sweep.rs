@@ -136,6 +136,8 @@ impl State {
                 count: place.removed,
             };
             self.audit(step, event);
+            // It counts as complete only when all that follows erasures has seen this entry.
+            self.head.last_erasure = step.index;
             self.bulk.delete(step, &Sweep(Tagged(place)));
             step.spend(1);
         }
