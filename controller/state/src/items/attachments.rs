@@ -54,7 +54,7 @@ impl State {
     /// Notes that the exchange or the request of a turn has been added.
     pub(crate) fn claim_attachments(&mut self, project: &ProjectId, turn: TurnId) {
         for item in self.attachments_where(project, turn, |item| !self.is_unclaimed(item)) {
-            if let Some(mut waiting) = self.waiting(project, item.id)
+            if let Some(mut waiting) = self.waiting_item(project, item.id)
                 && waiting.is_unclaimed
             {
                 waiting.is_unclaimed = false;

@@ -136,7 +136,7 @@ impl State {
         })
     }
 
-    pub(super) fn waiting(&self, project: &ProjectId, id: ItemId) -> Option<Waiting> {
+    pub(super) fn waiting_item(&self, project: &ProjectId, id: ItemId) -> Option<Waiting> {
         let value = self.bulk.value(&key(Index::Waiting, project, id))?;
         Some(Waiting::from_value(&value))
     }
@@ -160,7 +160,9 @@ impl State {
         let item = &part.item;
         self.items.touch();
         self.bulk.charge(&item.tenant, part.cost());
-        let mut waiting = self.waiting(&item.project, item.id).unwrap_or_default();
+        let mut waiting = self
+            .waiting_item(&item.project, item.id)
+            .unwrap_or_default();
         waiting.parts += 1;
         waiting.at_ms = waiting.at_ms.max(part.at_ms);
         waiting.is_unclaimed |= self.is_unclaimed(item);
