@@ -337,7 +337,7 @@ impl Command {
                 part.item.kind.level()
             }
             Command::Items(items::Order::Abandon(..) | items::Order::Remove { .. }) => FIRST,
-            Command::Items(items::Order::Tag(_)) => level::SECOND,
+            Command::Items(items::Order::Tag(_)) => izar_common::wire::level::SECOND,
             Command::Administer { effect, .. } => match effect {
                 Effect::Change(command) => command.level(),
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
