@@ -1,7 +1,7 @@
 //! A controller whose state differs from the others' raises an alert, and new data mends it.
 
+use izar_consensus::store::{Opened, Store, Write};
 use izar_state::command::{Command, Origin};
-use izar_state::store::{Opened, Store, Write};
 use izar_tests::nodes::Site;
 use izar_tests::waiting::{SOON, until_true};
 use serde_json::Value;

@@ -152,23 +152,23 @@ fn each_library_has_one_home() {
         ("lettre", &["controller/admin/src/alerts/mail"]),
         ("opentelemetry", &["controller/cluster/src/traces"]),
         ("opentelemetry_sdk", &["controller/cluster/src/traces"]),
-        ("daachorse", &["controller/state/src/filter/terms"]),
+        ("daachorse", &["controller/filter/src/terms"]),
         (
             "hanconv",
             &[
-                "controller/state/src/filter/fold",
+                "controller/filter/src/fold",
                 "controller/search/src/words/fold",
             ],
         ),
         (
             "icu_normalizer",
             &[
-                "controller/state/src/filter/fold",
+                "controller/filter/src/fold",
                 "controller/search/src/words/fold",
                 "controller/documents/src/document/pdf/fonts",
             ],
         ),
-        ("icu_properties", &["controller/state/src/filter/fold"]),
+        ("icu_properties", &["controller/filter/src/fold"]),
         ("cryptoki", &["controller/cluster/src/kms/pkcs11"]),
         (
             "moka",
@@ -251,16 +251,13 @@ fn each_library_has_one_home() {
             &[
                 "controller/consensus/src/migrate/directory",
                 "controller/consensus/src/raft/log",
-                "controller/state/src/bulk/disk",
-                "controller/state/src/store",
+                "controller/tables/src/disk",
+                "controller/disk/src",
             ],
         ),
         (
             "lz4_flex",
-            &[
-                "controller/state/src/store/trail",
-                "controller/state/src/audit",
-            ],
+            &["controller/disk/src/trail", "controller/state/src/audit"],
         ),
         ("raft", &["controller/consensus/src/raft"]),
         ("slog", &["controller/consensus/src/raft"]),

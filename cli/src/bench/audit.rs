@@ -15,10 +15,10 @@ use izar_common::clock::{Hlc, wall_ms};
 use izar_common::id::{Hash, KeyId, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
+use izar_consensus::store::{Reader, Store, Write};
 use izar_state::audit::{Checkpoint, Closing, Event, Frames, Record};
 use izar_state::command::Origin;
 use izar_state::merkle::{self, Tree};
-use izar_state::store::{Reader, Store, Write};
 use izar_state::turns::{Course, Details, Opening, Outcome, Terms};
 use serde_json::{Map, json};
 

@@ -1,7 +1,7 @@
 //! Keeps the state the same on all controllers of a site, and durable: Raft, the sealed texts, backups,
 //! migration, and the return of a member that lost its disk.
 //!
-//! Uses `izar-state`. It knows no agents and no requests.
+//! Uses `izar-state` and `izar-disk`. It knows no agents and no requests.
 #![forbid(unsafe_code)]
 
 pub mod backup;
@@ -13,3 +13,5 @@ pub mod raft;
 pub mod rejoin;
 pub mod scrub;
 pub mod texts;
+
+pub use izar_disk as store;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::scrub::{Report, Settings};
+use izar_disk::{Reader, Segment};
 use izar_state::audit;
-use izar_state::store::{Reader, Segment};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 

@@ -6,9 +6,9 @@ use izar_common::id::{Hash, NodeId, TurnId};
 use izar_common::manifest::{File, Kind, Manifest};
 use izar_common::wire::Tagged;
 
+use crate::Write;
 use crate::command::{Batch, Command, Origin};
 use crate::options::{DeploymentOptions, Options};
-use crate::store::Write;
 use crate::turns::{Opening, Outcome};
 use crate::{Applied, Credential, Deployment, Key, KeyStatus, State, audit};
 

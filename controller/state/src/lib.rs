@@ -1,11 +1,12 @@
 //! The replicated state: `apply(entry) -> (replies, changes, audit records)`, the same on every
 //! member.
 //!
-//! Uses only `izar-common`. Pure, except for `store` and `bulk`: no clock, no randomness, no floating point, no I/O.
+//! Uses `izar-common`, `izar-filter` and `izar-tables`. Pure, except that the last reads from disk:
+//! no clock, no randomness, no floating point, no I/O.
 //! Only Raft's driver calls `apply`.
 //!
 //! What `apply` changes is a **feed of rows**. Folding the feed from its beginning gives the whole
-//! state, so `store` only has to write what the feed says. Each thing that is replicated has one
+//! state, so `izar-disk` only has to write what the feed says. Each thing that is replicated has one
 //! file here, with its type, its row and the commands that change it; `tables` lists them all. Those files
 //! do not import `sites`, `command` or `tables`, which are built on them.
 #![forbid(unsafe_code)]
@@ -25,7 +26,6 @@ pub mod alerts;
 pub mod audit;
 mod audit_orders;
 pub mod background;
-mod bulk;
 pub mod caching;
 pub mod calendar;
 pub mod command;
@@ -35,7 +35,6 @@ mod dedupe;
 pub mod deployments;
 pub mod erasures;
 mod expiry;
-pub mod filter;
 pub mod filters;
 pub mod fixture;
 pub mod gpus;
@@ -66,7 +65,6 @@ mod revoked;
 pub mod rows;
 pub mod safeguards;
 pub mod sites;
-pub mod store;
 mod tables;
 pub mod tenants;
 pub mod text;
@@ -78,13 +76,15 @@ pub use config::Config;
 use dedupe::Origins;
 pub use deployments::{Constraints, Deployment, REPLICA_LIMIT};
 pub use gpus::GpuRecord;
+pub use izar_filter as filter;
+use izar_tables as bulk;
 pub use keys::{Credential, Key, KeyStatus};
 use last_backup::LastBackup;
 use level::Program;
 pub use models::Model;
 pub use plan::{Placement, Plan, Standing};
 use rows::{Head, Replicated, Row};
-pub use tables::{Described, describe};
+pub use tables::{Described, describe, is_bulk, resident_spans};
 pub use tenants::{Project, Tenant};
 use turns::{Turn, Turns};
 
@@ -120,6 +120,15 @@ pub struct Applied {
     pub audit: audit::Frames,
     /// Something happened that the link to the other site, or a client, is waiting for.
     pub wakes_link: bool,
+}
+
+/// The changes of all entries up to `applied` since the last write.
+#[derive(Debug, Default)]
+pub struct Write {
+    pub applied: u64,
+    pub changes: Vec<Change>,
+    /// Audit records.
+    pub audit: audit::Frames,
 }
 
 /// A fingerprint of the state at an index of the log. It is the same on all members that have
@@ -236,6 +245,11 @@ impl State {
         copy.bulk = self.bulk.clone();
         copy.applied = self.applied;
         copy
+    }
+
+    /// The bulk rows and their indexes, for the store.
+    pub fn bulk(&mut self) -> &mut bulk::Bulk {
+        &mut self.bulk
     }
 
     /// Passes over an entry without a batch (each new leader writes one).
@@ -554,6 +568,19 @@ impl Step {
     }
 }
 
+impl<T: Replicated> bulk::Journal<T> for Step {
+    fn saved(&mut self, item: &T) -> (bulk::Key, bytes::Bytes) {
+        let Row { key, value } = Row::of(item);
+        self.change::<T>(key.clone(), Some(value.clone()));
+        (bulk::Key(key), value.into())
+    }
+
+    fn deleted(&mut self, item: &T) -> bulk::Key {
+        self.delete(item);
+        bulk::Key(rows::key(item))
+    }
+}
+
 /// The state for readers. Only the Raft applier writes it, for microseconds at a time; never hold
 /// it over an await.
 #[derive(Debug, Clone)]
@@ -594,3 +621,7 @@ impl Shared {
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+// `izar-disk` shares a file of these tests.
+#[cfg(test)]
+extern crate self as izar_state;

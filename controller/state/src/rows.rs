@@ -16,7 +16,7 @@ use crate::text::TextId;
 use crate::{State, audit, level};
 
 /// Frames of rows have the types from here on, in the order of `tables::KINDS`.
-pub(super) const FIRST_TYPE: u16 = 0x100;
+pub(super) const FIRST_TYPE: u16 = izar_tables::FIRST_TYPE;
 /// Largest row. The plan is the largest; it fits into a log entry, which has the same limit.
 pub(super) const LIMIT: usize = 8 << 20;
 
@@ -73,6 +73,15 @@ impl Row {
     }
 }
 
+impl From<izar_tables::Entry> for Row {
+    fn from(entry: izar_tables::Entry) -> Self {
+        Self {
+            key: entry.key.into(),
+            value: entry.value.into(),
+        }
+    }
+}
+
 /// Returns the key of an item's row.
 pub(super) fn key<T: Replicated>(item: &T) -> Vec<u8> {
     let id = item.id();
@@ -96,7 +105,7 @@ pub(super) fn sorted<'a, T: Replicated + 'a>(
 
 /// Counters and marks of the whole state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub struct Head {
     pub site: SiteId,
     /// How often the cluster was rebuilt after losing its quorum for good; counts from 1.
     pub incarnation: u64,

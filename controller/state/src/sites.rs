@@ -14,7 +14,7 @@ pub mod merge;
 pub(super) mod outbox;
 pub mod rights;
 #[cfg(test)]
-mod simulation;
+mod tests;
 pub(super) mod turns;
 pub(super) mod walk;
 

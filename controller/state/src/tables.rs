@@ -214,10 +214,7 @@ impl State {
                 return Err(Error::NoHead);
             }
             if is_bulk(frame)? {
-                state.bulk.insert(Row {
-                    key: describe(frame)?.key,
-                    value: frame.to_vec(),
-                });
+                state.bulk.set(bulk::Key(describe(frame)?.key), frame);
             } else {
                 state.load(frame)?;
             }
@@ -228,8 +225,8 @@ impl State {
         Ok(state)
     }
 
-    /// See [`Replicated::load`].
-    pub(crate) fn load(&mut self, frame: &[u8]) -> Result<(), Error> {
+    /// Loads a stored row into memory, or indexes it if it is a bulk row.
+    pub fn load(&mut self, frame: &[u8]) -> Result<(), Error> {
         (Kind::find(frame)?.load)(self, frame)
     }
 }

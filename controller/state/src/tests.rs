@@ -13,7 +13,8 @@ mod access;
 mod attachments;
 mod items;
 mod objects;
-mod stored;
+mod sweeps;
+mod workload;
 
 fn check(state: &mut State, command: Command, expected: Result<(), Rejection>) {
     let reply = expected.map_or_else(Reply::Rejected, |()| Reply::Done);

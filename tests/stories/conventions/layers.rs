@@ -11,7 +11,7 @@ const CRATE_LINES: usize = 15_000;
 
 /// A crate may use those before it in its own list, and those of `COMMON`.
 const COMMON: &str = "common vision formats sizing text";
-const CONTROLLER: &str = "state scheduler consensus hub s3 cluster documents inference services gateway admin-types admin config api controller";
+const CONTROLLER: &str = "filter tables state disk scheduler consensus hub s3 cluster documents inference services gateway admin-types admin config api controller";
 const AGENT: &str = "cpu kernels models engine external agent";
 
 #[test]

@@ -14,11 +14,11 @@ use izar_cluster::audit::texts::Texts;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, HoldId, TenantId, TurnId};
 use izar_consensus::backup::take;
+use izar_consensus::store::Reader;
 use izar_state::audit::{Event, LegalHold, Order, Position, Record};
 use izar_state::calendar;
 use izar_state::command::{Command, Effect};
 use izar_state::keys;
-use izar_state::store::Reader;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

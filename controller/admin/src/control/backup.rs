@@ -22,9 +22,9 @@ use izar_consensus::backup::contents::Tenants;
 use izar_consensus::backup::coverage::Sent;
 use izar_consensus::backup::take::{self, Chaining, Taking};
 use izar_consensus::backup::{Header, segment};
+use izar_consensus::store::Sealed;
 use izar_state::command::Command;
 use izar_state::last_backup::{LastBackup, PLACE_BYTES};
-use izar_state::store::Sealed;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 

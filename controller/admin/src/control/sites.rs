@@ -11,10 +11,10 @@ use izar_cluster::sites::LONGEST_DRILL_S;
 use izar_cluster::sites::protocol::Question;
 use izar_cluster::sites::report::Comparison;
 use izar_common::id::SiteId;
+use izar_consensus::store::Reader;
 use izar_state::audit::{self, Event};
 use izar_state::command::{Command, Rejection};
 use izar_state::sites::{Fault, Order, Refusal, Replication};
-use izar_state::store::Reader;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -15,10 +15,10 @@ use izar_common::blob::Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, Signature};
+use izar_consensus::store::{Reader, Segment};
 use izar_state::audit::{self, Event, Frames, Heading, Position, Progress};
 use izar_state::merkle;
 use izar_state::sites::Life;
-use izar_state::store::{Reader, Segment};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -13,7 +13,7 @@ use izar_common::id::{NodeId, Role};
 use izar_common::manifest::File;
 use izar_common::quic::{Endpoint, Profile};
 use izar_consensus::raft::Raft;
-use izar_state::store::{Reader, Sealed};
+use izar_consensus::store::{Reader, Sealed};
 
 /// Pauses before the others are asked again for segments that none of them had: the shortest and
 /// the longest; they double.

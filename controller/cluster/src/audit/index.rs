@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use izar_common::wire::{self, Wire};
+use izar_consensus::store::{Reader, Sealed, Segment};
 use izar_state::audit;
-use izar_state::store::{Reader, Sealed, Segment};
 use serde::{Deserialize, Serialize};
 
 use super::brief::Brief;

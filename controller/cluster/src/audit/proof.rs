@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use anyhow::{Context, ensure};
 use izar_common::id::Hash;
 use izar_common::seal::audit::{AuditKey, Signature};
+use izar_consensus::store::Reader;
 use izar_state::audit::{Checkpoint, Event, Heading, Record};
 use izar_state::merkle;
-use izar_state::store::Reader;
 use serde::{Deserialize, Serialize};
 
 use super::index::Indexes;

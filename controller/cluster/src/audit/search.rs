@@ -6,9 +6,9 @@ use std::str::FromStr;
 
 use anyhow::Context;
 use izar_common::id::TurnId;
+use izar_consensus::store::Reader;
 use izar_state::audit::{self, Event, Frame, Position, Record};
 use izar_state::filter::Hit;
-use izar_state::store::Reader;
 use izar_state::turns::Outcome;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -7,11 +7,11 @@ use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
+use izar_consensus::store::{Opened, Store, Write};
 use izar_state::State;
 use izar_state::audit::{self, Call, Checkpoint, Event, Frames, Order, Position, Record};
 use izar_state::command::{Batch, Command, Origin};
 use izar_state::fixture::name;
-use izar_state::store::{Opened, Store, Write};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

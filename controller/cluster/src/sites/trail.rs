@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use izar_consensus::raft::Raft;
 use izar_consensus::raft::tail::Records;
+use izar_consensus::store::{Reader, Segment};
 use izar_state::audit;
-use izar_state::store::{Reader, Segment};
 
 /// How long a segment may be unreadable before it is skipped. A new member needs time to fetch old
 /// segments, but one that is lost must not stop replication for good.

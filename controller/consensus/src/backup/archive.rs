@@ -27,7 +27,7 @@ use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
 use izar_common::seal::stream::{Opening, Sealing};
 use izar_common::wire::{self, Wire};
-use izar_state::store::Sealed;
+use izar_disk::Sealed;
 use izar_state::text::{Text, TextId};
 use serde::{Deserialize, Serialize};
 

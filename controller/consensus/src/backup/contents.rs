@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::id::{ClusterId, Hash, NodeId, SiteId, TenantId};
 use izar_common::seal::MasterKey;
-use izar_state::store::{Cut, Held, Sealed, Segment, Snapshot};
+use izar_disk::{Cut, Held, Sealed, Segment, Snapshot};
 use izar_state::{State, audit};
 
 use super::archive::{Summary, Writer};

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::seal::MasterKey;
-use izar_state::store::SEGMENT_LIMIT;
+use izar_disk::SEGMENT_LIMIT;
 
 use crate::backup::Header;
 use crate::backup::archive::{Item, Summary};

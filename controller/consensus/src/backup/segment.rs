@@ -13,8 +13,8 @@ use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::id::{ClusterId, SiteId};
 use izar_common::seal::MasterKey;
+use izar_disk::Sealed;
 use izar_state::State;
-use izar_state::store::Sealed;
 
 use super::Header;
 

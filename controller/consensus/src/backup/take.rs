@@ -12,7 +12,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::ClusterId;
 use izar_common::seal::MasterKey;
 use izar_common::wire::level;
-use izar_state::store::{Cut, Reader, Snapshot};
+use izar_disk::{Cut, Reader, Snapshot};
 use tokio::sync::mpsc;
 
 use super::archive::Summary;

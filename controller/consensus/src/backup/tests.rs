@@ -10,11 +10,11 @@ use std::time::Duration;
 use izar_common::clock::Hlc;
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
+use izar_disk::{Opened, Segment, Store, Write};
 use izar_state::State;
 use izar_state::audit::{Frames, Record};
 use izar_state::fixture::{registered, two_turns};
 use izar_state::level::Program;
-use izar_state::store::{Opened, Segment, Store, Write};
 
 use super::chain::{Beside, Chain};
 use super::contents::{Contents, Maker};

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::seal::MasterKey;
+use izar_disk::audit_segment;
 use izar_state::State;
-use izar_state::store::audit_segment;
 use tempfile::NamedTempFile;
 
 use super::directory::{AUDIT, BLOBS, Extent, LOG, Member, sync};

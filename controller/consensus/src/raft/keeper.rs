@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
 use izar_common::vitals::Vital;
-use izar_state::store::{Store, Write};
+use izar_disk::{Store, Write};
 use izar_state::text::TextChange;
 use izar_state::{Config, Shared};
 use tokio::sync::watch;
@@ -146,7 +146,7 @@ impl Keeper {
     fn flush_state(&mut self, last: &Lot) {
         let applied = self.store.pending_applied().expect("a lot was just put");
         match self.store.flush().and_then(|()| self.store.snapshot()) {
-            Ok(durable) => self.state.write(|state| state.advance(&durable)),
+            Ok(durable) => self.state.write(|state| durable.advance(state)),
             Err(error) => fatal("make the state durable", &error),
         }
         self.fingerprints

@@ -18,7 +18,7 @@ use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use izar_common::wire::peer::RaftEntry;
 use izar_common::wire::{self, Wire};
-use izar_state::store::database;
+use izar_disk::database;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};

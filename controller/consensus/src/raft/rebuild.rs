@@ -12,9 +12,9 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use izar_common::id::{Hash, NodeId};
+use izar_disk::{self as store, Segment, Segments, Store};
 use izar_state::State;
 use izar_state::rebirth::Rebirth;
-use izar_state::store::{self, Segment, Segments, Store};
 
 use super::applier::batch_of;
 use super::log::{self, Position, Promise};

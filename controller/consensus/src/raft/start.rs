@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 use anyhow::{bail, ensure};
 use izar_common::clock::Clock;
 use izar_common::quic::Endpoint;
+use izar_disk::{Reader, Store};
 use izar_state::Config;
 use izar_state::command::{Command, Origin};
-use izar_state::store::{Reader, Store};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -36,7 +36,7 @@ use crate::texts::{self, Texts};
 pub struct Found {
     roster: Roster,
     log: log::Opened,
-    state: izar_state::store::Opened,
+    state: izar_disk::Opened,
     texts: texts::Writer,
 }
 
@@ -128,7 +128,7 @@ pub fn run(
         log,
         texts,
         state:
-            izar_state::store::Opened {
+            izar_disk::Opened {
                 store,
                 state,
                 voters,

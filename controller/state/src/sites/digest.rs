@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use super::Refusal;
 use super::feed::{Feed, Name};
 use crate::audit::Event;
-pub use crate::bulk::sums::Bucket;
 use crate::bulk::sums::Class;
 use crate::erasures::Erasure;
 use crate::usage::Day;
 use crate::{Shared, State, Step};
+pub use izar_tables::sums::Bucket;
 
 /// A feed with more names than this leaves hardly any bucket to compare, so they are not read.
 const QUEUED_LIMIT: usize = 50_000;
@@ -31,14 +31,14 @@ pub struct Horizon {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest(BTreeMap<Bucket, Option<u64>>);
 
-impl Bucket {
+impl Name {
     /// Nonces have no bucket: they expire before a repair could help.
-    pub(super) fn of(name: &Name) -> Option<Self> {
-        Some(match name {
-            Name::Decision(_) | Name::Loss(..) => Class::Decisions.bucket_by_name(name),
+    pub(super) fn bucket(&self) -> Option<Bucket> {
+        Some(match self {
+            Name::Decision(_) | Name::Loss(..) => Class::Decisions.bucket_by_name(self),
             Name::Erasure(name) => Erasure::bucket(name),
-            Name::Rights(_) => Class::Rights.bucket_by_name(name),
-            Name::Tally(..) => Class::Tallies.bucket_by_name(name),
+            Name::Rights(_) => Class::Rights.bucket_by_name(self),
+            Name::Tally(..) => Class::Tallies.bucket_by_name(self),
             // Ids are random. A whole conversation is in one bucket, so that parents are sent first.
             Name::Exchange(_, context, _) => Class::Contexts.bucket(context.0.seed()),
             Name::Part(_, item, _) => Class::Items.bucket(item.0.seed()),
@@ -86,7 +86,7 @@ impl Digest {
     }
 
     fn add_row(&mut self, name: Name, row: &impl wire::Wire) {
-        if let Some(bucket) = Bucket::of(&name) {
+        if let Some(bucket) = name.bucket() {
             self.toggle((bucket, blob::hash(&wire::to_bytes(row)).short()));
         }
     }
@@ -127,10 +127,7 @@ impl State {
             if self.is_filling(feed) || self.unacknowledged_count(feed) > QUEUED_LIMIT {
                 digest.unsettle(feed.classes().iter().flat_map(|class| class.buckets()));
             } else {
-                digest.unsettle(
-                    self.unacknowledged(feed)
-                        .filter_map(|name| Bucket::of(&name)),
-                );
+                digest.unsettle(self.unacknowledged(feed).filter_map(|name| name.bucket()));
             }
         }
         if self.has_pending_erasures() {
@@ -167,8 +164,10 @@ impl State {
         buckets: &BTreeSet<Bucket>,
     ) -> Result<(), Refusal> {
         self.partner_mut()?.repairs += 1;
-        let differs =
-            |name: &Name| Bucket::of(name).is_some_and(|bucket| buckets.contains(&bucket));
+        let differs = |name: &Name| {
+            name.bucket()
+                .is_some_and(|bucket| buckets.contains(&bucket))
+        };
         if self.level() < wire::level::SECOND {
             self.shared_names()
                 .filter(differs)

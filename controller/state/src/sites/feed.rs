@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bugs::Bug;
 use super::merge::SharedRow;
-use super::outbox::Queued;
+use super::outbox::{self, Queued};
 use super::{Lives, PATIENCE_MS, Refusal};
 use crate::audit::Event;
 use crate::contexts::{ContextName, Exchange, head_branch_first};
@@ -259,7 +259,7 @@ impl State {
         moves.dedup();
         for change in moves {
             match change {
-                Move::Out(name) => self.bulk.dequeue(step, &name),
+                Move::Out(name) => outbox::dequeue(&mut self.bulk, step, &name),
                 Move::ToEnd(name) => {
                     let progress = &mut partner.feeds[name.feed() as usize];
                     progress.head += 1;
@@ -268,7 +268,7 @@ impl State {
                         name,
                         position: progress.head,
                     };
-                    self.bulk.enqueue(step, &queued);
+                    outbox::enqueue(&mut self.bulk, step, &queued);
                 }
             }
         }
@@ -299,7 +299,7 @@ impl State {
             Move::ToEnd(Name::Exchange(project, id, _)) => !rest.contains(&(project.clone(), *id)),
             _ => true,
         });
-        let mut room = BACKFILL.saturating_sub(self.bulk.queue_length(Feed::Traffic));
+        let mut room = BACKFILL.saturating_sub(outbox::queue_length(&self.bulk, Feed::Traffic));
         if self.level() >= level::SECOND {
             room = room.min(PAGE);
         }
@@ -345,7 +345,7 @@ impl State {
             return Ok(());
         }
         for feed in Feed::ALL {
-            self.bulk.dequeue_range(step, feed, 0, u64::MAX);
+            outbox::dequeue_range(&mut self.bulk, step, feed, 0, u64::MAX);
         }
         step.moves = Some(self.names_but_exchanges().map(Move::ToEnd).collect());
         Ok(())
@@ -384,8 +384,7 @@ impl State {
             self.audit(step, Event::PartnerCaughtUp);
             self.end_loss(step);
         }
-        self.bulk
-            .dequeue_range(step, receipt.feed, before, receipt.through);
+        outbox::dequeue_range(&mut self.bulk, step, receipt.feed, before, receipt.through);
         self.continue_walk(step, receipt.feed);
         if Bug::TombstoneDropped.is_planted() {
             let tombstones = self

@@ -23,7 +23,7 @@ impl State {
 
     /// How many they are. All that have yet to enter the feed after a pairing count as one.
     pub fn unacknowledged_count(&self, feed: Feed) -> usize {
-        self.bulk.queue_length(feed) + usize::from(self.is_filling(feed))
+        queue_length(&self.bulk, feed) + usize::from(self.is_filling(feed))
     }
 
     /// How many of them are erasures.
@@ -63,46 +63,50 @@ impl State {
     }
 }
 
-impl Bulk {
-    pub(super) fn queue_length(&self, feed: Feed) -> usize {
-        (self.count(&counter(feed, false)) + self.count(&counter(feed, true))) as usize
-    }
+pub(super) fn queue_length(bulk: &Bulk, feed: Feed) -> usize {
+    (bulk.count(&counter(feed, false)) + bulk.count(&counter(feed, true))) as usize
+}
 
-    /// Gives a name its new position.
-    pub(super) fn enqueue(&mut self, step: &mut Step, queued: &Queued) {
-        if let Some(old) = self.get(&key(&queued.name)) {
-            self.index_queued(&old, -1);
-        }
-        self.save(step, queued);
-        self.index_queued(queued, 1);
+/// Gives a name its new position.
+pub(super) fn enqueue(bulk: &mut Bulk, step: &mut Step, queued: &Queued) {
+    if let Some(old) = bulk.get(&key(&queued.name)) {
+        index_queued(bulk, &old, -1);
     }
+    bulk.save(step, queued);
+    index_queued(bulk, queued, 1);
+}
 
-    pub(super) fn dequeue(&mut self, step: &mut Step, name: &Name) {
-        if let Some(queued) = self.get::<Queued>(&key(name)) {
-            self.delete(step, &queued);
-            self.index_queued(&queued, -1);
-        }
+pub(super) fn dequeue(bulk: &mut Bulk, step: &mut Step, name: &Name) {
+    if let Some(queued) = bulk.get::<Queued>(&key(name)) {
+        bulk.delete(step, &queued);
+        index_queued(bulk, &queued, -1);
     }
+}
 
-    /// Removes the names whose positions are above `after`, up to `through`.
-    pub(super) fn dequeue_range(&mut self, step: &mut Step, feed: Feed, after: u64, through: u64) {
-        let at = |position| positions(feed).number(position);
-        let span = positions(feed).all().after(at(after)).through(at(through));
-        for queued in self.rows(span).collect::<Vec<Queued>>() {
-            self.delete(step, &queued);
-            self.index_queued(&queued, -1);
-        }
+/// Removes the names whose positions are above `after`, up to `through`.
+pub(super) fn dequeue_range(
+    bulk: &mut Bulk,
+    step: &mut Step,
+    feed: Feed,
+    after: u64,
+    through: u64,
+) {
+    let at = |position| positions(feed).number(position);
+    let span = positions(feed).all().after(at(after)).through(at(through));
+    for queued in bulk.rows(span).collect::<Vec<Queued>>() {
+        bulk.delete(step, &queued);
+        index_queued(bulk, &queued, -1);
     }
+}
 
-    fn index_queued(&mut self, queued: &Queued, sign: i64) {
-        let feed = queued.name.feed();
-        let is_reported = matches!(queued.name, Name::Erasure(_) | Name::Text(..));
-        self.add(counter(feed, is_reported), sign);
-        let key = positions(feed).number(queued.position);
-        match sign > 0 {
-            true => self.set(key, &wire::to_bytes(queued)),
-            false => self.unset(key),
-        }
+fn index_queued(bulk: &mut Bulk, queued: &Queued, sign: i64) {
+    let feed = queued.name.feed();
+    let is_reported = matches!(queued.name, Name::Erasure(_) | Name::Text(..));
+    bulk.add(counter(feed, is_reported), sign);
+    let key = positions(feed).number(queued.position);
+    match sign > 0 {
+        true => bulk.set(key, &wire::to_bytes(queued)),
+        false => bulk.unset(key),
     }
 }
 
@@ -133,7 +137,7 @@ impl Replicated for Queued {
     }
 
     fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.bulk.index_queued(&self, 1);
+        index_queued(&mut state.bulk, &self, 1);
         Ok(())
     }
 }

@@ -85,7 +85,9 @@ impl State {
 
     fn send_page(&mut self, step: &mut Step, place: Place) {
         let is_wanted = |name: &Name| match &place.buckets {
-            Some(buckets) => Bucket::of(name).is_some_and(|bucket| buckets.contains(&bucket)),
+            Some(buckets) => name
+                .bucket()
+                .is_some_and(|bucket| buckets.contains(&bucket)),
             None => true,
         };
         let mut read = 0;

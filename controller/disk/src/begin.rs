@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::id::Hash;
+use izar_state::State;
+use izar_state::rows::Row;
 use redb::{Database, ReadableDatabase, ReadableTable};
 
 use super::trail::{seal, segment_path};
 use super::{DATABASE_CACHE_BYTES, Head, ROWS, SEALED_DIR, Sealed, fill};
-use crate::State;
-use crate::rows::Row;
 
 /// Bytes of rows in one transaction of an import.
 const BATCH_BYTES: usize = 4 << 20;
@@ -164,9 +164,9 @@ pub fn audit_segment(audit: &Path, number: u64) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit;
-    use crate::fixture::two_turns;
-    use crate::store::Store;
+    use crate::Store;
+    use izar_state::audit;
+    use izar_state::fixture::two_turns;
 
     #[test]
     fn a_store_created_from_a_state_opens_with_that_state() {

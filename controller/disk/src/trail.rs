@@ -16,10 +16,9 @@ use anyhow::{Context, bail, ensure};
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_common::wire::Wire;
+use izar_state::audit::{self, Frames, Place};
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use serde::{Deserialize, Serialize};
-
-use crate::audit::{self, Frames, Place};
 
 /// Length at which a segment is sealed, short enough that sealing delays nothing, and the age of
 /// its first record at which it is sealed. Records are therefore kept up to a week longer than

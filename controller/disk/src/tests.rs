@@ -5,13 +5,15 @@ use std::path::PathBuf;
 
 use izar_common::clock::Hlc;
 use izar_common::id::KeyId;
+use izar_state::audit::{self, Event, Record};
+use izar_state::fixture::{opened, two_turns};
 
 use super::trail::segment_path;
 use super::*;
-use crate::audit::{self, Event, Record};
-use crate::fixture::{opened, two_turns};
 
 const DAY_MS: u64 = 86_400_000;
+
+mod bulk;
 
 struct Place(tempfile::TempDir);
 

@@ -6,7 +6,6 @@ use izar_common::id::ItemId;
 use serde::{Deserialize, Serialize};
 
 use super::{Bulk, Index};
-use crate::rows;
 
 /// Buckets for each class of rows.
 const BUCKETS: u16 = 4096;
@@ -35,7 +34,8 @@ impl Class {
     }
 
     pub fn bucket_by_name(self, name: &impl Serialize) -> Bucket {
-        self.bucket(blob::hash(&rows::json_id(name)).short())
+        let json = serde_json::to_vec(name).expect("names and numbers are JSON");
+        self.bucket(blob::hash(&json).short())
     }
 
     pub fn buckets(self) -> impl Iterator<Item = Bucket> {

@@ -3,8 +3,9 @@
 use std::str::FromStr;
 
 use bytes::Bytes;
+use izar_common::wire::Wire;
 
-use crate::rows::{FIRST_TYPE, Replicated};
+use crate::FIRST_TYPE;
 
 /// The first byte of a row's key is below this, and that of an index entry is above it.
 const DIVIDE: u8 = 0x7f;
@@ -110,7 +111,7 @@ impl Key {
         Self(bytes)
     }
 
-    pub fn row<T: Replicated>() -> Self {
+    pub fn row<T: Wire>() -> Self {
         Self::new((T::TYPE - FIRST_TYPE) as u8)
     }
 

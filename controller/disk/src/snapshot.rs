@@ -7,19 +7,19 @@ use std::sync::Arc;
 use anyhow::{Context, Result, anyhow};
 use izar_common::id::{SiteId, TenantId};
 use izar_common::wire;
+use izar_state::background::Background;
+use izar_state::contexts::Exchange;
+use izar_state::items::Part;
+use izar_state::rows::{self, Row};
+use izar_state::text::TextId;
+use izar_state::{Digest, State};
+use izar_tables::disk::{Direction, Disk, Source};
+use izar_tables::{Key, Span};
 use redb::{ReadTransaction, ReadableDatabase};
 
 use super::reindex::Stamp;
 use super::sum::Sum;
 use super::{HEAD, Head, META};
-use crate::background::Background;
-use crate::bulk::disk::{Direction, Disk, Source};
-use crate::bulk::{Key, Span};
-use crate::contexts::Exchange;
-use crate::items::Part;
-use crate::rows::{self, Row};
-use crate::text::TextId;
-use crate::{Digest, State, tables};
 
 /// Cheap to take and to clone. It keeps the database open. Its methods block on the disk.
 #[derive(Debug, Clone)]
@@ -94,7 +94,7 @@ impl Snapshot {
         let rows = spans.into_iter().flat_map(|span| self.scan(span));
         rows.map(|row| {
             let Row { key: row, value } = row?;
-            let text = tables::describe(&value)?.text;
+            let text = izar_state::describe(&value)?.text;
             let (tenant, id, _) = text.context("the row names no text")?;
             Ok(NamedText { row, tenant, id })
         })
@@ -126,18 +126,22 @@ impl Snapshot {
 
     /// Like `state`, but without recent turns, usage and nonces, so that it takes little memory.
     pub fn outline(&self) -> Result<State> {
-        self.load(self.head()?.site, tables::outline_spans())
+        self.load(self.head()?.site, izar_state::outline_spans())
+    }
+
+    /// Lets the state of the same store read from this commit, and free the changes that are in it.
+    pub fn advance(&self, state: &mut State) {
+        state.bulk().advance(self.disk.clone(), self.applied);
     }
 
     pub(super) fn state_of(&self, site: SiteId) -> Result<State> {
-        self.load(site, tables::resident_spans())
+        self.load(site, izar_state::resident_spans())
     }
 
     fn load(&self, site: SiteId, spans: impl Iterator<Item = Span>) -> Result<State> {
         self.head()?;
-        let mut state = State::new(site);
-        state.applied = self.applied;
-        state.advance(self);
+        let mut state = State::from_rows(site, self.applied, std::iter::empty::<&[u8]>())?;
+        self.advance(&mut state);
         for row in spans.flat_map(|span| self.scan(span)) {
             state.load(&row?.value)?;
         }
@@ -159,12 +163,5 @@ impl Snapshot {
             true => Ok(()),
             false => Err(anyhow!("rows are missing").context(self.disk.unreadable())),
         }
-    }
-}
-
-impl State {
-    /// Frees the changes that a newer commit of this state's store has made durable.
-    pub fn advance(&mut self, durable: &Snapshot) {
-        self.bulk.advance(durable.disk.clone(), durable.applied);
     }
 }

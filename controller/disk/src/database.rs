@@ -2,7 +2,7 @@
 //!
 //! redb verifies its checksums only on request. Our values have their own, but a damaged page could
 //! hide whole rows, and the texts of hidden rows would be erased. A large state is checked as it is
-//! read instead (`bulk/disk`), so that a start does not take longer with more data.
+//! read instead (`izar-tables`), so that a start does not take longer with more data.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;

@@ -3,6 +3,9 @@
 //! `list` reads a list, `fold` decides which characters count as the same, `terms` searches, and
 //! `screen` applies the verdicts to a text that arrives in pieces. Pure. The filter compares words
 //! and knows nothing about their meaning.
+//!
+//! Uses no other crate of ours.
+#![forbid(unsafe_code)]
 
 mod fold;
 mod list;

@@ -5,20 +5,21 @@
 //! wherever the entry is, so `apply` does not depend on when a member flushes.
 //!
 //! Indexes are local: no digest, backup or peer sees them. They must be a function of the rows,
-//! because any member may build them anew (`store/reindex`). Only `items/stores/changes` has a history.
+//! because any member may build them anew (`izar-disk`). Only `items/stores/changes` has a history.
 //!
 //! Reads do not return errors. No caller could continue without its row, so damage panics, and the
 //! store then refuses to write, which ends the process.
+//!
+//! Uses only `izar-common`.
+#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use izar_common::id::TenantId;
-use izar_common::wire;
+use izar_common::wire::{self, Wire};
 
-use crate::Step;
-use crate::rows::{self, Replicated, Row};
 use disk::Disk;
 pub use key::{Entry, Index, Key, Span, is_derived};
 
@@ -32,6 +33,16 @@ pub const VERSION: u32 = 2;
 
 /// The position of a change whose log entry is still being applied.
 const UNFINISHED: u64 = u64::MAX;
+
+/// Frames of rows have the types from here on. A row's key begins with the distance from it.
+pub const FIRST_TYPE: u16 = 0x100;
+
+/// Encodes changed rows, and passes them on to the store.
+pub trait Journal<T> {
+    /// Returns the row's key and frame.
+    fn saved(&mut self, item: &T) -> (Key, Bytes);
+    fn deleted(&mut self, item: &T) -> Key;
+}
 
 /// The map. A clone copies only the overlay, which the keeper's queue bounds.
 #[derive(Debug, Clone, Default)]
@@ -51,32 +62,22 @@ struct Recent {
 }
 
 impl Bulk {
-    pub fn get<T: Replicated>(&self, key: &Key) -> Option<T> {
+    pub fn get<T: Wire>(&self, key: &Key) -> Option<T> {
         self.value(key).map(|frame| decode(&frame))
     }
 
-    pub fn rows<T: Replicated>(
-        &self,
-        span: Span,
-    ) -> impl DoubleEndedIterator<Item = T> + use<'_, T> {
+    pub fn rows<T: Wire>(&self, span: Span) -> impl DoubleEndedIterator<Item = T> + use<'_, T> {
         self.entries(span).map(|entry| decode(&entry.value))
     }
 
     /// Adds or replaces a row.
-    pub fn save<T: Replicated>(&mut self, step: &mut Step, item: &T) {
-        let row = Row::of(item);
-        self.insert(row.clone());
-        step.change::<T>(row.key, Some(row.value));
+    pub fn save<T>(&mut self, journal: &mut impl Journal<T>, item: &T) {
+        let (key, frame) = journal.saved(item);
+        self.write(key, Some(frame));
     }
 
-    pub fn delete<T: Replicated>(&mut self, step: &mut Step, item: &T) {
-        self.unset(Key(rows::key(item)));
-        step.delete(item);
-    }
-
-    /// Adds a row to a state that is being loaded.
-    pub fn insert(&mut self, row: Row) {
-        self.write(Key(row.key), Some(row.value.into()));
+    pub fn delete<T>(&mut self, journal: &mut impl Journal<T>, item: &T) {
+        self.unset(journal.deleted(item));
     }
 
     pub fn value(&self, key: &Key) -> Option<Bytes> {
@@ -164,16 +165,7 @@ impl Bulk {
     }
 }
 
-impl From<Entry> for Row {
-    fn from(entry: Entry) -> Self {
-        Self {
-            key: entry.key.into(),
-            value: entry.value.into(),
-        }
-    }
-}
-
 /// Decodes a frame that was encoded in this process, or checked when it was read.
-pub fn decode<T: Replicated>(frame: &[u8]) -> T {
+pub fn decode<T: Wire>(frame: &[u8]) -> T {
     wire::decode(frame).expect("the row was checked").0
 }

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use izar_common::{blob, wire};
+use izar_state::audit::{Position, Progress};
+use izar_state::rows;
+use izar_tables::disk::Source;
 use redb::{ReadableDatabase, ReadableTable};
 
 use super::trail::segment_path;
 use super::{HEAD, Head, Held, META, ROWS, Reading, SEALED, Sealed, Segment, Snapshot};
-use crate::audit::{Position, Progress};
-use crate::bulk::disk::Source;
-use crate::rows;
 
 /// A handle that reads what is durable. Cheap to clone; any thread may use one.
 #[derive(Debug, Clone)]
@@ -151,8 +151,8 @@ impl Reader {
 
 #[cfg(test)]
 mod tests {
-    use crate::fixture::{opened, two_turns};
-    use crate::store::{Opened, Segment, Store};
+    use crate::{Opened, Segment, Store};
+    use izar_state::fixture::{opened, two_turns};
 
     #[test]
     fn a_cut_holds_one_commit_whatever_is_written_later() {

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use izar_common::service;
+use izar_state::State;
+use izar_tables::disk::{DERIVED, ROWS, Source, verified, with_checksum};
+use izar_tables::{Index, Key, Span, VERSION};
 use redb::{Database, ReadableDatabase, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use super::sum::Sum;
 use super::{Snapshot, database};
-use crate::bulk::disk::{DERIVED, ROWS, Source, verified, with_checksum};
-use crate::bulk::{Index, Key, Span, VERSION};
-use crate::{State, tables};
 
 /// Rows in one transaction. Batches double from the first size to the last, which takes a few MiB.
 const FIRST_BATCH: u64 = if cfg!(test) { 8 } else { 500 };
@@ -108,7 +108,7 @@ pub(super) fn complete(source: &Arc<Source>, state: &mut State, mut stamp: Stamp
         for row in rest.by_ref().take(batch as usize) {
             let row = row?;
             stamp.sum.toggle(&row.value);
-            if tables::is_bulk(&row.value)? {
+            if izar_state::is_bulk(&row.value)? {
                 state.load(&row.value)?;
             }
         }
@@ -116,9 +116,9 @@ pub(super) fn complete(source: &Arc<Source>, state: &mut State, mut stamp: Stamp
         stamp.building = next.map(|row| (done + batch, row.key));
 
         let transaction = database::begin_write(&source.database)?;
-        stamp.write(&transaction, state.bulk.finish(stamp.applied))?;
+        stamp.write(&transaction, state.bulk().finish(stamp.applied))?;
         transaction.commit()?;
-        state.advance(&Snapshot::newest(source)?);
+        Snapshot::newest(source)?.advance(state);
     }
     Ok(stamp.sum)
 }

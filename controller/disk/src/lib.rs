@@ -6,6 +6,9 @@
 //! rows, the index of the last entry in them, the voters, the list of sealed segments, and the
 //! length of the open segment. If a crash comes between the two, the open segment is longer than
 //! the database says; the next start cuts it off, and the replay writes the same bytes again.
+//!
+//! Uses `izar-state` and `izar-tables`.
+#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,14 +19,14 @@ use anyhow::Context;
 use izar_common::blob;
 use izar_common::id::{Hash, SiteId};
 use izar_common::wire::{self, Wire};
+use izar_state::audit::Frames;
+use izar_state::rows::Row;
+use izar_state::{Change, State};
+use izar_tables::Index;
+use izar_tables::disk::{ROWS, Source};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 
-use crate::audit::Frames;
-use crate::bulk::Index;
-use crate::bulk::disk::{ROWS, Source};
-use crate::rows::Row;
-use crate::{Change, State};
 use reindex::Stamp;
 use sum::Sum;
 use trail::Trail;
@@ -38,6 +41,7 @@ mod trail;
 
 pub use begin::{Import, Segments, audit_segment, begin, digest_of};
 pub use cut::{Cut, Reader};
+pub use izar_state::Write;
 pub use snapshot::{NamedText, Snapshot};
 pub use trail::{SEGMENT_LIMIT, Sealed, Segment};
 
@@ -74,15 +78,6 @@ struct Head {
 impl Wire for Head {
     const TYPE: u16 = 66;
     const LIMIT: usize = 4 << 10;
-}
-
-/// The changes of all entries up to `applied` since the last write.
-#[derive(Debug, Default)]
-pub struct Write {
-    pub applied: u64,
-    pub changes: Vec<Change>,
-    /// Audit records.
-    pub audit: Frames,
 }
 
 /// The store as it was found on disk.
@@ -136,7 +131,7 @@ impl Store {
             let source = Arc::new(Source {
                 database,
                 path: path.to_owned(),
-                key_of: |frame| Ok(crate::describe(frame)?.key),
+                key_of: |frame| Ok(izar_state::describe(frame)?.key),
                 failure: Default::default(),
                 readers: Default::default(),
             });

@@ -25,9 +25,9 @@ impl Sum {
 
 #[cfg(test)]
 mod tests {
-    use crate::Change;
-    use crate::fixture::{name, two_turns};
-    use crate::store::{Opened, Store, Write};
+    use crate::{Opened, Store, Write};
+    use izar_state::Change;
+    use izar_state::fixture::{name, two_turns};
 
     #[test]
     fn the_sum_depends_on_the_rows_and_not_on_how_they_were_written() {

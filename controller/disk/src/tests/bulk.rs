@@ -1,0 +1,195 @@
+//! Bulk rows are the same on disk as in memory, and are never lost to damage unnoticed.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+
+use izar_common::id::TurnId;
+use izar_state::State;
+use izar_state::command::{Command, Reply};
+use izar_state::contexts::Exchange;
+use izar_state::fixture::{apply, name};
+use izar_state::sites::feed::Feed;
+use izar_state::sites::{Life, Order};
+use izar_tables::Key;
+use izar_tables::disk::{DERIVED, ROWS};
+use rand::prelude::*;
+
+use crate::{Opened, Store, Write};
+use workload::*;
+
+#[path = "../../../state/src/tests/workload.rs"]
+mod workload;
+
+fn open_store(dir: &Path) -> anyhow::Result<Opened> {
+    Store::open(
+        &dir.join("state.redb"),
+        &dir.join("audit"),
+        &name("east"),
+        &[1],
+    )
+}
+
+fn store(disk: &mut Opened, commands: Vec<Command>) -> Vec<Reply> {
+    let applied = apply(&mut disk.state, commands);
+    disk.store.put(Write {
+        applied: disk.state.applied(),
+        changes: applied.changes,
+        audit: applied.audit,
+    });
+    applied.replies
+}
+
+/// Meets a new life of the partner, or has it acknowledge a shipment.
+fn random_orders(state: &State, random: &mut SmallRng) -> Vec<Command> {
+    let shipment = state.next_shipment(Feed::ALL[random.random_range(0..3)], 2_000);
+    let orders = match shipment.filter(|_| random.random_bool(0.9)) {
+        Some((shipment, records)) => vec![Order::Acknowledge(shipment.receipt(&records, 0, 0))],
+        None => vec![
+            Order::Pair {
+                partner: name("west"),
+                life: Life(1),
+            },
+            Order::Meet {
+                was: state.lives().map(|lives| lives.to),
+                life: Life(random.random()),
+                first_met: None,
+            },
+        ],
+    };
+    orders.into_iter().map(Command::Sites).collect()
+}
+
+fn edit(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {
+    let database = redb::Database::open(dir.join("state.redb")).unwrap();
+    let transaction = database.begin_write().unwrap();
+    change(&transaction);
+    transaction.commit().unwrap();
+}
+
+#[test]
+fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
+    for seed in 0..4 {
+        println!("seed {seed}");
+        let mut random = SmallRng::seed_from_u64(seed);
+        let dir = tempfile::tempdir().unwrap();
+        let mut disk = open_store(dir.path()).unwrap();
+        let mut memory = State::new(name("east"));
+        let mut log = Vec::new();
+        for step in 0..200 {
+            let commands = match step % 5 {
+                _ if step == 0 => set_up(if seed % 3 == 0 { 1 } else { 2 }),
+                // An erasure of several batches.
+                _ if step == 101 && seed < 2 => (1..600)
+                    .flat_map(|turn| chat(TurnId(turn), None, Vec::new()))
+                    .collect(),
+                _ if step == 121 => vec![erase(None)],
+                0 => random_orders(&memory, &mut random),
+                _ => random_commands(&memory, &mut random),
+            };
+            log.push(commands.clone());
+            assert_eq!(
+                store(&mut disk, commands.clone()),
+                apply(&mut memory, commands).replies
+            );
+            match random.random_range(0..50) {
+                0..4 => disk.store.flush().unwrap(),
+                4..12 => disk.store.snapshot().unwrap().advance(&mut disk.state),
+                12 => {
+                    drop(disk);
+                    if random.random() {
+                        edit(dir.path(), |all| {
+                            assert!(all.delete_table(DERIVED).unwrap())
+                        });
+                    }
+                    disk = open_store(dir.path()).unwrap();
+                    for commands in &log[disk.state.applied() as usize..] {
+                        store(&mut disk, commands.clone());
+                    }
+                }
+                _ => continue,
+            }
+            assert_eq!(disk.state.digest(), memory.digest());
+            assert_eq!(indexes(&mut disk.state), indexes(&mut memory));
+
+            let mut scans = [&mut disk.state, &mut memory]
+                .map(|state| state.bulk().entries(Key::row::<Exchange>().all()));
+            for _ in 0..40 {
+                let [ours, theirs] = match random.random() {
+                    true => scans.each_mut().map(Iterator::next),
+                    false => scans.each_mut().map(DoubleEndedIterator::next_back),
+                };
+                assert_eq!(ours, theirs);
+            }
+        }
+        disk.store.flush().unwrap();
+        let snapshot = disk.store.snapshot().unwrap();
+        assert_eq!(snapshot.digest().unwrap(), memory.digest());
+        let texts = snapshot.texts(&[]).map(|text| text.unwrap().id);
+        assert!(texts.eq(memory.texts().map(|(_, id)| id)));
+    }
+}
+
+/// A closed store with contexts on several pages.
+fn filled() -> (tempfile::TempDir, Vec<Exchange>) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut disk = open_store(dir.path()).unwrap();
+    store(&mut disk, set_up(2));
+    for index in 1..=80 {
+        store(&mut disk, chat(id(index), None, Vec::new()));
+    }
+    disk.store.flush().unwrap();
+    (dir, exchanges(&disk.state))
+}
+
+#[test]
+fn a_damaged_row_stops_the_store_and_is_never_taken_as_absent() {
+    let (dir, all) = filled();
+    let path = dir.path().join("state.redb");
+    let intact = std::fs::read(&path).unwrap();
+    // Keys in leaves and in branches, and values.
+    let is_row = |at: &usize| intact[*at] == 0x13 && intact[at + 1..].starts_with(b"default\0");
+    let is_value = |at: &usize| intact[*at] == b'I' && intact[*at..].starts_with(b"IZ\x01\x13");
+    let places: Vec<_> = (0..intact.len())
+        .filter(|at| is_row(at) || is_value(at))
+        .collect();
+    let mut random = SmallRng::seed_from_u64(1);
+    let mut noticed = 0;
+    for at in places.into_iter().step_by(4) {
+        let mut bytes = intact.clone();
+        bytes[at + random.random_range(0..25)] ^= 1 << random.random_range(0..8);
+        std::fs::write(&path, bytes).unwrap();
+        let read = open_store(dir.path()).and_then(|mut disk| {
+            for exchange in &all {
+                let read = || {
+                    disk.state
+                        .context(&exchange.project, exchange.link.context, 0)
+                };
+                if let Ok(found) = catch_unwind(AssertUnwindSafe(read)) {
+                    assert_eq!(found, Some(vec![exchange.clone()]));
+                }
+            }
+            disk.store.flush()
+        });
+        if let Err(error) = read {
+            assert!(
+                format!("{error:#}").contains("state.redb is damaged"),
+                "{error:#}"
+            );
+            noticed += 1;
+        }
+    }
+    assert!(noticed > 30, "{noticed}");
+}
+
+#[test]
+fn a_snapshot_that_lacks_a_row_ends_with_an_error() {
+    let (dir, all) = filled();
+    edit(dir.path(), |transaction| {
+        let mut table = transaction.open_table(ROWS).unwrap();
+        let row = izar_state::describe(&izar_common::wire::to_bytes(&all[9])).unwrap();
+        table.remove(&*row.key).unwrap();
+    });
+    let snapshot = open_store(dir.path()).unwrap().store.snapshot().unwrap();
+    let error = snapshot.digest().unwrap_err();
+    assert!(format!("{error:#}").contains("rows are missing"));
+}

@@ -1,0 +1,77 @@
+//! Erasure and expiry in batches.
+
+use izar_common::id::ContextId;
+use rand::prelude::*;
+
+use super::workload::*;
+use super::{Batch, Command, Hlc, State, apply, name, origin};
+use crate::BATCH;
+use crate::audit::Event;
+
+#[test]
+fn an_erasure_in_batches_shows_at_once_what_one_in_a_single_entry_leaves() {
+    let mut pending = 0;
+    for seed in 0..12 {
+        println!("seed {seed}");
+        let mut random = SmallRng::seed_from_u64(seed);
+        let [mut at_once, mut batched] = [1, 2].map(|level| {
+            let mut state = State::new(name("east"));
+            apply(&mut state, set_up(level));
+            state
+        });
+        for _ in 0..200 {
+            let commands = random_commands(&at_once, &mut random);
+            assert_eq!(
+                apply(&mut batched, commands.clone()).replies,
+                apply(&mut at_once, commands).replies
+            );
+            assert_eq!(exchanges(&batched), exchanges(&at_once));
+            assert_eq!(visible_items(&batched), visible_items(&at_once));
+            pending += usize::from(batched.has_pending_erasures());
+        }
+        while batched.has_pending_erasures() {
+            apply(&mut batched, vec![Command::Expire]);
+        }
+        assert!(batched.texts().eq(at_once.texts()));
+        let rows = batched.rows().map(|row| row.value);
+        let mut rebuilt = State::from_rows(name("east"), 0, rows).unwrap();
+        assert_eq!(indexes(&mut rebuilt), indexes(&mut batched));
+    }
+    assert!(pending > 500, "{pending}");
+}
+
+#[test]
+fn no_entry_removes_more_than_a_batch_and_the_audit_trail_counts_all() {
+    for (first, at_ms, recorded) in [(erase(None), 100, 30), (Command::Expire, 1 << 40, 0)] {
+        let mut state = State::new(name("east"));
+        apply(&mut state, set_up(2));
+        for index in 1..=30 {
+            apply(&mut state, chat(id(index), None, Vec::new()));
+        }
+        let mut counted = 0;
+        let mut next = Some(first);
+        while let Some(command) = next {
+            let seq = state.applied() + 1;
+            let batch = Batch {
+                origin: origin(1),
+                seq,
+                floor: seq,
+                at: Hlc::from_ms(at_ms),
+                commands: vec![command],
+            };
+            let applied = state.apply(seq, &batch);
+            assert!(applied.texts.len() <= BATCH);
+            assert_eq!(
+                state.context(&name("default"), ContextId(id(30)), at_ms),
+                None
+            );
+            for record in applied.audit.decoded() {
+                if let Event::Erased { count, .. } = record.what {
+                    counted += count;
+                }
+            }
+            next = state.has_expired(at_ms).then_some(Command::Expire);
+        }
+        assert_eq!((state.texts().count(), counted), (0, recorded));
+    }
+}

@@ -1,0 +1,126 @@
+//! Random commands that store and erase turns and items. The tests of `izar-disk` use them too.
+
+use izar_common::id::{ContextId, Hash, ItemId, TurnId};
+use izar_state::State;
+use izar_state::command::Command;
+use izar_state::contexts::{Exchange, Link};
+use izar_state::erasures::{ALL_ITEMS, Erasure};
+use izar_state::fixture::{close, key, name, open};
+use izar_state::items::{self, Kind};
+use izar_state::level::Program;
+use izar_tables::{Entry, Index, Span};
+use rand::prelude::*;
+
+pub fn set_up(level: u16) -> Vec<Command> {
+    let program = Program {
+        level,
+        ..Program::own()
+    };
+    let members = vec![name("c1")];
+    vec![key("k"), Command::ReportProgram { program, members }]
+}
+
+/// An id from the time of the entry at `index`.
+pub fn id(index: u64) -> TurnId {
+    TurnId(u128::from(index) << 80 | u128::from(index * 97))
+}
+
+pub fn chat(turn: TurnId, parent: Option<&Exchange>, sources: Vec<ItemId>) -> Vec<Command> {
+    let (Command::OpenTurn(mut opening), Command::CloseTurn { outcome, .. }) =
+        (open(turn.0, "k", 1), close(turn.0))
+    else {
+        unreachable!()
+    };
+    opening.details.sources = sources;
+    opening.terms.link = Some(Link {
+        context: parent.map_or(ContextId(turn), |parent| parent.link.context),
+        parent: parent.map(|parent| parent.turn),
+        branches: true,
+    });
+    let sealed = vec![0; 10];
+    vec![
+        Command::OpenTurn(opening),
+        Command::AppendTurn {
+            turn,
+            outcome,
+            sealed,
+        },
+    ]
+}
+
+pub fn erase(turn: Option<TurnId>) -> Command {
+    Command::Erase {
+        project: name("default"),
+        turn,
+    }
+}
+
+pub fn exchanges(state: &State) -> Vec<Exchange> {
+    state.contexts(&name("default"), None).flatten().collect()
+}
+
+pub fn visible_items(state: &State) -> Vec<items::Item> {
+    state
+        .items(&name("default"), items::Class::File, ..)
+        .collect()
+}
+
+pub fn indexes(state: &mut State) -> Vec<Entry> {
+    let span = Span::indexes().after(Index::Stamp.key());
+    state.bulk().entries(span).collect()
+}
+
+pub fn random_commands(state: &State, random: &mut SmallRng) -> Vec<Command> {
+    let now = state.applied() + 1;
+    let turn = exchanges(state).into_iter().choose(random);
+    let item = visible_items(state).into_iter().choose(random);
+    let command = match (random.random_range(0..100), item) {
+        (0..55, item) => {
+            let source = item.filter(|_| random.random()).map(|item| item.id);
+            let parent = turn.filter(|_| random.random());
+            // Some clocks are wrong.
+            let turn = id(now).0 ^ random.random_range(0..4_u128) << 80;
+            return chat(TurnId(turn), parent.as_ref(), Vec::from_iter(source));
+        }
+        (55..75, owner) => {
+            let owner = owner.filter(|_| random.random());
+            let file = Kind::File {
+                digest: Hash([1; 32]),
+            };
+            let item = items::Item {
+                tenant: name("default"),
+                project: name("default"),
+                id: ItemId(id(now)),
+                kind: file,
+                owners: owner.map_or(Vec::new(), |owner| owner.lineage()),
+                key: name("k"),
+                site: name("east"),
+                parts: 1,
+                bytes: 0,
+            };
+            let part = items::Part {
+                item,
+                index: 0,
+                bytes: 1,
+                at_ms: 0,
+            };
+            Command::Items(items::Order::Put(part, vec![1]))
+        }
+        (75..81, Some(item)) => Command::Items(items::Order::Remove {
+            key: item.key,
+            project: item.project,
+            item: item.id,
+        }),
+        (81..85, _) => erase(turn.map(|exchange| exchange.turn)),
+        (85..87, _) => erase(None),
+        (87..89, _) => Command::RepeatErasures(vec![Erasure {
+            tenant: name("default"),
+            project: name("default"),
+            turn: Some(ALL_ITEMS),
+            at_ms: now,
+            expires_ms: u64::MAX,
+        }]),
+        _ => Command::Expire,
+    };
+    vec![command]
+}
