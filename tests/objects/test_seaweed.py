@@ -8,6 +8,7 @@ import shutil
 import openai
 
 import test_knowledge
+import test_master_key
 import test_objects
 from cluster import ROOT, Cluster, until
 from seaweed import WithSeaweed
@@ -24,7 +25,7 @@ class Knowledge(WithSeaweed, test_knowledge.Knowledge):
         # An earlier test has restored the cluster.
         self.change("objects adopt")
         for tenant in self.izar("tenants list")["tenants"]:
-            self.change(f"tenants erase {tenant['name']}")
+            self.change(f"tenants erase {tenant['id']}")
         until(lambda: not self.objects() and text_bytes(self.folder / "cluster") == 0)
 
 
@@ -124,6 +125,25 @@ class Restores(WithSeaweed, Cluster):
         self.izar("tenants erase default")
         until(lambda: self.izar("contexts erasures")["objects_deleted"])
         self.assertEqual(self.objects(), wanted)
+
+
+class MasterKey(WithSeaweed, test_master_key.Replacing):
+    OPTIONS = ""
+
+    def change(self, words):
+        return self.izar(words)
+
+    def test_objects_open_under_a_new_master_key_without_being_rewritten(self):
+        until(lambda: test_master_key.opened_by(self.old, self.folder))
+        before = self.objects()
+        for keys, stage in ((self.accepting, "switching"), (self.switched, "removable")):
+            self.restart(keys, 0)
+            self.reach(stage)
+        self.restart(self.finished, 0)
+        self.assertEqual(self.openai().files.content(self.document.id).read(), b"Fridays bring herring.")
+        self.assertEqual((self.objects(), len(before)), (before, 1))
+        self.assertEqual(test_master_key.opened_by(self.old, self.folder), 0)
+        self.serve("sealed", "sealed")
 
 
 class Sites(WithSeaweed, test_knowledge.Sites):
