@@ -4,6 +4,8 @@ import json
 import pathlib
 import random
 import shutil
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import openai
 
@@ -80,12 +82,26 @@ class Restores(WithSeaweed, Cluster):
     OPTIONS = ""
     uses_store = False
 
+    @classmethod
+    def start(cls):
+        if not cls.uses_store:
+            data = cls.config(0).with_name("data")
+            data.mkdir(0o700, parents=True)
+            (data / "hold-level").touch()
+        super().start()
+
     def test_older_files_stay_and_no_other_cluster_deletes_wanted_objects(self):
         client = self.openai(max_retries=5)
         older = upload(client)
         self.stop()
         Restores.uses_store = True
-        self.start()
+        with mock.patch.object(Restores, "wait_for_store"):
+            self.start()
+        # The release must still be able to read everything.
+        upload(client, b"held")
+        self.assertEqual((self.izar("objects")["active"], self.objects("/")), (False, set()))
+        self.izar("level release")
+        self.wait_for_store()
         shared = upload(client)
         backup = self.izar(f"backup --to {self.folder}/backups")["kept_as"]
         of_tenant = self.izar(f"tenants backup default --to {self.folder}/backups")["kept_as"]
@@ -104,7 +120,7 @@ class Restores(WithSeaweed, Cluster):
         until(lambda: self.izar("objects")["pending_moves"] == 0)
         self.assertEqual((len(self.objects(older)), len(self.objects(shared))), (3, 3))
         self.izar("tenants erase default")
-        until(lambda: not self.objects(older) and self.izar("objects")["pending_deletions"] == 1)
+        until(lambda: self.objects() <= wanted and self.izar("objects")["pending_deletions"] == 1)
         self.assertEqual(self.objects(), wanted)
         self.assertIn("izar objects adopt", self.output("doctor"))
 
@@ -168,6 +184,21 @@ class Sites(WithSeaweed, test_knowledge.Sites):
 
         b.files.delete(file)
         until(lambda: not self.objects(file))
+
+    def test_too_many_files_for_a_failing_store_wait_at_the_other_site(self):
+        a, b = self.openai(at=A, max_retries=5), self.openai(at=B)
+        with self.failing(lambda _, path: "down" if "/Sites/b/" in path else None):
+            with ThreadPoolExecutor(4) as pool:
+                list(pool.map(lambda _: upload(a, b"x"), range(1024)))
+            until(lambda: self.izar("objects", B)["pending_moves"] >= 1024)
+            last = upload(a, b"last")
+            self.reported(A, "object store")
+            self.assertRaises(openai.NotFoundError, b.files.retrieve, last)
+            self.assertTrue(self.chat(B).is_success)
+        until(lambda: self.izar("objects", B)["pending_moves"] == 0 and len(self.objects(last)) == 2, 300)
+        self.change("tenants erase default")
+        until(lambda: all(self.izar("contexts erasures", at)["objects_deleted"] for at in (A, B)), 300)
+        self.assertEqual(self.objects(), set())
 
     def test_the_other_site_gets_a_model_into_its_own_store(self):
         self.change(f"models import {padded_model(self.folder)} --name tiny")

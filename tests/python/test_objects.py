@@ -6,6 +6,7 @@ import openai
 
 from cluster import HELLO, Cluster, until
 from stores import BUCKET, WithStore
+from test_knowledge import add, found
 from test_storage import read
 
 # Three parts.
@@ -50,6 +51,8 @@ class Files(WithStore, Cluster):
 
     def test_while_the_store_is_down_chats_go_on_and_indexing_and_erasures_wait(self):
         client = self.openai()
+        indexed = client.vector_stores.create()
+        add(client, indexed, ("a.txt", b"aspirin"))
         store = client.vector_stores.create().id
         kept, erased = upload(client, b"quinoa"), upload(client, b"herring")
         with self.failing(lambda *_: "down"):
@@ -58,6 +61,7 @@ class Files(WithStore, Cluster):
             self.unavailable("cannot be reached", upload, client)
             self.unavailable("cannot be reached", client.files.content, kept)
             self.assertTrue(client.completions.create(**HELLO).choices[0].text)
+            self.assertEqual(found(client, indexed, "aspirin"), ["a.txt"])
             until(lambda: "izar_object_store_failing 1" in self.output("metrics"))
             self.assertIn("check objects.endpoint", self.output("doctor"))
             self.assertFalse(self.izar("contexts erasures")["objects_deleted"])

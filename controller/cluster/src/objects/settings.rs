@@ -102,3 +102,39 @@ impl Settings {
         Client::new(&self.url, access, RETRIES)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_wrong_setting_is_named_before_anything_connects() {
+        let secret = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&secret, "secret").unwrap();
+        let good = json!({"url": "s3://b/p", "endpoint": "http://127.0.0.1:1", "access_key_id": "k", "secret_file": secret.path()});
+        let client = |settings| {
+            serde_json::from_value::<Settings>(settings)
+                .unwrap()
+                .client()
+        };
+        client(good.clone()).unwrap();
+        for (name, value) in [
+            ("url", json!("b/p")),
+            ("endpoint", json!("http://store.example")),
+            ("endpoint", json!("http://127.0.0.1:1/bucket")),
+            ("endpoint", json!("http://127.0.0.1:99999")),
+            ("access_key_id", json!("")),
+            ("region", json!("a\nb")),
+            ("secret_file", json!("/dev/null")),
+            ("virtual_host", json!(true)),
+            ("timeout_s", json!(0)),
+        ] {
+            let mut settings = good.clone();
+            settings[name] = value;
+            let error = format!("{:#}", client(settings).unwrap_err());
+            assert!(error.contains(&format!("objects.{name}")), "{error}");
+        }
+    }
+}
