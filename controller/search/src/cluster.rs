@@ -13,10 +13,11 @@ use crate::centroids::Centroids;
 use crate::vectors::{HEADER_BYTES, Record, Records, quantized};
 
 /// How often the centroids move before all vectors are assigned.
-const ROUNDS: usize = 4;
+const ROUNDS: usize = 5;
 
-/// The vectors that a round looks at. A sample finds nearly the same centroids as all would.
-const SAMPLE: usize = 50_000;
+/// A round looks at this part of the vectors. With all of them, each would cling to the centroid that it
+/// has a share in.
+const SAMPLED_PART: usize = 3;
 
 /// A list is cut at this many times the mean length. Many equal vectors would make one without a limit.
 const LONGEST_FACTOR: usize = 8;
@@ -29,12 +30,12 @@ pub fn lists(rows: Records<'_>, length: usize) -> io::Result<Lists> {
     let count = rows.count();
     let mut random = StdRng::seed_from_u64(count as u64);
     let mut some = |amount: usize| {
-        let chosen = sample(&mut random, count, amount.min(count));
+        let chosen = sample(&mut random, count, amount);
         chosen.into_iter().map(|row| row as u32)
     };
     let mut lists: Lists = some(count.div_ceil(length)).map(|row| vec![row]).collect();
     for _ in 0..ROUNDS {
-        lists = assign(rows, &lists, some(SAMPLE))?;
+        lists = assign(rows, &lists, some(count.div_ceil(SAMPLED_PART)))?;
     }
     let lists = assign(rows, &lists, 0..count as u32)?;
     let cut = lists

@@ -24,7 +24,7 @@ impl Default for Sizes {
         Self {
             segment_bytes: 256 << 20,
             clustered: 8192,
-            list: 128,
+            list: 64,
             exact: 20_000,
         }
     }
