@@ -52,6 +52,28 @@ class Indexes(Cluster):
         self.assertNotEqual(self.saved(stores[0], 2), whole)
         self.assertEqual(found(client, stores[0], "quinoa"), ["kept.txt"])
 
+    def test_after_a_restore_an_index_is_rebuilt_and_a_newer_one_is_corrected(self):
+        client = self.openai(max_retries=5)
+        store = self.filled(client)
+        kept = self.saved(store, 0)
+        manifest = kept.with_name("manifest")
+        size = manifest.stat().st_size
+        backup = self.izar(f"backup --to {self.folder}/backups")["kept_as"]
+        add(client, store, ("later.txt", b"Dinner has quinoa."))
+        until(lambda: manifest.stat().st_size > size + 500)
+
+        self.stop()
+        newer = self.home(0).rename(self.folder / "newer")
+        for at in range(3):
+            shutil.rmtree(self.home(at).parent)
+            self.izar(f"restore {backup} --config {self.config(at)}")
+        newer.rename(self.home(0))
+        self.start()
+        self.recover()
+        until(lambda: segments(self.home(0), store) == {kept})
+        for at in range(3):
+            self.assertEqual(found(self.openai(at=at, max_retries=5), store, "quinoa"), ["kept.txt"])
+
     def test_an_erasure_is_pending_until_the_files_are_replaced_though_nobody_searches(self):
         client = self.openai()
         store = client.vector_stores.create()
