@@ -84,7 +84,7 @@ use level::Program;
 pub use models::Model;
 pub use plan::{Placement, Plan, Standing};
 use rows::{Head, Replicated, Row};
-pub use tables::{Described, describe, is_bulk, resident_spans};
+pub use tables::{Described, describe, is_bulk, outline_spans, resident_spans};
 pub use tenants::{Project, Tenant};
 use turns::{Turn, Turns};
 
