@@ -33,6 +33,14 @@ fn document(file: u128) -> Vec<Command> {
     ]
 }
 
+/// Applies a command, and all batches of its erasure.
+fn complete(state: &mut State, command: Command) {
+    apply(state, vec![command]);
+    while state.has_pending_erasures() {
+        apply(state, vec![Command::Expire]);
+    }
+}
+
 fn rebuilt(state: &State) -> State {
     let rows = state.rows().map(|row| row.value);
     State::from_rows(state.site().clone(), state.applied(), rows).unwrap()
@@ -141,7 +149,7 @@ fn counts_lists_and_changes_agree_with_a_scan_in_any_order() {
         let mut followed = BTreeMap::new();
         let mut cursor = Cursor::default();
         for command in commands {
-            apply(&mut state, vec![command]);
+            complete(&mut state, command);
             let changes;
             (changes, cursor) = state.store_changes(&store(), cursor, 100).unwrap();
             for change in changes {
@@ -161,6 +169,10 @@ fn counts_lists_and_changes_agree_with_a_scan_in_any_order() {
         );
 
         check(&mut state, remove(STORE), Ok(()));
+        assert!(state.has_pending_erasures());
+        assert!(listed(|window| state.store_page(&store(), None, window)).is_empty());
+        assert_eq!(state.searchable(&store(), None).next(), None);
+        complete(&mut state, Command::Expire);
         assert_eq!(state.store_totals(&store()), Default::default());
     }
 }
