@@ -253,6 +253,8 @@ fn each_library_has_one_home() {
                 "controller/consensus/src/raft/log",
                 "controller/tables/src/disk",
                 "controller/disk/src",
+                "tests/stories/stored_on_disk",
+                "controller/consensus/src/texts/index",
             ],
         ),
         (
@@ -421,7 +423,7 @@ fn replicated_state_is_deterministic() {
     check(
         "state reads a clock, draws at random or counts in floats",
         |source, line| {
-            let exempt = ["store", "sites/simulation", "filter/tests"];
+            let exempt = ["tests", "sites/tests"];
             let module = source.path.strip_prefix("controller/state/src/");
             let pure =
                 module.is_some_and(|module| !exempt.iter().any(|home| in_home(module, home)));

@@ -10,8 +10,8 @@ use izar_state::contexts::Exchange;
 use izar_state::fixture::{apply, name};
 use izar_state::sites::feed::Feed;
 use izar_state::sites::{Life, Order};
-use izar_tables::Key;
-use izar_tables::disk::{DERIVED, ROWS};
+use izar_tables::disk::{DERIVED, ROWS, with_checksum};
+use izar_tables::{Entry, Key, Span};
 use rand::prelude::*;
 
 use crate::{Opened, Store, Write};
@@ -192,4 +192,59 @@ fn a_snapshot_that_lacks_a_row_ends_with_an_error() {
     let snapshot = open_store(dir.path()).unwrap().store.snapshot().unwrap();
     let error = snapshot.digest().unwrap_err();
     assert!(format!("{error:#}").contains("rows are missing"));
+}
+
+#[test]
+fn indexes_are_rebuilt_after_a_version_without_them_has_changed_the_rows() {
+    let (dir, all) = filled();
+    let mut disk = open_store(dir.path()).unwrap();
+    let outdated: Vec<_> = disk.state.bulk().entries(Span::indexes()).collect();
+    store(&mut disk, vec![erase(Some(all[0].turn))]);
+    disk.store.flush().unwrap();
+    let expected = (indexes(&mut disk.state), disk.store.sum());
+    drop(disk);
+
+    edit(dir.path(), |transaction| {
+        transaction.delete_table(DERIVED).unwrap();
+        let mut table = transaction.open_table(DERIVED).unwrap();
+        for Entry { key, value } in outdated {
+            table.insert(&*key, &*with_checksum(&key, &value)).unwrap();
+        }
+    });
+    let mut disk = open_store(dir.path()).unwrap();
+    assert_eq!((indexes(&mut disk.state), disk.store.sum()), expected);
+}
+
+#[test]
+fn a_new_partner_is_sent_every_row_page_by_page_across_restarts() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut disk = open_store(dir.path()).unwrap();
+    store(&mut disk, set_up(2));
+    for number in 1..=520 {
+        let erased = TurnId(number.into());
+        store(&mut disk, chat(erased, None, Vec::new()));
+        store(
+            &mut disk,
+            vec![erase(Some(erased)), upload(id(number), None)],
+        );
+    }
+    let meeting = random_orders(&disk.state, &mut SmallRng::seed_from_u64(0));
+    store(&mut disk, meeting);
+
+    let mut sent = 0;
+    for feed in Feed::ALL {
+        let mut ends = Vec::new();
+        while ends.last() != Some(&true) {
+            let (shipment, records) = disk.state.next_shipment(feed, usize::MAX).unwrap();
+            sent += shipment.rows.len();
+            ends.push(shipment.reaches_head);
+            let receipt = Order::Acknowledge(shipment.receipt(&records, 0, 0));
+            store(&mut disk, vec![Command::Sites(receipt)]);
+            disk.store.flush().unwrap();
+            drop(disk);
+            disk = open_store(dir.path()).unwrap();
+        }
+        assert_eq!(ends.len(), if feed == Feed::Traffic { 1 } else { 2 });
+    }
+    assert_eq!(sent, disk.state.shared_names().count());
 }

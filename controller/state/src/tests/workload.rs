@@ -48,6 +48,30 @@ pub fn chat(turn: TurnId, parent: Option<&Exchange>, sources: Vec<ItemId>) -> Ve
     ]
 }
 
+pub fn upload(id: TurnId, owner: Option<items::Item>) -> Command {
+    let file = Kind::File {
+        digest: Hash([1; 32]),
+    };
+    let item = items::Item {
+        tenant: name("default"),
+        project: name("default"),
+        id: ItemId(id),
+        kind: file,
+        owners: owner.map_or(Vec::new(), |owner| owner.lineage()),
+        key: name("k"),
+        site: name("east"),
+        parts: 1,
+        bytes: 0,
+    };
+    let part = items::Part {
+        item,
+        index: 0,
+        bytes: 1,
+        at_ms: 0,
+    };
+    Command::Items(items::Order::Put(part, vec![1]))
+}
+
 pub fn erase(turn: Option<TurnId>) -> Command {
     Command::Erase {
         project: name("default"),
@@ -82,30 +106,7 @@ pub fn random_commands(state: &State, random: &mut SmallRng) -> Vec<Command> {
             let turn = id(now).0 ^ random.random_range(0..4_u128) << 80;
             return chat(TurnId(turn), parent.as_ref(), Vec::from_iter(source));
         }
-        (55..75, owner) => {
-            let owner = owner.filter(|_| random.random());
-            let file = Kind::File {
-                digest: Hash([1; 32]),
-            };
-            let item = items::Item {
-                tenant: name("default"),
-                project: name("default"),
-                id: ItemId(id(now)),
-                kind: file,
-                owners: owner.map_or(Vec::new(), |owner| owner.lineage()),
-                key: name("k"),
-                site: name("east"),
-                parts: 1,
-                bytes: 0,
-            };
-            let part = items::Part {
-                item,
-                index: 0,
-                bytes: 1,
-                at_ms: 0,
-            };
-            Command::Items(items::Order::Put(part, vec![1]))
-        }
+        (55..75, owner) => upload(id(now), owner.filter(|_| random.random())),
         (75..81, Some(item)) => Command::Items(items::Order::Remove {
             key: item.key,
             project: item.project,
