@@ -120,7 +120,7 @@ impl Texts {
             .with_context(|| format!("read {}", path.display()))
     }
 
-    /// Stores other bytes for texts on this controller, except for those that were erased meanwhile.
+    /// Stores other bytes of the same size for texts on this controller, unless they were erased or changed.
     /// Blocks until they are durable, and the earlier ones are overwritten.
     pub fn replace(&self, texts: Vec<Text>) -> anyhow::Result<()> {
         let (done, is_done) = sync_channel(1);

@@ -43,12 +43,17 @@ pub fn read(path: &Path, id: TextId, span: Span) -> io::Result<Bytes> {
     Ok(sealed)
 }
 
+/// The size of a text's record, without its length.
+pub fn record_bytes(text: &Text) -> u32 {
+    (4 + text.id.0.len() + text.sealed.len()) as u32
+}
+
 /// Adds texts to a file that has `length` bytes, and makes them durable. Length 0 creates the file.
 pub fn append(path: &Path, length: u32, texts: &[Text]) -> io::Result<Vec<Span>> {
     let (mut out, mut spans) = (Vec::new(), Vec::new());
     for text in texts {
         let content = [&text.id.0[..], &text.sealed].concat();
-        let bytes = 4 + content.len() as u32;
+        let bytes = record_bytes(text);
         out.extend_from_slice(&bytes.to_be_bytes());
         spans.push(Span {
             offset: length + out.len() as u32,

@@ -362,6 +362,17 @@ fn a_text_whose_row_came_first_is_missing_until_it_follows() {
 }
 
 #[test]
+fn a_replacement_does_not_undo_a_later_change_of_content() {
+    let mut member = Member::new();
+    member.put(1);
+    member.replace(vec![Text {
+        sealed: text(19).sealed,
+        ..text(1)
+    }]);
+    assert_eq!(found_in(&member.path("home")), [1].into());
+}
+
+#[test]
 fn a_damaged_index_is_made_again() {
     let (mut member, _) = damaged(|_| ());
     member.writer = None;

@@ -215,8 +215,14 @@ impl Writer {
         };
         self.replaced = Some(done);
         for text in texts {
-            // If the index names the text, any erasure is still to come.
-            if self.entry(text.id)?.is_some() {
+            // If the index names the text, any erasure is still to come. Another size means that the
+            // log has put other content there since it was read.
+            let is_same = match self.entry(text.id)? {
+                None => false,
+                Some(Entry::Missing(_)) => true,
+                Some(Entry::At(_, span)) => span.bytes == segment::record_bytes(&text),
+            };
+            if is_same && !self.pending.contains_key(&text.id) {
                 self.apply(TextChange::Put(text))?;
             }
         }
