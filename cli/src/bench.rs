@@ -8,7 +8,6 @@
 mod agent;
 mod audit;
 mod filter;
-mod report;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use clap::{Args, Subcommand};
 use izar_client::generator::client::{self, Requests, Targets};
 use izar_client::generator::load::{self, Load, Loop, Until};
 use izar_client::generator::pair::Pair;
+use izar_client::generator::report::{About, Report};
 use izar_client::generator::schedule::Arrivals;
 use izar_client::generator::{ceiling, cpu};
 use izar_client::http::Endpoint;
@@ -28,7 +28,6 @@ use serde_json::{Value, json};
 use crate::duration::fractional_seconds;
 use crate::ready::Ready;
 use crate::show;
-use report::{About, Report};
 
 /// With more generator threads than this, the result says more about the machine than about the
 /// server.

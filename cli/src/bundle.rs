@@ -7,8 +7,6 @@
 //! logged one. A bundle is usually made when something is broken, so a source that cannot be read
 //! is an entry in the archive, not an error.
 
-mod redact;
-
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::doctor::{self, Doctor};
 use crate::{Common, show};
-use redact::redact;
+use izar_terminal::redact::redact;
 
 /// Folder in the archive that holds all files.
 const FOLDER: &str = "izar-support";

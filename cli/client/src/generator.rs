@@ -6,5 +6,6 @@ pub mod cpu;
 pub mod load;
 pub mod pair;
 pub mod parser;
+pub mod report;
 pub mod schedule;
 pub mod stats;

@@ -1,8 +1,10 @@
-//! What the command line prints: tables, sizes and times, and text that cannot control a terminal.
+//! What the command line prints: tables, sizes and times, and text that cannot control a terminal or
+//! reveal a secret.
 //!
 //! Knows no command, and uses only `izar-common`.
 #![forbid(unsafe_code)]
 
 pub mod printable;
+pub mod redact;
 pub mod sheet;
 pub mod show;

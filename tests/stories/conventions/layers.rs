@@ -10,8 +10,8 @@ use super::sources;
 const CRATE_LINES: usize = 15_000;
 
 /// A crate may use those before it in its own list, and those of `COMMON`.
-const COMMON: &str = "common vision formats sizing text";
-const CONTROLLER: &str = "filter tables state disk scheduler consensus hub s3 cluster documents inference services gateway admin-types admin config api controller";
+const COMMON: &str = "common spread vision formats sizing text";
+const CONTROLLER: &str = "filter tables state disk scheduler consensus hub s3 cluster documents search inference services gateway admin-types admin config api controller";
 const AGENT: &str = "cpu kernels models engine external agent";
 
 #[test]

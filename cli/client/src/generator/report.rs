@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use izar_client::generator::cpu::Used;
-use izar_client::generator::load::Measured;
-use izar_client::generator::stats::{Percentiles, ReadOn};
+use crate::generator::cpu::Used;
+use crate::generator::load::Measured;
+use crate::generator::stats::{Percentiles, ReadOn};
 use serde::Serialize;
 
-use crate::show;
+use izar_terminal::show;
 
 /// If the load generator uses more than this share of its threads' time, it may be the bottleneck.
 const BUSY: f64 = 0.9;
@@ -235,7 +235,7 @@ impl Report {
 mod tests {
     use std::time::Duration;
 
-    use izar_client::generator::stats::Stats;
+    use crate::generator::stats::Stats;
 
     use super::*;
 
