@@ -1,7 +1,9 @@
 //! The items of a project (`state/items`): sealed before they are replicated, opened when they are read.
 
+use std::time::{Duration, Instant};
+
 use izar_common::clock::wall_ms;
-use izar_common::id::{ItemId, ProjectId};
+use izar_common::id::{ItemId, ProjectId, TenantId};
 use izar_state::State;
 use izar_state::command::{Command, Reply};
 use izar_state::items::{Item, Kind, Order, PART_BYTES, Part};
@@ -18,6 +20,13 @@ pub const FILE_PREFIX: &str = "file-";
 
 /// A part of more bytes waits for its tenant's share of the log.
 const SMALL_PART_BYTES: usize = 64 << 10;
+/// While other tenants are active, such a part is followed by a pause of this many times its own time. A
+/// request commits twice, and would otherwise wait behind a part both times.
+const PAUSE_FACTOR: u32 = 4;
+/// Keeps an upload moving on a slow disk.
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// A tenant is active if one of this many newest turns is its own, and began within a second.
+const RECENT_TURNS: usize = 64;
 
 /// The label of a [`Kind::File`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -114,7 +123,7 @@ impl<'a> Writer<'a> {
             self.written += 1;
             return Ok(());
         }
-        let _place = match plain.len() > SMALL_PART_BYTES {
+        let place = match plain.len() > SMALL_PART_BYTES {
             true => Some(inference.shares.parts.enter(&item.tenant).await?),
             false => None,
         };
@@ -131,8 +140,15 @@ impl<'a> Writer<'a> {
             bytes: sealed.len() as u32,
             at_ms: 0,
         };
+        let began = Instant::now();
         order(inference, Order::Put(part, sealed)).await?;
         self.written += 1;
+        if place.is_some()
+            && self.written < item.parts
+            && others_are_active(inference, &item.tenant)
+        {
+            tokio::time::sleep((PAUSE_FACTOR * began.elapsed()).min(LONGEST_PAUSE)).await;
+        }
         Ok(())
     }
 }
@@ -147,6 +163,14 @@ impl Drop for Writer<'_> {
                 .spawn(async move { order(&inference, abandon).await });
         }
     }
+}
+
+fn others_are_active(inference: &Inference, tenant: &TenantId) -> bool {
+    let since_ms = wall_ms().saturating_sub(1000);
+    inference.raft.state().read(|state| {
+        let mut newest = state.turns().rev().take(RECENT_TURNS);
+        newest.any(|turn| turn.opening.tenant != *tenant && turn.opening.turn.ms() >= since_ms)
+    })
 }
 
 /// Erases an item, all that it owns, and the stored responses that used any of it.
