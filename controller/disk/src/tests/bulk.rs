@@ -238,8 +238,10 @@ fn a_new_partner_is_sent_every_row_page_by_page_across_restarts() {
             let (shipment, records) = disk.state.next_shipment(feed, usize::MAX).unwrap();
             sent += shipment.rows.len();
             ends.push(shipment.reaches_head);
-            let receipt = Order::Acknowledge(shipment.receipt(&records, 0, 0));
-            store(&mut disk, vec![Command::Sites(receipt)]);
+            let mut receipt = shipment.receipt(&records, 0, 0);
+            // This test adds no texts, which would have the parts sent again.
+            receipt.unread.clear();
+            store(&mut disk, vec![Command::Sites(Order::Acknowledge(receipt))]);
             disk.store.flush().unwrap();
             drop(disk);
             disk = open_store(dir.path()).unwrap();
