@@ -22,7 +22,7 @@ from test_storage import read
 
 
 def opened_by(key: pathlib.Path, folder: pathlib.Path) -> int:
-    """Counts the default tenant's texts in a folder that a master key opens."""
+    """Counts the default tenant's texts and search indexes in a folder that a master key opens."""
     cipher = AESGCM(hmac.digest(bytes.fromhex(key.read_text()), b"data key of tenant default", "sha256"))
     count = 0
     for file in folder.rglob("*.texts"):
@@ -33,6 +33,11 @@ def opened_by(key: pathlib.Path, folder: pathlib.Path) -> int:
             with contextlib.suppress(InvalidTag, ValueError):
                 cipher.decrypt(sealed[1:13], sealed[13:], sealed[:1] + text_id)
                 count += 1
+    for file in folder.rglob("manifest*"):
+        sealed = read(file)
+        with contextlib.suppress(InvalidTag, ValueError):
+            cipher.decrypt(sealed[1:13], sealed[13:], sealed[:1] + f"search index of {file.parent.name}".encode())
+            count += 1
     return count
 
 
@@ -55,6 +60,7 @@ class Replacing(Cluster):
         self.store = self.openai().vector_stores.create()
         self.document = add(self.openai(), self.store, ("menu.txt", b"Fridays bring herring."))
         self.assertEqual(found(self.openai(), self.store, "herring"), ["menu.txt"])
+        until(lambda: opened_by(self.old, self.config(0).with_name("data") / "search"))
         until(lambda: [len(report.get("in_use", [])) for report in self.reports()] == [1] * len(self.everyone))
 
     def post(self, body: str) -> str:
