@@ -171,7 +171,12 @@ impl Worker {
     fn serve(&mut self, inputs: &Receiver<Input>, output: &mut Output) -> anyhow::Result<()> {
         loop {
             let events = self.engine.poll(Instant::now());
-            output.events(events, self.engine.load(), self.engine.steps())?;
+            // Warming up can count as progress, but the agent refuses a step before `Ready`.
+            let steps = match self.reported {
+                State::Loading => 0,
+                _ => self.engine.steps(),
+            };
+            output.events(events, self.engine.load(), steps)?;
             if !self.report_state(output)? {
                 return Ok(());
             }
