@@ -127,6 +127,31 @@ mod tests {
     use super::*;
     use crate::vectors::HEADER_BYTES;
 
+    /// Unrelated topics are the hardest case, because no neighbor points the way to another.
+    #[test]
+    fn a_noisy_vector_finds_its_centroid_among_unrelated_ones() {
+        let mut random = SmallRng::seed_from_u64(2);
+        let mut noisy = |number: u32, vector: &[i8]| {
+            let add = |x: &i8| *x + random.random_range(-60..=60_i8);
+            let vector: Vec<i8> = vector.iter().map(add).collect();
+            let mut bytes = Vec::new();
+            Record::write(number, &(0..0), &vector, &mut bytes);
+            bytes
+        };
+        let bytes: Vec<u8> = (0..3000)
+            .flat_map(|number| noisy(number, &[0; 384]))
+            .collect();
+        let centroids = Centroids::build(bytes, HEADER_BYTES + 384).unwrap();
+
+        let mut found = 0;
+        for centroid in centroids.records().iter().step_by(3) {
+            let query = noisy(0, centroid.vector());
+            let nearest = centroids.nearest(Record(&query), 1).unwrap();
+            found += usize::from(nearest[0].1 == centroid.number());
+        }
+        assert!(found >= 985, "{found} of 1000");
+    }
+
     #[test]
     fn a_stored_graph_finds_what_a_scan_finds() {
         let mut random = StdRng::seed_from_u64(1);
