@@ -134,7 +134,8 @@ class Kms(Models):
 
     def test_a_search_index_needs_the_tenants_key_and_outlasts_its_absence(self):
         store = self.api().vector_stores.create()
-        add(self.api(), store, ("a.txt", b"quinoa"))
+        file = add(self.api(), store, ("a.txt", b"quinoa"))
+        unused = self.api().files.create(file=("b.txt", b"rice"), purpose="assistants")
         (segment,) = until(lambda: segments(self.config(2).parent, store))
         # The passages stay under the master key, so only the index needs the HSM.
         self.change(f"tenants set {self.project} --kms-key ward")
@@ -143,7 +144,17 @@ class Kms(Models):
             self.kill(2)
             self.recover()
             self.assertRaisesRegex(openai.InternalServerError, "key for stored", found, self.api(2), store, "quinoa")
+            self.api().files.delete(unused.id)
+            until(lambda: self.izar("contexts erasures", 2)["log_purged"])
         self.assertEqual((found(self.api(2), store, "quinoa"), segment.exists()), (["a.txt"], True))
+
+        # Its own erasures do not wait for the HSM either.
+        with self.token_removed():
+            self.kill(2)
+            self.recover()
+            self.api().files.delete(file.id)
+            until(lambda: self.izar("contexts erasures", 2)["log_purged"])
+            self.assertFalse(segment.exists())
         self.api().vector_stores.delete(store.id)
 
     def test_a_tenants_conversations_need_its_key_in_the_hsm(self):

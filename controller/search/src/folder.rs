@@ -12,6 +12,7 @@ use izar_common::seal::{self, DataKey};
 
 const MANIFEST: &str = "manifest";
 const NEXT_MANIFEST: &str = "manifest.next";
+const PURGED: &str = "purged";
 
 /// Also erases one that a crash has left half written.
 pub fn read_manifest(folder: &Path) -> io::Result<Option<Vec<u8>>> {
@@ -34,6 +35,19 @@ pub fn write_manifest(folder: &Path, sealed: &[u8]) -> io::Result<()> {
     old.map_or(Ok(()), overwrite)
 }
 
+/// A position at which the files had no removed document. It can be read without any key.
+pub fn read_purged(folder: &Path) -> io::Result<Option<[u64; 2]>> {
+    let json = present(fs::read(folder.join(PURGED)))?;
+    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
+}
+
+/// It need not be durable, because an older position, or none, claims less.
+pub fn write_purged(folder: &Path, position: [u64; 2]) -> io::Result<()> {
+    let path = folder.join(PURGED);
+    delete(&path)?;
+    create(&path)?.write_all(&serde_json::to_vec(&position)?)
+}
+
 /// Removes a folder with all that is in it.
 pub fn remove(folder: &Path) -> io::Result<()> {
     shred(&folder.join(NEXT_MANIFEST))?;
@@ -50,7 +64,10 @@ pub fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
 /// Removes what a crash has left behind.
 pub(crate) fn keep_only(folder: &Path, segments: &[&Path]) -> io::Result<()> {
     for path in list(folder)? {
-        if !path.ends_with(MANIFEST) && !segments.contains(&path.as_path()) {
+        if !path.ends_with(MANIFEST)
+            && !path.ends_with(PURGED)
+            && !segments.contains(&path.as_path())
+        {
             delete(&path)?;
         }
     }

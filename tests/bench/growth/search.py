@@ -211,9 +211,12 @@ def is_at_rest(cluster: Cluster, index: Path) -> bool:
 
 
 def restart(cluster: Cluster) -> None:
-    pid = cluster.controller()["pid"]
+    def running() -> set[int]:
+        return {one["pid"] for one in cluster.ready["processes"] if one["role"] == "controller"}
+
+    (pid,) = running()
     os.kill(pid, signal.SIGKILL)
-    until("a new process", lambda: cluster.controller()["pid"] != pid, pause=0.01)
+    until("a new process", lambda: running() - {pid}, pause=0.01)
 
 
 def age_s(pid: int) -> float:

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use izar_common::id::ItemId;
 use izar_inference::error::Error;
 use izar_inference::{Inference, items};
-use izar_search::{Cache, Index};
+use izar_search::{Cache, Index, Position};
 use izar_state::Tenant;
 use izar_state::items::Item;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
@@ -52,6 +52,16 @@ struct Entry {
     followed: Arc<AsyncMutex<Option<Instant>>>,
     /// Held while the manifest is read or written.
     manifest: AsyncMutex<()>,
+    /// How far removals have reached the index, even if it cannot be opened or cannot add documents.
+    removals: Mutex<Option<Position>>,
+}
+
+impl Entry {
+    fn removals(&self) -> MutexGuard<'_, Option<Position>> {
+        self.removals
+            .lock()
+            .expect("no panic while a position is held")
+    }
 }
 
 impl Knowledge {
@@ -74,6 +84,7 @@ impl Knowledge {
                 index: OnceCell::new(),
                 followed: Arc::default(),
                 manifest: AsyncMutex::default(),
+                removals: Mutex::default(),
             })
         };
         self.entries().entry(store.id).or_insert_with(new).clone()

@@ -39,6 +39,7 @@ pub struct Stale {
 
 struct Follower<'a> {
     knowledge: &'a Knowledge,
+    entry: &'a Entry,
     store: &'a Item,
     index: &'a Arc<Index>,
 }
@@ -87,6 +88,7 @@ impl Knowledge {
         }
         let follower = Follower {
             knowledge: &self,
+            entry: &entry,
             store,
             index,
         };
@@ -106,10 +108,10 @@ impl Knowledge {
         index.position() == Some(position(self.cursor(store)))
     }
 
-    /// Whether the store may have lost a document that the index has not hidden yet.
-    pub(super) fn misses_removals(&self, store: &Item, index: &Index) -> bool {
+    /// Whether the store may have lost a document since a position.
+    pub(super) fn has_removals(&self, store: &Item, since: Option<Position>) -> bool {
         let end = self.cursor(store);
-        self.changes(store, index).is_none_or(|(changes, next)| {
+        self.changes(store, since).is_none_or(|(changes, next)| {
             next.sequence < end.sequence
                 || changes
                     .iter()
@@ -124,8 +126,8 @@ impl Knowledge {
             .read(|state| state.store_totals(store).cursor)
     }
 
-    fn changes(&self, store: &Item, index: &Index) -> Option<(Vec<Change>, Cursor)> {
-        let [sequence, sum] = index.position()?;
+    fn changes(&self, store: &Item, since: Option<Position>) -> Option<(Vec<Change>, Cursor)> {
+        let [sequence, sum] = since?;
         let since = Cursor { sequence, sum };
         self.inference
             .raft
@@ -140,7 +142,7 @@ impl Follower<'_> {
         self.hide(stale.readings.clone()).await?;
         let target = self.knowledge.cursor(self.store);
         loop {
-            let reached = match self.knowledge.changes(self.store, self.index) {
+            let reached = match self.knowledge.changes(self.store, self.index.position()) {
                 Some((changes, next)) => self.apply(changes).await.map(|()| next)?,
                 None => self.compare().await?,
             };
@@ -169,6 +171,14 @@ impl Follower<'_> {
         }
         // In this order, no search misses a file whose reading is replaced.
         let result = self.add(added.into_values().collect()).await;
+        if result.is_err()
+            && self
+                .knowledge
+                .has_removals(self.store, self.index.position())
+        {
+            // A comparison also reaches the removals behind the document that has failed.
+            self.index.set_position(None);
+        }
         self.hide(removed).await.and(result)
     }
 
@@ -193,7 +203,9 @@ impl Follower<'_> {
             }
             tokio::task::yield_now().await;
         }
-        self.hide(unseen).await.and(result).map(|()| cursor)
+        self.hide(unseen).await?;
+        *self.entry.removals() = Some(position(cursor));
+        result.map(|()| cursor)
     }
 
     async fn add(&self, all: Vec<Searchable>) -> Result<(), Error> {

@@ -1,4 +1,6 @@
 //! Opens and saves an index. Only its manifest is under the tenant's key, because that has all other keys.
+//!
+//! An erasure never waits for the KMS: a manifest that cannot be replaced is erased instead.
 
 use std::sync::Arc;
 
@@ -28,7 +30,18 @@ impl Knowledge {
     pub(super) async fn open(&self, entry: &Entry) -> Result<Arc<Index>, Error> {
         let _manifest = entry.manifest.lock().await;
         let manifest = match read(entry).await? {
-            Some(sealed) => self.unseal(&entry.store, &sealed).await?,
+            Some(sealed) => match self.unseal(&entry.store, &sealed).await {
+                Ok(manifest) => manifest,
+                Err(error) => {
+                    let home = entry.home.clone();
+                    let purged = on_disk(move || folder::read_purged(&home)).await?;
+                    if !self.has_removals(&entry.store, purged) {
+                        *entry.removals() = purged;
+                        return Err(error);
+                    }
+                    Vec::new()
+                }
+            },
             None => Vec::new(),
         };
         let home = entry.home.clone();
@@ -45,18 +58,35 @@ impl Knowledge {
         let tenant = self.tenant(&entry.store)?;
         let wrapping_key = self.wrapping_key(tenant.kms_key.as_deref());
         index.set_wrapping_key(wrapping_key.clone());
+        let position = index.position();
         if let Some(manifest) = index.unsaved() {
             if wrapping_key.is_some() {
                 let keyring = &self.inference.keyring;
-                let sealed = keyring
-                    .seal(&tenant, &place(&entry.store), &manifest.bytes)
-                    .await?;
+                let place = place(&entry.store);
+                let sealed = match keyring.seal(&tenant, &place, &manifest.bytes).await {
+                    Ok(sealed) => sealed,
+                    Err(_) if index.holds_removed() => {
+                        // This leaves it unsaved, so it is written again when the KMS is back.
+                        index.set_wrapping_key(None);
+                        Vec::new()
+                    }
+                    Err(error) => return Err(error.into()),
+                };
                 write(entry, sealed).await?;
             }
             index.mark_saved(&manifest);
         }
+
         let index = index.clone();
-        on_disk(move || index.delete_unused()).await
+        let home = entry.home.clone();
+        on_disk(move || {
+            index.delete_unused()?;
+            match position.filter(|_| !index.holds_removed()) {
+                Some(position) => folder::write_purged(&home, position),
+                None => Ok(()),
+            }
+        })
+        .await
     }
 
     /// Names the key that seals a tenant's manifests.

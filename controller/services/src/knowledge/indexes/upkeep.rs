@@ -164,14 +164,15 @@ impl Knowledge {
                 .or_default()
                 .push(store.clone())
         };
+        let removals = *entry.removals();
         let Some(index) = entry.index.get() else {
             order(Work::Follow);
-            survey.holds_removed = true;
+            survey.holds_removed |= self.has_removals(store, removals);
             return;
         };
         if !self.is_current(store, index) {
             order(Work::Follow);
-            survey.holds_removed |= self.misses_removals(store, index);
+            survey.holds_removed |= self.has_removals(store, index.position().or(removals));
         }
         // After the position, which moves only once documents are hidden.
         survey.holds_removed |= index.holds_removed();
