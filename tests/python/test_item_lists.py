@@ -33,7 +33,7 @@ class Lists(Cluster):
             listed = client.files.list(extra_query=query)
             return [file.id for file in listed.data], listed.has_more
 
-        for _ in range(2):
+        def check():
             self.assertEqual(page(), (ids[::-1], False))
             self.assertEqual(page(order="asc", after=ids[3], limit=260), (ids[4:264], True))
             self.assertEqual(page(before=ids[3], limit=2), ([ids[5], ids[4]], True))
@@ -42,8 +42,14 @@ class Lists(Cluster):
             self.assertEqual(page(order="asc", after="file-" + "f" * 32), ([], False))
             self.assertEqual(page(order="asc", purpose="user_data"), (sorted(file.id for file in files[::100]), False))
             self.assertEqual(page(purpose="unheard-of"), ([], False))
-            self.kill(0)
-            self.recover()
+
+        check()
+        # Lists are only slower without the leader's tags, so look for a field of theirs on the disk.
+        database = next(self.config(0).parent.rglob("state.redb"))
+        until(lambda: database.read_bytes().count(b"purpose") >= len(files))
+        self.kill(0)
+        self.recover()
+        check()
 
     def test_documents_are_found_by_status_name_and_content(self):
         client = self.openai()
