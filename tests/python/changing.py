@@ -28,6 +28,7 @@ class Changing(Testbed):
 
     def __init__(self) -> None:
         super().__init__()
+        self.callback(self.print_logs)
         self.create_secrets()
         (self.folder / "tls").mkdir()
         self.izar(f"{ISSUE} --role api --node api")
@@ -72,6 +73,11 @@ class Changing(Testbed):
 
     def log(self, node: str) -> str:
         return (self.folder / f"{node}.log").read_text()
+
+    def print_logs(self) -> None:
+        """pytest shows them if the test has failed."""
+        for file in sorted(self.folder.glob("*.log")):
+            print(file.name, *file.read_text().splitlines()[-60:], sep="\n")
 
     def stages(self, at: str) -> dict[str, str]:
         return {one["node"]: one["stage"] for one in self.admin("controllers list", at)["controllers"]}
