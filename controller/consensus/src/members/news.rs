@@ -1,23 +1,24 @@
 //! Tells controllers about changes of members that the log cannot bring them.
 //!
 //! One that was away may not know the leader, or that it was removed. One without data has only its
-//! configuration. So controllers regularly exchange their newest lists, all of which are committed. A
+//! configuration. So controllers exchange their newest lists, all of which are committed. A
 //! list may come from a sender that is not known yet, so it is sealed under the master key.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future;
 use izar_common::disk;
-use izar_common::id::Role;
+use izar_common::id::{NodeId, Role};
 use izar_common::quic::{self, Endpoint, Profile, Receiver, Sender};
 use izar_common::seal::MasterKey;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::level;
 use izar_common::wire::peer::SealedMembers;
 use izar_state::members::{Membership, Stage};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::raft::{Member, Options, Raft, roster};
 
@@ -48,28 +49,46 @@ async fn keep_saving(raft: &Raft, options: &Options) {
     }
 }
 
+/// Each exchange costs a handshake, so a settled site makes none.
 async fn keep_exchanging(raft: &Raft, options: &Options, endpoint: &Endpoint, key: &MasterKey) {
-    let mut lists = raft.watch_members();
-    loop {
-        let list = lists.borrow_and_update().clone();
+    // The version that each controller has answered with.
+    let mut confirmed: BTreeMap<NodeId, u64> = BTreeMap::new();
+    for round in 0_usize.. {
+        let list = raft.members();
         let is_leaderless = raft.leadership().borrow().leader.is_none();
+        let mut asked: Vec<Member> = Vec::new();
         if list.version > 0 || is_leaderless {
-            let mut asked = raft.peers();
-            if is_leaderless {
-                // The file may name controllers that this one has not heard of.
-                let is_new = |one: &&Member| !asked.contains(one) && one.node != options.node;
-                let more: Vec<Member> = options.members.iter().filter(is_new).cloned().collect();
-                asked.extend(more);
-            }
-            let own = raft.whole_members();
-            let exchanges = asked.iter().map(|member| async {
-                if let Some(list) = exchange(endpoint, key, member, own.as_deref()).await {
-                    raft.hear_of(&list);
-                }
-            });
-            future::join_all(exchanges).await;
+            let voters = list
+                .at(Stage::Voting)
+                .filter(|one| one.node != options.node);
+            let untold = voters.filter(|one| confirmed.get(&one.node) != Some(&list.version));
+            asked.extend(untold.map(Member::from));
         }
-        let _ = timeout(INTERVAL, lists.changed()).await;
+        // It may have missed something; a member without a vote never notices that its leader is gone.
+        if is_leaderless || !list.voters().contains(&raft.id()) {
+            let mut sources = raft.peers();
+            sources.extend(
+                options
+                    .members
+                    .iter()
+                    .filter(|one| one.node != options.node)
+                    .cloned(),
+            );
+            let next = sources.get(round % sources.len().max(1));
+            let next = next.filter(|one| !asked.contains(one)).cloned();
+            asked.extend(next);
+        }
+
+        let own = raft.whole_members();
+        let own = own.as_deref();
+        let exchanges = asked.into_iter().map(|member| async move {
+            let theirs = exchange(endpoint, key, &member, own).await?;
+            raft.hear_of(&theirs);
+            Some((member.node, theirs.version))
+        });
+        let answers = future::join_all(exchanges).await;
+        confirmed.extend(answers.into_iter().flatten());
+        sleep(INTERVAL).await;
     }
 }
 
