@@ -373,6 +373,22 @@ fn a_replacement_does_not_undo_a_later_change_of_content() {
 }
 
 #[test]
+fn an_older_copy_in_storage_that_returns_does_not_undo_a_replacement() {
+    let mut member = Member::new();
+    member.set_storage(Some("a"));
+    member.put(1);
+    std::fs::rename(member.path("a/c1"), member.path("away")).unwrap();
+    member.replace(vec![Text {
+        sealed: text(9).sealed,
+        ..text(1)
+    }]);
+    std::fs::rename(member.path("away"), member.path("a/c1")).unwrap();
+    member.restart();
+    member.settle();
+    assert_eq!(found_in(&member.path("a/c1")), [9].into());
+}
+
+#[test]
 fn a_damaged_index_is_made_again() {
     let (mut member, _) = damaged(|_| ());
     member.writer = None;

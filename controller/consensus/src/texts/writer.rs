@@ -37,6 +37,7 @@ pub struct Writer {
     /// What the next flush writes.
     pending: BTreeMap<TextId, Text>,
     pending_bytes: usize,
+    search: Option<damage::Search>,
     replacements: Receiver<Replacement>,
     /// Tells the sender of a replacement that the next flush is done.
     replaced: Option<SyncSender<()>>,
@@ -113,6 +114,7 @@ impl Writer {
             next_id: 0,
             pending: BTreeMap::new(),
             pending_bytes: 0,
+            search: None,
             replacements,
             replaced: None,
             storages: BTreeMap::new(),
@@ -201,6 +203,9 @@ impl Writer {
         self.attach(config)?;
         self.take_suspects();
         self.take_replacement()?;
+        if self.continue_search()? {
+            return Ok(true);
+        }
         while let Some(id) = self.may_move.pop_first() {
             if self.should_move(config, id) {
                 return self.move_texts(id);
@@ -256,8 +261,11 @@ impl Writer {
         if segment.has_more_than(&live) {
             self.keep_unreadable(id, found.unreadable);
             let intact = live.iter().map(|record| record.id).collect();
-            let texts = self.unindex_lost(&[(id, intact)].into())?;
-            log::warn!(path:% = self.segments[&id].path.display(), texts; "stored texts are damaged");
+            self.search = Some(damage::Search {
+                intact: [(id, intact)].into(),
+                after: None,
+            });
+            log::warn!(path:% = self.segments[&id].path.display(); "stored texts are damaged");
         }
         for Record { id, sealed, .. } in live {
             // A copy that is waiting already is newer.

@@ -16,6 +16,16 @@ use crate::texts::scan::Unreadable;
 /// Damaged files, each with the texts that can still be read from it.
 pub type Intact = BTreeMap<SegmentId, BTreeSet<TextId>>;
 
+/// Entries of the index that one step of a search reads, in some milliseconds.
+const SEARCHED_AT_ONCE: usize = if cfg!(test) { 2 } else { 50_000 };
+
+/// A search of the whole index for the texts that a damaged file has lost.
+#[derive(Debug)]
+pub struct Search {
+    pub intact: Intact,
+    pub after: Option<TextId>,
+}
+
 impl Writer {
     /// Takes the files in which reads have failed.
     pub(super) fn take_suspects(&mut self) {
@@ -27,32 +37,54 @@ impl Writer {
         }
     }
 
-    /// Marks the other texts of damaged files as missing, and counts them. Reads the whole index.
-    pub(super) fn unindex_lost(&mut self, intact: &Intact) -> anyhow::Result<usize> {
+    /// Marks the other texts of damaged files as missing. Reads the whole index.
+    pub(super) fn unindex_lost(&mut self, intact: &Intact) -> anyhow::Result<()> {
         if intact.is_empty() {
-            return Ok(0);
+            return Ok(());
         }
         self.commit()?;
-        let mut lost = 0;
-        for page in self.texts.clone().pages() {
-            for (text, entry) in page? {
-                if let Entry::At(id, span) = entry
-                    && intact.get(&id).is_some_and(|texts| !texts.contains(&text))
-                {
-                    // Not through `set`, which would have its bytes overwritten.
-                    let segment = self.segment(id);
-                    segment.live_bytes -= span.bytes;
-                    let missing = Entry::Missing(segment.tenant.clone());
-                    self.texts.index_mut().set(text, Some(missing))?;
-                    lost += 1;
-                }
-            }
+        let mut after = None;
+        while let Some(last) = self.unindex_some(intact, after)? {
+            after = Some(last);
             self.commit_if_large()?;
         }
         self.untidy.extend(intact.keys());
-        self.commit()?;
-        self.texts.missed.notify_one();
-        Ok(lost)
+        self.commit()
+    }
+
+    /// The same in steps, so that the state is not kept waiting. Returns whether there was one.
+    pub(super) fn continue_search(&mut self) -> anyhow::Result<bool> {
+        let Some(Search { intact, after }) = self.search.take() else {
+            return Ok(false);
+        };
+        let after = self.unindex_some(&intact, after)?;
+        self.search = after.is_some().then_some(Search { intact, after });
+        Ok(true)
+    }
+
+    /// Returns where to continue.
+    fn unindex_some(
+        &mut self,
+        intact: &Intact,
+        after: Option<TextId>,
+    ) -> anyhow::Result<Option<TextId>> {
+        let page = self.texts.index().page(after, SEARCHED_AT_ONCE)?;
+        let last = page.get(SEARCHED_AT_ONCE - 1).map(|(text, _)| *text);
+        for (text, entry) in page {
+            if let Entry::At(id, span) = entry
+                && intact.get(&id).is_some_and(|texts| !texts.contains(&text))
+            {
+                // Not through `set`, which would have its bytes overwritten.
+                let segment = self.segment(id);
+                segment.live_bytes -= span.bytes;
+                let missing = Entry::Missing(segment.tenant.clone());
+                self.texts.index_mut().set(text, Some(missing))?;
+            }
+        }
+        if last.is_none() {
+            self.texts.missed.notify_one();
+        }
+        Ok(last)
     }
 
     pub(super) fn keep_unreadable(&mut self, id: SegmentId, unreadable: Vec<Unreadable>) {
@@ -63,6 +95,10 @@ impl Writer {
 
     /// Makes unreadable bytes stale if they cannot be a missing text, and publishes what remains.
     pub(super) fn release_unreadable(&mut self) -> anyhow::Result<()> {
+        if self.search.is_some() {
+            // It is not known yet which texts are missing.
+            return Ok(());
+        }
         let reported = self.texts.damaged_files();
         let mut files = Vec::new();
         let mut has_unidentified = false;

@@ -14,7 +14,7 @@ use izar_state::Config;
 use izar_state::text::TextId;
 
 use super::damage::Intact;
-use super::{Segment, Writer};
+use super::{Segment, UNCOMMITTED, Writer};
 use crate::texts::index::{Entry, SegmentId};
 use crate::texts::segment;
 
@@ -27,7 +27,10 @@ impl Writer {
         &mut self,
         named: impl Iterator<Item = (TenantId, TextId)>,
     ) -> anyhow::Result<()> {
-        for (tenant, id) in named {
+        for (done, (tenant, id)) in (1..).zip(named) {
+            if done % UNCOMMITTED == 0 {
+                service::progress(&format!("listing stored texts: {done}"));
+            }
             self.set(id, Some(Entry::Missing(tenant)))?;
             self.commit_if_large()?;
         }
@@ -134,7 +137,7 @@ impl Writer {
             }
         }
         self.may_move.extend(self.segments.keys());
-        self.unindex_lost(&damaged).map(drop)
+        self.unindex_lost(&damaged)
     }
 
     /// Indexes the records of a file. Adds it to `damaged` if the index expects others there, too.
@@ -148,8 +151,16 @@ impl Writer {
         self.publish(id);
         let found = self.scan(file);
         for record in &found.records {
-            // Of two copies, this one wins: it was just read, and the other may have been moved away.
-            if self.entry(record.id)?.is_some() {
+            // Of two copies, the indexed one is newer. But it may have been moved away.
+            let is_needed = match self.entry(record.id)? {
+                None => false,
+                Some(Entry::Missing(_)) => true,
+                Some(Entry::At(file, span)) => {
+                    (file, span) != (id, record.span)
+                        && segment::read(&self.segments[&file].path, record.id, span).is_err()
+                }
+            };
+            if is_needed {
                 self.set(record.id, Some(Entry::At(id, record.span)))?;
             }
         }
