@@ -26,10 +26,10 @@ def opened_by(key: pathlib.Path, folder: pathlib.Path) -> int:
     cipher = AESGCM(hmac.digest(bytes.fromhex(key.read_text()), b"data key of tenant default", "sha256"))
     count = 0
     for file in folder.rglob("*.texts"):
-        rest = read(file)
+        rest = memoryview(read(file))
         while rest:
             end = 4 + int.from_bytes(rest[:4], "big")
-            text_id, sealed, rest = rest[8:25], rest[25:end], rest[end:]
+            text_id, sealed, rest = bytes(rest[8:25]), bytes(rest[25:end]), rest[end:]
             with contextlib.suppress(InvalidTag, ValueError):
                 cipher.decrypt(sealed[1:13], sealed[13:], sealed[:1] + text_id)
                 count += 1
@@ -103,7 +103,7 @@ class Replacing(Cluster):
         clients = [self.client(self.signer, at, max_retries=20) for at in self.everyone]
 
         def chat():
-            while not stop.wait(0.3):
+            while not stop.wait(0.5):
                 contexts.append(clients[len(contexts) % len(clients)].chat.complete(**HELLO)["data"]["context_id"])
 
         with ThreadPoolExecutor() as pool:
@@ -146,7 +146,6 @@ class OneSite(Replacing):
         # Enough to seal an audit segment, which backups share.
         for _ in range(14):
             self.post(json.dumps(CHAT).ljust(1_000_000))
-        old_audit_key = self.export("before")
         old_backup = self.izar(f"backup --to {self.backups}")["kept_as"]
         self.assertTrue(list(self.backups.glob("*.izaraudit")))
         of_tenant = self.izar(f"tenants backup default --to {self.folder}")["kept_as"]
@@ -163,7 +162,6 @@ class OneSite(Replacing):
             self.recover()
             self.reach("switching")
             self.restart(self.switched, 0)
-            self.export("meanwhile", 1)
             self.izar(f"backup --incremental --to {self.backups}")
             self.restart(self.switched, 1, 2)
 
@@ -187,7 +185,6 @@ class OneSite(Replacing):
         self.check_data(contexts)
         self.check_model()
         self.assertEqual(self.openai(at=leader).files.content(large.id).read(), content)
-        self.check_trail(old_audit_key)
 
         new_backup = self.izar(f"backup --incremental --to {self.backups}")["kept_as"]
         verified = self.izar(f"backup verify {new_backup} --master-key {self.new}")
@@ -208,33 +205,10 @@ class OneSite(Replacing):
         self.recover()
         self.check_data([])
 
-    def check_trail(self, old_key: str) -> None:
-        new_key = self.export("after")
-        self.izar(f"audit verify {self.folder}/before --key {old_key}")
-        self.assertIn("not signed with", self.fails(f"audit verify {self.folder}/after --key {old_key}"))
-        self.assertEqual(len(self.izar("audit search --event master_keys_changed")["records"]), 2)
-
-        proof, file = self.izar(f"audit prove {self.request}"), self.folder / "file"
-        file.write_text(json.dumps(proof))
-        self.izar(f"audit verify {file} --key {new_key}")
-        proof["endorsement"]["signers"][0]["until"] = {}
-        file.write_text(json.dumps(proof))
-        self.assertIn("not signed with", self.fails(f"audit verify {file} --key {new_key}"))
-
-        file.write_text(json.dumps(CHAT))
-        (digest,) = self.izar(f"audit digest {file} --tenant default")["other_digests"]
-        self.assertIn(digest, str(proof))
-
-        texts = [
-            self.izar(f"audit search --event text --request {request}")["records"][0]
-            for request in (self.request, self.post(json.dumps(CHAT)))
-        ]
-        self.assertNotEqual(*(text["record"]["what"]["sealed_with"] for text in texts))
-
 
 class TwoSites(Replacing, Sites):
     def test_the_key_is_replaced_and_a_site_returns_from_an_older_backup(self):
-        self.export("before")
+        old_audit_key = self.export("before")
         self.settle()
         old_backup = self.izar(f"backup --to {self.backups}", B)["kept_as"]
         with self.load() as contexts:
@@ -242,13 +216,16 @@ class TwoSites(Replacing, Sites):
             self.reach("accepting")
             self.restart(self.accepting, B)
             self.reach("switching")
-            self.restart(self.switched, A, B)
+            self.restart(self.switched, A)
+            self.export("meanwhile", A)
+            self.restart(self.switched, B)
             until(self.config(B).with_name("data").joinpath("resealing.json").exists)
             with self.fault(off="b"):
                 self.reach("blocked")
             self.reach("removable")
             self.restart(self.finished, A, B)
         self.check_sites(contexts, "after")
+        self.check_trail(old_audit_key)
         self.check_model()
 
         with self.fault(off="b"):
@@ -270,3 +247,26 @@ class TwoSites(Replacing, Sites):
         self.check_data(contexts)
         self.assertEqual(self.export(f"{name}-a", A), self.export(f"{name}-b", B))
         until(lambda: self.izar("sites compare"))
+
+    def check_trail(self, old_key: str) -> None:
+        new_key = self.export("after")
+        self.izar(f"audit verify {self.folder}/before --key {old_key}")
+        self.assertIn("not signed with", self.fails(f"audit verify {self.folder}/after --key {old_key}"))
+        self.assertEqual(len(self.izar("audit search --site a --event master_keys_changed")["records"]), 2)
+
+        proof, file = self.izar(f"audit prove {self.request}"), self.folder / "file"
+        file.write_text(json.dumps(proof))
+        self.izar(f"audit verify {file} --key {new_key}")
+        proof["endorsement"]["signers"][0]["until"] = {}
+        file.write_text(json.dumps(proof))
+        self.assertIn("not signed with", self.fails(f"audit verify {file} --key {new_key}"))
+
+        file.write_text(json.dumps(CHAT))
+        (digest,) = self.izar(f"audit digest {file} --tenant default")["other_digests"]
+        self.assertIn(digest, str(proof))
+
+        texts = [
+            self.izar(f"audit search --event text --request {request}")["records"][0]
+            for request in (self.request, self.post(json.dumps(CHAT)))
+        ]
+        self.assertNotEqual(*(text["record"]["what"]["sealed_with"] for text in texts))
