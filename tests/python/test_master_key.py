@@ -208,6 +208,12 @@ class OneSite(Replacing):
 
 class TwoSites(Replacing, Sites):
     def test_the_key_is_replaced_and_a_site_returns_from_an_older_backup(self):
+        volume = self.folder / "volume"
+        volume.mkdir()
+        self.izar(f"tenants set ward --storage {volume}")
+        self.izar("projects set care --tenant ward")
+        ward = self.client(self.pair("--project care"), max_retries=3)
+        in_volume = ward.chat.complete(**HELLO)["data"]["context_id"]
         old_audit_key = self.export("before")
         self.settle()
         old_backup = self.izar(f"backup --to {self.backups}", B)["kept_as"]
@@ -216,15 +222,19 @@ class TwoSites(Replacing, Sites):
             self.reach("accepting")
             self.restart(self.accepting, B)
             self.reach("switching")
+            volume.rename(self.folder / "away")
             self.restart(self.switched, A)
             self.export("meanwhile", A)
             self.restart(self.switched, B)
+            until(lambda: "storage is unusable" in str(self.reports()))
+            (self.folder / "away").rename(volume)
             until(self.config(B).with_name("data").joinpath("resealing.json").exists)
             with self.fault(off="b"):
                 self.reach("blocked")
             self.reach("removable")
             self.restart(self.finished, A, B)
         self.check_sites(contexts, "after")
+        self.assertIn("hello", str(ward.contexts.get(in_volume)))
         self.check_trail(old_audit_key)
         self.check_model()
 

@@ -78,6 +78,7 @@ impl Rotation {
     }
 
     async fn step(&self, mut position: Position) -> anyhow::Result<Position> {
+        self.check_storage()?;
         position.progress.problem = None;
         if position.progress.pass == Pass::Waiting {
             while !self.status().await.have_reached(Pass::Waiting) {
@@ -95,12 +96,22 @@ impl Rotation {
             }
         }
 
+        self.check_storage()?;
         let path = self.parts.data_dir.join(FILE);
         let partial = path.with_extension("new");
         let written = tokio::fs::write(&partial, serde_json::to_vec(&position)?).await;
         written.with_context(|| format!("write {}", partial.display()))?;
         tokio::fs::rename(partial, path).await?;
         Ok(position)
+    }
+
+    /// Bytes under the old key stay wherever erased ones would, and could be read again later.
+    fn check_storage(&self) -> anyhow::Result<()> {
+        ensure!(
+            !self.parts.raft.texts().may_hold_erased(),
+            "a tenant's storage is unusable, or a file is damaged; see izar doctor"
+        );
+        Ok(())
     }
 
     /// Returns whether there was another batch.
