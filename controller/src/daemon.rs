@@ -143,6 +143,7 @@ impl Daemon {
             config.raft.log_mib,
             config.audit.reserve_mib.unwrap_or(0),
         )?;
+        let held_logs = rejoin::hold_logs(&options, &endpoint)?;
         let (raft, driver) = Raft::start(options.clone(), endpoint.clone(), clock.clone())?;
         // A controller without data can have any keys.
         let checked = raft
@@ -152,6 +153,7 @@ impl Daemon {
             driver.shutdown().await;
             return Err(refusal);
         }
+        drop(held_logs);
         let driver = Arc::new(driver);
         let (shutdown, links, links_end) = (
             CancellationToken::new(),

@@ -74,6 +74,8 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 
 /// How often a member without the state reminds the others to keep their logs for it.
 const REMIND_EVERY: Duration = Duration::from_secs(2);
+/// The same while it opens its files. An ordinary start is over before the first reminder.
+const SLOW_START: Duration = Duration::from_secs(60);
 
 /// What a started member knows about the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,6 +177,24 @@ pub async fn remember(
         joined = join(options, memory, endpoint, key) => joined,
         never = answer_before_beginning(endpoint, 0) => match never {},
     }
+}
+
+/// Makes the other members keep their logs until the result is dropped. Opening a large state for the
+/// first time, which builds its indexes, can take as long as copying it.
+pub fn hold_logs(options: &raft::Options, endpoint: &Arc<Endpoint>) -> anyhow::Result<JoinSet<()>> {
+    let mut others = Search::new(options)?.options().members;
+    others.retain(|member| member.node != options.node);
+    let mut reminders = JoinSet::new();
+    for member in others {
+        let endpoint = endpoint.clone();
+        reminders.spawn(async move {
+            loop {
+                sleep(SLOW_START).await;
+                ask(&endpoint, &member).await;
+            }
+        });
+    }
+    Ok(reminders)
 }
 
 /// Why a member that is behind did not take another one's state.

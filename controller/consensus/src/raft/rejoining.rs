@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 
 use super::compaction::Voter;
 
-/// How long a member may be silent between its copy and its first entries, while it opens its files:
-/// 30 minutes at 20 ms per tick.
+/// How long a member may neither ask nor advance, as when it restarts: 30 minutes at 20 ms per tick.
 const TIMEOUT_TICKS: usize = 90_000;
 /// The log may grow to this multiple of its usual limit, so that a stuck member cannot fill the disks.
 const GROWTH: u64 = 16;
