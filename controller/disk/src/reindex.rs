@@ -5,6 +5,7 @@
 //! that is killed loses one batch.
 
 use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -76,7 +77,7 @@ pub(super) fn prepare(database: &mut Database, applied: u64) -> Result<Stamp> {
         return Ok(stamp);
     }
     // There is no sum yet that would show a missing row.
-    database::check(database)?;
+    check_with_progress(database)?;
     let stamp = Stamp {
         building: Some((0, Vec::new())),
         ..Stamp::new(applied, Sum::default())
@@ -121,6 +122,19 @@ pub(super) fn complete(source: &Arc<Source>, state: &mut State, mut stamp: Stamp
         Snapshot::newest(source)?.advance(state);
     }
     Ok(stamp.sum)
+}
+
+/// Verifies every page, which can take longer than systemd waits for a silent start.
+fn check_with_progress(database: &mut Database) -> Result<bool> {
+    std::thread::scope(|scope| {
+        let (_running, ended) = sync_channel::<()>(0);
+        scope.spawn(move || {
+            while ended.recv_timeout(REPORT_EVERY) == Err(RecvTimeoutError::Timeout) {
+                service::progress("checking the stored data");
+            }
+        });
+        database::check(database)
+    })
 }
 
 /// The stamp, unless it is missing or unreadable.
