@@ -12,7 +12,7 @@ import openai
 import test_knowledge
 import test_master_key
 import test_objects
-from cluster import ROOT, Cluster, until
+from cluster import ROOT, until
 from seaweed import WithSeaweed
 from sites import A, B
 from stores import BUCKET
@@ -78,7 +78,7 @@ class Faults(WithSeaweed, test_objects.Files):
         self.assertEqual(self.objects(file), set())
 
 
-class Restores(WithSeaweed, Cluster):
+class Restores(WithSeaweed):
     OPTIONS = ""
     uses_store = False
 
@@ -230,7 +230,7 @@ def large_files(node):
         return large_files(node)
 
 
-class Models(WithSeaweed, Cluster):
+class Models(WithSeaweed):
     def holders(self):
         return [at for at in range(3) if large_files(self.config(at).parent)]
 

@@ -1,5 +1,8 @@
 """Gives a test's cluster an object store, behind a relay that can fail in the ways of a store."""
 
+# boto3 and `cluster` have no types.
+# mypy: disable-error-code="import-not-found, no-untyped-call"
+
 import contextlib
 import http.client
 import http.server
@@ -9,11 +12,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from typing import Any, TypedDict
 from unittest import mock
 
 import boto3
 
-from cluster import IZAR, ROOT, until
+from cluster import IZAR, ROOT, Cluster, until
 
 BUCKET = "backups"
 # Decides by method and path: "down", "slow", "full", "denied", or None for no fault.
@@ -21,8 +25,16 @@ Fault = Callable[[str, str], str | None]
 REFUSALS = {"full": (507, "StorageFull"), "denied": (403, "AccessDenied")}
 
 
+class Store(TypedDict):
+    port: int
+    key_id: str
+    secret: str
+
+
 class Forward(http.server.BaseHTTPRequestHandler):
     """Passes one request on. A slow one still reaches the store, once the fault ends."""
+
+    server: "Relay"
 
     def forward(self) -> None:
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
@@ -65,7 +77,7 @@ class Relay(http.server.ThreadingHTTPServer):
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
 
-def connect(store: dict) -> object:
+def connect(store: Store) -> Any:
     return boto3.client(
         "s3",
         endpoint_url=f"http://127.0.0.1:{store['port']}",
@@ -75,18 +87,24 @@ def connect(store: dict) -> object:
     )
 
 
-class WithStore:
-    """Goes before `Cluster` among the bases of a test class."""
+class WithStore(Cluster):
+    """Comes first among the bases of a test class."""
 
     uses_store = True
+    store: Store
+    s3: Any
+    prefix: str
+    relay: Relay
 
     @classmethod
-    def open_store(cls) -> dict:
-        """Starts the mock, and returns its port, key_id and secret."""
-        line = [sys.executable, ROOT / "tests/harness/store.py"]
+    def open_store(cls) -> Store:
+        """Starts the mock."""
+        line = [sys.executable, str(ROOT / "tests/harness/store.py")]
         process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         cls.addClassCleanup(process.communicate)
-        return json.loads(process.stdout.readline())
+        assert process.stdout
+        store: Store = json.loads(process.stdout.readline())
+        return store
 
     @classmethod
     def setUpClass(cls) -> None:

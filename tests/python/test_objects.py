@@ -4,7 +4,7 @@ import random
 
 import openai
 
-from cluster import HELLO, Cluster, until
+from cluster import HELLO, until
 from stores import BUCKET, WithStore
 from test_knowledge import add, found
 from test_storage import read
@@ -22,7 +22,7 @@ def text_bytes(folder):
     return sum(len(read(file).replace(b"\0", b"")) for file in folder.rglob("*.texts"))
 
 
-class Files(WithStore, Cluster):
+class Files(WithStore):
     OPTIONS = ""
 
     def unavailable(self, reason, call, *arguments):

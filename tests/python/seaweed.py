@@ -1,5 +1,8 @@
 """Runs SeaweedFS for one class of tests: on loopback only, and without telemetry."""
 
+# boto3 and `cluster` have no types.
+# mypy: disable-error-code="import-not-found, no-untyped-call"
+
 import contextlib
 import json
 import os
@@ -12,7 +15,7 @@ import tempfile
 from botocore.exceptions import BotoCoreError, ClientError
 
 from cluster import until
-from stores import BUCKET, WithStore, connect
+from stores import BUCKET, Store, WithStore, connect
 
 PARTS = ("master", "volume", "filer", "s3")
 OPTIONS = """
@@ -29,10 +32,10 @@ def free_ports() -> dict[str, int]:
 
 class WithSeaweed(WithStore):
     @classmethod
-    def open_store(cls) -> dict:
+    def open_store(cls) -> Store:
         folder = pathlib.Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="izar-seaweed-")))
         ports = free_ports()
-        store = {"port": ports["s3.port"], "key_id": "izar", "secret": secrets.token_hex(16)}
+        store: Store = {"port": ports["s3.port"], "key_id": "izar", "secret": secrets.token_hex(16)}
         key = {"accessKey": store["key_id"], "secretKey": store["secret"]}
         user = {"name": "izar", "credentials": [key], "actions": ["Admin"]}
         (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
