@@ -246,14 +246,23 @@ fn an_interrupted_backup_leaves_nothing_in_a_store() {
     // A controller dies in the middle of the backup, after more than one part.
     let socket = site.path("dying.sock");
     let listener = UnixListener::bind(&socket).unwrap();
+    let status = site.admin(1).json(&["status"]).unwrap().to_string();
+    let answers = [
+        ("GET /v1/status ", &*status),
+        ("GET /v1/backup/segments ", r#"{"names":[]}"#),
+    ];
     let begin = || loop {
         let (mut stream, _) = listener.accept().unwrap();
         let mut asked = [0; 4096];
         assert!(stream.read(&mut asked).unwrap() > 0);
-        if asked.starts_with(b"GET /v1/backup/segments ") {
+        if let Some((_, body)) = answers
+            .iter()
+            .find(|(line, _)| asked.starts_with(line.as_bytes()))
+        {
+            let length = body.len();
             write!(
                 stream,
-                "HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n{{\"names\":[]}}"
+                "HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}"
             )
             .unwrap();
             continue;
