@@ -64,6 +64,8 @@ pub struct Reading {
     pub obstacles: Obstacles,
     pub fingerprints: Fingerprints,
     pub master_key: Option<KeyReport>,
+    /// The latest erasure that its search indexes have carried out. Version 0.1.0 stores none.
+    pub indexes_purged: Option<u64>,
 }
 
 /// The site at one moment.
@@ -196,6 +198,7 @@ impl Monitor {
             obstacles: parts.upgrade.obstacles(),
             fingerprints: parts.raft.fingerprints(),
             master_key: Some(parts.rotation.report()),
+            indexes_purged: Some(parts.inference.indexes_purged.load(Relaxed)),
         }
     }
 }

@@ -74,11 +74,17 @@ pub(super) async fn progress(Extract(control): Shared) -> Result<Json<Progress>,
 impl Control {
     /// How far erasures have got, without asking the other site.
     pub(super) fn erasure_progress(&self) -> Progress {
+        let site = self.parts.monitor.snapshots().borrow().clone();
+        let indexes_purged = site
+            .readings()
+            .filter(|(node, _)| **node != self.parts.raft.origin().node)
+            .filter_map(|(_, reading)| reading.indexes_purged)
+            .fold(self.parts.inference.indexes_purged.load(Relaxed), u64::min);
         self.parts.raft.state().read(|state| Progress {
             storage_usable: !self.parts.raft.texts().may_hold_erased(),
             log_purged: state.purged() >= state.last_erasure()
                 && !state.has_pending_erasures()
-                && self.parts.inference.indexes_purged.load(Relaxed) >= state.last_erasure(),
+                && indexes_purged >= state.last_erasure(),
             listed_with_backups: state
                 .last_backup()
                 .is_none_or(|backup| backup.applied >= state.last_erasure()),
