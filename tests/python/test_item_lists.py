@@ -20,13 +20,22 @@ class Lists(Cluster):
     OPTIONS = "--controllers 1"
 
     def knowledge(self, *words):
-        return subprocess.run([IZAR, "knowledge", "--ready-file", self.file, *words], capture_output=True, text=True, check=False)
+        return subprocess.run(
+            [IZAR, "knowledge", "--ready-file", self.file, *words], capture_output=True, text=True, check=False
+        )
 
     def test_files_are_listed_from_any_cursor_and_by_purpose(self):
         self.izar("projects set many")
         client = self.openai(self.izar("keys create --project many"))
         with ThreadPoolExecutor(8) as pool:
-            files = list(pool.map(lambda n: client.files.create(file=("a.txt", b"a"), purpose="assistants" if n % 100 else "user_data"), range(270)))
+            files = list(
+                pool.map(
+                    lambda n: client.files.create(
+                        file=("a.txt", b"a"), purpose="assistants" if n % 100 else "user_data"
+                    ),
+                    range(270),
+                )
+            )
         ids = sorted(file.id for file in files)
 
         def page(**query):
@@ -54,13 +63,18 @@ class Lists(Cluster):
     def test_documents_are_found_by_status_name_and_content(self):
         client = self.openai()
         store, other = client.vector_stores.create(name="ward"), client.vector_stores.create()
-        a, longer, copy, blank = (add(client, store, file) for file in (("a.txt", b"one"), ("a.txt", b"three"), ("b.txt", b"one"), ("c.txt", b"\n")))
+        a, longer, copy, blank = (
+            add(client, store, file)
+            for file in (("a.txt", b"one"), ("a.txt", b"three"), ("b.txt", b"one"), ("c.txt", b"\n"))
+        )
         add(client, other, ("a.txt", b"one"))
 
         def listed(**query):
             return list(client.vector_stores.files.list(store.id, order="asc", limit=1, extra_query=query))
 
-        self.assertEqual([listed(filter=status) for status in ("completed", "failed", "cancelled")], [[a, longer, copy], [blank], []])
+        self.assertEqual(
+            [listed(filter=status) for status in ("completed", "failed", "cancelled")], [[a, longer, copy], [blank], []]
+        )
         self.assertEqual(listed(filename_sha256=sha256(b"a.txt")), [a, longer])
         self.assertEqual(listed(filename_sha256=sha256(b"a.txt"), file_bytes=5), [longer])
         self.assertEqual(listed(file_sha256=sha256(b"one")), [a, copy])
@@ -82,7 +96,13 @@ class Lists(Cluster):
         folder = self.folder / "disk"
         folder.mkdir()
         script = f"mount -t tmpfs -o size=20m tmpfs {folder} && echo && exec cat"
-        holder = self.enterClassContext(subprocess.Popen(["unshare", "--mount", "--map-root-user", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        holder = self.enterClassContext(
+            subprocess.Popen(
+                ["unshare", "--mount", "--map-root-user", "sh", "-c", script],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
+        )
         self.addClassCleanup(self.stop)
         self.assertTrue(holder.stdout.readline())
         return pathlib.Path(f"/proc/{holder.pid}/root{folder}")

@@ -34,7 +34,7 @@ class Cluster:
         return [one for one in self.ready["processes"] if one["role"] == "controller"][at]
 
     def admin(self, words: str, at: int = 0) -> Any:
-        line = [self.izar, "--json", "--socket", self.controller(at)["admin_socket"], *words.split()]
+        line = [str(self.izar), "--json", "--socket", self.controller(at)["admin_socket"], *words.split()]
         return json.loads(subprocess.check_output(line))
 
     def memory_mib(self, at: int = 0) -> float:

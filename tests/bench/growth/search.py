@@ -108,7 +108,7 @@ def nearest(table: np.ndarray, stored: np.ndarray, queries: np.ndarray) -> np.nd
 
     def embed(tokens: np.ndarray) -> np.ndarray:
         sums = table[tokens].sum(axis=1)
-        return sums / np.linalg.norm(sums, axis=1, keepdims=True)
+        return np.asarray(sums / np.linalg.norm(sums, axis=1, keepdims=True))
 
     wanted = embed(queries)
     cosines = np.hstack([wanted @ embed(stored[at : at + 1000]).T for at in range(0, len(stored), 1000)])
