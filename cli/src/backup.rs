@@ -223,6 +223,8 @@ async fn request(take: &Take, status: &Status, place: &Place) -> anyhow::Result<
 
 /// The nonce of this controller's newest backup in a place, of those whose chain is whole. Other sites
 /// may have a controller of the same name, so there is one for each site.
+///
+/// Each is followed by the stored size of its chain, which the controller compares with what it wrote.
 async fn bases(place: &Place, status: &Status, models: bool) -> anyhow::Result<Vec<String>> {
     // A folder may not exist yet.
     if place.names().await?.is_empty() {
@@ -230,19 +232,25 @@ async fn bases(place: &Place, status: &Status, models: bool) -> anyhow::Result<V
     }
     let all = place.list().await?;
     let usable = all.iter().filter_map(|stored| {
-        stored.header.as_ref().filter(|header| {
+        let header = stored.header.as_ref().filter(|header| {
             header.format == FORMAT
                 && header.node == status.node
                 && header.models == models
                 && header.file_name() == stored.name
-                && stored.bases(&all).is_ok()
-        })
+        })?;
+        let bases = stored.bases(&all).ok()?;
+        let inherited = all.iter().filter(|one| bases.contains(&one.name));
+        let base_bytes: u64 = inherited.map(|one| one.bytes).sum();
+        Some((
+            header,
+            format!("{}:{}", header.nonce, stored.bytes + base_bytes),
+        ))
     });
     let mut usable: Vec<_> = usable.collect();
-    usable.sort_by_key(|header| (header.incarnation, header.applied));
+    usable.sort_by_key(|(header, _)| (header.incarnation, header.applied));
     let newest: BTreeMap<_, _> = usable
         .into_iter()
-        .map(|header| ((&header.cluster, &header.site), header.nonce.clone()))
+        .map(|(header, base)| ((&header.cluster, &header.site), base))
         .collect();
     Ok(newest.into_values().collect())
 }

@@ -47,6 +47,9 @@ pub fn next_step(status: &Replacement) -> Option<&'static str> {
     Some(match status.stage {
         KeyStage::Idle => return None,
         KeyStage::Blocked | KeyStage::Resealing => "keep both keys, and watch izar master-key",
+        KeyStage::Accepting if all_have_next_key(status) => {
+            "every controller has the new key; wait, and watch izar master-key"
+        }
         KeyStage::Accepting => {
             "set the same secrets.next_master_key on every controller, and restart each in turn"
         }
@@ -57,6 +60,16 @@ pub fn next_step(status: &Replacement) -> Option<&'static str> {
             "remove secrets.previous_master_key, restart each controller in turn, and take a backup; keep the old key for older backups"
         }
     })
+}
+
+/// Whether every controller has the same `secrets.next_master_key`.
+fn all_have_next_key(status: &Replacement) -> bool {
+    let mut keys = status
+        .controllers
+        .iter()
+        .map(|it| it.report.as_ref()?.held.next.as_ref());
+    let first = keys.next().flatten();
+    first.is_some() && keys.all(|key| key == first)
 }
 
 fn row(controller: &Holder) -> Vec<String> {

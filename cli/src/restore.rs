@@ -119,6 +119,9 @@ fn restored_text(r: &Restored, node: &str) -> String {
     out += &coverage::lines(&r.coverage);
     out += &missing_trail(r.missing_segments);
     out += "Restore the other members from the same file, then start all of them.\n";
+    if r.coverage.omits_objects() {
+        out += "Then, if this site replaces the original, run: izar objects adopt\n";
+    }
     out
 }
 

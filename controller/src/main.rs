@@ -33,8 +33,8 @@ struct Arguments {
     /// Check the configuration and exit; also lists problems with keys and certificates
     #[arg(long)]
     check_config: bool,
-    /// Check the configuration, certificates and secrets, and exit with 1 if a start or a reload
-    /// would fail
+    /// Check the configuration, certificates and secrets, and exit with 1 if one is unusable;
+    /// only a start checks the order of the master keys
     #[arg(long)]
     check_files: bool,
     /// Stop when standard input ends (used by `izar dev`, so that no child process outlives it)

@@ -67,3 +67,48 @@ class Incremental(Cluster):
         # A new life begins a new chain, and the old ones can go.
         self.backup("--incremental --keep 1")
         self.assertEqual([one["bases"] for one in self.listed()], [[]])
+
+
+class TruncatedBase(Cluster):
+    def setUp(self):
+        super().setUp()
+        until(lambda: self.izar("status")["level"] >= 2)
+        self.place = self.folder / self._testMethodName
+
+    def backup(self, options=""):
+        return self.izar(f"backup --to {self.place} {options}")
+
+    def truncate(self, backup):
+        file = pathlib.Path(backup["kept_as"])
+        file.write_bytes(file.read_bytes()[:-10])
+
+    def test_it_is_not_continued(self):
+        for increments in range(2):
+            full = self.backup()
+            for _ in range(increments):
+                self.assertIn("base", self.backup("--incremental"))
+            self.truncate(full)
+            taken = self.backup("--incremental --keep 1")
+            self.assertNotIn("base", taken)
+            self.izar(f"backup verify {taken['kept_as']} --config {self.config(0)}")
+
+    def test_an_increment_spares_the_previous_chain(self):
+        fulls = [pathlib.Path(self.backup()["kept_as"]) for _ in range(3)]
+        self.assertIn("base", self.backup("--incremental --keep 1"))
+        self.assertEqual([full.exists() for full in fulls], [False, True, True])
+
+    def test_a_failed_restore_removes_only_its_own_files(self):
+        good, base = self.backup(), self.backup()
+        newest = self.backup("--incremental")
+        self.truncate(base)
+        target = self.folder / "target"
+        (target / "blobs").mkdir(parents=True)
+        earlier = [target / "blobs/weights", target / "provisional.log"]
+        for file in earlier:
+            file.write_text("kept")
+
+        options = f"--config {self.config(0)} --data-dir {target}"
+        self.assertIn("take a full backup", self.fails(f"restore {newest['kept_as']} {options}"))
+        self.assertEqual({path.name for path in target.iterdir()}, {"blobs", "provisional.log"})
+        self.assertEqual([file.read_text() for file in earlier], ["kept", "kept"])
+        self.izar(f"restore {good['kept_as']} {options}")

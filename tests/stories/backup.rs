@@ -517,7 +517,7 @@ fn damaged_backups_and_those_of_another_key_are_refused_without_side_effects() {
     );
     let said = refused(&whole[..whole.len() - 10], &[]);
     assert!(
-        said.matches("truncated").count() == 2 && said.contains("take another one"),
+        said.matches("truncated").count() == 2 && said.contains("take a full backup"),
         "{said}"
     );
     let said = refused(b"not at all", &[]);

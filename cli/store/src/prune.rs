@@ -57,6 +57,7 @@ fn unneeded(names: Vec<String>, backups: &[Header], like: &Header) -> Vec<String
 /// order follows the log position in the backups, because a clock may have been wrong.
 ///
 /// The bases of those that remain stay too. The newest come first, so an interruption breaks no chain.
+/// If `like` is incremental, nothing has read its bases, so the newest other whole chain also stays.
 fn outdated(stored: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
     let kind = |h: &Header| {
         (
@@ -72,22 +73,36 @@ fn outdated(stored: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
     let mut newest_first: Vec<_> = with_header.collect();
     newest_first.sort_by_key(|(h, _)| std::cmp::Reverse((h.incarnation, h.applied, h.taken_ms)));
 
+    let own = newest_first.iter().find(|(header, _)| *header == like);
+    let own_full = own.and_then(|(_, one)| full_backup(one, &stored));
+    let mut needs_spare = like.base.is_some();
     let mut room = keep.saturating_sub(1);
     let mut needed = BTreeSet::new();
     let mut outdated = Vec::new();
     for (header, one) in newest_first {
         let is_candidate = header != like && kind(header) == kind(like);
+        let full = full_backup(one, &stored);
+        if needs_spare && is_candidate && full.is_some() && full != own_full {
+            needed.insert(&one.name);
+            needs_spare = false;
+        }
         if is_candidate && room == 0 && !needed.contains(&one.name) {
             outdated.push(one.name.clone());
             continue;
         }
         needed.extend(header.base.as_ref().map(|base| &base.name));
         // A broken chain must not take the place of one that can be restored.
-        if is_candidate && one.bases(&stored).is_ok() {
+        if is_candidate && full.is_some() {
             room = room.saturating_sub(1);
         }
     }
     outdated
+}
+
+/// The name of the full backup that a chain starts with, or `None` if the chain is broken.
+fn full_backup(newest: &Stored, all: &[Stored]) -> Option<String> {
+    let mut bases = newest.bases(all).ok()?;
+    Some(bases.pop().unwrap_or_else(|| newest.name.clone()))
 }
 
 #[cfg(test)]
@@ -144,7 +159,7 @@ mod tests {
 
     #[test]
     fn bases_stay_while_they_are_needed_and_broken_chains_do_not_count() {
-        // Two chains: 1 to 3, and 4 to 6.
+        // Three chains: 1 to 3, 4 to 6, and 7 to 9.
         let link = |applied: u64| {
             let mut link = stored("east", applied);
             let base = izar_consensus::backup::Base {
@@ -154,10 +169,10 @@ mod tests {
             link.header.as_mut().unwrap().base = (applied % 3 != 1).then_some(base);
             link
         };
-        let like = link(6).header.unwrap();
-        let all = || (1..=6).map(link).collect();
+        let like = link(9).header.unwrap();
+        let all = || (1..=9).map(link).collect();
         assert_eq!(outdated(all(), &like, 1), ["east3", "east2", "east1"]);
-        assert!(outdated(all(), &like, 4).is_empty());
+        assert!(outdated(all(), &like, 7).is_empty());
 
         let like = link(7).header.unwrap();
         assert!(outdated([1, 5, 6, 7].map(link).into(), &like, 2).is_empty());

@@ -119,6 +119,7 @@ impl Objects {
             }
             bucket.check_marker(space).await?;
         }
+        self.health.note_markers_found();
         Ok(Order::Adopt { lost })
     }
 

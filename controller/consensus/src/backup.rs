@@ -132,11 +132,11 @@ impl Header {
         let length = u32::from_be_bytes(length.try_into().expect("four bytes")) as usize;
         ensure!(
             length <= HEADER_LIMIT,
-            "its header is damaged: take another backup"
+            "its header is damaged: take a full backup"
         );
         let mut bytes = vec![0; length];
         input.read_exact(&mut bytes).map_err(is_none)?;
-        let damaged = "its header is damaged: take another backup";
+        let damaged = "its header is damaged: take a full backup";
         let Version { format } = serde_json::from_slice(&bytes).context(damaged)?;
         ensure!(
             format <= FORMAT,

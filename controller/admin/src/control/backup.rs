@@ -52,7 +52,7 @@ pub struct Asked {
     #[serde(default)]
     chain: bool,
     /// With `chain`: nonces of earlier backups, separated by commas. If possible, inherit from the
-    /// first that this controller took.
+    /// first that this controller took. `NONCE:BYTES` also checks the stored size of its chain.
     bases: Option<String>,
 }
 

@@ -20,6 +20,8 @@ const REQUESTS: usize = 64;
 const DELETED_AT_ONCE: usize = 4;
 const LISTED: usize = 1000;
 const MARKER: &[u8] = b"Izar keeps objects in this folder. Do not change it.\n";
+/// The reason of the error for a missing marker.
+pub(super) const NO_MARKER: &str = "it lacks this site's objects";
 
 /// The configured bucket. All requests are cancellation-safe, but may still take effect.
 #[derive(Debug)]
@@ -106,7 +108,7 @@ impl Bucket {
             "{} is missing; check objects.url and objects.endpoint. If the store has lost its objects, run: izar objects adopt --lost",
             self.shown(&marker(space))
         );
-        Err(Error::new("it lacks this site's objects", detail))
+        Err(Error::new(NO_MARKER, detail))
     }
 
     /// The error for an object that should exist.

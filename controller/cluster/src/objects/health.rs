@@ -11,6 +11,7 @@ use izar_state::items::PART_BYTES;
 use izar_state::objects::Queue;
 use tokio::time::{sleep, timeout};
 
+use super::bucket::NO_MARKER;
 use super::{Bucket, Error, Objects};
 use crate::metrics::{Kind, Metrics};
 
@@ -48,6 +49,11 @@ impl Health {
             // A lost quorum and a failing KMS are reported elsewhere.
             Err(error) => log::debug!(activity:?, error:%; "work on objects has to wait"),
         }
+    }
+
+    /// Forgets the failures that a missing marker caused.
+    pub fn note_markers_found(&self) {
+        self.failing().retain(|_, error| error.reason != NO_MARKER);
     }
 
     pub fn check(&self, activity: Activity) -> Result<(), izar_s3::Error> {

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::Header;
 use super::archive::Summary;
 
+const OBJECTS: &str =
+    "the content of uploaded files in the object store; izar tenants backup includes it";
+
 /// What is not in a backup, in phrases for operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
@@ -73,7 +76,7 @@ impl Coverage {
         }
 
         if !state.spaces().is_empty() {
-            omitted.push("the content of uploaded files in the object store; izar tenants backup includes it".to_owned());
+            omitted.push(OBJECTS.to_owned());
         }
 
         for (revision, manifest) in state.manifests() {
@@ -115,5 +118,10 @@ impl Coverage {
             }
         }
         Self { missing, omitted }
+    }
+
+    /// Whether the site has objects in an object store, which a backup leaves out.
+    pub fn omits_objects(&self) -> bool {
+        self.omitted.iter().any(|what| what == OBJECTS)
     }
 }

@@ -38,6 +38,9 @@ pub struct Inventory {
     full_ms: u64,
     /// The round of the master keys, if its texts may be under more than one.
     pub key_round: Option<u64>,
+    /// The bytes that were written for the backup and its bases.
+    #[serde(default)]
+    pub chain_bytes: u64,
     #[serde(skip)]
     ids: Vec<GroupId>,
     /// Those of its base, sorted.
@@ -52,6 +55,7 @@ impl Inventory {
             group_bytes: (bytes / GROUPS).max(SMALLEST_GROUP_BYTES),
             length: 1,
             key_round: None,
+            chain_bytes: 0,
             full_ms: header.taken_ms,
             header,
             ids: Vec::new(),
@@ -88,6 +92,7 @@ impl Inventory {
         self.group_bytes = base.group_bytes;
         self.length = base.length + 1;
         self.full_ms = base.full_ms;
+        self.chain_bytes = base.chain_bytes;
         self.inheritable = base.ids;
         self.inheritable.sort_unstable();
         Ok(())
@@ -105,10 +110,15 @@ impl Inventory {
     }
 
     /// Reads the first inventory that exists, of the backups with these comma-separated nonces.
+    /// `NONCE:BYTES` also gives the stored size of that chain, which must be what was written.
     pub fn load(data_dir: &Path, nonces: &str, key: &MasterKey) -> anyhow::Result<Self> {
-        let file = nonces
+        let (file, stored_bytes) = nonces
             .split(',')
-            .find_map(|nonce| File::open(path(data_dir, nonce).ok()?).ok())
+            .find_map(|base| {
+                let (nonce, bytes) = base.split_once(':').unwrap_or((base, ""));
+                let file = File::open(path(data_dir, nonce).ok()?).ok()?;
+                Some((file, bytes))
+            })
             .context("the place has no recent backup from this controller")?;
         let read = || {
             let mut list = list::Reader::open(file, key, PURPOSE)?;
@@ -118,7 +128,15 @@ impl Inventory {
             }
             anyhow::Ok(inventory)
         };
-        read().context("the base has another master key, or its inventory is damaged")
+        let inventory =
+            read().context("the base has another master key, or its inventory is damaged")?;
+        ensure!(
+            stored_bytes.is_empty() || stored_bytes.parse::<u64>() == Ok(inventory.chain_bytes),
+            "{} or one of its bases is damaged: {stored_bytes} bytes are stored, but {} were written",
+            inventory.header.file_name(),
+            inventory.chain_bytes
+        );
+        Ok(inventory)
     }
 
     /// Writes it, and removes the oldest ones. A file that a crash cuts short does not open.

@@ -136,12 +136,12 @@ pub fn load<R: Read>(
     let same = has_rows && state.incarnation() == header.incarnation;
     ensure!(
         same,
-        "the state in the backup does not match its fingerprint: take another backup"
+        "the state in the backup does not match its fingerprint: take a full backup"
     );
     let (records, counted) = (load.records.unwrap_or(0), state.audit_seq());
     ensure!(
         records == counted,
-        "the audit trail in the backup ends at record {records}, but the state counts {counted}: take another backup"
+        "the audit trail in the backup ends at record {records}, but the state counts {counted}: take a full backup"
     );
     let Load {
         segments,

@@ -3,7 +3,7 @@
 //!
 //! In a new life, every member is restored from the same file and begins with the same rows, so
 //! Raft does not have to send them. The directory only becomes usable when everything is on disk;
-//! the daemon refuses it after an interrupted restore.
+//! the daemon refuses it after an interrupted restore. A restore that fails removes what it wrote.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -81,7 +81,27 @@ pub fn restore<R: Read>(
     let erased = erased.unwrap_or_default();
     erasures::verify(erased, key, beside)?;
 
+    let existed = options.data_dir.exists();
     rebuild::claim(options)?;
+    fill(chain, options, models_folder, life, erased).map_err(|error| {
+        match rebuild::release(options, existed) {
+            Ok(()) => error,
+            Err(cause) => {
+                error.context(format!("the failed restore left files behind ({cause:#})"))
+            }
+        }
+    })
+}
+
+/// Writes the member of a new life into its claimed directory.
+fn fill<R: Read>(
+    chain: Chain<'_, R>,
+    options: &raft::Options,
+    models_folder: &Path,
+    life: u64,
+    erased: &[String],
+) -> anyhow::Result<Restored> {
+    let (key, beside) = (chain.key, chain.beside);
     // First, because `--keep` may replace a list during a long restore.
     erasures::leave(erased, key, beside, &options.data_dir).context("copy the erasures")?;
     let mut loaded = receive(chain, options, models_folder)?;

@@ -193,12 +193,32 @@ impl Chaining {
             inventory.continue_from(Inventory::load(&self.data_dir, bases, key)?)
         });
 
-        let (_, summary, mut sent) = contents.write_chained(&mut inventory, key, out)?;
+        let counted = Counted { out, bytes: 0 };
+        let (counted, summary, mut sent) = contents.write_chained(&mut inventory, key, counted)?;
+        inventory.chain_bytes += counted.bytes;
         sent.full_because = continued.err().map(|why| why.to_string());
         if let Err(error) = inventory.save(&self.data_dir, key) {
             log::warn!(error = format!("{error:#}"); "cannot store a backup's inventory; the next backup will be a full one");
         }
         Ok((inventory.header, summary, sent))
+    }
+}
+
+/// A writer that counts its bytes.
+struct Counted<W> {
+    out: W,
+    bytes: u64,
+}
+
+impl<W: Write> Write for Counted<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.out.write(bytes)?;
+        self.bytes += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
     }
 }
 

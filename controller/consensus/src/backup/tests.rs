@@ -180,7 +180,7 @@ fn a_backup_cannot_be_read_or_changed_without_the_key() {
     }
     let said = verify(&bytes[..bytes.len() - 1], &key()).unwrap_err();
     assert!(
-        said.contains("truncated") && said.contains("take another"),
+        said.contains("truncated") && said.contains("take a full backup"),
         "{said}"
     );
     let said = verify(b"something else entirely", &key()).unwrap_err();
@@ -354,11 +354,7 @@ fn a_damaged_backup_never_becomes_a_member() {
     let (wrong, _) = writer.finish(Hash([0; 32])).unwrap();
     restored(&wrong, &mine).unwrap_err();
     assert!(remains(&mine).is_err());
-    assert!(
-        restored(&bytes, &mine)
-            .unwrap_err()
-            .contains("interrupted restore")
-    );
+    restored(&bytes, &mine).unwrap();
 }
 
 #[test]

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::Options;
 
 /// The name of the marker file. The names of Raft's and the state's files are in `raft`.
-const MARKER: &str = "izar.json";
+pub(super) const MARKER: &str = "izar.json";
 /// Version of the layout of a data directory.
 const FORMAT: u32 = 1;
 

@@ -136,6 +136,34 @@ pub fn claim(options: &Options) -> anyhow::Result<()> {
     create_audit(dir)
 }
 
+/// Undoes a successful [`claim`] and what was written since. Whatever `claim` accepts stays, and so
+/// does the directory if it `existed` before.
+pub fn release(options: &Options, existed: bool) -> anyhow::Result<()> {
+    let dir = &options.data_dir;
+    let mut entries = std::fs::read_dir(dir)
+        .and_then(|entries| entries.collect::<std::io::Result<Vec<_>>>())
+        .with_context(|| format!("list {}", dir.display()))?;
+    entries.retain(|entry| !MAY_BE_THERE.iter().any(|may| entry.file_name() == *may));
+    // The state goes first and the marker last, so that no daemon starts after an interruption.
+    entries.sort_by_key(|entry| {
+        let name = entry.file_name();
+        (name != STATE_FILE, name == marker::MARKER)
+    });
+    for entry in entries {
+        let path = entry.path();
+        let removed = match entry.file_type()?.is_dir() {
+            true => std::fs::remove_dir_all(&path),
+            false => std::fs::remove_file(&path),
+        };
+        absent(removed).with_context(|| format!("remove {}", path.display()))?;
+    }
+    if !existed {
+        // This fails if model files have arrived, which do not block another restore.
+        let _ = std::fs::remove_dir(dir);
+    }
+    Ok(())
+}
+
 /// Claims a directory for a member that receives the group's state, and removes what an earlier
 /// attempt left. From now on, a daemon does not start without that state.
 pub fn claim_to_join(options: &Options) -> anyhow::Result<()> {
