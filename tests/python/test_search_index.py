@@ -84,9 +84,11 @@ class Indexes(Cluster):
         obstacle.mkdir()
         client.files.delete(file.id)
         self.assertEqual(found(client, store, "quinoa"), [])
-        until(lambda: all(self.izar("contexts erasures", at)["log_purged"] for at in (1, 2)))
-        self.assertEqual([holder.exists() for holder in holders], [True, False, False])
+        until(lambda: [holder.exists() for holder in holders] == [True, False, False])
         self.assertFalse(self.izar("contexts erasures")["log_purged"])
+        # The others know it from this controller's readings, also after the log is purged.
+        with self.assertRaisesRegex(AssertionError, "still False"):
+            until(lambda: self.izar("contexts erasures", 1)["log_purged"], 7)
 
         obstacle.rmdir()
         client.vector_stores.delete(store.id)
