@@ -235,7 +235,7 @@ mod tests {
                 .into_iter()
                 .map(|t| (t.name, t.shape))
                 .collect();
-            let file = File::open(&folder.join("model.safetensors"), None).unwrap();
+            let file = File::open(folder.join("model.safetensors"), None).unwrap();
             let shape = |t: &crate::safetensors::Tensor| {
                 t.shape.iter().map(|n| *n as usize).collect::<Vec<_>>()
             };
