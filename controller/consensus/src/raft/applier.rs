@@ -5,7 +5,7 @@
 //! that they belong to.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender};
+use std::sync::mpsc::Receiver;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::clock::Clock;
@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use super::fatal;
 use super::fingerprints::{Fingerprints, Trees, signed_tree};
 use super::inbox::Inbox;
-use super::keeper::Lot;
+use super::keeper::{self, Lot};
 use super::proposer::Unsettled;
 use super::tail::Tail;
 use crate::texts::Texts;
@@ -58,7 +58,7 @@ pub struct Applier {
 
 impl Applier {
     /// Applies entries until the raft loop closes the queue.
-    pub fn run(mut self, committed: &Receiver<Vec<Entry>>, keeper: &SyncSender<Lot>) {
+    pub fn run(mut self, committed: &Receiver<Vec<Entry>>, keeper: &keeper::Sender) {
         let vital = Vital::new("raft-apply");
         while let Ok(entries) = committed.recv() {
             vital.work();
@@ -144,7 +144,10 @@ impl Applier {
             if batch.origin == self.origin && !result.ignored {
                 self.unsettled.settle(batch.seq, result.replies);
             }
-            write.changes.extend(result.changes);
+            match write.changes.is_empty() {
+                true => write.changes = result.changes,
+                false => write.changes.extend(result.changes),
+            }
             texts.extend(result.texts);
             write.audit.append(result.audit);
         }

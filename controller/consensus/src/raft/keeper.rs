@@ -4,8 +4,10 @@
 //! on disk must know that an entry is committed before the state on disk may contain it. And only
 //! entries that the state on disk contains may be dropped from the log.
 
+mod queue;
+
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
@@ -20,10 +22,8 @@ use super::fingerprints::Fingerprints;
 use super::inbox::Inbox;
 use super::writer::LoggedCommit;
 use crate::texts;
+pub use queue::{Receiver, Sender, queue};
 
-/// Lots that may wait for the disk. When the queue is full, the applier waits, and then the raft
-/// loop.
-const QUEUE: usize = 256;
 /// Changes become durable after this time. The log replays whatever a crash loses, so this only
 /// limits how long the replay takes.
 const DURABLE_AFTER: Duration = Duration::from_millis(100);
@@ -34,7 +34,7 @@ const DURABLE_BYTES: usize = 4 << 20;
 const LOG_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The changes of some entries.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Lot {
     pub write: Write,
     pub texts: Vec<TextChange>,
@@ -53,11 +53,6 @@ const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
 /// How often an idle keeper checks whether a tenant's storage has come back, or texts need mending.
 const TIDY_EVERY: Duration = Duration::from_secs(1);
 
-/// Creates the keeper's queue.
-pub fn queue() -> (SyncSender<Lot>, Receiver<Lot>) {
-    sync_channel(QUEUE)
-}
-
 /// What the keeper works with.
 pub struct Keeper {
     pub store: Store,
@@ -75,7 +70,7 @@ pub struct Keeper {
 
 impl Keeper {
     /// Makes changes durable until the applier closes the queue; then everything is on disk.
-    pub fn run(mut self, lots: &Receiver<Lot>) {
+    pub fn run(mut self, lots: &Receiver) {
         let vital = Vital::new("state-keep");
         let mut interval = DURABLE_AFTER;
         let (mut expire_at, mut pause) = (Instant::now(), Duration::ZERO);
@@ -114,7 +109,7 @@ impl Keeper {
     }
 
     /// Takes the changes of lots until they are due. Returns what is left of the last lot.
-    fn collect(&mut self, mut lot: Lot, lots: &Receiver<Lot>, interval: Duration) -> Lot {
+    fn collect(&mut self, mut lot: Lot, lots: &Receiver, interval: Duration) -> Lot {
         let deadline = Instant::now() + interval;
         loop {
             self.store.put(std::mem::take(&mut lot.write));
