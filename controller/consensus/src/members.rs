@@ -26,6 +26,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 const GONE_AFTER: Duration = Duration::from_secs(1);
 /// How long a leaving member may take to stop: twice what it gives its requests.
 const LEAVE_WITHIN: Duration = Duration::from_secs(20);
+/// How often a member that is still joining says why.
+const WARN_EVERY: Duration = Duration::from_secs(30);
 
 /// Takes this controller's steps in every change. Cancellation-safe.
 pub async fn complete_changes(raft: Raft) {
@@ -85,13 +87,17 @@ async fn advance(raft: &Raft, list: &Membership) {
         return std::future::pending().await;
     };
     let (node, begun) = (&member.node, Instant::now());
+    let mut warned = begun;
     loop {
-        if member.stage == Stage::Joining {
+        if member.stage == Stage::Joining && member.id == raft.id() {
             // The read returns once everything that is committed is in this member's log and state.
-            if member.id == raft.id() && raft.read_index().await.is_ok() {
+            if raft.read_index().await.is_ok() {
                 record(raft, list.promoted(node), format!("{node} has caught up")).await;
+            } else if warned.elapsed() >= WARN_EVERY {
+                warned = Instant::now();
+                log::warn!(applied = raft.state().applied(); "this controller has not caught up with a leader yet, and cannot vote");
             }
-        } else {
+        } else if member.stage == Stage::Leaving {
             let leads = raft.leadership().borrow().here;
             let mut away = raft.away().into_iter();
             let is_gone = away.any(|(other, time)| other == *node && time >= GONE_AFTER);

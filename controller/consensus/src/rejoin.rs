@@ -26,6 +26,8 @@
 //! 4.3) in Raft's terms. The member's log begins after the received state, so nothing is replayed.
 //! Until then it has not started, so it neither votes nor acknowledges.
 
+mod decide;
+mod giver;
 mod transfer;
 
 use std::convert::Infallible;
@@ -33,26 +35,26 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use futures_util::future;
-use izar_common::id::{ClusterId, Identity, NodeId, Role};
+use izar_common::events;
+use izar_common::id::{NodeId, Role};
 use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::seal::MasterKey;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{RejoinAnswer, RejoinRequest};
-use izar_common::{blob, events};
 use izar_disk::Segments;
 use izar_state::State;
-use izar_state::command::{Command, Reply};
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::backup::restore;
-use crate::backup::take::{Given, Taking};
+use crate::backup::take::Given;
 use crate::members::{self, news::Search};
 use crate::raft::terms::life_of;
-use crate::raft::{self, Member, Memory, Position, Raft, rebuild};
+use crate::raft::{self, Member, Memory, Position, rebuild};
+use decide::{Answer, Next, Standing, Untaken, decide, has_all};
+pub use giver::Giver;
 pub use transfer::Sending;
 use transfer::make;
 
@@ -60,6 +62,9 @@ use transfer::make;
 /// soon asked again, and a busy one gets more time. After the last attempt, three seconds in all,
 /// the member counts as away.
 const DIALS_MS: [u64; 5] = [100, 200, 400, 800, 1_600];
+/// How long the answer may take once the last attempt has connected. A leader first confirms that it
+/// leads, for up to five seconds.
+const LAST_ANSWER: Duration = Duration::from_secs(6);
 
 /// Pause before all members are asked again, and before a leader commits and reads once more for a
 /// member that could not use the last state.
@@ -69,88 +74,10 @@ const TAKE_AGAIN: Duration = Duration::from_secs(10);
 /// How long the leader may take to commit an entry and to open its state.
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(90);
 
-/// How long a request may take to arrive.
-const REQUEST_LIMIT: Duration = Duration::from_secs(5);
-
 /// How often a member without the state reminds the others to keep their logs for it.
 const REMIND_EVERY: Duration = Duration::from_secs(2);
 /// The same while it opens its files. An ordinary start is over before the first reminder.
 const SLOW_START: Duration = Duration::from_secs(60);
-
-/// What a started member knows about the group.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Standing {
-    /// The newest term that it knows.
-    term: u64,
-    leader: Option<NodeId>,
-    /// Whether the asking member must receive the state: the state there contains a batch from it,
-    /// or the cluster is not in its first life.
-    known: bool,
-}
-
-/// The answer of another member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Answer {
-    Begun(Standing),
-    /// It has no data either.
-    None,
-    /// It did not answer.
-    Away,
-}
-
-/// What a member without data does next.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Next {
-    /// Start with an empty log.
-    Begin,
-    /// Ask again later, for this reason.
-    Wait(String),
-    /// Take the state from the leader. `newest` is the newest term in which this member can have
-    /// voted.
-    Join { leader: NodeId, newest: u64 },
-}
-
-fn decide(memory: Memory, answers: &[(NodeId, Answer)]) -> Next {
-    let begun = answers.iter().filter_map(|(node, answer)| match answer {
-        Answer::Begun(standing) => Some((node, standing)),
-        _ => None,
-    });
-    let away: Vec<&str> = answers
-        .iter()
-        .filter(|(_, a)| *a == Answer::Away)
-        .map(|(node, _)| node.as_str())
-        .collect();
-    let away = away.join(", ");
-    let Some((_, newest)) = begun.clone().max_by_key(|(_, standing)| standing.term) else {
-        return match away.as_str() {
-            "" if memory == Memory::None => Next::Begin,
-            "" => Next::Wait("no member has any data".into()),
-            away => Next::Wait(format!(
-                "{away} does not answer, and may have the group's data"
-            )),
-        };
-    };
-    // Only the leader itself is sure to know every member that ever took part.
-    let leads = |(node, standing): &(&NodeId, &Standing)| {
-        standing.term == newest.term && standing.leader.as_ref() == Some(*node)
-    };
-    let led = begun.clone().find(leads);
-    if memory == Memory::None && led.is_some_and(|(_, standing)| !standing.known) {
-        return Next::Begin;
-    }
-    if !away.is_empty() {
-        return Next::Wait(format!(
-            "every other member must answer, and {away} does not"
-        ));
-    }
-    let Some((leader, _)) = led else {
-        return Next::Wait("the group has no leader".into());
-    };
-    Next::Join {
-        leader: leader.clone(),
-        newest: newest.term,
-    }
-}
 
 /// Makes sure that a member has its data before it starts, or that it may start without. Waits as
 /// long as necessary.
@@ -195,24 +122,6 @@ pub fn hold_logs(options: &raft::Options, endpoint: &Arc<Endpoint>) -> anyhow::R
         });
     }
     Ok(reminders)
-}
-
-/// Why a member that is behind did not take another one's state.
-#[derive(Debug, PartialEq, Eq)]
-enum Untaken {
-    /// It contains nothing that is missing here.
-    NoMore,
-    /// The other member is waiting for a state as well.
-    Waits,
-    Refused(String),
-}
-
-/// Whether a member that is behind has everything that the members have which answered.
-fn has_all(answered: &[Untaken]) -> bool {
-    answered.contains(&Untaken::NoMore)
-        && !answered
-            .iter()
-            .any(|untaken| matches!(untaken, Untaken::Refused(_)))
 }
 
 /// Takes the state from the first member that provides it; the leader is asked first.
@@ -412,32 +321,33 @@ async fn join(
 /// Asks a member about the group.
 async fn ask(endpoint: &Endpoint, member: &Member) -> Answer {
     for limit_ms in DIALS_MS {
-        let asking = async {
-            let (_connection, _, mut rx) =
-                request(endpoint, member, RejoinRequest::Standing).await?;
-            anyhow::Ok(rx.expect::<RejoinAnswer>().await?)
-        };
         let limit = Instant::now() + Duration::from_millis(limit_ms);
-        match timeout_at(limit, asking).await {
-            Ok(Ok(RejoinAnswer::Standing { term: 0, .. })) => return Answer::None,
-            Ok(Ok(RejoinAnswer::Standing {
+        let is_last = DIALS_MS.last() == Some(&limit_ms);
+        let asking = async {
+            let requesting = request(endpoint, member, RejoinRequest::Standing);
+            let (_connection, _, mut rx) = timeout_at(limit, requesting).await??;
+            let limit = if is_last { limit + LAST_ANSWER } else { limit };
+            anyhow::Ok(timeout_at(limit, rx.expect::<RejoinAnswer>()).await??)
+        };
+        match asking.await {
+            Ok(RejoinAnswer::Standing { term: 0, .. }) => return Answer::None,
+            Ok(RejoinAnswer::Standing {
                 term,
                 leader,
                 known,
-            })) => {
+            }) => {
                 return Answer::Begun(Standing {
                     term,
                     leader,
                     known,
                 });
             }
-            Ok(Ok(other)) => {
+            Ok(other) => {
                 log::warn!(node:% = member.node, answer:? = other; "a member sent an unexpected answer")
             }
-            Ok(Err(error)) => {
+            Err(error) => {
                 log::debug!(node:% = member.node, reason = format!("{error:#}"); "a member does not answer")
             }
-            Err(_) => {}
         }
         // If it refuses at once, its daemon may be about to start.
         sleep_until(limit).await;
@@ -562,266 +472,5 @@ async fn answer_before_beginning(endpoint: &Endpoint, term: u64) -> Infallible {
                 }
             });
         }
-    }
-}
-
-/// What a started member needs to answer one that has not started.
-#[derive(Clone)]
-pub struct Giver {
-    pub raft: Raft,
-    pub store: blob::Store,
-    pub key: Arc<MasterKey>,
-    pub cluster: ClusterId,
-    /// Only one transfer runs at a time, because each reads the whole state from disk.
-    pub one: Arc<Semaphore>,
-    pub sending: Sending,
-}
-
-impl Giver {
-    /// Answers on a stream that `peer` opened with `Open::Rejoin`.
-    pub async fn serve(
-        &self,
-        peer: &Identity,
-        mut tx: Sender,
-        mut rx: Receiver,
-    ) -> anyhow::Result<()> {
-        ensure!(
-            self.raft.is_peer(&peer.node),
-            "{peer} is no member of this group"
-        );
-        let peer = &peer.node;
-        match timeout(REQUEST_LIMIT, rx.expect()).await?? {
-            RejoinRequest::Standing => {
-                let lead = self.raft.leadership().borrow().clone();
-                // The other member trusts the leader's answer, so a leader first confirms that it
-                // still leads and has applied everything that was committed.
-                let sure = !lead.here || self.raft.read_index().await.is_ok();
-                // A later life begins with a state that is in no log, so a member without data must
-                // receive that state. After a change of members, it cannot know who voted at first.
-                let known = self.raft.state().read(|state| {
-                    state.starts_of(peer) > 0
-                        || state.incarnation() > 1
-                        || state.members().is_some()
-                });
-                if known {
-                    self.raft.hold_log_for(peer);
-                }
-                let same = *self.raft.leadership().borrow() == lead;
-                let leader = lead.leader.filter(|_| sure && same);
-                tx.send(&RejoinAnswer::Standing {
-                    term: lead.term,
-                    leader,
-                    known,
-                })
-                .await?;
-            }
-            RejoinRequest::Snapshot => match self.snapshot(peer).await {
-                Ok((term, taking, place)) => {
-                    tx.send(&RejoinAnswer::Snapshot { term }).await?;
-                    self.give(peer, taking, place, &mut tx).await?;
-                    log::info!(peer:%; "sent the state to a member that had lost its data");
-                }
-                Err(reason) => {
-                    tx.send(&RejoinAnswer::Refused {
-                        reason: format!("{reason:#}"),
-                    })
-                    .await?
-                }
-            },
-            RejoinRequest::State => match self.state().await {
-                Ok((term, taking, place)) => {
-                    tx.send(&RejoinAnswer::State {
-                        applied: taking.applied(),
-                        term,
-                    })
-                    .await?;
-                    self.give(peer, taking, place, &mut tx).await?;
-                    log::info!(peer:%; "sent the state to a member that was away for too long, or lacks texts");
-                }
-                Err(reason) => {
-                    tx.send(&RejoinAnswer::Refused {
-                        reason: format!("{reason:#}"),
-                    })
-                    .await?
-                }
-            },
-        }
-        quic::finish(&mut tx);
-        quic::stopped(&mut tx).await;
-        Ok(())
-    }
-
-    async fn give(
-        &self,
-        peer: &NodeId,
-        taking: Taking,
-        place: impl Send + 'static,
-        tx: &mut Sender,
-    ) -> anyhow::Result<()> {
-        let store = self.store.clone();
-        let pieces = taking.start(store, move |_, _| drop(place));
-        let report = |bytes| {
-            self.sending.send_replace(Some((peer.clone(), bytes)));
-        };
-        let given = transfer::give(pieces, tx, report).await;
-        self.sending.send_replace(None);
-        if given.is_err() {
-            // The receiver must not take a partial transfer for a complete one.
-            quic::reset(tx);
-        }
-        given
-    }
-
-    /// Reads the state on disk, and the term of its last entry. This needs no quorum, because all
-    /// of it was committed.
-    async fn state(&self) -> anyhow::Result<(u64, Taking, impl Send + use<>)> {
-        let place = self
-            .one
-            .clone()
-            .try_acquire_owned()
-            .context("it is being sent to another member")?;
-        let taking = Taking::of(
-            &self.raft,
-            self.raft.on_disk(),
-            &self.cluster,
-            &self.key,
-            false,
-        )
-        .await?;
-        let taking = taking.with_trail_listed();
-        let (raft, applied) = (self.raft.clone(), taking.applied());
-        let term = tokio::task::spawn_blocking(move || raft.term_of(applied))
-            .await
-            .context("read the log")??;
-        Ok((term, taking, place))
-    }
-
-    /// Commits an entry and reads the state at that entry or a later one. All entries since then
-    /// are of the returned term.
-    async fn snapshot(&self, peer: &NodeId) -> anyhow::Result<(u64, Taking, impl Send + use<>)> {
-        let place = self
-            .one
-            .clone()
-            .try_acquire_owned()
-            .context("it is being sent to another member")?;
-        let lead = self.raft.leadership().borrow().clone();
-        ensure!(lead.here, "it does not lead");
-        let reply = self
-            .raft
-            .propose(Command::Readmit { node: peer.clone() })
-            .await?;
-        ensure!(reply == Reply::Done, "the entry was refused: {reply:?}");
-        let disk = self.raft.durable().await?;
-        let taking = Taking::of(&self.raft, disk, &self.cluster, &self.key, false)
-            .await?
-            .with_trail_listed();
-        // If this member has led in the same term all the time, the entries are of that term.
-        ensure!(
-            *self.raft.leadership().borrow() == lead,
-            "it no longer leads"
-        );
-        Ok((lead.term, taking, place))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The answers of c1, c2, …: `-` for none, `0` for no data, or a term. The term is followed by
-    /// the number of the leader, and by `!` if that member knows the one that asks.
-    fn answers(of: &[&str]) -> Vec<(NodeId, Answer)> {
-        let node = |i: &str| NodeId::new(&format!("c{i}")).unwrap();
-        let read = |text: &str| match text {
-            "-" => Answer::Away,
-            "0" => Answer::None,
-            _ => {
-                let (numbers, known) = (text.trim_end_matches('!'), text.ends_with('!'));
-                let (term, leader) = numbers.split_once('/').unwrap();
-                let leader = (!leader.is_empty()).then(|| node(leader));
-                Answer::Begun(Standing {
-                    term: term.parse().unwrap(),
-                    leader,
-                    known,
-                })
-            }
-        };
-        (1..)
-            .zip(of)
-            .map(|(i, text)| (node(&i.to_string()), read(text)))
-            .collect()
-    }
-
-    fn check(memory: Memory, of: &[&str], expected: &str) {
-        let said = match decide(memory, &answers(of)) {
-            Next::Begin => "begin".to_owned(),
-            Next::Wait(reason) => format!("wait: {reason}"),
-            Next::Join { leader, newest } => format!("join {leader} {newest}"),
-        };
-        assert!(
-            said.starts_with(expected),
-            "{of:?}: {said}, expected {expected}"
-        );
-    }
-
-    #[test]
-    fn a_group_starts_when_all_members_answer_and_none_has_data() {
-        check(Memory::None, &["0", "0"], "begin");
-        check(Memory::Joining, &["0", "0"], "wait: no member has any data");
-        // Two members that were replaced at the same time do not start without the third, which has
-        // all the data.
-        check(Memory::None, &["-", "0"], "wait: c1 does not answer");
-        check(
-            Memory::None,
-            &["-", "-", "0", "-"],
-            "wait: c1, c2, c4 does not answer",
-        );
-        check(Memory::None, &["5/!", "0"], "wait: the group has no leader");
-    }
-
-    #[test]
-    fn a_member_that_is_behind_starts_with_its_own_data_if_no_other_has_more() {
-        let refused = || Untaken::Refused("it is being sent to another member".into());
-        assert!(has_all(&[Untaken::NoMore, Untaken::Waits]));
-        assert!(
-            !has_all(&[Untaken::NoMore, refused()]) && !has_all(&[Untaken::Waits]) && !has_all(&[])
-        );
-    }
-
-    #[test]
-    fn a_member_that_the_group_has_never_seen_starts() {
-        check(Memory::None, &["7/1", "7/1"], "begin");
-        check(Memory::None, &["7/1", "-"], "begin");
-        check(Memory::None, &["7/1", "7/1!"], "begin");
-        check(Memory::None, &["7/2", "-"], "wait: every other member");
-        check(Memory::Joining, &["7/1", "7/1"], "join c1 7");
-    }
-
-    #[test]
-    fn a_member_that_lost_its_data_needs_all_others_and_a_leader() {
-        check(Memory::None, &["7/1!", "7/1!"], "join c1 7");
-        check(Memory::None, &["7/1!", "7/1"], "join c1 7");
-        check(
-            Memory::None,
-            &["7/1!", "-"],
-            "wait: every other member must answer, and c2 does not",
-        );
-        check(
-            Memory::None,
-            &["7/!", "7/!"],
-            "wait: the group has no leader",
-        );
-        check(
-            Memory::None,
-            &["8/!", "7/1!"],
-            "wait: the group has no leader",
-        );
-        check(
-            Memory::None,
-            &["7/1!", "8/1!"],
-            "wait: the group has no leader",
-        );
-        check(Memory::None, &["7/1", "8/2!"], "join c2 8");
-        check(Memory::None, &["7/1!", "7/1!", "0", "7/1!"], "join c1 7");
     }
 }

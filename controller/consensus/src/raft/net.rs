@@ -2,7 +2,10 @@
 //! open on it.
 //!
 //! Heartbeats and votes have their own stream, so that appends cannot delay them. Only the newest
-//! heartbeat (or answer to one) waits, because it contains everything that the older ones said.
+//! heartbeat (or answer to one) waits, because it contains everything that the older ones said. Those
+//! that confirm a read all wait: Raft needs a majority for the same read, and followers that each
+//! answered only their newest one would never form it.
+//!
 //! Appends wait in a limited queue. If it is full, or the peer is away, they are dropped and Raft
 //! is reported, which it is designed for.
 
@@ -30,6 +33,8 @@ use super::{Member, message};
 /// Votes and read-index requests that wait for a peer. An election sends a few; if there are more,
 /// the oldest are dropped.
 const VOTES: usize = 64;
+/// The same for heartbeats that confirm a read, and their answers.
+const READS: usize = 64;
 /// Bytes of appends and their answers that wait for a peer: twice what Raft keeps in flight.
 const BULK_BYTES: usize = 64 << 20;
 /// Bytes in one frame of appends, unless a single message is larger.
@@ -74,6 +79,7 @@ struct Urgent {
     heartbeat: Option<Message>,
     heartbeat_answer: Option<Message>,
     votes: VecDeque<Message>,
+    reads: VecDeque<Message>,
 }
 
 #[derive(Debug, Default)]
@@ -180,11 +186,7 @@ impl Net {
         if !peer.up.load(Ordering::Acquire) {
             return;
         }
-        let mut proposals = lock(&peer.proposals);
-        if proposals.len() == PROPOSALS {
-            proposals.pop_front();
-        }
-        proposals.push_back(batch);
+        push_within(&mut lock(&peer.proposals), PROPOSALS, batch);
         peer.proposals_filled.notify_one();
     }
 
@@ -229,6 +231,14 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().expect("no panic while a queue is held")
 }
 
+/// Makes room by dropping the oldest.
+fn push_within<T>(queue: &mut VecDeque<T>, limit: usize, newest: T) {
+    if queue.len() == limit {
+        queue.pop_front();
+    }
+    queue.push_back(newest);
+}
+
 impl Peer {
     fn new(id: u64, node: NodeId) -> Self {
         Self {
@@ -248,14 +258,14 @@ impl Peer {
     fn put_urgent(&self, message: Message) {
         let mut urgent = lock(&self.urgent);
         match message.msg_type {
+            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
+                if !message.context.is_empty() =>
+            {
+                push_within(&mut urgent.reads, READS, message);
+            }
             MessageType::MsgHeartbeat => urgent.heartbeat = Some(message),
             MessageType::MsgHeartbeatResponse => urgent.heartbeat_answer = Some(message),
-            _ => {
-                if urgent.votes.len() == VOTES {
-                    urgent.votes.pop_front();
-                }
-                urgent.votes.push_back(message);
-            }
+            _ => push_within(&mut urgent.votes, VOTES, message),
         }
         drop(urgent);
         self.urgent_filled.notify_one();
@@ -286,9 +296,11 @@ impl Peer {
             heartbeat,
             heartbeat_answer,
             votes,
+            reads,
         } = std::mem::take(&mut *lock(&self.urgent));
         votes
             .into_iter()
+            .chain(reads)
             .chain(heartbeat)
             .chain(heartbeat_answer)
             .collect()
@@ -471,6 +483,20 @@ mod tests {
         );
         let waiting = net.peers.load()[&2].take_urgent();
         assert_eq!(waiting.iter().map(|m| m.commit).collect::<Vec<_>>(), [3]);
+    }
+
+    #[test]
+    fn heartbeats_that_confirm_reads_do_not_replace_each_other() {
+        for kind in [MessageType::MsgHeartbeat, MessageType::MsgHeartbeatResponse] {
+            let (net, inbox) = (net(true), Inbox::default());
+            let confirming = |read: u8| Message {
+                context: vec![read].into(),
+                ..message(kind, 0, 0)
+            };
+            net.send((0..=READS as u8).map(confirming).collect(), &inbox);
+            let waiting = net.peers.load()[&2].take_urgent();
+            assert!(waiting.iter().map(|m| m.context[0]).eq(1..=READS as u8));
+        }
     }
 
     #[test]
