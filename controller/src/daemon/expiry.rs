@@ -8,10 +8,12 @@ use tokio::time::sleep;
 
 /// How often the leader looks for something to remove.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// The pause after each batch: several times as long as a batch holds the state's lock.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The pause after each batch, which lets readers take the state's lock.
+const PAUSE: Duration = Duration::from_millis(1);
+/// The pause while others write too. Their requests also wait for the disk and the processors.
+const BUSY_PAUSE: Duration = Duration::from_millis(10);
 /// Batches that may wait for the disk. With more, a slow disk would fill the queue that requests need.
-const UNFLUSHED: usize = 16;
+const UNFLUSHED: usize = 64;
 
 pub async fn run(raft: Raft) {
     let is_due = |now_ms| {
@@ -22,12 +24,15 @@ pub async fn run(raft: Raft) {
         sleep(LOOK_EVERY).await;
         let now_ms = raft.clock().now().ms();
         let mut batches = 0_usize;
+        let mut applied = raft.state().applied();
         while is_due(now_ms) && raft.propose(Command::Expire).await.is_ok() {
             batches += 1;
             if batches.is_multiple_of(UNFLUSHED) && raft.durable().await.is_err() {
                 break;
             }
-            sleep(PAUSE).await;
+            let before = std::mem::replace(&mut applied, raft.state().applied());
+            let is_busy = applied > before + 1;
+            sleep(if is_busy { BUSY_PAUSE } else { PAUSE }).await;
         }
     }
 }

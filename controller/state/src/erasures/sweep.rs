@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::{self, Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
 use super::{ALL_ITEMS, Erasure, Scope};
@@ -17,7 +17,10 @@ use crate::contexts::Exchange;
 use crate::contexts::chains::{with_descendants, without};
 use crate::items::Item;
 use crate::rows::{self, Replicated};
-use crate::{State, Step};
+use crate::{BATCH, State, Step};
+
+/// How many sweeps take turns. Others wait until one of them ends.
+const SWEEPS_AT_ONCE: usize = 16;
 
 /// An erasure whose data is not all removed yet.
 #[derive(Debug, Serialize, Deserialize)]
@@ -118,11 +121,11 @@ impl State {
         removed + self.erase_backgrounds(step, project, &hidden)
     }
 
-    /// Removes the next batch.
+    /// Removes the next batch. It is smaller than the first, because every request may meet one.
     pub(crate) fn continue_sweeps(&mut self, step: &mut Step) {
+        step.budget = step.budget.min(BATCH / 4);
         while step.budget > 0 {
-            let next = self.bulk.rows(Key::row::<Sweep>().all()).next();
-            let Some(Sweep(Tagged(mut place))) = next else {
+            let Some(Sweep(Tagged(mut place))) = self.next_sweep(step.index) else {
                 return;
             };
             let erasure = self.bulk.get(&Key::row::<Erasure>().bytes(&place.erasure));
@@ -141,6 +144,15 @@ impl State {
             self.bulk.delete(step, &Sweep(Tagged(place)));
             step.spend(1);
         }
+    }
+
+    /// Sweeps take turns, so that a small erasure does not wait for hours behind a large one.
+    fn next_sweep(&self, index: u64) -> Option<Sweep> {
+        let sweeps = self.bulk.rows(Key::row::<Sweep>().all());
+        let mut sweeps: Vec<Sweep> = sweeps.take(SWEEPS_AT_ONCE).collect();
+        // The entries that continue sweeps may come at even distances, so their index alone would not do.
+        let turn = (wire::checksum(&index.to_be_bytes()) as usize).checked_rem(sweeps.len())?;
+        Some(sweeps.swap_remove(turn))
     }
 
     fn pending(&self, project: &ProjectId, scope: Scope) -> Option<Erasure> {

@@ -1,12 +1,13 @@
 //! Erasure and expiry in batches.
 
-use izar_common::id::ContextId;
+use izar_common::id::{ContextId, ItemId};
 use rand::prelude::*;
 
 use super::workload::*;
 use super::{Batch, Command, Hlc, State, apply, name, origin};
 use crate::BATCH;
 use crate::audit::Event;
+use crate::items::Order;
 
 #[test]
 fn an_erasure_in_batches_shows_at_once_what_one_in_a_single_entry_leaves() {
@@ -74,4 +75,33 @@ fn no_entry_removes_more_than_a_batch_and_the_audit_trail_counts_all() {
         }
         assert_eq!((state.texts().count(), counted), (0, recorded));
     }
+}
+
+#[test]
+fn a_small_erasure_does_not_wait_for_a_large_one() {
+    let mut state = State::new(name("east"));
+    apply(&mut state, set_up(2));
+    let mut removals = Vec::new();
+    for (first, owned) in [(1, 200), (1_000, 10)] {
+        apply(&mut state, vec![upload(id(first), None)]);
+        let owner = state.item(&name("default"), ItemId(id(first))).unwrap();
+        let uploads = (1..=owned).map(|at| upload(id(first + at), Some(owner.clone())));
+        apply(&mut state, uploads.collect());
+        removals.push(Command::Items(Order::Remove {
+            key: owner.key,
+            project: owner.project,
+            item: owner.id,
+        }));
+    }
+    apply(&mut state, removals);
+
+    let is_stored = |state: &State, index| {
+        let item = state.stored_item(&name("default"), ItemId(id(index)));
+        item.is_some()
+    };
+    assert!(is_stored(&state, 1_000));
+    while is_stored(&state, 1_000) {
+        apply(&mut state, vec![Command::Expire]);
+    }
+    assert!(is_stored(&state, 1));
 }
