@@ -90,7 +90,7 @@ pub async fn resume(
     response
 }
 
-/// Parses a request and answers it.
+/// Parses a request and answers it. Rare paths are boxed, because every request copies this future.
 async fn receive(
     gateway: Gateway,
     dialect: &'static dyn Dialect,
@@ -125,10 +125,11 @@ async fn receive(
         let (once, stream) = (once(gateway, headers, &received)?, request.options.stream);
         count_request(gateway, &mut received.caller).await?;
         let caller = received.caller.clone();
-        let (turn, omitted) = background::submit(gateway, received, request, once).await?;
+        let (turn, omitted) =
+            Box::pin(background::submit(gateway, received, request, once)).await?;
         drop(permit);
-        let mut response =
-            stored::fetch(gateway, dialect, caller, turn, stream.then_some(0)).await?;
+        let from = stream.then_some(0);
+        let mut response = Box::pin(stored::fetch(gateway, dialect, caller, turn, from)).await?;
         response.headers_mut().insert(REQUEST_ID, request_id(turn));
         headers::write_omitted(&omitted, response.headers_mut());
         return Ok(response);
@@ -139,7 +140,9 @@ async fn receive(
             Claim::Resume(cursor)
         }
         None => match once(gateway, headers, &received)? {
-            Some(once) => return respond_once(gateway, received, request, once, permit).await,
+            Some(once) => {
+                return Box::pin(respond_once(gateway, received, request, once, permit)).await;
+            }
             None => Claim::Begin { once: None },
         },
     };
@@ -293,7 +296,7 @@ async fn respond(
     if request.prompts.len() > 1 {
         // Each prompt waits for its own permit.
         drop(permit);
-        return prompts::answer(gateway, received, request, &claim).await;
+        return Box::pin(prompts::answer(gateway, received, request, &claim)).await;
     }
     let (dialect, is_repeated) = (received.dialect, matches!(claim, Claim::Repeat(_)));
     let (admitted, head) = prepare(gateway, received, request, claim).await?;

@@ -2,8 +2,9 @@
 //!
 //! A controller whose disk is full stops, so uploads and stored turns must end well before that.
 
-use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ const MAX_AGE: Duration = Duration::from_millis(100);
 
 /// The latest measurement of the data directory, and of each tenant's own storage.
 #[derive(Default)]
-pub struct Disks(std::sync::Mutex<HashMap<PathBuf, Arc<Mutex<Measurement>>>>);
+pub struct Disks(std::sync::Mutex<BTreeMap<OsString, Arc<Mutex<Measurement>>>>);
 
 #[derive(Default)]
 struct Measurement {
@@ -57,7 +58,10 @@ impl Disks {
 
     fn latest(&self, folder: &Path) -> Arc<Mutex<Measurement>> {
         let mut all = self.0.lock().expect("no panic while the disks are held");
-        all.entry(folder.to_owned()).or_default().clone()
+        match all.get(folder.as_os_str()) {
+            Some(known) => known.clone(),
+            None => all.entry(folder.into()).or_default().clone(),
+        }
     }
 }
 

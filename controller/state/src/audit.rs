@@ -352,6 +352,9 @@ impl TryFrom<String> for Position {
     }
 }
 
+/// About the size of the record that opens or closes a turn.
+const TURN_RECORD_BYTES: usize = 640;
+
 impl Frames {
     /// Appends a record, and returns its frame.
     pub fn push(&mut self, record: &Record) -> Frame<'_> {
@@ -368,7 +371,16 @@ impl Frames {
     pub fn decoded(&self) -> Vec<Record> {
         decode(&self.bytes).unwrap()
     }
+    /// Makes room for this many records of a turn.
+    pub fn reserve(&mut self, records: usize) {
+        self.bytes.reserve(records * TURN_RECORD_BYTES);
+        self.places.reserve(records);
+    }
     pub fn append(&mut self, other: Self) {
+        if self.bytes.is_empty() {
+            *self = other;
+            return;
+        }
         let before = self.bytes.len();
         self.bytes.extend_from_slice(&other.bytes);
         self.places

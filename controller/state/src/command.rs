@@ -8,6 +8,7 @@ use izar_common::health::gpu::{Action, Hold, RepairOutcome};
 use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::manifest::Manifest;
 use izar_common::tls::Revocation;
+use izar_common::wire::peer::raw;
 use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
@@ -176,6 +177,7 @@ pub enum Command {
     AppendTurn {
         turn: TurnId,
         outcome: Outcome,
+        #[serde(with = "raw")]
         sealed: Vec<u8>,
     },
     /// Erases a stored turn and all that follow from it; `None` erases all of the project's.
@@ -196,6 +198,7 @@ pub enum Command {
     /// Accepts a request that is answered in the background.
     Submit {
         request: Background,
+        #[serde(with = "raw")]
         sealed: Vec<u8>,
     },
     /// Gives up such a request.

@@ -217,6 +217,7 @@ impl State {
 
         self.head.latest = step.time;
         step.moves = self.lives().map(|_| Vec::new());
+        step.applied.reserve(batch.commands.len());
         for command in &batch.commands {
             let reply = match self.run(&mut step, &batch.origin, command) {
                 Ok(()) => Reply::Done,
@@ -505,6 +506,15 @@ fn check_room(count: usize, limit: usize, what: &str) -> Result<(), Rejection> {
             what: what.into(),
             limit: limit as u64,
         })
+    }
+}
+
+impl Applied {
+    /// Makes room for what the commands of turns produce, so that the lock is not held for copying.
+    fn reserve(&mut self, commands: usize) {
+        self.replies.reserve(commands);
+        self.changes.reserve(8 * commands);
+        self.audit.reserve(commands);
     }
 }
 

@@ -6,6 +6,7 @@
 //! [`Config`](crate::Config) a field that holds it. Everything else, from the digest to a backup,
 //! works on rows and needs no change.
 
+use bytes::BytesMut;
 use izar_common::blob::Hasher;
 use izar_common::clock::Hlc;
 use izar_common::id::{SiteId, TenantId};
@@ -19,6 +20,8 @@ use crate::{State, audit, level};
 pub(super) const FIRST_TYPE: u16 = izar_tables::FIRST_TYPE;
 /// Largest row. The plan is the largest; it fits into a log entry, which has the same limit.
 pub(super) const LIMIT: usize = 8 << 20;
+/// Holds each row that a turn changes. Growing a buffer would cost more than encoding the row.
+const USUAL_BYTES: usize = 320;
 
 /// Something that every member stores and that is a row of its own.
 ///
@@ -66,9 +69,11 @@ impl Row {
     }
 
     pub(super) fn of<T: Replicated>(item: &T) -> Self {
+        let mut value = BytesMut::with_capacity(USUAL_BYTES);
+        wire::encode(item, &mut value);
         Self {
             key: key(item),
-            value: wire::to_bytes(item).into(),
+            value: value.into(),
         }
     }
 }
