@@ -383,6 +383,25 @@ fn a_broken_model_is_not_imported_and_the_reason_is_named() {
 }
 
 #[test]
+fn a_wrong_setting_of_the_object_store_fails_the_check_of_the_configuration() {
+    let site = Site::new(1, false);
+    let text = std::fs::read_to_string(site.config("c1")).unwrap();
+    let objects = r#"
+        [objects]
+        url = "izar/east"
+        endpoint = "http://127.0.0.1:1"
+        access_key_id = "izar"
+        secret_file = "secret"
+    "#;
+    let wrong = site.path("wrong.toml");
+    std::fs::write(&wrong, text + objects).unwrap();
+
+    let arguments = ["--config", wrong.to_str().unwrap(), "--check-config"];
+    let said = cli::refused_start("izar-controller", &arguments);
+    assert!(said.contains("objects.url"), "{said}");
+}
+
+#[test]
 fn a_typo_in_a_configuration_is_reported_with_file_line_and_key() {
     let site = Site::new(1, false);
     site.write_agent("a1");

@@ -366,6 +366,9 @@ impl Config {
         if let Some(partner) = &self.partner {
             partner.check(&self.site, self.quic.listen)?;
         }
+        if let Some(objects) = &self.objects {
+            objects.check()?;
+        }
         self.access()?;
         self.alerts.check()?;
         self.limits

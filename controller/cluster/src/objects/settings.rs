@@ -70,8 +70,8 @@ impl Settings {
         20
     }
 
-    /// Checks the settings and reads their files, without connecting to the store.
-    pub fn client(&self) -> anyhow::Result<Client> {
+    /// Checks the values, but not the files that they name.
+    pub fn check(&self) -> anyhow::Result<()> {
         let Self {
             endpoint,
             timeout_s,
@@ -88,8 +88,14 @@ impl Settings {
             "objects.endpoint: {endpoint} does not use https; objects.allow_http = true allows this"
         );
         izar_s3::split(&self.url).context("objects.url")?;
+        Ok(())
+    }
+
+    /// Checks the settings and reads their files, without connecting to the store.
+    pub fn client(&self) -> anyhow::Result<Client> {
+        self.check()?;
         let access = Access {
-            endpoint: endpoint.clone(),
+            endpoint: self.endpoint.clone(),
             region: self.region.clone(),
             key_id: self.access_key_id.clone(),
             secret: outbound::secret(&self.secret_file).context(NAMES.secret)?,
