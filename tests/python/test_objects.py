@@ -62,7 +62,7 @@ class Files(WithStore):
             self.unavailable("cannot be reached", client.files.content, kept)
             self.assertTrue(client.completions.create(**HELLO).choices[0].text)
             self.assertEqual(found(client, indexed, "aspirin"), ["a.txt"])
-            until(lambda: "izar_object_store_failing 1" in self.output("metrics"))
+            until(lambda: "\nizar_object_store_failing 1" in self.output("metrics"))
             self.assertIn("check objects.endpoint", self.output("doctor"))
             self.assertFalse(self.izar("contexts erasures")["objects_deleted"])
             self.assertEqual(client.vector_stores.retrieve(store).file_counts.in_progress, 1)
