@@ -423,8 +423,11 @@ fn replicated_state_is_deterministic() {
     check(
         "state reads a clock, draws at random or counts in floats",
         |source, line| {
-            let exempt = ["tests", "sites/tests"];
-            let module = source.path.strip_prefix("controller/state/src/");
+            // `disk` times its readers, which changes no result.
+            let exempt = ["tests", "sites/tests", "disk"];
+            let module = ["state", "filter", "tables"]
+                .iter()
+                .find_map(|name| source.path.strip_prefix(&format!("controller/{name}/src/")));
             let pure =
                 module.is_some_and(|module| !exempt.iter().any(|home| in_home(module, home)));
             let impure = ["SystemTime", "Instant::now", "wall_ms", "rand::"];
