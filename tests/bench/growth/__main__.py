@@ -59,7 +59,7 @@ def measure_turns(options: argparse.Namespace) -> None:
             row(name, small[figure], large[figure])
 
         erasure = turns.erase(cluster, "erased")
-        heading(f"erasing {5 * usual} turns, in {erasure['seconds']:.0f} s", "before", "meanwhile")
+        heading(f"erasing {5 * usual} turns, in {erasure['seconds']:.0f} s", "alone", "meanwhile")
         row("another tenant's p99 in the median round, ms", erasure["idle_ms"], erasure["busy_ms"])
         row("in the worst round, ms", erasure["worst_idle_ms"], erasure["worst_busy_ms"])
 
@@ -96,7 +96,7 @@ def main() -> None:
     parser.add_argument("--before", type=program, help="another build's izar, to compare the rate of chats")
     parser.add_argument("--turns", type=int, default=200_000, help="the usual size")
     parser.add_argument("--passages", type=int, default=100_000, help="the usual size")
-    parser.add_argument("--rounds", type=int, default=7, help="of chats, for each build")
+    parser.add_argument("--rounds", type=int, default=40, help="of chats, for each build")
     options = parser.parse_args()
     if not options.before:
         del parts["rates"]

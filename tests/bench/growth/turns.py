@@ -138,7 +138,7 @@ def chat(cluster: Cluster, options: str) -> Any:
 
 
 def erase(cluster: Cluster, project: str) -> dict[str, float]:
-    """Another tenant chats at a quarter of the capacity, in rounds: alone, and while a project is erased."""
+    """Another tenant chats at a quarter of the capacity, in rounds: before, while and after a project is erased."""
     rate = chat(cluster, "--concurrency 64 --duration 3")["requests_per_s"] / 4
 
     def p99_ms() -> float:
@@ -157,6 +157,7 @@ def erase(cluster: Cluster, project: str) -> dict[str, float]:
         erasing = pool.submit(work)
         while not erasing.done():
             busy.append(p99_ms())
+    idle += [p99_ms() for _ in range(5)]
     return {
         "idle_ms": statistics.median(idle),
         "busy_ms": statistics.median(busy),
@@ -167,16 +168,23 @@ def erase(cluster: Cluster, project: str) -> dict[str, float]:
 
 
 def rates(builds: list[Path], rounds: int) -> list[dict[str, float]]:
-    """The median requests/s of plain and stored chats, for each build. The builds take turns."""
+    """The mean requests/s of plain and stored chats, for each build.
+
+    A shared host's speed drifts within seconds, so rounds are short, and the builds take turns at going first.
+    """
     with contextlib.ExitStack() as stack:
         clusters = [stack.enter_context(started(izar)) for izar in builds]
         keys = {}
         for cluster in clusters:
-            pair = cluster.admin("keys create --pair")
+            cluster.admin("tenants set default --context-mib 16384")
+            pair = cluster.admin("keys create --pair --requests-per-second 1000000")
             keys["plain", cluster] = cluster.ready["key"]
             keys["stored", cluster] = f"{pair['access_key']}:{pair['key']}"
         seen: dict[tuple[str, Cluster], list[float]] = {case: [] for case in keys}
+        order = list(clusters)
         for _ in range(rounds):
-            for case in itertools.product(KINDS, clusters):
-                seen[case].append(chat(case[1], f"--key {keys[case]} --concurrency 64 --duration 2")["requests_per_s"])
-        return [{kind: statistics.median(seen[kind, cluster]) for kind in KINDS} for cluster in clusters]
+            for case in itertools.product(KINDS, order):
+                report = chat(case[1], f"--key {keys[case]} --concurrency 64 --duration 0.5")
+                seen[case].append(report["requests_per_s"])
+            order.reverse()
+        return [{kind: statistics.mean(seen[kind, cluster]) for kind in KINDS} for cluster in clusters]
