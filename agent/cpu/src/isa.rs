@@ -28,6 +28,15 @@ pub const SYMMETRIC_BYTES: usize = LANES * BLOCK / 2 + LANES * 2;
 /// The size of a block of int8 weights for a group: values, scales.
 pub const INT8_BYTES: usize = LANES * BLOCK + LANES * 2;
 
+/// Returns the index in a block of the weight for input `k` and output `lane`.
+pub(super) fn position(k: usize, lane: usize) -> usize {
+    k / 4 * 4 * LANES + lane * 4 + k % 4
+}
+
+pub(super) fn half_at(block: &[u8], at: usize) -> f32 {
+    f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const()
+}
+
 /// An instruction set that kernels are compiled for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Isa {

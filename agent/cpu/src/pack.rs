@@ -18,7 +18,7 @@ use half::f16;
 use izar_formats::model::quantized::Quantized;
 use izar_formats::model::weights::Number;
 
-use super::isa::{BLOCK, INT4_BYTES, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
+use super::isa::{BLOCK, INT4_BYTES, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES, half_at, position};
 use super::kept::Layout;
 use super::memory::Memory;
 use super::rounding::{padded, round};
@@ -279,15 +279,6 @@ fn fill(outputs: usize, group_bytes: usize, put: impl Fn(&mut [u8], usize) + Syn
         }
     });
     memory
-}
-
-/// Returns the index in a block of the weight for input `k` and output `lane`.
-pub(super) fn position(k: usize, lane: usize) -> usize {
-    k / 4 * 4 * LANES + lane * 4 + k % 4
-}
-
-pub(super) fn half_at(block: &[u8], at: usize) -> f32 {
-    f16::from_le_bytes([block[at], block[at + 1]]).to_f32_const()
 }
 
 /// Writes the weights of an output to its lane in a group.

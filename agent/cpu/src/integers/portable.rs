@@ -1,8 +1,7 @@
 //! The products of one row in plain Rust. They define what every other kernel must compute.
 
 use super::{Narrow, Wide};
-use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES};
-use crate::pack::{half_at, position};
+use crate::isa::{BLOCK, INT8_BYTES, LANES, Lanes, SYMMETRIC_BYTES, half_at, position};
 
 #[inline(never)]
 pub fn int4<const BYTES: usize>(weights: &[[u8; BYTES]], acts: &[Narrow]) -> Lanes {
