@@ -22,9 +22,9 @@
 
 mod drafts;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
-use izar_common::chat::{Class, Job, JobEvent, Logprobs, Token};
+use izar_common::chat::{Class, Job, JobEvent};
 use izar_common::health::Load;
 use izar_common::prefix::Sketch;
 use izar_models::adapter::Lora;
@@ -32,11 +32,11 @@ use izar_models::{Batch, Wants};
 
 use super::blocks::{Block, Blocks};
 use super::checkpoints::Checkpoints;
-use super::draft::{Opening, Room};
 use super::images::{self, Encoded, Images};
 use super::pace::{self, Pace};
 use super::sampler::{self, Drawer, Failure, Grammars};
-use super::sequence::{self, Advance, Limits, Sequence, SequenceId, Share};
+use super::sequence::{self, Advance, Limits, Opening, Sequence, SequenceId, Share};
+pub use super::step::{Drawn, Score, Scored, Step};
 use drafts::Drafts;
 
 /// Most jobs that wait for a place in the batch. The controllers' scheduler spreads the load long
@@ -71,59 +71,6 @@ const CATCH_UP_TOKENS: usize = 64;
 /// these rows together. All of them are in memory at the same time: 32 MiB.
 const SCORED_ROWS: usize = 256;
 const SCORED_LOGITS: usize = 8 << 20;
-
-/// One step of the executor.
-#[derive(Debug, Default)]
-pub struct Step {
-    pub closed: Vec<SequenceId>,
-    pub opened: Vec<(SequenceId, Drawer)>,
-    /// The tokens of the opened sequences, if the engine drafts.
-    pub openings: Vec<Opening>,
-    pub batch: Batch,
-    /// Set if the executor may append proposals to the chunks.
-    pub room: Option<Room>,
-    /// The sequences that draw a token from the last logits of their chunk, in the order of the
-    /// chunks.
-    pub draws: Vec<SequenceId>,
-    /// What the other rows of logits are for, in the order of the rows.
-    pub scores: Vec<Score>,
-    /// Whether it was planned before its tokens were known. See [`Step::follow`].
-    pub is_ahead: bool,
-    /// The image of which a part is encoded after the tokens.
-    pub encode: Option<images::Order>,
-}
-
-impl Step {
-    /// Completes a step that was planned ahead with the tokens that the step before it drew. A
-    /// sequence whose draw failed does not draw again.
-    pub fn follow(&mut self, tokens: &HashMap<SequenceId, Token>) {
-        let rows = self.batch.tokens.iter_mut().zip(&mut self.batch.chunks);
-        for (id, (token, chunk)) in self.draws.iter().zip(rows) {
-            match tokens.get(id) {
-                Some(drawn) => *token = *drawn,
-                None => chunk.wants = Wants::Nothing,
-            }
-        }
-        self.draws.retain(|id| tokens.contains_key(id));
-    }
-}
-
-/// Known tokens whose log-probabilities were requested.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Score {
-    pub sequence: SequenceId,
-    /// The first row of logits. Each token has one row.
-    pub row: usize,
-    pub tokens: Vec<Token>,
-    /// The number of alternatives to each token.
-    pub count: u8,
-}
-
-/// The log-probabilities for a [`Score`], or why there are none.
-pub type Scored = (SequenceId, Result<Vec<Logprobs>, Failure>);
-
-/// A drawn token, or why there is none.
-pub type Drawn = (SequenceId, Result<sampler::Drawn, Failure>);
 
 /// The running and the waiting sequences of one model.
 pub struct Batcher {

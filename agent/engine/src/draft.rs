@@ -21,10 +21,11 @@ use izar_kernels::{Logits, TOKENS};
 use izar_models::draft::{MOST_ROWS, MOST_TOKENS};
 use izar_models::{Batch, CausalLm, Chunk, Loaded, Wants};
 
-use crate::batch::{Drawn, Step};
-use crate::executor::Drawers;
 use crate::sampler::Guess;
+pub use crate::sequence::Opening;
 use crate::sequence::SequenceId;
+pub use crate::step::Room;
+use crate::step::{Drawers, Drawn, Step};
 use acceptance::Acceptance;
 use model::Model;
 use ngram::Ngrams;
@@ -50,23 +51,6 @@ pub enum Proposer {
     Layers,
     /// A model with at least as many blocks.
     Model(Box<Loaded>),
-}
-
-/// A sequence that joins the batch for the first time.
-#[derive(Debug)]
-pub struct Opening {
-    pub sequence: SequenceId,
-    pub tokens: Vec<Token>,
-    /// The most tokens that it can have in the end.
-    pub limit: usize,
-}
-
-/// The proposals that a step may have. Each of its chunks has one token, and the blocks for its proposals.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Room {
-    /// For each chunk.
-    pub each: Vec<usize>,
-    pub total: usize,
 }
 
 /// What the planner must know about the drafting in a step.

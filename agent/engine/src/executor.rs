@@ -8,7 +8,6 @@
 
 mod stepper;
 
-use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -20,11 +19,10 @@ use izar_kernels::cpu::pool::{self, Threads};
 use izar_kernels::cuda::panic_message;
 use izar_models::{Error, Loaded};
 
-use super::batch::{Drawn, Scored, Step};
 use super::draft::{Drafting, Report};
 use super::images::Encoded;
-use super::sampler::Drawer;
-use super::sequence::SequenceId;
+pub use super::step::Drawers;
+use super::step::{Drawn, Scored, Step};
 use stepper::Stepper;
 
 /// Most steps that wait for the executor: the current one, and one planned ahead.
@@ -73,9 +71,6 @@ pub struct Computed {
     pub encoded: Option<Encoded>,
     pub report: Option<Report>,
 }
-
-/// The drawer of each open answer.
-pub type Drawers = HashMap<SequenceId, Drawer>;
 
 /// A handle to the thread, which ends after its current step when the handle is dropped. `S` is a
 /// step; for the others see [`Outcome`].

@@ -31,6 +31,7 @@ pub mod sampler;
 pub mod sequence;
 pub mod serve;
 pub mod split;
+mod step;
 pub mod transcriber;
 pub mod tuning;
 

@@ -17,7 +17,6 @@ use izar_models::state::StateUse;
 
 use super::blocks::{Block, Blocks, Title};
 use super::checkpoints::Checkpoints;
-use super::draft::Opening;
 use super::images::Images;
 
 /// A prompt ends with up to this many tokens that the next turn does not repeat: chat templates open
@@ -36,6 +35,15 @@ pub struct Limits {
     pub vocabulary: usize,
     /// Tokens that end an answer.
     pub eos: Vec<Token>,
+}
+
+/// A sequence that joins the batch for the first time.
+#[derive(Debug)]
+pub struct Opening {
+    pub sequence: SequenceId,
+    pub tokens: Vec<Token>,
+    /// The most tokens that it can have in the end.
+    pub limit: usize,
 }
 
 /// A prompt and the answer that is being computed for it.

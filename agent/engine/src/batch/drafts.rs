@@ -9,9 +9,10 @@ use izar_common::draft::Drafted;
 use izar_common::wire::Tagged;
 use izar_models::draft::MOST_ROWS;
 
-use super::{Batcher, Drawn, Step, URGENT_PLACES, add};
-use crate::draft::{Report, Room};
+use super::{Batcher, URGENT_PLACES, add};
+use crate::draft::Report;
 use crate::sequence::SequenceId;
+use crate::step::{Drawn, Room, Step};
 
 /// What the planner knows about drafting.
 #[derive(Debug, Default)]

@@ -1,7 +1,9 @@
 //! Tests the batcher with all kinds of prompts, classes and cache sizes: what it plans, postpones,
 //! aborts and resumes.
 
-use izar_common::chat::{Finish, Token, Usage};
+use std::collections::HashMap;
+
+use izar_common::chat::{Finish, Logprobs, Token, Usage};
 use izar_models::Wants;
 use proptest::prelude::*;
 

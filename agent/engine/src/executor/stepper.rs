@@ -10,12 +10,12 @@ use izar_kernels::cpu::pool;
 use izar_kernels::{Logits, ledger};
 use izar_models::{CausalLm, Error, Loaded};
 
-use super::{Computed, Drawers, Facts};
-use crate::batch::{Drawn, Score, Scored, Step};
+use super::{Computed, Facts};
 use crate::draft::{Drafter, Drafting};
 use crate::images::Encoder;
 use crate::sampler::{self, Drawer, Failure};
 use crate::sequence::SequenceId;
+use crate::step::{Drawers, Drawn, Score, Scored, Step};
 
 const OPENED: &str = "an answer was opened before it draws";
 
