@@ -15,5 +15,6 @@ pub mod published;
 mod pytorch;
 pub mod safetensors;
 mod source;
+mod tensor;
 
 pub use source::Location;

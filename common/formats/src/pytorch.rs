@@ -8,8 +8,8 @@ mod pickle;
 
 use zip::{CompressionMethod, ZipArchive};
 
-use crate::safetensors::Tensor;
 use crate::source::Source;
+use crate::tensor::Tensor;
 use pickle::View;
 
 /// The largest `data.pkl`. A tensor takes about 150 bytes.

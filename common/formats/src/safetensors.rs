@@ -15,8 +15,8 @@ use izar_common::seal::DataKey;
 
 use crate::pytorch;
 use crate::source::{Extent, Location, Source, Transposed};
+pub use crate::tensor::{Dtype, Tensor};
 pub use checkpoint::{Checkpoint, Fault, INDEX};
-pub use header::Dtype;
 
 /// Why a file cannot be used. Names the tensor; the caller adds the file.
 #[derive(Debug, thiserror::Error)]
@@ -34,27 +34,6 @@ pub enum Error {
     /// The files contradict each other or the index.
     #[error("{0}")]
     Contradiction(String),
-}
-
-/// One tensor of a file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tensor {
-    pub name: String,
-    pub dtype: Dtype,
-    /// Elements along each axis, outermost first.
-    pub shape: Vec<u64>,
-    /// Where its bytes begin in the file.
-    pub offset: u64,
-    pub bytes: u64,
-    /// Set for a matrix that is stored column by column: the numbers from one's beginning to the next.
-    pub(crate) column_stride: Option<u64>,
-}
-
-impl Tensor {
-    /// The number of elements.
-    pub fn elements(&self) -> u64 {
-        self.bytes * 8 / self.dtype.bits()
-    }
 }
 
 /// A file whose header has been read and checked.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::safetensors::Dtype;
+use crate::tensor::Dtype;
 
 /// The most axes of a tensor, and the most bytes of a name. Both are copied for each tensor.
 const AXIS_LIMIT: usize = 8;
