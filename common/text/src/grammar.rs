@@ -11,6 +11,7 @@ pub mod export;
 mod gbnf;
 mod neutral;
 mod relax;
+pub(crate) mod style;
 pub(crate) mod thinking;
 mod tokens;
 
@@ -349,8 +350,8 @@ pub(crate) mod tests {
     }
 
     /// A model without tokens for its markers.
-    pub fn spelled(thinking: crate::reply::Thinking) -> calls::Style<'static> {
-        calls::Style {
+    pub fn spelled(thinking: crate::reply::Thinking) -> style::Style<'static> {
+        style::Style {
             format: crate::reply::Format::Hermes,
             thinking,
             token: &|_| None,

@@ -40,7 +40,7 @@ pub use decode::Detokenizer;
 use decode::Table;
 pub use deepseek::DeepSeek;
 pub use embedding::{Embedding, Pooling, Prompts};
-use grammar::calls::{Marker, Style};
+use grammar::style::{Marker, Style};
 use images::{Marked, Vision};
 pub use izar_vision::Processor;
 pub use pair::{Pair, Query};

@@ -9,9 +9,10 @@ mod formatted;
 
 use std::collections::BTreeSet;
 
-use izar_common::chat::{Grammar, Token, Tool, ToolChoice};
+use izar_common::chat::{Grammar, Tool, ToolChoice};
 use serde_json::{Value, json};
 
+use super::style::{Marker, Style, sequence};
 use super::{Error, check, literal, neutral, relax, thinking, tokens, with_options};
 use crate::reply::{DSML, Format, Thinking, harmony};
 
@@ -33,22 +34,6 @@ pub struct Enforced {
     pub grammar: Grammar,
     /// Keywords that it does not enforce, each with the index of its tool.
     pub skipped: Vec<(usize, &'static str)>,
-}
-
-/// How a model writes calls.
-pub struct Style<'a> {
-    pub format: Format,
-    pub thinking: Thinking,
-    /// Finds the token that is a marker, if the vocabulary has it.
-    pub token: &'a dyn Fn(&str) -> Option<Marker>,
-}
-
-/// The token of a marker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Marker {
-    pub token: Token,
-    /// Its text is not part of an answer.
-    pub special: bool,
 }
 
 /// The text around the names and arguments of calls.
@@ -409,30 +394,6 @@ fn messages(style: &Style<'_>, has_free_text: bool) -> String {
         (_, true) => format!("(({announcement}TEXT {next})? (call | {text}TEXT))"),
         (_, false) => "call".to_owned(),
     }
-}
-
-/// Writes a text as a sequence of literals and tokens, each with a space after it.
-pub fn sequence(text: &str, style: &Style<'_>) -> String {
-    let mut written = String::new();
-    let mut rest = text;
-    while !rest.is_empty() {
-        let markers = style.format.markers().iter();
-        let first = markers
-            .filter_map(|marker| Some((rest.find(marker)?, *marker, (style.token)(marker)?)))
-            .min();
-        let (text, after) = match first {
-            Some((at, marker, _)) => (&rest[..at], &rest[at + marker.len()..]),
-            None => (rest, ""),
-        };
-        if !text.is_empty() {
-            written += &format!("{} ", literal(text));
-        }
-        if let Some((.., Marker { token, .. })) = first {
-            written += &format!("<[{token}]> ");
-        }
-        rest = after;
-    }
-    written
 }
 
 #[cfg(test)]

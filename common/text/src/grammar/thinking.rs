@@ -4,7 +4,7 @@
 
 use izar_common::chat::Grammar;
 
-use super::calls::{Style, sequence};
+use super::style::{Style, sequence};
 use super::{Error, lark_of, literal, tokens};
 use crate::reply::{Format, Thinking};
 

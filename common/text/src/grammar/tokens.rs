@@ -6,8 +6,8 @@
 
 use izar_common::chat::Token;
 
-use super::calls::{Marker, Style};
 use super::literal;
+use super::style::{Marker, Style};
 
 const NOTE: &str = "// token ";
 /// The most markers that a format has.
