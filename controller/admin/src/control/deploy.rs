@@ -10,12 +10,11 @@ use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::{Change, Deployed, Split};
 use izar_common::engines::EngineKind;
-use izar_common::id::{DeploymentId, NAME_LIMIT, SERVED_LIMIT, SiteId};
+use izar_common::id::{DeploymentId, NAME_LIMIT, SiteId};
 use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
 use izar_common::wire::level;
 use izar_inference::sampling;
 use izar_scheduler::fleet::Fleet;
-use izar_scheduler::planner;
 use izar_scheduler::sizing::{MAX_SPLIT, Open, best_precision};
 use izar_state::command::{Command, Rejection};
 use izar_state::deployments::Sampling;
@@ -26,7 +25,7 @@ use serde_json::{Value, json};
 
 use super::error::Error;
 use super::models::find_model;
-use super::orders::{in_range, read};
+use super::orders::{check_name, in_range, read};
 use super::{Shared, options, redeploy, sizing};
 
 /// Most sequences in a batch. With more, a step would take seconds on any processor.
@@ -188,20 +187,6 @@ pub async fn remove_alias(
         .await?;
     log::info!(alias:%; "alias removed");
     Ok(Json(json!({ "alias": alias, "deployment": null })))
-}
-
-/// Checks a name for a deployment, which must leave room for the numbers of its workers.
-pub(super) fn check_name(name: &str) -> Result<DeploymentId, Error> {
-    let id = DeploymentId::new(name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    if !planner::can_be_named(&id) {
-        let most = SERVED_LIMIT - format!(".{}", 2 * REPLICA_LIMIT - 1).len();
-        let reason = format!(
-            "name: `{id}` has {} characters; use at most {most}",
-            name.len()
-        );
-        return Err(Error::Invalid(reason));
-    }
-    Ok(id)
 }
 
 /// The deployment after the change: the existing one, or the defaults, with the fields that `order`

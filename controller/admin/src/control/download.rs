@@ -21,10 +21,9 @@ use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::deploy::check_name;
 use super::error::Error;
 use super::models::{self, Import};
-use super::orders::{CALL, read};
+use super::orders::{CALL, check_name, read};
 use super::{Control, Shared};
 
 /// The latest download of this controller.

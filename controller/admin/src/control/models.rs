@@ -16,9 +16,8 @@ use izar_state::command::Command;
 use izar_state::{Config, Model};
 use serde::Deserialize;
 
-use super::deploy::check_name;
 use super::error::Error;
-use super::orders::{CALL, read};
+use super::orders::{CALL, check_name, read};
 use super::{Control, Shared};
 
 /// Longest time for a token of the echo model. More is probably a typo.

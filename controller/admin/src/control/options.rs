@@ -9,9 +9,8 @@ use izar_state::command::Command;
 use izar_state::options::{DeploymentOptions, Options};
 use serde::Deserialize;
 
-use super::deploy::check_name;
 use super::error::Error;
-use super::orders::read;
+use super::orders::{check_name, read};
 use super::{Control, Shared};
 
 /// Missing fields stay unchanged.

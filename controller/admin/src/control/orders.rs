@@ -1,13 +1,15 @@
-//! Shared by all calls that change something: reading the body, checking numbers, and proposing a
-//! command.
+//! Shared by all calls that change something: reading the body, checking numbers and names, and
+//! proposing a command.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use izar_state::Config;
+use izar_common::id::{DeploymentId, SERVED_LIMIT};
+use izar_scheduler::planner;
 use izar_state::acts::Call;
 use izar_state::command::{Command, Effect, Reply};
+use izar_state::{Config, REPLICA_LIMIT};
 use serde::de::DeserializeOwned;
 
 use super::Control;
@@ -65,6 +67,20 @@ pub(super) fn in_range(field: &str, value: u32, low: u32, high: u32) -> Result<u
             "{field}: {value} is not in {low}..={high}"
         )))
     }
+}
+
+/// Checks a name for a deployment, which must leave room for the numbers of its workers.
+pub(super) fn check_name(name: &str) -> Result<DeploymentId, Error> {
+    let id = DeploymentId::new(name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
+    if !planner::can_be_named(&id) {
+        let most = SERVED_LIMIT - format!(".{}", 2 * REPLICA_LIMIT - 1).len();
+        let reason = format!(
+            "name: `{id}` has {} characters; use at most {most}",
+            name.len()
+        );
+        return Err(Error::Invalid(reason));
+    }
+    Ok(id)
 }
 
 impl Control {

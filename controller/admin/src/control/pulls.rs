@@ -13,9 +13,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Shared;
-use super::deploy::check_name;
 use super::error::Error;
-use super::orders::read_up_to;
+use super::orders::{check_name, read_up_to};
 
 /// Enough for the most files with the longest names.
 const LIST_BYTES: usize = 1 << 20;

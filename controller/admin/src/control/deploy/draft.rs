@@ -15,6 +15,7 @@ use super::Deploy;
 use crate::control::Control;
 use crate::control::error::Error;
 use crate::control::models::find_model;
+use crate::control::orders::check_name;
 
 /// How long a deployment waits for the tokenizer of a model that has just been imported.
 const TEXT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -94,7 +95,7 @@ pub fn model<'a>(
     model: &Model,
     config: &'a Config,
 ) -> Result<Option<&'a Model>, Error> {
-    let id = super::check_name(order.name.as_deref().unwrap_or(&model.manifest.name))?;
+    let id = check_name(order.name.as_deref().unwrap_or(&model.manifest.name))?;
     let draft = match &order.draft {
         Some(word) => parse(word, config)?,
         None => config
