@@ -114,11 +114,11 @@ pub(super) fn read(
 }
 
 /// The picture of a page, which counts from 1.
-pub(super) fn picture(file: &[u8], page: u32) -> Result<Picture, Error> {
+pub(super) fn picture(file: &[u8], page: u32, most_pixels: f64) -> Result<Picture, Error> {
     let pdf = open(file, &mut Gaps::default())?;
     let cache = InterpreterCache::new();
     let found = pdf.pages().get(page as usize - 1);
-    let picture = found.and_then(|found| paint::paint(found, &cache));
+    let picture = found.and_then(|found| paint::paint(found, &cache, most_pixels));
     picture.ok_or_else(|| damaged("PDF", format!("the scan on page {page} cannot be decoded")))
 }
 

@@ -15,7 +15,7 @@ use crate::image::{self, Picture};
 pub(super) const PAGES: usize = 2000;
 
 /// The most pixels that a model gets of a page: A4 at 200 dots an inch.
-pub(super) const PAGE_PIXELS: f64 = 4e6;
+const PAGE_PIXELS: f64 = 4e6;
 
 /// Ink is judged in squares of this many pixels a side, which hides grain and dust.
 const CELL: usize = 4;
@@ -55,7 +55,7 @@ pub enum Page {
 /// Returns a page of a PDF or an image file as a PNG, or `None` if it is blank. `page` counts from 1.
 pub fn picture(file: &[u8], page: u32) -> Result<Option<Vec<u8>>, Error> {
     let picture = match Format::of_binary(file)? {
-        Some(Format::Pdf) => pdf::picture(file, page)?,
+        Some(Format::Pdf) => pdf::picture(file, page, PAGE_PIXELS)?,
         _ => image::decode_page(file, page)?,
     };
     let scale = (PAGE_PIXELS / picture.size.pixels() as f64).sqrt();

@@ -18,7 +18,6 @@ use izar_common::image::Size;
 use tiny_skia as skia;
 
 use super::complete::is_complete;
-use crate::document::scan::PAGE_PIXELS;
 use crate::image::Picture;
 
 /// The most pixels for a point, which a small page gets: 300 dots an inch.
@@ -34,10 +33,14 @@ struct Painter {
 }
 
 /// `None` if the page has no size, or a picture on it cannot be decoded.
-pub(super) fn paint<'a>(page: &Page<'a>, cache: &InterpreterCache<'a>) -> Option<Picture> {
+pub(super) fn paint<'a>(
+    page: &Page<'a>,
+    cache: &InterpreterCache<'a>,
+    most_pixels: f64,
+) -> Option<Picture> {
     let (width, height) = page.render_dimensions();
     let (width, height) = (f64::from(width), f64::from(height));
-    let scale = (PAGE_PIXELS / (width * height)).sqrt().min(FINEST);
+    let scale = (most_pixels / (width * height)).sqrt().min(FINEST);
     let size = Size {
         width: (scale * width + 0.01) as u32,
         height: (scale * height + 0.01) as u32,
