@@ -6,12 +6,11 @@ mod images;
 
 use izar_common::chat::{Message, Role, ToolCall, Usage};
 use izar_common::clock::wall_ms;
-use izar_common::id::{ContextId, TenantId, TurnId};
+use izar_common::id::{ContextId, TurnId};
 use izar_state::command::{Command, Reply};
 use izar_state::contexts::{Exchange, Link};
 use izar_state::text::TextId;
 use izar_text::reply::Kind;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Inference;
@@ -20,6 +19,7 @@ use crate::error::Error;
 use crate::generation::Piece;
 use crate::memory::Charge;
 use crate::output::{Choice, Ending, Head, call_id};
+pub use crate::texts::{open, open_as, seal};
 
 /// A turn that is added to a context if it finishes.
 #[derive(Debug)]
@@ -207,51 +207,4 @@ pub async fn erase(inference: &Inference, caller: &Caller, turn: TurnId) -> Resu
         Reply::Done => Ok(()),
         Reply::Rejected(rejection) => Err(rejection.into()),
     }
-}
-
-/// Encrypts a text.
-pub async fn seal(
-    inference: &Inference,
-    tenant: &TenantId,
-    id: TextId,
-    text: &impl Serialize,
-) -> Result<Vec<u8>, Error> {
-    let plain = serde_json::to_vec(text).expect("strings and numbers are JSON");
-    let config = inference.config();
-    let tenant = config.tenants.get(tenant).ok_or(Error::WrongKey)?;
-    Ok(Box::pin(inference.keyring.seal(tenant, &id.0, &plain)).await?)
-}
-
-/// Reads and decrypts texts, on a thread that may block.
-pub async fn open<T: DeserializeOwned + Send + 'static>(
-    inference: &Inference,
-    tenant: &TenantId,
-    ids: Vec<TextId>,
-) -> Result<Vec<T>, Error> {
-    open_as(inference, tenant, ids, |plain| {
-        serde_json::from_slice(&plain).ok()
-    })
-    .await
-}
-
-/// Like [`open`], for texts of any format.
-pub async fn open_as<T: Send + 'static>(
-    inference: &Inference,
-    tenant: &TenantId,
-    ids: Vec<TextId>,
-    parse: fn(Vec<u8>) -> Option<T>,
-) -> Result<Vec<T>, Error> {
-    let (texts, keyring) = (inference.raft.texts().clone(), inference.keyring.clone());
-    let (tenant, runtime) = (tenant.clone(), tokio::runtime::Handle::current());
-    let open = move |id: TextId| {
-        let sealed = texts.read(id).unwrap_or_else(|error| {
-            log::error!(error = format!("{error:#}"); "cannot read a stored text");
-            None
-        });
-        let sealed = sealed.ok_or(Error::MissingText)?;
-        let plain = runtime.block_on(keyring.open(&tenant, &id.0, &sealed))?;
-        parse(plain).ok_or_else(Error::wrong_master_key)
-    };
-    let opened = tokio::task::spawn_blocking(move || ids.into_iter().map(open).collect());
-    opened.await.unwrap_or(Err(Error::Stopping))
 }

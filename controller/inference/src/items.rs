@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, ProjectId, TenantId};
+use izar_common::image::{Attachment, Source};
 use izar_state::State;
 use izar_state::command::{Command, Reply};
 use izar_state::items::{Item, Kind, Order, PART_BYTES, Part};
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::{Inference, contexts, disks};
+use crate::{Inference, disks, texts};
 
 /// What the id of an uploaded file begins with.
 pub const FILE_PREFIX: &str = "file-";
@@ -42,6 +43,14 @@ pub enum Failure {
     /// Something is wrong with the file or the settings.
     Invalid(String),
     Server(String),
+}
+
+/// The item that has the file of an attachment.
+pub fn item_id(attachment: &Attachment) -> Option<ItemId> {
+    match &attachment.source {
+        Source::File(id) => id.strip_prefix(FILE_PREFIX)?.parse().ok(),
+        Source::Data(_) => None,
+    }
 }
 
 /// Describes a new item of the caller's project.
@@ -219,7 +228,7 @@ pub async fn label<T: DeserializeOwned + Send + 'static>(
     inference: &Inference,
     item: &Item,
 ) -> Result<T, Error> {
-    let opened = contexts::open(inference, &item.tenant, vec![TextId::part(item.id, 0)]).await;
+    let opened = texts::open(inference, &item.tenant, vec![TextId::part(item.id, 0)]).await;
     opened
         .map(|mut labels| labels.remove(0))
         .map_err(|error| explain(inference, item, error))
@@ -235,7 +244,7 @@ pub async fn content(inference: &Inference, item: &Item) -> Result<Vec<u8>, Erro
 
 /// Reads a part of the content. The first has the index 1.
 pub async fn part(inference: &Inference, item: &Item, index: u16) -> Result<Vec<u8>, Error> {
-    let opened = contexts::open_as(
+    let opened = texts::open_as(
         inference,
         &item.tenant,
         vec![TextId::part(item.id, index)],

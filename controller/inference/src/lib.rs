@@ -44,6 +44,7 @@ pub mod running;
 pub mod sampling;
 pub mod screening;
 pub mod shares;
+mod texts;
 pub mod trace;
 pub mod transcript;
 mod variables;

@@ -12,6 +12,7 @@ use crate::auth::Caller;
 use crate::contexts::Past;
 use crate::error::Error;
 use crate::input::{Options, Prompt};
+pub use crate::items::item_id;
 use crate::memory::Charge;
 use crate::models::Served;
 use crate::{Inference, attached, decoded, evidence, items};
@@ -197,14 +198,6 @@ impl Reader<'_> {
 /// The attachments of all messages, in order.
 pub fn attachments(messages: &[Message]) -> impl Iterator<Item = &Attachment> {
     messages.iter().flat_map(|message| &message.attachments)
-}
-
-/// The item that has the file of an attachment.
-pub fn item_id(attachment: &Attachment) -> Option<ItemId> {
-    match &attachment.source {
-        Source::File(id) => id.strip_prefix(items::FILE_PREFIX)?.parse().ok(),
-        Source::Data(_) => None,
-    }
 }
 
 /// The memory of decoded images.

@@ -9,7 +9,6 @@ use izar_state::items::attachments::owners;
 use serde::{Deserialize, Serialize};
 
 use super::Stored;
-use crate::admit::images::item_id;
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::{Inference, evidence, items};
@@ -38,7 +37,7 @@ impl Stored {
         for (index, message) in self.messages.iter().enumerate() {
             for attachment in &message.attachments {
                 let item = match &attachment.source {
-                    Source::File(_) => item_id(attachment).ok_or(Error::MissingText)?,
+                    Source::File(_) => items::item_id(attachment).ok_or(Error::MissingText)?,
                     Source::Data(file) => {
                         let digest = evidence::file_digest(inference, &caller.tenant, file);
                         let kind = Kind::Image { digest };
