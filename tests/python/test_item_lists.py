@@ -89,6 +89,36 @@ class Lists(Cluster):
         store = client.vector_stores.retrieve(store.id)
         self.assertEqual((store.file_counts.total, store.usage_bytes), (1, copy.usage_bytes))
 
+    def test_documents_are_found_and_erased_by_their_attributes(self):
+        client = self.openai()
+        store, other = client.vector_stores.create(name="patients"), client.vector_stores.create()
+        text, number, failed, elsewhere, neighbour = (
+            add(client, store, ("a.txt", content), attributes={"patient": patient, "科室": ward}).id
+            for content, patient, ward in (
+                (b"one", "4711", "内科"),
+                (b"two", 4711, "内科"),
+                (b"\n", 4711, "内科"),
+                (b"three", 4711, "外科"),
+                (b"four", 47110, "内科"),
+            )
+        )
+        client.vector_stores.files.create(neighbour, vector_store_id=other.id, attributes={"patient": 4711})
+
+        def listed(pair):
+            query = {"attribute_sha256": sha256(pair.encode())}
+            return [one.id for one in client.vector_stores.files.list(store.id, order="asc", limit=1, extra_query=query)]
+
+        self.assertEqual(listed("patient=4711"), [text, number, failed, elsewhere])
+        database = next(self.config(0).parent.rglob("state.redb"))
+        until(lambda: database.read_bytes().count(b"attributes") >= 6)
+        self.assertEqual(listed("patient=4711"), [text, number, failed, elsewhere])
+        self.assertEqual(listed("patient=47"), [])
+        self.assertNotIn("内科".encode(), database.read_bytes())
+
+        removed = self.knowledge("--json", "remove", "patients", "--where=科室=内科", "--where=patient=4711", "--yes")
+        self.assertEqual([one["id"] for one in json.loads(removed.stdout)], [failed, number, text])
+        self.assertEqual((listed("patient=4711"), listed("科室=内科")), ([elsewhere], [neighbour]))
+
     def small_disk(self):
         """Mounts 20 MiB in a namespace, and returns a path that leads there."""
         if subprocess.run(["unshare", "--mount", "--map-root-user", "true"], check=False).returncode:

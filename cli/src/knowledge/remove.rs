@@ -78,10 +78,7 @@ async fn select(
         }
     };
     if files.is_empty() {
-        let mut pages = api.pages(path, "");
-        while let Some(documents) = pages.next().await? {
-            documents.iter().for_each(&mut consider);
-        }
+        visit_candidates(api, path, only, &mut consider).await?;
     }
     for name in files {
         let mut is_known = with_id(api, path, name)
@@ -100,6 +97,27 @@ async fn select(
         );
     }
     Ok(names)
+}
+
+/// Visits at least the documents that have all attributes, some more than once.
+///
+/// The list of each attribute has them all. The lists take turns, so the shortest one ends the search.
+async fn visit_candidates(
+    api: &Api,
+    path: &str,
+    only: &Only,
+    mut visit: impl FnMut(&Value),
+) -> anyhow::Result<()> {
+    let filters = only.conditions.iter().map(list::with_attribute);
+    let mut lists: Vec<_> = filters.map(|filter| api.pages(path, &filter)).collect();
+    if lists.is_empty() {
+        lists.push(api.pages(path, ""));
+    }
+    while let Some(documents) = lists[0].next().await? {
+        documents.iter().for_each(&mut visit);
+        lists.rotate_left(1);
+    }
+    Ok(())
 }
 
 async fn with_id(api: &Api, path: &str, id: &str) -> anyhow::Result<Option<Value>> {

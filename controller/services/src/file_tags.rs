@@ -1,7 +1,7 @@
 //! Makes the tags by which files are found (`state/items/tags`).
 //!
-//! The leader does this for every file that lacks them, whether that was uploaded, restored, sent by the
-//! other site, or tagged under an earlier master key.
+//! The leader does this for every file and document that lacks them, whether that was added, restored,
+//! sent by the other site, or tagged under an earlier master key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,8 +15,14 @@ use izar_inference::items::{self, File};
 use izar_state::State;
 use izar_state::command::Command;
 use izar_state::items::tags::Tags;
-use izar_state::items::{Order, Window};
+use izar_state::items::{Kind, Order, Window};
+use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
+
+use crate::knowledge::Document;
+
+/// The items that one command tags. Each writes up to 17 entries of indexes under the state's lock.
+const BATCH: usize = 64;
 
 /// How often the leader looks for new files.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -29,9 +35,20 @@ pub fn key(inference: &Inference) -> u64 {
     inference.audit.key().public().short()
 }
 
-/// The tag for a name or a purpose with this SHA-256.
+/// The tag for a name, a purpose or an attribute with this SHA-256.
 pub fn digest(inference: &Inference, tenant: &TenantId, sha256: Hash) -> u64 {
     inference.audit.key().digest(tenant, sha256).short()
+}
+
+/// The SHA-256 of each attribute as `KEY=VALUE`, with a string's value unquoted.
+pub fn attribute_hashes(attributes: &Map<String, Value>) -> impl Iterator<Item = Hash> {
+    attributes.iter().map(|(key, value)| {
+        let pair = match value {
+            Value::String(text) => format!("{key}={text}"),
+            other => format!("{key}={other}"),
+        };
+        blob::hash(pair.as_bytes())
+    })
 }
 
 /// Works whenever this controller leads, until it is dropped.
@@ -57,22 +74,22 @@ pub(crate) async fn run(inference: &Inference) {
 
 /// Goes from new files to old ones, so that it ends even while more arrive.
 async fn tag_project(inference: &Inference, project: &ProjectId) -> Result<(), Error> {
+    let state = inference.raft.state();
     let mut window = Window {
         is_descending: true,
         ..Window::default()
     };
     let mut outcome = Ok(());
     loop {
-        let page = inference
-            .raft
-            .state()
-            .read(|state| state.untagged_page(project, key(inference), &window));
+        let page = state.read(|state| state.untagged_page(project, key(inference), &window));
         if !window.advance(&page) {
             return outcome;
         }
         let mut all = Vec::new();
-        for file in page {
-            match tags(inference, project, file).await {
+        let untagged =
+            |file| state.read(|state| state.untagged_items(project, key(inference), file));
+        for item in page.into_iter().flat_map(untagged) {
+            match tags(inference, project, item).await {
                 Ok(tags) => all.push(Tagged(tags)),
                 Err(Error::UnknownItem { .. }) => {}
                 // One lost label must not hold up the others.
@@ -83,22 +100,31 @@ async fn tag_project(inference: &Inference, project: &ProjectId) -> Result<(), E
         if all.is_empty() {
             return outcome;
         }
-        inference
-            .raft
-            .propose(Command::Items(Order::Tag(all)))
-            .await?;
+        for batch in all.chunks(BATCH) {
+            let command = Command::Items(Order::Tag(batch.to_vec()));
+            inference.raft.propose(command).await?;
+        }
     }
 }
 
-async fn tags(inference: &Inference, project: &ProjectId, file: ItemId) -> Result<Tags, Error> {
-    let item = items::find(inference, project, file, |_| true)?;
-    let label: File = items::label(inference, &item).await?;
-    let tag = |text: &str| digest(inference, &item.tenant, blob::hash(text.as_bytes()));
-    Ok(Tags {
+async fn tags(inference: &Inference, project: &ProjectId, id: ItemId) -> Result<Tags, Error> {
+    let item = items::find(inference, project, id, |_| true)?;
+    let tag = |sha256| digest(inference, &item.tenant, sha256);
+    let mut tags = Tags {
         project: project.clone(),
-        file,
+        item: id,
         key: key(inference),
-        purpose: tag(&label.purpose),
-        name: tag(&label.name),
-    })
+        purpose: 0,
+        name: 0,
+        attributes: Vec::new(),
+    };
+    if item.kind == Kind::Document {
+        let label: Document = items::label(inference, &item).await?;
+        tags.attributes = attribute_hashes(&label.attributes).map(tag).collect();
+    } else {
+        let label: File = items::label(inference, &item).await?;
+        tags.purpose = tag(blob::hash(label.purpose.as_bytes()));
+        tags.name = tag(blob::hash(label.name.as_bytes()));
+    }
+    Ok(tags)
 }

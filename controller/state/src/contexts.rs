@@ -21,6 +21,8 @@ use crate::{State, Step};
 
 pub(crate) mod chains;
 
+pub use crate::references::{ContextName, Link};
+
 /// A context takes no further turn once it has this many, or this many bytes. Every turn decrypts
 /// all earlier ones, and agents repeat long lists of tools in each.
 pub const TURN_LIMIT: usize = 1000;
@@ -28,19 +30,6 @@ pub const TURN_LIMIT: usize = 1000;
 pub const BYTE_LIMIT: usize = 16 << 20;
 /// What an exchange and its index entries count against a limit, without its text.
 pub(super) const OVERHEAD_BYTES: i64 = 500;
-
-/// Identifies a context.
-pub type ContextName = (ProjectId, ContextId);
-
-/// The place of a turn in a context.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Link {
-    pub context: ContextId,
-    /// The turn that it follows; `None` if it begins the context.
-    pub parent: Option<TurnId>,
-    /// Whether any turn of the context may be continued, by several requests at once.
-    pub branches: bool,
-}
 
 /// What a client said in one turn, and the answer. It never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,14 +190,24 @@ impl State {
         project: &ProjectId,
         after: Option<ContextId>,
     ) -> impl Iterator<Item = Vec<Exchange>> + use<'_> {
+        self.candidate_contexts(project, after)
+            .filter_map(|chain| self.visible(chain))
+    }
+
+    /// The same, with turns that an erasure may hide.
+    pub(crate) fn candidate_contexts(
+        &self,
+        project: &ProjectId,
+        after: Option<ContextId>,
+    ) -> impl Iterator<Item = Vec<Exchange>> + use<'_> {
         let owner = self.config.projects.get(project);
         let hidden = owner.and_then(|owner| self.hidden_contexts_below(&owner.tenant, project));
         let from = after.map_or(0, |id| id.0.0).saturating_add(1);
-        self.visible_chains(project, from, hidden.unwrap_or(0))
+        self.spared_chains(project, from, hidden.unwrap_or(0))
     }
 
     /// The contexts from the id `from` on. Does not read those that are known to be hidden.
-    pub(crate) fn visible_chains(
+    pub(crate) fn spared_chains(
         &self,
         project: &ProjectId,
         from: u128,
@@ -216,7 +215,6 @@ impl State {
     ) -> impl Iterator<Item = Vec<Exchange>> + use<'_> {
         self.backdated_chains(project, from..hidden_below)
             .chain(self.chains_of(project, from.max(hidden_below)))
-            .filter_map(|chain| self.visible(chain))
     }
 
     /// What a tenant's conversations count against its limit.

@@ -17,6 +17,7 @@ use crate::{State, Step, audit};
 mod records;
 mod sweep;
 
+pub use crate::references::{ErasureName as Name, Scope};
 pub(crate) use sweep::Sweep;
 
 /// While a project is being erased, its newer conversations are counted one by one, up to this number.
@@ -39,17 +40,6 @@ pub struct Erasure {
     pub at_ms: u64,
     pub expires_ms: u64,
 }
-
-/// What an erasure covers in its project.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Scope {
-    /// During a partition, two sites can give the same project name to different tenants.
-    All(TenantId),
-    Turn(TurnId),
-}
-
-/// Identifies an erasure.
-pub type Name = (ProjectId, Scope);
 
 impl Erasure {
     pub fn name(&self) -> Name {
@@ -267,7 +257,7 @@ impl State {
         self.begin_cache_epoch(step, &erasure.tenant);
         if erasure.turn.is_none() {
             self.destroy_text_keys(step, erasure);
-            self.drop_erased_attachments(step);
+            self.drop_erased_attachments(step, project);
         }
         match is_swept {
             true => count + self.begin_sweep(step, erasure),
@@ -315,7 +305,8 @@ impl State {
     /// The turns from which everything follows that a project has stored.
     fn first_turns(&self, tenant: &TenantId, project: &ProjectId) -> impl Iterator<Item = TurnId> {
         let hidden = self.hidden_contexts_below(tenant, project);
-        self.visible_chains(project, 1, hidden.unwrap_or(0))
+        self.spared_chains(project, 1, hidden.unwrap_or(0))
+            .filter_map(|chain| self.visible(chain))
             .filter_map(move |chain| (chain[0].tenant == *tenant).then_some(chain[0].turn))
             .chain(self.waiting(tenant, project))
     }

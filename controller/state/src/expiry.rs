@@ -1,5 +1,7 @@
 //! The `Expire` command: removes a batch of what has expired, and of what was erased.
 
+use std::collections::BTreeSet;
+
 use izar_common::wire::level;
 
 use crate::contexts::Exchange;
@@ -49,7 +51,15 @@ impl State {
         for name in first(limit, self.backgrounds.expired(now_ms)) {
             self.remove_background(step, name);
         }
-        for name in first(limit, self.expired_items(now_ms)) {
+        let items = match is_batched {
+            true => first(limit, self.expired_items(now_ms)),
+            // Version 0.1.0 takes them in the order of their names.
+            false => first(
+                limit,
+                BTreeSet::from_iter(self.expired_items(now_ms)).into_iter(),
+            ),
+        };
+        for name in items {
             self.drop_item(step, &name);
         }
         for grant in first(EXPIRED_AT_ONCE, self.expired_grants(now_ms)) {

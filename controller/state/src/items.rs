@@ -242,9 +242,8 @@ impl State {
 
     /// The unfinished items that have waited too long for their next part, and unclaimed attachments.
     pub(super) fn expired_items(&self, now_ms: u64) -> impl Iterator<Item = Name> {
-        self.waiting_items()
-            .filter(move |(_, waiting)| waiting.at_ms + PATIENCE_MS <= now_ms)
-            .map(|(name, _)| name)
+        let latest_ms = now_ms.checked_sub(PATIENCE_MS);
+        latest_ms.into_iter().flat_map(|ms| self.waiting_since(ms))
     }
 
     pub(super) fn change_items(&mut self, step: &mut Step, order: &Order) -> Result<(), Rejection> {

@@ -57,6 +57,7 @@ pub mod plan;
 pub mod policy;
 pub mod quota;
 pub mod rebirth;
+mod references;
 mod rejection;
 pub mod removals;
 pub mod repairs;

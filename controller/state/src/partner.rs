@@ -8,8 +8,8 @@ use izar_common::id::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::erasures;
 use crate::nonces::Nonce;
+use crate::references::ErasureName;
 use crate::removals::Removal;
 use crate::usage::{Account, Day, Line};
 
@@ -57,7 +57,7 @@ pub enum Fault {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Name {
     Decision(Subject),
-    Erasure(erasures::Name),
+    Erasure(ErasureName),
     Rights(Grant),
     Loss(SiteId, u64),
     Tally(Day, Line),

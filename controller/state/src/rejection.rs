@@ -6,8 +6,8 @@ use izar_common::id::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::contexts::ContextName;
 use crate::quota::Exceeded;
+use crate::references::ContextName;
 
 /// Why the state refused a command. The audit trail has its own texts (`acts/refusals`), but records
 /// the strings in these fields as they are.

@@ -9,8 +9,8 @@ use crate::contexts::Exchange;
 use crate::usage::{Day, Spent, Tally};
 use crate::{State, calendar};
 
-/// Contexts on one page. No entry is applied while a page is made.
-pub const PAGE: usize = 1000;
+/// The contexts that are read for one page. It has fewer, or none, while an erasure hides some.
+pub const PAGE: usize = if cfg!(test) { 4 } else { 1000 };
 
 /// The days of a usage report, both included, as `YYYY-MM-DD`. By default, all that are kept.
 #[derive(Debug, Default, Deserialize)]
@@ -104,12 +104,13 @@ pub fn contexts(state: &State, project: &ProjectId, after: Option<ContextId>) ->
             expires_ms: head.expires_ms,
         })
     };
-    let contexts: Vec<_> = state
-        .contexts(project, after)
-        .filter(|chain| state.is_readable(chain))
-        .filter_map(line)
-        .take(PAGE)
-        .collect();
-    let next = contexts.get(PAGE - 1).map(|last| last.context_id.clone());
+    let mut contexts = Vec::new();
+    let mut next = None;
+    for (count, chain) in (1..=PAGE).zip(state.candidate_contexts(project, after)) {
+        next = (count == PAGE).then(|| chain[0].link.context.to_string());
+        if state.is_readable(&chain) {
+            contexts.extend(state.visible(chain).and_then(line));
+        }
+    }
     ContextPage { contexts, next }
 }

@@ -16,12 +16,12 @@ use izar_common::id::{
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
-use crate::contexts::Link;
 use crate::filter::Hit;
 use crate::kept::{self, KEPT_MS, Kept};
 use crate::nonces::Nonce;
 use crate::partner::Replication;
 use crate::quota::Exceeded;
+use crate::references::Link;
 use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::usage::{Bill, Day};

@@ -44,6 +44,8 @@ pub enum Index {
     Whole,
     /// Project, item: it lacks parts, or the turn that it is attached to.
     Waiting,
+    /// The time of its latest part, project, item: the same.
+    WaitingSince,
     /// Project, owner, class, item.
     Owned,
     /// Project, class, item.
@@ -64,9 +66,9 @@ pub enum Index {
     StoreCounts,
     /// Project, store: the ends of its log. With a sequence number: a change.
     StoreChanges,
-    /// Project, which tag, its value, file.
+    /// Project, which tag, its value, file, the item that has the tag.
     FilesByTag,
-    /// The key of a file's tags, project, file.
+    /// The key of an item's tags, project, file, that item.
     FilesByTagKey,
     /// Queue: counts the tasks for the object store.
     ObjectTasks,
@@ -197,6 +199,10 @@ impl Span {
 impl Entry {
     pub fn fields(&self) -> Fields<'_> {
         Fields(&self.key[1..])
+    }
+
+    pub fn fields_after(&self, prefix: &Key) -> Fields<'_> {
+        Fields(&self.key[prefix.0.len()..])
     }
 
     pub fn last_id(&self) -> u128 {

@@ -651,10 +651,11 @@ pub fn item_commands() -> [Command; 4] {
 pub fn tag_file() -> Command {
     let tags = items::tags::Tags {
         project: name("default"),
-        file: ItemId(TurnId(18)),
+        item: ItemId(TurnId(18)),
         key: 1,
         purpose: 2,
         name: 3,
+        attributes: Vec::new(),
     };
     Command::Items(items::Order::Tag(vec![izar_common::wire::Tagged(tags)]))
 }

@@ -65,6 +65,12 @@ impl State {
         })
     }
 
+    /// A bound on the length of a context, from its last row alone.
+    pub(crate) fn most_turns(&self, project: &ProjectId, id: ContextId) -> usize {
+        let head: Option<Exchange> = self.bulk.rows(key(project, id).all()).next_back();
+        head.map_or(0, |head| head.place as usize + 1)
+    }
+
     /// The context that begins with a turn, or the tree that contains it.
     pub(crate) fn holding(&self, project: &ProjectId, turn: TurnId) -> Option<Vec<Exchange>> {
         let branch = self

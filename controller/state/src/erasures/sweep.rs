@@ -215,7 +215,7 @@ impl State {
             place.removed += self.remove_erased(step, chain, &turns);
         }
         if is_done {
-            self.drop_erased_attachments(step);
+            self.drop_erased_attachments(step, &erasure.project);
         }
         is_done
     }

@@ -87,11 +87,10 @@ impl State {
     }
 
     /// Drops the unclaimed attachments that an erasure of their whole project covers.
-    pub(crate) fn drop_erased_attachments(&mut self, step: &mut Step) {
+    pub(crate) fn drop_erased_attachments(&mut self, step: &mut Step, project: &ProjectId) {
         let erased: Vec<_> = self
-            .waiting_items()
-            .filter(|(_, waiting)| waiting.is_unclaimed)
-            .filter_map(|((project, id), _)| self.stored_item(&project, id))
+            .unclaimed_ids(project)
+            .filter_map(|id| self.stored_item(project, id))
             .filter(|item| self.is_erased_attachment(item))
             .collect();
         for item in erased {

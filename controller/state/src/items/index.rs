@@ -16,11 +16,16 @@ use crate::bulk::{Entry, Index, Key, Span};
 pub(super) struct Waiting {
     parts: u16,
     /// When the latest of these parts arrived.
-    pub at_ms: u64,
+    at_ms: u64,
     pub is_unclaimed: bool,
 }
 
 impl Waiting {
+    fn key_by_time(&self, item: &Item) -> Key {
+        let since = Index::WaitingSince.key().number(self.at_ms);
+        since.name(item.project.as_str()).id(item.id.0.0)
+    }
+
     fn from_value(value: &[u8]) -> Self {
         let [parts, at_ms, is_unclaimed] = unpack(value);
         Self {
@@ -128,11 +133,22 @@ impl State {
             .filter(move |item| item.owners.last() == Some(&parent))
     }
 
-    pub(super) fn waiting_items(&self) -> impl Iterator<Item = (Name, Waiting)> {
-        self.bulk.entries(Index::Waiting.key().all()).map(|entry| {
-            let project = entry.fields().name();
-            let waiting = Waiting::from_value(&entry.value);
-            ((project, last_id(entry)), waiting)
+    /// The attachments of a project whose turns are not here.
+    pub(super) fn unclaimed_ids(&self, project: &ProjectId) -> impl Iterator<Item = ItemId> {
+        self.bulk
+            .entries(Index::Waiting.key().name(project.as_str()).all())
+            .filter(|entry| Waiting::from_value(&entry.value).is_unclaimed)
+            .map(last_id)
+    }
+
+    /// The waiting items whose latest part arrived at `ms` or earlier, oldest first.
+    pub(super) fn waiting_since(&self, ms: u64) -> impl Iterator<Item = Name> {
+        let index = Index::WaitingSince;
+        let span = index.key().all().through(index.key().number(ms));
+        self.bulk.entries(span).map(|entry| {
+            let mut fields = entry.fields();
+            let _at_ms = fields.number();
+            (fields.name(), item_id(fields.id()))
         })
     }
 
@@ -142,16 +158,23 @@ impl State {
     }
 
     pub(super) fn set_waiting(&mut self, item: &Item, waiting: &Waiting) {
-        let key = key(Index::Waiting, &item.project, item.id);
+        self.unset_waiting(item);
         if waiting.parts < item.parts || waiting.is_unclaimed {
             let value = [
                 waiting.parts.into(),
                 waiting.at_ms.into(),
                 waiting.is_unclaimed.into(),
             ];
+            let key = key(Index::Waiting, &item.project, item.id);
             self.bulk.set(key, &pack(value));
-        } else if self.bulk.has(&key) {
-            self.bulk.unset(key);
+            self.bulk.mark(waiting.key_by_time(item), true);
+        }
+    }
+
+    fn unset_waiting(&mut self, item: &Item) {
+        if let Some(waiting) = self.waiting_item(&item.project, item.id) {
+            self.bulk.unset(key(Index::Waiting, &item.project, item.id));
+            self.bulk.unset(waiting.key_by_time(item));
         }
     }
 
@@ -178,7 +201,7 @@ impl State {
     /// Removes an item whose rows are deleted.
     pub(super) fn unindex_item(&mut self, item: &Item) {
         self.items.touch();
-        self.bulk.unset(key(Index::Waiting, &item.project, item.id));
+        self.unset_waiting(item);
         self.index_owners(item, false);
         if self.is_whole(&item.project, item.id) {
             self.index_whole(item, false);

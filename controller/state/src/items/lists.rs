@@ -4,7 +4,7 @@ use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId};
 
-use super::index::{self, last_id};
+use super::index::{self, item_id, last_id};
 use super::{Class, Item};
 use crate::State;
 use crate::bulk::{Index, Key};
@@ -98,10 +98,16 @@ impl State {
             .any(|class| self.items(project, class, ..).next().is_some())
     }
 
-    /// The next page of an index whose keys are `prefix` and an id.
+    /// The next page of an index whose keys begin with `prefix` and an id.
     pub(super) fn page_of(&self, project: &ProjectId, prefix: Key, window: &Window) -> Vec<ItemId> {
-        let span = index::span(prefix, window.bounds(), self.hidden_items_through(project));
-        let ids = self.bulk.entries(span).map(last_id);
+        let hidden = self.hidden_items_through(project);
+        let span = index::span(prefix.clone(), window.bounds(), hidden);
+        let mut previous = None;
+        let ids = self
+            .bulk
+            .entries(span)
+            .map(|entry| item_id(entry.fields_after(&prefix).id()))
+            .filter(|id| previous.replace(*id) != Some(*id));
         match window.is_descending {
             true => ids.rev().take(PAGE_IDS).collect(),
             false => ids.take(PAGE_IDS).collect(),

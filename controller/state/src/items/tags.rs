@@ -1,8 +1,8 @@
-//! Finds files by their purposes, names and contents.
+//! Finds files by their purposes, names and contents, and by the attributes of their documents.
 //!
-//! A file's purpose and name are in its sealed label, which the state cannot read. So each site's leader
-//! reads the labels of new files, and stores keyed digests of both as the file's tags. A file without
-//! tags under the current key is a candidate in every search, and callers check each candidate's label.
+//! Purposes, names and attributes are in sealed labels, which the state cannot read. So each site's leader
+//! reads the labels of new files and documents, and stores keyed digests of them as tags. A file that lacks
+//! any tags under the current key is a candidate in every search, and callers check each candidate's labels.
 
 use std::collections::BTreeSet;
 
@@ -10,20 +10,26 @@ use izar_common::id::{Hash, ItemId, ProjectId};
 use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
+use super::index::last_id;
 use super::{Item, Kind, Window};
 use crate::bulk::{Entry, Index, Key};
 use crate::rows::{self, Replicated};
 use crate::{State, Step};
 
-/// The digests of a file's label. They stay at their site, and go with the file.
+/// The digests of a label. They stay at their site, and go with its item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tags {
     pub project: ProjectId,
-    pub file: ItemId,
+    /// A file, or one of its original documents.
+    #[serde(rename = "file")]
+    pub item: ItemId,
     /// Identifies the key of the digests, which changes with the master key.
     pub key: u64,
+    /// These two are 0 for a document.
     pub purpose: u64,
     pub name: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attributes: Vec<u64>,
 }
 
 /// What files are searched by.
@@ -34,9 +40,11 @@ pub enum Tag {
     NameAndSize(u64, u64),
     /// The digest in [`Kind::File`].
     Content(Hash),
+    /// An attribute of its document in this store.
+    Attribute(ItemId, u64),
 }
 
-/// In place of a key, for files that have no tags.
+/// In place of a key, for items that have no tags.
 const NO_KEY: u64 = 0;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,6 +57,7 @@ impl Tag {
             Self::Name(name) => (1, name),
             Self::NameAndSize(name, bytes) => (2, name ^ bytes),
             Self::Content(digest) => (3, digest.short()),
+            Self::Attribute(store, attribute) => (4, store.0.seed() ^ attribute),
         };
         Index::FilesByTag
             .key()
@@ -74,10 +83,19 @@ impl State {
         window.page(ids)
     }
 
-    /// The next page of the files that have no tags under `key`.
+    /// The next page of the files that lack tags under `key`.
     pub fn untagged_page(&self, project: &ProjectId, key: u64, window: &Window) -> Vec<ItemId> {
         let page = |other| self.page_of(project, under_key(other).name(project.as_str()), window);
         window.page(self.other_tag_keys(key).flat_map(page))
+    }
+
+    /// What lacks them: the file itself, its documents, or both.
+    pub fn untagged_items(&self, project: &ProjectId, key: u64, file: ItemId) -> Vec<ItemId> {
+        let span = |other| under_key(other).name(project.as_str()).id(file.0.0).all();
+        self.other_tag_keys(key)
+            .flat_map(|other| self.bulk.entries(span(other)))
+            .map(last_id)
+            .collect()
     }
 
     /// The projects that have such files.
@@ -105,13 +123,13 @@ impl State {
         all.into_iter().filter(move |other| *other != key)
     }
 
-    /// Stores a file's tags, unless it is gone.
+    /// Stores an item's tags, unless it is gone.
     pub(super) fn set_tags(&mut self, step: &mut Step, tags: &Tagged<Tags>) {
-        let item = self.item(&tags.project, tags.file);
-        if let Some(file) = item.filter(|item| matches!(item.kind, Kind::File { .. })) {
-            self.index_by_tags(&file, false);
+        let item = self.item(&tags.project, tags.item);
+        if let Some(item) = item.filter(|item| file_of(item).is_some()) {
+            self.index_by_tags(&item, false);
             self.bulk.save(step, &Stored(tags.clone()));
-            self.index_by_tags(&file, true);
+            self.index_by_tags(&item, true);
         }
     }
 
@@ -123,27 +141,18 @@ impl State {
     }
 
     pub(super) fn index_by_tags(&mut self, item: &Item, is_here: bool) {
-        let Kind::File { digest } = item.kind else {
+        let Some(file) = file_of(item) else {
             return;
         };
-        let mut all = vec![Tag::Content(digest)];
-        let mut key = NO_KEY;
-        if let Some(Stored(tags)) = self.tags_of(item) {
-            key = tags.key;
-            all.extend([
-                Tag::Purpose(tags.purpose),
-                Tag::Name(tags.name),
-                Tag::NameAndSize(tags.name, item.bytes),
-            ]);
+        let tags = self.tags_of(item).map(|Stored(Tagged(tags))| tags);
+        let key = tags.as_ref().map_or(NO_KEY, |tags| tags.key);
+        let prefixes = all_tags(item, tags.as_ref())
+            .into_iter()
+            .map(|tag| tag.prefix(&item.project))
+            .chain([under_key(key).name(item.project.as_str())]);
+        for prefix in prefixes {
+            self.bulk.mark(prefix.id(file.0.0).id(item.id.0.0), is_here);
         }
-        for tag in all {
-            self.bulk
-                .mark(tag.prefix(&item.project).id(item.id.0.0), is_here);
-        }
-        self.bulk.mark(
-            under_key(key).name(item.project.as_str()).id(item.id.0.0),
-            is_here,
-        );
     }
 
     fn tags_of(&self, item: &Item) -> Option<Stored> {
@@ -152,6 +161,33 @@ impl State {
                 .name(item.project.as_str())
                 .id(item.id.0.0),
         )
+    }
+}
+
+/// The file that an item's tags find, if it is of a kind that has tags.
+fn file_of(item: &Item) -> Option<ItemId> {
+    match (&item.kind, &item.owners[..]) {
+        (Kind::File { .. }, _) => Some(item.id),
+        (Kind::Document, &[_store, file]) => Some(file),
+        _ => None,
+    }
+}
+
+/// All that the file of such an item is found by.
+fn all_tags(item: &Item, tags: Option<&Tags>) -> Vec<Tag> {
+    match (&item.kind, tags) {
+        (Kind::File { digest }, None) => vec![Tag::Content(*digest)],
+        (Kind::File { digest }, Some(tags)) => vec![
+            Tag::Content(*digest),
+            Tag::Purpose(tags.purpose),
+            Tag::Name(tags.name),
+            Tag::NameAndSize(tags.name, item.bytes),
+        ],
+        (_, None) => Vec::new(),
+        (_, Some(tags)) => {
+            let in_store = |digest: &u64| Tag::Attribute(item.owners[0], *digest);
+            tags.attributes.iter().map(in_store).collect()
+        }
     }
 }
 
@@ -169,11 +205,11 @@ impl Replicated for Stored {
     const IS_BULK: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
-        let Tags { project, file, .. } = &*self.0;
-        [project.as_str().as_bytes(), &[0], &file.0.0.to_be_bytes()].concat()
+        let Tags { project, item, .. } = &*self.0;
+        [project.as_str().as_bytes(), &[0], &item.0.0.to_be_bytes()].concat()
     }
 
-    /// Its entries were added with those of its file.
+    /// Its entries were added with those of its item.
     fn load(self, _: &mut State) -> Result<(), rows::Error> {
         Ok(())
     }

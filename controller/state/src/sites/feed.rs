@@ -30,6 +30,8 @@ const BACKFILL: usize = if cfg!(test) { 8 } else { 10_000 };
 pub(super) const PAGE: usize = if cfg!(test) { 5 } else { 500 };
 /// The most names in a shipment. Their rows are read under the state's lock.
 const SHIPPED_NAMES: usize = 4_000;
+/// Both sites read a whole context for each of its names. This many of its turns count as another name.
+const TURNS_PER_NAME: usize = 16;
 
 /// There are several feeds, so that a revocation never waits behind conversations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -214,7 +216,8 @@ impl State {
         };
 
         let mut weight = 0;
-        for (count, Queued { name, position }) in self.queued(feed).enumerate() {
+        let mut names = 0;
+        for Queued { name, position } in self.queued(feed) {
             // Names from earlier lives can be ahead of the backfill, and so of their parents.
             let is_early = match (&name, &partner.backfill) {
                 (Name::Exchange(project, id, _) | Name::Text(project, id, _), Some(from)) => {
@@ -225,11 +228,12 @@ impl State {
             let row = self.shared_row(&name).filter(|_| !is_early);
             weight += row.as_ref().map_or(0, SharedRow::weight);
             let is_full = row.is_some() && weight > bytes && !shipment.rows.is_empty();
-            if is_full || count == SHIPPED_NAMES {
+            if is_full || names >= SHIPPED_NAMES {
                 (shipment.through, shipment.reaches_head) = (position - 1, false);
                 break;
             }
             shipment.rows.extend(row);
+            names += self.shipping_cost(&name);
         }
 
         // Records never overtake rows, so the acknowledgement of a turn's record covers its conversation.
@@ -237,6 +241,19 @@ impl State {
             && (shipment.reaches_head || Bug::TrailOvertakesRows.is_planted());
         let last = if has_trail { self.audit_seq() } else { 0 };
         Some((shipment, partner.trail_acknowledged + 1..=last))
+    }
+
+    /// What a name counts against [`SHIPPED_NAMES`].
+    fn shipping_cost(&self, name: &Name) -> usize {
+        let (Name::Exchange(project, id, _) | Name::Text(project, id, _)) = name else {
+            return 1;
+        };
+        let turns = self.most_turns(project, *id);
+        match self.is_erasing(project) {
+            // Each turn is then looked up among the erasures.
+            true => 1 + turns,
+            false => 1 + turns / TURNS_PER_NAME,
+        }
     }
 
     /// Gives the rows that a step has changed their new positions.

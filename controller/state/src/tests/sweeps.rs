@@ -5,9 +5,9 @@ use rand::prelude::*;
 
 use super::workload::*;
 use super::{Batch, Command, Hlc, State, apply, name, origin};
-use crate::BATCH;
 use crate::audit::Event;
 use crate::items::Order;
+use crate::{BATCH, reports};
 
 #[test]
 fn an_erasure_in_batches_shows_at_once_what_one_in_a_single_entry_leaves() {
@@ -104,4 +104,33 @@ fn a_small_erasure_does_not_wait_for_a_large_one() {
         apply(&mut state, vec![Command::Expire]);
     }
     assert!(is_stored(&state, 1));
+}
+
+#[test]
+fn a_page_of_contexts_does_not_read_all_that_an_erasure_hides() {
+    let mut state = State::new(name("east"));
+    let project = name("default");
+    let item = ItemId(id(1));
+    apply(&mut state, set_up(2));
+    apply(&mut state, vec![upload(item.0, None)]);
+    for index in 2..=60 {
+        let cited = (index % 30 != 0).then_some(item);
+        apply(&mut state, chat(id(index), None, Vec::from_iter(cited)));
+    }
+    let removal = Order::Remove {
+        key: name("k"),
+        project: name("default"),
+        item,
+    };
+    apply(&mut state, vec![Command::Items(removal)]);
+
+    let first = reports::contexts(&state, &project, None);
+    assert!(first.contexts.is_empty());
+    let pages = std::iter::successors(Some(first), |page| {
+        let after = page.next.as_ref()?.parse().unwrap();
+        Some(reports::contexts(&state, &project, Some(after)))
+    });
+    let listed = pages.flat_map(|page| page.contexts);
+    let spared = [30, 60].map(|index| ContextId(id(index)).to_string());
+    assert!(listed.map(|line| line.context_id).eq(spared));
 }

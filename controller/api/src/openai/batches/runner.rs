@@ -52,7 +52,7 @@ pub async fn run(gateway: Gateway) {
                 return;
             }
             let mut before = std::mem::take(&mut running);
-            for item in state.unfinished_batches().filter(|_| leads) {
+            for item in state.unfinished_batches().take_while(|_| leads) {
                 let task = before.remove(&item.id).unwrap_or_else(|| {
                     let work = complete(gateway.clone(), item.clone(), shares.clone());
                     AbortOnDropHandle::new(tokio::spawn(work))

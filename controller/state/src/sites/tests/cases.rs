@@ -5,6 +5,7 @@ use izar_common::wire::Tagged;
 
 use super::users::{QUOTA, key};
 use super::*;
+use crate::contexts::Link;
 use crate::fixture::{deployment, limit_answers, manifest, name};
 use crate::master_keys::Resealed;
 use crate::partner::Subject;
@@ -105,6 +106,31 @@ fn a_shipment_that_would_leave_a_gap_is_refused() {
         world.order(1, Order::Merge(shipment.into())),
         Reply::Rejected(Refusal::Outdated.into())
     );
+}
+
+#[test]
+fn a_long_conversation_travels_in_several_shipments_however_few_its_bytes() {
+    let world = &mut World::new(0).unwrap();
+    let mut previous: Option<(Link, _)> = None;
+    for _ in 0..300 {
+        let mut opening = world.opening(0, "kept");
+        let link = opening.terms.link.as_mut().unwrap();
+        if let Some((earlier, parent)) = previous {
+            *link = Link { parent, ..earlier };
+        }
+        previous = Some((*link, Some(opening.turn)));
+        world.begin(0, opening, Command::OpenTurn);
+        world.end_turn(0);
+    }
+    let next = world.sites[0]
+        .state
+        .next_shipment(Feed::Traffic, usize::MAX);
+    assert!(!next.unwrap().0.reaches_head);
+
+    world.settle().unwrap();
+    let context = previous.unwrap().0.context;
+    let arrived = world.sites[1].state.context(&name("kept"), context, 0);
+    assert_eq!(arrived.unwrap().len(), 300);
 }
 
 #[test]

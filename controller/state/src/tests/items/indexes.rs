@@ -205,10 +205,11 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
     let tag = |file, key, purpose| {
         let tags = Tags {
             project: project.clone(),
-            file: id(file),
+            item: id(file),
             key,
             purpose,
             name: 0,
+            attributes: Vec::new(),
         };
         Command::Items(Order::Tag(vec![Tagged(tags)]))
     };
@@ -242,5 +243,59 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
         assert!(state.untagged_projects(2).is_empty());
         let rows = crate::bulk::Key::row::<crate::items::tags::Stored>().all();
         assert_eq!(state.bulk.entries(rows).count(), 5);
+    }
+}
+
+#[test]
+fn an_attribute_finds_a_file_while_any_of_its_documents_may_have_it() {
+    const OTHER_STORE: u128 = 2;
+    let mut state = with_store();
+    let project = store().project;
+    let tag = |item, attributes: &[u64]| {
+        Command::Items(Order::Tag(vec![Tagged(Tags {
+            project: project.clone(),
+            item: id(item),
+            key: 1,
+            purpose: 0,
+            name: 0,
+            attributes: attributes.to_vec(),
+        })]))
+    };
+    let wanted = Tag::Attribute(id(STORE), 8);
+    let candidates =
+        |state: &State| listed(|window| state.tagged_page(&project, 1, wanted, window));
+
+    // Both sites have added each file.
+    apply(&mut state, vec![put(OTHER_STORE, Kind::Store, &[])]);
+    for file in [10, 20, 30, 40, 50] {
+        apply(&mut state, vec![put(file, FILE, &[]), tag(file, &[])]);
+        let store = if file == 40 { OTHER_STORE } else { STORE };
+        for document in [file + 1, file + 2] {
+            let part = part(document, Kind::Document, &[store, file], (0, 1));
+            apply(
+                &mut state,
+                vec![Command::Items(Order::Import(part, vec![1]))],
+            );
+        }
+    }
+    assert_eq!(candidates(&state), [10, 20, 30, 40, 50]);
+
+    for document in [11, 12, 21, 22, 31, 41, 42] {
+        apply(&mut state, vec![tag(document, &[7, 8])]);
+    }
+    apply(&mut state, vec![tag(32, &[7]), tag(51, &[7])]);
+    assert_eq!(candidates(&state), [10, 20, 30, 50]);
+    assert_eq!(state.untagged_items(&project, 1, id(50)), [id(52)]);
+    assert_eq!(
+        state.untagged_items(&project, 2, id(10)),
+        [10, 11, 12].map(id)
+    );
+
+    for command in [tag(52, &[]), remove(11), remove(20), remove(31)] {
+        complete(&mut state, command);
+    }
+    for state in [&state, &rebuilt(&state)] {
+        assert_eq!(candidates(state), [10]);
+        assert!(state.untagged_projects(1).is_empty());
     }
 }

@@ -24,9 +24,10 @@ use crate::openai::objects::{Answered, FILE, Page};
 struct Filters {
     #[serde(rename = "filter")]
     status: Option<String>,
-    // OpenAI does not have these. A name is given as a hash, because proxies log URLs.
+    // OpenAI does not have these. Names and attributes are given as hashes, because proxies log URLs.
     filename_sha256: Option<Hash>,
     file_sha256: Option<Hash>,
+    attribute_sha256: Option<Hash>,
     file_bytes: Option<u64>,
 }
 
@@ -83,7 +84,10 @@ impl Filters {
         if let Some(digest) = self.content_digest(inference, store) {
             return Some(Tag::Content(digest));
         }
-        let name = file_tags::digest(inference, &store.tenant, self.filename_sha256?);
+        let digest = |sha256| file_tags::digest(inference, &store.tenant, sha256);
+        let Some(name) = self.filename_sha256.map(digest) else {
+            return Some(Tag::Attribute(store.id, digest(self.attribute_sha256?)));
+        };
         Some(
             self.file_bytes
                 .map_or(Tag::Name(name), |bytes| Tag::NameAndSize(name, bytes)),
@@ -114,6 +118,14 @@ impl Filters {
         }
         if let Some(status) = &self.status {
             objects.retain(|object| object["status"] == **status);
+        }
+        if let Some(wanted) = self.attribute_sha256 {
+            objects.retain(|object| {
+                let attributes = object["attributes"].as_object().into_iter();
+                attributes
+                    .flat_map(file_tags::attribute_hashes)
+                    .any(|hash| hash == wanted)
+            });
         }
         Ok(objects)
     }
