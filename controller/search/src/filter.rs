@@ -6,6 +6,7 @@ use std::cmp::Ordering::{self, Equal, Greater, Less};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use fixedbitset::FixedBitSet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -61,8 +62,8 @@ impl Attributes {
         self.0.values_mut().for_each(|values| values.sort());
     }
 
-    /// Whether each of `count` documents satisfies a filter. The values must be sorted.
-    pub fn allowed(&self, filter: &Filter, count: usize) -> Vec<bool> {
+    /// Those of `count` documents that satisfy a filter. The values must be sorted.
+    pub fn allowed(&self, filter: &Filter, count: usize) -> FixedBitSet {
         let one = std::slice::from_ref;
         let (key, values, orders) = match filter {
             Filter::Eq { key, value } | Filter::Ne { key, value } => {
@@ -79,22 +80,23 @@ impl Attributes {
             Filter::Or { filters } => return self.combined(filters, count, false),
         };
         let is_negated = matches!(filter, Filter::Ne { .. } | Filter::Nin { .. });
-        let mut allowed = vec![is_negated; count];
+        let mut allowed = filled(count, is_negated);
         for value in values.iter().filter_map(Scalar::of) {
             for (other, document) in self.range(key, &value, &orders) {
                 if std::mem::discriminant(other) == std::mem::discriminant(&value) {
-                    allowed[*document] = !is_negated;
+                    allowed.set(*document, !is_negated);
                 }
             }
         }
         allowed
     }
 
-    fn combined(&self, filters: &[Filter], count: usize, needs_all: bool) -> Vec<bool> {
-        let mut allowed = vec![needs_all; count];
+    fn combined(&self, filters: &[Filter], count: usize, needs_all: bool) -> FixedBitSet {
+        let mut allowed = filled(count, needs_all);
         for filter in filters {
-            for (sum, one) in allowed.iter_mut().zip(self.allowed(filter, count)) {
-                *sum = if needs_all { *sum & one } else { *sum | one };
+            match needs_all {
+                true => allowed &= self.allowed(filter, count),
+                false => allowed |= self.allowed(filter, count),
             }
         }
         allowed
@@ -135,6 +137,13 @@ impl Scalar {
             _ => None,
         }
     }
+}
+
+/// All of `count` documents, or none.
+pub fn filled(count: usize, has_all: bool) -> FixedBitSet {
+    let mut set = FixedBitSet::with_capacity(count);
+    set.set_range(.., has_all);
+    set
 }
 
 #[cfg(test)]
@@ -184,8 +193,8 @@ mod tests {
             ),
         ] {
             let allowed = attributes.allowed(&Filter::deserialize(&filter).unwrap(), 9);
-            let expected: Vec<_> = expected.chars().map(|c| c == 'x').collect();
-            assert_eq!(allowed, expected, "{filter}");
+            let expected: Vec<_> = expected.match_indices('x').map(|(at, _)| at).collect();
+            assert_eq!(Vec::from_iter(allowed.ones()), expected, "{filter}");
         }
     }
 }

@@ -286,6 +286,34 @@ fn a_filter_that_excludes_all_near_lists_still_finds_the_nearest() {
 }
 
 #[test]
+fn a_filter_that_excludes_the_topic_of_the_query_does_not_read_all_vectors() {
+    let at = |id: u128| {
+        let angle = (id % 10 * 300 + id / 10 * 10) as f32 / 1000.0;
+        // Long vectors, so that they are most of what the cache holds.
+        let mut vector = vec![0.0; 256];
+        (vector[1], vector[0]) = angle.sin_cos();
+        document(id, &vec![("x", vector); 10])
+    };
+    let store = Store::with(&(0..200).map(at).collect::<Vec<_>>());
+    let filter = wards_below(9);
+    let mut vector = [0.0; 256];
+    vector[0] = -1.0;
+    let query = Query {
+        filter: Some(&filter),
+        ..query("", &vector, 0.0)
+    };
+    let expected = store.hits(query);
+    let scanned_bytes = store.cache.trim();
+    store.tidy();
+
+    let store = Store::open(store.dir, 1 << 30);
+    let sizes = Sizes { exact: 10, ..SIZES };
+    let found = crate::search::run(&store.index.segments(), &query, &sizes).unwrap();
+    assert_eq!(found.best(0.0, 10), expected);
+    assert!(store.cache.trim() < scanned_bytes / 2);
+}
+
+#[test]
 fn nothing_of_a_removed_document_is_left_even_for_those_with_the_key() {
     let random = &mut StdRng::seed_from_u64(2);
     let mut secret = document(u128::MAX / 7, &[("pemphigus", vector(random))]);

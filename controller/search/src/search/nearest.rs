@@ -11,6 +11,9 @@ use crate::vectors::{HEADER_BYTES, Probe, Record, quantized};
 /// A segment offers this many times its share of the lists, because a topic may be in few segments.
 const OFFERED_FACTOR: f64 = 4.0;
 
+/// How many times more lists a search reads if its filter excludes most of the nearest ones.
+const WIDENING: usize = 4;
+
 /// A list that a search may read.
 struct Offer<'a> {
     scope: &'a Scope<'a>,
@@ -40,38 +43,10 @@ pub fn search(
         .iter()
         .filter(|scope| scope.passages > 0)
         .partition(|scope| scope.segment.has_lists());
-    let allowed: usize = clustered.iter().map(|scope| scope.passages).sum();
-    let stored: usize = clustered.iter().map(|scope| scope.segment.passages()).sum();
-    let budget = sizes.compared(allowed);
-
-    // Lists also have the vectors that a filter excludes, so they cost `budget * stored / allowed`.
-    let mut best = Best::new(wanted);
-    let mut compared = 0;
-    if budget * stored < allowed * allowed {
-        for Offer {
-            scope,
-            span,
-            is_reserved,
-            ..
-        } in offers(&clustered, vector, budget)?
-        {
-            if compared >= budget && !is_reserved {
-                break;
-            }
-            let bytes = scope.segment.list(span)?;
-            let records = scope.segment.records(&bytes).iter();
-            for record in records.filter(|record| scope.allows(record.number())) {
-                best.offer(probe.cosine(record), scope, record.number(), record.span());
-                compared += 1;
-            }
-        }
-    }
-    // Lists did not pay, or the filter excludes what is near the query.
-    if compared <= budget / 2 {
-        best = Best::new(wanted);
+    let mut best = search_lists(&clustered, vector, wanted, sizes)?.unwrap_or_else(|| {
         scanned.extend(clustered);
-    }
-
+        Best::new(wanted)
+    });
     for scope in scanned {
         for run in &scope.runs {
             scope.segment.visit_rows(run.clone(), |record| {
@@ -80,6 +55,43 @@ pub fn search(
         }
     }
     Ok(best.finish())
+}
+
+/// Returns `None` if it is cheaper to compare all allowed vectors.
+fn search_lists(
+    scopes: &[&Scope<'_>],
+    vector: &[f32],
+    wanted: usize,
+    sizes: &Sizes,
+) -> io::Result<Option<Best<Range<u32>>>> {
+    let probe = Probe::new(vector);
+    let allowed: usize = scopes.iter().map(|scope| scope.passages).sum();
+    let stored: usize = scopes.iter().map(|scope| scope.segment.passages()).sum();
+    let usual_budget = sizes.compared(allowed);
+
+    // Lists also have the vectors that a filter excludes, so they cost `budget * stored / allowed`.
+    let mut budget = usual_budget;
+    while budget * stored < allowed * allowed {
+        let mut best = Best::new(wanted);
+        let mut compared = 0;
+        for offer in offers(scopes, vector, budget)? {
+            if compared >= budget && !offer.is_reserved {
+                break;
+            }
+            let scope = offer.scope;
+            let bytes = scope.segment.list(offer.span)?;
+            let records = scope.segment.records(&bytes).iter();
+            for record in records.filter(|record| scope.allows(record.number())) {
+                best.offer(probe.cosine(record), scope, record.number(), record.span());
+                compared += 1;
+            }
+        }
+        if compared > usual_budget / 2 {
+            return Ok(Some(best));
+        }
+        budget *= WIDENING;
+    }
+    Ok(None)
 }
 
 /// The nearest lists of all segments, in the order in which to read them.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::document::Entry;
-use crate::filter::Filter;
+use crate::filter::{Filter, filled};
 use crate::segment::{Live, Segment};
 
 /// A segment without hidden documents, and without those that the filter excludes.
@@ -44,10 +44,10 @@ impl<'a> Scope<'a> {
         } else {
             let allowed = match filter {
                 Some(filter) => segment.attributes()?.allowed(filter, documents.len()),
-                None => vec![true; documents.len()],
+                None => filled(documents.len(), true),
             };
-            for (entry, is_allowed) in documents.iter().zip(allowed) {
-                if !is_allowed || hidden.contains(&entry.id) {
+            for entry in allowed.ones().map(|number| &documents[number]) {
+                if hidden.contains(&entry.id) {
                     continue;
                 }
                 match runs.last_mut() {
