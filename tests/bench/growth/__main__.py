@@ -24,10 +24,13 @@ TURN_ROWS = {
     "rejoin_mib": "memory added by a rejoin: sender, MiB",
     "joiner_mib": "receiver, above an empty controller, MiB",
     "rejoin_s": "its time, s",
+    "restart_s": "restart after kill -9, until a chat is answered, s",
 }
 SEARCH_ROWS = {
     "restart_s": "restart until the first search answers, s",
     "p99_ms": "search p99, ms",
+    "filtered_ms": "in one patient's document, ms",
+    "removal_ms": "removing that by its attribute, ms",
     "recall": "share of an exact search's results",
     "memory_mib": "controller memory, MiB",
     "disk_mib": "index, MiB",

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import signal
 import subprocess
 import tempfile
@@ -56,3 +57,18 @@ def started(izar: Path, options: str = "") -> Iterator[Cluster]:
                 yield Cluster(izar, folder)
             finally:
                 dev.send_signal(signal.SIGINT)
+
+
+def restart(cluster: Cluster) -> None:
+    def running() -> set[int]:
+        return {one["pid"] for one in cluster.ready["processes"] if one["role"] == "controller"}
+
+    (pid,) = running()
+    os.kill(pid, signal.SIGKILL)
+    until("a new process", lambda: running() - {pid}, pause=0.01)
+
+
+def age_s(pid: int) -> float:
+    """How long a process has run. This leaves out the pause before `izar dev` starts it again."""
+    ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")

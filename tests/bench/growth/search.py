@@ -6,9 +6,8 @@ Zipf's law, so vectors lie in one cluster for each topic, with about as much noi
 """
 
 import json
-import os
-import signal
 import statistics
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,7 +16,7 @@ from typing import Any
 import httpx
 import numpy as np
 
-from .cluster import Cluster, started, until
+from .cluster import Cluster, age_s, restart, started, until
 
 DIMENSIONS = 384
 TOPICS = 1000
@@ -33,6 +32,7 @@ QUERIES = 1000
 CHECKED = 100
 RESULTS = 10
 RESTARTS = 3
+REMOVALS = 5
 BY_MEANING = {"hybrid_search": {"embedding_weight": 1, "text_weight": 0}}
 
 
@@ -72,11 +72,15 @@ def measure(izar: Path, passages: int) -> dict[str, float]:
             until("the first search", answers, pause=0.01)
             restarts.append(age_s(cluster.controller()["pid"]))
 
-        times = []
-        for query in queries:
-            began = time.monotonic()
-            search(query)
-            times.append(time.monotonic() - began)
+        def p99_ms(**fields: object) -> float:
+            times = []
+            for query in queries:
+                began = time.monotonic()
+                search(query, **fields)
+                times.append(time.monotonic() - began)
+            return 1000 * float(np.percentile(times[WARM_UP:], 99))
+
+        speeds = {"p99_ms": p99_ms(), "filtered_ms": p99_ms(filters={"type": "eq", "key": "patient", "value": 0})}
 
         found = 0
         for query, best in zip(queries, nearest(table, stored, queries[:CHECKED]), strict=False):
@@ -85,12 +89,20 @@ def measure(izar: Path, passages: int) -> dict[str, float]:
 
         return {
             "restart_s": statistics.median(restarts),
-            "p99_ms": 1000 * float(np.percentile(times[WARM_UP:], 99)),
+            **speeds,
             "recall": found / (CHECKED * RESULTS),
             "fill_s": fill_s,
             "memory_mib": cluster.memory_mib(),
             "disk_mib": sum(file.stat().st_size for file in index.glob("*/*")) / 2**20,
+            "removal_ms": statistics.median(removal_ms(cluster, store, patient) for patient in range(REMOVALS)),
         }
+
+
+def removal_ms(cluster: Cluster, store: str, patient: int) -> float:
+    words = f"knowledge --ready-file {cluster.folder}/ready.json remove {store} --where patient={patient} --yes"
+    began = time.monotonic()
+    subprocess.check_output([cluster.izar, *words.split()])
+    return 1000 * (time.monotonic() - began)
 
 
 def draw(random: np.random.Generator, count: int, words: int) -> np.ndarray:
@@ -185,7 +197,7 @@ def fill(api: httpx.Client, store: str, stored: np.ndarray) -> None:
         some = stored[first : first + DOCUMENT_PASSAGES]
         content = "".join(f"# s{number}\n{text(tokens)}\n" for number, tokens in enumerate(some))
         file = api.post("/files", data={"purpose": "assistants"}, files={"file": (f"{first}.md", content)})
-        body = {"file_id": file.raise_for_status().json()["id"]}
+        body = {"file_id": file.raise_for_status().json()["id"], "attributes": {"patient": first // DOCUMENT_PASSAGES}}
         api.post(f"/vector_stores/{store}/files", json=body).raise_for_status()
 
     def is_done() -> bool:
@@ -208,18 +220,3 @@ def is_at_rest(cluster: Cluster, index: Path) -> bool:
     except (FileNotFoundError, ProcessLookupError):
         return False
     return "background\n" not in threads and any(index.glob("*/manifest")) and before == set(index.glob("*/*"))
-
-
-def restart(cluster: Cluster) -> None:
-    def running() -> set[int]:
-        return {one["pid"] for one in cluster.ready["processes"] if one["role"] == "controller"}
-
-    (pid,) = running()
-    os.kill(pid, signal.SIGKILL)
-    until("a new process", lambda: running() - {pid}, pause=0.01)
-
-
-def age_s(pid: int) -> float:
-    """How long a process has run. This leaves out the pause before `izar dev` starts it again."""
-    ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")

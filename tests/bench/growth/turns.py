@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from .cluster import Cluster, started, status_mib, until
+from .cluster import Cluster, age_s, restart, started, status_mib, until
 
 CONNECTIONS = 128
 TURN = json.dumps({"model": "echo", "input": "How many beds are free on the ward today?", "max_output_tokens": 16})
@@ -84,6 +84,11 @@ def measure(cluster: Cluster, empty_mib: float, joiner: int) -> dict[str, float]
 
     with watched(cluster, figures, "rejoin"):
         figures["joiner_mib"] = join(cluster, joiner) - empty_mib
+
+    restart(cluster)
+    question = [str(cluster.izar), "chat", "--ready-file", f"{cluster.folder}/ready.json", "--once", "hello"]
+    until("an answer", lambda: subprocess.run(question, capture_output=True, check=False).returncode == 0)
+    figures["restart_s"] = age_s(cluster.controller()["pid"])
     return figures
 
 
