@@ -102,7 +102,7 @@ class Lists(Cluster):
                 (b"four", 47110, "内科"),
             )
         )
-        client.vector_stores.files.create(neighbour, vector_store_id=other.id, attributes={"patient": 4711})
+        client.vector_stores.files.create(other.id, file_id=neighbour, attributes={"patient": 4711})
 
         def listed(pair):
             query = {"attribute_sha256": sha256(pair.encode())}
