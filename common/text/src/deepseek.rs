@@ -53,6 +53,11 @@ impl DeepSeek {
         }
     }
 
+    /// See [`crate::Text::places_late_system`].
+    pub(super) fn places_late_system(self) -> bool {
+        self == Self::V41
+    }
+
     pub(super) fn knows_variable(self, name: &str) -> bool {
         name == THINKING || (name == EFFORT && self != Self::V32)
     }

@@ -480,7 +480,7 @@ impl Text {
         };
         let mut templates = model.template.iter().chain(&model.tool_template);
         match model.deepseek {
-            Some(version) => version == DeepSeek::V41,
+            Some(version) => version.places_late_system(),
             None => templates.all(Template::places_late_system),
         }
     }

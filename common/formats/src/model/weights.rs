@@ -19,8 +19,6 @@ use izar_common::manifest::{Kind, Manifest};
 use izar_common::seal::DataKey;
 
 use super::Error;
-use super::config::family::deepseek_ocr2::OCR2;
-use super::config::family::deepseek_v4::V41;
 use super::config::{Config, Engram, Wanted};
 use super::encoder::Encoder;
 use super::quantized::{Quantized, Scheme};
@@ -137,7 +135,7 @@ impl Source {
         folder.reads_images = PROCESSOR_FILES.iter().any(|name| names.contains(name))
             || folder
                 .config()
-                .is_ok_and(|config| [V41, OCR2].contains(config.family));
+                .is_ok_and(|config| !config.family.layout.needs_processor);
         Ok(Self::Safetensors(folder))
     }
 

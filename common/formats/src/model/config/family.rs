@@ -3,7 +3,8 @@
 //! A family is one file in this module, and a line in [`ALL`]. It turns the keys of a checkpoint
 //! into a list of [`LayerSpec`], and states where its files differ from [`Layout::STANDARD`]. If
 //! those layers can describe it, nothing else changes. Otherwise add the new kind of block to
-//! `layer`, its tensors to `tensors`, and its computation to `izar-models`.
+//! `layer`, its tensors to `tensors`, and its computation to `izar-models`. Windowed attention and
+//! hyper-connections work only together. Draft layers are read in `draft`.
 
 pub mod deepseek;
 pub mod deepseek_ocr2;
@@ -67,6 +68,8 @@ pub struct Layout {
     pub(super) tensors: fn(&mut List, &Config),
     /// Whether `config.json` may nest the keys in `text_config`, beside those of vision layers.
     pub(super) has_text_config: bool,
+    /// Whether it reads images only if the checkpoint has an image processor's file.
+    pub(in crate::model) needs_processor: bool,
     /// The keys among the rotary parameters that the family reads itself, or knows to be harmless.
     pub(super) rope_keys: &'static [&'static str],
     /// Turns a vector from a folder into the numbers that layers use. GGUF files already have those.
@@ -127,6 +130,7 @@ impl Layout {
         mlp_names: ["gate_proj", "up_proj", "down_proj"],
         tensors: List::standard,
         has_text_config: false,
+        needs_processor: true,
         rope_keys: &[],
         folder_values: |_, _| {},
         matches_gguf: |_| true,

@@ -12,6 +12,7 @@ pub const OCR2: Family = Family {
     read,
     layout: Layout {
         has_text_config: true,
+        needs_processor: false,
         matches_gguf: |_| false,
         ..Layout::STANDARD
     },

@@ -27,6 +27,7 @@ pub const V41: Family = Family {
     read: |reader| read(reader, &shared_entries(reader)?),
     layout: Layout {
         has_text_config: true,
+        needs_processor: false,
         ..LAYOUT
     },
 };
