@@ -1,7 +1,8 @@
 //! The table of engines: how each kind is started.
 //!
 //! A new engine is a file beside this one that implements [`Engine`], a kind with its capabilities in
-//! `izar_common::engines`, and a line in [`start`].
+//! `izar_common::engines`, and a line in [`start`]. `Manifest::engine` in `common/src/manifest.rs` says
+//! which models it runs. The compiler then asks for its default precision in `izar-admin`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

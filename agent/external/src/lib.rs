@@ -4,7 +4,7 @@
 //! turns each job into one HTTP stream. Only token ids go in and out, so templates, tool calls, filters and
 //! quotas stay with the controller. On any failure it ends all its processes and exits; the agent restarts it.
 //!
-//! Each kind of engine is one file in `dialect`. Uses only the crates in `common`.
+//! `dialect` has a file for each kind of engine. Uses only the crates in `common`.
 #![forbid(unsafe_code)]
 
 mod dialect;

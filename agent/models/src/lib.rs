@@ -8,7 +8,7 @@
 //! trains them.
 //!
 //! A language model is a list of layer specifications, which its family reads from the checkpoint
-//! (`izar_formats::model::config::family`). [`decoder`] computes any such list on one residual
+//! (`izar_formats::model::config::family`). [`decoder`] computes the lists on one residual
 //! stream, and [`v4`] those with hyper-connections. A new kind of block is a file beside `attention`.
 //! What a layer keeps for a sequence outside of the cache's blocks belongs in [`state`].
 //!
