@@ -182,7 +182,7 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             files,
             attributes,
         } => {
-            let attributes = attributes.into_iter().collect();
+            let attributes = collect_attributes(attributes);
             add::run(&api, &find(&api, &name).await?, &files, attributes, as_json).await
         }
         Command::Reindex { name } => reindex::run(&api, &find(&api, &name).await?, as_json).await,
@@ -286,21 +286,30 @@ fn progress(at: usize, count: usize, name: &str, as_json: bool) {
 }
 
 impl Only {
-    /// A value matches as text, and also as the number or boolean that it spells.
     fn filter(&self) -> Value {
-        let one = |(key, value): &(String, String)| {
-            let values: Vec<Value> = value
-                .parse()
-                .into_iter()
-                .chain([value.as_str().into()])
-                .collect();
-            json!({"type": "in", "key": key, "value": values})
-        };
+        let one = |(key, value): &(String, String)| json!({"type": "in", "key": key, "value": meanings(value)});
         match &self.conditions[..] {
             [] => Value::Null,
             all => json!({"type": "and", "filters": all.iter().map(one).collect::<Value>()}),
         }
     }
+}
+
+/// A value matches as text, and also as the number or boolean that it spells.
+fn meanings(value: &str) -> Vec<Value> {
+    value.parse().into_iter().chain([value.into()]).collect()
+}
+
+/// A key that is given twice keeps its last value.
+fn collect_attributes(pairs: Vec<(String, String)>) -> Value {
+    let mut attributes = serde_json::Map::new();
+    for (key, value) in pairs {
+        let shown = printable::line(&key);
+        if attributes.insert(key, value.into()).is_some() {
+            eprintln!("izar: warning: --set gives {shown} twice; only its last value is kept");
+        }
+    }
+    attributes.into()
 }
 
 /// The text of a hit without its headings, which [`place`] shows.

@@ -96,7 +96,7 @@ class Lists(Cluster):
             add(client, store, ("a.txt", content), attributes={"patient": patient, "科室": ward}).id
             for content, patient, ward in (
                 (b"one", "4711", "内科"),
-                (b"two", 4711, "内科"),
+                (b"two", 4711.0, "内科"),
                 (b"\n", 4711, "内科"),
                 (b"three", 4711, "外科"),
                 (b"four", 47110, "内科"),
@@ -118,6 +118,12 @@ class Lists(Cluster):
         removed = self.knowledge("--json", "remove", "patients", "--where=科室=内科", "--where=patient=4711", "--yes")
         self.assertEqual([one["id"] for one in json.loads(removed.stdout)], [failed, number, text])
         self.assertEqual((listed("patient=4711"), listed("科室=内科")), ([elsewhere], [neighbour]))
+
+        (self.folder / "b.txt").write_text("five")
+        added = self.knowledge("add", "patients", self.folder / "b.txt", "--set=patient=1", "--set=patient=4711.00")
+        self.assertIn("only its last value is kept", added.stderr)
+        removed = self.knowledge("remove", "patients", "--where=patient=4711.00", "--yes")
+        self.assertEqual(removed.stdout, "removed b.txt\nremoved a.txt\n")
 
     def small_disk(self):
         """Mounts 20 MiB in a namespace, and returns a path that leads there."""

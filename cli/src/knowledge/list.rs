@@ -49,12 +49,6 @@ pub fn named(name: &str) -> String {
     format!("&filename_sha256={}", blob::hash(name.as_bytes()))
 }
 
-/// The same for an attribute.
-pub fn with_attribute((key, value): &(String, String)) -> String {
-    let pair = format!("{key}={value}");
-    format!("&attribute_sha256={}", blob::hash(pair.as_bytes()))
-}
-
 impl JsonArray {
     pub fn new(as_json: bool) -> Self {
         Self {

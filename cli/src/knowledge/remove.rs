@@ -1,12 +1,13 @@
 //! `izar knowledge remove`: finds all the documents first, so that a mistake removes none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
+use izar_documents::attribute;
 use serde_json::Value;
 
-use super::Only;
 use super::list::{self, JsonArray};
+use super::{Only, meanings};
 use crate::api::{Api, Refused, text};
 use crate::{erase, printable, show};
 
@@ -66,9 +67,11 @@ async fn select(
     let mut names = BTreeMap::new();
     let mut consider = |document: &Value| {
         let has = |(key, value): &(String, String)| {
-            document["attributes"]
-                .get(key)
-                .is_some_and(|own| text(own) == *value)
+            document["attributes"].get(key).is_some_and(|own| {
+                meanings(value)
+                    .iter()
+                    .any(|meant| attribute::is_same(own, meant))
+            })
         };
         if only.conditions.iter().all(has) {
             names.insert(
@@ -101,21 +104,28 @@ async fn select(
 
 /// Visits at least the documents that have all attributes, some more than once.
 ///
-/// The list of each attribute has them all. The lists take turns, so the shortest one ends the search.
+/// The lists for any one condition have them all. The conditions take turns, so the rarest ends the search.
 async fn visit_candidates(
     api: &Api,
     path: &str,
     only: &Only,
     mut visit: impl FnMut(&Value),
 ) -> anyhow::Result<()> {
-    let filters = only.conditions.iter().map(list::with_attribute);
-    let mut lists: Vec<_> = filters.map(|filter| api.pages(path, &filter)).collect();
-    if lists.is_empty() {
-        lists.push(api.pages(path, ""));
+    let lists = |(key, value): &(String, String)| {
+        let filter = |meant| format!("&attribute_sha256={}", attribute::hash(key, &meant));
+        let filters: BTreeSet<_> = meanings(value).into_iter().map(filter).collect();
+        Vec::from_iter(filters.iter().map(|filter| api.pages(path, filter)))
+    };
+    let mut conditions: Vec<_> = only.conditions.iter().map(lists).collect();
+    if conditions.is_empty() {
+        conditions.push(vec![api.pages(path, "")]);
     }
-    while let Some(documents) = lists[0].next().await? {
-        documents.iter().for_each(&mut visit);
-        lists.rotate_left(1);
+    while let Some(mut list) = conditions[0].pop() {
+        if let Some(documents) = list.next().await? {
+            documents.iter().for_each(&mut visit);
+            conditions[0].push(list);
+            conditions.rotate_left(1);
+        }
     }
     Ok(())
 }

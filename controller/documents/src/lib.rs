@@ -4,6 +4,7 @@
 //! - `encoding`: the text of a file in any usual encoding.
 //! - `passage`: groups paragraphs into passages that an embedding model can read.
 //! - `embedded`: the stored form of passages and their vectors.
+//! - `attribute`: the hashes by which documents are found.
 //! - `image`: the pixels of photos and scans.
 //! - `audio`: the sound of recordings.
 //! - `training`: the conversations of training files.
@@ -14,6 +15,7 @@
 //! Uses only `izar-common` and `izar-vision`. Everything but `reader` works on memory and blocks.
 #![forbid(unsafe_code)]
 
+pub mod attribute;
 pub mod audio;
 pub mod document;
 pub mod embedded;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use izar_common::blob;
 use izar_common::id::{Hash, ItemId, ProjectId, TenantId};
 use izar_common::wire::{Tagged, level};
+use izar_documents::attribute;
 use izar_inference::Inference;
 use izar_inference::error::Error;
 use izar_inference::items::{self, File};
@@ -40,15 +41,11 @@ pub fn digest(inference: &Inference, tenant: &TenantId, sha256: Hash) -> u64 {
     inference.audit.key().digest(tenant, sha256).short()
 }
 
-/// The SHA-256 of each attribute as `KEY=VALUE`, with a string's value unquoted.
+/// The hashes by which a document with these attributes is found.
 pub fn attribute_hashes(attributes: &Map<String, Value>) -> impl Iterator<Item = Hash> {
-    attributes.iter().map(|(key, value)| {
-        let pair = match value {
-            Value::String(text) => format!("{key}={text}"),
-            other => format!("{key}={other}"),
-        };
-        blob::hash(pair.as_bytes())
-    })
+    attributes
+        .iter()
+        .map(|(key, value)| attribute::hash(key, value))
 }
 
 /// Works whenever this controller leads, until it is dropped.
