@@ -206,6 +206,17 @@ class Playbooks(unittest.TestCase):
             self.assertEqual(status != 0, bool(refusal), said)
             self.assertIn(refusal, said)
 
+    def test_a_slow_login_is_not_taken_for_a_wrong_clock(self):
+        hosts = inventory({"c1": {}}, {}, **self.release())
+        look = {"ansible.builtin.include_role": {"name": "base", "tasks_from": "preflight"}}
+        for ahead_s, login_s in ((0, 30), (3600, 0), (-3600, 0)):
+            self.izar(f'exec /bin/date -d "{ahead_s} seconds" "$@"', name="date")
+            lines = [f"clock {ahead_s + login_s}", "machine x86_64 systemd", "systemd 252", "glibc 2.36", "version 0.0.1"]
+            found = json.dumps({"base_host": {"stdout": "\n".join(lines), "stdout_lines": lines}})
+            status, said = self.role(hosts, "c1", look, words=["-e", found])
+            self.assertEqual(status != 0, ahead_s != 0, said)
+            self.assertEqual(f"c1: its clock is {ahead_s} s off" in said, ahead_s != 0, said)
+
     def izar(self, script, name="izar"):
         """Puts a replacement for a program into the path."""
         izar = self.folder / name

@@ -125,15 +125,28 @@
   vars:
     base_machine: "{{ base_host.stdout | regex_search('machine (\\S+) (\\S+)', '\\1', '\\2') }}"
 
+# The first reading includes the time to log in. This one is compared when it has arrived, so no delay can put it ahead.
+- name: Read the clock again if it seems to be ahead
+  ansible.builtin.command: date +%s
+  register: base_clock_again
+  changed_when: false
+  failed_when: base_clock_again.stdout | int - now().timestamp() > base_clock_s | int
+  ignore_errors: true
+  check_mode: false
+  when: base_apart | int > base_clock_s | int
+  vars: &apart
+    base_apart: "{{ base_host.stdout | regex_search('clock (-?\\d+)', '\\1') | first | int }}"
+
 - name: Check the clock
   ansible.builtin.assert:
-    that: base_apart | int | abs <= base_clock_s | int
+    that:
+      - base_apart | int >= -(base_clock_s | int)
+      - base_clock_again is not failed
     fail_msg: >-
       {{ inventory_hostname }}: its clock is {{ base_apart }} s off the control node's. Certificates and deadlines need
       synchronized clocks: install chrony or systemd-timesyncd, and wait until `timedatectl` says synchronized
     quiet: true
-  vars:
-    base_apart: "{{ base_host.stdout | regex_search('clock (-?\\d+)', '\\1') | first | int }}"
+  vars: *apart
 
 - name: Note what the host has
   ansible.builtin.set_fact:
