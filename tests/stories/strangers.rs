@@ -180,6 +180,8 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
     site.finish(&[
         "refused a peer",
         "closed a connection with a revoked certificate",
+        // If the thief and the agent take turns often enough before the revocation.
+        "two agents have the same name",
     ]);
 }
 
