@@ -106,7 +106,8 @@ class Lists(Cluster):
 
         def listed(pair):
             query = {"attribute_sha256": sha256(pair.encode())}
-            return [one.id for one in client.vector_stores.files.list(store.id, order="asc", limit=1, extra_query=query)]
+            found = client.vector_stores.files.list(store.id, order="asc", limit=1, extra_query=query)
+            return [one.id for one in found]
 
         self.assertEqual(listed("patient=4711"), [text, number, failed, elsewhere])
         database = next(self.config(0).parent.rglob("state.redb"))
