@@ -37,9 +37,9 @@ pub async fn usage(
     period: Period,
 ) -> Result<Vec<UsageLine>, Error> {
     inference.raft.read_index().await?;
-    let lines = inference
-        .raft
-        .state()
-        .read(|state| reports::usage(state, Some(&caller.project.id), &period));
-    lines.map_err(|error| Error::invalid(error.0, error.to_string()))
+    let state = inference.raft.state();
+    let days = state.read(|state| reports::days(state, &period));
+    let days = days.map_err(|error| Error::invalid(error.0, error.to_string()))?;
+    let lines = |day| state.read(|state| reports::usage(state, Some(&caller.project.id), day));
+    Ok(days.into_iter().flat_map(lines).collect())
 }

@@ -56,30 +56,35 @@ pub struct ContextLine {
     pub expires_ms: u64,
 }
 
-/// The usage of one project, or of all.
-pub fn usage(
-    state: &State,
-    project: Option<&ProjectId>,
-    period: &Period,
-) -> Result<Vec<UsageLine>, BadDate> {
+/// The days of a period on which anything was used.
+pub fn days(state: &State, period: &Period) -> Result<Vec<Day>, BadDate> {
     let read = |text: &Option<String>, name, default| match text {
         Some(text) => calendar::parse_day(text).ok_or(BadDate(name)),
         None => Ok(Day(default)),
     };
     let days = read(&period.from, "from", 0)?..=read(&period.to, "to", u32::MAX)?;
+    Ok(state
+        .ledger
+        .days()
+        .filter(|day| days.contains(day))
+        .collect())
+}
+
+/// The usage of one project, or of all. It covers one day, because a year would hold the lock for too long.
+pub fn usage(state: &State, project: Option<&ProjectId>, day: Day) -> Vec<UsageLine> {
     let is_wanted = |tally: &&Tally| {
         project
             .is_none_or(|project| tally.project == *project && state.owns(&tally.tenant, project))
     };
     // Each site has its own tally.
-    let is_same = |a: &&Tally, b: &&Tally| (a.day, &a.key, &a.model) == (b.day, &b.key, &b.model);
+    let is_same = |a: &&Tally, b: &&Tally| (&a.key, &a.model) == (&b.key, &b.model);
     let line = |parts: &[&Tally]| {
         let spent = parts
             .iter()
             .map(|part| part.spent)
             .fold(Spent::default(), Spent::plus);
         UsageLine {
-            day: parts[0].day.to_string(),
+            day: day.to_string(),
             project: parts[0].project.clone(),
             key: parts[0].key.clone(),
             model: parts[0].model.clone(),
@@ -89,8 +94,8 @@ pub fn usage(
             reserved_tokens: spent.reserved_tokens,
         }
     };
-    let tallies: Vec<_> = state.tallies(days).filter(is_wanted).collect();
-    Ok(tallies.chunk_by(is_same).map(line).collect())
+    let tallies: Vec<_> = state.tallies(day..=day).filter(is_wanted).collect();
+    tallies.chunk_by(is_same).map(line).collect()
 }
 
 /// The conversations of a project that follow `after`.

@@ -198,6 +198,10 @@ impl Bill {
 }
 
 impl Ledger {
+    pub fn days(&self) -> impl Iterator<Item = Day> {
+        self.0.keys().copied()
+    }
+
     pub fn get(&self, day: Day, line: &Line) -> Option<&Tally> {
         self.0.get(&day)?.tallies.get(line)
     }

@@ -60,8 +60,10 @@ pub async fn usage(
         to: asked.to,
     };
     let state = control.parts.raft.state();
-    let usage = state.read(|state| reports::usage(state, project.as_ref(), &period));
-    let usage = usage.map_err(|error| Error::Invalid(error.to_string()))?;
+    let days = state.read(|state| reports::days(state, &period));
+    let days = days.map_err(|error| Error::Invalid(error.to_string()))?;
+    let lines = |day| state.read(|state| reports::usage(state, project.as_ref(), day));
+    let usage = days.into_iter().flat_map(lines).collect();
     let tenants = config
         .projects
         .values()

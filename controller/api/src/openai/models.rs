@@ -1,5 +1,7 @@
 //! `GET /v1/models` and `GET /v1/models/{id}`: the deployed models.
 
+use std::ops::Bound;
+
 use izar_common::id::DeploymentId;
 use izar_gateway::Gateway;
 use izar_inference::auth::Caller;
@@ -91,12 +93,17 @@ pub fn adapter(config: &Config, item: &Item) -> Option<Model> {
 /// Lists every name that the caller can use.
 pub fn list(gateway: &Gateway, caller: &Caller) -> Vec<u8> {
     let config = &*gateway.inference.config();
-    let mut adapters: Vec<Model> = gateway.inference.raft.state().read(|state| {
-        state
-            .items(&caller.project.id, Class::Adapter, ..)
-            .filter_map(|item| adapter(config, &item))
-            .collect()
+    let state = gateway.inference.raft.state();
+    let mut after = Bound::Unbounded;
+    // One at a time, so that the state's lock is held briefly however many there are.
+    let items = std::iter::from_fn(|| {
+        let rest = (after, Bound::Unbounded);
+        let item =
+            state.read(|state| state.items(&caller.project.id, Class::Adapter, rest).next())?;
+        after = Bound::Excluded(item.id);
+        Some(item)
     });
+    let mut adapters: Vec<Model> = items.filter_map(|item| adapter(config, &item)).collect();
     adapters.retain(|model| {
         model
             .parent

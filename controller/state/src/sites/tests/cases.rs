@@ -213,7 +213,9 @@ fn a_tenant_that_loses_a_project_name_erases_nothing_of_the_winner() {
             [&lost, &won].map(|project| state.erasable(&project.tenant, &project.id)),
             [0, 1]
         );
-        let usage = crate::reports::usage(state, Some(&won.id), &Default::default()).unwrap();
+        let days = crate::reports::days(state, &Default::default()).unwrap();
+        let lines = |day| crate::reports::usage(state, Some(&won.id), day);
+        let usage: Vec<_> = days.into_iter().flat_map(lines).collect();
         assert_eq!(
             usage
                 .iter()
