@@ -5,6 +5,7 @@ mod answers;
 mod dialects;
 mod embedded;
 mod failures;
+mod lists;
 mod queued;
 mod refusals;
 mod repeated;

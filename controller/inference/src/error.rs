@@ -204,6 +204,11 @@ pub enum Error {
         "this controller cannot use its search index: {reason}; retry, or use another controller"
     )]
     NoIndex { reason: String },
+    #[error(
+        "this project's files are being indexed, as after an upgrade or a new master key, and too many \
+         are left to apply this filter; retry in a few minutes"
+    )]
+    Indexing,
     /// The model or the server cannot handle this request. Repeating it will not help.
     #[error("the request failed: {reason}")]
     Failed { reason: String },
@@ -392,6 +397,7 @@ impl Error {
             Error::Interrupted { .. } => row(503, SERVER, "interrupted", Some(1)),
             Error::Stopping => row(503, SERVER, "stopping", Some(1)),
             Error::NoIndex { .. } => row(503, SERVER, "storage_unavailable", Some(1)),
+            Error::Indexing => row(503, SERVER, "files_indexing", Some(30)),
             Error::Failed { .. } => row(500, SERVER, "internal_error", None),
         }
     }

@@ -48,6 +48,15 @@ pub fn attribute_hashes(attributes: &Map<String, Value>) -> impl Iterator<Item =
         .map(|(key, value)| attribute::hash(key, value))
 }
 
+/// Whether the leader is going to tag files in this part of a list. Before an upgrade is final, it is not.
+pub fn are_pending(inference: &Inference, project: &ProjectId, window: &Window) -> bool {
+    let key = key(inference);
+    inference.raft.state().read(|state| {
+        state.usable_level() >= level::SECOND
+            && !state.untagged_page(project, key, window).is_empty()
+    })
+}
+
 /// Works whenever this controller leads, until it is dropped.
 pub(crate) async fn run(inference: &Inference) {
     let state = inference.raft.state();

@@ -10,6 +10,7 @@ use izar_gateway::request::{Endpoint, Taken, count_request, query};
 use izar_gateway::response::typed;
 use izar_inference::error::Error;
 use izar_inference::items;
+use izar_services::file_tags;
 use izar_state::State;
 use izar_state::items::{Class, Item, Kind, Window};
 use izar_state::policy::Operation;
@@ -30,6 +31,9 @@ pub const PAGE_LIMIT: usize = 10_000;
 
 /// How many it has if the client names no limit.
 const USUAL_LIMIT: usize = 20;
+
+/// The most files that a filtered list passes over while their tags are being made.
+const UNTAGGED_LIMIT: usize = if cfg!(test) { 256 } else { 100_000 };
 
 /// The most pairs in `metadata` and `attributes`, and the longest key and value, as in OpenAI's API.
 const PAIRS: usize = 16;
@@ -139,15 +143,22 @@ impl Page {
 
         let state = gateway.inference.raft.state();
         let limit = self.limit.unwrap_or(USUAL_LIMIT);
+        let project = &taken.caller.project.id;
         let mut data = Vec::new();
+        let mut examined = 0;
         'pages: loop {
+            if examined >= UNTAGGED_LIMIT + data.len()
+                && file_tags::are_pending(&gateway.inference, project, &window)
+            {
+                return Err(Error::Indexing);
+            }
             let page = state.read(|state| ids(state, &window));
             if !window.advance(&page) {
                 break;
             }
+            examined += page.len();
             for id in page {
-                let Some(item) = state.read(|state| state.item(&taken.caller.project.id, id))
-                else {
+                let Some(item) = state.read(|state| state.item(project, id)) else {
                     continue;
                 };
                 match write(item).await {

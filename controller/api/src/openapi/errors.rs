@@ -81,6 +81,7 @@ fn run() -> Vec<Error> {
         },
         Error::ContextBusy,
         Error::MissingText,
+        Error::Indexing,
         Error::StorageFull { mib: 1024 },
         Error::InProgress,
         Error::AnswerLost {

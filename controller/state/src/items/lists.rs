@@ -1,5 +1,6 @@
 //! Lists of a project's items, which are read from an index in pages.
 
+use std::cmp::Ordering;
 use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId};
@@ -42,6 +43,17 @@ impl Window {
         }
         page.truncate(PAGE_IDS);
         page
+    }
+
+    /// Of the next pages of two lists, the one that reaches further. It has all ids up to there that are in
+    /// both lists, so reading their intersection takes no more pages than the shorter list has.
+    pub fn sparser(&self, one: Vec<ItemId>, other: Vec<ItemId>) -> Vec<ItemId> {
+        // A page that is not full ends its list.
+        let is_one = match one.len().cmp(&other.len()) {
+            Ordering::Equal => (one.last() < other.last()) == self.is_descending,
+            order => order.is_lt(),
+        };
+        if is_one { one } else { other }
     }
 
     /// Moves past a page. Returns false if that is empty, which ends the list.

@@ -195,6 +195,35 @@ fn a_cursor_that_is_too_old_ahead_or_from_another_history_is_refused() {
 }
 
 #[test]
+fn two_lists_are_intersected_in_as_many_pages_as_the_shorter_has() {
+    for seed in 0..500 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let [short, long] = [seed % 12, 12 + seed % 47].map(|count| {
+            let mut all: Vec<_> = (0..60).map(id).collect();
+            all.shuffle(&mut random);
+            all[..count as usize].to_vec()
+        });
+        let read = |one: &[ItemId], other: &[ItemId]| {
+            let mut window = Window {
+                is_descending: seed < 250,
+                ..Window::default()
+            };
+            let pages = std::iter::from_fn(|| {
+                let page = window.sparser(window.page(one.to_vec()), window.page(other.to_vec()));
+                window.advance(&page).then_some(page)
+            });
+            pages.collect::<Vec<_>>()
+        };
+
+        for pages in [read(&short, &long), read(&long, &short)] {
+            let mut common = short.iter().filter(|id| long.contains(id));
+            assert!(common.all(|id| pages.concat().contains(id)), "seed {seed}");
+            assert!(pages.len() <= read(&short, &short).len(), "seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
     let mut state = with_store();
     let project = store().project;

@@ -42,7 +42,11 @@ pub async fn of_store(gateway: Gateway, taken: Taken) -> Answered {
     let ids = |state: &State, window: &Window| match tag {
         // No document is ever `cancelled`.
         _ if filters.status.is_some() && status.is_none() => Vec::new(),
-        Some(tag) => state.tagged_page(&store.project, key, tag, window),
+        // A name or a content can be common in the project's other stores.
+        Some(tag) => window.sparser(
+            state.tagged_page(&store.project, key, tag, window),
+            state.store_page(&store, status, window),
+        ),
         None => state.store_page(&store, status, window),
     };
     let write =
