@@ -21,6 +21,15 @@
     group: root
     mode: "0755"
 
+# `unarchive` overlooks a damaged file whose time is unchanged, but unpacks everything if one is missing.
+- name: Remove the checksums of a release that differs
+  ansible.builtin.file:
+    path: /opt/izar/{{ cluster_version }}/SHA256SUMS
+    state: absent
+  when:
+    - base_intact.rc != 0
+    - not ansible_check_mode
+
 - name: Unpack the release
   ansible.builtin.unarchive:
     src: "{{ cluster_release }}"

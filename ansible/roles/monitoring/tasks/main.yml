@@ -37,8 +37,8 @@
     owner: root
     group: "{{ monitoring_group }}"
     mode: "0640"
-  # In check mode, a new cluster has none yet.
-  when: (cluster_pki_dir ~ '/metrics-token') is exists or not ansible_check_mode
+  # Only site.yml creates one. Until it has, the controllers accept the installed one.
+  when: (cluster_pki_dir ~ '/metrics-token') is exists
   no_log: true
   notify: Reload Prometheus
 
