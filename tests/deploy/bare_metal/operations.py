@@ -2,7 +2,7 @@
 a server is lost, and replace the CA."""
 
 from operator_side import CLUSTER_ID, PKI, SITE, Load
-from servers import AGENTS, CLIENTS, CONTROL, CONTROLLERS, address, until
+from servers import AGENTS, CLIENTS, CONTROL, CONTROLLERS, FAR, address, until
 
 OTHER = "/srv/site/other"
 
@@ -68,7 +68,7 @@ def an_agent_is_renewed_while_the_first_controller_is_down(proof):
 def certificates_of_another_authority_are_taken(proof):
     """Replaces our CA with another one under load: first both are trusted, then the new one signs, then only it is trusted.
 
-    The last story: the site is the other authority's afterwards.
+    The site is the other authority's afterwards.
     """
     sh, play = proof.servers.sh, proof.operator.play
     sh(CONTROL, authority())
@@ -90,6 +90,8 @@ def certificates_of_another_authority_are_taken(proof):
         role = "controller" if node in CONTROLLERS else "agent"
         used, made = sh(node, "cat /etc/izar/pki/node.pem"), sh(CONTROL, f"cat {OTHER}/{role}/{node}.pem")
         proof.need(used == made, f"{node} has another certificate")
+    proof.need(sh("c1", "cat /etc/prometheus/izar/ca.pem") == sh(CONTROL, f"cat {OTHER}/other.pem"), "Prometheus has another CA")
+    sh(CONTROL, f"cp {PKI}/metrics-token {OTHER}/")
     run = play("site", *external, alone)
     proof.need(not run.changed, f"changed: {run.names()}")
     proof.verify("echo")
@@ -109,5 +111,7 @@ def authority():
     ]
     for role, nodes in (("controller", CONTROLLERS), ("agent", AGENTS)):
         lines += [f"issue {role} {node} URI:izar://{CLUSTER_ID}/{SITE}/{role}/{node}" for node in nodes]
-    lines += [f"issue api {node} IP:{address(node, CLIENTS)},DNS:{node}" for node in CONTROLLERS]
+    for role, node in zip(("controller", "agent", "agent"), FAR):
+        lines.append(f"issue {role} {node} URI:izar://{CLUSTER_ID}/far/{role}/{node}")
+    lines += [f"issue api {node} IP:{address(node, CLIENTS)},DNS:{node}" for node in (*CONTROLLERS, "far-c1")]
     return "\n".join(lines)

@@ -19,6 +19,8 @@ CONTROLLERS = {"c1": 11, "c2": 12, "c3": 13}
 AGENTS = {"a1": 21, "a2": 22, "a3": 23}
 # The controller and the agent of a second site.
 FAR = {"far-c1": 31, "far-a1": 32, "far-a2": 33}
+# Controllers that the second site gets later.
+SPARE = {"far-c2": 34, "far-c3": 35}
 # A server boots within a few seconds, or a little longer on a busy machine.
 BOOT_S = 90
 # A command that takes longer hangs.
@@ -30,7 +32,7 @@ class Failed(Exception):
 
 
 def address(node, network=CLUSTER):
-    last = {CONTROL: 2, **CONTROLLERS, **AGENTS, **FAR}[node]
+    last = {CONTROL: 2, **CONTROLLERS, **AGENTS, **FAR, **SPARE}[node]
     return f"{SUBNETS[network]}.{last}"
 
 
@@ -69,7 +71,7 @@ class Servers:
 
     def clear(self):
         """Removes what this run, or one that was killed, left behind."""
-        for node in (CONTROL, *CONTROLLERS, *AGENTS, *FAR):
+        for node in (CONTROL, *CONTROLLERS, *AGENTS, *FAR, *SPARE):
             docker("rm", "--force", "--volumes", name(node), check=False)
         for network in SUBNETS:
             docker("network", "rm", network, check=False)

@@ -1,18 +1,19 @@
-"""Two sites on servers: installing, joining, upgrading and restoring them, a power cut of a whole site, and a full disk."""
+"""Two sites on servers: installing, joining, upgrading, resizing and restoring them, a new master key, and failures."""
 
 import json
 import pathlib
 import re
 
-from operator_side import PKI, Load, inventory
-from servers import AGENTS, CLIENTS, CONTROL, CONTROLLERS, FAR, address, until
+from operations import OTHER
+from operator_side import PKI, PLAYBOOK_S, Load, Operator, inventory
+from servers import AGENTS, CLIENTS, CONTROL, CONTROLLERS, FAR, SPARE, address, until
 
 NEAR = (*CONTROLLERS, *AGENTS)
 ALERTS = pathlib.Path(__file__).resolve().parents[3] / "ansible/roles/monitoring/files/alerts.yml"
 UNITS = "izar-controller.socket izar-controller"
 
 
-def one_inventory_installs_both_sites(proof):
+def one_inventory_installs_both_sites(proof, *arguments):
     hosts = json.loads(inventory())
     for (node, group, like) in zip(FAR, ("controllers", "agents", "agents"), ("c1", "a1", "a2")):
         proof.servers.create(node)
@@ -20,12 +21,17 @@ def one_inventory_installs_both_sites(proof):
         known = hosts["all"]["children"][group]["hosts"]
         known[node] = {**known[like], "ansible_host": address(node), "cluster_site": "far", "pki_api_hosts": [address(node, CLIENTS)]}
     (proof.servers.shared / "hosts.json").write_text(json.dumps(hosts))
-    proof.operator.play("site")
+    proof.operator.play("site", *arguments)
 
 
 def a_second_site_joins_under_load(proof):
+    """Follows the story in which the first site changes to another authority."""
+    external = f"-e cluster_pki_dir={OTHER} -e pki_external=true -e pki_ca_file={OTHER}/other.pem"
+    # The same run must repair a file that a disk has damaged: its size and time are unchanged.
+    proof.servers.sh("a3", "cd /opt/izar/current && printf x 1<>LICENSE && touch -r README.md LICENSE")
     with Load(proof.operator) as load:
-        one_inventory_installs_both_sites(proof)
+        one_inventory_installs_both_sites(proof, external)
+    proof.servers.sh("a3", "cd /opt/izar/current && sha256sum --check --quiet SHA256SUMS")
     agree(proof)
     page = proof.servers.sh("far-c1", "izar metrics")
     missing = [name for name in re.findall("izar_partner_[a-z_]+", ALERTS.read_text()) if f"\n{name}{{" not in page]
@@ -96,11 +102,62 @@ def sites_are_upgraded_one_after_the_other(proof):
     return load
 
 
-def bench(proof, nodes, length):
+def a_site_grows_to_three_controllers_and_back(proof):
+    def voting():
+        members = proof.servers.json("far-c1", "izar --json controllers list")["controllers"]
+        return [member["node"] for member in members if member["stage"] == "voting"]
+
+    file = proof.servers.shared / "hosts.json"
+    before = file.read_text()
+    hosts = json.loads(before)
+    known = hosts["all"]["children"]["controllers"]["hosts"]
+    for number, node in enumerate(SPARE, 2):
+        proof.servers.create(node)
+        proof.servers.admit(node)
+        own = {"ansible_host": address(node), "controller_member": number, "pki_api_hosts": [address(node, CLIENTS)]}
+        known[node] = known["far-c1"] | own
+    file.write_text(json.dumps(hosts))
+    for node in SPARE:
+        proof.operator.play("add_node", f"-e node={node}")
+    proof.need(voting() == ["far-c1", *SPARE], voting())
+    until("they answer", lambda: proof.servers.json(CONTROL, bench(proof, SPARE, "--requests 6"))["requests"] == 6)
+
+    # The last one twice, as after an interrupted run.
+    for node in (*SPARE, "far-c3"):
+        proof.operator.play("remove_node", f"-e node={node}", "-e remove_controller=true")
+        left = proof.servers.sh(node, "ls -d /var/lib/izar/controller /etc/credstore*/izar* 2>/dev/null || true")
+        proof.need(not left, f"{node} still has {left}")
+    file.write_text(before)
+    proof.need(voting() == ["far-c1"], voting())
+    agree(proof)
+
+
+def the_master_key_is_replaced_at_both_sites(proof):
+    old = proof.servers.sh(CONTROL, f"cat {PKI}/master-key")
+    # The secret of a pair is sealed under the master key.
+    pair = proof.servers.json("c1", "izar --json keys create --pair")
+    with Load(proof.operator) as load:
+        # It runs site.yml three times.
+        Operator(proof.servers, proof.operator.release, 3 * PLAYBOOK_S).play("rotate_master_key")
+
+    new, retired = (proof.servers.sh(CONTROL, f"cat {PKI}/{file}") for file in ("master-key", "retired-master-key-*"))
+    proof.need(new != old == retired, "the old key was not set aside")
+    for node in (*CONTROLLERS, "far-c1"):
+        # This fails if there is more than one.
+        held = "set -- /etc/credstore.encrypted/*master-key; [ $# = 1 ] && systemd-creds decrypt --name=master-key $1 -"
+        proof.need(proof.servers.sh(node, held) == new, f"{node} has another key")
+        signed = bench(proof, [node], "--requests 6", f"--key {pair['access_key']}:{pair['key']}")
+        until(f"{node} accepts the pair", lambda: proof.servers.json(CONTROL, signed)["requests"] == 6)
+    agree(proof)
+    return load
+
+
+def bench(proof, nodes, length, client=None):
+    client = client or f"--stream --key {proof.key}"
     endpoints = ",".join(f"https://{address(node, CLIENTS)}:8443" for node in nodes)
     return (
-        f"{proof.operator.release}/bin/izar --json bench api --stream --endpoint {endpoints} --ca {PKI}/ca.pem "
-        f"--key {proof.key} --prompt-tokens 40 --max-tokens 40 --concurrency 6 --warmup 0 {length}"
+        f"{proof.operator.release}/bin/izar --json bench api --endpoint {endpoints} --ca {PKI}/ca.pem "
+        f"{client} --prompt-tokens 40 --max-tokens 40 --concurrency 6 --warmup 0 {length}"
     )
 
 
@@ -116,4 +173,6 @@ STORIES = (
     a_full_disk_while_the_partner_is_away_loses_nothing,
     a_restored_site_takes_what_its_backup_lacks_from_the_other,
     sites_are_upgraded_one_after_the_other,
+    a_site_grows_to_three_controllers_and_back,
+    the_master_key_is_replaced_at_both_sites,
 )
