@@ -49,6 +49,7 @@ pub mod storage;
 mod tenants;
 mod usage;
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -126,7 +127,9 @@ pub struct Parts {
 
 /// The admin API of a controller.
 pub struct Control {
-    parts: Parts,
+    /// Behind `dyn`, or the compiler proves every part `Send` again for each route, which nearly doubles this
+    /// crate's build time.
+    parts: Box<dyn Deref<Target = Parts> + Send + Sync>,
     /// Allows one import at a time, because each reads and writes whole models.
     importing: Arc<Semaphore>,
     imported: tokio::sync::watch::Sender<izar_common::blob::Progress>,
@@ -144,7 +147,7 @@ type Shared = axum::extract::State<Arc<Control>>;
 impl Control {
     pub fn new(parts: Parts) -> Arc<Self> {
         let control = Arc::new(Self {
-            parts,
+            parts: Box::new(Box::new(parts)),
             importing: Arc::new(Semaphore::new(1)),
             imported: Default::default(),
             download: Default::default(),
