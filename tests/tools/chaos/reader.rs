@@ -16,7 +16,7 @@ const CHAT: &str = "/v1/chat/completions";
 const PATIENCE: Duration = Duration::from_secs(60);
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
-/// The bytes of an event, without the request's id and the number of cached tokens.
+/// The bytes of an event, without the request's id and the counts that [`usage`] leaves out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// The choice that it belongs to; events about the whole answer have none.
@@ -142,12 +142,15 @@ impl Reader {
     }
 }
 
-/// An event's usage without the number of cached tokens, which depends on which worker computed the
-/// answer and when.
+/// An event's usage without the numbers of cached and drafted tokens, which depend on which worker
+/// computed the answer, and under what load.
 fn usage(event: &Value) -> Value {
     let mut usage = event["usage"].clone();
     if let Some(usage) = usage.as_object_mut() {
         usage.remove("prompt_tokens_details");
+    }
+    if let Some(Value::Object(details)) = usage.get_mut("completion_tokens_details") {
+        details.retain(|name, _| !name.ends_with("_prediction_tokens"));
     }
     usage
 }
