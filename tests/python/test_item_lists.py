@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import openai
 
-from cluster import IZAR, Cluster, until
+from cluster import IZAR, ROOT, Cluster, until
 from test_knowledge import add
 
 
@@ -79,8 +79,11 @@ class Lists(Cluster):
         self.assertEqual(listed(filename_sha256=sha256(b"a.txt"), file_bytes=5), [longer])
         self.assertEqual(listed(file_sha256=sha256(b"one")), [a, copy])
         self.assertEqual(listed(file_sha256=sha256(b"one"), filename_sha256=sha256(b"b.txt")), [copy])
-        for wrong in ({"file_sha256": "x"}, {"file_bytes": 3}):
-            self.assertRaises(openai.BadRequestError, listed, **wrong)
+        wrong = {"file_sha256": "x", "file_bytes": 3, "filter": "done", "limit": -1, "order": "ASC", "after": store.id}
+        for name, value in wrong.items():
+            with self.assertRaises(openai.BadRequestError) as refused:
+                listed(**{name: value})
+            self.assertEqual(refused.exception.param, name)
 
         self.assertIn("nothing was removed", self.knowledge("remove", "ward", "b.txt", "file-0", "--yes").stderr)
         removed = json.loads(self.knowledge("--json", "remove", "ward", "a.txt", blank.id, "--yes").stdout)
@@ -125,6 +128,41 @@ class Lists(Cluster):
         self.assertIn("only its last value is kept", added.stderr)
         removed = self.knowledge("remove", "patients", "--where=patient=4711.00", "--yes")
         self.assertEqual(removed.stdout, "removed b.txt\nremoved a.txt\n")
+
+    def test_a_batch_has_each_file_once_and_belongs_to_its_store(self):
+        client = self.openai()
+        batches = client.vector_stores.file_batches
+        store, other = (client.vector_stores.create().id for _ in range(2))
+        file = client.files.create(file=("a.txt", b"one"), purpose="assistants").id
+        with self.assertRaisesRegex(openai.BadRequestError, "named twice"):
+            batches.create(store, files=[{"file_id": file, "attributes": {"patient": n}} for n in (1, 2)])
+
+        batch = batches.create(store, file_ids=[file, file])
+        self.assertEqual(batch.file_counts.total, 1)
+        self.assertEqual([one.id for one in batches.list_files(batch.id, vector_store_id=store)], [file])
+        for read in batches.retrieve, batches.list_files:
+            self.assertRaises(openai.NotFoundError, read, batch.id, vector_store_id=other)
+
+    def test_the_events_of_a_job_are_listed_from_any_cursor(self):
+        self.izar(f"models import {ROOT}/tests/golden/llama --name tiny")
+        self.serve("tiny", "tiny")
+        client = self.openai()
+        jobs = client.fine_tuning.jobs
+        file = client.files.create(file=("t.jsonl", b'{"text":"a b"}\n'), purpose="fine-tune").id
+        with self.assertRaisesRegex(openai.BadRequestError, "cannot be tuned"):
+            jobs.create(model="echo", training_file=file)
+        job = jobs.create(model="tiny", training_file=file, hyperparameters={"n_epochs": 4, "batch_size": 1}).id
+        until(lambda: jobs.retrieve(job).status == "succeeded")
+
+        def page(**query):
+            return [event.id.removeprefix("ftevent-") for event in jobs.list_events(job, extra_query=query).data]
+
+        self.assertEqual(list(jobs.list_events(job, limit=1)), jobs.list_events(job).data)
+        self.assertEqual(page(order="asc", limit=3), ["created", "start-0", "1"])
+        self.assertEqual(page(before="ftevent-created", limit=2), ["1", "start-0"])
+        # The event of a checkpoint disappears with the next one.
+        self.assertEqual(page(after="ftevent-saved-1"), ["1", "start-0", "created"])
+        self.assertRaises(openai.BadRequestError, page, after="ftevent-x")
 
     def small_disk(self):
         """Mounts 20 MiB in a namespace, and returns a path that leads there."""

@@ -488,13 +488,17 @@ fn event_ids(headers: &HeaderMap, resumes: bool) -> Result<EventIds, Error> {
     }
 }
 
-/// Reads the query of a URL.
+/// Reads the query of a URL. An error names the parameter.
 pub fn query<T: serde::de::DeserializeOwned>(uri: &http::Uri) -> Result<T, Error> {
-    match axum::extract::Query::try_from_uri(uri) {
-        Ok(query) => Ok(query.0),
-        Err(rejection) => Err(Error::Invalid {
-            field: None,
-            message: rejection.body_text(),
-        }),
-    }
+    let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+    serde_path_to_error::deserialize(serde_urlencoded::Deserializer::new(pairs)).map_err(|error| {
+        let (field, cause) = (error.path().to_string(), error.inner());
+        match field.as_str() {
+            "." => Error::Invalid {
+                field: None,
+                message: format!("the query is invalid: {cause}"),
+            },
+            _ => Error::invalid(&field, format!("`{field}`: {cause}")),
+        }
+    })
 }

@@ -92,13 +92,18 @@ pub fn base(inference: &Inference, caller: &Caller, name: &str) -> Result<Served
             "an adapter cannot be tuned further; use its base model",
         ));
     }
-    if !served.text.has_answers() || served.text.eos().is_empty() {
+    if !served.text.has_answers() {
         return Err(models::unsuited(
             &inference.config(),
             caller,
             name,
             Wanted::Text,
         ));
+    }
+    if served.text.eos().is_empty() {
+        let message =
+            format!("the model `{name}` cannot be tuned: it has no token that ends an answer");
+        return Err(Error::invalid("model", message));
     }
     Ok(served)
 }

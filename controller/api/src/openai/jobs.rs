@@ -21,7 +21,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::files::{self, TRAINING};
-use super::objects::{self, Answered, FILE, JOB, Page, Routes, answer};
+use super::objects::{self, Answered, EVENT, FILE, JOB, Page, Routes, answer};
 
 /// The rank of an adapter, unless the client decides.
 const RANK: usize = 8;
@@ -293,7 +293,7 @@ fn list_events(item: &Item, log: &Log, page: &Page) -> Answered {
             "metrics"
         };
         all.push(json!({
-            "id": format!("ftevent-{id}"), "object": "fine_tuning.job.event", "created_at": at,
+            "id": format!("{EVENT}{id}"), "object": "fine_tuning.job.event", "created_at": at,
             "level": "info", "message": message, "type": kind, "data": data,
         }));
     };
@@ -334,16 +334,19 @@ fn list_events(item: &Item, log: &Log, page: &Page) -> Answered {
         }
     }
 
-    all.reverse();
-    let skipped = page.after.as_ref().map_or(0, |after| {
-        all.iter()
-            .position(|event| event["id"] == **after)
-            .map_or(all.len(), |at| at + 1)
-    });
-    let (limit, mut data) = (page.limit.unwrap_or(20), all.split_off(skipped));
-    let has_more = data.len() > limit;
-    data.truncate(limit);
-    objects::list(data, has_more)
+    page.select(all, EVENT, event_position)
+}
+
+/// Orders events by their ids, because that of a cursor may be gone: only the last checkpoint has one.
+fn event_position(id: &str) -> Option<(usize, u8)> {
+    let (step, rank) = match id.split_once('-') {
+        None if id == "created" => ("0", 0),
+        None => (id, 0),
+        Some(("saved", step)) => (step, 1),
+        Some(("start", step)) => (step, 2),
+        Some(_) => return None,
+    };
+    Some((step.parse().ok()?, rank))
 }
 
 /// Imports PEFT's `adapter_model.safetensors`, with a `lora_alpha` of twice the rank.

@@ -24,6 +24,7 @@ pub const FILE: &str = items::FILE_PREFIX;
 pub const STORE: &str = "vs_";
 pub const BATCH: &str = "vsfb_";
 pub const JOB: &str = "ftjob-";
+pub const EVENT: &str = "ftevent-";
 pub const BATCH_JOB: &str = "batch_";
 
 /// The most objects in a page.
@@ -129,16 +130,11 @@ impl Page {
         F: Future<Output = Result<T, Error>>,
         T: IntoIterator<Item = Value>,
     {
-        let cursor =
-            |text: &Option<String>| text.as_deref().map(|text| id(prefix, text)).transpose();
-        let (after, before) = (cursor(&self.after)?, cursor(&self.before)?);
-        let is_ascending = self.order == Some(Order::Asc);
-        // A page before a cursor is filled from there.
-        let is_backwards = before.is_some() && after.is_none();
+        let [above, below] = self.bounds(prefix, |digits| digits.parse().ok())?;
         let mut window = Window {
-            above: if is_ascending { after } else { before },
-            below: if is_ascending { before } else { after },
-            is_descending: is_ascending == is_backwards,
+            above,
+            below,
+            is_descending: self.reads_descending(),
         };
 
         let state = gateway.inference.raft.state();
@@ -172,21 +168,75 @@ impl Page {
             }
             tokio::task::yield_now().await;
         }
+        self.answer(data)
+    }
+
+    /// Lists objects that are all in memory, oldest first. `position` orders ids without their prefix.
+    pub fn select<K: Ord>(
+        &self,
+        mut all: Vec<Value>,
+        prefix: &str,
+        position: impl Fn(&str) -> Option<K>,
+    ) -> Answered {
+        let [above, below] = self.bounds(prefix, &position)?;
+        all.retain(|object| {
+            let at = object["id"]
+                .as_str()
+                .and_then(|id| position(id.strip_prefix(prefix)?));
+            at > above && (below.is_none() || at < below)
+        });
+        if self.reads_descending() {
+            all.reverse();
+        }
+        self.answer(all)
+    }
+
+    /// Reads the cursors, and returns the lower one first.
+    fn bounds<K>(
+        &self,
+        prefix: &str,
+        position: impl Fn(&str) -> Option<K>,
+    ) -> Result<[Option<K>; 2], Error> {
+        let read = |field, cursor: &Option<String>| {
+            let Some(id) = cursor else { return Ok(None) };
+            let at = id.strip_prefix(prefix).and_then(&position);
+            at.map(Some).ok_or_else(|| {
+                Error::invalid(
+                    field,
+                    format!("`{field}` must be an id from this list, such as `{prefix}…`"),
+                )
+            })
+        };
+        let (after, before) = (read("after", &self.after)?, read("before", &self.before)?);
+        Ok(match self.order {
+            Some(Order::Asc) => [after, before],
+            _ => [before, after],
+        })
+    }
+
+    /// A page before a cursor is filled from there.
+    fn is_backwards(&self) -> bool {
+        self.before.is_some() && self.after.is_none()
+    }
+
+    fn reads_descending(&self) -> bool {
+        (self.order == Some(Order::Asc)) == self.is_backwards()
+    }
+
+    /// Makes a page of objects in the order in which they were read.
+    fn answer(&self, mut data: Vec<Value>) -> Answered {
+        let limit = self.limit.unwrap_or(USUAL_LIMIT);
         let has_more = data.len() > limit;
         data.truncate(limit);
-        if is_backwards {
+        if self.is_backwards() {
             data.reverse();
         }
-        list(data, has_more)
+        let [first, last] =
+            [data.first(), data.last()].map(|object| object.map(|object| object["id"].clone()));
+        answer(
+            &json!({"object": "list", "data": data, "first_id": first, "last_id": last, "has_more": has_more}),
+        )
     }
-}
-
-pub fn list(data: Vec<Value>, has_more: bool) -> Answered {
-    let [first, last] =
-        [data.first(), data.last()].map(|object| object.map(|object| object["id"].clone()));
-    answer(
-        &json!({"object": "list", "data": data, "first_id": first, "last_id": last, "has_more": has_more}),
-    )
 }
 
 /// Finds all items of a class, for [`Page::list`].

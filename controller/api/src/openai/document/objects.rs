@@ -5,7 +5,15 @@ use serde_json::json;
 
 use super::refuse;
 use crate::openai::audio;
-use crate::openapi::{Errors, Route, Shape};
+use crate::openai::objects::PAGE_LIMIT;
+use crate::openapi::{Errors, Limit, Note, Route, Shape, note};
+
+const PAGE: &[Note] = &[
+    note("limit", "The size of the page: by default 20, or 10,000 for `/v1/files`. A page has at most 100 batches.").within(&[Limit::Range(1.0, PAGE_LIMIT as f64)]),
+    note("order", "By time of creation, and newest first by default. Documents are sorted by the upload of their files.").within(&[Limit::Texts(&["asc", "desc"])]),
+    note("after", "The `last_id` of the previous page, even if that object was deleted."),
+    note("before", "The `first_id` of the next page."),
+];
 
 pub fn routes() -> Vec<Route> {
     let text = |path, summary| Route::get(path, summary, Errors::Run, refuse);
@@ -13,6 +21,7 @@ pub fn routes() -> Vec<Route> {
     let get = |path, summary, object: &str| {
         text(path, summary).answers(vec![json!({"object": object})], &[])
     };
+    let list = |path, summary| get(path, summary, "list").query(PAGE);
     let post = |path, summary, object, body| {
         get(path, summary, object).reads(&Shape::of(&body), &[], body)
     };
@@ -28,7 +37,7 @@ pub fn routes() -> Vec<Route> {
             "file",
         )
         .post(),
-        get("/v1/files", "Lists the files", "list"),
+        list("/v1/files", "Lists the files"),
         get("/v1/files/{id}", "Describes a file", "file"),
         get("/v1/files/{id}", "Erases a file and its passages", "file").delete(),
         bytes("/v1/files/{id}/content", "Returns a file"),
@@ -38,7 +47,7 @@ pub fn routes() -> Vec<Route> {
             "batch",
             json!({"input_file_id": "file-…", "endpoint": "/v1/chat/completions", "completion_window": "24h"}),
         ),
-        get("/v1/batches", "Lists the batches", "list"),
+        list("/v1/batches", "Lists the batches"),
         get("/v1/batches/{id}", "Describes a batch of requests", "batch"),
         get(
             "/v1/batches/{id}",
@@ -53,7 +62,7 @@ pub fn routes() -> Vec<Route> {
             "vector_store",
             json!({}),
         ),
-        get("/v1/vector_stores", "Lists the knowledge bases", "list"),
+        list("/v1/vector_stores", "Lists the knowledge bases"),
         get(
             "/v1/vector_stores/{id}",
             "Describes a knowledge base",
@@ -77,11 +86,7 @@ pub fn routes() -> Vec<Route> {
             document,
             json!({"file_id": "file-…"}),
         ),
-        get(
-            "/v1/vector_stores/{id}/files",
-            "Lists the documents",
-            "list",
-        ),
+        list("/v1/vector_stores/{id}/files", "Lists the documents"),
         get(
             "/v1/vector_stores/{id}/files/{file}",
             "Describes a document",
@@ -115,10 +120,9 @@ pub fn routes() -> Vec<Route> {
             "Describes a batch",
             batch,
         ),
-        get(
+        list(
             "/v1/vector_stores/{id}/file_batches/{batch}/files",
             "Lists a batch's documents",
-            "list",
         ),
         post(
             "/v1/fine_tuning/jobs",
@@ -126,13 +130,12 @@ pub fn routes() -> Vec<Route> {
             job,
             json!({"model": "smollm2-135m", "training_file": "file-…"}),
         ),
-        get("/v1/fine_tuning/jobs", "Lists the jobs", "list"),
+        list("/v1/fine_tuning/jobs", "Lists the jobs"),
         get("/v1/fine_tuning/jobs/{id}", "Describes a job", job),
         get("/v1/fine_tuning/jobs/{id}/cancel", "Cancels a job", job).post(),
-        get(
+        list(
             "/v1/fine_tuning/jobs/{id}/events",
             "Lists a job's steps with their losses",
-            "list",
         ),
         get(
             "/v1/fine_tuning/adapters",

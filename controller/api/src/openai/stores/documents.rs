@@ -2,6 +2,8 @@
 
 mod list;
 
+use std::collections::BTreeSet;
+
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
 use izar_documents::embedded::Embedded;
@@ -160,7 +162,7 @@ fn check_attributes(attributes: &Map<String, Value>) -> Result<(), Error> {
     )
 }
 
-/// Checks all files before any is added. Returns each with the label of its document.
+/// Checks all files before any is added. Returns each once, with the label of its document.
 pub async fn check(
     gateway: &Gateway,
     taken: &Taken,
@@ -173,7 +175,7 @@ pub async fn check(
             format!("at most {FILES} files can be added at once"),
         ));
     }
-    let mut checked = Vec::new();
+    let mut checked: Vec<(ItemId, Document)> = Vec::new();
     for addition in additions {
         let file = objects::find(gateway, taken, FILE, &addition.file_id)?;
         let File { name: filename, .. } = items::label(&gateway.inference, &file).await?;
@@ -189,6 +191,16 @@ pub async fn check(
         if !(100..=4096).contains(&tokens) || overlap > tokens / 2 {
             let message = "`max_chunk_size_tokens` must be from 100 to 4096, and `chunk_overlap_tokens` at most half of it";
             return Err(Error::invalid("chunking_strategy", message));
+        }
+        if let Some((_, first)) = checked.iter().find(|(id, _)| *id == file.id) {
+            if first.attributes == attributes {
+                continue;
+            }
+            let message = format!(
+                "{} is named twice, with different attributes",
+                addition.file_id
+            );
+            return Err(Error::invalid("attributes", message));
         }
         checked.push((
             file.id,
@@ -397,8 +409,13 @@ fn named_documents(gateway: &Gateway, taken: &Taken) -> Result<Vec<Item>, Error>
 }
 
 async fn named_batch(gateway: &Gateway, taken: &Taken) -> Result<(Item, Vec<Item>), Error> {
-    let batch = objects::find(gateway, taken, BATCH, objects::segment(taken, 3))?;
-    let ids: Vec<ItemId> = items::label(&gateway.inference, &batch).await?;
+    let id = objects::segment(taken, 3);
+    let batch = objects::find(gateway, taken, BATCH, id)?;
+    if batch.owners[0] != named(gateway, taken)?.id {
+        return Err(Error::UnknownItem { id: id.to_owned() });
+    }
+    // Batches of 0.1.0 can name a document twice.
+    let ids: BTreeSet<ItemId> = items::label(&gateway.inference, &batch).await?;
     let mut documents = Vec::new();
     for id in ids {
         documents.extend(items::find(&gateway.inference, &batch.project, id, |_| true).ok());

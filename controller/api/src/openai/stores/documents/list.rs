@@ -81,6 +81,14 @@ impl Filters {
                 "`file_bytes` needs `filename_sha256`",
             ));
         }
+        let is_status =
+            |name: &str| name == "cancelled" || Status::ALL.map(status_name).contains(&name);
+        if !filters.status.as_deref().is_none_or(is_status) {
+            return Err(Error::invalid(
+                "filter",
+                "`filter` must be in_progress, completed, failed or cancelled",
+            ));
+        }
         Ok(filters)
     }
 
