@@ -170,8 +170,8 @@ class OneSite(Replacing):
             self.refuses(leader, self.finished, "stored data may still need the master key")
             self.configure(leader, self.switched)
             self.recover()
-            self.assertRegex(self.log(leader), r"resealing stored data.*checked\W+[1-9]", "it resumes")
             self.reach("removable")
+            self.assertRegex(self.log(leader), r"resealing stored data.*checked\W+[1-9]", "it resumes")
 
             doctor = [IZAR, "--socket", self.config(0).with_name("admin.sock"), "doctor"]
             self.assertIn(
