@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-# These modules compute for minutes, or lower the cluster's timeouts.
+# These modules compute for minutes, or lower the cluster's timeouts. Only `tests/run slow` runs them.
 ALONE = {"test_hospital", "test_limits"}
 
 

@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// The pause between two checks: short compared with everything that stories wait for, long
-/// compared with the cost of a check.
+/// The shortest pause between two checks. A costly check, such as a command, gets a longer one.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Most things happen within a second. The limit only matters if a story fails or the machine is
@@ -15,12 +14,13 @@ pub const SOON: Duration = Duration::from_secs(30);
 pub fn until<T>(what: &str, limit: Duration, mut look: impl FnMut() -> anyhow::Result<T>) -> T {
     let begin = Instant::now();
     loop {
+        let check = Instant::now();
         match look() {
             Ok(found) => return found,
             Err(reason) if begin.elapsed() > limit => {
                 panic!("waited {limit:?} for {what}: {reason:#}")
             }
-            Err(_) => std::thread::sleep(PAUSE),
+            Err(_) => std::thread::sleep((2 * check.elapsed()).clamp(PAUSE, 10 * PAUSE)),
         }
     }
 }

@@ -22,6 +22,7 @@ def until(condition, seconds=60):
     """Waits until `condition` returns something true."""
     limit = time.monotonic() + seconds
     while True:
+        began = time.monotonic()
         try:
             seen = condition()
             if seen:
@@ -29,7 +30,7 @@ def until(condition, seconds=60):
         except (APIError, httpx.TransportError, subprocess.CalledProcessError) as error:
             seen = error
         assert time.monotonic() < limit, f"still {seen!r} after {seconds} s"
-        time.sleep(0.05)
+        time.sleep(min(max(2 * (time.monotonic() - began), 0.05), 0.2))
 
 
 class Cluster(unittest.TestCase):
