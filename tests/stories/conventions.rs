@@ -119,6 +119,25 @@ fn check(rule: &str, mut wrong: impl FnMut(&Source, &str) -> bool) {
 }
 
 #[test]
+fn only_the_kernels_and_v4_know_whether_cards_are_built() {
+    let is_above_kernels = |source: &&Source| {
+        let folders = ["agent/models/src", "agent/engine/src", "agent/src"];
+        folders.iter().any(|folder| source.path.starts_with(folder))
+            && !source.path.starts_with("agent/models/src/v4")
+    };
+    for source in sources().iter().filter(is_above_kernels) {
+        for feature in ["gpu", "cuda", "wgpu"] {
+            let branch = format!("feature = \"{feature}\"");
+            assert!(
+                !source.text.contains(&branch),
+                "{} has {branch}; move it behind `Ops`",
+                source.path
+            );
+        }
+    }
+}
+
+#[test]
 fn each_library_has_one_home() {
     let homes: &[(&str, &[&str])] = &[
         ("quinn", &["common/src/quic"]),

@@ -7,7 +7,6 @@
 //! (repetition, frequency, presence), temperature, top-k, min-p, top-p, draw. Log-probabilities come
 //! from the model's unchanged logits.
 
-#[cfg(feature = "gpu")]
 mod card;
 mod excluded;
 pub mod grammar;

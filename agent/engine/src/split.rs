@@ -4,7 +4,6 @@
 //! The agent sees one worker. If any process dies, all of them exit, and the agent and the controllers treat
 //! that like the death of any worker.
 
-#[cfg(feature = "gpu")]
 mod cards;
 
 use std::fs::File;
@@ -117,7 +116,6 @@ impl Load {
         if self.size() == 1 {
             return self.part(Group::default());
         }
-        #[cfg(feature = "gpu")]
         if self.engine.cards().len() > 1 {
             return cards::load(self);
         }

@@ -73,8 +73,11 @@ mod windowed;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 
 use izar_common::wire::agent::{Cards, Device};
+
+use crate::AllReduce;
 
 #[cfg(feature = "gpu")]
 pub use {
@@ -87,7 +90,6 @@ pub use {
     linear::Epilogue,
     matrix::{Coding, Matrix, Stack},
     recurrent::{Recurrence, Routes},
-    sampler::{Draw, Edit},
     step::{Plan, Steps, bucket},
     windowed::Turn,
 };
@@ -200,6 +202,23 @@ pub fn open(device: Device) -> Result<burn::tensor::Device, Error> {
         }),
     }
 }
+
+/// Connects the cards of a split model, and checks that they sum correctly. Returns each card's end.
+#[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+pub fn connect(devices: &[Device], sums_in_bf16: bool) -> Result<Vec<Arc<dyn AllReduce>>, Error> {
+    #[cfg(feature = "gpu")]
+    return Ring::connect(devices, sums_in_bf16)
+        .map(|rings| rings.into_iter().map(|ring| Arc::new(ring) as _).collect());
+    #[cfg(not(feature = "gpu"))]
+    Err(Error::NotBuilt {
+        device: devices[0],
+        feature: "cuda",
+    })
+}
+
+/// Without kernels for cards, there is nothing to set up.
+#[cfg(not(feature = "gpu"))]
+pub fn configure(_is_split: bool) {}
 
 /// Checks every NVIDIA card as [`open`] does, without taking any of its memory.
 pub fn cards() -> Cards {

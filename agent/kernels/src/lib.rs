@@ -10,7 +10,9 @@
 //! knows no model family, no job and no text.
 #![deny(unsafe_code)]
 
+mod all_reduce;
 pub mod cuda;
+mod draw;
 pub mod experts;
 mod gates;
 pub mod gradients;
@@ -36,11 +38,13 @@ use burn::tensor::{Device, Tensor, s};
 use izar_common::wire::agent;
 use izar_formats::model::quantized::Quantized;
 
+pub use all_reduce::{AllReduce, Block};
 pub use cpu::attention::{Grouped, Latent, Span, TOKENS};
 use cpu::isa::Isa;
 use cpu::pack::Packed;
 pub use cpu::pack::{Format, Row};
 pub use cpu::{CacheFormat, HeadNorms};
+pub use draw::{Draw, Edit};
 pub use izar_cpu as cpu;
 pub use linear::{Heads, Input, Linear, Mlp};
 pub use logits::Logits;
@@ -72,26 +76,6 @@ pub enum Path {
     Reference,
     /// Our own kernels. Those for cards ignore the instruction set.
     Kernels(Isa),
-}
-
-/// The connection between the parts of a split model.
-pub trait AllReduce: std::fmt::Debug + Send + Sync {
-    /// Replaces each number by its sum over all parts, each of which must call this. Panics if one is gone.
-    fn sum_in_place(&self, numbers: &mut [f32]);
-
-    /// The same for a tensor.
-    fn sum_tensor(&self, ops: &Ops, part: Tensor<2>) -> Tensor<2> {
-        let shape = part.dims();
-        let mut sum = values(part);
-        self.sum_in_place(&mut sum);
-        ops.tensor(sum, shape)
-    }
-
-    /// The connection itself, if the parts are on cards.
-    #[cfg(feature = "gpu")]
-    fn ring(&self) -> Option<&cuda::Ring> {
-        None
-    }
 }
 
 /// The operations on one device.

@@ -157,7 +157,8 @@ impl Linear {
     }
 
     /// Like [`Linear::embed`], for a table that has only the `kept` tokens. Others get zeros. Within
-    /// [`super::Steps::run`], pass the `plan`: it has a card's copy of the tokens.
+    /// [`super::Steps::run`], pass the `plan`: it has a card's copy of the tokens. A card adds rows until
+    /// they fill a bucket.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn embed_tokens(
         &self,
@@ -168,8 +169,12 @@ impl Linear {
     ) -> Tensor<2> {
         #[cfg(feature = "gpu")]
         if let Self::Card(matrix) = self {
-            let plan = plan.expect("a card embeds within a step");
-            return matrix.embed(&plan.on_card().tokens, kept.start);
+            if let Some(plan) = plan {
+                return matrix.embed(&plan.on_card().tokens, kept.start);
+            }
+            let mut tokens = tokens.to_vec();
+            tokens.resize(ops.padded(tokens.len()), 0);
+            return matrix.embed(&matrix.card().words(tokens), kept.start);
         }
         let own = |token: &Token| {
             kept.contains(&(*token as usize))

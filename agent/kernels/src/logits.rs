@@ -3,10 +3,11 @@
 use std::sync::OnceLock;
 
 use burn::tensor::Tensor;
+use izar_common::chat::Token;
 
 #[cfg(feature = "gpu")]
 use crate::cuda::Card;
-use crate::{Ops, on_card};
+use crate::{Draw, Ops, on_card};
 
 /// Logits `[rows, vocabulary]`, with one row for each requested token, in the batch's order. Use them
 /// before the model's next step.
@@ -59,10 +60,36 @@ impl Logits {
         values.chunks_exact(self.vocabulary).take(self.rows)
     }
 
-    /// The card and its tensor, if the logits are on one.
-    #[cfg(feature = "gpu")]
-    pub fn on_card(&self) -> Option<&(Card, Tensor<2>)> {
-        self.card.as_ref()
+    pub fn vocabulary(&self) -> usize {
+        self.vocabulary
+    }
+
+    /// Whether they are on a card, which then also draws from them.
+    pub fn is_on_card(&self) -> bool {
+        #[cfg(feature = "gpu")]
+        return self.card.is_some();
+        #[cfg(not(feature = "gpu"))]
+        false
+    }
+
+    /// Waits for the token of each draw. A draw has none if no allowed logit is a number.
+    ///
+    /// Panics unless the logits are on a card.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    pub fn draw_on_card(&self, draws: &[Draw]) -> Vec<Option<Token>> {
+        #[cfg(feature = "gpu")]
+        if let Some((card, logits)) = &self.card {
+            return card.draw(logits.clone(), draws);
+        }
+        unreachable!("the host draws from its own logits")
+    }
+
+    /// Like [`Ops::finish`], for logits that nobody will read.
+    pub fn finish(self) {
+        #[cfg(feature = "gpu")]
+        if let Some((card, logits)) = &self.card {
+            card.check(logits.clone());
+        }
     }
 }
 

@@ -46,4 +46,13 @@ impl Ops {
         on_card!(self, _card => card::encoder::check(device, self, shape, rows));
         Ok(())
     }
+
+    /// Checks every kind of kernel, without a model. It goes on after a failure.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    pub fn survey(&self, device: Device, cache: CacheFormat, on_failure: impl FnMut(cuda::Error)) {
+        #[cfg(feature = "gpu")]
+        if self.has_card() {
+            card::survey::run(device, self, cache, on_failure);
+        }
+    }
 }

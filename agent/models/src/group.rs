@@ -15,7 +15,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use burn::tensor::{Tensor, s};
+use burn::tensor::Tensor;
 use izar_kernels::cpu::isa::BLOCK;
 use izar_kernels::{AllReduce, Ops};
 
@@ -85,12 +85,6 @@ impl Group {
         self.link.as_deref()
     }
 
-    /// The link, if the members are cards.
-    #[cfg(feature = "gpu")]
-    pub fn ring(&self) -> Option<&izar_kernels::cuda::Ring> {
-        self.link()?.ring()
-    }
-
     pub fn size(&self) -> usize {
         self.size
     }
@@ -154,16 +148,10 @@ impl Group {
         residual: Tensor<2>,
         block: impl FnOnce(Tensor<2>) -> Tensor<2>,
     ) -> Tensor<2> {
-        // Cards may round what they sum, so the residual stays out of it.
-        #[cfg(feature = "gpu")]
-        if let Some(ring) = self.ring() {
-            return ring.sum(block(ring.card().zeros(residual.dims())), Some(residual));
+        match &self.link {
+            Some(link) => link.sum_onto(ops, self.is_first(), residual, Box::new(block)),
+            None => block(residual),
         }
-        let start = match self.rank {
-            0 => residual,
-            _ => residual.zeros_like(),
-        };
-        self.sum(ops, block(start))
     }
 
     /// Sums a tensor over all members, in f32.
@@ -182,12 +170,10 @@ impl Group {
         columns: Range<usize>,
         width: usize,
     ) -> Tensor<2> {
-        #[cfg(feature = "gpu")]
-        if let Some(ring) = self.ring() {
-            return ring.gather(own);
+        match &self.link {
+            Some(link) => link.join_columns(ops, own, columns, width),
+            None => own,
         }
-        let all = Tensor::zeros([own.dims()[0], width], ops.device());
-        self.sum(ops, all.slice_assign(s![.., columns], own))
     }
 
     fn too_many(&self, what: String) -> Error {

@@ -55,24 +55,19 @@ impl Vocabulary {
 
     /// Returns `[tokens, hidden]`. Within a step, pass its `plan`. A card adds rows until they fill a bucket.
     pub fn embed(&self, ops: &Ops, tokens: &[Token], plan: Option<&Plan>) -> Tensor<2> {
-        #[cfg(feature = "gpu")]
-        if let (Some(card), None) = (ops.card(), plan) {
-            let mut tokens = tokens.to_vec();
-            tokens.resize(ops.padded(tokens.len()), 0);
-            return self.embed_on_card(ops, &card.words(tokens));
-        }
-        let own = self
-            .embedding
-            .embed_tokens(ops, tokens, plan, &self.tokens.kept);
-        self.group.sum(ops, own)
+        self.embed_with(ops, |table, kept| {
+            table.embed_tokens(ops, tokens, plan, kept)
+        })
     }
 
-    /// Like [`Vocabulary::embed`], for tokens on a card.
-    #[cfg(feature = "gpu")]
-    pub fn embed_on_card(&self, ops: &Ops, tokens: &izar_kernels::cuda::Buffer) -> Tensor<2> {
-        let table = self.embedding.on_card();
+    /// Sums what each process finds in its part of the table, which has the rows of these tokens.
+    pub fn embed_with(
+        &self,
+        ops: &Ops,
+        look_up: impl FnOnce(&Linear, &Range<usize>) -> Tensor<2>,
+    ) -> Tensor<2> {
         self.group
-            .sum(ops, table.embed(tokens, self.tokens.kept.start))
+            .sum(ops, look_up(&self.embedding, &self.tokens.kept))
     }
 
     /// `x` is `[rows, hidden]`, after the last norm. Returns `[rows, vocabulary]`; see [`Group::gather`].

@@ -97,7 +97,6 @@ fn check(options: &EngineOptions, model: Option<&Local>) -> anyhow::Result<()> {
         Device::Cuda(_) => options.cards().map(Device::Cuda).collect(),
         other => vec![other],
     };
-    #[cfg(feature = "gpu")]
     cuda::configure(devices.len() > 1);
     for device in &devices {
         let _step = startup::step(*device, "asking the driver");
@@ -125,17 +124,15 @@ fn check(options: &EngineOptions, model: Option<&Local>) -> anyhow::Result<()> {
             .warm_up
             .run(loaded.model.as_mut(), loaded.vocabulary)?);
     }
-    #[cfg(feature = "gpu")]
-    {
-        if devices.len() > 1 {
-            cuda::Ring::connect(&devices, true)?;
-        }
-        let whole = izar_models::Options::of(options)?;
-        for device in devices {
-            let ops = izar_kernels::Ops::open(device, whole.path, true)?;
-            let on_failure = |error: cuda::Error| print_failure(&error.to_string());
-            izar_kernels::self_test::card::survey::run(device, &ops, whole.cache, on_failure);
-        }
+    if devices.len() > 1 {
+        cuda::connect(&devices, true)?;
+    }
+    let whole = izar_models::Options::of(options)?;
+    for device in devices {
+        let ops = izar_kernels::Ops::open(device, whole.path, true)?;
+        ops.survey(device, whole.cache, |error| {
+            print_failure(&error.to_string())
+        });
     }
     Ok(())
 }

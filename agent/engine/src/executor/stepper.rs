@@ -175,10 +175,8 @@ fn draw_round(
     drawers: &mut Drawers,
     round: &[Draw<'_>],
 ) -> Vec<Result<sampler::Drawn, Failure>> {
-    #[cfg(feature = "gpu")]
-    if let Some((card, on_card)) = logits.on_card() {
-        let draw = |orders: &[_]| card.draw(on_card.clone(), orders);
-        return draw_on_card(logits, on_card.dims()[1], drawers, round, draw);
+    if logits.is_on_card() {
+        return draw_on_card(logits, drawers, round);
     }
     let rows: Vec<&[f32]> = logits.rows().collect();
     let take = |draw: &Draw<'_>| (drawers.remove(&draw.sequence).expect(OPENED), None);
@@ -195,28 +193,25 @@ fn draw_round(
 }
 
 /// The logits reach the host only if somebody wants log-probabilities.
-#[cfg(feature = "gpu")]
 fn draw_on_card(
     logits: &Logits,
-    vocabulary: usize,
     drawers: &mut Drawers,
     round: &[Draw<'_>],
-    draw: impl FnOnce(&[izar_kernels::cuda::Draw]) -> Vec<Option<Token>>,
 ) -> Vec<Result<sampler::Drawn, Failure>> {
     let order = |own: &Draw<'_>| {
         let drawer = drawers.get_mut(&own.sequence).expect(OPENED);
-        drawer.order(own.row, vocabulary)
+        drawer.order(own.row, logits.vocabulary())
     };
     let orders: Vec<_> = round.iter().map(order).collect();
     let valid: Vec<_> = orders.iter().flatten().cloned().collect();
     let mut tokens = if valid.is_empty() {
         Vec::new()
     } else {
-        draw(&valid)
+        logits.draw_on_card(&valid)
     }
     .into_iter();
 
-    let accept = |(own, order): (&Draw<'_>, Option<izar_kernels::cuda::Draw>)| {
+    let accept = |(own, order): (&Draw<'_>, Option<izar_kernels::Draw>)| {
         let drawer = drawers.get_mut(&own.sequence).expect(OPENED);
         let drawn = order.and_then(|order| {
             let row = || logits.rows().nth(order.row).expect("the step has this row");

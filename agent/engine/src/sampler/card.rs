@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use izar_common::chat::Token;
-use izar_kernels::cuda::{Draw, Edit};
+use izar_kernels::{Draw, Edit};
 
 use super::{Drawer, Drawn, forbid, row, score, uniform};
 

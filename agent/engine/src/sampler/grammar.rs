@@ -3,7 +3,7 @@
 //!
 //! The first structured job starts two threads: one compiles grammars (and, once, the model's
 //! vocabulary), and the other computes masks. So compiling a large schema never delays running
-//! answers. `common/grammar` limits the cost of both, so waits are short.
+//! answers. `izar_text::grammar` limits the cost of both, so waits are short.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};

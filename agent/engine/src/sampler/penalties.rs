@@ -68,7 +68,6 @@ impl Penalties {
     }
 
     /// Each token with a penalty: its repetition penalty, and what is subtracted after that.
-    #[cfg(feature = "gpu")]
     pub fn each(&self) -> impl Iterator<Item = (Token, f32, f32)> {
         self.seen.iter().map(|seen| {
             let subtracted = match seen.answer {

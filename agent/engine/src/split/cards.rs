@@ -7,7 +7,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use izar_common::wire::agent::Device;
 use izar_formats::model::weights::Source;
-use izar_kernels::cuda::{Ring, panic_message};
+use izar_kernels::cuda::{self, panic_message};
 use izar_kernels::startup::{self, Event};
 use izar_kernels::{Logits, ledger};
 use izar_models::group::Group;
@@ -25,13 +25,13 @@ struct Leader {
 pub fn load(load: &Load) -> Result<Loaded, Error> {
     let devices: Vec<_> = load.engine.cards().map(Device::Cuda).collect();
     let whole = load.options()?;
-    let rings = Ring::connect(&devices, whole.tensor_cores).map_err(Error::Device)?;
-    let options = |(rank, ring)| Options {
+    let links = cuda::connect(&devices, whole.tensor_cores).map_err(Error::Device)?;
+    let options = |(rank, link)| Options {
         device: devices[rank],
-        group: Group::linked(rank, devices.len(), Arc::new(ring)),
+        group: Group::linked(rank, devices.len(), link),
         ..whole.clone()
     };
-    let mut parts: Vec<_> = rings.into_iter().enumerate().map(options).collect();
+    let mut parts: Vec<_> = links.into_iter().enumerate().map(options).collect();
 
     // All cards must have the same blocks, so the fullest decides.
     let source = Source::of(&load.manifest, &load.files, load.key.as_ref())?;
@@ -82,9 +82,7 @@ fn follow(mut part: Box<dyn CausalLm>, device: Device) -> Result<SyncSender<Arc<
     let mut work = move || {
         ledger::ignore_thread();
         for batch in &submitted {
-            if let Some((card, logits)) = part.forward(&batch).on_card() {
-                card.check(logits.clone());
-            }
+            part.forward(&batch).finish();
         }
     };
     let run = move || {

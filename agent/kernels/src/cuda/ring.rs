@@ -9,6 +9,7 @@
 //! a deadlock. So the threads meet before and after each launch, and no other call comes in between.
 //! They wait only for each other, never for the cards.
 
+use std::ops::Range;
 use std::sync::{Arc, Barrier, Mutex, PoisonError};
 
 use burn::tensor::{DType, Tensor};
@@ -20,7 +21,7 @@ use super::Error;
 use super::card::{Buffer, Card, configure, element};
 use super::check::{attempt, compare};
 use crate::startup;
-use crate::{AllReduce, Ops, ledger, values};
+use crate::{AllReduce, Block, Ops, ledger, values};
 
 /// The shapes of the known sums. NCCL has different protocols for small and large ones.
 const KNOWN_SUMS: [[usize; 2]; 2] = [[1, 7], [2, 1 << 18]];
@@ -89,7 +90,7 @@ impl Ring {
     }
 
     /// Joins the columns of all cards' parts on the first card. The others get their own part back.
-    pub fn gather(&self, own: Tensor<2>) -> Tensor<2> {
+    fn gather(&self, own: Tensor<2>) -> Tensor<2> {
         let Members { cards, parts, .. } = &*self.members;
         let parts = || parts.lock().unwrap_or_else(PoisonError::into_inner);
         parts()[self.rank] = Some(Buffer::of(own.clone()));
@@ -271,6 +272,27 @@ impl AllReduce for Ring {
 
     fn sum_tensor(&self, _ops: &Ops, part: Tensor<2>) -> Tensor<2> {
         self.sum_in(DType::F32, part, None)
+    }
+
+    fn sum_onto(
+        &self,
+        _ops: &Ops,
+        _is_first: bool,
+        residual: Tensor<2>,
+        block: Block<'_>,
+    ) -> Tensor<2> {
+        // Cards may round what they sum, so the residual stays out of it.
+        self.sum(block(self.card().zeros(residual.dims())), Some(residual))
+    }
+
+    fn join_columns(
+        &self,
+        _ops: &Ops,
+        own: Tensor<2>,
+        _columns: Range<usize>,
+        _width: usize,
+    ) -> Tensor<2> {
+        self.gather(own)
     }
 
     fn ring(&self) -> Option<&Ring> {

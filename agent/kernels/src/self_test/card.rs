@@ -3,7 +3,7 @@
 mod attention;
 pub(super) mod encoder;
 mod recurrent;
-pub mod survey;
+pub(super) mod survey;
 mod windowed;
 
 use std::mem::discriminant;
@@ -15,10 +15,10 @@ use izar_formats::model::config::{self, LayerSpec};
 use super::Shapes;
 use crate::cpu::isa::Isa;
 use crate::cuda::check::{attempt, compare, seeded};
-use crate::cuda::{self, Card, Draw, Edit};
+use crate::cuda::{self, Card};
 use crate::experts::{Experts, Router};
 use crate::startup;
-use crate::{Format, Heads, Linear, Mlp, Ops, Path, Row, values};
+use crate::{Draw, Edit, Format, Heads, Linear, Mlp, Ops, Path, Row, values};
 
 /// The tolerance of sums in f32, relative to the largest result.
 const ROUNDING: f32 = 2e-4;

@@ -109,7 +109,9 @@ impl OnCard {
         let images = ImageRows::of(batch);
         let is_regular = images.is_empty() && rows.iter().all(|row| row.is_wanted);
         let mut compute = |staged: &Staged| {
-            let x = model.vocabulary.embed_on_card(&model.ops, &staged.tokens);
+            let x = model.vocabulary.embed_with(&model.ops, |table, kept| {
+                table.on_card().embed(&staged.tokens, kept.start)
+            });
             let x = images.embed(&model.ops, x);
             let pass = Pass {
                 card: &self.card,
@@ -255,7 +257,7 @@ impl Pass<'_> {
 
     /// Takes this card's part of a block's result.
     fn spread(&mut self, mut result: Tensor<2>) {
-        if let Some(ring) = self.model.group.ring() {
+        if let Some(ring) = self.model.group.link().and_then(|link| link.ring()) {
             result = ring.sum(result, None);
         }
         self.card

@@ -2,8 +2,7 @@
 //! sparse` simulates them.
 
 use izar_common::wire::agent::{CacheType, Device, EngineOptions, Kernels, Quant};
-use izar_kernels::cuda::Draw;
-use izar_kernels::ledger;
+use izar_kernels::{Draw, ledger};
 
 use super::pairs::on_cards;
 use super::*;
@@ -113,8 +112,7 @@ fn whole_and_decoded(folder: &Path, golden: &Golden, engine: &EngineOptions) -> 
         batch.push(position, &prompt[position..=position], Wants::Last, &blocks);
         let before = ledger::total();
         let logits = model.forward(&batch);
-        let (card, on_card) = logits.on_card().unwrap();
-        card.draw(on_card.clone(), &[Draw::default()]);
+        logits.draw_on_card(&[Draw::default()]);
         let counts = ledger::total() - before;
         let name = format!("{} at {position} on {}", folder.display(), engine.split);
         assert_eq!((counts.launches, counts.syncs), (2, 1), "{name}");
