@@ -6,8 +6,6 @@
 //!
 //! Sources: DeepSeek-V3 (2024), section 2.2; transformers, `MtpLayer`; vLLM 0.35.0.
 
-mod deepseek_v4;
-
 use super::keys::{self, Keys};
 use super::tensors::List;
 use super::{Attention, Config, FeedForward, LayerSpec, Residual, Wanted};
@@ -96,13 +94,7 @@ impl Draft {
         let map = keys::parse(file, text)?;
         let outer = Keys::new(file, String::new(), &map);
         let keys = outer.object("text_config")?.unwrap_or(outer);
-        let next_layers = keys.count("num_nextn_predict_layers")? + keys.count("num_mtp_layers")?;
-        let draft = match config.layers[0].attention {
-            Attention::Windowed(_) => deepseek_v4::read(&keys, config, next_layers)?,
-            Attention::Latent(_) if next_layers > 0 => Some(deepseek(config)),
-            _ if keys.count("mtp_num_hidden_layers")? > 0 => qwen(&keys, config)?,
-            _ => None,
-        };
+        let draft = (config.family.layout.draft)(&keys, config)?;
         draft.ok_or_else(|| Error::Format {
             file: file.to_owned(),
             reason: "the model has no draft layers".into(),
@@ -154,17 +146,24 @@ impl Draft {
                 }
             }
         }
-        match config.residual {
-            Residual::Single => list.standard_layer(first, config, &self.layer),
-            Residual::HyperConnections(shape) => {
-                for name in &self.names {
-                    list.v4_layer(name, config, shape.streams, &self.layer);
-                }
-                list.v4_output(&format!("{last}."), config, shape.streams);
-            }
-        }
+        (config.family.layout.draft_layers)(&mut list, config, self);
         list.into_wanted()
     }
+}
+
+/// Reads the draft layer of a family with the standard layout.
+pub(super) fn read_standard(keys: &Keys<'_>, config: &Config) -> Result<Option<Draft>, Error> {
+    let next_layers = next_layers(keys)?;
+    match config.layers[0].attention {
+        Attention::Latent(_) if next_layers > 0 => Ok(Some(deepseek(config))),
+        _ if keys.count("mtp_num_hidden_layers")? > 0 => qwen(keys, config),
+        _ => Ok(None),
+    }
+}
+
+/// The number of layers for one token that the checkpoint announces.
+pub(super) fn next_layers(keys: &Keys<'_>) -> Result<usize, Error> {
+    Ok(keys.count("num_nextn_predict_layers")? + keys.count("num_mtp_layers")?)
 }
 
 /// V3, V3.2 and GLM-5 number their draft layer like one more layer. It has experts, and an indexer if any
@@ -210,7 +209,6 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::deepseek_v4::BLOCK_LIMIT;
     use super::*;
 
     fn golden(name: &str) -> PathBuf {
@@ -249,7 +247,7 @@ mod tests {
     #[test]
     fn bad_keys_of_draft_layers_are_refused_by_name_and_leave_the_decoder_usable() {
         let dspark = [
-            ("dspark_block_size", json!(BLOCK_LIMIT + 1)),
+            ("dspark_block_size", json!(33)),
             ("dspark_block_size", json!("5")),
             ("dspark_noise_token_id", json!(461)),
             ("dspark_noise_token_id", json!(null)),

@@ -4,7 +4,7 @@
 //! into a list of [`LayerSpec`], and states where its files differ from [`Layout::STANDARD`]. If
 //! those layers can describe it, nothing else changes. Otherwise add the new kind of block to
 //! `layer`, its tensors to `tensors`, and its computation to `izar-models`. Windowed attention and
-//! hyper-connections work only together. Draft layers are read in `draft`.
+//! hyper-connections work only together.
 
 pub mod deepseek;
 pub mod deepseek_ocr2;
@@ -18,6 +18,7 @@ pub mod qwen3_5;
 
 use std::collections::HashSet;
 
+use super::draft::{self, Draft};
 use super::keys::Keys;
 use super::reader::Reader;
 use super::tensors::List;
@@ -66,6 +67,10 @@ pub struct Layout {
     pub mlp_names: [&'static str; 3],
     /// Lists the tensors by their canonical names.
     pub(super) tensors: fn(&mut List, &Config),
+    /// Reads what `config.json` announces of draft layers.
+    pub(super) draft: fn(&Keys<'_>, &Config) -> Result<Option<Draft>, Error>,
+    /// Lists the tensors of those layers.
+    pub(super) draft_layers: fn(&mut List, &Config, &Draft),
     /// Whether `config.json` may nest the keys in `text_config`, beside those of vision layers.
     pub(super) has_text_config: bool,
     /// Whether it reads images only if the checkpoint has an image processor's file.
@@ -129,6 +134,10 @@ impl Layout {
     const STANDARD: Self = Self {
         mlp_names: ["gate_proj", "up_proj", "down_proj"],
         tensors: List::standard,
+        draft: draft::read_standard,
+        draft_layers: |list, config, draft| {
+            list.standard_layer(&draft.names[0], config, &draft.layer)
+        },
         has_text_config: false,
         needs_processor: true,
         rope_keys: &[],

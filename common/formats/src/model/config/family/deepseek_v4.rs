@@ -3,6 +3,7 @@
 //!
 //! Sources: transformers 5.27.1 (V4), mlx-lm 0.32.2 and sglang 0.5.23 (V4.1), and llama.cpp's converter.
 
+mod draft;
 mod tensors;
 
 use super::{Architecture, Family, Layout};
@@ -35,6 +36,8 @@ pub const V41: Family = Family {
 const LAYOUT: Layout = Layout {
     mlp_names: ["w1", "w3", "w2"],
     tensors: List::deepseek_v4,
+    draft: draft::read,
+    draft_layers: draft::list_layers,
     gguf_place: tensors::place,
     ..Layout::STANDARD
 };

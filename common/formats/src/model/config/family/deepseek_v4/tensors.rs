@@ -80,7 +80,7 @@ impl List {
     }
 
     /// Adds what turns the streams into the input of the output layer.
-    pub(in crate::model) fn v4_output(&mut self, prefix: &str, config: &Config, streams: usize) {
+    pub(super) fn v4_output(&mut self, prefix: &str, config: &Config, streams: usize) {
         let hidden = config.hidden;
         self.add(format!("{prefix}norm.weight"), &[hidden]);
         if *config.family == V4 {
@@ -88,7 +88,7 @@ impl List {
         }
     }
 
-    pub(in crate::model) fn v4_layer(
+    pub(super) fn v4_layer(
         &mut self,
         name: &str,
         config: &Config,

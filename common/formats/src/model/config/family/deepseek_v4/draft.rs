@@ -1,22 +1,19 @@
 //! The draft layers of DeepSeek-V4 and V4.1: one layer that reads all residual streams, or DSpark.
 
-use super::{Block, Draft, Kind};
+use super::V4;
 use crate::model::Error;
-use crate::model::config::family::deepseek_v4::V4;
+use crate::model::config::draft::{Block, Draft, Kind, next_layers};
 use crate::model::config::keys::Keys;
+use crate::model::config::tensors::List;
 use crate::model::config::{
-    Attention, Compression, Config, Experts, FeedForward, LayerSpec, SIZE_LIMIT, Windowed,
+    Attention, Compression, Config, Experts, FeedForward, LayerSpec, Residual, SIZE_LIMIT, Windowed,
 };
 
 /// The most layers of DSpark, and the most tokens in its block. Published models have 3 and 5.
-pub(super) const BLOCK_LIMIT: usize = 32;
+const BLOCK_LIMIT: usize = 32;
 
-/// `next_layers` is the number of layers for one token that the checkpoint announces.
-pub(super) fn read(
-    keys: &Keys<'_>,
-    config: &Config,
-    next_layers: usize,
-) -> Result<Option<Draft>, Error> {
+pub(super) fn read(keys: &Keys<'_>, config: &Config) -> Result<Option<Draft>, Error> {
+    let next_layers = next_layers(keys)?;
     // DSpark's checkpoints also count one layer of the older kind, which they do not have.
     if keys.count("dspark_block_size")? > 0 {
         return dspark(keys, config).map(Some);
@@ -29,6 +26,17 @@ pub(super) fn read(
         names: vec!["mtp.0".into()],
         layer: windowed_layer(keys, config)?,
     }))
+}
+
+pub(super) fn list_layers(list: &mut List, config: &Config, draft: &Draft) {
+    let Residual::HyperConnections(shape) = config.residual else {
+        unreachable!("V4 has hyper-connections")
+    };
+    for name in &draft.names {
+        list.v4_layer(name, config, shape.streams, &draft.layer);
+    }
+    let last = draft.names.last().expect("a draft has a layer");
+    list.v4_output(&format!("{last}."), config, shape.streams);
 }
 
 fn dspark(keys: &Keys<'_>, config: &Config) -> Result<Draft, Error> {
