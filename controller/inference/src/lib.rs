@@ -2,8 +2,8 @@
 //! recorded. Dialects, batches, knowledge bases, speech and tuning all call it, with an [`Inference`]
 //! handle and a [`request_context::RequestContext`].
 //!
-//! Uses `izar-cluster` and what is below it. It knows no HTTP, apart from the status number that each error
-//! has in the audit trail.
+//! Uses `izar-cluster` and what is below it. It uses no HTTP library, and sees no connection or header.
+//! `error` has the status and the codes of each error, and `limits` also has the listener's limits.
 #![forbid(unsafe_code)]
 
 pub mod adapters;

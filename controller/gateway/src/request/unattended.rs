@@ -2,7 +2,7 @@
 //! path of every other request. Whoever calls this has checked the key.
 
 use axum::body::Body;
-use axum::http::{self, Response};
+use axum::http::Response;
 use bytes::Bytes;
 use izar_inference::admit::Claim;
 use izar_inference::auth::Caller;
@@ -11,7 +11,7 @@ use izar_inference::request_context::RequestContext;
 use izar_state::policy::Operation;
 use izar_state::turns::Turn;
 
-use super::{Received, Taken, parse, respond, vectors, wait_for_intake};
+use super::{Received, parse, respond, vectors, wait_for_intake};
 use crate::Gateway;
 use crate::dialect::Dialect;
 
@@ -45,16 +45,8 @@ impl Handler {
         let dialect = match self {
             Self::Text(dialect) => dialect,
             Self::Vectors(parse) => {
-                let (head, ()) = http::Request::new(()).into_parts();
-                let taken = Taken {
-                    ctx,
-                    event_ids: Default::default(),
-                    head,
-                    caller,
-                    body,
-                    permit,
-                };
-                return vectors::answer_again(gateway.clone(), taken, parse, earlier).await;
+                return vectors::answer_again(gateway, ctx, caller, body, permit, parse, earlier)
+                    .await;
             }
         };
 

@@ -6,11 +6,16 @@
 
 use axum::body::Body;
 use axum::http::Response;
+use bytes::Bytes;
+use izar_common::id::KeyId;
 use izar_inference::admit::inputs::{self, Inputs};
 use izar_inference::aside::at_length;
+use izar_inference::auth::Caller;
 use izar_inference::error::Error;
 use izar_inference::input::Reasoning;
 use izar_inference::output::Head;
+use izar_inference::permits::Permit;
+use izar_inference::request_context::RequestContext;
 use izar_inference::{answer as turn, evidence};
 use izar_state::turns::Turn;
 
@@ -35,27 +40,30 @@ pub struct Asked {
 
 /// Answers a request that `parse` reads.
 pub async fn answer(gateway: Gateway, taken: Taken, parse: Parse) -> Result<Response<Body>, Error> {
-    answer_again(gateway, taken, parse, None).await
+    let Taken {
+        ctx,
+        caller,
+        body,
+        permit,
+        ..
+    } = taken;
+    answer_again(&gateway, ctx, caller, body, permit, parse, None).await
 }
 
 /// Like [`answer`], but repeats the `earlier` turn of the same request, if there is one.
 pub(super) async fn answer_again(
-    gateway: Gateway,
-    mut taken: Taken,
+    gateway: &Gateway,
+    mut ctx: RequestContext,
+    caller: Caller,
+    received: Bytes,
+    permit: Permit<KeyId>,
     parse: Parse,
     earlier: Option<Turn>,
 ) -> Result<Response<Body>, Error> {
     if let Some(earlier) = &earlier {
-        taken.ctx.turn = earlier.opening.turn;
+        ctx.turn = earlier.opening.turn;
     }
     // The received body's memory stays reserved until the end: the answer may repeat parts of it.
-    let Taken {
-        caller,
-        ctx,
-        body: received,
-        permit,
-        ..
-    } = taken;
     let Asked { inputs, write } = at_length(received.len(), || parse(&received))?;
     let (key, model) = (caller.key.id.clone(), inputs.model.clone());
     let dimensions = inputs.dimensions;
