@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 /// Takes the endpoint, the CA, an API key and the name of a scenario; prints one JSON object.
 const PROGRAM: &str = r#"
-import json, sys, time, httpx, openai, ssl
+import json, sys, httpx, openai, ssl
 
 endpoint, ca, key, what = sys.argv[1:]
 context = ssl.create_default_context(cafile=ca)
-def client(key, max_retries=0):
-    return openai.OpenAI(base_url=endpoint + "/v1", api_key=key, max_retries=max_retries, http_client=httpx.Client(verify=context))
+def client(key, max_retries=0, **http):
+    return openai.OpenAI(base_url=endpoint + "/v1", api_key=key, max_retries=max_retries, http_client=httpx.Client(verify=context, **http))
 api = client(key)
 question = [{"role": "user", "content": "What is the capital of France?"}]
 
@@ -69,10 +69,11 @@ elif what == "429":
     running = stream(max_tokens=100)
     next(iter(running))
     # With its usual retries: it would sleep through Retry-After each time.
-    patient, began = client(key, max_retries=2).chat.completions, time.monotonic()
+    attempts = []
+    patient = client(key, max_retries=2, event_hooks={"request": [attempts.append]}).chat.completions
     late = {"model": "slow", "messages": question, "extra_headers": {"x-izar-deadline-ms": "200"}}
     out["429"] = raised(lambda: patient.create(**late))
-    out["seconds"] = time.monotonic() - began
+    out["attempts"] = len(attempts)
     out["waited"] = ask().choices[0].message.content
     running.close()
 elif what == "503":
@@ -166,8 +167,8 @@ fn answers_and_exceptions(client: &Client, site: &Site, key: &str) {
     let busy = run(client, site, &single, "429");
     check_exception(&busy["429"], "RateLimitError", 429);
     assert!(busy["429"]["retry_after"].is_string());
-    assert!(
-        busy["seconds"].as_f64().unwrap() < 1.0,
+    assert_eq!(
+        busy["attempts"], 1,
         "it asked again for what is of no use then: {busy}"
     );
     assert!(
