@@ -32,6 +32,13 @@ def environment(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
 
 
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fails a run with skips, unless tests/run lists them."""
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    if "IZAR_SKIPPED" not in os.environ and reporter and reporter.stats.get("skipped"):
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     with open(os.environ.get("IZAR_SKIPPED", "/dev/stderr"), "a") as skipped:
         for report in terminalreporter.stats.get("skipped", []):

@@ -307,9 +307,7 @@ mod tests {
 
     #[test]
     fn a_model_of_avx_vnni_gives_the_portable_bits() {
-        if !Isa::Avx2.available() {
-            return;
-        }
+        assert!(Isa::Avx2.available(), "this test needs AVX2");
         let (inputs, x) = (3 * BLOCK, numbers(2 * 3 * BLOCK, 1));
         let [four, eight] = [Format::Int4, Format::Int8]
             .map(|format| Packed::from_rows(format, &numbers(LANES * inputs, 2), LANES, inputs));
