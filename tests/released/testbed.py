@@ -210,7 +210,7 @@ class Testbed(contextlib.ExitStack):
         return self.addresses[node, purpose]
 
     def reserve_port(self) -> int:
-        """Follows cli/src/dev/ports.rs, so that neither the kernel nor another test takes the port."""
+        """Follows cli/dev/src/ports.rs, so that neither the kernel nor another test takes the port."""
         for port in random.sample(range(20_000, 32_000), 200):
             with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
                 self.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0izar-dev-port-{port}")

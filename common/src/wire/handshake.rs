@@ -67,7 +67,7 @@ pub enum Open {
     /// (`wire::peer`).
     About,
     /// Controller to a controller of the other site, bidirectional: one request and its answer
-    /// (`controller/sites/protocol`).
+    /// (`cluster/sites/protocol`).
     Partner,
     /// Controller to controller, bidirectional: the other one's counters (`wire::peer`).
     Reading,

@@ -1,7 +1,7 @@
 //! Messages between controllers: Raft's, as our own structs; proposals for the leader; and files by
 //! hash.
 //!
-//! Raft's protobuf is never parsed from network or disk; `controller/raft/message` converts field
+//! Raft's protobuf is never parsed from network or disk; `consensus/raft/message` converts field
 //! by field.
 
 use std::collections::BTreeMap;
@@ -81,7 +81,7 @@ impl Wire for RaftBatch {
     const LIMIT: usize = 32 << 20;
 }
 
-/// A batch of commands (encoded by `controller/state/command`), forwarded to the leader. There is
+/// A batch of commands (encoded by `state/command`), forwarded to the leader. There is
 /// no reply: the sender sees the entry when it applies it, and otherwise sends it again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(#[serde(with = "raw")] pub Vec<u8>);
@@ -216,7 +216,7 @@ impl Wire for About {
     const LIMIT: usize = 256;
 }
 
-/// A controller's counters as JSON, so that versions can add some (`controller/monitor`). Opening the
+/// A controller's counters as JSON, so that versions can add some (`admin/monitor`). Opening the
 /// stream is the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadingAnswer(pub String);

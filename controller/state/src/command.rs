@@ -117,7 +117,7 @@ pub enum Command {
     },
     /// Readmits a member that lost its data: whatever its earlier processes still propose is
     /// refused. The entry also comes after everything that they can have acknowledged
-    /// (`controller/rejoin`).
+    /// (`consensus/rejoin`).
     Readmit {
         node: NodeId,
     },

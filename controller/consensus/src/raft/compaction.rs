@@ -4,7 +4,7 @@
 //! Entries that every member has are dropped, except for a reserve. A member that is away, or far
 //! behind, holds the log back only until the log reaches its limit. Then the oldest entries are
 //! dropped anyway, and that member takes the state from another one when it returns
-//! (`controller/rejoin`). Pure.
+//! (`consensus/rejoin`). Pure.
 
 /// Entries that are kept behind the slowest member that follows.
 const KEEP: u64 = 10_000;

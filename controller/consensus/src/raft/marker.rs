@@ -28,7 +28,7 @@ struct Marker {
     /// Whether log and state were created. If they are missing later, the member has lost its data,
     /// and must not vote under its old id.
     ready: bool,
-    /// Whether the group's state is still being copied to this directory (`controller/rejoin`). The
+    /// Whether the group's state is still being copied to this directory (`consensus/rejoin`). The
     /// member has not started yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     joining: bool,

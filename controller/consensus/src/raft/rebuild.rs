@@ -1,6 +1,6 @@
 //! Data directories of stopped members: reads what a member left behind, and creates the files of a
 //! member that continues from a state without the log that it came from. That happens in a new
-//! life, or, if the member lost its data, in the same one (`controller/rejoin`).
+//! life, or, if the member lost its data, in the same one (`consensus/rejoin`).
 //!
 //! A new life has its own terms and indices, all above those of the old one, so a term shows its
 //! life. Members of different lives ignore each other (`message::strike_other_lives`): a member
