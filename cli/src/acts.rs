@@ -2,8 +2,7 @@
 
 use clap::Args;
 use izar_admin_types::access::Administrator;
-use izar_admin_types::audit::{Acts, Line};
-use izar_state::audit::Position;
+use izar_admin_types::audit::{Acts, Line, Position};
 use serde_json::{Value, json};
 
 use crate::{Common, show};

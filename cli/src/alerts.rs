@@ -2,9 +2,8 @@
 
 use anyhow::ensure;
 use clap::Subcommand;
-use izar_admin_types::alerts::{AlertView, Listing, RuleView, Tested, Threshold};
+use izar_admin_types::alerts::{AlertView, Listing, Name, RuleView, Silence, Tested, Threshold};
 use izar_common::clock::wall_ms;
-use izar_state::alerts::{Name, Silence};
 use serde_json::json;
 
 use crate::{Common, show};

@@ -7,15 +7,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use izar_admin_types::audit::{Holds, PAGE_LIMIT};
+use izar_admin_types::audit::{
+    Entry, Event, Holds, LegalHold, PAGE_LIMIT, Page, Position, Proofs, Texts, cef,
+};
 use izar_client::admin::escape;
-use izar_cluster::audit::cef;
-use izar_cluster::audit::proof::Proofs;
-use izar_cluster::audit::search::{Entry, Page};
-use izar_cluster::audit::texts::Texts;
 use izar_common::blob;
 use izar_common::id::{Hash, HoldId, TenantId};
-use izar_state::audit::{Event, LegalHold, Position};
 use izar_terminal::sheet;
 use serde_json::{Value, json};
 

@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use izar_admin_types::controllers::{ControllerList, ControllerView};
+use izar_admin_types::controllers::{Addresses, ControllerList, ControllerView, Stage};
 use izar_client::admin::Admin;
 use izar_common::id::NodeId;
-use izar_state::members::{Addresses, Stage};
 
 use crate::{Common, show};
 

@@ -1,6 +1,6 @@
 //! Reads the durations of options, such as `90s`, `1h30m` or `7d`. Pure.
 
-use izar_state::calendar::parse_duration;
+use izar_admin_types::calendar::parse_duration;
 
 pub const SECOND_MS: u64 = 1000;
 pub const HOUR_MS: u64 = 3_600_000;

@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow};
 use clap::Subcommand;
-use izar_admin_types::filters::{Filters, Summary, Trial};
+use izar_admin_types::filters::{Filter, Filters, Hit, Summary, Trial};
 use izar_client::admin::escape;
 use izar_documents::word_list;
-use izar_state::filter::{Hit, List, Side};
-use izar_state::filters::Filter;
+use izar_state::filter::{List, Side};
 use serde_json::{Value, json};
 
 use crate::{Common, show};

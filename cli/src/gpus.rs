@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use izar_admin_types::WithOldNames;
-use izar_admin_types::gpus::{Gpus, Released};
+use izar_admin_types::gpus::{GpuRecord, Gpus, Released};
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::{Mode, Repair};
 use serde_json::json;
@@ -114,8 +114,7 @@ fn human(gpus: &Gpus) -> String {
             "agent {agent} has been repairing {count} of its GPUs for {ago}: {action} (order {id})\n"
         );
     }
-    let here =
-        |record: &&izar_state::GpuRecord| !gpus.gpus.iter().any(|gpu| gpu.view.id == record.gpu);
+    let here = |record: &&GpuRecord| !gpus.gpus.iter().any(|gpu| gpu.view.id == record.gpu);
     for record in gpus.remembered.iter().filter(here) {
         if let Some(hold) = &record.hold {
             let what = if hold.quarantined {

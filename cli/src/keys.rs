@@ -3,10 +3,9 @@
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use izar_admin_types::access::Separation;
-use izar_admin_types::{CreatedKey, KeyView, Keys};
+use izar_admin_types::{CreatedKey, KeyStatus, KeyView, Keys};
 use izar_client::admin::{Admin, escape};
 use izar_common::seal::Under;
-use izar_state::KeyStatus;
 use serde_json::json;
 
 use crate::{Common, policy, show};

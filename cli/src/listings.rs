@@ -4,11 +4,9 @@
 mod drain;
 
 use clap::Subcommand;
-use izar_admin_types::{self as view, WithOldNames};
+use izar_admin_types::{self as view, EventKind, Standing, WithOldNames};
 use izar_client::admin::{Admin, escape};
 use izar_common::clock::wall_ms;
-use izar_inference::trace::EventKind;
-use izar_state::Standing;
 use serde_json::{Value, json};
 
 use crate::filters::describe;

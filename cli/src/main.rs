@@ -3,6 +3,11 @@
 //!
 //! Controllers make the decisions. This program asks them and shows the answer as a short table or,
 //! with `--json`, exactly as the controller sent it.
+//!
+//! It takes the admin API's requests, answers and limits from `izar-admin-types`. It uses the
+//! controller's other crates only for work that it does itself: backups, restores, migrations, audit
+//! exports, files that it reads before an upload, sizing, settings, the system's CAs, hub downloads,
+//! benchmarks and `izar dev`. It never uses `izar-admin`, `izar-api` or `izar-controller`.
 #![forbid(unsafe_code)]
 
 mod acts;

@@ -1,6 +1,6 @@
 //! `izar master-key`: shows how far the replacement of the master key is, and what to do next.
 
-use izar_cluster::rotation::rules::{Holder, KeyStage, Pass, Replacement, Resealing};
+use izar_admin_types::master_key::{Holder, KeyStage, Pass, Replacement, Resealing};
 
 use crate::{Common, show};
 

@@ -11,9 +11,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Subcommand;
-use izar_admin_types::{Deployments, ModelView, Models};
+use izar_admin_types::{Deployments, MEMORY_SHARE, ModelView, Models};
 use izar_client::admin::{Admin, escape};
-use izar_scheduler::planner::MEMORY_SHARE;
 use izar_text::Defaults;
 use serde_json::{Value, json};
 

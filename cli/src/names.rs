@@ -1,8 +1,8 @@
 //! Warns of names that the cluster does not know. A mistyped name must not pass for proof that nothing
 //! happened. It is no error, because records outlast what they name.
 
+use izar_admin_types::calendar;
 use izar_common::clock::wall_ms;
-use izar_state::calendar;
 use serde_json::Value;
 
 use crate::Common;

@@ -3,11 +3,9 @@
 use std::net::IpAddr;
 
 use clap::Args;
-use izar_admin_types::Deployments;
+use izar_admin_types::{Deployments, Policy, calendar};
 use izar_client::admin::Admin;
 use izar_common::clock::wall_ms;
-use izar_state::calendar;
-use izar_state::policy::Policy;
 use serde_json::{Value, json};
 
 use crate::show;

@@ -6,10 +6,8 @@ mod drill;
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use izar_admin_types::Status;
-use izar_admin_types::sites::Overview;
-use izar_cluster::sites::report::{Comparison, Report};
+use izar_admin_types::sites::{Backlog, Comparison, Overview, Report};
 use izar_common::id::SiteId;
-use izar_state::sites::feed::Backlog;
 use serde_json::{Value, json};
 
 use crate::{Common, show};

@@ -1,8 +1,6 @@
 //! `izar status`: the state of the cluster, as one controller sees it.
 
-use izar_admin_types::{CacheUse, Status};
-use izar_consensus::raft::terms::TERMS;
-use izar_state::rebirth::ENTRIES;
+use izar_admin_types::{CacheUse, ENTRIES, Status, TERMS};
 
 use crate::{Common, show};
 

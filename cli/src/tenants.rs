@@ -4,14 +4,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use izar_admin_types as view;
 use izar_admin_types::storage::Imported;
+use izar_admin_types::{self as view, Project, Tenant};
 use izar_client::admin::escape;
 use izar_common::chat::Class;
 use izar_common::clock::wall_ms;
 use izar_common::id::TenantId;
 use izar_consensus::backup::tenant;
-use izar_state::{Project, Tenant};
 use izar_store::place::Place;
 use serde_json::{Value, json};
 

@@ -5,12 +5,9 @@ use std::collections::HashMap;
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use izar_admin_types::storage::Progress;
-use izar_admin_types::{Keys, Usage};
+use izar_admin_types::{ContextLine, ContextPage, Keys, Usage, UsageLine, access_key, calendar};
 use izar_client::admin::escape;
 use izar_common::clock::wall_ms;
-use izar_state::calendar;
-use izar_state::keys::access_key;
-use izar_state::reports::{ContextLine, ContextPage, UsageLine};
 use izar_terminal::sheet;
 use serde_json::json;
 

@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use hyper::{Method, StatusCode};
+use izar_admin_types::access::Role;
 use izar_admin_types::{
-    CreatedKey, DeploymentView, Deployments, Keys, ModelView, ReplicaState, Status,
+    CreatedKey, DeploymentView, Deployments, KeyStatus, Keys, ModelView, ReplicaState, Status,
 };
 use izar_client::admin::{Admin, IMPORT_TIMEOUT};
 use izar_client::http::Endpoint;
 use izar_common::id::Hash;
 use izar_common::wire::agent::{CACHE_BYTES, Device, Quant};
-use izar_state::KeyStatus;
-use izar_state::acts::Role;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;

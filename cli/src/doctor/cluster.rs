@@ -5,15 +5,14 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use izar_admin_types::gpus::{Gpu, Gpus};
-use izar_admin_types::{AgentDetail, Agents, Keys, Peers, Status};
+use izar_admin_types::{
+    AgentDetail, Agents, KeyStatus, Keys, Peer, Peers, Standing, Status, TERMS,
+};
 use izar_client::admin::Admin;
-use izar_cluster::peers::Peer;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::State;
 use izar_common::id::NodeId;
 use izar_common::seal::Under;
-use izar_consensus::raft::terms::TERMS;
-use izar_state::{KeyStatus, Standing};
 use tokio::net::UnixStream;
 
 use super::machine::{CERTIFICATE_FIX, DAYS_WARNING};
@@ -425,9 +424,8 @@ fn judge_agents(agents: &[AgentDetail], gpus: &Gpus, now_ms: u64) -> Vec<Finding
 
 #[cfg(test)]
 mod tests {
-    use izar_admin_types::KeyView;
+    use izar_admin_types::{AgentView, KeyView};
     use izar_common::health::Machine;
-    use izar_scheduler::fleet::AgentView;
 
     use super::super::Verdict;
     use super::*;

@@ -4,10 +4,10 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use izar_admin_types::Models;
+use izar_admin_types::storage::Damage;
 use izar_client::admin::Admin;
 use izar_common::blob;
 use izar_common::scrub::Report;
-use izar_consensus::scrub::Damage;
 
 use super::{Finding, machine};
 use crate::show;

@@ -1,7 +1,7 @@
 //! Reminds operators of a replacement of the master key that is not finished.
 
+use izar_admin_types::master_key::Replacement;
 use izar_client::admin::Admin;
-use izar_cluster::rotation::rules::Replacement;
 
 use super::Finding;
 use crate::master_key::{next_step, summary};

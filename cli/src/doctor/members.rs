@@ -1,8 +1,7 @@
 //! Finds changes of controllers that were left unfinished.
 
-use izar_admin_types::controllers::ControllerList;
+use izar_admin_types::controllers::{ControllerList, Stage};
 use izar_client::admin::Admin;
-use izar_state::members::Stage;
 
 use super::Finding;
 

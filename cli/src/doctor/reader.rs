@@ -1,7 +1,7 @@
 //! Checks what the process that reads uploads can reach, within the controller's unit or container.
 
+use izar_admin_types::reader::{Confinement, Status};
 use izar_client::admin::Admin;
-use izar_documents::reader::{Confinement, Status};
 
 use super::Finding;
 

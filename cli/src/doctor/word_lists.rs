@@ -1,10 +1,9 @@
 //! Points out lines of stored word lists that probably do not match what their author meant. Findings
 //! quote no term, because they go into support bundles.
 
-use izar_admin_types::filters::Filters;
+use izar_admin_types::filters::{Filter, Filters};
 use izar_client::admin::Admin;
 use izar_documents::word_list;
-use izar_state::filters::Filter;
 
 use super::Finding;
 

@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use izar_admin_types::{Agents, Deployments, WithOldNames};
+use izar_admin_types::{Agents, Deployments, Standing, WithOldNames};
 use izar_client::admin::escape;
-use izar_state::Standing;
 use serde_json::Value;
 
 use super::set_standing;

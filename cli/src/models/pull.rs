@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
+use izar_admin_types::Begun;
 use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
-use izar_cluster::import::pulls::Begun;
 use izar_common::id::{Hash, NodeId};
 use izar_hub::{Destination, File, Folder, Outline, Purpose, Reference};
 use izar_scheduler::sizing::hardware::Hardware;

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use izar_admin_types::audit::{Event, Record};
 use izar_admin_types::sites::{Page, Run};
 use izar_common::blob::Hasher;
 use izar_common::id::Hash;
-use izar_state::audit::{Event, Record};
 use serde::Serialize;
 use serde_json::json;
 

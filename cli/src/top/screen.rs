@@ -1,8 +1,8 @@
 //! What `izar top` shows, and what each key does. Pure.
 
+use izar_admin_types::Standing;
 use izar_admin_types::overview::Overview;
 use izar_common::id::{NodeId, TurnId};
-use izar_state::Standing;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 use super::tables::{Sheet, Tab, Target};

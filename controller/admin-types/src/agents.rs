@@ -6,9 +6,11 @@ use izar_common::health::{Generation, Machine, WorkerReport, WorkerState};
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
 use izar_common::wire::external::Offer;
-use izar_scheduler::fleet::AgentView;
+pub use izar_scheduler::fleet::AgentView;
+pub use izar_scheduler::planner::MEMORY_SHARE;
+use izar_state::Config;
+pub use izar_state::Standing;
 use izar_state::repairs::OpenRepair;
-use izar_state::{Config, Standing};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

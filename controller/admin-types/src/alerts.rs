@@ -1,6 +1,6 @@
 //! Alerts, their rules and silences.
 
-use izar_state::alerts::{Name, Silence};
+pub use izar_state::alerts::{Name, Silence};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

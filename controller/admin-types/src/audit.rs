@@ -1,7 +1,11 @@
-//! Administrators' acts, and legal holds.
+//! The audit trail's records, searches and proofs, administrators' acts, and legal holds.
 
+pub use izar_cluster::audit::cef;
+pub use izar_cluster::audit::proof::Proofs;
+pub use izar_cluster::audit::search::{Entry, Page};
+pub use izar_cluster::audit::texts::Texts;
 use izar_state::acts::Act;
-use izar_state::audit::{LegalHold, Position};
+pub use izar_state::audit::{Event, LegalHold, Position, Record};
 use serde::{Deserialize, Serialize};
 
 /// A page of acts.

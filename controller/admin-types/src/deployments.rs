@@ -1,5 +1,6 @@
 //! Models and deployments: what is configured, compared with what agents report.
 
+pub use izar_cluster::import::pulls::Begun;
 use izar_common::draft::Draft;
 use izar_common::engines::EngineKind;
 use izar_common::health::WorkerState;

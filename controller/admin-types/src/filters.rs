@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use izar_common::id::{Hash, ProjectId};
-use izar_state::filter::{Findings, Hit, List, Screen, Side, Syntax, Verdict};
+pub use izar_state::filter::Hit;
+use izar_state::filter::{Findings, List, Screen, Side, Syntax, Verdict};
+pub use izar_state::filters::Filter;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/filters`.

@@ -2,7 +2,7 @@
 
 use izar_common::health::gpu::{Mode, View};
 use izar_common::id::{GpuId, NodeId};
-use izar_state::GpuRecord;
+pub use izar_state::GpuRecord;
 use izar_state::repairs::OpenRepair;
 use serde::{Deserialize, Serialize};
 

@@ -3,48 +3,59 @@
 //!
 //! Field names do not change, but new fields may be added. Times are Unix milliseconds.
 //!
-//! Uses the crates whose types the answers contain. `izar-admin` writes them, and the command line reads
-//! them.
+//! `izar-admin` writes the answers, and the command line reads them. This crate uses the crates whose
+//! types the requests and answers contain. It re-exports the types and limits that a client needs, so
+//! that the client does not depend on where they are defined.
 #![forbid(unsafe_code)]
 
 pub mod access;
 mod agents;
 pub mod alerts;
 pub mod audit;
+pub mod calendar;
 pub mod controllers;
 mod deployments;
 pub mod filters;
 pub mod gpus;
 pub mod logs;
+pub mod master_key;
 mod old_names;
 pub mod overview;
+pub mod reader;
 mod requests;
 pub mod sites;
 pub mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_cluster::peers::Peer;
+pub use izar_cluster::peers::Peer;
 use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId};
 use izar_common::seal::{Pepper, Under};
 use izar_consensus::raft::Leadership;
+pub use izar_consensus::raft::terms::TERMS;
 pub use izar_inference::cache_use::CacheUse;
+use izar_state::Key;
 use izar_state::acts::Role;
-use izar_state::keys::{Credential, access_key};
+use izar_state::keys::Credential;
+pub use izar_state::keys::access_key;
 use izar_state::last_backup::LastBackup;
 use izar_state::level::Program;
-use izar_state::policy::Policy;
-use izar_state::reports::UsageLine;
-use izar_state::{Key, KeyStatus, Project, Tenant};
+pub use izar_state::policy::Policy;
+pub use izar_state::rebirth::ENTRIES;
+pub use izar_state::reports::{ContextLine, ContextPage, UsageLine};
+pub use izar_state::{KeyStatus, Project, Tenant};
 use serde::{Deserialize, Serialize};
 
-pub use agents::{AgentDetail, AgentSummary, Agents, agent, agent_state, agent_summary};
+pub use agents::{
+    AgentDetail, AgentSummary, AgentView, Agents, MEMORY_SHARE, Standing, agent, agent_state,
+    agent_summary,
+};
 pub use deployments::{
-    Change, Deployed, DeploymentView, Deployments, ModelView, Models, ReplicaState, ReplicaView,
-    Split, deployment, draft_name, model, replica,
+    Begun, Change, Deployed, DeploymentView, Deployments, ModelView, Models, ReplicaState,
+    ReplicaView, Split, deployment, draft_name, model, replica,
 };
 pub use old_names::WithOldNames;
-pub use requests::{Explained, Requests, Story, TurnView, Turns};
+pub use requests::{EventKind, Explained, REMEMBERED, Requests, Story, TurnView, Turns};
 
 /// `GET /v1/status`. Also works without a quorum; then `leader` is null.
 #[derive(Debug, Clone, Serialize, Deserialize)]

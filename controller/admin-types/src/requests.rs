@@ -4,8 +4,10 @@ use izar_common::chat::{Finish, Usage};
 use izar_common::clock::Hlc;
 use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId};
 use izar_inference::running::Running;
+pub use izar_inference::trace::EventKind;
 use izar_inference::trace::Trace;
 use izar_state::filter::Hit;
+pub use izar_state::turns::REMEMBERED;
 use izar_state::turns::{Details, Outcome, Turn};
 use serde::{Deserialize, Serialize};
 

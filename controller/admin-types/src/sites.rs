@@ -1,8 +1,10 @@
 //! The two sites, and pages of their audit trails.
 
-use izar_cluster::sites::report::Report;
+pub use izar_cluster::sites::LONGEST_DRILL_S;
+pub use izar_cluster::sites::report::{Comparison, Report};
 use izar_common::id::SiteId;
 use izar_state::audit;
+pub use izar_state::sites::feed::Backlog;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/sites`.

@@ -1,6 +1,9 @@
 //! Backups, the cache and tenants' stored data.
 
 use izar_common::id::TenantId;
+pub use izar_consensus::backup::coverage::{Coverage, Sent};
+pub use izar_consensus::scrub::Damage;
+pub use izar_state::last_backup::LastBackup;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/backup/segments`: the file names of this controller's sealed audit segments.

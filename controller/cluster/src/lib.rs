@@ -1,7 +1,8 @@
 //! Connects a controller to everything but its clients: agents, other controllers, the other site, the
 //! KMS and telemetry. It also owns the model files and the audit trail.
 //!
-//! Uses `izar-consensus`, and carries out what `izar-scheduler` decides.
+//! Uses `izar-hub`, `izar-s3`, `izar-consensus` and what is below them. It carries out what
+//! `izar-scheduler` decides.
 #![forbid(unsafe_code)]
 
 pub mod agents;

@@ -1,8 +1,8 @@
 //! The path that every HTTP request takes: `front` gives it an id, and `request` authenticates it, reads
 //! its body, calls the inference API and responds.
 //!
-//! Uses `izar-inference` and `izar-services`. It knows dialects only as [`dialect::Dialect`]; they are in
-//! `izar-api`.
+//! Uses `izar-services`, `izar-inference` and what is below them. It knows dialects only as
+//! [`dialect::Dialect`]; they are in `izar-api`.
 #![forbid(unsafe_code)]
 
 pub mod access;

@@ -1,7 +1,8 @@
 //! Work that takes many requests: knowledge bases, tuning jobs and speech. `runner` does on the leader
 //! what no client waits for.
 //!
-//! Uses `izar-inference` and `izar-documents`. It knows no HTTP.
+//! Uses `izar-inference` and what is below it, such as `izar-documents` and `izar-search`. It knows no
+//! HTTP.
 #![forbid(unsafe_code)]
 
 pub mod file_tags;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use izar_tests::binaries::repository;
 
-use super::sources;
+use super::{check, in_home, names, sources};
 
 /// A crate with more lines, without its tests, has more than one job.
 const CRATE_LINES: usize = 15_000;
@@ -13,6 +13,9 @@ const CRATE_LINES: usize = 15_000;
 const COMMON: &str = "common spread vision formats sizing text";
 const CONTROLLER: &str = "filter tables state disk scheduler consensus hub s3 cluster documents search inference services gateway admin-types admin config api controller";
 const AGENT: &str = "cpu kernels models engine external agent";
+
+/// The modules of `cli/src` that work on files or without a cluster, with the controller's own code.
+const OFFLINE: &str = "audit/export backup bench/audit bench/filter filters hub migrate models/plan models/pull restore";
 
 #[test]
 fn a_crate_uses_only_the_layers_below_it() {
@@ -50,6 +53,23 @@ fn crates_do_not_know_what_they_are_separated_from() {
             assert!(!forbidden.contains(&&*used), "{path} uses {used}");
         }
     }
+}
+
+#[test]
+fn only_offline_commands_bypass_the_admin_types() {
+    let crates = "izar_state izar_cluster izar_consensus izar_scheduler izar_inference";
+    // Any command may find the system's CAs, or name the file of a tenant's backup.
+    let local = [
+        "use izar_cluster::outbound::system_ca;",
+        "use izar_consensus::backup::tenant;",
+    ];
+    check("import this through izar_admin_types", |source, line| {
+        source.path.strip_prefix("cli/src/").is_some_and(|path| {
+            crates.split(' ').any(|name| names(line, name))
+                && !OFFLINE.split(' ').any(|module| in_home(path, module))
+                && !local.contains(&line)
+        })
+    });
 }
 
 #[test]
