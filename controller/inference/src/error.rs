@@ -294,8 +294,8 @@ impl Error {
             (_, 404) => 40401,
             (_, 409) if row.repeatable => 40901,
             (_, 429) => 42901,
-            (_, 500) => 50001,
             (_, 503) => 50301,
+            (_, 500..) => return (50001, 500),
             _ => return (40001, 400),
         };
         (number, row.status)
@@ -576,6 +576,12 @@ mod tests {
             (status, code, retry),
             "{error}"
         );
+    }
+
+    #[test]
+    fn the_signed_api_does_not_blame_a_request_for_a_full_disk() {
+        assert_eq!(Error::DiskFull.number(), (50001, 500));
+        assert_eq!(Error::Overloaded.number(), (50301, 503));
     }
 
     #[test]
