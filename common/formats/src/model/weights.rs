@@ -19,6 +19,7 @@ use izar_common::manifest::{Kind, Manifest};
 use izar_common::seal::DataKey;
 
 use super::Error;
+use super::config::draft::Draft;
 use super::config::{Config, Engram, Wanted};
 use super::encoder::Encoder;
 use super::quantized::{Quantized, Scheme};
@@ -158,6 +159,35 @@ impl Source {
             self.token_classes(engram)?;
         }
         Ok(config)
+    }
+
+    /// Reads the shape of the draft layers, and checks their tensors like [`Source::check`]. Fails if
+    /// there are none.
+    pub fn check_draft(&self, config: &Config) -> Result<Draft, Error> {
+        let folder = match self {
+            Self::Safetensors(folder) => folder,
+            Self::Gguf { name, .. } => {
+                return Err(Error::Format {
+                    file: name.clone(),
+                    reason: "draft layers are not read from GGUF; import the safetensors folder"
+                        .into(),
+                });
+            }
+        };
+        let (file, text) = folder.config_file()?;
+        let draft = Draft::from_json(file, text, config)?;
+        let tensors = draft.tensors(config);
+        if !tensors.iter().any(|tensor| folder.has(&tensor.name)) {
+            return Err(Error::Format {
+                file: file.to_owned(),
+                reason: format!(
+                    "it announces draft layers, but the checkpoint has no tensors `{}.*`",
+                    draft.names[0]
+                ),
+            });
+        }
+        self.check_tensors(config, tensors)?;
+        Ok(draft)
     }
 
     pub(super) fn check_tensors(&self, config: &Config, all: Vec<Wanted>) -> Result<(), Error> {

@@ -10,7 +10,6 @@ use super::keys::{self, Keys};
 use super::tensors::List;
 use super::{Attention, Config, FeedForward, LayerSpec, Residual, Wanted};
 use crate::model::Error;
-use crate::model::weights::Source;
 
 /// The draft layers of a checkpoint.
 #[derive(Debug, Clone, PartialEq)]
@@ -55,37 +54,6 @@ pub struct Block {
     /// width and an output layer, with these names.
     pub markov_rank: usize,
     pub markov_names: [String; 2],
-}
-
-impl Source {
-    /// Reads the shape of the draft layers, and checks their tensors like [`Source::check`]. Fails if
-    /// there are none.
-    pub fn check_draft(&self, config: &Config) -> Result<Draft, Error> {
-        let folder = match self {
-            Self::Safetensors(folder) => folder,
-            Self::Gguf { name, .. } => {
-                return Err(Error::Format {
-                    file: name.clone(),
-                    reason: "draft layers are not read from GGUF; import the safetensors folder"
-                        .into(),
-                });
-            }
-        };
-        let (file, text) = folder.config_file()?;
-        let draft = Draft::from_json(file, text, config)?;
-        let tensors = draft.tensors(config);
-        if !tensors.iter().any(|tensor| folder.has(&tensor.name)) {
-            return Err(Error::Format {
-                file: file.to_owned(),
-                reason: format!(
-                    "it announces draft layers, but the checkpoint has no tensors `{}.*`",
-                    draft.names[0]
-                ),
-            });
-        }
-        self.check_tensors(config, tensors)?;
-        Ok(draft)
-    }
 }
 
 impl Draft {
@@ -210,6 +178,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::model::weights::Source;
 
     fn golden(name: &str) -> PathBuf {
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/golden/{name}"))
