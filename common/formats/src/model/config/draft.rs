@@ -90,7 +90,7 @@ impl Draft {
     /// Lists every tensor that the draft layers load.
     pub fn tensors(&self, config: &Config) -> Vec<Wanted> {
         let (mut list, hidden) = (List::default(), config.hidden);
-        let (first, last) = (&self.names[0], &self.names[self.names.len() - 1]);
+        let first = &self.names[0];
         let mut add = |name: &str, shape: &[usize]| list.add(format!("{name}.weight"), shape);
         match &self.kind {
             Kind::Joined(parts) => {
