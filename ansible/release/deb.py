@@ -19,6 +19,7 @@ PLACES = (
     ("share/", "usr/share/"),
     ("docs/", "usr/share/doc/izar/docs/"),
     ("README", "usr/share/doc/izar/README"),
+    ("CHANGELOG", "usr/share/doc/izar/CHANGELOG"),
     ("CONTRIBUTING", "usr/share/doc/izar/CONTRIBUTING"),
     ("SECURITY", "usr/share/doc/izar/SECURITY"),
     ("sbom.cdx.json", "usr/share/doc/izar/sbom.cdx.json"),

@@ -137,6 +137,10 @@ class Release(unittest.TestCase):
         for name in ("man/man1/izar.1.gz", "bash-completion/completions/izar", "zsh/vendor-completions/_izar", "fish/vendor_completions.d/izar.fish"):
             self.assertIn(f"./usr/share/{name}", listed)
 
+    def test_the_package_has_the_changelog_that_its_manual_links_to(self):
+        listed = build.output("dpkg-deb", "--contents", self.package).split()
+        self.assertIn("./usr/share/doc/izar/CHANGELOG.md", listed)
+
     def test_every_file_has_its_sum_and_an_owner_of_zero(self):
         sums = dict(reversed(line.split("  ")) for line in self.member("SHA256SUMS").decode().splitlines())
         with tarfile.open(self.tarball) as tar:
