@@ -2,7 +2,8 @@
 //!
 //! A new engine is a file beside this one that implements [`Engine`], a kind with its capabilities in
 //! `izar_common::engines`, and a line in [`start`]. `Manifest::engine` in `common/src/manifest.rs` says
-//! which models it runs. The compiler then asks for its default precision in `izar-admin`.
+//! which models it runs. The compiler then asks for its default precision in `izar-admin`. It does not
+//! ask about memory: for an engine with a cache, see where the controller names `EngineKind::Decoder`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -4,6 +4,10 @@
 //! (`outline`), and counts what it has to leave out (`gaps`). Scanned pages and image files need a vision
 //! model (`scan`); pictures beside text are not read.
 //!
+//! To add a format, give it a variant, an ending and a test of its content in `format`, write a module like
+//! `pptx`, and call it from here. Then name it wherever PPTX is listed: in this file, `cli/src/knowledge.rs`,
+//! the console and `docs/documents.md`.
+//!
 //! Libraries parse the files, but the text is put together here, because ready-made converters discard
 //! the formatting that decides what a dose is. On a set of hard files, judged by their text alone:
 //!
@@ -15,8 +19,6 @@
 //! | calamine | 2 of 2, but no formatted cell | 10⁹ from 109, 50 µg from 50 mg, hidden rows |
 //!
 //! The text of PDFium and pdf_oxide also loses superscripts and columns.
-//!
-//! To add a format, recognize its content in `format`, write a module like `pptx`, and call it from here.
 
 mod colour;
 mod docx;

@@ -6,7 +6,7 @@
 //! handle every request alike, in the types of `izar_inference`.
 //!
 //! To add a dialect, implement [`Dialect`] in a file of `izar-api`, and add it to `DIALECTS` and
-//! `documented` in `controller/api/src/routes.rs`. That crate's `tests/dialects.rs` needs a body for it.
+//! `documented` in `controller/api/src/routes.rs`. That crate's `src/tests/dialects.rs` needs a body for it.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Response};

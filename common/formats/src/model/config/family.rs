@@ -5,6 +5,10 @@
 //! those layers can describe it, nothing else changes. Otherwise add the new kind of block to
 //! `layer`, its tensors to `tensors`, and its computation to `izar-models`. Windowed attention and
 //! hyper-connections work only together.
+//!
+//! The standard layout reads draft layers as DeepSeek-V3 and Qwen3.5 name them. For others, set
+//! `Layout::draft` and `draft_layers`, as `deepseek_v4` does; `izar-models` computes them in `decoder/mtp`.
+//! Finally, add a small checkpoint to `tests/golden`, and a row to the families in `docs/models.md`.
 
 pub mod deepseek;
 pub mod deepseek_ocr2;
