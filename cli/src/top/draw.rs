@@ -129,10 +129,7 @@ fn table(frame: &mut Frame<'_>, area: Rect, screen: &Screen) {
     let mut room = usize::from(area.width.saturating_sub(2));
     let widths = sheet.headers.iter().enumerate().map_while(|(i, header)| {
         let cells = sheet.rows.iter().map(|row| row.cells[i].as_str());
-        let widest = cells
-            .chain([*header])
-            .map(|cell| cell.chars().count())
-            .max();
+        let widest = cells.chain([*header]).map(show::width).max();
         let width = widest?.min(room);
         room = room.saturating_sub(width + usize::from(GAP));
         (width > 0).then_some(Constraint::Length(width as u16))

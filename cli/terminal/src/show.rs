@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use unicode_width::UnicodeWidthStr;
+
 use crate::printable;
 
 /// A table with two spaces between columns. Numbers are right-aligned, and lines have no trailing
@@ -9,23 +11,23 @@ use crate::printable;
 pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
     let escape = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
     let rows: Vec<Vec<String>> = rows.iter().map(escape).collect();
-    let cell = |row: &'_ Vec<String>, i: usize| row.get(i).map_or(0, |c| c.chars().count());
+    let cell = |row: &'_ Vec<String>, i: usize| row.get(i).map_or(0, |c| width(c));
     let mut out = String::new();
     let columns: Vec<(usize, bool)> = headers
         .iter()
         .enumerate()
         .map(|(i, header)| {
-            let width = rows
+            let widest = rows
                 .iter()
                 .map(|row| cell(row, i))
                 .max()
                 .unwrap_or(0)
-                .max(header.chars().count());
+                .max(width(header));
             let numbers = !rows.is_empty()
                 && rows
                     .iter()
                     .all(|row| row.get(i).is_some_and(|c| numeric(c)));
-            (width, numbers)
+            (widest, numbers)
         })
         .collect();
     line(&mut out, &columns, headers.iter().copied());
@@ -35,10 +37,15 @@ pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
     out
 }
 
+/// The columns that a text takes in a terminal.
+pub fn width(text: &str) -> usize {
+    text.width()
+}
+
 fn line<'a>(out: &mut String, columns: &[(usize, bool)], cells: impl Iterator<Item = &'a str>) {
     let mut text = String::new();
-    for ((width, right), cell) in columns.iter().zip(cells) {
-        let pad = " ".repeat(width.saturating_sub(cell.chars().count()));
+    for ((widest, right), cell) in columns.iter().zip(cells) {
+        let pad = " ".repeat(widest.saturating_sub(width(cell)));
         let _ = if *right {
             write!(text, "{pad}{cell}  ")
         } else {
@@ -153,6 +160,18 @@ mod tests {
             "NAME      N\necho      2\nsmollm2  10\n"
         );
         assert_eq!(table(&["NAME", "N"], &[]), "NAME  N\n");
+    }
+
+    #[test]
+    fn a_chinese_character_takes_two_columns() {
+        let rows = vec![
+            vec!["显卡维护".into(), "a".into()],
+            vec!["gpu".into(), "b".into()],
+        ];
+        assert_eq!(
+            table(&["WHY", "X"], &rows),
+            "WHY       X\n显卡维护  a\ngpu       b\n"
+        );
     }
 
     #[test]
