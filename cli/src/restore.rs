@@ -45,7 +45,7 @@ pub struct Restore {
     without_erasures: bool,
 }
 
-/// After a majority is lost for good: create a backup from one stopped controller
+/// After a majority is lost for good: create a backup from one stopped controller.
 ///
 /// It also shows what may be lost. Copy its data directory first, because this removes incomplete entries
 #[derive(Debug, Args)]

@@ -41,11 +41,11 @@ pub enum Tenants {
         /// Hours to keep a conversation after its last turn, or a duration such as 30d [default: 24]
         #[arg(long, value_parser = count::<HOUR_MS, u32>)]
         context_hours: Option<u32>,
-        /// Space for stored conversations on each controller, in MiB [default: 1024]
+        /// Space for its conversations and files on each controller, in MiB [default: 1024]
         #[arg(long)]
         context_mib: Option<u32>,
-        /// Folder for its conversations, the same on every controller; `default` is the data directory.
-        /// Conversations in a custom folder are excluded from `izar backup`: use `izar tenants backup`
+        /// Folder for its conversations and files, the same on every controller; `default` is the data
+        /// directory. A custom folder is excluded from `izar backup`: use `izar tenants backup`
         #[arg(long, value_name = "DIR")]
         storage: Option<String>,
         /// Like `projects set --replicated`, for all turns of its stored conversations [default: async]
@@ -63,7 +63,7 @@ pub enum Tenants {
     },
     /// List tenants
     List,
-    /// Create an encrypted backup of a tenant's conversations
+    /// Create an encrypted backup of a tenant's conversations and files
     Backup {
         /// Name of the tenant
         name: TenantId,
@@ -71,14 +71,14 @@ pub enum Tenants {
         #[arg(long, value_name = "PLACE")]
         to: String,
     },
-    /// Add the conversations in a tenant's backup to the running cluster, except for erased ones
+    /// Add the conversations and files in a tenant's backup to the running cluster, except for erased ones
     Restore {
         /// Name of the tenant
         name: TenantId,
         /// File that `izar tenants backup` wrote
         file: PathBuf,
     },
-    /// Erase a tenant's conversations, files, knowledge bases, tuning jobs, adapters and audited texts
+    /// Erase a tenant's conversations, files, batches, knowledge bases, tuning jobs, adapters and audited texts
     Erase {
         /// Name of the tenant
         name: TenantId,

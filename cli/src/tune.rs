@@ -86,7 +86,7 @@ struct Start {
     /// Base model
     #[arg(long)]
     model: String,
-    /// Training file with one conversation in each line (JSON Lines)
+    /// Training file of conversations or texts, as JSON Lines or a JSON array
     #[arg(long)]
     data: PathBuf,
     /// Part of the adapter's name

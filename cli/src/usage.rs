@@ -79,7 +79,7 @@ pub enum Contexts {
         #[command(flatten)]
         consent: erase::Consent,
     },
-    /// Show whether the erasure of deleted conversations is complete
+    /// Show whether the erasure of deleted conversations and files is complete
     Erasures,
 }
 
