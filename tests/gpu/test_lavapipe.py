@@ -59,7 +59,8 @@ class Serving(unittest.TestCase):
         ledger = re.search(r"ledger of the card.*", log)[0]
         print(ledger)
         counts = {name: int(count) for name, count in re.findall(r"(\w+)=(\d+)", ledger)}
-        self.assertGreaterEqual(counts["steps"], len(answers[0]))
+        # With drafts, a step can yield several tokens, but the host waits for the draw of each.
+        self.assertGreaterEqual(counts["syncs"], len(answers[0]))
         self.assertGreater(counts["kernels"], 7 * 30 * counts["steps"])
 
     @contextlib.contextmanager
