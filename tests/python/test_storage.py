@@ -85,6 +85,7 @@ class Storage(Cluster):
         cut.write_bytes(pathlib.Path(of_ward).read_bytes()[:-1])
         for wrong in (f"default {of_ward}", f"ward {cut}"):
             self.assertIn("unusable", self.fails(f"tenants restore {wrong}"))
+        self.assertIn("izar tenants restore", self.fails(f"backup verify {of_ward} --config {self.config(0)}"))
         self.assertEqual(self.change(f"tenants restore ward {of_ward}"), {"restored": 1, "skipped": 1})
         ward.chat.complete(**HELLO, context_id=ward_kept)
         self.refused(40401, ward.contexts.get, ward_erased)

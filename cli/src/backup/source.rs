@@ -2,8 +2,9 @@
 
 use std::io::Read;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use izar_consensus::backup::chain::Beside;
+use izar_consensus::backup::tenant;
 use izar_store::place;
 
 use super::progress::{Counted, Progress};
@@ -14,6 +15,10 @@ pub async fn read<T: Send + 'static>(
     doing: &'static str,
     read: impl FnOnce(&str, Beside<'_>) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
+    ensure!(
+        !file.ends_with(tenant::ENDING),
+        "{file} is a tenant's backup, not a cluster's; only `izar tenants restore` reads it"
+    );
     let runtime = tokio::runtime::Handle::current();
     let path = file.to_owned();
     // This needs its own thread, because reading may wait for a download on this one.

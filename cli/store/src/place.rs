@@ -67,8 +67,8 @@ impl Place {
         }
         // Otherwise, this would create a folder with that name here.
         ensure!(
-            !text.contains("://"),
-            "`{text}` is not a place for backups: use a folder, or s3://BUCKET/PREFIX"
+            !text.contains("://") && (!looks_mistyped(text) || Path::new(text).is_dir()),
+            "`{text}` is not a place for backups: use a folder's full path, or s3://BUCKET/PREFIX"
         );
         Ok(Self::Folder(text.into()))
     }
@@ -133,6 +133,15 @@ impl Place {
             Self::Bucket(bucket) => bucket.remove(name).await,
         }
     }
+}
+
+/// Whether a relative path begins like a bucket, a folder of another host (`nas:/backup`), or a `~`
+/// that no shell has expanded.
+fn looks_mistyped(text: &str) -> bool {
+    let plain = text.trim_start().to_lowercase().replace('：', ":");
+    let first = plain.split(['/', '\\']).next().unwrap_or_default();
+    let is_bucket = plain.starts_with("s3:") || plain.starts_with("s3//");
+    is_bucket || first.ends_with(':') || first == "~"
 }
 
 /// Removes leftovers of killed backups from a folder. If that fails, the next backup tries again.
@@ -312,6 +321,19 @@ pub async fn erasure_lists(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mistyped_bucket_does_not_become_a_local_folder() {
+        let buckets = ["s3:/b/x", "s3：//b/x", "S3://b", "s3:b", "s3//b", " s3:/b"];
+        let others = ["oss:/b", "me@nas:/backup", r"D:\backup", "~/backup", "~"];
+        for text in buckets.into_iter().chain(others) {
+            let error = Place::parse(text).unwrap_err().to_string();
+            assert!(error.contains("s3://BUCKET/PREFIX"), "{error}");
+        }
+        for text in ["s3", "s3/izar", "./s3:/b", "/srv/a:/b", "at-07:00", "备份"] {
+            assert!(matches!(Place::parse(text), Ok(Place::Folder(_))), "{text}");
+        }
+    }
 
     #[tokio::test]
     async fn an_interrupted_backup_leaves_nothing_and_none_is_overwritten() {

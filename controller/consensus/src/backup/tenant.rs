@@ -28,10 +28,13 @@ pub enum Batch {
 const BATCH: usize = 500;
 const BATCH_BYTES: usize = 512 << 10;
 
+/// How the name of a tenant's backup ends.
+pub const ENDING: &str = ".izartenant";
+
 /// The name of a backup's file. Those of a tenant sort by time.
 pub fn file_name(tenant: &TenantId, now_ms: u64) -> String {
     format!(
-        "{tenant}-{}-{:03}.izartenant",
+        "{tenant}-{}-{:03}{ENDING}",
         time_in_name(now_ms),
         now_ms % 1000
     )
