@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use izar_admin_types::storage::Imported;
+use izar_admin_types::storage::{Imported, ImportedItems};
 use izar_admin_types::{self as view, Project, Tenant};
 use izar_client::admin::escape;
 use izar_common::chat::Class;
@@ -235,9 +235,20 @@ async fn restore(name: &TenantId, path: PathBuf, common: &Common) -> anyhow::Res
         .await
         .with_context(|| format!("restore {}", path.display()))?;
     drop(progress);
-    show::print(common.json, &imported, |Imported { restored, skipped }| {
-        format!("turns restored: {restored}; skipped as erased, expired or replaced: {skipped}\n")
-    })
+    show::print(common.json, &imported, restored_text)
+}
+
+fn restored_text(imported: &Imported) -> String {
+    let mut text = format!(
+        "turns restored: {}; skipped as erased, expired or replaced: {}\n",
+        imported.restored, imported.skipped
+    );
+    if let Some(ImportedItems { restored, skipped }) = imported.items {
+        text += &format!(
+            "files, batches, knowledge bases, tuning jobs and adapters restored: {restored}; skipped as erased: {skipped}\n"
+        );
+    }
+    text
 }
 
 fn word(class: Class) -> &'static str {

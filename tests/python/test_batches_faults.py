@@ -94,7 +94,8 @@ class Controllers(Cluster):
             self.izar(f"restore {of_cluster} --config {self.config(at)}")
         self.start()
         self.recover()
-        self.change(f"tenants restore ward {of_ward}")
+        # Three batches, their inputs, and two files for each that ended. One batch was deleted with its three files.
+        self.assertEqual(self.change(f"tenants restore ward {of_ward}")["items"], {"restored": 6, "skipped": 4})
         for client, kept, answered, erased, running in cases:
             self.assertEqual(results(client, kept), answered)
             self.assertRaises(openai.NotFoundError, client.batches.retrieve, erased.id)
@@ -103,7 +104,7 @@ class Controllers(Cluster):
             self.assertEqual(codes(results(client, running)), [200, "batch_cancelled"])
 
         self.assertEqual(self.change("tenants erase ward")["batch_jobs"], 2)
-        self.change(f"tenants restore ward {of_ward}")
+        self.assertEqual(self.change(f"tenants restore ward {of_ward}")["items"], {"restored": 0, "skipped": 10})
         self.assertEqual((ward.batches.list().data, ward.files.list().data), ([], []))
         until(lambda: not sealed_texts(volume))
 

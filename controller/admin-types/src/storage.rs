@@ -57,12 +57,24 @@ pub struct Cleared {
     pub has_other_site: bool,
 }
 
-/// The result of a restore, in turns.
+/// The result of a restore.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Imported {
-    /// Those of the backup that can be read now.
+    /// Turns of the backup that can be read now.
     pub restored: usize,
-    /// Those that were erased, have expired, or were replaced by others.
+    /// Turns that were erased, have expired, or were replaced by others.
+    pub skipped: usize,
+    /// Absent if the backup has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub items: Option<ImportedItems>,
+}
+
+/// What a restore did with files, batches, knowledge bases, tuning jobs and adapters.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ImportedItems {
+    /// Those that exist now.
+    pub restored: usize,
+    /// Those that were erased, or belong to something that was.
     pub skipped: usize,
 }
 

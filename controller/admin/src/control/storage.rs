@@ -1,6 +1,7 @@
 //! A tenant's conversations as a whole: their backup, their restore, and how far erasures have got.
 //! Also what is damaged on this controller, and which master keys the data needs.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use izar_consensus::backup::take::{Given, give};
 use izar_consensus::backup::{erasures, tenant};
 use izar_consensus::scrub::{self, Damage};
 use izar_state::command::{Command, Rejection};
-use izar_state::items;
+use izar_state::items::{self, Class};
 use izar_state::objects::Queue;
 use izar_state::text::TextId;
 use tokio::sync::mpsc;
@@ -127,6 +128,15 @@ pub(super) async fn backup(
     })))
 }
 
+/// The items that a restore counts: as for an erasure, those that users see as a whole.
+const COUNTED: [Class; 5] = [
+    Class::File,
+    Class::Store,
+    Class::Job,
+    Class::Adapter,
+    Class::BatchJob,
+];
+
 /// `PUT /v1/tenants/{name}/backup`. If it fails halfway, it can be repeated.
 pub(super) async fn restore(
     Extract(control): Shared,
@@ -174,10 +184,14 @@ async fn import(
     mut batches: mpsc::Receiver<tenant::Batch>,
 ) -> Result<Imported, Error> {
     let mut imported = Imported::default();
+    let mut item_names = BTreeSet::new();
     while let Some(batch) = batches.recv().await {
         let batch = match batch {
             tenant::Batch::Exchanges(batch) => batch,
             tenant::Batch::Part(part, sealed) => {
+                if COUNTED.contains(&part.item.kind.class()) {
+                    item_names.insert(part.item.name());
+                }
                 super::objects::wait_for_room(control).await?;
                 control
                     .order(Command::Items(items::Order::Import(*part, sealed)))
@@ -199,6 +213,14 @@ async fn import(
                 }
             }
         });
+    }
+    for (project, id) in item_names {
+        let state = control.parts.raft.state();
+        let counts = imported.items.get_or_insert_default();
+        match state.read(|state| state.item(&project, id).is_some()) {
+            true => counts.restored += 1,
+            false => counts.skipped += 1,
+        }
     }
     Ok(imported)
 }
