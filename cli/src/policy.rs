@@ -67,10 +67,17 @@ impl Options {
     }
 }
 
-/// Warns of scopes that allow nothing now. They are accepted, because a model may be deployed later.
+/// Warns of scopes that allow nothing now, or more than they seem to. They are accepted: for example, a
+/// model may be deployed later.
 pub async fn warn(policy: &Policy, holder: &str, admin: &Admin) {
     if is_expired(policy) {
         eprintln!("warning: {holder} has already expired");
+    }
+    for network in policy.networks.iter().flatten() {
+        let whole = network.trunc();
+        if whole != *network {
+            eprintln!("warning: {holder} allows all of {whole}, which is what {network} means");
+        }
     }
     let Some(models) = &policy.models else { return };
     let Ok(Deployments { deployments, .. }) = admin.get("/v1/deployments?stale=true").await else {

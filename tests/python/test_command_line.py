@@ -82,6 +82,8 @@ class Remote(Cluster):
         izar(f"pki init --dir {self.folder}/other --cluster other")
         self.assertIn("IZAR_CA", self.remote(f"status --ca {self.folder}/other/ca.pem", 1).stderr)
         self.assertIn("IZAR_KEY", self.remote("status", 1, IZAR_KEY="").stderr)
+        plain = self.endpoints[0].replace("https://", "http://")
+        self.assertIn("use https://", self.remote("status", 1, IZAR_ADDRESS=plain).stderr)
         self.assertIn("add --address", self.remote("status --key k", 1, IZAR_ADDRESS="").stderr)
         self.assertIn("either", self.remote(f"--address {self.endpoints[0]} status --socket s", 2).stderr)
         self.assertIn("absolute path", self.remote("models import here --name m", 1).stderr)

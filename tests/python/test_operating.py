@@ -43,6 +43,8 @@ class Names(Site):
             self.assertIn("allows ehco", self.warnings(f"{command} --models echo,ehco"))
             self.assertEqual(self.warnings(f"{command} --models echo"), "")
             self.assertIn("already expired", self.warnings(f"{command} --expires 2020-01-01"))
+            self.assertIn("all of 0.0.0.0/0", self.warnings(f"{command} --networks 10.0.0.1/0"))
+            self.assertNotIn("all of", self.warnings(f"{command} --networks 10.0.0.1,10.1.0.0/16"))
 
     def test_an_expiry_may_be_a_duration(self):
         expires = self.izar("keys create --expires 90d")["policy"]["expires_ms"] / 1000

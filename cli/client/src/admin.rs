@@ -253,7 +253,7 @@ impl Admin {
             Self::Remote(remote) => remote.connect(path).await?,
             Self::Socket(socket) => {
                 let stream = UnixStream::connect(socket).await.with_context(|| {
-                    format!("connect to the admin socket {} (--socket selects another, and --address another machine)", socket.display())
+                    format!("connect to the admin socket {} (is a controller or `izar dev` running? --socket selects another, and --address another machine)", socket.display())
                 })?;
                 (Box::new(stream), Request::get(path).header("host", "izar"))
             }
@@ -270,7 +270,10 @@ impl Admin {
         let response = sender
             .send_request(request)
             .await
-            .context("send the request to the controller")?;
+            .map_err(|error| match error.is_parse() {
+                true => anyhow!("the controller's answer is not HTTP; if the address begins with http://, use https://"),
+                false => anyhow!(error).context("send the request to the controller"),
+            })?;
         Ok((response, driver))
     }
 }

@@ -65,7 +65,7 @@ pub enum Error {
     #[error("another turn of this context is running or has just finished; retry shortly")]
     ContextBusy,
     #[error(
-        "this controller cannot read the stored conversation; use another controller, or ask an operator to repair or restore the tenant's storage"
+        "this controller cannot read the stored conversation or file; use another controller, or ask an operator to repair or restore the tenant's storage"
     )]
     MissingText,
     #[error("the object store is unavailable: {reason}; retry later, or ask an operator")]

@@ -123,7 +123,7 @@ pub fn claim(options: &Options) -> anyhow::Result<()> {
         let welcome = MAY_BE_THERE.iter().any(|may| name == *may);
         ensure!(
             welcome,
-            "{} is not empty: it holds {}; move its contents away (after an interrupted restore, delete all of them)",
+            "{} is not empty: it holds {}; stop its controller, and move its contents away (after an interrupted restore, delete all of them)",
             dir.display(),
             name.to_string_lossy()
         );
