@@ -1,7 +1,7 @@
 //! What differs between the kinds of engines: their flags, their requests and their events.
 //!
 //! A new kind is a file in this module, and a variant in `common/src/wire/external.rs`. Check also what
-//! `launch`, `worker`, the admin API's `deploy/external` and the planner's `fit` do for each kind.
+//! `launch`, `worker`, `controller/admin/src/control/deploy/external.rs` and the planner's `fit` do for each kind.
 
 mod llama;
 mod sglang;

@@ -5,8 +5,8 @@
 //! model (`scan`); pictures beside text are not read.
 //!
 //! To add a format, give it a variant, an ending and a test of its content in `format`, write a module like
-//! `pptx`, and call it from here. Then name it wherever PPTX is listed: in this file, `cli/src/knowledge.rs`,
-//! the console and `docs/documents.md`.
+//! `pptx`, and call it from here. Then name it wherever PPTX or PowerPoint is listed: in this file,
+//! `cli/src/knowledge.rs`, the console and `docs/documents.md`.
 //!
 //! Libraries parse the files, but the text is put together here, because ready-made converters discard
 //! the formatting that decides what a dose is. On a set of hard files, judged by their text alone:

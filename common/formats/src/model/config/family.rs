@@ -2,12 +2,14 @@
 //!
 //! A family is one file in this module, and a line in [`ALL`]. It turns the keys of a checkpoint
 //! into a list of [`LayerSpec`], and states where its files differ from [`Layout::STANDARD`]. If
-//! those layers can describe it, nothing else changes. Otherwise add the new kind of block to
+//! those layers can describe it, no computation changes. Otherwise add the new kind of block to
 //! `layer`, its tensors to `tensors`, and its computation to `izar-models`. Windowed attention and
 //! hyper-connections work only together.
 //!
 //! The standard layout reads draft layers as DeepSeek-V3 and Qwen3.5 name them. For others, set
 //! `Layout::draft` and `draft_layers`, as `deepseek_v4` does; `izar-models` computes them in `decoder/mtp`.
+//!
+//! If the family spells tool calls or thinking in a new way, follow GLM through `common/text`, from `reply/format.rs`.
 //! Finally, add a small checkpoint to `tests/golden`, and a row to the families in `docs/models.md`.
 
 pub mod deepseek;
