@@ -27,6 +27,10 @@ const ROWS: [usize; 4] = [1, 9, 32, 128];
 /// The number of cards, and whether they use graphs. A split model always does.
 const CARDS: [(u32, bool); 4] = [(1, true), (1, false), (2, true), (4, true)];
 
+/// As many sequences as the largest step has. Where rounding changes a choice of experts or keys, the rest
+/// of that sequence differs too, so fewer cannot tell that from a fault.
+const SEQUENCES: usize = 8;
+
 /// An index into the checkpoints, and one into each of the lists above.
 type Choice = [usize; 5];
 
@@ -64,7 +68,13 @@ fn every_pair_of_options_agrees_with_the_reference() {
             split,
             ..EngineOptions::default()
         };
-        let (error, best) = compare(folder, &engine, graphs, rows);
+        // The simulator is slow, so it computes more than one batch only where that is in doubt.
+        let (error, best) = match compare(folder, &engine, graphs, rows, 1) {
+            (error, _) if error > bound(&engine) => {
+                compare(folder, &engine, graphs, rows, SEQUENCES)
+            }
+            close => close,
+        };
         let line = format!(
             "{} in {}, {} cache, {rows} rows, {split} cards, graphs {graphs}: median error {error:.5}, {best:.0} % same best tokens",
             folders[family].file_name().unwrap().display(),
@@ -101,7 +111,7 @@ fn quantized_checkpoints_agree_on_two_cards() {
         let (path, _) = quantized::models()
             .find(|(path, _)| path.ends_with(name))
             .unwrap();
-        let (error, _) = compare(&path, &engine, true, 1);
+        let (error, _) = compare(&path, &engine, true, 1, 1);
         println!("{name}: median error {error:.5}");
         assert!(error < 0.02 && !izar_kernels::cuda::has_fallen_back());
     }
@@ -119,9 +129,15 @@ fn bound(engine: &EngineOptions) -> f32 {
 
 /// Returns the median distance of the logits, because rounding can change a choice of experts or keys,
 /// and the percentage of rows with the same best token.
-fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> (f32, f32) {
+fn compare(
+    folder: &Path,
+    engine: &EngineOptions,
+    graphs: bool,
+    rows: usize,
+    sequences: usize,
+) -> (f32, f32) {
     let options = Options::of(engine).unwrap();
-    let got = compute(on_cards(folder, engine, graphs), rows);
+    let got = compute(on_cards(folder, engine, graphs), rows, sequences);
 
     // Integers are rounded in blocks, which begin where a part begins. So the reference is split too.
     let reference = |group| {
@@ -141,6 +157,7 @@ fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> 
                 },
             ),
             rows,
+            sequences,
         )
     };
     let expected = std::thread::scope(|scope| {
@@ -191,18 +208,22 @@ pub fn on_cards(folder: &Path, engine: &EngineOptions, graphs: bool) -> Loaded {
     loaded.unwrap()
 }
 
-/// Computes sequences of about 32 tokens, in steps of this many rows.
-fn compute(mut loaded: Loaded, rows: usize) -> Vec<Vec<f32>> {
+/// Computes at least this many sequences of about 32 tokens, in steps of this many rows.
+fn compute(mut loaded: Loaded, rows: usize, sequences: usize) -> Vec<Vec<f32>> {
     let chunk = rows.min(16);
+    let batch = rows / chunk;
     let token = |at: usize| ((at * at * 31 + at * 7 + 3) % loaded.vocabulary) as Token;
-    let tokens: Vec<_> = (0..32 * rows / chunk).map(token).collect();
+    let tokens: Vec<_> = (0..32 * sequences.max(batch)).map(token).collect();
+    let sequences: Vec<_> = (0..).zip(tokens.chunks(32)).collect();
     let mut logits = Vec::new();
-    for start in (0..=32 - chunk).step_by(chunk) {
-        let sequences = (0..).zip(tokens.chunks(32));
-        let chunks: Vec<_> = sequences
-            .map(|(id, own)| (id, start, &own[start..start + chunk]))
-            .collect();
-        logits.extend(step(loaded.model.as_mut(), &chunks).concat());
+    for batch in sequences.chunks(batch) {
+        for start in (0..=32 - chunk).step_by(chunk) {
+            let chunks: Vec<_> = batch
+                .iter()
+                .map(|&(id, own)| (id, start, &own[start..start + chunk]))
+                .collect();
+            logits.extend(step(loaded.model.as_mut(), &chunks).concat());
+        }
     }
     logits
 }
