@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the pages in docs/reference, and the admin API's OpenAPI: `cargo build && tests/manual/reference.py`.
+"""Generates three pages in docs/reference, and the admin API's OpenAPI: `cargo build && tests/manual/reference.py`.
 
 IZAR_PROGRAMS names the folder of the programs, if that is not target/debug.
 """

@@ -1,4 +1,4 @@
-"""The generated pages are current and complete, and the manual's links lead somewhere.
+"""The reference is current and complete, and the manual's links lead somewhere.
 
     cargo build && python3 tests/manual/test_manual.py
 """
@@ -10,6 +10,7 @@ import unittest
 from pathlib import Path
 
 import commands
+import error_codes
 import reference
 import settings
 from reference import PROGRAMS, REFRESH, ROOT
@@ -26,6 +27,11 @@ class Reference(unittest.TestCase):
         for file, text in reference.pages().items():
             with self.subTest(file.name):
                 self.assertEqual(file.read_text().splitlines(), text.splitlines(), f"run: {REFRESH}")
+
+    def test_every_error_code_is_explained_with_its_status(self):
+        codes = error_codes.in_source(ROOT)
+        for page in ("docs/reference/errors.md", "docs/reference/errors.zh-CN.md"):
+            self.assertEqual(codes, error_codes.in_page(ROOT / page), f"edit {page}")
 
     def test_the_settings_are_those_that_the_daemons_accept(self):
         for daemon in settings.DAEMONS:
@@ -82,6 +88,8 @@ class Pages(unittest.TestCase):
 
     def test_every_page_for_users_is_in_both_languages_and_in_the_readme(self):
         names = {page.name.split(".")[0] for page in ROOT.glob("docs/*.md")} - {"architecture"}
+        written = [page for page in ROOT.glob("docs/reference/*.md") if REFRESH not in page.read_text()]
+        names |= {f"reference/{page.name.split('.')[0]}" for page in written}
         for suffix in (".md", ".zh-CN.md"):
             readme = (ROOT / f"README{suffix}").read_text()
             self.assertEqual([name for name in names if f"(docs/{name}{suffix}" not in readme], [], suffix)
