@@ -28,7 +28,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 46] = [
+const KINDS: [&str; 48] = [
     "head",
     "tenant",
     "project",
@@ -75,6 +75,8 @@ const KINDS: [&str; 46] = [
     "tags",
     "object",
     "object-task",
+    "date",
+    "date-provisional",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -84,7 +86,7 @@ fn file(row: &Row) -> PathBuf {
     if ["tenant", "project"].contains(&&*name) && id != DEFAULT.as_bytes() {
         name += "-set";
     }
-    if ["decision", "queued", "object"].contains(&&*name) {
+    if ["decision", "queued", "object", "date"].contains(&&*name) {
         name += &format!("-{}", hex(&izar_common::blob::hash(id).0[..2]));
     }
     repository().join(format!("tests/golden/rows/{name}.bin"))
@@ -286,6 +288,8 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         .chain(rows_of_unfinished_work())
         .chain(row_of_tags())
         .collect();
+    let of_dates = crate::golden_bytes::ageing::rows().into_iter();
+    rows.extend(of_dates.filter(|row| KINDS[usize::from(row.key[0])].starts_with("date")));
     let of_objects = crate::golden_bytes::objects::rows().into_iter();
     rows.extend(of_objects.filter(|row| KINDS[usize::from(row.key[0])].starts_with("object")));
     rows.sort_by(|a, b| a.key.cmp(&b.key));

@@ -244,6 +244,7 @@ pub enum Command {
     /// Replaces the list of this site's controllers. Refused unless it has the next version.
     SetMembers(Tagged<Membership>),
     Objects(crate::objects::Order),
+    Ageing(crate::ageing::Order),
 }
 
 /// What a call does.
@@ -359,6 +360,7 @@ impl Command {
             | Command::SetNote { .. }
             | Command::Remove(_)
             | Command::SetAsleep { .. } => izar_common::wire::level::SECOND,
+            Command::Ageing(_) => izar_common::wire::level::THIRD,
             Command::SetSafeguards(new) => new.level(),
         }
     }
@@ -390,6 +392,18 @@ impl Command {
                 ..
             } => command.new_members(),
             _ => None,
+        }
+    }
+
+    /// Whether this site's own feature level is enough. The date must advance whatever the partner runs.
+    pub fn is_local(&self) -> bool {
+        match self {
+            Command::Ageing(order) => order.is_local(),
+            Command::Administer {
+                effect: Effect::Change(command),
+                ..
+            } => command.is_local(),
+            _ => false,
         }
     }
 

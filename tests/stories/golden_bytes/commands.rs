@@ -94,6 +94,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Objects(order) => super::objects::label(order),
+        Command::Ageing(order) => super::ageing::label(order),
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
         Command::RemoveFilter(_) => "remove-filter",
@@ -124,6 +125,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .into_iter()
         .chain(audit_commands())
         .chain(super::objects::commands())
+        .chain(super::ageing::commands())
         .chain(item_commands())
         .chain(master_key_commands())
         .chain([tag_file()])

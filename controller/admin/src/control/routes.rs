@@ -11,10 +11,10 @@ use axum::routing::{delete, get, post, put};
 use super::error::Error;
 use super::roles::{self, Role};
 use super::{
-    Control, Shared, acts, agents, alerts, audit, backup, cache, controllers, deploy, download,
-    drain, explain, filters, gpus, keys, level, listings, logs, models, objects, options, overview,
-    pulls, reader, redeploy, removals, revocations, separation, sites, sizing, storage, tenants,
-    usage,
+    Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy,
+    download, drain, explain, filters, gpus, keys, level, listings, logs, models, objects, options,
+    overview, pulls, reader, redeploy, removals, revocations, separation, sites, sizing, storage,
+    tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -39,6 +39,7 @@ fn reading() -> Routes {
     Router::new()
         .route("/v1/status", get(listings::status))
         .route("/v1/level", get(level::show))
+        .route("/v1/clock", get(clock::show))
         .route("/v1/overview", get(overview::overview))
         .route("/v1/alerts", get(alerts::list))
         .route("/v1/alerts/rules", get(alerts::rules))
@@ -143,6 +144,7 @@ fn security() -> Routes {
             get(filters::show).put(filters::put).delete(filters::remove),
         )
         .route("/v1/filter-test", post(filters::test))
+        .route("/v1/clock/confirm", post(clock::confirm))
         .route("/v1/separation", put(separation::set))
         .route("/v1/revocations", post(revocations::revoke))
         .route(
