@@ -24,6 +24,7 @@ pub mod filters;
 pub mod gpus;
 mod identity;
 mod keys;
+mod leaks;
 pub mod level;
 mod listings;
 mod logs;
@@ -48,6 +49,7 @@ mod sizing;
 pub mod storage;
 mod tenants;
 mod usage;
+mod visits;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -139,6 +141,7 @@ pub struct Control {
     sent_backups: std::sync::Mutex<backup::Recent>,
     /// Number of refused callers.
     refused: AtomicU64,
+    recent_reads: visits::RecentReads,
     calendar: Calendar,
 }
 
@@ -154,6 +157,7 @@ impl Control {
             backing_up: Arc::new(Semaphore::new(1)),
             sent_backups: Default::default(),
             refused: AtomicU64::new(0),
+            recent_reads: Default::default(),
             calendar: Calendar::default(),
         });
         let informant = Arc::downgrade(&control);

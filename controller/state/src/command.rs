@@ -13,6 +13,7 @@ use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
 use crate::acts::Call;
+use crate::authority::Authority;
 use crate::background::{Background, Stop};
 use crate::contexts::Exchange;
 use crate::erasures::Erasure;
@@ -244,6 +245,12 @@ pub enum Command {
     /// Replaces the list of this site's controllers. Refused unless it has the next version.
     SetMembers(Tagged<Membership>),
     Objects(crate::objects::Order),
+    /// Runs `command` only if the caller's key still allows it at `now_ms`, the proposer's wall clock.
+    Authorized {
+        authority: Tagged<Authority>,
+        now_ms: u64,
+        command: Box<Command>,
+    },
 }
 
 /// What a call does.
@@ -345,6 +352,9 @@ impl Command {
                 Effect::Change(command) => command.level(),
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
             },
+            Command::Authorized { command, .. } => {
+                command.level().max(izar_common::wire::level::THIRD)
+            }
             Command::RegisterModel(manifest) => manifest.level(),
             Command::SetOptions { was, new } => was.level().max(new.options.level()),
             Command::Deploy(deployment) => deployment.engine.level(),
@@ -371,6 +381,11 @@ impl Command {
             | Command::ImportExchanges(_)
             | Command::ResealSecrets(_)
             | Command::Audit(audit::Order::AddTextKey(_)) => true,
+            Command::Authorized { command, .. }
+            | Command::Administer {
+                effect: Effect::Change(command),
+                ..
+            } => command.has_text(),
             Command::Items(order) => order.text().is_some(),
             Command::Objects(order) => order.text().is_some(),
             Command::Sites(Order::Merge(shipment)) => shipment.rows.iter().any(|row| match row {
@@ -388,7 +403,8 @@ impl Command {
             Command::Administer {
                 effect: Effect::Change(command),
                 ..
-            } => command.new_members(),
+            }
+            | Command::Authorized { command, .. } => command.new_members(),
             _ => None,
         }
     }
@@ -460,6 +476,7 @@ impl Command {
                     stop: Stop::Failed { reason },
                     ..
                 } => reason.len(),
+                Command::Authorized { command, .. } => command.weight(),
                 Command::Administer { call, effect } => {
                     let inner = match effect {
                         Effect::Change(command) => command.weight(),

@@ -11,6 +11,7 @@ use crate::turns::{Opening, Outcome};
 
 mod access;
 mod attachments;
+mod authority;
 mod items;
 mod objects;
 mod sweeps;
