@@ -193,12 +193,20 @@ async fn import(
                     item_names.insert(part.item.name());
                 }
                 super::objects::wait_for_room(control).await?;
+                let _room = control
+                    .parts
+                    .raft
+                    .reserve(Some(&part.item.tenant), sealed.len())
+                    .await?;
                 control
                     .order(Command::Items(items::Order::Import(*part, sealed)))
                     .await?;
                 continue;
             }
         };
+        let tenant = batch.first().map(|(exchange, _)| &exchange.tenant);
+        let bytes = batch.iter().map(|(_, sealed)| sealed.len()).sum();
+        let _room = control.parts.raft.reserve(tenant, bytes).await?;
         control
             .order(Command::ImportExchanges(batch.clone()))
             .await?;
