@@ -28,7 +28,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 46] = [
+const KINDS: [&str; 47] = [
     "head",
     "tenant",
     "project",
@@ -75,6 +75,7 @@ const KINDS: [&str; 46] = [
     "tags",
     "object",
     "object-task",
+    "history",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -84,7 +85,7 @@ fn file(row: &Row) -> PathBuf {
     if ["tenant", "project"].contains(&&*name) && id != DEFAULT.as_bytes() {
         name += "-set";
     }
-    if ["decision", "queued", "object"].contains(&&*name) {
+    if ["decision", "queued", "object", "history"].contains(&&*name) {
         name += &format!("-{}", hex(&izar_common::blob::hash(id).0[..2]));
     }
     repository().join(format!("tests/golden/rows/{name}.bin"))
@@ -286,6 +287,8 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         .chain(rows_of_unfinished_work())
         .chain(row_of_tags())
         .collect();
+    let of_histories = crate::golden_bytes::histories::rows().into_iter();
+    rows.extend(of_histories.filter(|row| KINDS[usize::from(row.key[0])] == "history"));
     let of_objects = crate::golden_bytes::objects::rows().into_iter();
     rows.extend(of_objects.filter(|row| KINDS[usize::from(row.key[0])].starts_with("object")));
     rows.sort_by(|a, b| a.key.cmp(&b.key));

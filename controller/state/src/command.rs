@@ -244,6 +244,7 @@ pub enum Command {
     /// Replaces the list of this site's controllers. Refused unless it has the next version.
     SetMembers(Tagged<Membership>),
     Objects(crate::objects::Order),
+    History(crate::histories::Order),
 }
 
 /// What a call does.
@@ -315,6 +316,9 @@ impl Command {
                 | Order::Drill(..)
                 | Order::Level(..),
             ) => FIRST,
+            Command::History(_) | Command::Sites(Order::NoteRival(_) | Order::TakeBack(_)) => {
+                izar_common::wire::level::THIRD
+            }
             Command::Sites(Order::Merge(shipment)) => shipment
                 .rows
                 .iter()
