@@ -9,6 +9,7 @@
 //! - `manifest`, `tune`: the description of a model, and the orders that train adapters.
 //! - `engines`: the kinds of engines, and what each can do.
 //! - `prefix`: names for the beginnings of prompts, so that cached ones can be found.
+//! - `key_text`: finds the secrets of API keys in texts.
 //! - `config`, `logging`, `events`: configuration files and logs.
 //! - `service`, `vitals`, `disk`, `secrecy`: running under systemd, detecting hanging loops and full
 //!   disks, keeping memory private.
@@ -29,6 +30,7 @@ pub mod events;
 pub mod health;
 pub mod id;
 pub mod image;
+pub mod key_text;
 pub mod logging;
 pub mod manifest;
 pub mod prefix;

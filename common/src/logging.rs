@@ -3,7 +3,8 @@
 //! Under journald the key-values become journal fields; otherwise lines go to standard error:
 //! `2026-11-24T12:00:00.000Z WARN  izar_agent::link report is late agent=a1 late_ms=900`. Line
 //! breaks in messages and values are escaped, so that a name from outside cannot forge a record.
-//! Callers must never log prompts, answers or keys.
+//! Callers must never log prompts, answers or keys. An API key that a user typed into a name is
+//! redacted here.
 
 use std::fmt::{Display, Write as _};
 use std::io::Write as _;
@@ -12,6 +13,8 @@ use jiff::Timestamp;
 use log::kv::{Key, Value, VisitSource};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use systemd_journal_logger::{JournalLog, connected_to_journal};
+
+use crate::key_text;
 
 /// Libraries whose records at INFO and below only interest their authors.
 const NOISY: [&str; 10] = [
@@ -93,12 +96,26 @@ impl Log for Logger {
         if !self.enabled(record.metadata()) {
             return;
         }
+        let line = line(crate::clock::wall_ms(), record);
+        let redacted = key_text::redact(&line);
         // If logging itself fails, there is nowhere to report it.
         if let Some(journal) = &self.journal {
-            let _ = journal.journal_send(record);
+            if redacted == line {
+                let _ = journal.journal_send(record);
+            } else {
+                // Any field may hold the secret, so the journal gets the line instead of them.
+                let event = record.key_values().get(Key::from_str(MESSAGE_ID));
+                let _ = journal.journal_send(
+                    &record
+                        .to_builder()
+                        .args(format_args!("{}", redacted.trim_end()))
+                        .key_values(&event.map(|id| (MESSAGE_ID, id)))
+                        .build(),
+                );
+            }
         }
         if self.has_lines {
-            let _ = std::io::stderr().write_all(line(crate::clock::wall_ms(), record).as_bytes());
+            let _ = std::io::stderr().write_all(redacted.as_bytes());
         }
     }
 

@@ -1,0 +1,127 @@
+//! Recognizes the secrets of API keys in any text, so that one typed in the wrong place is refused or
+//! redacted.
+//!
+//! It goes by their form alone, so it needs no state and also finds the keys of other clusters. A
+//! secret without its prefix looks like any random text, and is not found.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+/// The prefix of a bearer key.
+pub const BEARER_PREFIX: &str = "sk-izar-";
+/// The prefix of the secret key of a pair.
+pub const PAIR_PREFIX: &str = "SK_";
+
+/// The fewest of a bearer key's 40 random characters that count as a secret.
+const BEARER_CHARACTERS: usize = 12;
+/// The same for a pair. Its prefix also ends words such as `RISK_`, so it takes more.
+const PAIR_CHARACTERS: usize = 36;
+
+const REDACTED: &str = "(redacted)";
+
+/// Whether `text` holds a secret, even percent-encoded or with JSON's escapes.
+pub fn has_secret(text: &[u8]) -> bool {
+    secrets(text).next().is_some()
+}
+
+/// Replaces the random part of every secret. Call it before shortening a text.
+pub fn redact(text: &str) -> Cow<'_, str> {
+    let mut out = String::new();
+    let mut copied = 0;
+    for secret in secrets(text.as_bytes()) {
+        out.push_str(text.get(copied..secret.start).unwrap_or_default());
+        out.push_str(REDACTED);
+        copied = copied.max(secret.end);
+    }
+    if copied == 0 {
+        return Cow::Borrowed(text);
+    }
+    out.push_str(&text[copied..]);
+    Cow::Owned(out)
+}
+
+/// The random parts of all secrets. They consist of ASCII only.
+fn secrets(text: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    (0..text.len())
+        .filter(|&at| matches!(text[at], b's' | b'S' | b'%' | b'\\'))
+        .filter_map(|at| secret_at(text, at))
+}
+
+fn secret_at(text: &[u8], at: usize) -> Option<Range<usize>> {
+    let bearer = skip(text, at, BEARER_PREFIX);
+    let start = bearer.or_else(|| skip(text, at, PAIR_PREFIX))?;
+
+    let (mut end, mut count) = (start, 0);
+    let (mut has_lower, mut has_upper) = (false, false);
+    while let Some((byte, next)) = decode(text, end).filter(|(b, _)| b.is_ascii_alphanumeric()) {
+        has_lower |= byte.is_ascii_lowercase();
+        has_upper |= byte.is_ascii_uppercase();
+        count += 1;
+        end = next;
+    }
+    let is_secret = match bearer {
+        Some(_) => count >= BEARER_CHARACTERS,
+        // Hashes and UUIDs, as in `TASK_9f86…`, have letters of one case.
+        None => count >= PAIR_CHARACTERS && has_lower && has_upper,
+    };
+    is_secret.then_some(start..end)
+}
+
+/// The position after `prefix`, if it stands at `at`.
+fn skip(text: &[u8], at: usize, prefix: &str) -> Option<usize> {
+    prefix.bytes().try_fold(at, |at, wanted| {
+        let (byte, next) = decode(text, at)?;
+        (byte == wanted).then_some(next)
+    })
+}
+
+/// The byte that is written at `at`, and the position after it.
+fn decode(text: &[u8], at: usize) -> Option<(u8, usize)> {
+    let (high, low, length) = match *text.get(at..)? {
+        [b'\\', b'u', b'0', b'0', high, low, ..] => (high, low, 6),
+        // Encoded twice, as by a client and then a proxy.
+        [b'%', b'2', b'5', high, low, ..] => (high, low, 5),
+        [b'%', high, low, ..] => (high, low, 3),
+        [byte, ..] => return Some((byte, at + 1)),
+        [] => return None,
+    };
+    let digit = |byte: u8| char::from(byte).to_digit(16);
+    Some(((digit(high)? * 16 + digit(low)?) as u8, at + length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RANDOM: &str = "aB3dE6gH9jK2mN5pQ8sT1vW4yZ7bC0eF3hI6kL9n";
+
+    #[test]
+    fn a_secret_is_found_however_it_is_encoded() {
+        for prefix in [BEARER_PREFIX, PAIR_PREFIX] {
+            let plain = format!("密钥/{prefix}{RANDOM}/吊销");
+            assert_eq!(redact(&plain), format!("密钥/{prefix}(redacted)/吊销"));
+            for escape in ["%", "%25", "\\u00"] {
+                let encode = |text: &str| -> String {
+                    text.bytes().map(|b| format!("{escape}{b:02x}")).collect()
+                };
+                let text = encode(prefix) + &encode(RANDOM);
+                assert!(has_secret(text.as_bytes()));
+                assert_eq!(redact(&text), encode(prefix) + REDACTED);
+            }
+        }
+    }
+
+    #[test]
+    fn a_secret_that_was_pasted_twice_is_redacted_twice() {
+        let twice = format!("{BEARER_PREFIX}{RANDOM}").repeat(2);
+        assert_eq!(redact(&twice), "sk-izar-(redacted)-izar-(redacted)");
+    }
+
+    #[test]
+    fn other_texts_stay_as_they_are() {
+        let hash = format!("TASK_{}", "9f86d081".repeat(8));
+        for text in ["", "%", "s%6", "\\u00é", "sk-izar-…", "RISK_Report", &hash] {
+            assert_eq!(redact(text), text);
+        }
+    }
+}
