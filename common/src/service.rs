@@ -5,11 +5,13 @@
 //! A notification that cannot be sent is dropped, since that is no reason to stop serving.
 
 use std::os::unix::net::UnixListener;
+use std::os::unix::process::CommandExt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::Context;
 use listenfd::ListenFd;
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use sd_notify::NotifyState;
 use tokio::task::JoinSet;
 
@@ -126,6 +128,24 @@ pub fn inherited_socket() -> anyhow::Result<Option<UnixListener>> {
     inherited
         .take_unix_listener(0)
         .context("take the socket that systemd passed: it must be a Unix stream socket")
+}
+
+/// Starts this program again in the same process, so that it needs no service manager. `socket` is
+/// what [`inherited_socket`] returned. Returns only if that fails.
+pub fn restart(socket: Option<&UnixListener>) -> anyhow::Result<()> {
+    let program = std::env::current_exe().context("find this program")?;
+    let mut command = std::process::Command::new(&program);
+    let mut arguments = std::env::args_os();
+    command.arg0(arguments.next().unwrap_or_default());
+    command.args(arguments);
+    if let Some(socket) = socket {
+        fcntl(socket, FcntlArg::F_SETFD(FdFlag::empty())).context("keep systemd's socket open")?;
+        command.env("LISTEN_FDS", "1");
+        command.env("LISTEN_PID", std::process::id().to_string());
+    }
+    log::logger().flush();
+    let error = command.exec();
+    anyhow::bail!("cannot run {}: {error}; start it again", program.display())
 }
 
 fn notify(words: &[NotifyState<'_>]) {

@@ -251,6 +251,7 @@ fn handshake(frames: &mut Frames) {
         Open::Logs => "logs",
         Open::Pieces => "pieces",
         Open::Members => "members",
+        Open::Report => "report",
     };
     let (jobs, peers) = (
         [Open::Job, Open::Resume, Open::Recall],
@@ -268,6 +269,7 @@ fn handshake(frames: &mut Frames) {
         Open::Logs,
         Open::Pieces,
         Open::Members,
+        Open::Report,
     ]
     .into_iter()
     .chain(jobs)

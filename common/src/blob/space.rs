@@ -49,6 +49,12 @@ impl Store {
         Self::with_reserve(dir, reserve_mib.saturating_add(more_mib))
     }
 
+    /// How many more bytes this store may take, if its disk tells. Blocks on disk I/O.
+    pub fn spare_bytes(&self) -> Option<u64> {
+        let (free_mib, total_mib) = disk::room(&self.0.dir)?;
+        (total_mib > 0).then(|| free_mib.saturating_sub(self.0.reserve_mib) << 20)
+    }
+
     /// Fails if writing this many bytes would take some of the reserve. Blocks on disk I/O.
     pub fn check_room(&self, bytes: u64) -> io::Result<()> {
         let needed_mib = bytes.div_ceil(1 << 20);

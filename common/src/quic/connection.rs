@@ -310,7 +310,8 @@ fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
             | Open::About
             | Open::Partner
             | Open::Reading
-            | Open::Members,
+            | Open::Members
+            | Open::Report,
         ) => Some(Direction::Both),
         (Controller, Controller, Open::RaftUrgent | Open::RaftBulk | Open::Propose) => {
             Some(Direction::One)

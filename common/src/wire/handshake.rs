@@ -79,6 +79,9 @@ pub enum Open {
     Pieces,
     /// Controller to controller, bidirectional: both send their lists of members (`wire::peer`).
     Members,
+    /// Controller to controller, bidirectional: both report on their logs, disks and secrets
+    /// (`consensus/raft/reports`).
+    Report,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;
