@@ -69,8 +69,14 @@ pub fn room(folder: &Path) -> Option<(u64, u64)> {
 
 /// Whether a disk with this much [`room`] needs attention.
 pub fn is_nearly_full(free_mib: u64, total_mib: u64) -> bool {
+    free_mib < reserve_mib(total_mib)
+}
+
+/// The free space below which a disk of this size is nearly full.
+pub fn reserve_mib(total_mib: u64) -> u64 {
     // On a very small disk, `LEAST_MIB` may exceed the total size.
-    free_mib < LEAST_MIB.min(total_mib / 10) || free_mib < (total_mib / PART).min(PLENTY_MIB)
+    let least_mib = LEAST_MIB.min(total_mib / 10);
+    least_mib.max((total_mib / PART).min(PLENTY_MIB))
 }
 
 /// Replaces a small file durably. A crash leaves the old content or the new.
