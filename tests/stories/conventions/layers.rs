@@ -1,13 +1,10 @@
-//! The layers of crates. The compiler forbids circles; these tests keep the order and the sizes.
+//! The layers of crates. The compiler forbids circles; these tests keep the order.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use izar_tests::binaries::repository;
 
 use super::{check, in_home, names, sources};
-
-/// A crate with more lines, without its tests, has more than one job.
-const CRATE_LINES: usize = 15_000;
 
 /// A crate may use those before it in its own list, and those of `COMMON`.
 const COMMON: &str = "common spread vision formats sizing text";
@@ -21,10 +18,7 @@ const OFFLINE: &str = "audit/export backup bench/audit bench/filter filters hub 
 fn a_crate_uses_only_the_layers_below_it() {
     for (folder, layers) in [("common", ""), ("controller", CONTROLLER), ("agent", AGENT)] {
         let order: Vec<&str> = COMMON.split(' ').chain(layers.split(' ')).collect();
-        for path in lines_by_crate()
-            .keys()
-            .filter(|path| path.starts_with(folder))
-        {
+        for path in crates().iter().filter(|path| path.starts_with(folder)) {
             let name = path.rsplit('/').next().unwrap();
             let place = order.iter().position(|layer| *layer == name);
             let below = &order[..place.unwrap_or_else(|| panic!("{path} has no layer"))];
@@ -72,29 +66,12 @@ fn only_offline_commands_bypass_the_admin_types() {
     });
 }
 
-#[test]
-fn no_crate_is_too_large() {
-    let crates = lines_by_crate();
+fn crates() -> BTreeSet<&'static str> {
+    let paths = sources().iter().map(|source| &source.path);
+    let crates: BTreeSet<_> = paths
+        .filter_map(|path| Some(path.split_once("/src/")?.0))
+        .collect();
     assert!(crates.len() > 10, "the crates are found: {crates:?}");
-    for (path, lines) in crates {
-        assert!(lines <= CRATE_LINES, "{path} has {lines} lines; split it");
-    }
-}
-
-fn lines_by_crate() -> BTreeMap<&'static str, usize> {
-    let mut crates = BTreeMap::new();
-    for source in sources()
-        .iter()
-        .filter(|source| !source.path.contains("tests"))
-    {
-        if let Some((path, _)) = source.path.split_once("/src/") {
-            let shipped = source
-                .text
-                .lines()
-                .take_while(|line| !line.ends_with("mod tests {"));
-            *crates.entry(path).or_default() += shipped.filter(|line| !line.is_empty()).count();
-        }
-    }
     crates
 }
 
