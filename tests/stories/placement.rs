@@ -45,7 +45,7 @@ fn site_at_level_2(controllers: usize) -> Site {
     let mut site = Site::new(controllers, false);
     site.start_controllers();
     until_true("level 2", SOON, || {
-        site.admin(1).json(&["level"]).unwrap()["usable"] == 2
+        site.admin(1).json(&["level"]).unwrap()["usable"].as_u64() >= Some(2)
     });
     site
 }

@@ -2,6 +2,7 @@
 
 use izar_common::id::{ContextId, TurnId};
 use izar_common::wire;
+use izar_common::wire::level::NEWEST;
 use izar_state::contexts::{Exchange, Link};
 use izar_tests::nodes::Site;
 use izar_tests::waiting::{SOON, until_true};
@@ -78,8 +79,8 @@ fn indexing_and_erasing_resume_after_a_kill_while_the_others_serve() {
     });
     assert!(has_logged("resuming an interrupted indexing"));
 
-    until_true("level 2", 3 * SOON, || {
-        site.admin(1).json(&["level"]).unwrap()["level"] == 2
+    until_true("the newest level", 3 * SOON, || {
+        site.admin(1).json(&["level"]).unwrap()["level"] == NEWEST
     });
     site.admin(1)
         .json(&["contexts", "remove", "default", "--all"])

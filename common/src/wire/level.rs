@@ -9,5 +9,8 @@ pub const FIRST: u16 = 1;
 /// Version 0.2.0.
 pub const SECOND: u16 = 2;
 
+/// Version 0.3.0.
+pub const THIRD: u16 = 3;
+
 /// The highest level that this program knows.
-pub const NEWEST: u16 = SECOND;
+pub const NEWEST: u16 = THIRD;

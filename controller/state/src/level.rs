@@ -230,24 +230,24 @@ mod tests {
         for (node, level) in [
             ("c1", 3),
             ("c2", 2),
-            ("c2", 3),
+            ("c2", 4),
             ("c3", 1),
             ("c3", 2),
             ("c1", 1),
-            ("c3", 3),
-            ("c1", 4),
+            ("c3", 4),
+            ("c1", 5),
         ] {
             report(&mut state, node, level);
             levels.push(state.level());
         }
-        assert_eq!(levels, [1, 1, 1, 1, 2, 2, 2, 3]);
+        assert_eq!(levels, [1, 1, 1, 1, 2, 2, 2, 4]);
         let rows = state.rows().map(|row| row.value);
         // These are rows of a later version than this one.
         let error = State::from_rows("east".parse().unwrap(), state.applied(), rows)
             .unwrap_err()
             .to_string();
         assert!(
-            error.contains("feature level 3") && error.contains("install the version"),
+            error.contains("feature level 4") && error.contains("install the version"),
             "{error}"
         );
     }
