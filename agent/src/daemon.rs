@@ -11,7 +11,7 @@ use anyhow::{Context, bail, ensure};
 use futures_util::future::LocalBoxFuture;
 use izar_common::health::gpu::Mode;
 use izar_common::id::{Identity, Role};
-use izar_common::{blob, disk, quic, service, tls};
+use izar_common::{blob, disk, quic, service, tasks, tls};
 use izar_spread::Swarm;
 use tokio::task::JoinSet;
 
@@ -34,6 +34,7 @@ const SHARED_LOG_MIB: u64 = 1 << 10;
 
 /// A running agent.
 pub struct Daemon {
+    supervised: tasks::Serving,
     link: Link,
     workers: Workers,
     gpus: Gpus,
@@ -105,15 +106,19 @@ impl Daemon {
             &config.data_dir,
         );
         let mut repairs = JoinSet::new();
-        repairs.spawn(orders.run());
+        repairs.spawn(tasks::vital("repairs", orders.run()));
         if config.gpu.mode != Mode::Observe {
-            repairs.spawn(probe::watch(gpus.clone(), prober));
+            repairs.spawn(tasks::vital(
+                "gpu-probe",
+                probe::watch(gpus.clone(), prober),
+            ));
         }
 
         // Connect to the controllers.
         let certificates = Arc::new(tls::Certificates::new(node_tls, None));
         let disk_space = Arc::new(disk::Seen::default());
         let cards = tokio::sync::watch::Sender::new(None);
+        let troubles = tokio::sync::watch::Sender::default();
         let link = Link::start(
             endpoint.clone(),
             controllers.clone(),
@@ -124,37 +129,53 @@ impl Daemon {
                 certificates: certificates.clone(),
                 disk: disk_space.clone(),
                 cards: cards.subscribe(),
+                troubles: troubles.subscribe(),
             },
             gpus.clone(),
         );
 
         let mut watches = JoinSet::new();
-        let (dates, data_dir) = (certificates.clone(), config.data_dir.clone());
-        watches.spawn(async move { dates.watch_dates().await });
-        watches.spawn(async move { disk::watch(&data_dir, &disk_space).await });
-        watches.spawn(
-            config
-                .scrub
-                .run(config.data_dir.clone(), store.clone(), || async {
-                    Vec::new()
-                }),
-        );
-        watches.spawn(crate::cards::watch(
-            exe,
-            gpus.clone(),
-            workers.clone(),
-            cards,
+        let data_dir = config.data_dir.clone();
+        watches.spawn(tasks::restarting(
+            "certificates",
+            certificates.clone(),
+            |dates| async move { dates.watch_dates().await },
         ));
-        watches.spawn(sweep::run(workers.assignments(), store));
+        watches.spawn(tasks::restarting(
+            "disk",
+            (data_dir.clone(), disk_space),
+            |(folder, seen)| async move { disk::watch(&folder, &seen).await },
+        ));
+        watches.spawn(tasks::restarting(
+            "scrub",
+            (data_dir.clone(), store.clone()),
+            move |(folder, store)| config.scrub.run(folder, store, || async { Vec::new() }),
+        ));
+        watches.spawn(tasks::restarting(
+            "troubles",
+            (data_dir, troubles),
+            |(folder, found)| crate::troubles::watch(folder, found),
+        ));
+        watches.spawn(tasks::restarting(
+            "cards",
+            (exe, gpus.clone(), workers.clone(), cards),
+            |(exe, gpus, workers, found)| crate::cards::watch(exe, gpus, workers, found),
+        ));
+        watches.spawn(tasks::restarting(
+            "model-sweep",
+            (workers.assignments(), store),
+            |(assignments, store)| sweep::run(assignments, store),
+        ));
         if service::is_managed() {
-            watches.spawn(status::report(
-                link.sessions(),
-                controllers,
-                workers.clone(),
+            watches.spawn(tasks::restarting(
+                "status",
+                (link.sessions(), controllers, workers.clone()),
+                |(sessions, controllers, workers)| status::report(sessions, controllers, workers),
             ));
         }
         log::info!(agent:% = config.node, controllers = config.controllers.len(); "agent started");
         Ok(Self {
+            supervised: tasks::Serving::begin(),
             link,
             workers,
             gpus,
@@ -188,6 +209,7 @@ impl Daemon {
 
     async fn stop_all(mut self) {
         log::info!("agent stopping");
+        drop(self.supervised);
         self.repairs.shutdown().await;
         self.workers.leave();
         if tokio::time::timeout(self.drain, self.link.drained())

@@ -22,6 +22,7 @@ use izar_common::clock::wall_ms;
 use izar_common::events;
 use izar_common::health::Generation;
 use izar_common::health::gpu::{Health, Hold, Mode, State};
+use izar_common::tasks;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
@@ -160,11 +161,8 @@ impl Gpus {
             stop: CancellationToken::new(),
         });
         let reader = inner.clone();
-        thread::Builder::new()
-            .name("gpu-reader".into())
-            .spawn(move || read(&reader, settings))
-            .expect("a thread starts");
-        tokio::spawn(look(inner.clone()));
+        tasks::thread("gpu-reader", move || read(&reader, settings)).expect("a thread starts");
+        tokio::spawn(tasks::vital("gpu-health", look(inner.clone())));
         Self { inner }
     }
 
@@ -397,15 +395,9 @@ fn call_begins(inner: &Inner) {
 /// Starts the two threads that wait for Xids.
 fn start_others(inner: &Arc<Inner>, settings: &Settings) {
     let (others, path) = (inner.clone(), settings.nvml.clone());
-    thread::Builder::new()
-        .name("gpu-events".into())
-        .spawn(move || events(&others, path))
-        .expect("a thread starts");
+    tasks::thread("gpu-events", move || events(&others, path)).expect("a thread starts");
     let (others, path) = (inner.clone(), settings.kernel_log.clone());
-    thread::Builder::new()
-        .name("gpu-kernel".into())
-        .spawn(move || follow(&others, path))
-        .expect("a thread starts");
+    tasks::thread("gpu-kernel", move || follow(&others, path)).expect("a thread starts");
 }
 
 /// Reads every GPU once.

@@ -31,4 +31,5 @@ pub mod probe;
 pub mod reconcile;
 pub mod repair_helper;
 pub mod repairs;
+mod troubles;
 pub mod worker;

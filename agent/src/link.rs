@@ -15,9 +15,10 @@ use izar_common::health::{Machine, Report};
 use izar_common::id::{NodeId, Role, WorkerId};
 use izar_common::prefix::Sketch;
 use izar_common::quic::{Connection, Endpoint, Profile, Receiver, Sender};
+use izar_common::tasks;
 use izar_common::tls::Certificates;
 use izar_common::vitals::Vital;
-use izar_common::wire::agent::{Cards, Down, FellBack, Up, Used};
+use izar_common::wire::agent::{Cards, Down, FellBack, Troubles, Up, Used};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::logs::{LogLines, LogRequest};
 use izar_common::wire::{self, Tagged};
@@ -114,6 +115,7 @@ pub struct Watched {
     pub disk: Arc<disk::Seen>,
     /// `None` until CUDA has answered.
     pub cards: watch::Receiver<Option<Cards>>,
+    pub troubles: watch::Receiver<Troubles>,
 }
 
 impl Watched {
@@ -191,14 +193,18 @@ impl Link {
             controllers,
             linked: watch::Sender::default(),
         });
-        tasks.spawn(
+        tasks.spawn(tasks::vital(
+            "kept-answers",
             stop.clone()
                 .run_until_cancelled_owned(futures_util::future::join(
                     parts.kept.clone().expire(),
                     parts.pixels.clone().expire(),
                 )),
-        );
-        tasks.spawn(stop.clone().run_until_cancelled_owned(keep_all(parts)));
+        ));
+        tasks.spawn(tasks::vital(
+            "sessions",
+            stop.clone().run_until_cancelled_owned(keep_all(parts)),
+        ));
         Self {
             stop,
             tasks,
@@ -231,7 +237,10 @@ impl Link {
 async fn keep_all(parts: Arc<Parts>) {
     let dial = |address| {
         // In a task of its own, so that it closes its session when the agent stops.
-        let keeping = parts.tasks.spawn(keep(parts.clone(), address));
+        let keeping = parts.tasks.spawn(tasks::indispensable(
+            "session",
+            keep(parts.clone(), address),
+        ));
         async move { drop(keeping.await) }
     };
     parts.controllers.follow(dial).await;
@@ -319,6 +328,7 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
     let mut held: HashMap<WorkerId, Arc<Sketch>> = HashMap::new();
     let mut last_machine = None;
     let mut sent_cards = None;
+    let mut sent_troubles = Troubles::default();
     let mut last_sent = Instant::now();
     let mut sent_fall_backs = BTreeMap::new();
     let vital = Vital::new("link");
@@ -350,6 +360,10 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
         if *parts.watched.cards.borrow() != sent_cards {
             sent_cards.clone_from(&parts.watched.cards.borrow());
             news.extend(sent_cards.clone().map(|cards| Up::Cards(Tagged(cards))));
+        }
+        if *parts.watched.troubles.borrow() != sent_troubles {
+            sent_troubles.clone_from(&parts.watched.troubles.borrow());
+            news.push(Up::Troubles(Tagged(sent_troubles.clone())));
         }
         let workers = parts.workers.used_since(last_sent);
         last_sent = sent;
@@ -435,20 +449,18 @@ async fn take_messages(
             }
             Down::Tripwire(words) => {
                 tripwire.abort_all();
-                tripwire.spawn(hold_tripwire(
-                    parts.workers.clone(),
-                    connection.remote_addr(),
-                    words,
+                tripwire.spawn(tasks::job(
+                    "tripwire",
+                    hold_tripwire(parts.workers.clone(), connection.remote_addr(), words),
                 ));
             }
             Down::Controllers(Tagged(list)) => {
                 let life = list.life;
                 parts.controllers.learn(list);
                 if removal.is_empty() {
-                    removal.spawn(close_when_removed(
-                        parts.controllers.clone(),
-                        connection.clone(),
-                        life,
+                    removal.spawn(tasks::job(
+                        "controller-removal",
+                        close_when_removed(parts.controllers.clone(), connection.clone(), life),
                     ));
                 }
             }
@@ -502,26 +514,29 @@ async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Resul
                     rx,
                 );
                 let stop = parts.stop.clone();
-                parts
-                    .jobs
-                    .spawn(async move { stop.run_until_cancelled(served).await });
+                parts.jobs.spawn(tasks::job("agent-job", async move {
+                    stop.run_until_cancelled(served).await
+                }));
             }
             Open::Resume => {
-                parts
-                    .tasks
-                    .spawn(job::resume(parts.kept.clone(), connection.clone(), tx, rx));
+                parts.tasks.spawn(tasks::job(
+                    "resume",
+                    job::resume(parts.kept.clone(), connection.clone(), tx, rx),
+                ));
             }
             Open::Logs => {
                 let workers = parts.workers.clone();
                 let lines = move |LogRequest(wanted)| LogLines(workers.last_lines(&wanted.worker));
-                parts
-                    .tasks
-                    .spawn(job::reply(connection.clone(), tx, rx, lines));
+                parts.tasks.spawn(tasks::job(
+                    "worker-logs",
+                    job::reply(connection.clone(), tx, rx, lines),
+                ));
             }
             Open::Recall => {
-                parts
-                    .tasks
-                    .spawn(job::recall(parts.kept.clone(), connection.clone(), tx, rx));
+                parts.tasks.spawn(tasks::job(
+                    "recall",
+                    job::recall(parts.kept.clone(), connection.clone(), tx, rx),
+                ));
             }
             _ => {
                 log::warn!(open:?; "refused a stream that controllers never open");

@@ -209,10 +209,11 @@ fn daemon(config: &Path, arguments: &Arguments) -> anyhow::Result<()> {
 /// cannot be cancelled.
 fn stdin_end() -> oneshot::Receiver<()> {
     let (tx, rx) = oneshot::channel();
-    std::thread::spawn(move || {
+    izar_common::tasks::thread("lifeline", move || {
         let (mut stdin, mut buffer) = (std::io::stdin().lock(), [0; 256]);
         while stdin.read(&mut buffer).is_ok_and(|bytes| bytes > 0) {}
         let _ = tx.send(());
-    });
+    })
+    .expect("a thread starts");
     rx
 }

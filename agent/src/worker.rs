@@ -15,6 +15,7 @@ use izar_common::chat::Job;
 use izar_common::health::{Generation, WorkerReport, WorkerState};
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::prefix::Sketch;
+use izar_common::tasks;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::{Assignment, Device, WorkerSpec};
 use izar_common::wire::external::Offers;
@@ -121,7 +122,7 @@ impl Workers {
             stop: CancellationToken::new(),
             reconciler: Mutex::new(None),
         });
-        let task = tokio::spawn(follow(inner.clone()));
+        let task = tokio::spawn(tasks::vital("workers", follow(inner.clone())));
         *inner
             .reconciler
             .lock()
@@ -133,7 +134,7 @@ impl Workers {
     pub fn follow_health(&self, gpus: Gpus) {
         let inner = self.inner.clone();
         if inner.gpus.set(gpus.clone()).is_ok() {
-            tokio::spawn(async move {
+            tokio::spawn(tasks::vital("worker-health", async move {
                 let mut changes = gpus.changes();
                 let following = async {
                     loop {
@@ -145,7 +146,7 @@ impl Workers {
                     }
                 };
                 inner.stop.run_until_cancelled(following).await;
-            });
+            }));
         }
     }
 
@@ -456,7 +457,7 @@ impl Inner {
         let replica = Arc::new(Replica::new(spec, threads, cpus, fit, self.changed.clone()));
         let (stop, before) = (self.stop.child_token(), slots.ending.remove(&id));
         let (inner, own, token) = (self.clone(), replica.clone(), stop.clone());
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(tasks::indispensable("replica", async move {
             if let Some(before) = before {
                 let _ = before.await;
             }
@@ -468,7 +469,7 @@ impl Inner {
             }
             own.run(&inner.options, &inner.store, &inner.sources, &token)
                 .await;
-        });
+        }));
         slots.running.insert(
             id,
             Slot {

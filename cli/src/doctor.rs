@@ -8,6 +8,7 @@
 //! and 0 if there are only warnings.
 
 mod agent;
+mod alarms;
 mod cluster;
 mod credential;
 mod damage;

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::disk;
 use crate::id::NodeId;
+use crate::tasks;
 use crate::wire::peer::Controllers;
 
 /// What this process knows about the controllers of one site. Cheap to clone.
@@ -102,7 +103,7 @@ impl Known {
             for address in self.wanted() {
                 dialled
                     .entry(address)
-                    .or_insert_with(|| tasks.spawn(dial(address)));
+                    .or_insert_with(|| tasks.spawn(tasks::indispensable("dial", dial(address))));
             }
             let list = self.changed_list().unwrap_or_default();
             if list != saved {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use nix::sys::statvfs::statvfs;
 
 use crate::events;
+use crate::tasks::spawn_blocking;
 
 /// How often the free space is checked. No disk fills up within a minute unless it was nearly full.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
@@ -44,7 +45,7 @@ pub async fn watch(folder: &Path, seen: &Seen) {
     loop {
         // A disk that hangs must not block a thread of the runtime.
         let asked = folder.to_owned();
-        let room = tokio::task::spawn_blocking(move || room(&asked)).await;
+        let room = spawn_blocking(move || room(&asked)).await;
         if let Ok(Some((free_mib, total_mib))) = room {
             seen.free.store(free_mib, Relaxed);
             seen.total.store(total_mib, Relaxed);
@@ -89,7 +90,7 @@ pub async fn save_json(path: &Path, value: &impl serde::Serialize) -> std::io::R
         std::fs::rename(&partial, &path)?;
         std::fs::File::open(path.with_file_name("."))?.sync_all()
     };
-    tokio::task::spawn_blocking(save).await?
+    spawn_blocking(save).await?
 }
 
 #[cfg(test)]

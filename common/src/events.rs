@@ -36,9 +36,11 @@ pub const GPU_REPAIR_FAILED: &str = "6fe50d1c2db24f5d9f7f3c6ed1fd9aa2";
 pub const JOIN_WAITS: &str = "a4c91f6e27d84d0c9c3f5b8e1d607a28";
 /// A controller from another incarnation of this cluster connects to this one.
 pub const OTHER_LIFE: &str = "bc16fb9e46584802b1d18b463cf9c045";
+/// A task has panicked, or a vital one has ended.
+pub const TASK_FAILED: &str = "3f8c1d7e52a94b06a7d4e9b1c60f2a85";
 
 /// All of them, by name.
-pub const ALL: [(&str, &str); 15] = [
+pub const ALL: [(&str, &str); 16] = [
     ("NO_QUORUM", NO_QUORUM),
     ("LEADER_CHANGED", LEADER_CHANGED),
     ("AGENT_LOST", AGENT_LOST),
@@ -54,6 +56,7 @@ pub const ALL: [(&str, &str); 15] = [
     ("GPU_REPAIR_FAILED", GPU_REPAIR_FAILED),
     ("JOIN_WAITS", JOIN_WAITS),
     ("OTHER_LIFE", OTHER_LIFE),
+    ("TASK_FAILED", TASK_FAILED),
 ];
 
 #[cfg(test)]

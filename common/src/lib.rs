@@ -13,6 +13,7 @@
 //! - `config`, `logging`, `events`: configuration files and logs.
 //! - `service`, `vitals`, `disk`, `secrecy`: running under systemd, detecting hanging loops and full
 //!   disks, keeping memory private.
+//! - `tasks`, `incidents`: the supervisor of tasks, and faults that the process has survived.
 //! - `controllers`: follows the addresses of a site's controllers.
 //! - `priority`: threads that give way to requests.
 #![forbid(unsafe_code)]
@@ -30,6 +31,7 @@ pub mod events;
 pub mod health;
 pub mod id;
 pub mod image;
+pub mod incidents;
 pub mod key_text;
 pub mod logging;
 pub mod manifest;
@@ -42,6 +44,7 @@ pub mod seal;
 pub mod secrecy;
 pub mod service;
 pub mod signature;
+pub mod tasks;
 pub mod tls;
 pub mod tune;
 pub mod vitals;

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::blob::Store;
 use crate::clock::wall_ms;
 use crate::id::Hash;
+use crate::tasks::spawn_blocking;
 
 const REPORT: &str = "scrub.json";
 /// After a start, the disk is left to loading models for this long.

@@ -16,7 +16,7 @@ use sd_notify::NotifyState;
 use tokio::task::JoinSet;
 
 use crate::tls::Certificates;
-use crate::{events, vitals};
+use crate::{events, tasks, vitals};
 
 /// How much more time a slow start or stop requests at once; it asks again well before that time is
 /// over.
@@ -79,7 +79,7 @@ pub async fn extending<T>(work: impl Future<Output = T>) -> T {
     let mut asking = JoinSet::new();
     if is_managed() {
         EXTENSIONS_LEFT.store(EXTENSIONS, Relaxed);
-        asking.spawn(async {
+        asking.spawn(tasks::job("start-timeout", async {
             while EXTENSIONS_LEFT
                 .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
                 .is_ok()
@@ -87,7 +87,7 @@ pub async fn extending<T>(work: impl Future<Output = T>) -> T {
                 notify(&[NotifyState::ExtendTimeoutUsec(EXTENSION.as_micros() as u32)]);
                 tokio::time::sleep(EXTEND_EVERY).await;
             }
-        });
+        }));
     }
     let done = work.await;
     asking.abort_all();
@@ -111,7 +111,7 @@ pub fn watch() {
         vitals::watch(Duration::from_micros(limit_us), || {
             notify(&[NotifyState::Watchdog])
         });
-        tokio::spawn(vitals::runtime_turns());
+        tokio::spawn(tasks::vital("runtime", vitals::runtime_turns()));
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use crate::events;
+use crate::{events, tasks};
 
 /// Fractions of the watchdog's limit: how often the loops are checked, how late a loop may be
 /// before it counts as hanging (under load everything is late), and how often idle loops report.
@@ -97,10 +97,7 @@ pub fn watch(limit: Duration, well: impl Fn() + Send + 'static) {
             std::thread::sleep(limit / CHECKS);
         }
     };
-    std::thread::Builder::new()
-        .name("watchdog".into())
-        .spawn(check)
-        .expect("the system has room for a thread");
+    tasks::thread("watchdog", check).expect("the system has room for a thread");
 }
 
 /// Reports for the runtime itself. Runs until it is dropped, and does nothing without a watchdog.

@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use anyhow::Context;
-use futures_util::future::{BoxFuture, LocalBoxFuture};
+use futures_util::future::LocalBoxFuture;
 use izar_admin::alerts::{self, Alerts};
 use izar_admin::control::oidc::Oidc;
 use izar_admin::control::{self, Control};
@@ -24,7 +24,7 @@ use izar_cluster::kms::Keyring;
 use izar_cluster::leave::Leaving;
 use izar_cluster::metrics::Metrics;
 use izar_cluster::objects::{Bucket, Objects};
-use izar_cluster::problems::Problems;
+use izar_cluster::problems::{Alarm, Problems};
 use izar_cluster::rotation::{self, Rotation};
 use izar_cluster::sites::{self, Sites};
 use izar_cluster::traces::Traces;
@@ -33,7 +33,7 @@ use izar_cluster::{gauges, peers};
 use izar_common::clock::Clock;
 use izar_common::id::Role;
 use izar_common::wire::handshake::Open;
-use izar_common::{blob, disk, quic, service, tls};
+use izar_common::{blob, disk, incidents, quic, service, tasks, tls};
 use izar_config::Config;
 use izar_consensus::backup::{erasures, receipt};
 use izar_consensus::mend::Mender;
@@ -52,6 +52,10 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use background::Background;
+
+mod background;
+mod damage;
 mod expiry;
 mod leadership;
 mod measured;
@@ -76,12 +80,12 @@ pub struct Endpoints {
 
 /// A running controller.
 pub struct Daemon {
-    shutdown: CancellationToken,
+    supervised: tasks::Serving,
     /// Tasks that serve requests. They end first, so that turns can still be closed.
-    serving: TaskTracker,
+    serving: Background,
     /// Tasks that connect nodes. They end after `serving`.
-    links: TaskTracker,
-    links_end: CancellationToken,
+    background: Background,
+    problems: Problems,
     raft: Raft,
     leaving: Leaving,
     sites: Sites,
@@ -155,22 +159,32 @@ impl Daemon {
         }
         drop(held_logs);
         let driver = Arc::new(driver);
-        let (shutdown, links, links_end) = (
-            CancellationToken::new(),
-            TaskTracker::new(),
-            CancellationToken::new(),
+        let background = Background::default();
+        background.vital(
+            "revoked-certificates",
+            refuse_revoked(raft.config(), endpoint.clone()),
         );
-        // Runs a task that may be dropped at any point when the daemon stops.
-        let background = |task: BoxFuture<'static, ()>| {
-            links.spawn(links_end.clone().run_until_cancelled_owned(task));
-        };
-        background(Box::pin(refuse_revoked(raft.config(), endpoint.clone())));
-        background(Box::pin(migrate::name_pepper(raft.clone(), pepper.clone())));
+        background.restarting(
+            "pepper",
+            (raft.clone(), pepper.clone()),
+            |(raft, pepper)| migrate::name_pepper(raft, pepper),
+        );
         let kms = config.kms.clone().map(|kms| (kms, raft.state().clone()));
         let keyring = Keyring::new(master_key.clone(), kms, problems.clone());
+        background.restarting(
+            "kms",
+            (keyring.clone(), raft.config()),
+            |(keyring, config)| keyring.watch(config),
+        );
+        let watched_keys = keyring.clone();
+        problems.watch(Alarm::Kms, move || watched_keys.failures());
         let audit = Audit::new(raft.clone(), &master_key, keyring.clone(), &config.data_dir);
         let objects = Objects::new(bucket, raft.clone(), keyring.clone(), audit.clone(), &store);
-        background(Box::pin(objects.clone().run(store.clone())));
+        background.restarting(
+            "objects",
+            (objects.clone(), store.clone()),
+            |(objects, store)| objects.run(store),
+        );
         let sites = match config.partner.clone() {
             Some(settings) => {
                 let parts = sites::Parts {
@@ -186,33 +200,52 @@ impl Daemon {
             }
             None => Sites::alone(raft.clone()),
         };
-        background(Box::pin(sites.clone().run()));
-        background(Box::pin(members::complete_changes(raft.clone())));
-        background(Box::pin(members::news::run(
-            raft.clone(),
-            options.clone(),
-            endpoint.clone(),
-            master_key.clone(),
-        )));
+        if config.partner.is_some() {
+            background.vital("partner", sites.clone().run());
+        }
+        background.restarting("member-changes", raft.clone(), members::complete_changes);
+        background.restarting(
+            "member-news",
+            (
+                raft.clone(),
+                options.clone(),
+                endpoint.clone(),
+                master_key.clone(),
+            ),
+            |(raft, options, endpoint, master_key)| {
+                members::news::run(raft, options, endpoint, master_key)
+            },
+        );
         let mender = Mender {
             raft: raft.clone(),
             endpoint: endpoint.clone(),
             key: master_key.clone(),
         };
-        background(Box::pin(mender.run()));
+        background.restarting("mender", mender, Mender::run);
         let scrubbed = raft.clone();
         let pass = move || scrub::pass(scrubbed.clone(), config.scrub);
-        background(Box::pin(config.scrub.run(
-            config.data_dir.clone(),
-            store.clone(),
-            pass,
-        )));
-        background(Box::pin(
-            audit.clone().run(config.audit.clone(), problems.clone()),
-        ));
+        background.restarting(
+            "scrub",
+            (config.data_dir.clone(), store.clone(), pass),
+            move |(folder, store, pass)| config.scrub.run(folder, store, pass),
+        );
+        let damage = damage::Damage {
+            raft: raft.clone(),
+            data_dir: config.data_dir.clone(),
+            models: store.clone(),
+            found: watch::Sender::default(),
+        };
+        background.restarting("damage", damage.clone(), damage::Damage::run);
+        problems.watch(Alarm::Damage, move || damage.findings());
+        problems.watch(Alarm::Task, || incidents::PANICS.recent());
+        background.restarting(
+            "audit",
+            (audit.clone(), config.audit.clone(), problems.clone()),
+            |(audit, settings, problems)| audit.run(settings, problems),
+        );
         let agents = Agents::start(raft.clone(), store.clone(), keyring.clone());
         let upgrade = Upgrade::new(&options, raft.clone(), agents.clone());
-        background(Box::pin(upgrade.clone().run()));
+        background.restarting("upgrade", upgrade.clone(), Upgrade::run);
         let group = raft.clone();
         let catalog = Catalog::start(
             raft.config(),
@@ -220,10 +253,14 @@ impl Daemon {
             endpoint.clone(),
             move || group.others(),
             config.partner.as_ref().map(|_| sites.clone()),
-            &links,
-            links_end.clone(),
+            &background.tasks,
+            background.end.clone(),
         );
-        background(Box::pin(catalog::sweep::run(raft.clone(), store.clone())));
+        background.restarting(
+            "model-sweep",
+            (raft.clone(), store.clone()),
+            |(raft, store)| catalog::sweep::run(raft, store),
+        );
         match TcpListener::bind(endpoint.local_addr()).await {
             Ok(listener) => agents.serve_tripwires(listener),
             // Without it, dead agents are noticed by their missing reports.
@@ -233,13 +270,18 @@ impl Daemon {
         }
 
         let provisional = Provisional::open(&config.data_dir)?;
-        links.spawn(
+        background.vital(
+            "provisional",
             provisional
                 .clone()
-                .run(raft.clone(), audit.fullness(), links_end.clone()),
+                .run(raft.clone(), audit.fullness(), background.end.clone()),
         );
         let cache = Cache::new(&config.cache)?;
-        links.spawn(cache.clone().run(links_end.clone()));
+        background.restarting(
+            "cache",
+            (cache.clone(), background.end.clone()),
+            |(cache, end)| cache.run(end),
+        );
         let metrics = Arc::new(Metrics::default());
         gauges::measure(&metrics, &raft, &agents);
         let parts = izar_inference::Parts {
@@ -272,7 +314,7 @@ impl Daemon {
                 Box::pin(async move { indexes.reseal().await })
             }),
         });
-        background(Box::pin(rotation.clone().run()));
+        background.restarting("rotation", rotation.clone(), Rotation::run);
         let server = izar_api::Server {
             gateway: Gateway::new(
                 inference.clone(),
@@ -316,11 +358,14 @@ impl Daemon {
             giver,
             leaving: leaving.clone(),
         };
-        links.spawn(accept(
-            endpoint.clone(),
-            agents.clone(),
-            peers,
-            links_end.clone(),
+        background.tasks.spawn(tasks::vital(
+            "peer-listener",
+            accept(
+                endpoint.clone(),
+                agents.clone(),
+                peers,
+                background.end.clone(),
+            ),
         ));
         // Before listening, so that clients use the other site meanwhile.
         sites.catch_up().await;
@@ -339,7 +384,7 @@ impl Daemon {
             raft: raft.clone(),
             sites: sites.clone(),
             monitor: monitor.clone(),
-            problems,
+            problems: problems.clone(),
             cluster: config.cluster.clone(),
             site: config.site.clone(),
         };
@@ -371,7 +416,8 @@ impl Daemon {
             },
             roles: config.admin.roles.clone(),
         });
-        let serving = TaskTracker::new();
+        let serving = Background::default();
+        let shutdown = serving.end.clone();
         let admin = match admin {
             Some(inherited) => control::inherit(inherited)?,
             None => control::bind(&config.admin.socket, config.admin.group.as_deref())?,
@@ -383,58 +429,85 @@ impl Daemon {
             control.over_https(oidc.clone()).merge(console),
             shutdown.clone(),
         );
-        serving.spawn(control.serve(admin, shutdown.clone()));
+        serving.tasks.spawn(tasks::vital(
+            "admin-listener",
+            control.serve(admin, shutdown.clone()),
+        ));
         let recorded = receipt::record(raft.clone(), config.data_dir.clone());
-        serving.spawn(shutdown.clone().run_until_cancelled_owned(async {
+        serving.tasks.spawn(tasks::job("restore-receipt", shutdown.clone().run_until_cancelled_owned(async {
             if let Err(error) = recorded.await {
                 log::warn!(error = format!("{error:#}"); "cannot record who restored this controller");
             }
-        }));
+        })));
         // After a restore, no client may read what was erased since the backup.
         let erased = shutdown
             .clone()
             .run_until_cancelled_owned(erasures::repeat(raft.clone(), &config.data_dir)?);
         let jobs = shutdown
             .clone()
-            .run_until_cancelled_owned(izar_services::runner::run(inference.clone()));
-        let indexes = shutdown.clone().run_until_cancelled_owned(knowledge.run());
-        serving.spawn(async move {
+            .run_until_cancelled_owned(tasks::restarting(
+                "items",
+                inference.clone(),
+                izar_services::runner::run,
+            ));
+        let indexes = shutdown
+            .clone()
+            .run_until_cancelled_owned(tasks::restarting("indexes", knowledge, Knowledge::run));
+        serving.tasks.spawn(tasks::vital("api", async move {
             if erased.await.is_some() {
                 tokio::join!(api, jobs, indexes);
             }
-        });
+        }));
         if let Some(oidc) = oidc {
-            background(Box::pin(oidc.follow()));
+            background.restarting("oidc", oidc, Oidc::follow);
         }
-        background(Box::pin(close_orphans(raft.clone())));
-        background(Box::pin(expiry::run(raft.clone())));
-        let trail = audit::fetch::run(raft.clone(), endpoint.clone());
-        background(Box::pin(trail));
+        background.restarting("orphans", raft.clone(), close_orphans);
+        background.restarting("expiry", raft.clone(), expiry::run);
+        background.restarting(
+            "audit-fetch",
+            (raft.clone(), endpoint.clone()),
+            |(raft, endpoint)| audit::fetch::run(raft, endpoint),
+        );
         measured::comparison(&metrics, monitor.snapshots());
-        background(Box::pin(monitor.run(endpoint.clone())));
-        background(Box::pin(alerts.run()));
-        let (dates, disk_of) = (certificates.clone(), config.data_dir.clone());
+        background.restarting(
+            "monitor",
+            (monitor, endpoint.clone()),
+            |(monitor, endpoint)| monitor.run(endpoint),
+        );
+        background.restarting("alerts", alerts, Alerts::run);
+        measured::alarms(&metrics, problems.clone(), agents.clone());
         measured::machine(&metrics, certificates.clone(), seen.clone());
         measured::agents(&metrics, &agents);
         measured::fall_backs(&metrics, agents.clone());
         sites.measure(&metrics);
         objects.measure(&metrics);
         measured::clock(&metrics, raft.state().clone(), ahead_ms.clone());
-        let (staying, asking, group) = (leaving.clone(), endpoint.clone(), raft.clone());
-        background(Box::pin(async move { staying.watch().await }));
-        background(Box::pin(async move {
-            peers::watch_clocks(&asking, &group, &ahead_ms, &clock).await
-        }));
-        background(Box::pin(async move { dates.watch_dates().await }));
-        background(Box::pin(async move { disk::watch(&disk_of, &seen).await }));
-        background(Box::pin(leadership::report(raft.leadership())));
+        background.restarting("leaving", leaving.clone(), |leaving| async move {
+            leaving.watch().await
+        });
+        background.restarting(
+            "clocks",
+            (endpoint.clone(), raft.clone(), ahead_ms, clock),
+            |(endpoint, raft, ahead_ms, clock)| async move {
+                peers::watch_clocks(&endpoint, &raft, &ahead_ms, &clock).await
+            },
+        );
+        background.restarting("certificates", certificates.clone(), |dates| async move {
+            dates.watch_dates().await
+        });
+        background.restarting(
+            "disk",
+            (config.data_dir.clone(), seen),
+            |(folder, seen)| async move { disk::watch(&folder, &seen).await },
+        );
+        background.restarting("status", raft.leadership(), leadership::report);
         write_endpoints(&config.data_dir, &endpoints)?;
         log::info!(node:% = config.node, api:% = endpoints.api, quic:% = endpoints.quic; "controller is serving");
         Ok(Self {
-            shutdown,
+            supervised: tasks::Serving::begin(),
             serving,
-            links,
-            links_end,
+            background,
+            problems,
             raft,
             leaving,
             sites,
@@ -487,14 +560,14 @@ impl Daemon {
 
     async fn stop_all(self) {
         log::info!("controller is stopping");
+        drop(self.supervised);
         self.leaving.stop();
         self.inference.drain(true);
         if let Some(leader) = self.leaving.hand_over().await {
             log::debug!(leader:%; "handed over leadership");
         }
-        self.shutdown.cancel();
-        self.serving.close();
-        if tokio::time::timeout(DRAIN, self.serving.wait())
+        self.serving.end.cancel();
+        if tokio::time::timeout(DRAIN, self.serving.ended())
             .await
             .is_err()
         {
@@ -503,14 +576,14 @@ impl Daemon {
         let _ = tokio::time::timeout(LAST_CALLS, self.audit.record_calls()).await;
         self.agents.stop().await;
         self.driver.shutdown().await;
-        self.links_end.cancel();
+        self.background.end.cancel();
         tokio::join!(
             self.endpoint.close(),
             self.sites.close(),
             self.traces.stop()
         );
-        self.links.close();
-        self.links.wait().await;
+        self.background.ended().await;
+        self.problems.close();
     }
 }
 
@@ -626,10 +699,15 @@ async fn accept(
         match connection.peer().role {
             Role::Agent => {
                 let agents = agents.clone();
-                connections.spawn(async move { agents.serve(connection).await });
+                connections.spawn(tasks::job("agent-connection", async move {
+                    agents.serve(connection).await
+                }));
             }
             Role::Controller => {
-                connections.spawn(peers.clone().serve(connection, connections.clone()));
+                connections.spawn(tasks::job(
+                    "peer-connection",
+                    peers.clone().serve(connection, connections.clone()),
+                ));
             }
         }
     }
@@ -659,16 +737,16 @@ impl Peers {
                 stream = connection.accept_uni() => {
                     let Ok((open, receiver)) = stream else { return };
                     let (driver, peer, connection) = (self.driver.clone(), peer.clone(), connection.clone());
-                    tasks.spawn(async move {
+                    tasks.spawn(tasks::job("peer-stream", async move {
                         if let Some(error) = driver.on_stream(peer, open, receiver).await {
                             connection.refuse_frame(&error);
                         }
-                    });
+                    }));
                 }
                 stream = connection.accept_bi() => {
                     let Ok((open, sender, receiver)) = stream else { return };
                     let (peers, peer) = (self.clone(), connection.peer().clone());
-                    tasks.spawn(async move {
+                    tasks.spawn(tasks::job("peer-request", async move {
                         let served = match open {
                             Open::Explain => control::explain::serve(&peers.inference, sender, receiver).await,
                             Open::Rejoin => peers.giver.serve(&peer, sender, receiver).await,
@@ -680,7 +758,7 @@ impl Peers {
                         if let Err(error) = served {
                             log::debug!(error:%; "request of another controller ended early");
                         }
-                    });
+                    }));
                 }
             }
         }

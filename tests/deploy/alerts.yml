@@ -309,6 +309,139 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: b, site: e, node: c1, severity: critical}
             exp_annotations: {summary: "c1 cannot use the object store; izar objects says why"}
+  # Each alarm, while it is raised.
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="task"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarTaskFails, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarTaskFails
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, node: c1, severity: warning}
+            exp_annotations: {summary: "c1: a controller's task has failed; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_agent_alarm{cluster="b",site="e",agent="a1",kind="task"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarAgentTaskFails, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarAgentTaskFails
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, agent: a1, severity: warning}
+            exp_annotations: {summary: "a1: an agent's task has failed; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="damage"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarDataDamaged, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarDataDamaged
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, node: c1, severity: critical}
+            exp_annotations: {summary: "c1: a controller has found damaged data; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_agent_alarm{cluster="b",site="e",agent="a1",kind="damage"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarAgentDataDamaged, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarAgentDataDamaged
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, agent: a1, severity: warning}
+            exp_annotations: {summary: "a1: an agent has found damaged model files; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="kms"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarKmsFails, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarKmsFails
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, node: c1, severity: critical}
+            exp_annotations: {summary: "c1: a key in the KMS cannot be used; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="date_unconfirmed"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarDateUnconfirmed, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarDateUnconfirmed
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: critical}
+            exp_annotations: {summary: "e: the date is not confirmed; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="not_ready"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 2m, alertname: IzarControllerNotReady, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarControllerNotReady
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, node: c1, severity: warning}
+            exp_annotations: {summary: "c1: a controller cannot serve requests; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="old_copy"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarControllerRolledBack, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarControllerRolledBack
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, node: c1, severity: warning}
+            exp_annotations: {summary: "c1: a controller started with an old copy of its data; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="wrong_secret"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarControllerSecretWrong, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarControllerSecretWrong
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: critical}
+            exp_annotations: {summary: "e: a controller has the wrong pepper or master key; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="no_room"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarStorageRefused, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarStorageRefused
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: critical}
+            exp_annotations: {summary: "e: there is no room for new stored data; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="partner_life"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarPartnerLifeUnconfirmed, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarPartnerLifeUnconfirmed
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: critical}
+            exp_annotations: {summary: "e: a second copy of the other site has appeared; izar alerts list says more"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="foreign_backups"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarBackupsForeign, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarBackupsForeign
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, severity: warning}
+            exp_annotations: {summary: "e: another installation's backups are beside this site's; izar alerts list says more"}
   # For as long as the clocks differ.
   - interval: 1m
     input_series:

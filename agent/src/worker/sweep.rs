@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use izar_common::blob::Store;
 use izar_common::id::Hash;
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::agent::Assignment;
 use tokio::sync::watch;
 
@@ -53,7 +54,7 @@ async fn sweep(assignments: &watch::Receiver<Option<Assignment>>, store: &Store)
         };
         sweep.keep_only(needed).map(Some)
     };
-    match tokio::task::spawn_blocking(work)
+    match spawn_blocking(work)
         .await
         .map_err(std::io::Error::other)
         .flatten()

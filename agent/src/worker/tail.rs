@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use izar_common::clock::wall_ms;
 use izar_common::logging;
+use izar_common::tasks;
 use izar_common::wire::logs::{LINE_BYTES, LINES};
 
 /// A line that is longer still is read in pieces.
@@ -23,15 +24,13 @@ impl Tail {
     pub fn pipe(&self) -> io::Result<PipeWriter> {
         let (reader, writer) = io::pipe()?;
         let tail = self.clone();
-        std::thread::Builder::new()
-            .name("worker-log".into())
-            .spawn(move || {
-                tail.follow(
-                    BufReader::new(reader),
-                    io::stderr(),
-                    logging::is_under_journald(),
-                )
-            })?;
+        tasks::thread("worker-log", move || {
+            tail.follow(
+                BufReader::new(reader),
+                io::stderr(),
+                logging::is_under_journald(),
+            )
+        })?;
         Ok(writer)
     }
 

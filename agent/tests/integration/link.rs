@@ -68,6 +68,7 @@ impl Agent {
             certificates: Arc::new(Certificates::new(tls, None)),
             disk: Arc::default(),
             cards: tokio::sync::watch::channel(None).1,
+            troubles: tokio::sync::watch::channel(Default::default()).1,
         };
         let store = Store::open(dir.join("agent-blobs")).unwrap();
         let exe = env!("CARGO_BIN_EXE_izar-agent").into();

@@ -76,6 +76,7 @@ async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
         }
     };
     let mut findings = judge(&status, wall_ms());
+    findings.extend(super::alarms::judge(&status));
     match admin.get::<Peers>("/v1/peers").await {
         Ok(peers) => findings.extend(
             peers

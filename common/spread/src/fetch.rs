@@ -10,6 +10,7 @@ use anyhow::{Context, bail, ensure};
 use izar_common::id::Role;
 use izar_common::manifest::File;
 use izar_common::quic::{Connection, bulk};
+use izar_common::tasks;
 use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -174,13 +175,13 @@ impl Fetcher {
         }
         for session in self.swarm.controllers() {
             let request = Request::Locate(download.hash);
-            searches.spawn(async move {
+            searches.spawn(tasks::job("piece-search", async move {
                 let Ok(Answer::Peers(mut peers)) = ask(&session, &request).await else {
                     return Vec::new();
                 };
                 peers.shuffle(&mut rand::rng());
                 peers.into_iter().map(|peer| peer.0).collect()
-            });
+            }));
         }
     }
 
@@ -224,7 +225,8 @@ impl Pulls {
         self.active.insert(peer.clone(), source.role);
         let download = download.clone();
         let pull = async move { (peer, source.pull(&download, session).await) };
-        self.tasks.spawn_on(pull, bulk::runtime());
+        self.tasks
+            .spawn_on(tasks::job("piece-download", pull), bulk::runtime());
     }
 
     fn ended(&mut self, peer: Peer, result: Result<(), Failure>) {

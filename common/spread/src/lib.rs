@@ -43,5 +43,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    bulk::runtime().spawn_blocking(work).await?
+    bulk::runtime()
+        .spawn_blocking(|| izar_common::tasks::attempt_here("piece-file", work))
+        .await?
+        .map_err(std::io::Error::other)?
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use izar_common::blob::{self, Hasher, Store};
 use izar_common::id::Hash;
 use izar_common::quic::bulk;
+use izar_common::tasks;
 use izar_common::wire;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
@@ -72,20 +73,22 @@ impl Lists {
 
     fn start(self: Arc<Self>, hash: Hash, file: Stored) -> watch::Receiver<Option<Arc<Answer>>> {
         let (done, result) = watch::channel(None);
-        bulk::runtime().spawn(async move {
+        bulk::runtime().spawn(tasks::indispensable("piece-list", async move {
             let answer = match self.clone().load(hash, file).await {
                 Ok(list) => list,
                 Err(error) => {
                     // Sets a damaged copy aside, so that the controller fetches it again.
                     let store = self.store.clone();
-                    tokio::spawn(async move { store.verify(hash, Duration::ZERO).await });
+                    tokio::spawn(tasks::job("file-check", async move {
+                        store.verify(hash, Duration::ZERO).await
+                    }));
                     Answer::Failed(error.to_string())
                 }
             };
             done.send_replace(Some(Arc::new(answer)));
             sleep(REMEMBER).await;
             lock(&self.recent).remove(&hash);
-        });
+        }));
         result
     }
 

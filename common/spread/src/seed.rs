@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::bail;
 use izar_common::blob::Store;
 use izar_common::quic::{Connection, Receiver, Sender, bulk};
+use izar_common::tasks;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -38,11 +39,11 @@ impl Seed {
     /// Answers an agent's `Open::Pieces` stream in the background.
     pub fn serve(self: &Arc<Self>, connection: &Connection, tx: Sender, rx: Receiver) {
         let (seed, connection) = (self.clone(), connection.clone());
-        bulk::runtime().spawn(async move {
+        bulk::runtime().spawn(tasks::job("piece-request", async move {
             if let Err(error) = seed.answer(&connection, tx, rx).await {
                 log::debug!(agent:% = connection.peer().node, error:%; "a request for pieces ended early");
             }
-        });
+        }));
     }
 
     async fn answer(

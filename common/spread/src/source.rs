@@ -7,6 +7,7 @@ use anyhow::{Context, anyhow, ensure};
 use futures_util::future::try_join_all;
 use izar_common::id::Role;
 use izar_common::quic::{Connection, Endpoint, Profile, Receiver};
+use izar_common::tasks;
 use izar_common::wire::handshake::Open;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Mutex;
@@ -101,7 +102,9 @@ impl Source {
             log::warn!(source:% = self.peer.node, hash:% = download.hash; "a piece of a model file arrived damaged; using other sources");
             // In its own task, because the download may end first.
             let (connection, complaint) = (connection.clone(), Request::Damaged(download.hash));
-            tokio::spawn(async move { ask(&connection, &complaint).await });
+            tokio::spawn(tasks::job("piece-complaint", async move {
+                ask(&connection, &complaint).await
+            }));
         }
         pulled.map(drop)
     }

@@ -13,6 +13,7 @@ use anyhow::{Context, bail};
 use izar_common::blob::Store;
 use izar_common::id::Hash;
 use izar_common::quic::{Connection, Endpoint, Receiver, Sender, bulk};
+use izar_common::tasks;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::{Tagged, level};
 use serde::Deserialize;
@@ -83,11 +84,14 @@ impl Swarm {
             sessions: Mutex::default(),
         });
         let serving = swarm.clone();
-        bulk::runtime().spawn(async move {
+        bulk::runtime().spawn(tasks::indispensable("piece-listener", async move {
             while let Some(connection) = serving.endpoint.accept().await {
-                tokio::spawn(serving.clone().serve(connection));
+                tokio::spawn(tasks::job(
+                    "piece-connection",
+                    serving.clone().serve(connection),
+                ));
             }
-        });
+        }));
         Ok(swarm)
     }
 
@@ -114,11 +118,11 @@ impl Swarm {
         };
         if self.between_agents && session.allowed.is_empty() && !files.is_empty() {
             let (swarm, connection) = (self.clone(), connection.clone());
-            tokio::spawn(async move {
+            tokio::spawn(tasks::job("piece-offer", async move {
                 if let Err(error) = swarm.offer(&connection).await {
                     log::debug!(error:%; "cannot tell a controller which model files are here");
                 }
-            });
+            }));
         }
         session.allowed = files.to_vec();
     }
@@ -155,11 +159,11 @@ impl Swarm {
     async fn serve(self: Arc<Self>, connection: Connection) {
         while let Ok((Open::Pieces, tx, rx)) = connection.accept_bi().await {
             let (swarm, connection) = (self.clone(), connection.clone());
-            tokio::spawn(async move {
+            tokio::spawn(tasks::job("piece-request", async move {
                 if let Err(error) = swarm.answer(&connection, tx, rx).await {
                     log::debug!(agent:% = connection.peer().node, error:%; "a request for pieces ended early");
                 }
-            });
+            }));
         }
         connection.close("done");
     }

@@ -11,6 +11,7 @@ use anyhow::{bail, ensure};
 use izar_common::blob::Store;
 use izar_common::id::Hash;
 use izar_common::quic::{self, Receiver, Sender, bulk};
+use izar_common::tasks;
 use rand::seq::SliceRandom;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -123,12 +124,12 @@ impl Uploads {
             return;
         }
         let (store, checking) = (self.store.clone(), self.checking.clone());
-        bulk::runtime().spawn(async move {
+        bulk::runtime().spawn(tasks::job("file-check", async move {
             if let Err(error) = store.verify(hash, CHECK_AGAIN).await {
                 log::debug!(hash:%, error:%; "cannot check a file that was requested");
             }
             lock(&checking).remove(&hash);
-        });
+        }));
     }
 
     async fn send(

@@ -133,6 +133,7 @@ impl Store {
             self.intact().remove(&hash);
             std::fs::rename(&path, self.damaged(&hash))?;
             log::warn!(path:% = path.display(); "a stored file is damaged; it is set aside until an intact copy arrives");
+            crate::incidents::damaged(&path);
             let _ = self.0.losses.send(Loss::Damaged(hash));
         }
         Ok(())

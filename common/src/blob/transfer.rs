@@ -19,6 +19,8 @@ use crate::id::Hash;
 use crate::manifest;
 use crate::quic::{self, Connection, Receiver, Sender};
 use crate::read_at::Sequential;
+use crate::tasks;
+use crate::tasks::spawn_blocking;
 use crate::wire;
 use crate::wire::handshake::Open;
 use crate::wire::peer::{BlobAnswer, BlobRequest};
@@ -82,7 +84,7 @@ pub async fn fetch(
 
     let (pieces, queue) = mpsc::channel::<Bytes>(PIECES_IN_FLIGHT);
     let target = store.clone();
-    let keeper = tokio::task::spawn_blocking(move || landing.take(queue, &target));
+    let keeper = spawn_blocking(move || landing.take(queue, &target));
     // If everything has arrived and only the check is missing, there is nothing to request.
     let received = if here == file.bytes {
         drop(pieces);
@@ -109,9 +111,7 @@ pub async fn fetch(
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(io::Error::other)?
+    spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// Requests the rest of a file and passes it on in pieces, including those that arrived before the
@@ -278,11 +278,11 @@ async fn answer(
     // The peer checks what it gets, but does not report back. A check before sending would make it wait
     // too long, and one in this task would delay a shutdown.
     let store = store.clone();
-    tokio::spawn(async move {
+    tokio::spawn(tasks::job("file-check", async move {
         if let Err(error) = store.verify(hash, CHECK_AGAIN).await {
             log::debug!(hash:%, error:%; "cannot check a file that was requested");
         }
-    });
+    }));
     sent
 }
 

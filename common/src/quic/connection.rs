@@ -14,6 +14,7 @@ use super::endpoint::describe;
 use super::refusal::{Kind, Refusals};
 use super::{Error, Receiver, Sender, code};
 use crate::id::{Identity, Role};
+use crate::tasks;
 use crate::wire;
 use crate::wire::handshake::Open;
 
@@ -285,12 +286,12 @@ fn first_frame<S: Arriving>(mut stream: S, late: &mut JoinSet<Arrived<S>>) -> Op
     if let Poll::Ready(first) = polled {
         return Some((stream, Some(first)));
     }
-    late.spawn(async move {
+    late.spawn(tasks::job("first-frame", async move {
         let first = timeout(FIRST_FRAME, stream.receiver().expect::<Open>())
             .await
             .ok();
         (stream, first)
-    });
+    }));
     None
 }
 

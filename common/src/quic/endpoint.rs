@@ -16,6 +16,7 @@ use super::refusal::{Kind, Refusals};
 use super::registry::Registry;
 use super::{ConnectError, Profile, Receiver, Sender, bulk, code, settings};
 use crate::id::{ClusterId, Identity, NodeId, Role};
+use crate::tasks;
 use crate::tls::{NodeTls, Revocation, identity_of_peer};
 use crate::wire::handshake::{Hello, Welcome};
 use crate::wire::{self, level};
@@ -99,8 +100,11 @@ impl Endpoint {
             refusals: refusals.clone(),
             registry: registry.clone(),
         };
-        let answering =
-            tokio::spawn(answer_all(quinn.clone(), Arc::new(answerer), accepting)).abort_handle();
+        let answering = tokio::spawn(tasks::indispensable(
+            "quic-listener",
+            answer_all(quinn.clone(), Arc::new(answerer), accepting),
+        ))
+        .abort_handle();
         let accepted = Mutex::new(accepted);
         Ok(Self(Arc::new(Inner {
             quinn,
@@ -312,7 +316,10 @@ async fn answer_all(
             let _ = incoming.retry();
             continue;
         }
-        tokio::spawn(answerer.clone().answer(incoming, permit, accepting.clone()));
+        tokio::spawn(tasks::job(
+            "handshake",
+            answerer.clone().answer(incoming, permit, accepting.clone()),
+        ));
     }
 }
 
@@ -406,7 +413,10 @@ impl Answerer {
                     .map_err(|error| Failed::Gone(error.to_string()))?;
                 super::finish(&mut tx);
                 if is_bulk {
-                    bulk::runtime().spawn(bulk::yield_to_others(quinn.clone()));
+                    bulk::runtime().spawn(tasks::job(
+                        "bulk-pacing",
+                        bulk::yield_to_others(quinn.clone()),
+                    ));
                 }
                 let connection =
                     Connection::new(quinn, peer, schema, self.own.role, self.refusals.clone());

@@ -39,6 +39,8 @@ pub enum Up {
     Used(Tagged<Used>),
     /// Sent before the first report, if the agent has external engines.
     Engines(Tagged<Offers>),
+    /// Sent when it changes.
+    Troubles(Tagged<Troubles>),
 }
 impl Wire for Up {
     const TYPE: u16 = 16;
@@ -51,8 +53,16 @@ impl Up {
         match self {
             Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FIRST,
             Self::FellBack(_) | Self::Cards(_) | Self::Used(_) | Self::Engines(_) => level::SECOND,
+            Self::Troubles(_) => level::THIRD,
         }
     }
+}
+
+/// What is wrong on an agent, in sentences for operators.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Troubles {
+    pub panics: Vec<String>,
+    pub damage: Vec<String>,
 }
 
 /// The fast paths that a worker has replaced with slower kernels.

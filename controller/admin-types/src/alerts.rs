@@ -1,5 +1,6 @@
 //! Alerts, their rules and silences.
 
+pub use izar_cluster::problems::Alarm;
 pub use izar_state::alerts::{Name, Silence};
 use serde::{Deserialize, Serialize};
 

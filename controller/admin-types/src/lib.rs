@@ -103,6 +103,9 @@ pub struct Status {
     pub refused: BTreeMap<String, u64>,
     #[serde(default)]
     pub cache: CacheUse,
+    /// The alarms that this controller raises, by kind, each with its cause.
+    #[serde(default)]
+    pub alarms: BTreeMap<String, String>,
 }
 
 /// How far another member has got with copying the state.

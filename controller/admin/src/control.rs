@@ -69,7 +69,7 @@ use izar_cluster::sites::Sites;
 use izar_cluster::upgrade::Upgrade;
 use izar_common::id::ClusterId;
 use izar_common::seal::{MasterKey, Pepper};
-use izar_common::{blob, quic};
+use izar_common::{blob, quic, tasks};
 use izar_consensus::raft::Raft;
 use izar_inference::Inference;
 use izar_state::calendar::Calendar;
@@ -177,10 +177,10 @@ impl Control {
                 listener.gate.clone(),
                 stop.clone(),
             );
-            connections.spawn(async move {
+            connections.spawn(tasks::job("admin-connection", async move {
                 control.connection(stream, app, gate, stop).await;
                 drop(place);
-            });
+            }));
         }
         let own = listener.own.clone();
         drop(listener);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::future;
 use izar_cluster::agents::Agents;
-use izar_cluster::problems::Problems;
+use izar_cluster::problems::{Alarms, Problems};
 use izar_cluster::rotation::Rotation;
 use izar_cluster::rotation::rules::KeyReport;
 use izar_cluster::upgrade::{Obstacles, Upgrade};
@@ -58,6 +58,7 @@ pub struct Reading {
     /// How far another controller's clock is ahead.
     pub clock_ahead_ms: u64,
     pub problems: Vec<String>,
+    pub alarms: Alarms,
     /// Why it cannot use the object store.
     pub object_store: Option<String>,
     /// What keeps it from agreeing to a higher feature level.
@@ -167,6 +168,11 @@ impl Monitor {
         }
     }
 
+    /// This controller's alarms, at this moment.
+    pub fn alarms(&self) -> Alarms {
+        self.parts.problems.alarms()
+    }
+
     /// Answers another controller.
     pub async fn serve(&self, mut tx: Sender) -> anyhow::Result<()> {
         let json = serde_json::to_string(&self.reading())?;
@@ -194,6 +200,7 @@ impl Monitor {
             machine: expiries.map(|(_, expires)| expires).min().map(machine),
             clock_ahead_ms: parts.clock_ahead_ms.load(Relaxed),
             problems: parts.problems.list(),
+            alarms: self.alarms(),
             object_store: parts.inference.objects.problem(),
             obstacles: parts.upgrade.obstacles(),
             fingerprints: parts.raft.fingerprints(),

@@ -25,6 +25,7 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use izar_common::tasks;
 use izar_gateway::front::Front;
 use izar_inference::limits::Limits;
 use izar_inference::permits::{Permit, Permits};
@@ -183,12 +184,14 @@ impl Acceptor {
                         continue;
                     };
                     let (tls, places) = (tls.clone(), (place, permit));
-                    self.tasks
-                        .spawn(async move { acceptor.https(stream, peer.ip(), tls, places).await });
+                    self.tasks.spawn(tasks::job("connection", async move {
+                        acceptor.https(stream, peer.ip(), tls, places).await
+                    }));
                 }
                 Listener::Plain(_) => {
-                    self.tasks
-                        .spawn(async move { acceptor.plain(stream, peer.ip(), place).await });
+                    self.tasks.spawn(tasks::job("connection", async move {
+                        acceptor.plain(stream, peer.ip(), place).await
+                    }));
                 }
             }
         }

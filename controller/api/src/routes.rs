@@ -106,6 +106,17 @@ pub fn label(path: &str) -> Label {
     Label { dialect, route }
 }
 
+/// Writes an error in the dialect of a route.
+pub fn refuse(label: Label, error: &Error) -> Response<Body> {
+    match DIALECTS
+        .iter()
+        .find(|dialect| dialect.name() == label.dialect)
+    {
+        Some(dialect) => dialect.error(error, false),
+        None => write_error(error),
+    }
+}
+
 /// Answers paths and methods that have no route.
 pub fn complete(router: Router) -> Router {
     let shorten = |uri: &Uri| uri.path().chars().take(200).collect();

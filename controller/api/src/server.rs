@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use izar_cluster::traces::Traces;
+use izar_common::tasks;
 use izar_gateway::access::Access;
 use izar_gateway::front::Front;
 use izar_gateway::{Gateway, request};
@@ -16,7 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::listener::{Acceptor, Listener};
 use crate::openai;
-use crate::routes::{label, router};
+use crate::routes::{label, refuse, router};
 
 /// When the daemon stops, turns that are still running are interrupted. This is the time to send
 /// their clients an error and to record how they ended.
@@ -61,26 +62,37 @@ impl Server {
         );
         let accepting = TaskTracker::new();
         if let Some((socket, config)) = https {
-            accepting.spawn(acceptor.clone().accept(Listener::https(socket, config)));
+            accepting.spawn(tasks::vital(
+                "https-listener",
+                acceptor.clone().accept(Listener::https(socket, config)),
+            ));
         }
         match plain.map(Listener::plain) {
             None => {}
-            Some(Ok(Ok(listener))) => drop(accepting.spawn(acceptor.clone().accept(listener))),
+            Some(Ok(Ok(listener))) => drop(accepting.spawn(tasks::vital(
+                "plaintext-listener",
+                acceptor.clone().accept(listener),
+            ))),
             Some(Ok(Err(refused))) => log::error!(refused:%; "not serving the plaintext listener"),
             Some(Err(error)) => {
                 log::error!(error:%; "cannot read the address of the plaintext listener")
             }
         }
-        accepting.spawn(
-            stop.clone()
-                .run_until_cancelled_owned(request::background::run(self.gateway.clone())),
-        );
-        accepting.spawn(
-            stop.clone()
-                .run_until_cancelled_owned(openai::run_batches(self.gateway.clone())),
-        );
+        accepting.spawn(stop.clone().run_until_cancelled_owned(tasks::restarting(
+            "background-responses",
+            self.gateway.clone(),
+            request::background::run,
+        )));
+        accepting.spawn(stop.clone().run_until_cancelled_owned(tasks::restarting(
+            "batches",
+            self.gateway.clone(),
+            openai::run_batches,
+        )));
         let dispatch = inference.clone().dispatch();
-        let verdicts = tokio::spawn(abort.clone().run_until_cancelled_owned(dispatch));
+        let verdicts = tokio::spawn(tasks::vital(
+            "dispatch",
+            abort.clone().run_until_cancelled_owned(dispatch),
+        ));
         shutdown.cancelled().await;
         let limit = Instant::now() + inference.limits.shutdown();
         inference.drain(true);
@@ -108,6 +120,7 @@ impl Server {
         Front {
             router: router.merge(admin.layer(self.access.admin_cors())),
             label,
+            refuse,
             limits: inference.limits.clone(),
             metrics: inference.metrics.clone(),
             tasks: inference.tasks.clone(),

@@ -14,6 +14,7 @@ use izar_common::chat::Job;
 use izar_common::health::gpu::{Action, RepairOutcome};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::quic::Connection;
+use izar_common::tasks;
 use izar_consensus::raft::Raft;
 use izar_scheduler::fleet::{Fleet, Unsized};
 use izar_scheduler::queue::Room;
@@ -99,13 +100,13 @@ impl Agents {
             inner: Arc::new(inner),
         };
         let inner = agents.inner.clone();
-        agents.inner.tasks.spawn(async move {
+        agents.inner.tasks.spawn(tasks::vital("agents", async move {
             tokio::select! {
-                () = lead::run(&inner) => {}
-                () = footprints::run(&inner) => {}
+                () = tasks::restarting("planner", (), |()| lead::run(&inner)) => {}
+                () = tasks::restarting("footprints", (), |()| footprints::run(&inner)) => {}
                 () = inner.stop.cancelled() => {}
             }
-        });
+        }));
         agents
     }
 
@@ -118,7 +119,7 @@ impl Agents {
                 .tripwires
                 .clone()
                 .serve(listener, inner.stop.clone(), inner.tasks.clone());
-        inner.tasks.spawn(serving);
+        inner.tasks.spawn(tasks::vital("tripwires", serving));
     }
 
     /// Serves an accepted connection of an agent until it ends. A second connection of the same

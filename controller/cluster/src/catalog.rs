@@ -22,6 +22,7 @@ use izar_common::blob;
 use izar_common::id::{Hash, NodeId, Role};
 use izar_common::manifest::File;
 use izar_common::quic::{self, Endpoint, Profile};
+use izar_common::tasks;
 use izar_state::Config;
 use izar_text::{Bundle, Text};
 use serde::Serialize;
@@ -123,7 +124,11 @@ impl Catalog {
         }));
         for kind in [Kind::Texts, Kind::Files] {
             let (catalog, config, end) = (catalog.clone(), config.clone(), end.clone());
-            tasks.spawn(async move { end.run_until_cancelled(catalog.run(kind, config)).await });
+            tasks.spawn(end.run_until_cancelled_owned(tasks::restarting(
+                "catalog",
+                (catalog, config),
+                move |(catalog, config)| catalog.run(kind, config),
+            )));
         }
         catalog
     }

@@ -6,9 +6,10 @@
 //! A text that is sealed through the KMS carries its wrapped key, as in Kubernetes' KMS v2. Nothing else
 //! has to be stored, replicated or backed up.
 
+mod health;
 pub mod pkcs11;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -102,6 +103,8 @@ struct Cache {
     unwrapped: HashMap<WrappedKey, (DataKey, Instant)>,
     /// A PIN that was refused. An HSM locks its user out after a few attempts.
     wrong_pin: Option<String>,
+    /// Why keys have failed at their last use, by label.
+    failures: BTreeMap<String, String>,
 }
 
 /// Stands before a text that is sealed through the KMS.
@@ -306,8 +309,7 @@ impl Keyring {
         call: impl Future<Output = anyhow::Result<T>>,
     ) -> Result<T, Error> {
         let result = self.limited(label, call).await;
-        let problem = result.as_ref().err().map(Error::to_string);
-        self.0.problems.note(&format!("kms key {label}"), problem);
+        self.note(label, result.as_ref().err());
         result
     }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use izar_common::id::NodeId;
 use izar_common::quic::Endpoint;
+use izar_common::tasks;
 use izar_common::wire::peer::Presence;
 use izar_consensus::raft::{HAND_OVER, Raft};
 use tokio::sync::{Mutex, watch};
@@ -175,7 +176,7 @@ impl Own {
             begun();
             Ok(())
         };
-        tokio::spawn(decide)
+        tokio::spawn(tasks::job("drain", decide))
             .await
             .expect("the decision does not panic")
     }

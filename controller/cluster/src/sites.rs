@@ -24,7 +24,7 @@ use izar_common::id::{NodeId, SiteId};
 use izar_common::manifest::File;
 use izar_common::seal::{MasterKey, Pepper};
 use izar_common::tls::NodeTls;
-use izar_common::{blob, quic};
+use izar_common::{blob, quic, tasks};
 use izar_consensus::raft::Raft;
 use izar_state::command::{Command, Rejection, Reply};
 use izar_state::sites::Order;
@@ -183,7 +183,7 @@ impl Sites {
             tokio::join!(
                 link.dial_all(),
                 link.accept_all(),
-                link.lead(),
+                tasks::restarting("replication", (), |()| link.lead()),
                 link.obey_drills()
             );
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use izar_common::id::TenantId;
 use izar_common::quic::Endpoint;
 use izar_common::seal::MasterKey;
+use izar_common::tasks;
 use izar_state::text::TextId;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,6 +36,7 @@ const MISSING_AT_ONCE: u64 = 250_000;
 pub type Missing = BTreeMap<TextId, TenantId>;
 
 /// What mending needs.
+#[derive(Clone)]
 pub struct Mender {
     pub raft: Raft,
     pub endpoint: Arc<Endpoint>,
@@ -70,9 +72,7 @@ async fn missing(raft: &Raft) -> Missing {
             Missing::new()
         })
     };
-    tokio::task::spawn_blocking(search)
-        .await
-        .unwrap_or_default()
+    tasks::blocking(search).await
 }
 
 impl Mender {

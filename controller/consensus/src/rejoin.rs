@@ -41,6 +41,7 @@ use izar_common::events;
 use izar_common::id::{NodeId, Role};
 use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::seal::MasterKey;
+use izar_common::tasks;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{RejoinAnswer, RejoinRequest};
 use izar_disk::Segments;
@@ -114,12 +115,12 @@ pub fn hold_logs(options: &raft::Options, endpoint: &Arc<Endpoint>) -> anyhow::R
     let mut reminders = JoinSet::new();
     for member in others {
         let endpoint = endpoint.clone();
-        reminders.spawn(async move {
+        reminders.spawn(tasks::job("log-hold", async move {
             loop {
                 sleep(SLOW_START).await;
                 ask(&endpoint, &member).await;
             }
-        });
+        }));
     }
     Ok(reminders)
 }
@@ -457,7 +458,7 @@ async fn answer_before_beginning(endpoint: &Endpoint, term: u64) -> Infallible {
             pending().await
         };
         if connection.peer().role == Role::Controller {
-            connections.spawn(async move {
+            connections.spawn(tasks::job("rejoin-answer", async move {
                 while let Ok((open, mut tx, _rx)) = connection.accept_bi().await {
                     if open == Open::Rejoin {
                         let standing = RejoinAnswer::Standing {
@@ -470,7 +471,7 @@ async fn answer_before_beginning(endpoint: &Endpoint, term: u64) -> Infallible {
                         quic::stopped(&mut tx).await;
                     }
                 }
-            });
+            }));
         }
     }
 }

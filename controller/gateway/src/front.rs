@@ -3,7 +3,6 @@
 //!
 //! Behind it is a plain axum router, so it can be tested without a cluster.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -15,6 +14,8 @@ use hyper::body::Body as HttpBody;
 use izar_cluster::metrics::Metrics;
 use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
+use izar_common::tasks;
+use izar_inference::error::Error;
 use izar_inference::limits::Limits;
 use izar_inference::request_context::{Label, RequestContext, Urgency};
 use tokio::time::Instant;
@@ -38,6 +39,8 @@ pub struct Front {
     pub router: Router,
     /// Finds the labels of a path.
     pub label: fn(&str) -> Label,
+    /// Writes the error of a request that has panicked.
+    pub refuse: fn(Label, &Error) -> Response<Body>,
     pub limits: Arc<Limits>,
     pub metrics: Arc<Metrics>,
     /// Tasks that outlive their responses.
@@ -66,17 +69,20 @@ impl Front {
         parts.extensions.insert(ctx);
         let version = parts.version;
         let (body, leftover) = lend(body, &parts.headers);
-        let answered: Result<_, Infallible> = self
+        let answering = self
             .router
             .clone()
-            .call(Request::from_parts(parts, Body::new(body)))
-            .await;
-        let mut response = answered.unwrap_or_else(|never| match never {});
+            .call(Request::from_parts(parts, Body::new(body)));
+        let mut response = match tasks::attempt("request", answering).await {
+            Ok(Ok(response)) => response,
+            Err(panicked) => (self.refuse)(label, &panicked.into()),
+        };
         if let Err(rest) = leftover.read().await {
             // The client may still be sending. Reading on for a moment gives it time to read the
             // response.
             if let Some(rest) = rest {
-                self.tasks.spawn(leftover::linger(rest));
+                self.tasks
+                    .spawn(tasks::job("linger", leftover::linger(rest)));
             }
             if version < Version::HTTP_2 {
                 response

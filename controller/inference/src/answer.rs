@@ -14,6 +14,7 @@ mod repeat;
 mod turn;
 mod wait;
 
+use izar_common::tasks;
 use tokio::sync::oneshot;
 
 use crate::Inference;
@@ -29,10 +30,11 @@ use turn::Turn;
 pub async fn whole(inference: &Inference, request: Box<Admitted>) -> Result<Answer, Error> {
     let (sender, answer) = oneshot::channel();
     let client = Client::whole(sender, request.choices);
-    inference
-        .tasks
-        .spawn(Turn::run(inference.clone(), request, client));
-    answer.await.unwrap_or_else(|_| Err(aborted()))
+    inference.tasks.spawn(tasks::job(
+        "turn",
+        Turn::run(inference.clone(), request, client),
+    ));
+    answer.await.map_err(|_| tasks::Panicked)?
 }
 
 /// Runs a request and returns the body of its streamed answer, once that has begun.
@@ -50,16 +52,10 @@ pub async fn stream(
     );
     let silence = inference.limits.stream_silence();
     let client = Client::stream(head, outlet, events, request.cursor.clone(), silence);
-    inference
-        .tasks
-        .spawn(Turn::run(inference.clone(), request, client));
-    begun.await.unwrap_or_else(|_| Err(aborted()))?;
+    inference.tasks.spawn(tasks::job(
+        "turn",
+        Turn::run(inference.clone(), request, client),
+    ));
+    begun.await.map_err(|_| tasks::Panicked)??;
     Ok(body)
-}
-
-/// The error if the task of a turn panics.
-fn aborted() -> Error {
-    Error::Failed {
-        reason: "internal error; the server's log has the details".into(),
-    }
 }

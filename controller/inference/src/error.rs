@@ -7,6 +7,7 @@
 use izar_cluster::{kms, objects};
 use izar_common::chat::Class;
 use izar_common::id::TurnId;
+use izar_common::tasks;
 use izar_consensus::raft::Unavailable;
 use izar_documents::{reader, training};
 use izar_formats::adapter;
@@ -212,6 +213,22 @@ pub enum Error {
     /// The model or the server cannot handle this request. Repeating it will not help.
     #[error("the request failed: {reason}")]
     Failed { reason: String },
+}
+
+impl From<tasks::Panicked> for Error {
+    fn from(panicked: tasks::Panicked) -> Self {
+        Self::Failed {
+            reason: panicked.to_string(),
+        }
+    }
+}
+
+/// Runs a job whose panic becomes an error that is not repeated.
+pub async fn fallible<T>(
+    name: &'static str,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    tasks::attempt(name, work).await?
 }
 
 fn list(models: &[String]) -> String {

@@ -17,6 +17,7 @@ use izar_cluster::sites::Sites;
 use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, TurnId};
 use izar_common::seal::Pepper;
+use izar_common::tasks;
 use izar_consensus::raft::{Leadership, Raft};
 use izar_state::calendar::Calendar;
 use izar_state::{Config, Key};
@@ -263,12 +264,12 @@ impl Inference {
             return;
         };
         let raft = self.raft.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn(tasks::job("key-rehash", async move {
             if let Err(unavailable) = raft.propose(command).await {
                 log::debug!(reason = unavailable.reason; "cannot move a key to the current pepper yet");
             }
             drop(place);
-        });
+        }));
     }
 
     pub fn config(&self) -> Arc<Config> {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, ProjectId, TenantId};
 use izar_common::image::{Attachment, Source};
+use izar_common::tasks;
 use izar_state::State;
 use izar_state::command::{Command, Reply};
 use izar_state::items::{Item, Kind, Order, PART_BYTES, Part};
@@ -169,7 +170,9 @@ impl Drop for Writer<'_> {
             let abandon = Order::Abandon(self.item.project.clone(), self.item.id);
             self.inference
                 .tasks
-                .spawn(async move { order(&inference, abandon).await });
+                .spawn(tasks::job("abandoned-upload", async move {
+                    order(&inference, abandon).await
+                }));
         }
     }
 }

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Incoming;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
+use izar_common::tasks;
 use izar_common::tls::{self, MinVersion};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
@@ -155,7 +156,7 @@ impl Transport {
             .await
             .map_err(broke_off)?;
         // The task ends after the body of the answer.
-        tokio::spawn(connection);
+        tokio::spawn(tasks::job("s3-connection", connection));
         let (mut parts, body) = request.into_parts();
         // The signature covers this header.
         parts.headers.insert(HOST, host(&parts.uri)?);
@@ -174,7 +175,8 @@ impl Transport {
             .map_err(|_| silent())?
             .map_err(broke_off)?
             .into_parts();
-        let pieces = stream::unfold(body, next);
+        // The library polls an empty body again after its end.
+        let pieces = stream::unfold(body, next).fuse();
         Ok(HttpResponse::from_parts(
             parts,
             HttpResponseBody::new(StreamBody::new(pieces)),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use izar_common::health::{Machine, Report, WorkerReport, WorkerState};
 use izar_common::id::{Hash, NodeId, WorkerId};
-use izar_common::wire::agent::{Cards, EngineOptions};
+use izar_common::wire::agent::{Cards, EngineOptions, Troubles};
 use izar_common::wire::external::Offers;
 use izar_sizing::Footprint;
 use serde::Serialize;
@@ -59,6 +59,9 @@ pub struct AgentView {
     pub machine: Option<Machine>,
     /// What CUDA offers its workers, once it has said so.
     pub cards: Option<Cards>,
+    /// Its failed tasks and damaged files.
+    #[serde(skip)]
+    pub troubles: Troubles,
     /// Its external engines.
     #[serde(skip)]
     pub offers: Offers,
@@ -162,6 +165,7 @@ impl Fleet {
         view.used_ms.clear();
         view.others.clear();
         view.fall_backs.clear();
+        view.troubles = Troubles::default();
         true
     }
 

@@ -86,6 +86,7 @@ impl File {
             || error.raw_os_error() == Some(MEDIA_ERROR);
         if is_damage && !self.is_damaged.swap(true, Ordering::Relaxed) {
             log::warn!(path:% = self.path.display(), error:%; "a file of a search index is damaged; indexing its documents again");
+            izar_common::incidents::damaged(&self.path);
         }
     }
 }

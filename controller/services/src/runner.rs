@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_inference::error::Error;
+use izar_common::tasks;
+use izar_inference::error::{Error, fallible};
 use izar_inference::items::{self, Failure};
 use izar_inference::{Inference, internal};
 use izar_state::items::{Class, Item, Kind};
@@ -57,10 +58,10 @@ async fn run_backlog(inference: Inference) {
             running.retain(|id, _| due.iter().any(|item| item.id == *id));
             for item in due {
                 let start = || {
-                    AbortOnDropHandle::new(tokio::spawn(complete(
-                        inference.clone(),
-                        slots.clone(),
-                        item.clone(),
+                    AbortOnDropHandle::new(tokio::spawn(tasks::restarting(
+                        "item-retries",
+                        (inference.clone(), slots.clone(), item.clone()),
+                        |(inference, slots, item)| complete(inference, slots, item),
                     )))
                 };
                 running.entry(item.id).or_insert_with(start);
@@ -132,7 +133,7 @@ async fn complete(inference: Inference, slots: Arc<Slots>, item: Item) {
 
 async fn attempt(inference: &Inference, slots: &Slots, item: &Item) -> Result<(), Error> {
     match item.kind {
-        Kind::Document => knowledge::ingest(inference, item).await,
-        _ => tuning::train(inference, slots, item).await,
+        Kind::Document => fallible("document", knowledge::ingest(inference, item)).await,
+        _ => fallible("tuning", tuning::train(inference, slots, item)).await,
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use izar_admin::monitor::Snapshot;
 use izar_cluster::agents::Agents;
 use izar_cluster::metrics::{Kind, Metrics};
+use izar_cluster::problems::{Alarm, Problems};
 use izar_common::clock::wall_ms;
 use izar_common::disk;
 use izar_common::health::Machine;
@@ -48,6 +49,32 @@ pub fn clock(metrics: &Metrics, state: izar_state::Shared, ahead_ms: Arc<AtomicU
             .read(|state| state.latest().ms())
             .saturating_sub(wall_ms());
         recorded.max(ahead_ms.load(Relaxed)) as f64 / 1000.0
+    });
+}
+
+/// Adds the alarms of this controller, and of the agents that can report them.
+pub fn alarms(metrics: &Metrics, problems: Problems, agents: Agents) {
+    let is_raised = |causes: &[String]| f64::from(!causes.is_empty());
+    let help = "1 while this controller raises an alarm; izar doctor names the cause.";
+    metrics.numbers("izar_alarm", help, Kind::Gauge, move |samples| {
+        for (kind, causes) in problems.watched() {
+            samples(&[("kind", kind)], is_raised(&causes));
+        }
+    });
+    let help = "1 while an agent raises an alarm; izar alerts list names the cause.";
+    metrics.numbers("izar_agent_alarm", help, Kind::Gauge, move |samples| {
+        let all = agents.fleet().agents.into_iter();
+        for (agent, view) in all.filter(|(_, view)| view.connected && view.level >= level::THIRD) {
+            for (alarm, causes) in [
+                (Alarm::Task, &view.troubles.panics),
+                (Alarm::Damage, &view.troubles.damage),
+            ] {
+                samples(
+                    &[("agent", agent.as_str()), ("kind", alarm.name())],
+                    is_raised(causes),
+                );
+            }
+        }
     });
 }
 

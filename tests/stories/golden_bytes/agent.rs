@@ -17,8 +17,8 @@ use izar_common::tune::{Content, Example, Order, Reply, Step};
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::{
     Activations, Assignment, CacheType, Card, Cards, Device, Down, EngineOptions, FellBack,
-    Kernels, KeyReply, KeyRequest, Quant, Recall, Recalled, Resume, Resumed, Submit, Up, Used,
-    WorkerSpec,
+    Kernels, KeyReply, KeyRequest, Quant, Recall, Recalled, Resume, Resumed, Submit, Troubles, Up,
+    Used, WorkerSpec,
 };
 use izar_common::wire::external::{self, External, Group, Offer, Offers};
 use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
@@ -88,6 +88,7 @@ pub fn agent(frames: &mut Frames) {
         Up::Cards(_) => "cards",
         Up::Used(_) => "used",
         Up::Engines(_) => "engines",
+        Up::Troubles(_) => "troubles",
     };
     let machine = Machine {
         certificate_expires: 1_800_000_000,
@@ -100,6 +101,10 @@ pub fn agent(frames: &mut Frames) {
             sketch: sketch(),
         },
         Up::Machine(machine),
+        Up::Troubles(Tagged(Troubles {
+            panics: vec!["the task scrub panicked".into()],
+            damage: vec!["a file is damaged".into()],
+        })),
         Up::Engines(Tagged(Offers {
             engines: [(
                 "fork".into(),

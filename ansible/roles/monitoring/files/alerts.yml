@@ -170,6 +170,67 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} cannot use the object store; izar objects says why"
+      - alert: IzarTaskFails
+        expr: max by (cluster, site, node) (izar_alarm{kind="task"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }}: a controller's task has failed; izar alerts list says more"
+      - alert: IzarAgentTaskFails
+        expr: max by (cluster, site, agent) (izar_agent_alarm{kind="task"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.agent }}: an agent's task has failed; izar alerts list says more"
+      - alert: IzarDataDamaged
+        expr: max by (cluster, site, node) (izar_alarm{kind="damage"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }}: a controller has found damaged data; izar alerts list says more"
+      - alert: IzarAgentDataDamaged
+        expr: max by (cluster, site, agent) (izar_agent_alarm{kind="damage"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.agent }}: an agent has found damaged model files; izar alerts list says more"
+      - alert: IzarKmsFails
+        expr: max by (cluster, site, node) (izar_alarm{kind="kms"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }}: a key in the KMS cannot be used; izar alerts list says more"
+      - alert: IzarDateUnconfirmed
+        expr: max by (cluster, site) (izar_alarm{kind="date_unconfirmed"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.site }}: the date is not confirmed; izar alerts list says more"
+      - alert: IzarControllerNotReady
+        expr: max by (cluster, site, node) (izar_alarm{kind="not_ready"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }}: a controller cannot serve requests; izar alerts list says more"
+      - alert: IzarControllerRolledBack
+        expr: max by (cluster, site, node) (izar_alarm{kind="old_copy"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }}: a controller started with an old copy of its data; izar alerts list says more"
+      - alert: IzarControllerSecretWrong
+        expr: max by (cluster, site) (izar_alarm{kind="wrong_secret"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.site }}: a controller has the wrong pepper or master key; izar alerts list says more"
+      - alert: IzarStorageRefused
+        expr: max by (cluster, site) (izar_alarm{kind="no_room"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.site }}: there is no room for new stored data; izar alerts list says more"
+      - alert: IzarPartnerLifeUnconfirmed
+        expr: max by (cluster, site) (izar_alarm{kind="partner_life"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.site }}: a second copy of the other site has appeared; izar alerts list says more"
+      - alert: IzarBackupsForeign
+        expr: max by (cluster, site) (izar_alarm{kind="foreign_backups"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.site }}: another installation's backups are beside this site's; izar alerts list says more"
       - alert: IzarClocksApart
         expr: max by (cluster, site) (izar_clock_ahead_seconds) > 0.5
         for: 5m

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::alerts::{Severity, Threshold};
+use izar_admin_types::alerts::{Alarm, Severity, Threshold};
 use izar_cluster::sites::report::Report;
 use izar_common::health::gpu::{State, View};
 use izar_common::health::{Machine, WorkerState};
 use izar_common::id::{NodeId, SiteId};
+use izar_common::wire::agent::Troubles;
 use izar_scheduler::fleet::AgentView;
 use izar_scheduler::planner;
 use izar_state::Config;
@@ -270,6 +271,36 @@ fn object_store_fails(facts: &Facts<'_>, _: f64, found: &mut Findings) {
             Some(Some(problem)) => found.add(node, problem),
             Some(None) => {}
             None => drop(found.unknown.insert(node.to_string(), None)),
+        }
+    }
+}
+
+fn controller_alarm(alarm: Alarm, facts: &Facts<'_>, found: &mut Findings) {
+    for (node, reading) in &facts.snapshot.controllers {
+        match reading
+            .as_ref()
+            .map(|reading| reading.alarms.get(alarm.name()))
+        {
+            Some(Some(cause)) => found.add(node, cause),
+            Some(None) => {}
+            None => drop(found.unknown.insert(node.to_string(), None)),
+        }
+    }
+}
+
+/// One alert for a condition that several controllers may report.
+fn site_alarm(alarm: Alarm, facts: &Facts<'_>, found: &mut Findings) {
+    let mut readings = facts.snapshot.readings();
+    if let Some(cause) = readings.find_map(|(_, reading)| reading.alarms.get(alarm.name())) {
+        found.add(facts.site, cause);
+    }
+}
+
+fn troubled_agent(causes: fn(&Troubles) -> &[String], facts: &Facts<'_>, found: &mut Findings) {
+    for (agent, view) in facts.connected() {
+        let causes = causes(&view.troubles);
+        if !causes.is_empty() {
+            found.add(agent, causes.join("; "));
         }
     }
 }

@@ -13,6 +13,7 @@ use axum::extract::State as Extract;
 use izar_cluster::import::pulls;
 use izar_common::blob::{Progress, Store};
 use izar_common::id::{Hash, NodeId};
+use izar_common::tasks;
 use izar_hub::{Destination, File, Outline, Purpose, Reference, Settings, sums};
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Report};
@@ -121,7 +122,7 @@ pub(super) async fn begin(Extract(control): Shared, body: Body) -> Result<Json<V
         ));
     }
     let running = run(control.clone(), order, source, download);
-    tokio::spawn(CALL.scope(CALL.get(), running));
+    tokio::spawn(tasks::job("download", CALL.scope(CALL.get(), running)));
     Ok(show(Extract(control)).await)
 }
 
@@ -156,7 +157,9 @@ pub(super) async fn cancel(Extract(control): Shared) -> Result<Json<Value>, Erro
 async fn run(control: Arc<Control>, order: Order, source: Source, download: Download) {
     let act = format!("downloading {:.300}", download.model);
     control.note_local("", &act).await;
-    let ended = pull(&control, order, source, &download).await;
+    let ended = tasks::attempt("pull", pull(&control, order, source, &download))
+        .await
+        .unwrap_or_else(|panicked| Err(Error::Internal(panicked.to_string())));
     download.update(&control.download, |latest| match ended {
         Ok(()) => latest.state = Stage::Finished,
         Err(error) => {
@@ -202,7 +205,7 @@ async fn detached<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     let (sender, result) = oneshot::channel();
-    std::thread::spawn(move || drop(sender.send(work())));
+    std::thread::spawn(move || tasks::attempt_here("hub", || drop(sender.send(work()))));
     let lost = "the download ended unexpectedly; see the controller's log";
     result
         .await

@@ -143,6 +143,7 @@ impl Control {
             sending_state: sending.map(|(to, bytes)| view::SendingState { to, bytes }),
             refused,
             cache: parts.inference.cache_use(),
+            alarms: parts.monitor.alarms(),
         }
     }
 }

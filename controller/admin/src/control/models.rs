@@ -12,6 +12,7 @@ use izar_common::blob::Progress;
 use izar_common::id::Hash;
 use izar_common::id::NodeId;
 use izar_common::manifest::Manifest;
+use izar_common::tasks;
 use izar_state::command::Command;
 use izar_state::{Config, Model};
 use serde::Deserialize;
@@ -65,10 +66,13 @@ impl Import {
 pub async fn import(Extract(control): Shared, body: Body) -> Result<Json<ModelView>, Error> {
     let order: Import = read(body).await?;
     // Hours of copying must not be lost if the caller disconnects.
-    let registering = tokio::spawn(CALL.scope(CALL.get(), register(control, order)));
+    let registering = tokio::spawn(tasks::job(
+        "import",
+        CALL.scope(CALL.get(), register(control, order)),
+    ));
     registering
         .await
-        .expect("the import's own task catches its panics")
+        .map_err(|_| Error::Internal(tasks::Panicked.to_string()))?
 }
 
 pub(super) async fn register(

@@ -54,6 +54,7 @@ fn front(limits: Limits) -> Front {
         }
     };
     Front {
+        refuse: crate::routes::refuse,
         router: complete(Router::new().route("/v1/models", post(echo))),
         label,
         limits,

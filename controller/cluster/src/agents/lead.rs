@@ -9,10 +9,10 @@ use izar_common::clock::wall_ms;
 use izar_common::events;
 use izar_common::health::gpu::RepairOutcome;
 use izar_common::id::NodeId;
+use izar_common::tasks;
 use izar_scheduler::gpus::{self, repairs};
 use izar_scheduler::planner::{self, Times};
 use izar_state::command::{Command, Rejection, Reply};
-use tokio::task::spawn_blocking;
 
 use super::Inner;
 
@@ -51,11 +51,7 @@ pub(super) async fn run(inner: &Inner) {
                 now_ms: wall_ms(),
                 leader_since_ms,
             };
-            let wanted = match spawn_blocking(move || planner::plan(&config, &fleet, times)).await {
-                Ok(wanted) => wanted,
-                Err(error) if error.is_cancelled() => return,
-                Err(error) => std::panic::resume_unwind(error.into_panic()),
-            };
+            let wanted = tasks::blocking(move || planner::plan(&config, &fleet, times)).await;
             if let Some(plan) = wanted {
                 propose(inner, plan).await;
             }

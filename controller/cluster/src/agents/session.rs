@@ -10,7 +10,7 @@ use izar_common::id::NodeId;
 use izar_common::quic::{self, Connection, Receiver, Sender};
 use izar_common::wire::agent::{Assignment, Down, Up};
 use izar_common::wire::handshake::Open;
-use izar_common::{blob, events, wire};
+use izar_common::{blob, events, tasks, wire};
 use tokio::sync::Semaphore;
 
 use super::assignment::assignment;
@@ -51,29 +51,34 @@ pub(super) async fn serve(agents: &Agents, connection: Connection) {
                 agents
                     .inner
                     .tasks
-                    .spawn(async move { session(&inner, &agent, &connection, tx, rx).await });
+                    .spawn(tasks::job("agent-connection", async move {
+                        session(&inner, &agent, &connection, tx, rx).await
+                    }));
             }
             Ok((Open::Blob, tx, rx)) => {
                 let (store, blobs, agent) =
                     (agents.inner.store.clone(), blobs.clone(), agent.clone());
-                agents.inner.tasks.spawn(async move {
-                    let _permit = blobs
-                        .acquire()
-                        .await
-                        .expect("the semaphore is never closed");
-                    if let Err(error) = blob::serve(&store, tx, rx).await {
-                        log::debug!(agent:%, error:%; "sending a file to an agent failed");
-                    }
-                });
+                agents
+                    .inner
+                    .tasks
+                    .spawn(tasks::job("file-request", async move {
+                        let _permit = blobs
+                            .acquire()
+                            .await
+                            .expect("the semaphore is never closed");
+                        if let Err(error) = blob::serve(&store, tx, rx).await {
+                            log::debug!(agent:%, error:%; "sending a file to an agent failed");
+                        }
+                    }));
             }
             Ok((Open::Pieces, tx, rx)) => agents.inner.seed.serve(&connection, tx, rx),
             Ok((Open::ModelKey, tx, rx)) => {
                 let (inner, agent) = (agents.inner.clone(), agent.clone());
-                agents.inner.tasks.spawn(async move {
+                agents.inner.tasks.spawn(tasks::job("model-key", async move {
                     if let Err(error) = keys::serve(&inner, &agent, tx, rx).await {
                         log::debug!(agent:%, error:%; "sending a model's key to an agent failed");
                     }
-                });
+                }));
             }
             Ok((open, mut tx, mut rx)) => {
                 log::warn!(agent:%, open:?; "refused a stream that agents may not open");
@@ -95,15 +100,21 @@ async fn session(inner: &Inner, agent: &NodeId, connection: &Connection, tx: Sen
     }
     log::info!(agent:%; "agent connected");
     let (heard, tripwire) = (AtomicU64::new(0), inner.tripwires.arm());
-    let ended = tokio::select! {
-        ended = read_reports(inner, agent, connection, rx, &heard) => ended,
-        ended = write_orders(inner, agent, connection.level(), tx, &tripwire) => ended,
-        reason = watch(inner, agent, &heard, &tripwire) => {
-            log::warn!(message_id = events::AGENT_LOST, agent:%, reason; "agent is given up");
-            inner.given_up.fetch_add(1, Relaxed);
-            Ok(())
+    let serving = async {
+        tokio::select! {
+            ended = read_reports(inner, agent, connection, rx, &heard) => ended,
+            ended = write_orders(inner, agent, connection.level(), tx, &tripwire) => ended,
+            reason = watch(inner, agent, &heard, &tripwire) => {
+                log::warn!(message_id = events::AGENT_LOST, agent:%, reason; "agent is given up");
+                inner.given_up.fetch_add(1, Relaxed);
+                Ok(())
+            }
         }
     };
+    // After a panic, too, the session is closed, and the agent connects again.
+    let ended = tasks::attempt("agent-session", serving)
+        .await
+        .unwrap_or(Ok(()));
     if let Err(error) = &ended {
         connection.refuse_frame(error);
     }
@@ -140,6 +151,9 @@ async fn read_reports(
             Up::Engines(offers) => inner
                 .roster
                 .update(agent, connection, |view| view.offers = offers.0),
+            Up::Troubles(troubles) => inner
+                .roster
+                .update(agent, connection, |view| view.troubles = troubles.0),
             Up::Used(used) => inner.roster.update(agent, connection, |view| {
                 view.note_use(&used.workers, wall_ms())
             }),

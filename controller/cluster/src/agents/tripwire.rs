@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use izar_common::tasks;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
@@ -75,10 +76,10 @@ impl Tripwires {
                 continue;
             };
             let (wires, stop) = (self.clone(), stop.clone());
-            tasks.spawn(async move {
+            tasks.spawn(tasks::job("tripwire", async move {
                 stop.run_until_cancelled(wires.hold(stream)).await;
                 drop(place);
-            });
+            }));
         }
     }
 

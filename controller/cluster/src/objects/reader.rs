@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use izar_common::read_at::ReadAt;
+use izar_common::tasks;
 use izar_state::objects::ModelFile;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -50,7 +51,7 @@ impl Reader {
         let bucket = self.bucket.clone();
         let (sender, answer) = oneshot::channel();
         // Unlike `block_on`, a task simply ends if the runtime stops.
-        self.runtime.spawn(async move {
+        self.runtime.spawn(tasks::job("object-read", async move {
             let found = bucket
                 .get(&name, start..start + length)
                 .await
@@ -59,7 +60,7 @@ impl Reader {
                     whole.ok_or_else(|| bucket.damaged(&name))
                 });
             let _ = sender.send(found);
-        });
+        }));
         let found = answer.blocking_recv().map_err(io::Error::other)?;
         found.map_err(|error| {
             // An agent only sees that its transfer ends.

@@ -12,6 +12,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{NodeId, Role};
 use izar_common::quic::{ConnectError, Connection, Profile};
 use izar_common::seal::Under;
+use izar_common::tasks;
 use izar_common::wire::level;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -146,7 +147,10 @@ impl Link {
         while let Some(connection) = self.endpoint.accept().await {
             while accepted.try_join_next().is_some() {}
             if connection.peer().role == Role::Controller && accepted.len() < CONNECTIONS {
-                accepted.spawn(self.clone().attend(connection));
+                accepted.spawn(tasks::job(
+                    "partner-connection",
+                    self.clone().attend(connection),
+                ));
             }
         }
     }
@@ -209,13 +213,17 @@ impl Link {
     /// Uses a connection until it closes.
     async fn attend(self: Arc<Self>, connection: Connection) {
         self.contacts.history().alive = Some(Instant::now());
-        tokio::select! {
-            biased;
-            () = self.drill_begins() => {}
-            () = self.serve(&connection) => {}
-            () = self.follow(&connection) => {}
-            () = self.follow_members(&connection) => {}
-        }
+        let serving = async {
+            tokio::select! {
+                biased;
+                () = self.drill_begins() => {}
+                () = self.serve(&connection) => {}
+                () = self.follow(&connection) => {}
+                () = self.follow_members(&connection) => {}
+            }
+        };
+        // After a panic, too, the connection is closed, and dialled again.
+        let _ = tasks::attempt("partner-session", serving).await;
         connection.close("done");
         self.contacts
             .known

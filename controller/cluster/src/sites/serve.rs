@@ -7,6 +7,7 @@ use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::Role;
 use izar_common::quic::{self, Connection, Receiver, Sender};
+use izar_common::tasks;
 use izar_common::wire::Tagged;
 use izar_common::wire::handshake::Open;
 use izar_state::audit;
@@ -30,10 +31,11 @@ impl Link {
     pub(super) async fn serve(self: &Arc<Self>, connection: &Connection) {
         let mut running = JoinSet::new();
         while let Ok((open, tx, rx)) = connection.accept_bi().await {
-            running.spawn(
+            running.spawn(tasks::job(
+                "partner-request",
                 self.clone()
                     .serve_stream(connection.stable_id(), open, tx, rx),
-            );
+            ));
             while running.try_join_next().is_some() {}
             if running.len() >= REQUESTS {
                 running.join_next().await;

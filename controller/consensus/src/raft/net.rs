@@ -19,6 +19,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use izar_common::id::{NodeId, Role};
 use izar_common::quic::{Connection, Endpoint, Profile};
+use izar_common::tasks;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{Proposal, RaftBatch};
 use izar_state::members::{Membership, Stage};
@@ -202,7 +203,9 @@ impl Net {
                     peer.clone()
                         .dial(self.clone(), endpoint.clone(), inbox.clone())
                 };
-                dialled.entry(*id).or_insert_with(|| tasks.spawn(dial()));
+                dialled
+                    .entry(*id)
+                    .or_insert_with(|| tasks.spawn(tasks::indispensable("raft-peer", dial())));
             }
             dialled.retain(|id, task| {
                 let stays = peers.contains_key(id);

@@ -1,13 +1,13 @@
 //! Starts a member from its data directory: checks and opens the files, then creates the threads
 //! and tasks and connects them.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use anyhow::{bail, ensure};
 use izar_common::clock::Clock;
 use izar_common::quic::Endpoint;
+use izar_common::tasks;
 use izar_disk::{Reader, Store};
 use izar_state::Config;
 use izar_state::command::{Command, Origin};
@@ -314,7 +314,7 @@ fn start_tasks(
         net: net.clone(),
         end: end.clone(),
     };
-    tasks.spawn(proposer.run());
+    tasks.spawn(tasks::vital("raft-proposer", proposer.run()));
     let reads = Reads {
         asker: me,
         first: origin.incarnation << 32,
@@ -324,10 +324,16 @@ fn start_tasks(
         inbox: inbox.clone(),
         end: end.clone(),
     };
-    tasks.spawn(reads.run());
+    tasks.spawn(tasks::vital("raft-reads", reads.run()));
     let dialling = net.clone().dial_all(endpoint.clone(), inbox.clone());
-    tasks.spawn(end.clone().run_until_cancelled_owned(dialling));
-    tasks.spawn(compact(compactable, commands.clone(), end.clone()));
+    tasks.spawn(tasks::vital(
+        "raft-peers",
+        end.clone().run_until_cancelled_owned(dialling),
+    ));
+    tasks.spawn(tasks::vital(
+        "raft-compaction",
+        compact(compactable, commands.clone(), end.clone()),
+    ));
     let (net_too, inbox_too) = (net.clone(), inbox.clone());
     let durable = Durable {
         store,
@@ -351,10 +357,11 @@ fn start_tasks(
         net: net_too,
         inbox: inbox_too,
     };
-    tasks.spawn(
-        end.clone()
-            .run_until_cancelled_owned(super::purge::run(raft.clone(), replicated)),
-    );
+    tasks.spawn(end.clone().run_until_cancelled_owned(tasks::restarting(
+        "raft-purge",
+        (raft.clone(), replicated),
+        |(raft, replicated)| super::purge::run(raft, replicated),
+    )));
     (
         raft,
         Driver {
@@ -371,15 +378,7 @@ fn start_tasks(
 
 /// Starts a thread; if it panics, the process ends.
 fn thread(name: &'static str, body: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-    let guarded = move || {
-        if catch_unwind(AssertUnwindSafe(body)).is_err() {
-            fatal(name, &anyhow::anyhow!("the thread panicked"));
-        }
-    };
-    std::thread::Builder::new()
-        .name(name.into())
-        .spawn(guarded)
-        .expect("the system can start a thread")
+    tasks::thread(name, body).expect("the system can start a thread")
 }
 
 /// Proposes to drop the part of the log that every voter has. If that fails, a later attempt

@@ -90,6 +90,7 @@ impl Index {
                 Ok(_) => log::info!("the index of texts is out of date; making it again"),
                 Err(error) => {
                     log::warn!(path:% = path.display(), error:%; "the index of texts is damaged; making it again");
+                    izar_common::incidents::damaged(&path);
                 }
             }
             std::fs::remove_file(&path)?;

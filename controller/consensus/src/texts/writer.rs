@@ -266,6 +266,7 @@ impl Writer {
                 after: None,
             });
             log::warn!(path:% = self.segments[&id].path.display(); "stored texts are damaged");
+            izar_common::incidents::damaged(&self.segments[&id].path);
         }
         for Record { id, sealed, .. } in live {
             // A copy that is waiting already is newer.

@@ -10,10 +10,11 @@ use std::time::Duration;
 use izar_common::chat::Class;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, ProjectId, TurnId};
+use izar_common::tasks;
 use izar_inference::admit::history::TURN_BYTES;
 use izar_inference::admit::{Admitted, Claim};
 use izar_inference::auth::Caller;
-use izar_inference::error::Error;
+use izar_inference::error::{Error, fallible};
 use izar_inference::input::Request;
 use izar_inference::mandate::Mandate;
 use izar_inference::omitted::Omitted;
@@ -169,8 +170,12 @@ pub async fn run(gateway: Gateway) {
             if leads { due(state) } else { BTreeSet::new() }
         });
         for name in due {
-            let start =
-                || AbortOnDropHandle::new(tokio::spawn(complete(gateway.clone(), name.clone())));
+            let start = || {
+                AbortOnDropHandle::new(tokio::spawn(tasks::job(
+                    "background-retries",
+                    complete(gateway.clone(), name.clone()),
+                )))
+            };
             running.entry(name.clone()).or_insert_with(start);
         }
 
@@ -217,7 +222,9 @@ async fn complete(gateway: Gateway, (project, turn): (ProjectId, TurnId)) {
     };
     let (began, mut interruptions) = (Instant::now(), 0);
     while gateway.inference.leadership.borrow().here {
-        let Err(error) = attempt().await else { return };
+        let Err(error) = fallible("background-response", attempt()).await else {
+            return;
+        };
         interruptions += usize::from(matches!(error, Error::Interrupted { .. }));
         let row = error.row();
         if !row.repeatable || interruptions > INTERRUPTIONS || began.elapsed() > PATIENCE {

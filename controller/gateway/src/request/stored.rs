@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use izar_common::chat::Usage;
 use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
+use izar_common::tasks;
 use izar_inference::answer;
 use izar_inference::auth::Caller;
 use izar_inference::contexts::{self, Pieces, Stored};
@@ -213,7 +214,7 @@ impl Reader {
             self.gateway.inference.tasks.clone(),
             self.gateway.inference.limits.stream_silence(),
         );
-        tasks.spawn(async move {
+        tasks.spawn(tasks::job("stored-stream", async move {
             let mut sink = Sink {
                 events: events.clone(),
                 sent,
@@ -229,7 +230,7 @@ impl Reader {
                 self.dialect.events(&head).fail(&error, &mut out);
                 let _ = timeout(silence, events.send(out.freeze())).await;
             }
-        });
+        }));
         Body::from_stream(futures_util::stream::unfold(
             received,
             move |mut received| async move {

@@ -9,6 +9,7 @@ use futures_util::future;
 use izar_cluster::agents::{JobStream, NoPlace};
 use izar_common::chat::Usage;
 use izar_common::clock::wall_ms;
+use izar_common::tasks;
 use izar_state::filter::Hit;
 use izar_state::sites::Replication;
 use izar_state::turns::Outcome;
@@ -66,12 +67,18 @@ impl Turn {
             recorder: Recorder::Elsewhere,
         };
 
-        let opened = turn.open().await;
-        turn.trace_opening(opened.as_ref().err());
-        let (ended, totals) = match opened {
-            Ok((jobs, supply)) => turn.generate(jobs, supply).await,
-            Err(ended) => (ended, Totals::default()),
+        let answering = async {
+            let opened = turn.open().await;
+            turn.trace_opening(opened.as_ref().err());
+            match opened {
+                Ok((jobs, supply)) => turn.generate(jobs, supply).await,
+                Err(ended) => (ended, Totals::default()),
+            }
         };
+        // Also after a panic, the client gets an error, and the turn gives back its quota.
+        let (ended, totals) = tasks::attempt("answer", answering)
+            .await
+            .unwrap_or_else(|panicked| (Ended::Failed(panicked.into()), Totals::default()));
         turn.close(ended, totals).await;
     }
 

@@ -370,4 +370,166 @@ pub static RULES: &[Rule] = &[
             })
         },
     },
+    Rule {
+        name: "IzarTaskFails",
+        severity: Severity::Warning,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: ["A controller's task has failed", "控制器的后台任务异常退出"],
+        advice: [
+            "This is a bug. Read the controller's log, and report it with `izar support-bundle`.",
+            "这是程序缺陷；查看控制器日志，并附上 `izar support-bundle` 生成的文件反馈。",
+        ],
+        check: |facts, _, found| controller_alarm(Alarm::Task, facts, found),
+    },
+    Rule {
+        name: "IzarAgentTaskFails",
+        severity: Severity::Warning,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: ["An agent's task has failed", "节点代理的后台任务异常退出"],
+        advice: [
+            "This is a bug. Read the agent's log, and report it with `izar support-bundle`.",
+            "这是程序缺陷；查看节点代理日志，并附上 `izar support-bundle` 生成的文件反馈。",
+        ],
+        check: |facts, _, found| troubled_agent(|troubles| &troubles.panics, facts, found),
+    },
+    Rule {
+        name: "IzarDataDamaged",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: ["A controller has found damaged data", "控制器发现数据损坏"],
+        advice: [
+            "Check its disk, and run `izar doctor` there to see what is not mended yet.",
+            "检查该控制器的磁盘，并执行 `izar doctor` 查看尚未修复的内容。",
+        ],
+        check: |facts, _, found| controller_alarm(Alarm::Damage, facts, found),
+    },
+    Rule {
+        name: "IzarAgentDataDamaged",
+        severity: Severity::Warning,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: [
+            "An agent has found damaged model files",
+            "节点代理发现模型文件损坏",
+        ],
+        advice: [
+            "Check its disk, and run `izar doctor` there to see what is not mended yet.",
+            "检查该服务器的磁盘，并执行 `izar doctor` 查看尚未修复的内容。",
+        ],
+        check: |facts, _, found| troubled_agent(|troubles| &troubles.damage, facts, found),
+    },
+    Rule {
+        name: "IzarKmsFails",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: ["A key in the KMS cannot be used", "KMS 中的密钥不可用"],
+        advice: [
+            "Run `izar doctor` on that controller, and check the HSM, the PIN and the key's label.",
+            "在该控制器上执行 `izar doctor`，并检查 HSM、PIN 和密钥标签。",
+        ],
+        check: |facts, _, found| controller_alarm(Alarm::Kms, facts, found),
+    },
+    Rule {
+        name: "IzarDateUnconfirmed",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: ["The date is not confirmed", "日期尚未确认"],
+        advice: [
+            "Run `izar clock`. Correct the clocks, or run `izar clock confirm` if they are right.",
+            "执行 `izar clock`；时钟有误则校正时钟，无误则执行 `izar clock confirm`。",
+        ],
+        check: |facts, _, found| site_alarm(Alarm::DateUnconfirmed, facts, found),
+    },
+    Rule {
+        name: "IzarControllerNotReady",
+        severity: Severity::Warning,
+        for_s: 60,
+        threshold: Threshold::None,
+        title: ["A controller cannot serve requests", "控制器无法处理请求"],
+        advice: [
+            "Run `izar doctor` there, and check its disk, load and network.",
+            "在该控制器上执行 `izar doctor`，并检查磁盘、负载和网络。",
+        ],
+        check: |facts, _, found| controller_alarm(Alarm::NotReady, facts, found),
+    },
+    Rule {
+        name: "IzarControllerRolledBack",
+        severity: Severity::Warning,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: [
+            "A controller started with an old copy of its data",
+            "控制器使用旧的数据目录启动",
+        ],
+        advice: [
+            "It rejoins by itself. Roll back no other controller until it is ready.",
+            "该控制器会自动重新加入；在它就绪之前，不要回滚其他控制器。",
+        ],
+        check: |facts, _, found| controller_alarm(Alarm::OldCopy, facts, found),
+    },
+    Rule {
+        name: "IzarControllerSecretWrong",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: [
+            "A controller has the wrong pepper or master key",
+            "控制器的 pepper 或主密钥不正确",
+        ],
+        advice: [
+            "Give it the same secrets as the other controllers, and restart it.",
+            "为它配置与其他控制器相同的 pepper 和主密钥，然后重启。",
+        ],
+        check: |facts, _, found| site_alarm(Alarm::WrongSecret, facts, found),
+    },
+    Rule {
+        name: "IzarStorageRefused",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: [
+            "There is no room for new stored data",
+            "磁盘空间不足，无法存储新数据",
+        ],
+        advice: [
+            "Free some space on the controller that the alert names.",
+            "在告警指出的控制器上释放磁盘空间。",
+        ],
+        check: |facts, _, found| site_alarm(Alarm::NoRoom, facts, found),
+    },
+    Rule {
+        name: "IzarPartnerLifeUnconfirmed",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: [
+            "A second copy of the other site has appeared",
+            "另一站点出现了第二份副本",
+        ],
+        advice: [
+            "Run `izar sites`. Stop the copy if it is a drill, or confirm it if it replaces that site.",
+            "执行 `izar sites`；如为演练，停止该副本；如确要取代原站点，按提示确认。",
+        ],
+        check: |facts, _, found| site_alarm(Alarm::PartnerLife, facts, found),
+    },
+    Rule {
+        name: "IzarBackupsForeign",
+        severity: Severity::Warning,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: [
+            "Another installation's backups are beside this site's",
+            "备份位置中有另一套安装的备份",
+        ],
+        advice: [
+            "Run `izar backup list`, and move or remove those that it marks as foreign.",
+            "执行 `izar backup list`，移走或删除标记为 foreign 的备份。",
+        ],
+        check: |facts, _, found| site_alarm(Alarm::ForeignBackups, facts, found),
+    },
 ];

@@ -88,6 +88,12 @@ impl World {
         self.controller.as_mut().unwrap()
     }
 
+    fn raise(&mut self, alarm: Alarm) {
+        self.controller()
+            .alarms
+            .insert(alarm.name().into(), "why".into());
+    }
+
     /// How many first tokens took just under 500 ms, and just over.
     fn first_tokens(&mut self, fast: u64, slow: u64) {
         let latencies = Latencies(vec![0, 0, 0, 0, 0, 0, 0, 0, fast, slow]);
@@ -186,6 +192,26 @@ const FAULTS: &[(&str, Fault)] = &[
     ("PartnerClockDiffers west", |w| {
         w.partner.clock_ahead_ms = -501
     }),
+    ("TaskFails c1", |w| w.raise(Alarm::Task)),
+    ("AgentTaskFails a1", |w| {
+        w.agent.troubles.panics.push("why".into())
+    }),
+    ("DataDamaged c1", |w| w.raise(Alarm::Damage)),
+    ("AgentDataDamaged a1", |w| {
+        w.agent.troubles.damage.push("why".into())
+    }),
+    ("KmsFails c1", |w| w.raise(Alarm::Kms)),
+    ("DateUnconfirmed east", |w| w.raise(Alarm::DateUnconfirmed)),
+    ("ControllerNotReady c1", |w| w.raise(Alarm::NotReady)),
+    ("ControllerRolledBack c1", |w| w.raise(Alarm::OldCopy)),
+    ("ControllerSecretWrong east", |w| {
+        w.raise(Alarm::WrongSecret)
+    }),
+    ("StorageRefused east", |w| w.raise(Alarm::NoRoom)),
+    ("PartnerLifeUnconfirmed east", |w| {
+        w.raise(Alarm::PartnerLife)
+    }),
+    ("BackupsForeign east", |w| w.raise(Alarm::ForeignBackups)),
 ];
 
 #[test]

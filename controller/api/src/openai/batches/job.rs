@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, ProjectId, TenantId};
+use izar_common::tasks;
 use izar_gateway::Gateway;
 use izar_gateway::dialect::Dialect;
 use izar_gateway::request::unattended::Handler;
@@ -181,13 +182,6 @@ pub fn route(endpoint: &str) -> Result<(&'static str, Handler), Error> {
             format!("`endpoint` must be one of {}", routes.join(", ")),
         )
     })
-}
-
-/// The error if a task of a batch panics.
-pub fn panicked() -> Error {
-    Error::Failed {
-        reason: "internal error; the server's log has the details".into(),
-    }
 }
 
 /// Lets an owner's lines pass one by one, at half of its requests per second.

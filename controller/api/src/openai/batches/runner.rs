@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
+use izar_common::tasks;
 use izar_gateway::Gateway;
-use izar_inference::error::Error;
+use izar_inference::error::{Error, fallible};
 use izar_inference::{internal, items};
 use izar_state::State;
 use izar_state::items::{Item, Kind};
@@ -19,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::input::{self, Input};
-use super::job::{self, Job, Shares};
+use super::job::{Job, Shares};
 use super::line::{self, Outcome};
 use super::output;
 use super::results::{Results, Saver};
@@ -54,8 +55,12 @@ pub async fn run(gateway: Gateway) {
             let mut before = std::mem::take(&mut running);
             for item in state.unfinished_batches().take_while(|_| leads) {
                 let task = before.remove(&item.id).unwrap_or_else(|| {
-                    let work = complete(gateway.clone(), item.clone(), shares.clone());
-                    AbortOnDropHandle::new(tokio::spawn(work))
+                    let parts = (gateway.clone(), item.clone(), shares.clone());
+                    AbortOnDropHandle::new(tokio::spawn(tasks::restarting(
+                        "batch-output",
+                        parts,
+                        |(gateway, item, shares)| complete(gateway, item, shares),
+                    )))
                 });
                 running.insert(item.id, task);
             }
@@ -93,7 +98,7 @@ async fn attempt(gateway: &Gateway, item: &Item, shares: &Shares) -> Result<(), 
         attempts: TaskTracker::new(),
     });
     if !is_stopped(&job) {
-        let stop = match work(&job).await {
+        let stop = match fallible("batch", work(&job)).await {
             Ok(stop) => stop,
             Err(error) if error.row().repeatable => return Err(error),
             Err(error) => Some(error.into()),
@@ -187,7 +192,7 @@ async fn run_lines(
     let started = start_lines(&mut tasks, job, is_done, outcomes).await;
     // Also after an error: these lines may hold the memory that the next one lacked.
     while let Some(ended) = tasks.join_next().await {
-        ended.map_err(|_| job::panicked())?;
+        ended.map_err(|_| tasks::Panicked)?;
     }
     started
 }
@@ -217,14 +222,14 @@ async fn start_lines(
             let memory = job.wait_for_memory(request.body.len()).await?;
             let (job, outcomes) = (job.clone(), outcomes.clone());
             let earlier = earlier.get(&request.index).copied();
-            tasks.spawn(async move {
+            tasks.spawn(tasks::job("batch-line", async move {
                 let _ = outcomes
                     .send(line::answer(&job, request, earlier, frame).await)
                     .await;
                 drop((place, memory));
-            });
+            }));
             while let Some(ended) = tasks.try_join_next() {
-                ended.map_err(|_| job::panicked())?;
+                ended.map_err(|_| tasks::Panicked)?;
             }
         }
     }

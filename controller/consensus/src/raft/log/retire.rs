@@ -33,9 +33,7 @@ pub fn retire(mut database: Arc<Database>, file: File) -> io::Result<thread::Joi
             log::debug!(error:%; "cannot free the old log in steps");
         }
     };
-    thread::Builder::new()
-        .name("raft-log-close".into())
-        .spawn(free)
+    izar_common::tasks::thread("raft-log-close", free)
 }
 
 fn shrink(file: &File) -> io::Result<()> {

@@ -125,6 +125,7 @@ impl Writer {
             }
             if !reported.contains(&segment.path) {
                 log::warn!(path:% = segment.path.display(); "stored texts are damaged; their file is kept until they are mended or erased");
+                izar_common::incidents::damaged(&segment.path);
             }
             files.push(segment.path.clone());
             has_unidentified |= segment.unreadable.iter().any(|bytes| bytes.id.is_none());

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_common::tasks;
 use izar_documents::embedded::{self, Embedded};
 use izar_inference::error::Error;
 use izar_inference::items;
@@ -68,7 +69,10 @@ impl Knowledge {
             return Ok(index);
         }
         // The work is finished even if the client gives up.
-        let following = tokio::spawn(self.clone().follow(entry, followed, stale));
+        let following = tokio::spawn(tasks::job(
+            "index-update",
+            self.clone().follow(entry, followed, stale),
+        ));
         let ended = timeout(BUILD_WAIT.saturating_sub(began.elapsed()), following).await;
         ended.map_err(building)?.map_err(failed)?
     }

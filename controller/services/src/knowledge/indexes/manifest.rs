@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use izar_common::tasks;
 use izar_common::wire::level;
 use izar_inference::error::Error;
 use izar_search::{Index, Sizes, folder};
@@ -17,13 +18,13 @@ impl Knowledge {
     /// Cancellation-safe.
     pub async fn reseal(&self) -> anyhow::Result<u64> {
         let knowledge = self.clone();
-        let all = tokio::spawn(async move {
+        let all = tokio::spawn(tasks::job("index-reseal", async move {
             let mut count = 0;
             for entry in knowledge.all_on_disk().await? {
                 count += u64::from(knowledge.reseal_one(&entry).await?);
             }
             anyhow::Ok(count)
-        });
+        }));
         all.await?
     }
 

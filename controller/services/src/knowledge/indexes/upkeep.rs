@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use izar_common::id::{ItemId, TenantId};
+use izar_common::tasks;
 use izar_inference::error::Error;
 use izar_search::folder;
 use izar_state::items::{Class, Item};
@@ -73,9 +74,7 @@ impl Knowledge {
             looked = Instant::now();
             running.retain(|_, task| !task.is_finished());
             let knowledge = self.clone();
-            let Ok(survey) = tokio::task::spawn_blocking(move || knowledge.survey()).await else {
-                continue;
-            };
+            let survey = tasks::blocking(move || knowledge.survey()).await;
             if let Some(erased) = erased.filter(|_| !survey.holds_removed) {
                 self.inference
                     .indexes_purged
@@ -83,8 +82,13 @@ impl Knowledge {
             }
             settled = now.filter(|_| survey.due.is_empty() && !survey.holds_removed);
             for ((tenant, work), stores) in survey.due {
-                let start =
-                    || AbortOnDropHandle::new(tokio::spawn(self.clone().work(work, stores)));
+                let start = || {
+                    AbortOnDropHandle::new(tokio::spawn(tasks::restarting(
+                        "index-upkeep",
+                        (self.clone(), stores),
+                        move |(knowledge, stores)| knowledge.work(work, stores),
+                    )))
+                };
                 running.entry((tenant, work)).or_insert_with(start);
             }
             sleep(LOOK_ANYWAY.min(looked.elapsed() * PAUSE_FACTOR)).await;

@@ -1,0 +1,305 @@
+//! The supervisor of both daemons: it decides what the end of a task means, so that none ends unseen.
+//!
+//! | kind | for | after a panic |
+//! | --- | --- | --- |
+//! | [`vital`], [`thread`] | what the daemon cannot work without | the process ends, and systemd starts it again |
+//! | [`restarting`] | every other loop | it starts again after a delay |
+//! | [`job`], [`attempt`] | one request, connection or document | that job fails |
+//!
+//! Every panic is logged, and one that the process survives raises an alert. These functions wrap a
+//! future instead of spawning it, because its component knows when to stop it and in which order. A
+//! test of the conventions refuses a `spawn` without one of them.
+
+use std::any::Any;
+use std::future::{pending, poll_fn};
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::task::{Context, Poll};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::{events, incidents};
+
+/// The delay before a loop starts again. It doubles while the loop keeps failing.
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+const LONGEST_DELAY: Duration = Duration::from_secs(60);
+
+/// For tests: a task panics when it finds a file with its name in this folder, and removes the file.
+static PLANTED: LazyLock<Option<PathBuf>> =
+    LazyLock::new(|| std::env::var_os("IZAR_TEST_PANICS").map(PathBuf::from));
+
+static IS_SERVING: AtomicBool = AtomicBool::new(false);
+
+/// A job has panicked. The panic's message is left out, because it may quote a user's text.
+#[derive(Debug, thiserror::Error)]
+#[error("internal error; the server's log has the details")]
+pub struct Panicked;
+
+/// A daemon holds this until it begins to stop. Meanwhile, no vital task may return.
+pub struct Serving(());
+
+impl Serving {
+    pub fn begin() -> Self {
+        IS_SERVING.store(true, SeqCst);
+        Self(())
+    }
+}
+
+impl Drop for Serving {
+    fn drop(&mut self) {
+        IS_SERVING.store(false, SeqCst);
+    }
+}
+
+/// Ends the process if `work` panics, or returns while the daemon serves. Its owner may drop it.
+pub async fn vital(name: &'static str, work: impl Future) {
+    indispensable(name, work).await;
+    if IS_SERVING.load(SeqCst) {
+        end_process(name, "it returned");
+    }
+}
+
+/// Like [`vital`], for work that has a regular end, such as watching one worker.
+pub async fn indispensable(name: &'static str, work: impl Future) {
+    if caught(name, work).await.is_err() {
+        end_process(name, "it panicked");
+    }
+}
+
+/// Starts a thread whose panic ends the process.
+pub fn thread(
+    name: &'static str,
+    work: impl FnOnce() + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(move || {
+            if run(name, work).is_err() {
+                end_process(name, "it panicked");
+            }
+        })
+}
+
+/// Runs a loop on a copy of `parts`, and again after each panic. A loop that returns has no more work.
+pub async fn restarting<P: Clone, F: Future>(name: &'static str, parts: P, start: impl Fn(P) -> F) {
+    let mut delay = Duration::ZERO;
+    loop {
+        let began = Instant::now();
+        let work = start(parts.clone());
+        let Err(panic) = caught(name, work).await else {
+            return;
+        };
+        if is_poisoned(&panic) {
+            end_process(name, "an earlier panic has left its data half changed");
+        }
+        report(name);
+        delay = next_delay(delay, began.elapsed());
+        sleep(delay).await;
+    }
+}
+
+/// Reports a panic of `work`, and passes it on to whoever joins the task.
+pub fn job<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Output> {
+    // No `async` block, which would hold a second copy of a large future.
+    let mut work = Box::pin(work);
+    poll_fn(move |context| {
+        poll(name, work.as_mut(), context)
+            .map(|ended| ended.unwrap_or_else(|panic| pass_on(name, panic)))
+    })
+}
+
+/// Reports a panic of `work`, and returns it as an error, so that the caller can record the failure.
+pub fn attempt<F: Future>(
+    name: &'static str,
+    work: F,
+) -> impl Future<Output = Result<F::Output, Panicked>> {
+    let mut work = Box::pin(work);
+    poll_fn(move |context| poll(name, work.as_mut(), context).map_err(|_| report(name)))
+}
+
+/// [`attempt`] for work that blocks its thread.
+pub fn attempt_here<T>(name: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
+    run(name, work).map_err(|_| report(name))
+}
+
+/// Runs blocking work on another thread. Its panic continues in the calling task.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let error = match tokio::task::spawn_blocking(work).await {
+        Ok(done) => return done,
+        Err(error) => error,
+    };
+    match error.try_into_panic() {
+        Ok(panic) => resume_unwind(panic),
+        // The runtime is stopping, and drops the caller next.
+        Err(_) => pending().await,
+    }
+}
+
+/// Tokio's function of this name, which also reports a panic, under the name of the caller's file.
+#[track_caller]
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    let name = std::panic::Location::caller().file();
+    tokio::task::spawn_blocking(move || {
+        run(name, work).unwrap_or_else(|panic| pass_on(name, panic))
+    })
+}
+
+type Panic = Box<dyn Any + Send>;
+
+fn caught<F: Future>(
+    name: &'static str,
+    work: F,
+) -> impl Future<Output = Result<F::Output, Panic>> {
+    let mut work = Box::pin(work);
+    poll_fn(move |context| poll(name, work.as_mut(), context))
+}
+
+fn poll<T>(
+    name: &str,
+    work: Pin<&mut (dyn Future<Output = T> + '_)>,
+    context: &mut Context<'_>,
+) -> Poll<Result<T, Panic>> {
+    run(name, || work.poll(context))?.map(Ok)
+}
+
+fn run<T>(name: &str, work: impl FnOnce() -> T) -> Result<T, Panic> {
+    catch_unwind(AssertUnwindSafe(|| {
+        panic_if_planted(name);
+        work()
+    }))
+}
+
+fn panic_if_planted(name: &str) {
+    if let Some(folder) = &*PLANTED
+        && std::fs::remove_file(folder.join(name)).is_ok()
+    {
+        panic!("a test has planted this panic in {name}");
+    }
+}
+
+/// Whether the panic came from a poisoned lock, which stays poisoned however often the loop starts.
+fn is_poisoned(panic: &Panic) -> bool {
+    let message = panic.downcast_ref::<String>();
+    message.is_some_and(|message| message.ends_with(": PoisonError { .. }"))
+}
+
+fn next_delay(last: Duration, ran_for: Duration) -> Duration {
+    if ran_for > LONGEST_DELAY {
+        return FIRST_DELAY;
+    }
+    (2 * last).clamp(FIRST_DELAY, LONGEST_DELAY)
+}
+
+fn report(task: &str) -> Panicked {
+    log::error!(message_id = events::TASK_FAILED, task; "a task panicked; the process continues");
+    incidents::PANICS.note(format!("the task {task} panicked"));
+    Panicked
+}
+
+fn pass_on(task: &str, panic: Panic) -> ! {
+    report(task);
+    resume_unwind(panic)
+}
+
+fn end_process(task: &str, reason: &str) -> ! {
+    log::error!(message_id = events::TASK_FAILED, task, reason; "a vital task has ended, so the process ends");
+    log::logger().flush();
+    std::process::abort()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::process::Command;
+    use std::sync::Mutex;
+
+    use super::*;
+
+    fn was_reported(name: &str) -> bool {
+        incidents::PANICS
+            .recent()
+            .contains(&format!("the task {name} panicked"))
+    }
+
+    /// Runs `work` in a second process of the calling test, and returns whether that aborted.
+    async fn aborts(work: impl Future) -> bool {
+        if std::env::var_os("IZAR_TEST_CHILD").is_some() {
+            crate::secrecy::no_core_files();
+            work.await;
+            std::process::exit(0);
+        }
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["--exact", std::thread::current().name().unwrap()]);
+        child
+            .env("IZAR_TEST_CHILD", "1")
+            .output()
+            .unwrap()
+            .status
+            .code()
+            .is_none()
+    }
+
+    #[tokio::test]
+    async fn a_vital_task_may_return_only_when_the_daemon_stops() {
+        vital("stopping", async {}).await;
+        let serving = async {
+            let _serving = Serving::begin();
+            vital("serving", async {}).await;
+        };
+        assert!(aborts(serving).await);
+    }
+
+    #[tokio::test]
+    async fn a_loop_with_a_poisoned_lock_ends_the_process() {
+        let lock = Mutex::new(());
+        let poisoning = restarting("poisoning", &lock, async |lock: &Mutex<()>| {
+            let _held = lock.lock().expect("no panic while it is held");
+            panic!("a bug");
+        });
+        assert!(aborts(tokio::time::timeout(LONGEST_DELAY, poisoning)).await);
+    }
+
+    #[tokio::test]
+    async fn a_loop_starts_again_after_a_panic_and_not_after_it_has_returned() {
+        let starts = &Cell::new(0);
+        restarting("loop", (), |()| async move {
+            assert_ne!(starts.replace(starts.get() + 1), 0);
+        })
+        .await;
+        assert_eq!(starts.get(), 2);
+        assert!(was_reported("loop"));
+    }
+
+    #[test]
+    fn the_delay_grows_while_a_loop_keeps_failing() {
+        let next = |(last, ran_for)| {
+            next_delay(Duration::from_secs(last), Duration::from_secs(ran_for)).as_secs()
+        };
+        assert_eq!([(0, 0), (1, 5), (32, 0), (60, 61)].map(next), [1, 2, 60, 1]);
+    }
+
+    #[tokio::test]
+    async fn a_panic_fails_its_job_also_from_another_thread() {
+        let bug = || blocking::<()>(|| panic!("a bug"));
+        assert!(
+            tokio::spawn(job("joined", bug()))
+                .await
+                .unwrap_err()
+                .is_panic()
+        );
+        assert!(attempt("attempted", bug()).await.is_err());
+        assert_eq!(attempt("sound", async { 7 }).await.unwrap(), 7);
+        assert_eq!(
+            ["joined", "attempted", "sound"].map(was_reported),
+            [true, true, false]
+        );
+    }
+}

@@ -1,0 +1,60 @@
+//! Tries the KMS's keys regularly. A model's key is only needed when a worker starts, so without this,
+//! a failure would stay unseen until then, and a recovery until the next request.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use izar_state::Config;
+use tokio::sync::watch;
+
+use super::{Error, Keyring};
+
+/// How often a failing key is tried.
+const ROUND: Duration = Duration::from_secs(30);
+/// The other keys are tried once in this many rounds, because an HSM logs every call.
+const ROUNDS: u64 = 10;
+
+impl Keyring {
+    /// Why keys have failed at their last use.
+    pub fn failures(&self) -> Vec<String> {
+        self.cache().failures.values().cloned().collect()
+    }
+
+    /// Tries the keys that are in use, for ever. Cancellation-safe.
+    pub async fn watch(self, config: watch::Receiver<Arc<Config>>) {
+        for round in 1_u64.. {
+            tokio::time::sleep(ROUND).await;
+            let in_use = self.labels(&config.borrow());
+            let failing: BTreeSet<_> = self.cache().failures.keys().cloned().collect();
+            let is_full_round = round.is_multiple_of(ROUNDS);
+            for label in in_use.union(&failing) {
+                if is_full_round && !in_use.contains(label) {
+                    self.note(label, None);
+                } else if is_full_round || failing.contains(label) {
+                    let result = self.check(label).await;
+                    self.note(label, result.as_ref().err());
+                }
+            }
+        }
+    }
+
+    /// Notes how the last use of a key went.
+    pub(super) fn note(&self, label: &str, error: Option<&Error>) {
+        let problem = error.map(Error::to_string);
+        match problem.clone() {
+            Some(problem) => self.cache().failures.insert(label.to_owned(), problem),
+            None => self.cache().failures.remove(label),
+        };
+        self.0.problems.note(&format!("kms key {label}"), problem);
+    }
+
+    fn labels(&self, config: &Config) -> BTreeSet<String> {
+        let of_models = self.0.kms.iter().map(|(settings, _)| settings.key.clone());
+        let of_tenants = config
+            .tenants
+            .values()
+            .filter_map(|tenant| tenant.kms_key.clone());
+        of_models.chain(of_tenants).collect()
+    }
+}
