@@ -20,9 +20,9 @@ import boto3
 from cluster import IZAR, ROOT, Cluster, until
 
 BUCKET = "backups"
-# Decides by method and path: "down", "slow", "full", "denied", or None for no fault.
+# Decides by method and path: "down", "slow", "full", "denied", "proxy" (no body), or None for no fault.
 Fault = Callable[[str, str], str | None]
-REFUSALS = {"full": (507, "StorageFull"), "denied": (403, "AccessDenied")}
+REFUSALS = {"full": (507, "StorageFull"), "denied": (403, "AccessDenied"), "proxy": (503, None)}
 
 
 class Store(TypedDict):
@@ -45,7 +45,7 @@ class Forward(http.server.BaseHTTPRequestHandler):
             self.server.healed.wait()
         if fault in REFUSALS:
             status, code = REFUSALS[fault]
-            content = f"<Error><Code>{code}</Code></Error>".encode()
+            content = f"<Error><Code>{code}</Code></Error>".encode() if code else b""
             headers = [("content-length", str(len(content)))]
         else:
             with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.server.target)) as store:

@@ -70,6 +70,16 @@ class Files(WithStore):
         until(lambda: self.izar("contexts erasures")["objects_deleted"])
         self.assertEqual(self.objects(erased), set())
 
+    def test_an_error_without_a_body_is_reported_and_deletions_go_on_after_it(self):
+        client = self.openai()
+        file = upload(client, b"quinoa")
+        with self.failing(lambda *_: "proxy"):
+            self.unavailable("object store", upload, client, b"herring")
+            until(lambda: "\nizar_object_store_failing 1" in self.output("metrics"))
+        client.files.delete(file)
+        until(lambda: not self.objects(file))
+        self.assertEqual(self.izar("status")["alarms"], {})
+
     def test_a_store_that_fills_up_during_an_upload_keeps_none_of_it_and_serves_reads(self):
         client = self.openai()
         kept = upload(client, b"quinoa")

@@ -11,7 +11,7 @@ from typing import Any
 
 from testbed import ROOT, Testbed
 
-RELEASE = ROOT / "tests/released/0.1.0"
+RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", "0.2.0")}
 # Fields that describe running processes or a single request, not stored data.
 TRANSIENT = {"workers", "ready", "unplaced", "unmet", "here", "bytes_here"}
 # Losses, scores and log probabilities depend a little on the processor and the kernels.
@@ -56,14 +56,14 @@ class Fixture:
     losses: list[float] = dataclasses.field(default_factory=list)
 
 
-def unpack(testbed: Testbed) -> Fixture:
+def unpack(testbed: Testbed, version: str) -> Fixture:
     """Puts the release's files into the testbed, ready to start."""
-    testbed.run("tar", "--extract", "--no-same-owner", "--file", RELEASE / "data.tar.xz")
+    testbed.run("tar", "--extract", "--no-same-owner", "--file", RELEASES[version] / "data.tar.xz")
     testbed.issue_certificates()
     testbed.configure("a", partner="b")
     testbed.configure("b", partner="a")
 
-    fields = json.loads((RELEASE / "answers.json").read_bytes())
+    fields = json.loads((RELEASES[version] / "answers.json").read_bytes())
     for name in ("both_sites", "site_a"):
         fields[name] = [Query(**query) for query in fields[name]]
     return Fixture(**fields)

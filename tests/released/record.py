@@ -10,10 +10,12 @@ Run it once, in a checkout of the release. The fixture ends in the middle of its
 - a-c1 has answered a request without a quorum.
 """
 
+import base64
 import hashlib
 import json
 import shutil
 import signal
+import struct
 import sys
 from pathlib import Path
 from typing import Any
@@ -67,6 +69,9 @@ class Recorder:
         self.add_conversations()
         self.add_documents()
         self.add_adapter()
+        self.add_batch()
+        self.add_image()
+        self.add_removals()
         self.leave_site_b_behind()
         self.back_up()
         self.record_answers()
@@ -100,6 +105,8 @@ class Recorder:
         testbed.configure("b", partner="a")
         testbed.start("a-c1", "a-c2", "a-agent", "b-c1", "b-agent")
         self.settle()
+        testbed.until("level 2", lambda: testbed.admin("level")["usable"] >= 2)
+        testbed.izar("keys separation on")
         self.ids["audit key"] = testbed.izar("audit key").strip()
 
     def add_tenants(self) -> None:
@@ -238,6 +245,46 @@ class Recorder:
         assert any(differences(base.ask(self.testbed, "a-c1"), tuned.ask(self.testbed, "a-c1"))), "nothing was learned"
         self.fixture.site_a += [base, tuned]
 
+    def add_batch(self) -> None:
+        key = self.keys["research"]
+        line = {"method": "POST", "url": "/v1/completions", "body": {"model": "echo", "prompt": "hi", "max_tokens": 4}}
+        lines = "\n".join(json.dumps(line | {"custom_id": name}) for name in ("first", "第二"))
+        file = self.upload("research", "requests.jsonl", lines, "batch")
+        body = {"input_file_id": file, "endpoint": line["url"], "completion_window": "24h"}
+        batch = "/v1/batches/" + self.testbed.api(key, "POST /v1/batches", body)["id"]
+        output = self.testbed.until("the batch", lambda: self.testbed.api(key, f"GET {batch}")["output_file_id"])
+        self.read("research", batch)
+        self.read("research", f"/v1/files/{output}/content")
+
+    def add_image(self) -> None:
+        testbed = self.testbed
+        shutil.copytree(ROOT / "tests/golden/idefics3", testbed.folder / "sight")
+        with testbed.admin_client("a-c1") as client:
+            client.post("/v1/models", json={"name": "sight", "path": f"{TESTBED}/sight"}).raise_for_status()
+        testbed.izar("models deploy sight --sites a --quant f32 --cache-type f32 --cache-mib 16")
+        testbed.izar("models set sight --max-answer-tokens 2")
+        testbed.wait_for_models("a-c1", self.keys["desk"], "sight")
+
+        # 8 x 8 pixels.
+        bitmap = struct.pack("<2sI4xIIiiHH24x", b"BM", 246, 54, 40, 8, 8, 1, 24) + bytes(range(192))
+        image = {"type": "input_image", "image_url": f"data:image/bmp;base64,{base64.b64encode(bitmap).decode()}"}
+        shown = self.respond("desk", model="sight", input=[{"role": "user", "content": [image]}], temperature=0)
+        more = {"model": "sight", "input": "And?", "previous_response_id": shown, "store": False, "temperature": 0}
+        self.fixture.site_a.append(Query("POST /v1/responses", self.keys["desk"], more, ["status"]))
+
+    def add_removals(self) -> None:
+        """Data that was stored after its tenant's erasure must stay."""
+        for line in (f"tenants set pilot {KEEP}", "projects set trial --tenant pilot", "projects set unused"):
+            self.testbed.izar(line)
+        self.testbed.izar("projects remove unused")
+        self.create_key("trial", "--project trial")
+        self.respond("trial")
+        self.upload("trial", "before.txt", "Erased.", "assistants")
+        self.testbed.izar("tenants erase pilot -y")
+        self.testbed.until("the erasure", lambda: "all erasures are complete" in self.testbed.izar("contexts erasures"))
+        self.respond("trial")
+        self.upload("trial", "after.txt", "Kept.", "assistants")
+
     def leave_site_b_behind(self) -> None:
         self.settle()
         export_trails(self.testbed, "b-c1", self.ids["audit key"]).rename(self.testbed.folder / "export-b")
@@ -252,7 +299,7 @@ class Recorder:
         self.ids["backup"] = Path(testbed.admin(f"backup --to {TESTBED}/backups --with-models")["kept_as"]).name
         self.ids["tenant backup"] = Path(testbed.admin(f"tenants backup clinic --to {TESTBED}/backups")["kept_as"]).name
         testbed.api(self.keys["desk"], f"DELETE /v1/responses/{self.ids['erased response']}")
-        testbed.izar(f"backup --to {TESTBED}/backups")
+        testbed.izar(f"backup --to {TESTBED}/backups --incremental")
 
     def record_answers(self) -> None:
         testbed = self.testbed

@@ -11,11 +11,13 @@ class Unpacked(unittest.TestCase):
     """Each class has its own copy of the fixture."""
 
     maxDiff = None
+    VERSION = "0.1.0"
+    MODELS = ("echo", "tiny")
 
     @classmethod
     def setUpClass(cls):
         cls.testbed = cls.enterClassContext(Testbed())
-        cls.fixture = unpack(cls.testbed)
+        cls.fixture = unpack(cls.testbed, cls.VERSION)
         cls.keys = cls.fixture.keys
         cls.ids = cls.fixture.ids
 
@@ -37,7 +39,7 @@ class Unpacked(unittest.TestCase):
 
         testbed.start("a-c1", "a-c2", "a-agent")
         testbed.until("site a to work alone", lambda: testbed.izar("sites declare-lost b"))
-        testbed.wait_for_models("a-c1", self.keys["desk"], "echo", "tiny")
+        testbed.wait_for_models("a-c1", self.keys["desk"], *self.MODELS)
         testbed.izar(f"tenants restore clinic {of_tenant}")
         return restored
 
@@ -75,11 +77,11 @@ class Restarted(Unpacked):
         for node in ("a-c1", "b-c1"):
             cls.testbed.wait_for_partner(node)
         for node in CONTROLLERS["a"]:
-            cls.testbed.wait_for_models(node, cls.keys["desk"], "echo", "tiny")
+            cls.testbed.wait_for_models(node, cls.keys["desk"], *cls.MODELS)
         cls.testbed.wait_for_models("b-c1", cls.keys["desk"], "echo")
 
     def test_keys_are_created_as_in_the_release(self):
-        self.assertFalse(self.testbed.admin("keys separation")["enabled"])
+        self.assertEqual(self.testbed.admin("keys separation")["enabled"], self.VERSION != "0.1.0")
 
     def test_stored_rows_give_the_released_answers(self):
         self.check_answers("a-c1", self.fixture.both_sites + self.fixture.site_a)
@@ -210,3 +212,24 @@ class Restored(Unpacked):
         self.check_answers("a-c1", self.fixture.both_sites + self.fixture.site_a)
         # The last record is that of the restore.
         self.check_trail("a-c1", "a", restored["records"] - 1)
+
+
+class Second:
+    VERSION = "0.2.0"
+    MODELS = ("echo", "tiny", "sight")
+
+
+class SecondFiles(Second, Files):
+    pass
+
+
+class SecondRestarted(Second, Restarted):
+    pass
+
+
+class SecondUnfinished(Second, Unfinished):
+    pass
+
+
+class SecondRestored(Second, Restored):
+    pass

@@ -1,10 +1,10 @@
-"""This build offers every name that the release did, and the released bytes are unchanged."""
+"""This build offers every name that a release did, and the released bytes are unchanged."""
 
 import subprocess
 import unittest
 
 import surface
-from fixture import RELEASE
+from fixture import RELEASES
 from testbed import ROOT
 
 # The check must report these, or it would not notice a real loss either.
@@ -28,11 +28,12 @@ class Surface(unittest.TestCase):
     maxDiff = None
 
     def test_no_released_name_has_disappeared(self):
-        released = (RELEASE / "surface.txt").read_text().splitlines()
+        lists = [(folder / "surface.txt").read_text() for folder in RELEASES.values()]
+        released = sorted(set("".join(lists).splitlines()))
         self.assertEqual(surface.missing(released + NEVER_OFFERED), NEVER_OFFERED, "keep a released name as an alias")
 
     def test_released_bytes_are_unchanged(self):
-        line = ["sha256sum", "--check", "--strict", "--quiet", RELEASE / "SHA256SUMS"]
+        line = ["sha256sum", "--check", "--strict", "--quiet", *(folder / "SHA256SUMS" for folder in RELEASES.values())]
         done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True)
         self.assertEqual(
             done.returncode, 0, f"restore these files, and add new ones instead:\n{done.stdout}{done.stderr}"

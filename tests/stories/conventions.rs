@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 use izar_tests::binaries::repository;
 
 mod layers;
+mod tasks;
 
 /// A longer file contains more than one idea.
 const LINES: usize = 1000;
