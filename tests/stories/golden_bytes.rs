@@ -24,6 +24,7 @@ use samples::{hash, job, name};
 
 mod agent;
 pub mod commands;
+pub mod erasures;
 pub mod members;
 pub mod objects;
 pub mod samples;

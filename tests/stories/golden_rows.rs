@@ -28,7 +28,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 46] = [
+const KINDS: [&str; 47] = [
     "head",
     "tenant",
     "project",
@@ -75,6 +75,7 @@ const KINDS: [&str; 46] = [
     "tags",
     "object",
     "object-task",
+    "erasure-mark",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -86,6 +87,12 @@ fn file(row: &Row) -> PathBuf {
     }
     if ["decision", "queued", "object"].contains(&&*name) {
         name += &format!("-{}", hex(&izar_common::blob::hash(id).0[..2]));
+    }
+    if name == "erasure-mark" {
+        name += &format!("-{}", id[0]);
+    }
+    if name == "sweep" && id.contains(&u8::MAX) {
+        name += "-round";
     }
     repository().join(format!("tests/golden/rows/{name}.bin"))
 }
@@ -288,6 +295,10 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         .collect();
     let of_objects = crate::golden_bytes::objects::rows().into_iter();
     rows.extend(of_objects.filter(|row| KINDS[usize::from(row.key[0])].starts_with("object")));
+    let of_wipes = crate::golden_bytes::erasures::rows().into_iter();
+    rows.extend(
+        of_wipes.filter(|row| ["sweep", "erasure-mark"].contains(&KINDS[usize::from(row.key[0])])),
+    );
     rows.sort_by(|a, b| a.key.cmp(&b.key));
     let mut golden = Vec::new();
     let mut problems = Vec::new();

@@ -59,7 +59,7 @@ pub fn new(inference: &Inference, caller: &Caller, kind: Kind, owners: Vec<ItemI
     Item {
         tenant: caller.tenant.clone(),
         project: caller.project.id.clone(),
-        id: ItemId::random(wall_ms()),
+        id: new_id(inference, &caller.project.id),
         kind,
         owners,
         key: caller.key.id.clone(),
@@ -72,12 +72,17 @@ pub fn new(inference: &Inference, caller: &Caller, kind: Kind, owners: Vec<ItemI
 /// Describes a new item that belongs to another one.
 pub fn child(inference: &Inference, parent: &Item, kind: Kind) -> Item {
     Item {
-        id: ItemId::random(wall_ms()),
+        id: new_id(inference, &parent.project),
         kind,
         owners: parent.lineage(),
         site: inference.raft.state().read(|state| state.site().clone()),
         ..parent.clone()
     }
+}
+
+fn new_id(inference: &Inference, project: &ProjectId) -> ItemId {
+    let state = inference.raft.state();
+    ItemId::random(wall_ms().max(state.read(|state| state.earliest_item_ms(project))))
 }
 
 /// Stores a new item, whole or not at all. Cancellation-safe.

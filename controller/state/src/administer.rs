@@ -118,6 +118,7 @@ impl State {
             } => {
                 json!({"turns": self.visible_holding(project, *turn).map_or(0, |chain| chain.len())})
             }
+            Command::Erasures(order) => self.erasure_subject(order),
             Command::ImportExchanges(all) => {
                 json!(all.first().map(|(first, _)| stored(&first.tenant)))
             }

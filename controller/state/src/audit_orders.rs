@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use izar_common::id::{Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId};
-use izar_common::wire::Wire;
+use izar_common::wire::{Wire, level};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::{Event, Position, Record};
@@ -195,6 +195,9 @@ impl State {
 
     /// Whether the text belongs to a turn that was running when its project was erased.
     fn is_erased(&self, text: &Text) -> bool {
+        if self.level() >= level::THIRD {
+            return self.is_interrupted(&text.project, text.turn);
+        }
         let project = self.config.projects.get(&text.project);
         let erasure =
             project.and_then(|project| self.project_erasure(&project.tenant, &project.id));
@@ -213,11 +216,11 @@ impl State {
         }
     }
 
-    /// Destroys the keys that the erasure of a whole project covers.
+    /// Destroys the keys that the erasure of a whole project or tenant covers.
     pub(crate) fn destroy_text_keys(&mut self, step: &mut Step, erasure: &Erasure) {
         let is_covered = |_: &Hash, key: &mut TextKey| {
-            (&key.tenant, &key.project) == (&erasure.tenant, &erasure.project)
-                && key.created_ms <= erasure.at_ms
+            erasure.reaches(&key.tenant, &key.project)
+                && (erasure.is_wipe() || key.created_ms <= erasure.at_ms)
         };
         let covered: Vec<_> = self.config.text_keys.extract_if(.., is_covered).collect();
         for (id, key) in covered {

@@ -244,6 +244,7 @@ pub enum Command {
     /// Replaces the list of this site's controllers. Refused unless it has the next version.
     SetMembers(Tagged<Membership>),
     Objects(crate::objects::Order),
+    Erasures(crate::erasures::Order),
 }
 
 /// What a call does.
@@ -296,7 +297,6 @@ impl Command {
             | Command::Erase { .. }
             | Command::Expire
             | Command::PurgeLog { .. }
-            | Command::RepeatErasures(..)
             | Command::ImportExchanges(..)
             | Command::Submit { .. }
             | Command::StopBackground { .. }
@@ -346,6 +346,8 @@ impl Command {
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
             },
             Command::RegisterModel(manifest) => manifest.level(),
+            Command::RepeatErasures(all) => all.iter().map(Erasure::level).fold(FIRST, u16::max),
+            Command::Erasures(_) => izar_common::wire::level::THIRD,
             Command::SetOptions { was, new } => was.level().max(new.options.level()),
             Command::Deploy(deployment) => deployment.engine.level(),
             Command::Redeploy { was, deployment } => {
@@ -371,10 +373,11 @@ impl Command {
             | Command::ImportExchanges(_)
             | Command::ResealSecrets(_)
             | Command::Audit(audit::Order::AddTextKey(_)) => true,
+            Command::Erasures(order) => order.text_count() > 0,
             Command::Items(order) => order.text().is_some(),
             Command::Objects(order) => order.text().is_some(),
             Command::Sites(Order::Merge(shipment)) => shipment.rows.iter().any(|row| match row {
-                SharedRow::Decision(decision) => decision.is_text_key(),
+                SharedRow::Decision(decision) => decision.text_key().is_some(),
                 other => matches!(other, SharedRow::Exchange(..) | SharedRow::Part(..)),
             }),
             _ => false,
@@ -452,6 +455,7 @@ impl Command {
                 Command::Items(order) => order.text().map_or(0, <[u8]>::len),
                 Command::Objects(order) => order.text().map_or(0, <[u8]>::len),
                 Command::RepeatErasures(all) => all.len() * FIXED,
+                Command::Erasures(order) => order.weight(),
                 Command::ResealSecrets(all) => all.len() * FIXED,
                 Command::ImportExchanges(all) => {
                     all.iter().map(|(_, sealed)| FIXED + sealed.len()).sum()

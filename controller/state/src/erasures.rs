@@ -2,6 +2,9 @@
 //!
 //! Older backups still hold what was erased. So each erasure leaves a row, until the conversation would
 //! have expired anyway. These rows are stored next to the backups, and every restore applies them.
+//!
+//! From feature level 3 on, a whole project or tenant is erased by a wipe (`wipes`). The older records for
+//! that cover data by the time in its id, and keep this meaning.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +17,19 @@ use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
 use crate::{State, Step, audit};
 
+mod copies;
+mod discarded;
+mod marks;
+mod order;
 mod records;
+mod rounds;
 mod sweep;
+mod wipes;
 
 pub use crate::references::{ErasureName as Name, Scope};
+pub(crate) use copies::Source;
+pub(crate) use marks::Mark;
+pub use order::{Order, import_exchanges, import_part};
 pub(crate) use sweep::Sweep;
 
 /// While a project is being erased, its newer conversations are counted one by one, up to this number.
@@ -36,6 +48,7 @@ pub struct Erasure {
     pub tenant: TenantId,
     pub project: ProjectId,
     /// This turn and all that follow from it, or the item with this id; `None`: every conversation that began before `at_ms`.
+    /// [`ALL_ITEMS`] and the ids of wipes are reserved.
     pub turn: Option<TurnId>,
     pub at_ms: u64,
     pub expires_ms: u64,
@@ -82,6 +95,11 @@ impl State {
             .ok_or_else(|| Rejection::UnknownProject(project.to_string()))?
             .tenant
             .clone();
+        if turn.is_none() && self.usable_level() >= level::THIRD {
+            self.check_unheld(project)?;
+            self.begin_wipe(step, wipes::Extent::Conversations, &tenant, project);
+            return Ok(());
+        }
         let all = Erasure {
             tenant: tenant.clone(),
             project: project.clone(),
@@ -156,6 +174,9 @@ impl State {
 
     /// Carries out an erasure from the other site, or one stored next to a backup. The later times win.
     pub(super) fn merge_erasure(&mut self, step: &mut Step, theirs: &Erasure) {
+        if theirs.is_wipe() {
+            return self.merge_wipe(step, theirs);
+        }
         let merged = self.merged_erasure(theirs);
         let Erasure { project, turn, .. } = merged.clone();
         if self.erasure(&merged.name()).as_ref() == Some(&merged) {
@@ -257,6 +278,7 @@ impl State {
         self.begin_cache_epoch(step, &erasure.tenant);
         if erasure.turn.is_none() {
             self.destroy_text_keys(step, erasure);
+            self.interrupt_turns(step, erasure);
             self.drop_erased_attachments(step, project);
         }
         match is_swept {

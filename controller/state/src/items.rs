@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::audit::Event;
 use crate::contexts::OVERHEAD_BYTES;
-use crate::erasures::Erasure;
+use crate::erasures::{Erasure, Source};
 pub use crate::item_kind::{Class, Kind, Training};
 use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
@@ -250,18 +250,7 @@ impl State {
         match order {
             Order::Put(part, sealed) => self.put_part(step, part, sealed)?,
             Order::Import(part, sealed) => {
-                let Item {
-                    tenant, project, ..
-                } = &part.item;
-                if !self.owns(tenant, project) {
-                    return Err(Rejection::UnknownProject(format!(
-                        "{project} of tenant {tenant}"
-                    )));
-                }
-                // A backup has the exchanges first. Images of those that were refused stay away, too.
-                if !self.is_unclaimed(&part.item) && self.merge_part(step, part, sealed) {
-                    step.send(part);
-                }
+                self.import_part(step, &Source::default(), part, sealed)?
             }
             Order::Abandon(project, id) => {
                 if !self.is_whole(project, *id) {
@@ -292,6 +281,30 @@ impl State {
         Ok(())
     }
 
+    pub(super) fn import_part(
+        &mut self,
+        step: &mut Step,
+        source: &Source,
+        part: &Part,
+        sealed: &[u8],
+    ) -> Result<(), Rejection> {
+        let item = &part.item;
+        let Item {
+            tenant, project, ..
+        } = item;
+        if !self.owns(tenant, project) {
+            return Err(Rejection::UnknownProject(format!(
+                "{project} of tenant {tenant}"
+            )));
+        }
+        // A backup has the exchanges first. Images of those that were refused stay away, too.
+        let is_refused = self.is_unclaimed(item) || self.covers_copy(&item.into(), source);
+        if !is_refused && self.merge_part(step, part, sealed) {
+            step.send(part);
+        }
+        Ok(())
+    }
+
     fn put_part(&mut self, step: &mut Step, part: &Part, sealed: &[u8]) -> Result<(), Rejection> {
         let item = &part.item;
         let parent = item.owners.last().copied();
@@ -301,6 +314,13 @@ impl State {
             .find(|id| self.item(&item.project, **id).is_none())
         {
             return Err(Rejection::UnknownItem(*gone));
+        }
+        // The label is written first, so a wipe has removed it during the upload.
+        if part.index > 0
+            && self.part(&item.project, item.id, 0).is_none()
+            && !self.wipes(&item.tenant, &item.project).is_empty()
+        {
+            return Err(Rejection::UnknownItem(item.id));
         }
         let is_result = item.kind.is_ending() || item.kind.is_scratch();
         if is_result && parent.is_some_and(|id| !self.is_in_backlog(&item.project, id)) {
@@ -356,7 +376,10 @@ impl State {
         {
             return false;
         }
-        if self.is_late_result(item) || self.is_erased_attachment(item) {
+        if self.is_late_result(item)
+            || self.is_erased_attachment(item)
+            || !self.spare_item(step, item)
+        {
             return false;
         }
         if !sealed.is_empty() {

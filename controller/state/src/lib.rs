@@ -213,6 +213,7 @@ impl State {
         }
         if !admitted {
             step.applied.ignored = true;
+            self.note_ignored(&mut step, batch);
             return step.applied;
         }
 
@@ -266,10 +267,13 @@ impl State {
         proposer: &Origin,
         command: &Command,
     ) -> Result<(), Rejection> {
+        let earlier_texts = step.applied.texts.len();
+        let result = self.dispatch(step, proposer, command);
         if command.has_text() {
             self.head.last_text = step.index;
+            self.note_discarded(step, command, earlier_texts, result.as_ref().err());
         }
-        self.dispatch(step, proposer, command)?;
+        result?;
         if let Some(subject) = sites::decisions::Subject::of(command) {
             self.decide(step, subject);
         }
@@ -305,9 +309,8 @@ impl State {
                 self.repeat_erasures(step, erasures);
                 Ok(())
             }
-            Command::ImportExchanges(all) => all
-                .iter()
-                .try_for_each(|(exchange, sealed)| self.import_exchange(step, exchange, sealed)),
+            Command::ImportExchanges(all) => self.import_exchanges(step, &[], all),
+            Command::Erasures(order) => self.run_erasure_order(step, order),
             Command::Submit { request, sealed } => self.submit(step, request, sealed),
             Command::StopBackground {
                 project,

@@ -35,7 +35,7 @@ use crate::usage::Tally;
 use crate::{Digest, State, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 46] = [
+static KINDS: [Kind; 47] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -82,6 +82,7 @@ static KINDS: [Kind; 46] = [
     Kind::of::<crate::items::tags::Stored>(),
     Kind::of::<crate::objects::Stored>(),
     Kind::of::<crate::objects::Task>(),
+    Kind::of::<crate::erasures::Mark>(),
 ];
 
 /// What the value of a row says about it.

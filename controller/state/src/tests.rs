@@ -14,6 +14,7 @@ mod attachments;
 mod items;
 mod objects;
 mod sweeps;
+mod wipes;
 mod workload;
 
 fn check(state: &mut State, command: Command, expected: Result<(), Rejection>) {

@@ -72,6 +72,8 @@ pub enum Index {
     FilesByTagKey,
     /// Queue: counts the tasks for the object store.
     ObjectTasks,
+    /// Project, tenant: counts items, whole or not.
+    Items,
 }
 
 /// A key, or the beginning of some keys.

@@ -29,7 +29,7 @@ mod scan;
 pub mod sums;
 
 /// The layout of the indexes. Raise it with any change to them; the next start rebuilds them.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 
 /// The position of a change whose log entry is still being applied.
 const UNFINISHED: u64 = u64::MAX;

@@ -78,6 +78,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Erase { .. } => "erase",
         Command::PurgeLog { .. } => "purge-log",
         Command::RepeatErasures(_) => "repeat-erasures",
+        Command::Erasures(order) => super::erasures::label(order),
         Command::ImportExchanges(_) => "import-exchanges",
         Command::Submit { .. } => "submit",
         Command::StopBackground { .. } => "stop-background",
@@ -123,6 +124,7 @@ pub(super) fn commands(frames: &mut Frames) {
     for command in all_commands(&origin)
         .into_iter()
         .chain(audit_commands())
+        .chain(super::erasures::commands())
         .chain(super::objects::commands())
         .chain(item_commands())
         .chain(master_key_commands())

@@ -19,8 +19,9 @@ use izar_common::seal::MasterKey;
 use izar_consensus::backup::take::{Given, give};
 use izar_consensus::backup::{erasures, tenant};
 use izar_consensus::scrub::{self, Damage};
-use izar_state::command::{Command, Rejection};
-use izar_state::items::{self, Class};
+use izar_state::command::Rejection;
+use izar_state::erasures::{import_exchanges, import_part};
+use izar_state::items::Class;
 use izar_state::objects::Queue;
 use izar_state::text::TextId;
 use tokio::sync::mpsc;
@@ -65,6 +66,7 @@ pub(super) async fn progress(Extract(control): Shared) -> Result<Json<Progress>,
             there.objects_deleted != Some(false)
                 && there.storage_usable
                 && there.log_purged
+                && there.confirmed_by_partner
                 && there.listed_with_backups
         };
         progress.confirmed_by_partner &= !answers.is_empty() && answers.iter().all(is_complete);
@@ -83,7 +85,7 @@ impl Control {
             .fold(self.parts.inference.indexes_purged.load(Relaxed), u64::min);
         self.parts.raft.state().read(|state| Progress {
             storage_usable: !self.parts.raft.texts().may_hold_erased(),
-            log_purged: state.purged() >= state.last_erasure()
+            log_purged: !state.log_has_erased()
                 && !state.has_pending_erasures()
                 && indexes_purged >= state.last_erasure(),
             listed_with_backups: state
@@ -172,6 +174,7 @@ pub(super) async fn restore(
 /// A backup may be from the time of the previous master key.
 fn adopt(key: &MasterKey, tenant: &TenantId, batch: &mut tenant::Batch) -> Result<(), kms::Error> {
     match batch {
+        tenant::Batch::Wipe(_) => Ok(()),
         tenant::Batch::Part(part, sealed) => kms::adopt(key, tenant, part.text(), sealed),
         tenant::Batch::Exchanges(all) => all.iter_mut().try_for_each(|(exchange, sealed)| {
             kms::adopt(key, tenant, TextId::exchange(exchange.turn), sealed)
@@ -184,23 +187,26 @@ async fn import(
     mut batches: mpsc::Receiver<tenant::Batch>,
 ) -> Result<Imported, Error> {
     let mut imported = Imported::default();
+    let mut wipes = Vec::new();
     let mut item_names = BTreeSet::new();
     while let Some(batch) = batches.recv().await {
         let batch = match batch {
+            tenant::Batch::Wipe(wipe) => {
+                wipes.push(wipe);
+                continue;
+            }
             tenant::Batch::Exchanges(batch) => batch,
             tenant::Batch::Part(part, sealed) => {
                 if COUNTED.contains(&part.item.kind.class()) {
                     item_names.insert(part.item.name());
                 }
                 super::objects::wait_for_room(control).await?;
-                control
-                    .order(Command::Items(items::Order::Import(*part, sealed)))
-                    .await?;
+                control.order(import_part(&wipes, *part, sealed)).await?;
                 continue;
             }
         };
         control
-            .order(Command::ImportExchanges(batch.clone()))
+            .order(import_exchanges(&wipes, batch.clone()))
             .await?;
         control.parts.raft.state().read(|state| {
             for (exchange, _) in &batch {

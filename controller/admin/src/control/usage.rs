@@ -4,8 +4,9 @@ use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::{DeletedContexts, Usage};
 use izar_common::id::{ContextId, ProjectId};
+use izar_common::wire::level;
 use izar_state::command::{Command, Rejection};
-use izar_state::erasures::{ALL_ITEMS, Erasure};
+use izar_state::erasures::{self, ALL_ITEMS, Erasure};
 use izar_state::items::Class;
 use izar_state::reports::{self, ContextPage, Period};
 use izar_state::{Config, State};
@@ -142,6 +143,9 @@ pub async fn erase_tenant(
             note_audit_texts(state, &config, project, &mut deleted);
         });
     }
+    // Before level 3, each project that this site knows is erased by its own commands.
+    let is_one_command = control.parts.raft.state().read(State::usable_level) >= level::THIRD;
+    let is_by_project = !dry_run && !is_one_command;
     for project in config.projects.keys().cloned() {
         let erasable = control
             .parts
@@ -166,11 +170,11 @@ pub async fn erase_tenant(
         } else {
             continue;
         };
-        if !dry_run {
+        if is_by_project {
             control.order(command).await?;
         }
     }
-    for project in own.into_iter().filter(|_| !dry_run) {
+    for project in own.into_iter().filter(|_| is_by_project) {
         let items = Erasure {
             tenant: tenant.clone(),
             project,
@@ -179,6 +183,11 @@ pub async fn erase_tenant(
             expires_ms: u64::MAX,
         };
         control.order(Command::RepeatErasures(vec![items])).await?;
+    }
+    if !dry_run && is_one_command {
+        control
+            .order(Command::Erasures(erasures::Order::Tenant(tenant)))
+            .await?;
     }
     Ok(Json(deleted))
 }

@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use izar_common::id::{ClusterId, SiteId};
 use izar_common::seal::MasterKey;
 use izar_common::{blob, wire};
-use izar_state::command::Command;
+use izar_state::command::{Command, Rejection, Reply};
 use izar_state::erasures::Erasure;
 
 use super::chain::Beside;
@@ -178,7 +178,18 @@ fn pending(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Vec<Erasur
 
 /// Proposes a command until it is applied.
 pub(super) async fn insist(raft: &Raft, command: Command) {
-    while raft.propose(command.clone()).await.is_err() {
+    let mut has_warned = false;
+    loop {
+        match raft.propose(command.clone()).await {
+            // A list can be from a higher feature level than its backup.
+            Ok(Reply::Rejected(Rejection::Level { needed, .. })) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    log::warn!(needed; "the erasures to repeat need a higher feature level; this controller serves once izar status shows it");
+                }
+            }
+            Ok(_) => return,
+            Err(_) => {}
+        }
         tokio::time::sleep(AGAIN).await;
     }
 }

@@ -1,8 +1,10 @@
 //! A backup of one tenant's conversations and items: each exchange or part, followed by its text.
 //!
 //! It is taken from a running cluster and restored into one, without affecting other tenants. The state
-//! decides what comes back (`Command::ImportExchanges`).
+//! decides what comes back (`Command::ImportExchanges`). For that, the backup begins with the wipes that
+//! are older than its data.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
@@ -12,6 +14,7 @@ use izar_common::seal::MasterKey;
 use izar_common::wire::{self, Wire};
 use izar_state::State;
 use izar_state::contexts::{Exchange, head_branch_first};
+use izar_state::erasures::Erasure;
 use izar_state::items::{Kind, Part};
 use izar_state::text::TextId;
 
@@ -20,6 +23,8 @@ use crate::raft::Raft;
 
 /// What one command restores, with the sealed texts.
 pub enum Batch {
+    /// It restores nothing, but belongs in the commands that follow.
+    Wipe(Erasure),
     Exchanges(Vec<(Exchange, Vec<u8>)>),
     Part(Box<Part>, Vec<u8>),
 }
@@ -54,6 +59,14 @@ pub fn write(
 ) -> anyhow::Result<()> {
     let mut list = list::Writer::begin(out, key, &purpose(tenant))?;
     let snapshot = raft.state().read(State::detached);
+    let wipes: BTreeMap<_, _> = projects
+        .iter()
+        .flat_map(|project| snapshot.wipes(tenant, project))
+        .map(|wipe| (wipe.name(), wipe))
+        .collect();
+    for wipe in wipes.values() {
+        list.push(&wire::to_bytes(wipe))?;
+    }
     for chain in projects
         .iter()
         .flat_map(|project| snapshot.contexts(project, None))
@@ -145,6 +158,10 @@ pub fn read(
     };
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while let Some(frame) = next()? {
+        if wire::type_of(&frame)? == Erasure::TYPE {
+            sink(Batch::Wipe(wire::decode(&frame)?.0))?;
+            continue;
+        }
         let sealed = next()?.context("its last text is missing")?;
         if wire::type_of(&frame)? == Part::TYPE {
             // An image comes back only after its exchange.

@@ -25,8 +25,7 @@ pub async fn run(raft: Raft, replicated: watch::Receiver<u64>) {
 
         let through = *replicated.borrow();
         let is_due = raft.state().read(|state| {
-            state.last_erasure() > state.purged()
-                || (state.log_has_texts() && last.elapsed() >= EVERY)
+            state.log_has_erased() || (state.log_has_texts() && last.elapsed() >= EVERY)
         });
         // Members copy the entries after `through`, so there must be few of them.
         let all_follow = raft.leadership.borrow().here && through >= earlier;

@@ -77,7 +77,7 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
         let mut log = Vec::new();
         for step in 0..200 {
             let commands = match step % 5 {
-                _ if step == 0 => set_up(if seed % 3 == 0 { 1 } else { 2 }),
+                _ if step == 0 => set_up(1 + (seed % 3) as u16),
                 // An erasure of several batches.
                 _ if step == 101 && seed < 2 => (1..600)
                     .flat_map(|turn| chat(TurnId(turn), None, Vec::new()))

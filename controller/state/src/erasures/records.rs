@@ -66,6 +66,13 @@ impl State {
         self.item_erasure(tenant, project, id).is_some()
     }
 
+    /// The earliest time for the id of a new item. An erasure from before feature level 3 covers items by
+    /// that time, and its clock may have been ahead.
+    pub fn earliest_item_ms(&self, project: &ProjectId) -> u64 {
+        let all = self.erasure(&(project.clone(), Scope::Turn(ALL_ITEMS)));
+        all.map_or(0, |all| all.at_ms + 1)
+    }
+
     pub(super) fn item_erasure(
         &self,
         tenant: &TenantId,

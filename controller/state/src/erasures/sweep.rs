@@ -10,6 +10,7 @@ use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{self, Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
+use super::rounds::{Round, Target};
 use super::{ALL_ITEMS, Erasure, Scope};
 use crate::audit::Event;
 use crate::bulk::Key;
@@ -24,17 +25,20 @@ const SWEEPS_AT_ONCE: usize = 16;
 
 /// An erasure whose data is not all removed yet.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Sweep(Tagged<Place>);
+pub(crate) struct Sweep(pub(super) Tagged<Place>);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Place {
-    /// The id of the erasure's row.
-    erasure: Vec<u8>,
+pub(super) struct Place {
+    /// The id of the erasure's row, or of the round.
+    pub erasure: Vec<u8>,
     /// The ids of the item and of the context to continue at.
-    item: [u8; 16],
-    context: [u8; 16],
+    pub item: [u8; 16],
+    pub context: [u8; 16],
     /// The turns and items that were removed and that no audit record counts yet.
-    removed: u64,
+    pub removed: u64,
+    /// Set if a wipe began it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub round: Option<Tagged<Round>>,
 }
 
 impl State {
@@ -54,14 +58,18 @@ impl State {
 
     /// Whether a stored item waits for its removal.
     pub(crate) fn is_hidden(&self, item: &Item) -> bool {
-        self.is_erasing(&item.project) && self.covers_lineage(item)
+        self.is_erasing(&item.project) && (self.is_wiped_item(item) || self.covers_lineage(item))
     }
 
     /// The id through which all items of a project's tenant wait for their removal.
     pub(crate) fn hidden_items_through(&self, project: &ProjectId) -> Option<ItemId> {
-        let all = self.pending(project, Scope::Turn(ALL_ITEMS))?;
-        let last = TurnId(first_id(all.at_ms.saturating_add(1)) - 1);
-        self.owns(&all.tenant, project).then_some(ItemId(last))
+        let tenant = &self.config.projects.get(project)?.tenant;
+        let by_time = self
+            .pending(project, Scope::Turn(ALL_ITEMS))
+            .filter(|all| all.tenant == *tenant)
+            .map(|all| first_id(all.at_ms.saturating_add(1)));
+        let below = by_time.max(self.wiped_below(tenant, project, Target::Items))?;
+        Some(ItemId(TurnId(below.checked_sub(1)?)))
     }
 
     /// The id below which a tenant's contexts wait for their removal, unless they are backdated.
@@ -70,24 +78,29 @@ impl State {
         tenant: &TenantId,
         project: &ProjectId,
     ) -> Option<u128> {
-        let all = self.pending(project, Scope::All(tenant.clone()))?;
-        Some(first_id(all.at_ms))
+        let all = self.pending(project, Scope::All(tenant.clone()));
+        let by_time = all.map(|all| first_id(all.at_ms));
+        by_time.max(self.wiped_below(tenant, project, Target::Contexts))
     }
 
     /// A context as it will be after all sweeps; `None` if nothing of it remains.
     pub(crate) fn visible(&self, mut chain: Vec<Exchange>) -> Option<Vec<Exchange>> {
         if self.is_erasing(&chain.first()?.project) {
-            let hidden = with_descendants(&chain, |exchange| self.covers_exchange(exchange));
+            let hidden = self.hidden_turns(&chain);
             chain = without(chain, &hidden);
         }
         (!chain.is_empty()).then_some(chain)
     }
 
     /// Removes the hidden turns of the context that an exchange is about to join, whose places it may need.
+    /// A context that it begins is newer than any running wipe.
     pub(crate) fn sweep_ahead(&mut self, step: &mut Step, joining: &Exchange) {
         if self.is_erasing(&joining.project) {
             let chain = self.chain(&joining.project, joining.link.context);
             self.prune(step, &chain);
+            if joining.link.parent.is_none() {
+                self.spare_context(step, joining);
+            }
         }
     }
 
@@ -113,7 +126,7 @@ impl State {
         let project = &erasure.project;
         let is_hidden = |parent: &TurnId| {
             let chain = self.holding(project, *parent).unwrap_or_default();
-            with_descendants(&chain, |exchange| self.covers_exchange(exchange)).contains(parent)
+            self.hidden_turns(&chain).contains(parent)
         };
         let requests = self.backgrounds.of(project);
         let parents = requests.filter_map(|request| request.parent);
@@ -128,15 +141,8 @@ impl State {
             let Some(Sweep(Tagged(mut place))) = self.next_sweep(step.index) else {
                 return;
             };
-            let erasure = self.bulk.get(&Key::row::<Erasure>().bytes(&place.erasure));
-            let erasure: Erasure = erasure.expect("an erasure with a sweep never expires");
-            if !self.sweep(step, &erasure, &mut place) {
+            let Some(event) = self.continue_sweep(step, &mut place) else {
                 return self.bulk.save(step, &Sweep(Tagged(place)));
-            }
-            let event = Event::Erased {
-                project: erasure.project,
-                turn: erasure.turn,
-                count: place.removed,
             };
             self.audit(step, event);
             // It counts as complete only when all that follows erasures has seen this entry.
@@ -144,6 +150,29 @@ impl State {
             self.bulk.delete(step, &Sweep(Tagged(place)));
             step.spend(1);
         }
+    }
+
+    /// Returns the sweep's audit record if nothing is left.
+    fn continue_sweep(&mut self, step: &mut Step, place: &mut Place) -> Option<Event> {
+        if let Some(Tagged(round)) = place.round.take() {
+            let is_done = self.advance_round(step, round.clone(), place);
+            return is_done.then(|| round.target.event(&round.project, place.removed));
+        }
+        let erasure = self.bulk.get(&Key::row::<Erasure>().bytes(&place.erasure));
+        let erasure: Erasure = erasure.expect("an erasure with a sweep never expires");
+        self.sweep(step, &erasure, place).then_some(Event::Erased {
+            project: erasure.project,
+            turn: erasure.turn,
+            count: place.removed,
+        })
+    }
+
+    /// The turns of a stored context that wait for their removal.
+    fn hidden_turns(&self, chain: &[Exchange]) -> BTreeSet<TurnId> {
+        let is_wiped = chain
+            .first()
+            .is_some_and(|first| self.is_wiped_context(first));
+        with_descendants(chain, |exchange| is_wiped || self.covers_exchange(exchange))
     }
 
     /// Sweeps take turns, so that a small erasure does not wait for hours behind a large one.
@@ -264,12 +293,12 @@ impl State {
                 self.record_erasure(step, &own);
             }
         }
-        let turns = with_descendants(chain, |exchange| self.covers_exchange(exchange));
+        let turns = self.hidden_turns(chain);
         self.remove_erased(step, chain, &turns)
     }
 
     /// Removes turns with their attachments and the requests that follow them.
-    fn remove_erased(
+    pub(super) fn remove_erased(
         &mut self,
         step: &mut Step,
         chain: &[Exchange],

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use izar_common::id::{ItemId, ProjectId, TurnId};
+use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 
 use super::{Item, Kind, Part};
 use crate::contexts::Link;
@@ -29,11 +29,15 @@ impl Item {
         matches!(self.kind, Kind::Image { .. })
     }
 
+    pub(crate) fn is_attachment(&self) -> bool {
+        matches!(self.kind, Kind::Image { .. } | Kind::Request)
+    }
+
     /// Those of its owners that are items.
     pub(super) fn owning_items(&self) -> &[ItemId] {
-        match self.kind {
-            Kind::Image { .. } | Kind::Request => &[],
-            _ => &self.owners,
+        match self.is_attachment() {
+            true => &[],
+            false => &self.owners,
         }
     }
 }
@@ -88,14 +92,30 @@ impl State {
 
     /// Drops the unclaimed attachments that an erasure of their whole project covers.
     pub(crate) fn drop_erased_attachments(&mut self, step: &mut Step, project: &ProjectId) {
-        let erased: Vec<_> = self
-            .unclaimed_ids(project)
-            .filter_map(|id| self.stored_item(project, id))
-            .filter(|item| self.is_erased_attachment(item))
-            .collect();
-        for item in erased {
-            self.drop_item(step, &item.name());
+        for item in self.unclaimed(project) {
+            if self.is_erased_attachment(&item) {
+                self.drop_item(step, &item.name());
+            }
         }
+    }
+
+    /// Drops all of a tenant's unclaimed attachments in a project.
+    pub(crate) fn drop_unclaimed_attachments(
+        &mut self,
+        step: &mut Step,
+        tenant: &TenantId,
+        project: &ProjectId,
+    ) {
+        for item in self.unclaimed(project) {
+            if item.tenant == *tenant {
+                self.drop_item(step, &item.name());
+            }
+        }
+    }
+
+    fn unclaimed(&self, project: &ProjectId) -> Vec<Item> {
+        let ids = self.unclaimed_ids(project);
+        ids.filter_map(|id| self.stored_item(project, id)).collect()
     }
 
     /// Whether an item is an attachment whose exchange or request is not here.

@@ -209,6 +209,9 @@ impl State {
     }
 
     fn index_owners(&mut self, item: &Item, is_here: bool) {
+        let in_project = Index::Items.key().name(item.project.as_str());
+        let change = if is_here { 1 } else { -1 };
+        self.bulk.add(in_project.name(item.tenant.as_str()), change);
         for owner in &item.owners {
             let prefix = key(Index::Owned, &item.project, *owner).bytes(&[item.kind.class() as u8]);
             self.bulk.mark(prefix.id(item.id.0.0), is_here);

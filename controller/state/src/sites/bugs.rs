@@ -23,6 +23,7 @@ bugs! {
     VersionFromClock,
     MergedVersionIgnored,
     ErasedTurnAccepted,
+    WipedCopyAccepted,
     OrphanDropped,
     UnreadTextForgotten,
     RestoredSiteServes,

@@ -159,8 +159,11 @@ impl Decision {
         )
     }
 
-    pub(crate) fn is_text_key(&self) -> bool {
-        matches!(self.setting, Setting::TextKey(_, Some(_)))
+    pub(crate) fn text_key(&self) -> Option<&TextKey> {
+        match &self.setting {
+            Setting::TextKey(_, key) => key.as_deref(),
+            _ => None,
+        }
     }
 
     /// Whether it takes a credential away.

@@ -5,6 +5,7 @@
 //! new life, all rows enter the feeds again. Conversations enter a few at a time (the backfill), because
 //! millions at once would stall the site.
 
+use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 
 use izar_common::wire::level;
@@ -217,6 +218,7 @@ impl State {
 
         let mut weight = 0;
         let mut names = 0;
+        let mut owners = BTreeSet::new();
         for Queued { name, position } in self.queued(feed) {
             // Names from earlier lives can be ahead of the backfill, and so of their parents.
             let is_early = match (&name, &partner.backfill) {
@@ -226,13 +228,18 @@ impl State {
                 _ => false,
             };
             let row = self.shared_row(&name).filter(|_| !is_early);
-            weight += row.as_ref().map_or(0, SharedRow::weight);
+            let wipes = self.wipes_to_ship(row.as_ref(), &mut owners);
+            weight += wipes
+                .iter()
+                .chain(&row)
+                .map(SharedRow::weight)
+                .sum::<usize>();
             let is_full = row.is_some() && weight > bytes && !shipment.rows.is_empty();
             if is_full || names >= SHIPPED_NAMES {
                 (shipment.through, shipment.reaches_head) = (position - 1, false);
                 break;
             }
-            shipment.rows.extend(row);
+            shipment.rows.extend(wipes.into_iter().chain(row));
             names += self.shipping_cost(&name);
         }
 

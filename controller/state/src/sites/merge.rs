@@ -47,8 +47,8 @@ impl SharedRow {
     pub fn level(&self) -> u16 {
         match self {
             Self::Decision(decision) => decision.level(),
-            Self::Erasure(_)
-            | Self::Rights(_)
+            Self::Erasure(erasure) => erasure.level(),
+            Self::Rights(_)
             | Self::Loss(_)
             | Self::Tally(_)
             | Self::Nonce(_)
@@ -146,6 +146,7 @@ impl State {
         if shipment.after > received {
             return Err(Refusal::Outdated);
         }
+        let shipment = self.without_wiped(step, shipment);
         if shipment.through > received {
             self.merge_rows(step, &shipment.rows)?;
         } else {

@@ -7,6 +7,7 @@ mod cases;
 mod invariants;
 mod site;
 mod users;
+mod wipes;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -93,12 +94,21 @@ fn every_planted_bug_is_found() {
 
 fn run(seed: u64) -> Result<()> {
     let mut world = World::new(seed)?;
+    // These runs are at level 3.
+    let mut ward = (seed % 5 < 2).then(wipes::Ward::default);
     for step in 0..STEPS {
         world.is_cut |= step == STEPS / 2;
         world.step().with_context(|| format!("step {step}"))?;
+        if let Some(ward) = &mut ward {
+            ward.step(&mut world)
+                .with_context(|| format!("step {step}"))?;
+        }
     }
     world.sites.iter_mut().for_each(|site| site.ahead_ms = 0);
     world.settle()?;
+    if let Some(ward) = ward {
+        ward.check_end(&world)?;
+    }
     world.check_end()
 }
 
@@ -240,6 +250,9 @@ impl World {
                 {
                     *sealed = vec![1];
                 }
+                if let SharedRow::Part(_, sealed) = row {
+                    *sealed = vec![1];
+                }
             }
             self.wire.push((
                 1 - at,
@@ -301,7 +314,7 @@ impl World {
                 }
             }
             // A text that was lost with its site is retried until it expires.
-            if !self.wire.iter().all(|(_, message)| matches!(message, Message::Shipment(shipment, ..) if shipment.feed == Feed::Texts)) {
+            if !self.wire.iter().all(|(_, message)| matches!(message, Message::Shipment(shipment, ..) if shipment.feed == Feed::Texts && shipment.reaches_head)) {
                 last_news = round;
             }
             if round > last_news + 2 {

@@ -133,11 +133,10 @@ impl State {
         }
 
         // Erasing a whole project leaves no row for each of its conversations.
-        if let (Some(link), Some(all)) = (
-            opening.terms.link,
-            self.project_erasure(&opening.tenant, &opening.project),
-        ) && link.parent.is_none()
-            && id.ms() < all.at_ms
+        let all = self.project_erasure(&opening.tenant, &opening.project);
+        if let Some(link) = opening.terms.link
+            && link.parent.is_none()
+            && (all.is_some_and(|all| id.ms() < all.at_ms) || self.may_precede_wipe(opening))
         {
             return Err(Rejection::UnknownContext(link.context));
         }

@@ -4,7 +4,7 @@ use izar_common::id::{ContextId, Hash, ItemId, TurnId};
 use izar_state::State;
 use izar_state::command::Command;
 use izar_state::contexts::{Exchange, Link};
-use izar_state::erasures::{ALL_ITEMS, Erasure};
+use izar_state::erasures::{self, ALL_ITEMS, Erasure};
 use izar_state::fixture::{close, key, name, open};
 use izar_state::items::{self, Kind};
 use izar_state::level::Program;
@@ -79,6 +79,10 @@ pub fn erase(turn: Option<TurnId>) -> Command {
     }
 }
 
+pub fn erase_tenant() -> Command {
+    Command::Erasures(erasures::Order::Tenant(name("default")))
+}
+
 pub fn exchanges(state: &State) -> Vec<Exchange> {
     state.contexts(&name("default"), None).flatten().collect()
 }
@@ -114,6 +118,7 @@ pub fn random_commands(state: &State, random: &mut SmallRng) -> Vec<Command> {
         }),
         (81..85, _) => erase(turn.map(|exchange| exchange.turn)),
         (85..87, _) => erase(None),
+        (87, _) if state.level() >= 3 => erase_tenant(),
         (87..89, _) => Command::RepeatErasures(vec![Erasure {
             tenant: name("default"),
             project: name("default"),

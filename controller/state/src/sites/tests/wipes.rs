@@ -1,0 +1,296 @@
+//! A tenant whose data both sites store, back up and wipe, while everything else in the world goes on.
+//!
+//! The ids of its data have random times. A site may show a thing only if each wipe that it has applied was
+//! known where the thing was stored, and in the end it must show all such things.
+
+use anyhow::{Result, ensure};
+use izar_common::id::{ContextId, Hash, ItemId, ProjectId, TenantId, TurnId};
+use izar_common::wire::level;
+use rand::prelude::*;
+
+use super::site::Site;
+use super::users::key;
+use super::{DAY_MS, World};
+use crate::audit::{self, TextKey};
+use crate::command::{Command, Reply};
+use crate::contexts::Link;
+use crate::erasures::{self, Erasure};
+use crate::fixture::{close, name};
+use crate::items::{self, Item, Kind, Part};
+use crate::sites::Order;
+use crate::text::TextId;
+use crate::{Project, Tenant};
+
+const TENANT: &str = "ward";
+/// The site that first needs a project creates it. A new one is needed after this many things.
+const THINGS_PER_PROJECT: usize = 40;
+
+/// All that the tenant has ever stored.
+#[derive(Default)]
+pub struct Ward {
+    things: Vec<Thing>,
+    /// The life of each site, and its newest list of erasures.
+    lists: [(u64, Vec<Erasure>); 2],
+}
+
+struct Thing {
+    project: ProjectId,
+    what: What,
+    /// The wipes that its site had applied when it was stored.
+    after: Vec<Erasure>,
+    /// A restore has removed what was perhaps its only copy.
+    may_be_lost: bool,
+}
+
+#[derive(Debug)]
+enum What {
+    Turn(ContextId, TurnId),
+    File(Part),
+    TextKey(Hash),
+}
+
+fn tenant() -> TenantId {
+    name(TENANT)
+}
+
+impl Ward {
+    pub fn step(&mut self, world: &mut World) -> Result<()> {
+        (0..2).for_each(|at| self.follow_life(world, at));
+        let any = world.random.random_range(0..2);
+        let at = world.off.map_or(any, |off| 1 - off);
+        let number = self.things.len() / THINGS_PER_PROJECT;
+        let project: ProjectId = name(&format!("w{number}"));
+        match world.random.random_range(0..1000) {
+            0..150 => self.store(world, at, project)?,
+            150..153 => drop(world.apply(at, Command::Erasures(erasures::Order::Tenant(tenant())))),
+            153..157 => drop(world.apply(
+                at,
+                Command::Erase {
+                    project,
+                    turn: None,
+                },
+            )),
+            157..170 => {
+                let all = world.sites[at].state.erasures();
+                self.lists[at].1 = all.filter(|it| it.tenant == tenant()).collect();
+            }
+            170..190 => self.import(world, at),
+            _ => {}
+        }
+        for thing in self
+            .things
+            .iter()
+            .rev()
+            .take(2)
+            .chain(self.things.choose(&mut world.random))
+        {
+            world.sites.iter().try_for_each(|site| thing.check(site))?;
+        }
+        Ok(())
+    }
+
+    /// Checks the sites after they have exchanged everything.
+    pub fn check_end(&self, world: &World) -> Result<()> {
+        for site in &world.sites {
+            for thing in &self.things {
+                thing.check(site)?;
+                let what = &thing.what;
+                let is_shown = thing.is_shown(site);
+                ensure!(
+                    is_shown || thing.is_covered(site) || thing.may_be_lost,
+                    "no wipe covers {what:?}, but it is gone"
+                );
+                let text = match what {
+                    What::Turn(_, turn) => TextId::exchange(*turn),
+                    What::File(part) => part.text(),
+                    What::TextKey(_) => continue,
+                };
+                ensure!(
+                    is_shown || !site.disk.texts.contains(&text),
+                    "the text of {what:?} is left"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Raises the level of a new life, and repeats its list.
+    fn follow_life(&mut self, world: &mut World, at: usize) {
+        let (known, list) = &mut self.lists[at];
+        let life = world.sites[at].state.incarnation();
+        if std::mem::replace(known, life) == life {
+            return;
+        }
+        world.sites[at].state.head.level = level::THIRD;
+        world.order(at, Order::Level(level::THIRD));
+        for thing in &mut self.things {
+            thing.may_be_lost |= !thing.is_shown(&world.sites[1 - at]);
+        }
+        world.apply(at, Command::RepeatErasures(list.clone()));
+    }
+
+    fn store(&mut self, world: &mut World, at: usize, project: ProjectId) -> Result<()> {
+        let key_name = furnish(world, at, &project);
+        let ms = world.now_ms - DAY_MS + world.random.random_range(0..2 * DAY_MS);
+        let id = TurnId(u128::from(ms) << 80 | u128::from(world.random.random::<u64>()));
+        let (what, command) = match world.random.random_range(0..7) {
+            0..3 => turn(world, at, &project, &key_name, id),
+            3..6 => file(&world.sites[at], &project, &key_name, id),
+            _ => text_key(&project, Hash(world.random.random()), ms),
+        };
+        let reply = world.apply(at, command);
+        let thing = Thing {
+            after: world.sites[at].state.wipes(&tenant(), &project),
+            project,
+            what,
+            may_be_lost: false,
+        };
+        ensure!(
+            reply == Reply::Done && thing.is_shown(&world.sites[at]),
+            "{:?} was not stored: {reply:?}",
+            thing.what
+        );
+        self.things.push(thing);
+        Ok(())
+    }
+
+    /// Restores an erased file from a backup that was taken right after its upload.
+    fn import(&self, world: &mut World, at: usize) {
+        if let Some(thing) = self.things.choose(&mut world.random)
+            && let What::File(part) = &thing.what
+            && thing.is_covered(&world.sites[at])
+        {
+            world.apply(
+                at,
+                erasures::import_part(&thing.after, part.clone(), vec![1]),
+            );
+        }
+    }
+}
+
+impl Thing {
+    fn check(&self, site: &Site) -> Result<()> {
+        ensure!(
+            !(self.is_shown(site) && self.is_covered(site)),
+            "a wipe covers {:?}, but {} shows it",
+            self.what,
+            site.state.site()
+        );
+        Ok(())
+    }
+
+    fn is_covered(&self, site: &Site) -> bool {
+        let is_known = |wipe: &Erasure| {
+            let mut known = self.after.iter();
+            known.any(|it| it.name() == wipe.name() && it.at_ms >= wipe.at_ms)
+        };
+        let applies =
+            |wipe: &Erasure| wipe.project.as_str() == TENANT || !matches!(self.what, What::File(_));
+        let wipes = site.state.wipes(&tenant(), &self.project);
+        wipes.iter().any(|wipe| applies(wipe) && !is_known(wipe))
+    }
+
+    fn is_shown(&self, Site { state, .. }: &Site) -> bool {
+        match &self.what {
+            What::Turn(context, turn) => {
+                let chain = state.visible(state.chain(&self.project, *context));
+                chain.is_some_and(|chain| chain.iter().any(|it| it.turn == *turn))
+            }
+            What::File(part) => state.is_lasting(part),
+            What::TextKey(id) => state.config.text_keys.contains_key(id),
+        }
+    }
+}
+
+/// Creates the tenant, the project and a key, unless the site has that key. Returns its name.
+fn furnish(world: &mut World, at: usize, project: &ProjectId) -> String {
+    let life = world.sites[at].state.incarnation();
+    let key_name = format!("{project}-{at}-{life}");
+    if !world.sites[at].config.keys.contains_key(key_name.as_str()) {
+        let project = Project::new(project.clone(), tenant());
+        let tenant = Tenant {
+            context_hours: 10_000,
+            ..Tenant::new(tenant())
+        };
+        world.apply(at, Command::PutTenant(tenant));
+        world.apply(at, Command::PutProject(project.clone()));
+        world.apply(at, Command::CreateKey(key(&key_name, &project)));
+    }
+    key_name
+}
+
+fn turn(
+    world: &mut World,
+    at: usize,
+    project: &ProjectId,
+    key: &str,
+    turn: TurnId,
+) -> (What, Command) {
+    let mut opening = world.opening(at, project.as_str());
+    let continued = opening
+        .terms
+        .link
+        .filter(|link| link.parent.is_some() && world.random.random());
+    let link = continued.unwrap_or(Link {
+        context: ContextId(turn),
+        parent: None,
+        branches: true,
+    });
+    opening.turn = turn;
+    opening.tenant = tenant();
+    opening.key = name(key);
+    opening.terms.link = Some(link);
+    world.apply(at, Command::OpenTurn(opening));
+
+    let Command::CloseTurn { outcome, .. } = close(turn.0) else {
+        unreachable!()
+    };
+    (
+        What::Turn(link.context, turn),
+        Command::AppendTurn {
+            turn,
+            outcome,
+            sealed: vec![1],
+        },
+    )
+}
+
+fn file(site: &Site, project: &ProjectId, key: &str, id: TurnId) -> (What, Command) {
+    let item = Item {
+        tenant: tenant(),
+        project: project.clone(),
+        id: ItemId(id),
+        kind: Kind::File {
+            digest: Hash([1; 32]),
+        },
+        owners: Vec::new(),
+        key: name(key),
+        site: site.state.site().clone(),
+        parts: 1,
+        bytes: 0,
+    };
+    let part = Part {
+        item,
+        index: 0,
+        bytes: 1,
+        at_ms: 0,
+    };
+    (
+        What::File(part.clone()),
+        Command::Items(items::Order::Put(part, vec![1])),
+    )
+}
+
+fn text_key(project: &ProjectId, id: Hash, created_ms: u64) -> (What, Command) {
+    let key = TextKey {
+        id,
+        tenant: tenant(),
+        project: project.clone(),
+        created_ms,
+        sealed: vec![1],
+    };
+    (
+        What::TextKey(id),
+        Command::Audit(audit::Order::AddTextKey(key)),
+    )
+}
