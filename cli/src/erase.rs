@@ -99,7 +99,7 @@ fn list(deleted: &DeletedContexts) -> String {
     );
     for project in &deleted.audit_texts {
         let held = if deleted.held.contains(project) {
-            " (under a legal hold, which stops the erasure there)"
+            " (under a legal hold, which stops the erasure)"
         } else {
             ""
         };
