@@ -37,7 +37,7 @@ use izar_common::{blob, disk, incidents, quic, service, tasks, tls};
 use izar_config::Config;
 use izar_consensus::backup::{erasures, receipt};
 use izar_consensus::mend::Mender;
-use izar_consensus::raft::{self, Raft};
+use izar_consensus::raft::{self, Raft, reports};
 use izar_consensus::rejoin::{self, Giver};
 use izar_consensus::{members, migrate, scrub};
 use izar_gateway::Gateway;
@@ -57,6 +57,7 @@ use background::Background;
 mod background;
 mod damage;
 mod expiry;
+mod fitness;
 mod leadership;
 mod measured;
 
@@ -141,7 +142,14 @@ impl Daemon {
             .map(|address| bind(address, "api.plaintext_listen"))
             .transpose()?;
         let clock = Arc::new(Clock::default());
-        rejoin::remember(&options, &endpoint, &master_key).await?;
+        let secrets = reports::Secrets {
+            pepper: pepper.name(),
+            master_key: master_key.fingerprint(),
+        };
+        if let Err(refusal) = rejoin::remember(&options, &endpoint, &master_key).await {
+            reports::report_failed_start(&options, &endpoint, secrets).await;
+            return Err(refusal);
+        }
         let store = blob::Store::for_models(
             config.models_folder(),
             config.raft.log_mib,
@@ -155,9 +163,11 @@ impl Daemon {
             .read(|state| (state.applied() > 0).then(|| held.check(state.master_keys())));
         if let Some(Err(refusal)) = checked {
             driver.shutdown().await;
+            reports::report_failed_start(&options, &endpoint, secrets).await;
             return Err(refusal);
         }
         drop(held_logs);
+        raft.set_disks(store.clone(), config.audit.reserve_mib.unwrap_or(0));
         let driver = Arc::new(driver);
         let background = Background::default();
         background.vital(
@@ -298,6 +308,8 @@ impl Daemon {
             provisional,
         };
         let inference = Inference::new(parts, config.limits.clone());
+        let fitness = fitness::Fitness::new(inference.clone(), secrets, &problems);
+        background.restarting("fitness", fitness, fitness::Fitness::run);
         let storage_folder = raft.state().read(|state| options.storage_folder(state));
         let knowledge = Knowledge::new(inference.clone(), &config.data_dir, &storage_folder);
         let indexes = knowledge.clone();
@@ -540,6 +552,11 @@ impl Daemon {
         raft::rebuild::set_behind(&options)
     }
 
+    /// Resolves when this controller must start again, because its data directory is an old copy.
+    pub async fn rolled_back(&self) {
+        self.raft.old_copy().needs_restart().await;
+    }
+
     /// Resolves when this controller was removed from its site.
     pub async fn removed(&self) {
         members::removed(&self.raft).await;
@@ -751,6 +768,7 @@ impl Peers {
                             Open::Explain => control::explain::serve(&peers.inference, sender, receiver).await,
                             Open::Rejoin => peers.giver.serve(&peer, sender, receiver).await,
                             Open::Members => members::news::serve(&peers.giver.raft, &peers.giver.key, sender, receiver).await,
+                            Open::Report => peers.giver.raft.serve_report(&peer.node, sender, receiver).await,
                             Open::Reading => peers.monitor.serve(sender).await,
                             Open::About => peers::serve(peers.leaving.presence(), sender).await,
                             _ => blob::serve_from([&peers.store, &peers.trail], sender, receiver).await,

@@ -2,6 +2,7 @@
 //! reloads certificates.
 #![forbid(unsafe_code)]
 
+use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 
 use anyhow::Context;
@@ -42,6 +43,13 @@ struct Arguments {
     stdin_lifeline: bool,
 }
 
+/// Why a controller stops serving.
+enum End {
+    Asked,
+    Behind,
+    RolledBack,
+}
+
 fn main() -> std::process::ExitCode {
     secrecy::no_core_files();
     secrecy::no_onlookers();
@@ -72,7 +80,12 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
             .for_each(|reason| println!("not usable yet: {reason}"));
         return Ok(());
     }
-    let admin = service::inherited_socket()?;
+    // The original is kept for a restart.
+    let inherited = service::inherited_socket()?;
+    let admin = inherited
+        .as_ref()
+        .map(UnixListener::try_clone)
+        .transpose()?;
     izar_consensus::migrate::require_done(&config.raft_options(), &arguments.config)?;
     izar_common::logging::init(config.log.level.as_deref());
     let threads = std::thread::available_parallelism()
@@ -96,27 +109,40 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
             () = &mut lifeline, if arguments.stdin_lifeline => return Ok(()),
         };
         service::ready();
-        loop {
+        let end = loop {
             tokio::select! {
-                () = daemon.behind() => {
-                    service::stopping("restarting");
-                    service::extending(daemon.stop_behind()).await?;
-                    // systemd restarts the service after a failure, but not after a clean exit.
-                    anyhow::bail!("this controller was disconnected for too long; after a restart, it takes the state from another one");
-                }
+                () = daemon.behind() => break End::Behind,
+                () = daemon.rolled_back() => break End::RolledBack,
                 () = daemon.removed() => {
                     service::stopping("removed from its site");
                     return service::extending(daemon.stop_removed()).await;
                 }
-                _ = terminate.recv() => break,
-                _ = interrupt.recv() => break,
-                () = &mut lifeline, if arguments.stdin_lifeline => break,
+                _ = terminate.recv() => break End::Asked,
+                _ = interrupt.recv() => break End::Asked,
+                () = &mut lifeline, if arguments.stdin_lifeline => break End::Asked,
                 _ = hangup.recv() => daemon.reload(),
             }
+        };
+        match end {
+            End::Asked => {
+                service::stopping("draining");
+                service::extending(daemon.stop()).await;
+                return Ok(());
+            }
+            End::Behind => daemon.stop_behind().await?,
+            End::RolledBack => daemon.stop().await,
         }
-        service::stopping("draining");
-        service::extending(daemon.stop()).await;
-        Ok(())
+        // The new program would not learn of a signal that has arrived meanwhile.
+        tokio::select! {
+            biased;
+            _ = terminate.recv() => Ok(()),
+            _ = interrupt.recv() => Ok(()),
+            () = std::future::ready(()) => {
+                log::info!("controller restarts to rejoin its site");
+                service::status("restarting");
+                service::restart(inherited.as_ref())
+            }
+        }
     });
     // A read of standard input cannot be cancelled; do not wait for it.
     runtime.shutdown_background();

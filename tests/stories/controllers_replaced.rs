@@ -199,8 +199,6 @@ fn a_controller_that_was_down_for_longer_than_the_log_covers_takes_another_ones_
             count() > before + 20
         });
         site.start("izar-controller", &node);
-        assert!(!site.wait_ended(&node), "a service manager starts it again");
-        site.start("izar-controller", &node);
         site.wait_led(absent);
         let client = site.client(absent, Some(&key));
         until_true("it to decide with the others", SOON, || {
@@ -235,7 +233,7 @@ fn a_controller_that_was_down_for_longer_than_the_log_covers_takes_another_ones_
         })
         .collect();
     assert_eq!(digests.len(), 1, "all have the same state");
-    site.finish(&["was away for longer than", "was disconnected for too long"]);
+    site.finish(&["was away for longer than"]);
 }
 
 #[test]

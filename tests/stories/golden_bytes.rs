@@ -152,6 +152,7 @@ fn no_message_is_without_golden_bytes() {
         "SealedMembers",
         "About",
         "ReadingAnswer",
+        "ReportFrame",
         "BlobAnswer",
         "Batch",
         "Request",
@@ -288,6 +289,8 @@ fn peer(frames: &mut Frames) {
     );
     let reading = ReadingAnswer(r#"{"running":3}"#.into());
     frames.check("reading-answer", "plain", &reading);
+    let report = izar_consensus::raft::reports::ReportFrame(r#"{"applied":3}"#.into());
+    frames.check("report-frame", "plain", &report);
     let wrapped = WrappedKey {
         kms_key: Some("ward".into()),
         bytes: vec![1, 2, 3],

@@ -24,7 +24,7 @@ use izar_common::seal::Pepper;
 use izar_state::Credential;
 use izar_state::command::Command;
 
-use crate::format0::UNNAMED_PEPPER;
+pub use crate::format0::UNNAMED_PEPPER;
 use crate::raft::Raft;
 pub use directory::{is_needed, require_done};
 pub use export::export;

@@ -31,6 +31,7 @@ mod applier;
 mod compaction;
 mod drive;
 mod fingerprints;
+mod health;
 mod inbox;
 mod keeper;
 mod log;
@@ -39,11 +40,14 @@ mod marker;
 mod message;
 mod net;
 mod node;
+mod old_copy;
 mod proposer;
 mod purge;
 mod reads;
 pub mod rebuild;
 mod rejoining;
+pub mod reports;
+pub mod room;
 pub(crate) mod roster;
 mod start;
 mod strain;
@@ -60,11 +64,13 @@ use izar_state::{Config, State};
 use crate::texts::{self, Texts};
 pub use compaction::BYTES as LOG_BYTES;
 pub use fingerprints::Fingerprints;
+pub use health::Hindrance;
 use inbox::Inbox;
 pub use log::Position;
 pub(crate) use log::{Kept, read as read_log};
 pub use marker::{Memory, memory};
 use net::Net;
+pub use old_copy::OldCopy;
 use proposer::Waiting;
 
 /// Raft's log in the data directory.
@@ -159,6 +165,11 @@ pub struct Raft {
     origin: Origin,
     clock: Arc<Clock>,
     net: Arc<net::Net>,
+    unsettled: Arc<proposer::Unsettled>,
+    health: Arc<health::Health>,
+    old_copy: Arc<OldCopy>,
+    reports: Arc<reports::Reports>,
+    room: Arc<room::Room>,
     inbox: Arc<Inbox>,
 }
 
@@ -286,6 +297,11 @@ impl Raft {
         {
             std::future::pending().await
         }
+    }
+
+    /// Whether this member runs on an old copy of its data directory.
+    pub fn old_copy(&self) -> &OldCopy {
+        &self.old_copy
     }
 
     /// If this node leads, hands leadership to one of the members in `to` and waits for it. Returns

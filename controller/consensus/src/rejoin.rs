@@ -319,6 +319,15 @@ async fn join(
     }
 }
 
+/// The newest term that a member knows; 0 if it has no data, and `None` if it does not answer.
+pub(crate) async fn term_of(endpoint: &Endpoint, member: &Member) -> Option<u64> {
+    match ask(endpoint, member).await {
+        Answer::Begun(standing) => Some(standing.term),
+        Answer::None => Some(0),
+        Answer::Away => None,
+    }
+}
+
 /// Asks a member about the group.
 async fn ask(endpoint: &Endpoint, member: &Member) -> Answer {
     for limit_ms in DIALS_MS {

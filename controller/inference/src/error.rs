@@ -215,6 +215,12 @@ pub enum Error {
     Failed { reason: String },
 }
 
+impl From<izar_consensus::raft::room::NoRoom> for Error {
+    fn from(_: izar_consensus::raft::room::NoRoom) -> Self {
+        Self::DiskFull
+    }
+}
+
 impl From<tasks::Panicked> for Error {
     fn from(panicked: tasks::Panicked) -> Self {
         Self::Failed {

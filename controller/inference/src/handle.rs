@@ -27,7 +27,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::cache::Cache;
 use crate::cache_use::{self, CacheUse};
-use crate::disks::Disks;
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::memory::Memory;
@@ -98,7 +97,7 @@ pub struct Shared {
     pub(crate) cache: Cache,
     pub(crate) decoded: Arc<decoded::Cache>,
     pub keyring: Keyring,
-    pub(crate) disks: Disks,
+    pub(crate) wrong_secret: watch::Sender<Option<String>>,
     pub(crate) calendar: Calendar,
     pub(crate) queues: Queues,
     pub(crate) running_per_key: Permits<KeyId>,
@@ -154,7 +153,7 @@ impl Inference {
             decoded,
             word_lists: screening::Lists::default(),
             requests: running::List::default(),
-            disks: Disks::default(),
+            wrong_secret: watch::Sender::default(),
             indexes_purged: AtomicU64::new(0),
             calendar: Calendar::default(),
             running_per_key: Permits::new(usize::MAX),
@@ -217,11 +216,24 @@ impl Inference {
             ready::has_text(&self.catalog),
             wall_ms(),
         );
+        if let Some(reason) = self.hindrance().filter(|_| !*self.draining.borrow()) {
+            return readiness.hindered(reason);
+        }
         match *self.draining.borrow() {
             true => readiness.draining(),
             false if self.audit.is_full() => readiness.full(&config, self.provisional.admits()),
             false => readiness.without_record(&config, self.provisional.admits()),
         }
+    }
+
+    /// Why this controller should get no requests, even if the rest of its site works.
+    pub fn hindrance(&self) -> Option<String> {
+        let old_copy = self.raft.old_copy();
+        if old_copy.is_recovering() {
+            return old_copy.trouble();
+        }
+        self.wrong_secret()
+            .or_else(|| self.raft.hindrance().map(|why| why.to_string()))
     }
 
     /// Starts or ends a drain. While the controller drains, `/readyz` reports that it is not ready,
@@ -247,7 +259,8 @@ impl Inference {
                 &self.config(),
                 &self.readiness(),
                 &self.leadership.borrow().clone(),
-            ) {
+            ) || self.raft.hindrance().is_some()
+            {
                 tokio::time::sleep(SETTLE_LOOK).await;
             }
         };

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::{Inference, disks, texts};
+use crate::{Inference, texts};
 
 /// What the id of an uploaded file begins with.
 pub const FILE_PREFIX: &str = "file-";
@@ -144,9 +144,10 @@ impl<'a> Writer<'a> {
         };
         let config = inference.config();
         let tenant = config.tenants.get(&item.tenant).ok_or(Error::WrongKey)?;
-        if !item.kind.needs_no_room() {
-            disks::check(inference, &item.tenant).await?;
-        }
+        let room = match item.kind.needs_no_room() {
+            true => None,
+            false => Some(Box::pin(inference.raft.reserve(Some(&item.tenant), plain.len())).await?),
+        };
         let id = TextId::part(item.id, self.written);
         let sealed = Box::pin(inference.keyring.seal(tenant, &id.0, plain)).await?;
         let part = Part {
@@ -157,6 +158,7 @@ impl<'a> Writer<'a> {
         };
         let began = Instant::now();
         order(inference, Order::Put(part, sealed)).await?;
+        drop(room);
         self.written += 1;
         if place.is_some()
             && self.written < item.parts

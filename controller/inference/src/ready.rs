@@ -48,10 +48,14 @@ impl Readiness {
     }
 
     /// The response of a controller that clients should leave.
-    pub fn draining(mut self) -> Self {
+    pub fn draining(self) -> Self {
+        self.hindered("this controller is draining; use another one".to_owned())
+    }
+
+    /// The response of a controller that no project should use.
+    pub fn hindered(mut self, reason: String) -> Self {
         (self.ready, self.available) = (false, false);
-        self.reasons
-            .insert(0, "this controller is draining; use another one".to_owned());
+        self.reasons.insert(0, reason);
         self
     }
 }

@@ -57,6 +57,12 @@ impl Error {
     }
 }
 
+impl From<izar_consensus::raft::room::NoRoom> for Error {
+    fn from(refusal: izar_consensus::raft::room::NoRoom) -> Self {
+        Self::Conflict(refusal.to_string())
+    }
+}
+
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
         let challenge = matches!(self, Self::Token(_)).then_some([(WWW_AUTHENTICATE, "Bearer")]);

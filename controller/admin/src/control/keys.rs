@@ -77,6 +77,11 @@ pub async fn create_key(
         let secrets = vec![sealed];
         (secret, Credential::Pair { secrets }, Policy::of_new_pair())
     } else {
+        control
+            .parts
+            .inference
+            .check_shared_pepper()
+            .map_err(Error::Conflict)?;
         let (secret, pepper) = (new_secret(KEY_PREFIX), &control.parts.pepper);
         let credential = Credential::Bearer {
             secret_hash: pepper.keyed_hash(&secret),

@@ -1,5 +1,6 @@
 //! Imports and removes models, and finds the model that an operator names.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -135,9 +136,14 @@ pub(super) async fn register(
         manifest,
         registered: control.parts.raft.clock().now(),
     };
-    let registered = control
-        .order(Command::RegisterModel(model.manifest.clone()))
-        .await;
+    let registered = match check_room(&control, &model.manifest) {
+        Ok(()) => {
+            control
+                .order(Command::RegisterModel(model.manifest.clone()))
+                .await
+        }
+        Err(refusal) => Err(refusal),
+    };
     if let Some(folder) = pulled {
         if registered.is_err() {
             // The store is about to delete these files, but the next attempt needs them.
@@ -155,6 +161,27 @@ pub(super) async fn register(
     Ok(Json(view::model(model, &config, |hash| {
         control.parts.store.available(hash)
     })))
+}
+
+/// Fails if another controller has no room for those of a model's files that are new to the site.
+fn check_room(control: &Control, manifest: &Manifest) -> Result<(), Error> {
+    if control.parts.store.moves_files() {
+        return Ok(());
+    }
+    let config = control.parts.raft.config().borrow().clone();
+    let known = config
+        .models
+        .values()
+        .flat_map(|model| &model.manifest.files);
+    let known: BTreeSet<Hash> = known.map(|file| file.hash).collect();
+    let new = manifest
+        .files
+        .iter()
+        .filter(|file| !known.contains(&file.hash));
+    Ok(control
+        .parts
+        .raft
+        .check_model_room(new.map(|file| file.bytes).sum())?)
 }
 
 /// `GET /v1/import`: the progress of the latest import on this controller.

@@ -201,10 +201,18 @@ async fn import(
                     item_names.insert(part.item.name());
                 }
                 super::objects::wait_for_room(control).await?;
+                let _room = control
+                    .parts
+                    .raft
+                    .reserve(Some(&part.item.tenant), sealed.len())
+                    .await?;
                 control.order(import_part(&wipes, *part, sealed)).await?;
                 continue;
             }
         };
+        let tenant = batch.first().map(|(exchange, _)| &exchange.tenant);
+        let bytes = batch.iter().map(|(_, sealed)| sealed.len()).sum();
+        let _room = control.parts.raft.reserve(tenant, bytes).await?;
         control
             .order(import_exchanges(&wipes, batch.clone()))
             .await?;

@@ -147,6 +147,18 @@ impl Link {
             let _ = kms::adopt(&self.master_key, tenant, id, sealed);
         }
 
+        // Erasures and revocations have a feed of their own, which this never holds up.
+        let is_data =
+            |row: &SharedRow| matches!(row, SharedRow::Exchange(..) | SharedRow::Part(..));
+        let _room = match shipment.rows.iter().any(is_data) {
+            true => Some(
+                self.raft
+                    .reserve(None, shipment.weight())
+                    .await
+                    .map_err(Failure::other)?,
+            ),
+            false => None,
+        };
         let lives = shipment.lives.reversed();
         order(&self.raft, Order::Merge(shipment)).await?;
         self.raft.state().read(|state| match state.partner() {

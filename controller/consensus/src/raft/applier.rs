@@ -25,7 +25,9 @@ use super::fatal;
 use super::fingerprints::{Fingerprints, Trees, signed_tree};
 use super::inbox::Inbox;
 use super::keeper::{self, Lot};
+use super::old_copy::OldCopy;
 use super::proposer::Unsettled;
+use super::room::Room;
 use super::tail::Tail;
 use crate::texts::Texts;
 
@@ -49,6 +51,8 @@ pub struct Applier {
     pub applied: watch::Sender<u64>,
     pub unsettled: Arc<Unsettled>,
     pub origin: Origin,
+    pub old_copy: Arc<OldCopy>,
+    pub room: Arc<Room>,
     pub clock: Arc<Clock>,
     pub inbox: Arc<Inbox>,
     pub program: Program,
@@ -69,6 +73,17 @@ impl Applier {
                 let decoded: Vec<Decoded> = decoded
                     .collect::<anyhow::Result<_>>()
                     .unwrap_or_else(|error| fatal("apply an entry", &error));
+                for (entry, (index, batch)) in entries.iter().zip(&decoded) {
+                    self.room.count(*index, entry.data.len() as u64);
+                    if batch
+                        .as_ref()
+                        .is_some_and(|batch| self.is_forgotten(entry, batch))
+                    {
+                        self.old_copy.notice(format!(
+                            "entry {index} is from this controller, which does not remember it"
+                        ));
+                    }
+                }
                 // A checkpoint ends its lot, so that all members flush at its index.
                 for entries in decoded.split_inclusive(|entry| checkpoint_of(entry).is_some()) {
                     let lot = self
@@ -86,11 +101,21 @@ impl Applier {
         }
     }
 
+    /// Whether a batch is of another process that had this start's number. Its replies must reach no caller.
+    fn is_forgotten(&self, entry: &Entry, batch: &Batch) -> bool {
+        let frame = match entry.entry_type {
+            EntryType::EntryNormal => &entry.data,
+            _ => &entry.context,
+        };
+        batch.origin == self.origin && !self.unsettled.may_have_sent(batch.seq, frame)
+    }
+
     /// Applies one or more entries, replies to the callers that wait for them, and returns what
     /// must become durable.
     fn apply(&mut self, entries: &[Decoded]) -> anyhow::Result<Lot> {
         let mut results = Vec::with_capacity(entries.len());
         let mut acknowledged = None;
+        let mut starts = 0;
         let (compacted, purged, latest, config, level) = self.state.write(|state| {
             let config_before = state.config_index();
             for (index, batch) in entries {
@@ -104,6 +129,7 @@ impl Applier {
             for (_, result) in &results {
                 self.texts.stage(&result.texts);
             }
+            starts = state.starts_of(&self.origin.node);
             acknowledged = state.partner().map(|partner| partner.trail_acknowledged);
             let config = (state.config_index() != config_before).then(|| state.config_snapshot());
             (
@@ -118,6 +144,11 @@ impl Applier {
         // nothing of them to this disk.
         if let Some(why) = self.program.outgrown(level) {
             bail!(why);
+        }
+        if starts > self.origin.incarnation {
+            self.old_copy.notice(format!(
+                "the log knows a later start of this controller, number {starts}"
+            ));
         }
         // Before the applied index, because the raft loop takes its voters from here.
         if let Some(config) = config {
@@ -141,7 +172,7 @@ impl Applier {
         let mut texts = Vec::new();
         for (batch, result) in results {
             self.clock.see(batch.at);
-            if batch.origin == self.origin && !result.ignored {
+            if batch.origin == self.origin && !result.ignored && !self.old_copy.abstains() {
                 self.unsettled.settle(batch.seq, result.replies);
             }
             match write.changes.is_empty() {
@@ -234,6 +265,8 @@ mod tests {
             applied: watch::Sender::new(0),
             tail: Arc::default(),
             unsettled: Arc::default(),
+            old_copy: Arc::new(OldCopy::open(dir.path()).unwrap()),
+            room: Arc::default(),
             origin: origin.clone(),
             clock: Arc::default(),
             inbox: Arc::default(),

@@ -15,7 +15,9 @@ use super::Leadership;
 use super::inbox::Inbox;
 use super::net::Net;
 use super::node::{Effects, Lead, Node};
+use super::old_copy::OldCopy;
 use super::reads::{self, Answer};
+use super::reports::Reports;
 use super::writer::Job;
 
 /// What the loop works with.
@@ -25,6 +27,8 @@ pub struct Loop {
     pub config: watch::Receiver<Arc<Config>>,
     pub inbox: Arc<Inbox>,
     pub net: Arc<Net>,
+    pub old_copy: Arc<OldCopy>,
+    pub reports: Arc<Reports>,
     pub jobs: SyncSender<Job>,
     pub committed: SyncSender<Vec<Entry>>,
     pub leadership: watch::Sender<Leadership>,
@@ -50,6 +54,9 @@ impl Loop {
             if let Some(list) = &inputs.members {
                 self.net.learn(list);
             }
+            // In this order, because the report that ends the wait can also reveal an old copy.
+            inputs.abstains = self.reports.is_waiting() || self.old_copy.abstains();
+            inputs.floor = self.reports.floor();
             let stop = inputs.shutdown;
             let passed = last.elapsed().as_nanos() / self.tick.as_nanos();
             let ticks = passed.min(wait as u128) as u32;
@@ -60,6 +67,8 @@ impl Loop {
                 last + self.tick * ticks
             };
             let effects = node.step(inputs, ticks as usize);
+            let has_leader = effects.lead.is_some_and(|lead| lead.leader != 0);
+            self.reports.set_reach(node.reach(), has_leader);
             self.act(effects);
             if stop {
                 if let Some(job) = node.last_job() {
@@ -71,6 +80,11 @@ impl Loop {
     }
 
     fn act(&self, effects: Effects) {
+        if let Some(index) = effects.forgotten {
+            self.old_copy.notice(format!(
+                "this controller has acknowledged entry {index} to the leader, but lacks it"
+            ));
+        }
         self.net.send(effects.messages, &self.inbox);
         for job in effects.jobs {
             self.submit(job);

@@ -13,7 +13,7 @@ use izar_state::members::Membership;
 use raft::eraftpb::Message;
 use tokio::sync::Notify;
 
-use super::message;
+use super::{Position, message};
 
 /// Votes and heartbeats that may wait; peers send a few in each tick. When there are more, the
 /// oldest are dropped.
@@ -54,6 +54,10 @@ pub struct Inputs {
     pub log_commit: bool,
     /// If this node leads, it hands leadership to one of these members.
     pub hand_over: BTreeSet<u64>,
+    /// Whether this member must ignore its peers, its proposals and the time.
+    pub abstains: bool,
+    /// No log that is behind this position may be elected.
+    pub floor: Position,
     pub shutdown: bool,
     /// Whether something was added since the inbox was last emptied.
     pub(super) filled: bool,

@@ -80,6 +80,18 @@ impl Wire for Position {
     const LIMIT: usize = 64;
 }
 
+/// As Raft compares the ends of two logs.
+impl Ord for Position {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        (self.term, self.index).cmp(&(other.term, other.index))
+    }
+}
+impl PartialOrd for Position {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 /// How often the node has started on this directory.
 #[derive(Serialize, Deserialize)]
 struct StoredIncarnation(u64);

@@ -275,7 +275,7 @@ impl Peer {
     }
 
     /// Returns false if something had to be dropped: this message because the peer is away, or the
-    /// oldest ones in the queue.
+    /// whole queue, because the peer would refuse whatever follows a gap.
     fn put_bulk(&self, message: Message) -> bool {
         if !self.up.load(Ordering::Acquire) {
             return false;
@@ -283,11 +283,9 @@ impl Peer {
         let mut bulk = lock(&self.bulk);
         bulk.bytes += message::size(&message);
         bulk.messages.push_back(message);
-        let mut whole = true;
-        while bulk.bytes > BULK_BYTES && bulk.messages.len() > 1 {
-            let oldest = bulk.messages.pop_front().expect("more than one");
-            bulk.bytes -= message::size(&oldest);
-            whole = false;
+        let whole = bulk.bytes <= BULK_BYTES;
+        if !whole {
+            *bulk = Bulk::default();
         }
         drop(bulk);
         self.bulk_filled.notify_one();
@@ -503,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_the_oldest_appends_and_tells_raft() {
+    fn a_full_queue_drops_its_appends_and_tells_raft() {
         let (net, inbox) = (net(true), Inbox::default());
         let append = |i| message(MessageType::MsgAppend, i, BULK_BYTES / 3);
         net.send((1..=2).map(append).collect(), &inbox);
@@ -515,13 +513,7 @@ mod tests {
                 .unreachable
                 .contains(&2)
         );
-        let frames: Vec<_> = std::iter::repeat_with(|| net.peers.load()[&2].take_bulk())
-            .take_while(|f| !f.is_empty())
-            .collect();
-        assert_eq!(
-            frames.iter().map(|f| f[0].commit).collect::<Vec<_>>(),
-            [2, 3]
-        );
+        assert!(net.peers.load()[&2].take_bulk().is_empty());
         assert_eq!(lock(&net.peers.load()[&2].bulk).bytes, 0);
     }
 

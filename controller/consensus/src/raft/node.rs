@@ -13,6 +13,8 @@
 //! term, and a slow fsync must not look like a dead follower.
 
 mod changes;
+mod flow;
+mod promises;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -24,15 +26,15 @@ use raft::{ReadOnlyOption, ReadState, StateRole};
 
 use super::compaction::{self, Voter};
 use super::inbox::Inputs;
-use super::log::Log;
+use super::log::{Log, Position};
 use super::rejoining::Rejoining;
 use super::strain::Strain;
 use super::writer::Job;
 
 /// Bytes of entries in one append; a single larger entry is allowed.
 const APPEND_BYTES: u64 = 256 << 10;
-/// Appends in flight to one follower. With the limit above they have 32 MiB at most, half of what
-/// its queue holds.
+/// Appends in flight to one follower. Unless single entries are larger than the limit above, they have
+/// 32 MiB at most, half of what its queue holds.
 const APPENDS_IN_FLIGHT: usize = 128;
 /// Bytes of uncommitted entries. Beyond that, proposals are dropped until the followers keep up;
 /// their proposers send them again.
@@ -97,6 +99,8 @@ pub struct Effects {
     pub replicated: Option<u64>,
     /// Whether the leader's log no longer reaches back to what this node has.
     pub behind: bool,
+    /// An entry that this member has acknowledged to the leader, but does not have.
+    pub forgotten: Option<u64>,
 }
 
 /// One member of the group.
@@ -131,6 +135,12 @@ pub struct Node {
     members_version: u64,
     /// This member's place among the voters.
     rank: usize,
+    /// See [`Inputs::floor`].
+    floor: Position,
+    /// A term, and the index through which its leader counts on this member.
+    acknowledged: (u64, u64),
+    /// The highest commit index that a leader has named.
+    announced: u64,
 }
 
 impl std::fmt::Debug for Node {
@@ -198,6 +208,9 @@ impl Node {
             quiet: 0,
             left_out: false,
             members_version: 0,
+            floor: Position::default(),
+            acknowledged: (0, 0),
+            announced: 0,
             rank: voters.iter().filter(|voter| **voter < id).count(),
         };
         if let Some(list) = members {
@@ -236,6 +249,11 @@ impl Node {
     /// to do.
     pub fn step(&mut self, inputs: Inputs, ticks: usize) -> Effects {
         let mut effects = Effects::default();
+        self.floor = self.floor.max(inputs.floor);
+        let (inputs, ticks) = match inputs.abstains {
+            true => (self.abstain(inputs), 0),
+            false => (inputs, ticks),
+        };
         // No timeout can expire before the last tick. That one comes after the messages, so that a
         // heartbeat that has already arrived still counts.
         for _ in 1..ticks {
@@ -249,6 +267,9 @@ impl Node {
         // This node's own progress comes first, because a peer's answer may depend on it.
         self.progress(&inputs, &mut effects);
         for message in inputs.urgent.into_iter().chain(inputs.bulk) {
+            let Some(message) = self.screen(message, &mut effects) else {
+                continue;
+            };
             let Some(message) = self.on_log_beginning(message, &mut effects) else {
                 continue;
             };
@@ -265,7 +286,7 @@ impl Node {
             if needs_leader && self.raw.raft.state != StateRole::Leader {
                 continue;
             }
-            if let Err(error) = self.raw.step(message) {
+            if let Err(error) = self.receive(message) {
                 log::debug!(error:%; "raft refused a message");
             }
         }
@@ -291,6 +312,7 @@ impl Node {
         if ticks > 0 {
             self.tick();
         }
+        self.withhold_campaign();
         while self.raw.has_ready() {
             self.ready(&mut effects);
         }

@@ -9,6 +9,7 @@
 //! node applies it, and only then do its callers get their replies.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -60,6 +61,10 @@ pub struct Waiting {
 pub struct Unsettled {
     batches: Mutex<BTreeMap<u64, Sent>>,
     settled: Notify,
+    /// The highest number of a batch that was sent, and of one that was settled.
+    last_sent: AtomicU64,
+    last_settled: AtomicU64,
+    is_stalled: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -88,11 +93,24 @@ impl Unsettled {
             .lock()
             .expect("no panic while the batches are held")
     }
+    /// Whether a batch was given up although there was a leader, and none was settled since.
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.load(SeqCst)
+    }
+    /// Whether this process can have sent `frame` under this number.
+    pub fn may_have_sent(&self, seq: u64, frame: &[u8]) -> bool {
+        match self.lock().get(&seq) {
+            Some(sent) => sent.frame == frame,
+            None => seq <= self.last_sent.load(SeqCst),
+        }
+    }
     /// Replies to the callers of a batch. Called by the applier.
     pub fn settle(&self, seq: u64, replies: Vec<Reply>) {
         let Some(sent) = self.lock().remove(&seq) else {
             return;
         };
+        self.last_settled.fetch_max(seq, SeqCst);
+        self.is_stalled.store(false, SeqCst);
         for (waiting, reply) in sent.replies.into_iter().zip(replies) {
             // The caller may have given up.
             let _ = waiting.send(reply);
@@ -184,6 +202,7 @@ impl Proposer {
         let seq = *next_seq;
         *next_seq += 1;
         let mut unsettled = self.unsettled.lock();
+        self.unsettled.last_sent.store(seq, SeqCst);
         let floor = unsettled.keys().next().copied().unwrap_or(seq);
         let batch = Batch {
             origin: self.origin.clone(),
@@ -237,9 +256,14 @@ impl Proposer {
     /// given up can still take effect if a leader has received it.
     fn remind(&self) {
         let now = Instant::now();
-        self.unsettled
-            .lock()
-            .retain(|_, sent| now - sent.first < PATIENCE);
+        let has_leader = self.leadership.borrow().leader.is_some();
+        self.unsettled.lock().retain(|seq, sent| {
+            let is_too_old = now - sent.first >= PATIENCE;
+            if is_too_old && has_leader && *seq > self.unsettled.last_settled.load(SeqCst) {
+                self.unsettled.is_stalled.store(true, SeqCst);
+            }
+            !is_too_old
+        });
         self.resend(|sent| sent.due() <= now);
     }
 

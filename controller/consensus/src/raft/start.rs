@@ -3,8 +3,10 @@
 
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
+use futures_util::FutureExt;
 use izar_common::clock::Clock;
 use izar_common::quic::Endpoint;
 use izar_common::tasks;
@@ -21,8 +23,11 @@ use super::fingerprints::{Fingerprints, Trees};
 use super::inbox::Inbox;
 use super::net::Net;
 use super::node::{Node, Times};
+use super::old_copy::{self, OldCopy};
 use super::proposer::{self, Proposer, Unsettled, Waiting};
 use super::reads::{self, Answer, Reads};
+use super::reports::{self, Reach, Reports};
+use super::room::Room;
 use super::roster::Roster;
 use super::tail::Tail;
 use super::writer::{self, LoggedCommit};
@@ -35,6 +40,7 @@ use crate::texts::{self, Texts};
 /// The opened contents of the data directory.
 pub struct Found {
     roster: Roster,
+    old_copy: OldCopy,
     log: log::Opened,
     state: izar_disk::Opened,
     texts: texts::Writer,
@@ -68,11 +74,11 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
         bail!(why);
     }
     let roster = Roster::open(options, &state.state, &state.voters)?;
-    let log = log::Disk::open(&log_path)?;
+    let mut log = log::Disk::open(&log_path)?;
     let (applied, commit) = (state.state.applied(), log.hard_state.commit);
     ensure!(
         log.truncated.index <= applied && applied <= commit && commit <= log.last.index,
-        "log and state in {} do not fit together: the log holds {}..={}, committed are {commit}, applied are {applied}",
+        "log and state in {} do not fit together: the log holds {}..={}, committed are {commit}, applied are {applied}; they may have been copied at different moments. Move the directory away, and this member receives the group's state",
         options.data_dir.display(),
         log.truncated.index + 1,
         log.last.index
@@ -81,8 +87,20 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
         marker::sync_dir(&options.data_dir)?;
         marker::set_ready(options)?;
     }
+    let old_copy = OldCopy::open(&options.data_dir)?;
+    if let Some(promises) = old_copy.promises() {
+        log.raise(promises.term, promises.starts)
+            .context("write the raft log")?;
+    }
+    let starts = state.state.starts_of(&options.node);
+    if starts >= log.incarnation {
+        old_copy.notice(format!(
+            "the state already knows start {starts} of this controller"
+        ));
+    }
     let texts = options.open_texts(&state.state, Some(log.incarnation))?;
     Ok(Found {
+        old_copy,
         roster,
         log,
         state,
@@ -98,6 +116,9 @@ struct Common {
     inbox: Arc<Inbox>,
     net: Arc<Net>,
     unsettled: Arc<Unsettled>,
+    old_copy: Arc<OldCopy>,
+    reports: Arc<Reports>,
+    room: Arc<Room>,
     state: izar_state::Shared,
     texts: Texts,
 }
@@ -124,6 +145,7 @@ pub fn run(
     clock: Arc<Clock>,
 ) -> (Raft, Driver) {
     let Found {
+        old_copy,
         roster,
         log,
         texts,
@@ -145,7 +167,21 @@ pub fn run(
         node:% = options.node, incarnation = origin.incarnation, applied = state.applied(), last = log.last.index;
         "raft starts"
     );
+    let reach = Reach {
+        term: log.hard_state.term,
+        stored: log.last,
+        ..Reach::default()
+    };
+    let floor = old_copy.promises().unwrap_or_default().floor;
+    // A new member has promised nothing, and the only voter has nobody to ask.
+    let wait = match reach.term > 0 && roster.newest.voters().len() > 1 {
+        true => options.tick * 2 * options.election_ticks as u32,
+        false => Duration::ZERO,
+    };
     let common = Common {
+        old_copy: Arc::new(old_copy),
+        reports: Arc::new(Reports::new(reach, floor, wait)),
+        room: Arc::default(),
         me: roster.me,
         origin,
         clock,
@@ -199,6 +235,8 @@ fn start_threads(
     };
     let (log, log_bytes) = (log::Log::new(&found, voters), options.log_bytes);
     let drive = Loop {
+        old_copy: common.old_copy.clone(),
+        reports: common.reports.clone(),
         me,
         tick: options.tick,
         config: config.clone(),
@@ -218,6 +256,8 @@ fn start_threads(
         ..Fingerprints::default()
     });
     let applier = Applier {
+        old_copy: common.old_copy.clone(),
+        room: common.room.clone(),
         trees: Trees::default(),
         fingerprints: fingerprints_tx.clone(),
         tail: tail.clone(),
@@ -286,6 +326,9 @@ fn start_tasks(
         unsettled,
         state,
         texts,
+        old_copy,
+        reports,
+        room,
     } = common;
     let Published {
         config,
@@ -308,7 +351,7 @@ fn start_tasks(
         origin: origin.clone(),
         clock: clock.clone(),
         commands: commands_rx,
-        unsettled,
+        unsettled: unsettled.clone(),
         leadership: leadership.clone(),
         inbox: inbox.clone(),
         net: net.clone(),
@@ -356,7 +399,29 @@ fn start_tasks(
         clock,
         net: net_too,
         inbox: inbox_too,
+        unsettled,
+        health: Arc::default(),
+        old_copy,
+        reports,
+        room,
     };
+    let checks = [
+        (
+            "raft-reports",
+            reports::run(raft.clone(), endpoint.clone()).boxed(),
+        ),
+        (
+            "raft-old-copy",
+            old_copy::run(raft.clone(), endpoint.clone()).boxed(),
+        ),
+        ("raft-health", super::health::run(raft.clone()).boxed()),
+    ];
+    for (name, check) in checks {
+        tasks.spawn(tasks::indispensable(
+            name,
+            end.clone().run_until_cancelled_owned(check),
+        ));
+    }
     tasks.spawn(end.clone().run_until_cancelled_owned(tasks::restarting(
         "raft-purge",
         (raft.clone(), replicated),

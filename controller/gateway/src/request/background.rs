@@ -135,6 +135,13 @@ pub(super) async fn submit(
         &submitted,
     )
     .await?;
+    let _room = Box::pin(
+        gateway
+            .inference
+            .raft
+            .reserve(Some(&caller.tenant), sealed.len()),
+    )
+    .await?;
     let request = Background {
         tenant: caller.tenant,
         project: caller.project.id,

@@ -154,7 +154,7 @@ async fn find(
     };
     let link = match is_new || is_unrecorded() {
         true if !keep.unwrap_or_else(can_keep) => None,
-        true => match check_disks(inference, query).await {
+        true => match check_disks(inference, query, bytes).await {
             Ok(()) => Some(Link {
                 context,
                 parent,
@@ -172,16 +172,16 @@ async fn find(
 }
 
 /// A request in the background was checked when it was accepted.
-async fn check_disks(inference: &Inference, query: &Query) -> Result<(), Error> {
+async fn check_disks(inference: &Inference, query: &Query, bytes: usize) -> Result<(), Error> {
     let caller = &query.caller;
     let is_accepted = |state: &State| {
         state
             .background(&caller.project.id, query.ctx.turn)
             .is_some()
     };
-    match disks::check(inference, &caller.tenant).await {
-        Err(Error::DiskFull) if inference.raft.state().read(is_accepted) => Ok(()),
-        checked => checked,
+    match Box::pin(inference.raft.reserve(Some(&caller.tenant), bytes)).await {
+        Err(_) if inference.raft.state().read(is_accepted) => Ok(()),
+        reserved => Ok(reserved.map(drop)?),
     }
 }
 

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use izar_common::id::TurnId;
+use izar_consensus::raft::room::SMALL_BYTES;
 use izar_state::command::{Command, Rejection, Reply};
 use izar_state::contexts::Link;
 use izar_state::quota::Exceeded;
@@ -241,6 +242,9 @@ async fn note_begin(
     if !request.caller.project.available {
         return refused(reason.to_owned());
     }
+    if inference.raft.old_copy().is_recovering() {
+        return refused(format!("{reason}; this controller's data is an old copy"));
+    }
     if needs_quorum(request) {
         return refused(format!(
             "{reason}; quotas, signed requests, strict replication, audited texts and stored turns need a quorum"
@@ -297,6 +301,18 @@ pub(super) async fn append(
         &stored,
     )
     .await?;
+    // Many large turns can have been admitted at once. The reserve is enough for the small ones.
+    let _room = match sealed.len() > SMALL_BYTES {
+        true => Some(
+            Box::pin(
+                inference
+                    .raft
+                    .reserve(Some(&request.caller.tenant), sealed.len()),
+            )
+            .await?,
+        ),
+        false => None,
+    };
     let command = Command::AppendTurn {
         turn,
         outcome,

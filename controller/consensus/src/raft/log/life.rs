@@ -9,7 +9,7 @@ use raft::eraftpb::{Entry, HardState};
 use redb::{Database, ReadableDatabase, ReadableTable};
 
 use super::{
-    ENTRIES, HARD_STATE, INCARNATION, META, Position, StoredEntry, StoredHardState,
+    ENTRIES, HARD_STATE, INCARNATION, META, Opened, Position, StoredEntry, StoredHardState,
     StoredIncarnation, TRUNCATED, whole,
 };
 use crate::raft::message;
@@ -106,6 +106,23 @@ pub struct Promise {
     pub vote: u64,
     /// How often it has started.
     pub starts: u64,
+}
+
+impl Opened {
+    /// Durably raises the term to at least `term`, and the number of this start above `starts`.
+    pub fn raise(&mut self, term: u64, starts: u64) -> anyhow::Result<()> {
+        if term > self.hard_state.term {
+            (self.hard_state.term, self.hard_state.vote) = (term, 0);
+            self.disk.write(&[], Some(&self.hard_state), None)?;
+        }
+        self.incarnation = self.incarnation.max(starts + 1);
+        let stored = wire::to_bytes(&StoredIncarnation(self.incarnation));
+        let transaction = self.disk.database.load().begin_write()?;
+        transaction
+            .open_table(META)?
+            .insert(INCARNATION, &*stored)?;
+        Ok(transaction.commit()?)
+    }
 }
 
 /// Reads the promises of a stopped member.

@@ -1,6 +1,8 @@
 //! One Raft node, whose inputs, ticks and disk are controlled by the test.
 
 mod changes;
+mod flow;
+mod promises;
 
 use std::collections::VecDeque;
 

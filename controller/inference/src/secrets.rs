@@ -1,0 +1,142 @@
+//! Whether this controller has its site's pepper and master key.
+//!
+//! With another pepper, it would answer valid keys with 401, which no client retries. So it refuses
+//! clients instead. It keeps running, because the site may need its vote, and because a site that has lost
+//! its pepper needs the admin socket to create new keys.
+
+use izar_common::seal::Under;
+use izar_consensus::migrate::UNNAMED_PEPPER;
+use izar_state::members::Stage;
+use izar_state::{Credential, KeyStatus};
+
+use crate::Inference;
+use crate::error::Error;
+
+const OTHER_PEPPER: &str = "this controller has another pepper than the other controllers, so it refuses clients; give it their secrets.pepper, and restart it";
+const LOST_PEPPER: &str = "this controller has another pepper than the site's API keys were created with, so it refuses clients; restore secrets.pepper and restart it, or create new keys if the pepper is lost";
+
+/// What speaks for and against this controller's peppers.
+#[derive(Debug, Clone, Copy, Default)]
+struct Evidence {
+    has_usable_keys: bool,
+    has_unusable_keys: bool,
+    /// Most voters use a pepper that this controller does not accept.
+    is_outvoted: bool,
+}
+
+impl Inference {
+    /// Compares the secrets again. `master_key` is the fingerprint of this controller's.
+    pub fn check_secrets(&self, master_key: &str) {
+        let pepper = self.evidence().verdict();
+        let wrong = pepper
+            .map(str::to_owned)
+            .or_else(|| self.other_master_key("this controller", master_key));
+        if self.wrong_secret.send_replace(wrong.clone()) != wrong
+            && let Some(reason) = wrong
+        {
+            log::error!(reason; "this controller has a wrong secret");
+        }
+    }
+
+    /// Why this controller refuses clients, as of the last comparison.
+    pub fn wrong_secret(&self) -> Option<String> {
+        self.wrong_secret.borrow().clone()
+    }
+
+    /// Turns the refusal of a key that may well be valid into an error that clients retry.
+    pub fn doubt_wrong_key(&self, error: Error) -> Error {
+        match (error, self.wrong_secret()) {
+            (Error::WrongKey, Some(reason)) => Error::Unavailable { reason },
+            (error, _) => error,
+        }
+    }
+
+    /// Fails if a key that is created here would not work at the other controllers.
+    pub fn check_shared_pepper(&self) -> Result<(), String> {
+        match self.wrong_secret() {
+            Some(reason) if reason == OTHER_PEPPER => Err(reason),
+            _ => Ok(()),
+        }
+    }
+
+    /// Describes the other controllers that cannot start because of their master keys.
+    pub fn peers_with_wrong_secrets(&self) -> Vec<String> {
+        let reports = self.raft.peer_reports().into_iter();
+        reports
+            .filter(|(_, report)| report.has_failed)
+            .filter_map(|(node, report)| {
+                self.other_master_key(
+                    &format!("controller {node}"),
+                    &report.secrets.as_ref()?.master_key,
+                )
+            })
+            .collect()
+    }
+
+    fn other_master_key(&self, who: &str, fingerprint: &str) -> Option<String> {
+        let keys = &self.config().master_keys;
+        let usable = keys.target.as_ref().or(keys.in_use.first())?;
+        (!keys.in_use.contains(fingerprint)).then(|| {
+            format!("{who} has another master key ({fingerprint}) than its site; set the key {usable} as its secrets.master_key, and restart it")
+        })
+    }
+
+    fn evidence(&self) -> Evidence {
+        let is_unknown = |name| self.pepper.under(name) == Under::Unknown;
+        let mut evidence = Evidence::default();
+        for key in self.config().keys.values() {
+            if let Credential::Bearer { pepper, .. } = key.credential
+                && key.status == KeyStatus::Active
+                && pepper != UNNAMED_PEPPER
+            {
+                evidence.has_unusable_keys |= is_unknown(pepper);
+                evidence.has_usable_keys |= !is_unknown(pepper);
+            }
+        }
+        let reports = self.raft.peer_reports();
+        let secrets = reports
+            .iter()
+            .filter_map(|(_, report)| report.secrets.as_ref());
+        let others = secrets.filter(|theirs| is_unknown(theirs.pepper)).count();
+        evidence.is_outvoted = others > self.raft.members().at(Stage::Voting).count() / 2;
+        evidence
+    }
+}
+
+impl Evidence {
+    fn verdict(self) -> Option<&'static str> {
+        match (self.has_usable_keys, self.has_unusable_keys) {
+            (true, false) => None,
+            _ if self.is_outvoted => Some(OTHER_PEPPER),
+            (false, true) => Some(LOST_PEPPER),
+            // Keys that were left behind by a change of the pepper work at no controller.
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_decide_about_a_pepper_and_the_majority_breaks_a_tie() {
+        let verdicts = |has_usable_keys, has_unusable_keys| {
+            [false, true].map(|is_outvoted| {
+                Evidence {
+                    has_usable_keys,
+                    has_unusable_keys,
+                    is_outvoted,
+                }
+                .verdict()
+            })
+        };
+        assert_eq!(verdicts(true, false), [None, None]);
+        assert_eq!(
+            verdicts(false, true),
+            [Some(LOST_PEPPER), Some(OTHER_PEPPER)]
+        );
+        assert_eq!(verdicts(true, true), [None, Some(OTHER_PEPPER)]);
+        assert_eq!(verdicts(false, false), [None, Some(OTHER_PEPPER)]);
+    }
+}
