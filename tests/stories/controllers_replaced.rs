@@ -199,7 +199,10 @@ fn a_controller_that_was_down_for_longer_than_the_log_covers_takes_another_ones_
             count() > before + 20
         });
         site.start("izar-controller", &node);
-        site.wait_led(absent);
+        // It restarts by itself, and only then can it answer a linearizable read.
+        until_true("it to take the state", SOON, || {
+            site.admin(absent).json(&["tenants", "list"]).is_ok()
+        });
         let client = site.client(absent, Some(&key));
         until_true("it to decide with the others", SOON, || {
             ask(&client).is_ok()

@@ -19,7 +19,6 @@ use super::Query;
 use super::images::{self, attachments, pixel_bytes};
 use super::tokenize::{chat_bytes, tokenize};
 use crate::contexts::{self, Past, Pending};
-use crate::disks;
 use crate::error::Error;
 use crate::input::{Prompt, Store};
 use crate::memory::Charge;
