@@ -187,7 +187,8 @@ impl Inference {
 
     /// Finds a bearer key, if it is valid now and from this address.
     pub fn find_key(&self, secret: &str, address: IpAddr) -> Result<Key, Error> {
-        let caller = auth::authenticate(secret, &self.pepper, &self.config())?;
+        let caller = auth::authenticate(secret, &self.pepper, &self.config())
+            .map_err(|error| self.doubt_wrong_key(error))?;
         caller.check_validity(address, wall_ms())?;
         self.rehash(secret, &caller.key);
         Ok(caller.key)

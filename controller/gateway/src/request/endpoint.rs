@@ -122,7 +122,7 @@ impl Endpoint {
                 limited = taken.caller.has_quota().then(|| taken.caller.clone());
                 self.handle(&gateway, taken).await
             }
-            Err(error) => Err(error),
+            Err(error) => Err(gateway.inference.doubt_wrong_key(error)),
         };
         let mut response = answered.unwrap_or_else(|error| {
             visit.fail(&error);
