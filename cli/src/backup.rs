@@ -6,6 +6,7 @@
 //! `--if-leader` makes one of them do the work.
 
 pub mod coverage;
+mod history;
 mod list;
 pub mod lists;
 pub mod progress;
@@ -16,19 +17,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 use clap::{Args, Subcommand};
 use http_body_util::BodyExt;
 use hyper::body::{Bytes, Incoming};
 use izar_admin_types::Status;
-use izar_admin_types::storage::{Coverage, Kept, LastBackup, Names};
+use izar_admin_types::storage::{Coverage, Kept, LastBackup, Names, Sent};
 use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
 use izar_common::seal::MasterKey;
 use izar_common::wire::level;
 use izar_config::Config;
-use izar_consensus::backup::{FORMAT, Header, erasures};
-use izar_store::place::{Place, Upload};
+use izar_consensus::backup::{FORMAT, Header, label, lineage};
+use izar_store::place::{Place, Stored, Upload};
 use izar_store::prune;
+use izar_store::survey::Survey;
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -65,10 +67,14 @@ struct Take {
     /// backup if there is none, or if its chain has 24 backups or is a week old
     #[arg(long)]
     incremental: bool,
-    /// Keep only the newest N backups of this cluster and site, and their bases. Backups with
+    /// Keep only the newest N backups of this site's history, and their bases. Backups with
     /// and without weights are counted separately [default: keep all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    /// After a complete backup, remove those that `izar backup list` marks as foreign to this site: other
+    /// histories made them under its name
+    #[arg(long)]
+    remove_foreign: bool,
     /// Do nothing unless this controller is the leader, for timers that run on every controller
     #[arg(long)]
     if_leader: bool,
@@ -122,10 +128,10 @@ impl KeySource {
 
 pub async fn run(backup: Backup, common: &Common) -> anyhow::Result<()> {
     match (backup.command, backup.take) {
-        (Some(Command::List { to }), _) => list::run(&Place::parse(&to)?, common).await,
+        (Some(Command::List { to }), _) => list::run(&to, common).await,
         (Some(Command::Verify { file, key }), _) => verify::run(&file, &key, common).await,
         (None, Some(take)) => self::take(take, common).await,
-        (None, None) => anyhow::bail!("--to is missing: a folder, or s3://BUCKET/PREFIX"),
+        (None, None) => bail!("--to is missing: a folder, or s3://BUCKET/PREFIX"),
     }
 }
 
@@ -139,6 +145,8 @@ struct Taken {
     #[serde(flatten)]
     header: Header,
     removed: Vec<String>,
+    /// The backups of other histories that stay in its place.
+    foreign: BTreeSet<String>,
     #[serde(flatten)]
     coverage: Coverage,
 }
@@ -153,7 +161,7 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
         });
     }
     ship_trail(&admin, &place).await?;
-    let path = request(&take, &status, &place).await?;
+    let path = request(&admin, &take, &status, &place).await?;
     let mut coming = Coming {
         body: admin.open(&path).await?,
         wait: if take.with_models {
@@ -163,16 +171,20 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
         },
     };
     let (header, begin) = coming.begin().await?;
+    // A bucket would replace the files of another history.
+    let there = place.names().await?;
+    for name in [header.file_name(), label::file_name(&header)] {
+        anyhow::ensure!(
+            !there.contains(&name),
+            "{} already holds {name}; take the backup again",
+            take.to
+        );
+    }
     let upload = place.begin(&header.file_name(), header.models).await?;
     let (kept_as, bytes) = store(begin, &mut coming, upload).await?;
-    let (erasures, _) = download(
-        &admin,
-        "/v1/backup/erasures",
-        &place,
-        &erasures::file_name(&header),
-    )
-    .await
-    .with_context(|| format!("{kept_as} is stored, but the list of erasures is not"))?;
+    let erasures = store_erasures(&admin, &place, &header)
+        .await
+        .with_context(|| format!("{kept_as} is stored, but the list of erasures is not"))?;
     // Segments that were sealed in the meantime.
     ship_trail(&admin, &place)
         .await
@@ -186,24 +198,99 @@ async fn take(take: Take, common: &Common) -> anyhow::Result<()> {
         bytes,
         header,
         removed: Vec::new(),
+        foreign: BTreeSet::new(),
         coverage,
     };
 
     // An incomplete backup must neither silence the alert nor replace one that has what it lacks.
     if taken.coverage.missing.is_empty() {
-        record(&admin, &taken).await?;
-        if let Some(keep) = take.keep {
-            taken.removed = prune::run(&place, &taken.header, keep as usize)
-                .await
-                .context("the backup is stored, but older ones could not be removed")?;
-        }
+        conclude(&admin, &take, &place, &mut taken).await?;
     }
     show::print(common.json, &taken, taken_text)?;
+    if !taken.foreign.is_empty() {
+        eprintln!(
+            "warning: {}",
+            lineage::advice(&take.to, taken.foreign.len() as u64)
+        );
+    }
     coverage::require(&taken.coverage)
 }
 
+/// Records a complete backup, and removes the ones that it replaces.
+async fn conclude(
+    admin: &Admin,
+    take: &Take,
+    place: &Place,
+    taken: &mut Taken,
+) -> anyhow::Result<()> {
+    let pruned = remove_replaced(admin, take, place, taken).await;
+    record(admin, taken).await?;
+    pruned.context("the backup is stored, but older ones could not be removed")
+}
+
+async fn remove_replaced(
+    admin: &Admin,
+    take: &Take,
+    place: &Place,
+    taken: &mut Taken,
+) -> anyhow::Result<()> {
+    let header = &taken.header;
+    let all = stored_in(place, take).await?;
+    let mut survey = match history::ask(admin, &all).await? {
+        Some(mut lineage) => {
+            if let Some(recorded) = &mut lineage.recorded {
+                recorded.names.insert(header.file_name());
+            }
+            Survey::by_lineage(all, &lineage)
+        }
+        None if take.remove_foreign => {
+            bail!("--remove-foreign needs a controller of version 0.3.0 or later")
+        }
+        None => Survey::by_headers(all, header),
+    };
+    taken.foreign = survey.foreign.clone();
+    if take.remove_foreign {
+        let files = place.names().await?;
+        let sent: Sent = admin
+            .get(&format!("/v1/backup/sent/{}", header.nonce))
+            .await?;
+        let sealed: Names = admin.get("/v1/backup/segments").await?;
+        let segments = [sent.segments, sealed.names].concat();
+        for name in prune::foreign(&survey, header, files, &segments) {
+            place.remove(&name).await?;
+            taken.foreign.remove(&name);
+            taken.removed.push(name);
+        }
+        survey.all.retain(|one| !survey.foreign.contains(&one.name));
+    }
+    if let Some(keep) = take.keep {
+        taken
+            .removed
+            .extend(prune::run(place, &survey, header, keep as usize).await?);
+    }
+    Ok(())
+}
+
+/// The backups in a place. A plain backup also works with an access key that may not read them.
+async fn stored_in(place: &Place, take: &Take) -> anyhow::Result<Vec<Stored>> {
+    // A folder may not exist yet.
+    if place.names().await?.is_empty() {
+        return Ok(Vec::new());
+    }
+    let is_needed = take.incremental || take.keep.is_some() || take.remove_foreign;
+    match place.list().await {
+        Err(_) if !is_needed => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
 /// The path and query that ask for the backup.
-async fn request(take: &Take, status: &Status, place: &Place) -> anyhow::Result<String> {
+async fn request(
+    admin: &Admin,
+    take: &Take,
+    status: &Status,
+    place: &Place,
+) -> anyhow::Result<String> {
     let mut path = format!("/v1/backup?apart=true&models={}", take.with_models);
     if status.level < level::SECOND {
         if take.incremental {
@@ -212,8 +299,18 @@ async fn request(take: &Take, status: &Status, place: &Place) -> anyhow::Result<
         return Ok(path);
     }
     path += "&chain=true";
+    let mut all = stored_in(place, take).await?;
+    if let Some(lineage) = history::ask(admin, &all).await? {
+        path += &format!(
+            "&seen={}",
+            history::highest_serial(&lineage, &all).unwrap_or(0)
+        );
+        let survey = Survey::by_lineage(all, &lineage);
+        all = survey.all;
+        all.retain(|one| !survey.foreign.contains(&one.name));
+    }
     if take.incremental {
-        let bases = bases(place, status, take.with_models).await?;
+        let bases = bases(&all, status, take.with_models);
         path += &format!("&bases={}", escape(&bases.join(",")));
     }
     Ok(path)
@@ -223,12 +320,7 @@ async fn request(take: &Take, status: &Status, place: &Place) -> anyhow::Result<
 /// may have a controller of the same name, so there is one for each site.
 ///
 /// Each is followed by the stored size of its chain, which the controller compares with what it wrote.
-async fn bases(place: &Place, status: &Status, models: bool) -> anyhow::Result<Vec<String>> {
-    // A folder may not exist yet.
-    if place.names().await?.is_empty() {
-        return Ok(Vec::new());
-    }
-    let all = place.list().await?;
+fn bases(all: &[Stored], status: &Status, models: bool) -> Vec<String> {
     let usable = all.iter().filter_map(|stored| {
         let header = stored.header.as_ref().filter(|header| {
             header.format == FORMAT
@@ -236,7 +328,7 @@ async fn bases(place: &Place, status: &Status, models: bool) -> anyhow::Result<V
                 && header.models == models
                 && header.file_name() == stored.name
         })?;
-        let bases = stored.bases(&all).ok()?;
+        let bases = stored.bases(all).ok()?;
         let inherited = all.iter().filter(|one| bases.contains(&one.name));
         let base_bytes: u64 = inherited.map(|one| one.bytes).sum();
         Some((
@@ -250,7 +342,7 @@ async fn bases(place: &Place, status: &Status, models: bool) -> anyhow::Result<V
         .into_iter()
         .map(|(header, base)| ((&header.cluster, &header.site), base))
         .collect();
-    Ok(newest.into_values().collect())
+    newest.into_values().collect()
 }
 
 /// Tells the cluster that this is its last backup.
@@ -260,6 +352,12 @@ async fn record(admin: &Admin, taken: &Taken) -> anyhow::Result<LastBackup> {
         taken_ms: taken.header.taken_ms,
         applied: taken.header.applied,
         kept_as: kept_as.clone(),
+        // Older controllers refuse the field.
+        foreign: taken
+            .header
+            .history
+            .is_some()
+            .then_some(taken.foreign.len() as u64),
     };
     admin.post("/v1/backup", &noted).await.with_context(|| {
         format!("{kept_as} is stored and complete, but the cluster did not record it")
@@ -304,6 +402,18 @@ async fn ship_trail(admin: &Admin, place: &Place) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Stores the list of erasures that goes with a backup. Returns its location.
+async fn store_erasures(admin: &Admin, place: &Place, backup: &Header) -> anyhow::Result<String> {
+    let mut coming = Coming {
+        body: admin.open("/v1/backup/erasures").await?,
+        wait: PIECE_TIMEOUT,
+    };
+    let upload = place.begin(&label::file_name(backup), false).await?;
+    Ok(store(label::bytes(backup).into(), &mut coming, upload)
+        .await?
+        .0)
 }
 
 /// Stores what the controller sends for `path`. Returns its location and size.

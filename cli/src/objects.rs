@@ -30,6 +30,9 @@ fn human(store: &ObjectStore) -> String {
     let mut text = match (&store.url, &store.problem) {
         (_, Some(problem)) => format!("the object store fails: {problem}\n"),
         (None, _) => return "no object store is configured; files are on the controllers\n".into(),
+        (Some(url), _) if store.read_only => {
+            format!("{url} is only read, because this is a drill\n")
+        }
         (Some(url), _) if store.active => format!("{url} is in use\n"),
         (Some(url), _) => format!("{url} takes files from feature level 2; see: izar level\n"),
     };

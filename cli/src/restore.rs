@@ -16,8 +16,8 @@ use izar_config::Config;
 use izar_consensus::backup::chain::{Beside, Chain};
 use izar_consensus::backup::contents::{Contents, Maker};
 use izar_consensus::backup::coverage::Coverage;
-use izar_consensus::backup::erasures;
-use izar_consensus::backup::restore::{Restored, restore as restore_member};
+use izar_consensus::backup::restore::{Choices, Restored, restore as restore_member};
+use izar_consensus::backup::{drill, erasures, label};
 use izar_consensus::raft::rebuild::{Reach, remains};
 use izar_store::place::{self, Place};
 use serde::Serialize;
@@ -43,6 +43,10 @@ pub struct Restore {
     /// Restore even if no list of erasures is next to the backup; erased conversations may come back
     #[arg(long)]
     without_erasures: bool,
+    /// Make an isolated copy, to test the backup while the real site runs. It is a single controller, and
+    /// writes to no other site, object store, backup folder or receiver of alerts
+    #[arg(long)]
+    drill: bool,
 }
 
 /// After a majority is lost for good: create a backup from one stopped controller.
@@ -64,34 +68,28 @@ pub struct Recover {
     with_models: bool,
 }
 
-fn config(key: &KeySource, data_dir: Option<PathBuf>) -> anyhow::Result<Config> {
-    let mut config = Config::load(&key.config)?;
-    config.data_dir = data_dir.unwrap_or(config.data_dir);
-    Ok(config)
-}
-
 pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
-    let config = config(&command.key, command.data_dir)?;
+    let mut config = Config::load_for(&command.key.config, command.data_dir)?;
+    if command.drill {
+        config.isolate();
+    }
     let options = config.raft_options();
     let key = command.key.load()?;
-    let runtime = tokio::runtime::Handle::current();
     let file = command.file.clone();
     let node = options.node.clone();
     let restore = move |name: &str, beside: Beside<'_>| {
         let chain = Chain::open(beside(name)?, &key, beside)?;
-        let found = runtime.block_on(lists::find(&file, &chain.newest.header, &key))?;
+        let found = lists::find(&file, &chain.newest.header, &key, beside)?;
         if let Some(locked) = found.locked {
             ensure!(command.without_erasures, locked);
         }
-        let lists = found.usable;
-        let lists = (command.without_erasures || !lists.is_empty()).then_some(&lists[..]);
-        restore_member(
-            chain,
-            &options,
-            &config.models_folder(),
-            command.incarnation,
-            lists,
-        )
+        let choices = Choices {
+            incarnation: command.incarnation,
+            lists: &found.usable,
+            without_erasures: command.without_erasures,
+            is_drill: command.drill,
+        };
+        restore_member(chain, &options, &config.models_folder(), choices)
     };
     let restored = source::read(&command.file, "restoring", restore).await?;
     show::print(common.json, &restored, |r| restored_text(r, node.as_str()))?;
@@ -118,6 +116,17 @@ fn restored_text(r: &Restored, node: &str) -> String {
     out += &models(&r.models);
     out += &coverage::lines(&r.coverage);
     out += &missing_trail(r.missing_segments);
+    for project in &r.spared_projects {
+        out += &format!(
+            "WARNING: another history of this site erased project {project}. Its data is kept here; erase it again if it must go.\n"
+        );
+    }
+    if r.drill {
+        return out
+            + "This copy is a DRILL. Start only this controller: it runs alone, accepts only agents on this \
+               server, and writes nothing to the real site or its neighbours.\n";
+    }
+    out += "This replaces the site. To test a backup while the real site runs, do not start this copy: restore with --drill.\n";
     out += "Restore the other members from the same file, then start all of them.\n";
     if r.coverage.omits_objects() {
         out += "Then, if this site replaces the original, run: izar objects adopt\n";
@@ -142,7 +151,8 @@ struct Recovered {
 }
 
 pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
-    let config = config(&command.key, command.data_dir)?;
+    let config = Config::load_for(&command.key.config, command.data_dir)?;
+    ensure!(command.to.is_none() || !config.is_drill(), drill::REFUSAL);
     let options = config.raft_options();
     let shown = options.data_dir.display().to_string();
     ensure!(options.data_dir.is_dir(), "{shown} is not a directory");
@@ -173,13 +183,14 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
             contents.with_files(command.with_models, |hash| blobs.join(hash.to_string()));
         let header = contents.header(&maker, &key);
         let place = Place::parse(to)?;
-        let list = erasures::file_name(&header);
+        let list = label::file_name(&header);
         let has_list = place.names().await?.contains(&list);
         let store = move || {
             let progress = Progress::start("backing up");
             let report = |bytes| progress.counter.add(bytes);
             if !has_list {
                 let write = |out: &mut dyn Write| {
+                    out.write_all(&label::bytes(&header))?;
                     erasures::write(contents.state().erasures(), &key, out).map(drop)
                 };
                 place::keep(&place, &list, false, write, report)?;

@@ -7,6 +7,7 @@ use anyhow::ensure;
 use clap::{Args, Subcommand};
 use izar_admin_types::Status;
 use izar_admin_types::sites::{Backlog, Comparison, Overview, Report};
+use izar_client::admin::escape;
 use izar_common::id::SiteId;
 use serde_json::{Value, json};
 
@@ -28,6 +29,11 @@ enum Action {
     DeclareLost {
         /// Name of the other site
         site: SiteId,
+    },
+    /// Replicate with another life of the other site: confirm a new one, or take back a displaced one
+    Adopt {
+        /// The life, as `izar sites` shows it
+        life: String,
     },
     /// Disconnect or stop the other site of a dev or staging cluster, and report recovery and loss
     Drill(Box<drill::Options>),
@@ -65,6 +71,15 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             show::print(common.json, &lost, |_| {
                 format!(
                     "site {site} is declared lost: nothing waits for it, and from tomorrow this site takes over its share of quotas\n"
+                )
+            })
+        }
+        Some(Action::Adopt { life }) => {
+            let path = format!("/v1/sites/adopt/{}", escape(&life));
+            let adopted: Value = admin.post(&path, &json!({})).await?;
+            show::print(common.json, &adopted, |_| {
+                format!(
+                    "this site now replicates with life {life}; stop every other cluster that runs as the other site\n"
                 )
             })
         }

@@ -32,6 +32,9 @@ fn human(status: &Status) -> String {
         out += &format!(" and {plain}");
     }
     out += &format!("; {} requests run here", status.running);
+    if status.drill {
+        out += "; DRILL: an isolated copy, made by izar restore --drill";
+    }
     if status.draining {
         out += "; DRAINING: clients move to other controllers (izar undrain cancels it)";
     }

@@ -115,6 +115,11 @@ impl Daemon {
 
     async fn start_all(config: Config, admin: Option<UnixListener>) -> anyhow::Result<Self> {
         service::watch();
+        if config.is_drill() {
+            log::warn!(
+                "this controller is a copy for a drill; it runs alone, and writes to none of the real site's neighbours"
+            );
+        }
         let node_tls = node_tls(&config)?;
         let pepper = Arc::new(config.secrets.load_pepper()?);
         let (master_key, held) = config.secrets.load_master_key()?;
@@ -247,6 +252,11 @@ impl Daemon {
         };
         background.restarting("damage", damage.clone(), damage::Damage::run);
         problems.watch(Alarm::Damage, move || damage.findings());
+        let (partner, state) = (sites.clone(), raft.state().clone());
+        problems.watch(Alarm::PartnerLife, move || partner.unconfirmed_lives());
+        problems.watch(Alarm::ForeignBackups, move || {
+            state.read(control::history::foreign_backups)
+        });
         problems.watch(Alarm::Task, || incidents::PANICS.recent());
         background.restarting(
             "audit",
@@ -376,6 +386,7 @@ impl Daemon {
                 endpoint.clone(),
                 agents.clone(),
                 peers,
+                config.is_drill(),
                 background.end.clone(),
             ),
         ));
@@ -709,6 +720,7 @@ async fn accept(
     endpoint: Arc<quic::Endpoint>,
     agents: Agents,
     peers: Peers,
+    is_drill: bool,
     end: CancellationToken,
 ) {
     let connections = TaskTracker::new();
@@ -720,6 +732,7 @@ async fn accept(
                     agents.serve(connection).await
                 }));
             }
+            Role::Controller if is_drill => connection.close("this is a copy for a drill"),
             Role::Controller => {
                 connections.spawn(tasks::job(
                     "peer-connection",

@@ -64,8 +64,8 @@ class Incremental(Cluster):
             self.refused(40401, client.contexts.get, context)
         self.assertEqual(self.openai().files.content(file.id).read(), content)
 
-        # A new life begins a new chain, and the old ones can go.
-        self.backup("--incremental --keep 1")
+        # A new life begins a new chain, and the old ones can go. Those after the restored one are foreign to it.
+        self.backup("--incremental --keep 1 --remove-foreign")
         self.assertEqual([one["bases"] for one in self.listed()], [[]])
 
 

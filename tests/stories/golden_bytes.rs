@@ -25,6 +25,7 @@ use samples::{hash, job, name};
 mod agent;
 pub mod commands;
 pub mod erasures;
+pub mod histories;
 pub mod members;
 pub mod objects;
 pub mod samples;

@@ -28,7 +28,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 47] = [
+const KINDS: [&str; 48] = [
     "head",
     "tenant",
     "project",
@@ -76,6 +76,7 @@ const KINDS: [&str; 47] = [
     "object",
     "object-task",
     "erasure-mark",
+    "history",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -85,7 +86,7 @@ fn file(row: &Row) -> PathBuf {
     if ["tenant", "project"].contains(&&*name) && id != DEFAULT.as_bytes() {
         name += "-set";
     }
-    if ["decision", "queued", "object"].contains(&&*name) {
+    if ["decision", "queued", "object", "history"].contains(&&*name) {
         name += &format!("-{}", hex(&izar_common::blob::hash(id).0[..2]));
     }
     if name == "erasure-mark" {
@@ -293,6 +294,8 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         .chain(rows_of_unfinished_work())
         .chain(row_of_tags())
         .collect();
+    let of_histories = crate::golden_bytes::histories::rows().into_iter();
+    rows.extend(of_histories.filter(|row| KINDS[usize::from(row.key[0])] == "history"));
     let of_objects = crate::golden_bytes::objects::rows().into_iter();
     rows.extend(of_objects.filter(|row| KINDS[usize::from(row.key[0])].starts_with("object")));
     let of_wipes = crate::golden_bytes::erasures::rows().into_iter();

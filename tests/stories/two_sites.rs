@@ -34,7 +34,7 @@ fn a_partner_with_a_newer_version_and_a_fast_clock_is_reported_and_stops_nothing
     });
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let _endpoint = runtime.block_on(async {
+    let (_endpoint, connection) = runtime.block_on(async {
         let tls = NodeTls::load(&b.tls).unwrap().towards(&a.site);
         let endpoint = Endpoint::bind("127.0.0.1:0".parse().unwrap(), &tls).unwrap();
         let dial = |address| endpoint.connect(address, Role::Controller, None, Profile::Requests);
@@ -51,12 +51,7 @@ fn a_partner_with_a_newer_version_and_a_fast_clock_is_reported_and_stops_nothing
             rx.expect::<Answer>().await.unwrap(),
             Answer::Failed(Failure::Version)
         );
-        let unreadable = Request::Merge(shipment(Vec::new(), vec![1, 2]));
-        assert_eq!(
-            protocol::ask(&connection, &unreadable).await,
-            Err(Refusal::Unreadable.into())
-        );
-        endpoint
+        (endpoint, connection)
     });
 
     let is_reported = |words: &str| {
@@ -69,7 +64,14 @@ fn a_partner_with_a_newer_version_and_a_fast_clock_is_reported_and_stops_nothing
     };
     is_reported("two clusters are running as site b");
     cluster.set_faults(&json!({"off": "b"}));
+    let life = standing().life.unwrap().to_string();
+    cluster.admin().json(&["sites", "adopt", &life]).unwrap();
     is_reported("it runs version 9.0.0");
+    let unreadable = Request::Merge(shipment(Vec::new(), vec![1, 2]));
+    assert_eq!(
+        runtime.block_on(protocol::ask(&connection, &unreadable)),
+        Err(Refusal::Unreadable.into())
+    );
     is_reported("its clock differs by +3");
     let chat = json!({"model": "echo", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 4});
     assert_eq!(
@@ -80,7 +82,7 @@ fn a_partner_with_a_newer_version_and_a_fast_clock_is_reported_and_stops_nothing
             .status,
         200
     );
-    cluster.finish(&["problem with the other site", "refused a peer"]);
+    cluster.finish(&["the other site", "refused a peer"]);
 }
 
 /// Answers like a controller of site b whose clock is an hour ahead.

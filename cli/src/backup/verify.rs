@@ -33,7 +33,7 @@ struct Verified {
 
 pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow::Result<()> {
     let key = key.load()?;
-    let (runtime, shown) = (tokio::runtime::Handle::current(), file.to_owned());
+    let shown = file.to_owned();
     let load = move |name: &str, beside: Beside<'_>| {
         let chain = Chain::open(beside(name)?, &key, beside)?;
         let bases: Vec<_> = chain.bases.iter().map(|base| base.name.clone()).collect();
@@ -53,10 +53,10 @@ pub(super) async fn run(file: &str, key: &KeySource, common: &Common) -> anyhow:
         }
         let header = &loaded.header;
         if header.conversations {
-            let lists = runtime.block_on(lists::find(&shown, header, &key))?;
-            if let Some(locked) = lists.locked {
+            let lists = lists::find(&shown, header, &key, beside)?;
+            if let Some(locked) = &lists.locked {
                 eprintln!("warning: for a restore, {locked}");
-            } else if lists.usable.is_empty() {
+            } else if !lists.has_own() {
                 loaded.coverage.missing.push("an .izarerased file".into());
             }
             erasures::verify(&lists.usable, &key, beside)?;

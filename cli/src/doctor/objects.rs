@@ -31,6 +31,11 @@ pub async fn examine(admin: &Admin) -> Option<Finding> {
             found,
             "if this site replaces the original, run: izar objects adopt",
         )
+    } else if store.read_only {
+        Finding::ok(
+            CHECK,
+            format!("{url} is only read, because this is a drill"),
+        )
     } else if store.active {
         Finding::ok(CHECK, format!("{url} is in use"))
     } else {

@@ -58,8 +58,7 @@ impl Bucket {
 
     /// Starts to store a backup. `large` means that it includes weights.
     ///
-    /// This would replace an object with the same name. But names are unique, because they contain
-    /// the time, the log position and the node.
+    /// This would replace an object with the same name, so callers look for one first.
     pub async fn begin(&self, name: &str, large: bool) -> anyhow::Result<Upload> {
         let parts = self
             .client

@@ -1,4 +1,5 @@
-//! Where backups are kept: a folder or an S3 bucket (`place`), and which of them may go (`prune`).
+//! Where backups are kept: a folder or an S3 bucket (`place`), whose they are (`survey`), and
+//! which of them may go (`prune`).
 //!
 //! Uses the backup format of `izar-consensus`, the client of `izar-s3`, and `izar-common`. From
 //! `izar-cluster` it takes only the path of the system's CAs. It knows no commands, and calls no
@@ -8,3 +9,4 @@
 mod bucket;
 pub mod place;
 pub mod prune;
+pub mod survey;

@@ -1,16 +1,14 @@
 //! Where backups are stored: a folder, or a bucket in an S3-compatible store (`bucket`). A backup
 //! appears under its name only when it is complete.
 
-use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use hyper::body::Bytes;
-use izar_common::id::{ClusterId, SiteId};
-use izar_consensus::backup::{ENDING, Header, chain, erasures};
+use izar_consensus::backup::{ENDING, Header, chain};
 use serde::Serialize;
 use tokio::runtime::Handle;
 
@@ -92,6 +90,8 @@ impl Place {
             .suffix(suffix)
             .tempfile_in(dir)
             .with_context(shown)?;
+        // Tells `clear` that it is in use, whatever the clocks say. Some file systems have no locks.
+        let _ = file.as_file().try_lock();
         Ok(Upload::Folder {
             file,
             path: dir.join(name),
@@ -155,10 +155,15 @@ fn clear(dir: &Path, now: SystemTime) {
         let left = entry
             .metadata()
             .is_ok_and(|meta| meta.is_file() && meta.modified().is_ok_and(old));
-        if left && is_partial(&entry.file_name().to_string_lossy()) {
+        if left && is_partial(&entry.file_name().to_string_lossy()) && !is_locked(&entry.path()) {
             let _ = std::fs::remove_file(entry.path());
         }
     }
+}
+
+fn is_locked(path: &Path) -> bool {
+    File::open(path)
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 fn is_partial(name: &str) -> bool {
@@ -299,25 +304,6 @@ pub async fn open(file: &str) -> anyhow::Result<Box<dyn Read + Send>> {
     Ok(Box::new(Bucket::parse(place)?.open(name).await?))
 }
 
-/// The name of the newest list of erasures of each life next to a backup.
-pub async fn erasure_lists(
-    file: &str,
-    cluster: &ClusterId,
-    site: &SiteId,
-) -> anyhow::Result<Vec<String>> {
-    let folder = file.rfind('/').map_or("./", |slash| &file[..=slash]);
-    let names = Place::parse(folder)?.names().await?.into_iter();
-    let all: BTreeMap<_, _> = names
-        .filter_map(|name| Some((erasures::position_of(&name, cluster, site)?, name)))
-        .collect();
-    // Later lists replace earlier ones.
-    let newest: BTreeMap<_, _> = all
-        .into_iter()
-        .map(|((life, _), name)| (life, name))
-        .collect();
-    Ok(newest.into_values().collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -390,5 +376,11 @@ mod tests {
         for name in stays.iter().chain(&[".writes.partial", ".linked.partial"]) {
             assert!(dir.path().join(name).exists(), "{name}");
         }
+
+        clear(dir.path(), SystemTime::now() + 365 * LEFT_BEHIND);
+        assert!(
+            file.path().exists(),
+            "a wrong clock spares a running backup"
+        );
     }
 }

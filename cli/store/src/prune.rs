@@ -1,38 +1,100 @@
-//! `izar backup --keep`: removes old backups, and the files that only they needed.
+//! `izar backup --keep` and `--remove-foreign`: removes backups, and the files that only they needed.
 
 use std::collections::BTreeSet;
 
-use izar_consensus::backup::{Header, erasures, segment};
+use izar_consensus::backup::label::{self, Name};
+use izar_consensus::backup::lineage::Descent;
+use izar_consensus::backup::{Header, segment};
 
 use super::place::{Place, Stored};
+use super::survey::Survey;
 
-/// Removes outdated backups of the same kind as the one just created, and audit segments that no
-/// backup needs. Returns their names.
-pub async fn run(place: &Place, like: &Header, keep: usize) -> anyhow::Result<Vec<String>> {
-    let mut removed = Vec::new();
-    for name in outdated(place.list().await?, like, keep) {
+/// Removes the site's outdated backups of the same kind as the one just created, and audit segments that
+/// no backup needs. Returns their names. Also removes the lists of erasures that the new one replaces.
+pub async fn run(
+    place: &Place,
+    survey: &Survey,
+    like: &Header,
+    keep: usize,
+) -> anyhow::Result<Vec<String>> {
+    let mut removed = outdated(survey, like, keep);
+    for name in &removed {
+        place.remove(name).await?;
+    }
+    let files = place.names().await?;
+    let left = place.list().await?.into_iter();
+    let left: Vec<Header> = left.filter_map(|stored| stored.header).collect();
+    for name in replaced_lists(&files, survey, &left, like) {
+        place.remove(name).await?;
+    }
+    for name in unneeded(files, &left, like) {
         place.remove(&name).await?;
         removed.push(name);
-    }
-    let headers: Vec<Header> = place
-        .list()
-        .await?
-        .into_iter()
-        .filter_map(|stored| stored.header)
-        .collect();
-    for name in unneeded(place.names().await?, &headers, like) {
-        place.remove(&name).await?;
-        removed.push(name);
-    }
-    for name in place.names().await? {
-        let position = erasures::position_of(&name, &like.cluster, &like.site);
-        if position
-            .is_some_and(|(life, applied)| life == like.incarnation && applied < like.applied)
-        {
-            place.remove(&name).await?;
-        }
     }
     Ok(removed)
+}
+
+/// Names of the foreign backups, and of their lists and audit segments among `files`. `segments` are the
+/// site's own, from the first one of `like` on.
+///
+/// A list stays if it continues one of the site's own backups, because their restore applies it.
+pub fn foreign(
+    survey: &Survey,
+    like: &Header,
+    files: Vec<String>,
+    segments: &[String],
+) -> Vec<String> {
+    let own: Vec<_> = survey.headers(&survey.own).collect();
+    let own_lists: BTreeSet<_> = own.iter().map(|header| label::file_name(header)).collect();
+    let lists: BTreeSet<_> = survey
+        .headers(&survey.foreign)
+        .filter(|other| !own.iter().any(|own| Descent::of(own, []).leads_to(other)))
+        .map(label::file_name)
+        .collect();
+
+    // Older backups may need segments that have expired at the site.
+    let staying = survey
+        .all
+        .iter()
+        .filter(|one| !survey.foreign.contains(&one.name));
+    let mut staying = staying.flat_map(|one| &one.header);
+    let knows_segments = like.trail_from > 0
+        || !staying.any(|other| other.is_namesake(like) && other.trail_from > 0);
+    let parse = |name: &String| segment::parse_name(name, &like.cluster, &like.site);
+    let segments: BTreeSet<_> = segments.iter().filter_map(parse).collect();
+    let is_foreign = |name: &String| match parse(name) {
+        Some(found) => knows_segments && found.0 >= like.trail_from && !segments.contains(&found),
+        None => lists.contains(name) && !own_lists.contains(name),
+    };
+    let backups = survey.foreign.iter().rev().cloned();
+    backups
+        .chain(files.into_iter().filter(is_foreign))
+        .collect()
+}
+
+/// Names of the site's earlier lists from the life of `like`. `left` are the backups that remain.
+fn replaced_lists<'a>(
+    files: &'a [String],
+    survey: &Survey,
+    left: &[Header],
+    like: &Header,
+) -> Vec<&'a String> {
+    // A list without an id is known by its backup. Earlier versions can restore that only with this list.
+    let unnamed: BTreeSet<_> = survey
+        .headers(&survey.own)
+        .filter(|own| like.history.is_none() || !left.contains(own))
+        .map(label::file_name)
+        .collect();
+    let is_replaced = |file: &&String| {
+        Name::parse(file, &like.cluster, &like.site).is_some_and(|name| {
+            let is_own = match name.history {
+                Some(_) => name.history == like.history_id(),
+                None => unnamed.contains(*file),
+            };
+            is_own && name.life == like.incarnation && name.applied < like.applied
+        })
+    };
+    files.iter().filter(is_replaced).collect()
 }
 
 /// Names of the audit segments that no backup of the same cluster and site needs any more.
@@ -47,26 +109,20 @@ fn unneeded(names: Vec<String>, backups: &[Header], like: &Header) -> Vec<String
         .min()
         .unwrap_or(0);
     let is_old = |name: &String| {
-        segment::number_of(name, &like.cluster, &like.site).is_some_and(|n| n < oldest)
+        segment::parse_name(name, &like.cluster, &like.site).is_some_and(|(n, _)| n < oldest)
     };
     names.into_iter().filter(is_old).collect()
 }
 
 /// Names of the backups to remove, so that `keep` remain of the same kind as `like`: the same
-/// cluster, site and master key, and with or without weights. `like` itself always remains. The
+/// history and master key, and with or without weights. `like` itself always remains. The
 /// order follows the log position in the backups, because a clock may have been wrong.
 ///
 /// The bases of those that remain stay too. The newest come first, so an interruption breaks no chain.
 /// If `like` is incremental, nothing has read its bases, so the newest other whole chain also stays.
-fn outdated(stored: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
-    let kind = |h: &Header| {
-        (
-            h.cluster.clone(),
-            h.site.clone(),
-            h.master_key.clone(),
-            h.models,
-        )
-    };
+fn outdated(survey: &Survey, like: &Header, keep: usize) -> Vec<String> {
+    let stored = &survey.all;
+    let others: Vec<_> = survey.headers(&survey.foreign).collect();
     let with_header = stored
         .iter()
         .filter_map(|one| Some((one.header.as_ref()?, one)));
@@ -74,14 +130,17 @@ fn outdated(stored: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
     newest_first.sort_by_key(|(h, _)| std::cmp::Reverse((h.incarnation, h.applied, h.taken_ms)));
 
     let own = newest_first.iter().find(|(header, _)| *header == like);
-    let own_full = own.and_then(|(_, one)| full_backup(one, &stored));
+    let own_full = own.and_then(|(_, one)| full_backup(one, stored));
     let mut needs_spare = like.base.is_some();
     let mut room = keep.saturating_sub(1);
     let mut needed = BTreeSet::new();
     let mut outdated = Vec::new();
     for (header, one) in newest_first {
-        let is_candidate = header != like && kind(header) == kind(like);
-        let full = full_backup(one, &stored);
+        let is_candidate = header != like
+            && survey.own.contains(&one.name)
+            && (&header.master_key, header.models) == (&like.master_key, like.models)
+            && !is_shared(header, like, &others);
+        let full = full_backup(one, stored);
         if needs_spare && is_candidate && full.is_some() && full != own_full {
             needed.insert(&one.name);
             needs_spare = false;
@@ -99,6 +158,17 @@ fn outdated(stored: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
     outdated
 }
 
+/// Whether the site of `like` inherited a backup from a history that went on without it, or that another
+/// copy continues too. That one may be the real site.
+fn is_shared(backup: &Header, like: &Header, foreign: &[&Header]) -> bool {
+    let is_inherited = backup.incarnation != like.incarnation
+        || (backup.history.is_some() && backup.history_id() != like.history_id());
+    is_inherited
+        && foreign
+            .iter()
+            .any(|other| Descent::of(backup, []).leads_to(other))
+}
+
 /// The name of the full backup that a chain starts with, or `None` if the chain is broken.
 fn full_backup(newest: &Stored, all: &[Stored]) -> Option<String> {
     let mut bases = newest.bases(all).ok()?;
@@ -107,7 +177,42 @@ fn full_backup(newest: &Stored, all: &[Stored]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use izar_consensus::backup::lineage::{Lineage, Recorded};
+    use izar_consensus::backup::{History, HistoryId};
+
     use super::*;
+
+    /// As the site of `like` sees `all`, if its audit trail mentions `recorded`.
+    fn survey(all: &[Stored], recorded: &[Stored], like: &Header) -> Survey {
+        let headers = recorded.iter().flat_map(|one| &one.header);
+        let lineage = Lineage {
+            cluster: like.cluster.clone(),
+            site: like.site.clone(),
+            history: like.history.clone(),
+            recorded: Some(Recorded {
+                names: headers.map(Header::file_name).collect(),
+                restored: Vec::new(),
+            }),
+        };
+        Survey::by_lineage(all.to_vec(), &lineage)
+    }
+
+    fn outdated(all: Vec<Stored>, like: &Header, keep: usize) -> Vec<String> {
+        super::outdated(&survey(&all, &all, like), like, keep)
+    }
+
+    /// A backup whose number is its last entry.
+    fn named(id: u64, applied: u64, ancestors: &[(HistoryId, u64)]) -> Stored {
+        let mut backup = stored("east", applied);
+        backup.header.as_mut().unwrap().history = Some(History {
+            id: HistoryId(id),
+            life: 1,
+            serial: applied,
+            ancestors: ancestors.to_vec(),
+            unnamed_until: 5,
+        });
+        backup
+    }
 
     fn stored(site: &str, applied: u64) -> Stored {
         let header = Header {
@@ -127,6 +232,7 @@ mod tests {
             term: 0,
             nonce: "0".into(),
             base: None,
+            history: None,
         };
         Stored {
             name: format!("{site}{applied}"),
@@ -155,6 +261,55 @@ mod tests {
         assert_eq!(outdated(all(), &like, 2), ["east1"]);
         assert_eq!(outdated(all(), &like, 1), ["east2", "east1"]);
         assert!(outdated(all(), &like, 3).is_empty());
+    }
+
+    #[test]
+    fn an_upgraded_site_removes_only_the_unnamed_backups_that_its_trail_mentions() {
+        let all = [
+            stored("east", 3),
+            stored("east", 2),
+            stored("east", 99),
+            named(2, 7, &[]),
+            named(1, 8, &[]),
+        ];
+        let like = all[4].header.as_ref().unwrap();
+        let survey = survey(&all, &all[..1], like);
+        assert_eq!(super::outdated(&survey, like, 1), ["east3"]);
+        assert_eq!(
+            Vec::from_iter(&survey.foreign),
+            ["east2", "east7", "east99"]
+        );
+    }
+
+    #[test]
+    fn an_inherited_backup_stays_while_another_history_continues_it() {
+        let source = named(1, 6, &[]);
+        let copy = named(2, 9, &[(HistoryId(1), 6)]);
+        let like = copy.header.clone().unwrap();
+        assert_eq!(
+            outdated(vec![source.clone(), copy.clone()], &like, 1),
+            ["east6"]
+        );
+        assert!(outdated(vec![source, named(1, 7, &[]), copy], &like, 1).is_empty());
+    }
+
+    #[test]
+    fn foreign_backups_take_along_only_their_own_lists_and_segments() {
+        let mut all = [named(1, 8, &[]), named(2, 7, &[]), stored("west", 1)];
+        all[0].header.as_mut().unwrap().trail_from = 4;
+        let like = all[0].header.as_ref().unwrap();
+        let segment = |number: u64, digit: &str, key: &str| {
+            format!("bank-east-{number:012}-{}{key}.izaraudit", digit.repeat(64))
+        };
+        let mut files = vec![
+            segment(4, "a", ".0b"),
+            segment(4, "a", ""),
+            segment(3, "a", ""),
+            segment(4, "f", ""),
+        ];
+        files.extend(all.iter().flat_map(|one| &one.header).map(label::file_name));
+        let removed = foreign(&survey(&all, &[], like), like, files.clone(), &files[..1]);
+        assert_eq!(removed, ["east7", &files[3], &files[5]]);
     }
 
     #[test]

@@ -71,6 +71,9 @@ pub struct Status {
     /// The number of the cluster's life, which starts at 1 and grows with every restore.
     #[serde(default)]
     pub incarnation: u64,
+    /// This controller is an isolated copy, made by `izar restore --drill`.
+    #[serde(default)]
+    pub drill: bool,
     /// The feature level that all members support.
     #[serde(default)]
     pub level: u16,

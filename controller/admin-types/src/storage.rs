@@ -19,6 +19,9 @@ pub struct Kept {
     pub taken_ms: u64,
     pub applied: u64,
     pub kept_as: String,
+    /// How many backups of other histories stay in its place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub foreign: Option<u64>,
 }
 
 /// `GET /v1/objects`: the object store, as one controller sees it.
@@ -28,6 +31,9 @@ pub struct ObjectStore {
     pub url: Option<String>,
     /// New files go there. That needs feature level 2.
     pub active: bool,
+    /// This controller is a copy for a drill, and only reads the store.
+    #[serde(default)]
+    pub read_only: bool,
     pub problem: Option<String>,
     /// This site's folders under the prefix, oldest first. Each restore adds one.
     pub folders: Vec<String>,

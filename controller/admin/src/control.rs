@@ -22,6 +22,7 @@ mod error;
 pub mod explain;
 pub mod filters;
 pub mod gpus;
+pub mod history;
 mod identity;
 mod keys;
 pub mod level;

@@ -82,6 +82,9 @@ impl Objects {
     /// Does the background work. Cancellation-safe.
     pub async fn run(self: Arc<Self>, models: blob::Store) {
         if let Some(bucket) = &self.bucket {
+            if bucket.settings.is_read_only {
+                return self.watch(bucket).await;
+            }
             tokio::join!(
                 self.watch(bucket),
                 self.lead(bucket),
@@ -97,7 +100,10 @@ impl Objects {
 
     /// Whether new files go to the store. They do not while an older version may have to read them.
     pub fn is_active(&self) -> bool {
-        self.bucket.is_some() && self.raft.state().read(State::usable_level) >= level::SECOND
+        self.bucket
+            .as_ref()
+            .is_some_and(|bucket| !bucket.settings.is_read_only)
+            && self.raft.state().read(State::usable_level) >= level::SECOND
     }
 
     /// Whether the other site and tenants' restores must wait, so that their files do not fill the disks.

@@ -7,6 +7,7 @@
 mod contacts;
 mod drill;
 mod lead;
+mod lives;
 pub mod protocol;
 pub mod report;
 mod serve;
@@ -184,6 +185,7 @@ impl Sites {
                 link.dial_all(),
                 link.accept_all(),
                 tasks::restarting("replication", (), |()| link.lead()),
+                tasks::restarting("rivals", (), |()| link.watch_rivals()),
                 link.obey_drills()
             );
         }

@@ -6,6 +6,8 @@
 //! Uses the crates whose settings it holds. The daemon and the offline commands of `izar` read it.
 #![forbid(unsafe_code)]
 
+mod drill;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -258,8 +260,13 @@ pub struct Log {
 
 impl Config {
     /// Reads and checks the file. Relative paths are relative to its folder, and `credential:NAME`
-    /// is a systemd credential.
+    /// is a systemd credential. The settings of a copy for a drill are isolated.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
+        Self::load_for(path, None)
+    }
+
+    /// Like [`Config::load`], with another data directory if one is given.
+    pub fn load_for(path: &Path, data_dir: Option<PathBuf>) -> anyhow::Result<Self> {
         let mut config: Self = config::load(path)?;
         let base = path.parent().unwrap_or(Path::new("."));
         let credentials = config::credentials();
@@ -309,6 +316,10 @@ impl Config {
         config
             .check()
             .with_context(|| format!("check {}", path.display()))?;
+        config.data_dir = data_dir.unwrap_or(config.data_dir);
+        if config.is_drill() {
+            config.isolate();
+        }
         Ok(config)
     }
 

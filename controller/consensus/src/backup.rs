@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::id::{ClusterId, NodeId, SiteId};
+pub use izar_state::histories::{History, HistoryId};
 use serde::{Deserialize, Serialize};
 
 pub mod archive;
@@ -23,9 +24,12 @@ pub mod chain;
 pub mod contents;
 pub mod convert;
 pub mod coverage;
+pub mod drill;
 pub mod erasures;
 mod groups;
 mod inventory;
+pub mod label;
+pub mod lineage;
 mod list;
 pub mod load;
 mod models;
@@ -85,6 +89,9 @@ pub struct Header {
     /// Set if it is incremental.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base: Option<Base>,
+    /// The history that it belongs to; `None` before feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
 }
 
 /// The backup from which an incremental one inherits.
@@ -171,6 +178,20 @@ impl Header {
             "{cluster}-{site}-{}-{applied}-{node}{ENDING}",
             time_in_name(*taken_ms)
         )
+    }
+
+    /// Its life and its last entry, which order the backups of one history.
+    pub fn position(&self) -> (u64, u64) {
+        (self.incarnation, self.applied)
+    }
+
+    pub fn history_id(&self) -> Option<HistoryId> {
+        self.history.as_ref().map(|history| history.id)
+    }
+
+    /// Whether both name the same cluster and site.
+    pub fn is_namesake(&self, other: &Self) -> bool {
+        (&self.cluster, &self.site) == (&other.cluster, &other.site)
     }
 
     /// Refuses a backup of another cluster or site.

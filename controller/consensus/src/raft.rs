@@ -105,9 +105,15 @@ pub struct Options {
 }
 
 impl Options {
-    /// The name of this controller's folder in a tenant's storage. With the life in it, neither a restore
-    /// nor a drill erases texts that are newer than its backup.
+    /// The name of this controller's folder in a tenant's storage. With the life in it, no restore erases
+    /// texts that are newer than its backup.
+    ///
+    /// A drill gets an absolute path in its data directory, which replaces any storage that it is joined to.
     pub fn storage_folder(&self, state: &State) -> String {
+        if crate::backup::drill::is_marked(&self.data_dir) {
+            let own = std::path::absolute(self.data_dir.join("storage"));
+            return own.expect("the directory exists").display().to_string();
+        }
         let life = state.incarnation();
         format!("{}-{}-{}.{life}", self.cluster, self.site, self.node)
     }

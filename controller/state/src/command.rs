@@ -245,6 +245,7 @@ pub enum Command {
     SetMembers(Tagged<Membership>),
     Objects(crate::objects::Order),
     Erasures(crate::erasures::Order),
+    History(crate::histories::Order),
 }
 
 /// What a call does.
@@ -315,6 +316,9 @@ impl Command {
                 | Order::Drill(..)
                 | Order::Level(..),
             ) => FIRST,
+            Command::History(_) | Command::Sites(Order::NoteRival(_) | Order::TakeBack(_)) => {
+                izar_common::wire::level::THIRD
+            }
             Command::Sites(Order::Merge(shipment)) => shipment
                 .rows
                 .iter()

@@ -38,6 +38,7 @@ mod expiry;
 pub mod filters;
 pub mod fixture;
 pub mod gpus;
+pub mod histories;
 mod item_kind;
 pub mod items;
 pub mod kept;
@@ -149,6 +150,7 @@ pub struct State {
     /// What runs on each controller.
     programs: BTreeMap<NodeId, Program>,
     last_backup: Option<LastBackup>,
+    histories: histories::Histories,
     turns: Turns,
     ledger: usage::Ledger,
     meters: quota::Meters,
@@ -183,6 +185,7 @@ impl State {
             },
             programs: BTreeMap::new(),
             last_backup: None,
+            histories: histories::Histories::default(),
             turns: Turns::default(),
             ledger: usage::Ledger::default(),
             meters: quota::Meters::default(),
@@ -376,6 +379,10 @@ impl State {
             Command::Readmit { node } => {
                 step.save(self.origins.readmit(node));
                 self.audit(step, audit::Event::MemberReadmitted { node: node.clone() });
+                Ok(())
+            }
+            Command::History(order) => {
+                self.change_history(step, order);
                 Ok(())
             }
             Command::NoteBackup(backup) => {

@@ -13,6 +13,7 @@ pub mod losses;
 pub mod merge;
 pub(super) mod outbox;
 pub mod rights;
+mod rivals;
 #[cfg(test)]
 mod tests;
 pub(super) mod turns;
@@ -68,6 +69,10 @@ pub enum Order {
     Drill(Drill),
     /// The partner has reached this feature level.
     Level(u16),
+    /// This life of the partner appeared while the accepted one had a leader.
+    NoteRival(Life),
+    /// Accepts a life of the partner again that a later one displaced.
+    TakeBack(Life),
 }
 
 /// What this site knows about its partner.
@@ -76,7 +81,7 @@ pub struct Partner {
     pub site: SiteId,
     /// This site's life; `None` right after a restore.
     pub own_life: Option<Life>,
-    /// The partner's lives, oldest first. Only the last one is accepted.
+    /// The partner's lives, oldest first. Only the last one is accepted. One that was taken back is listed again.
     pub met: Vec<Life>,
     /// By [`Feed`].
     pub feeds: [Progress; Feed::ALL.len()],
@@ -221,6 +226,8 @@ impl State {
                 life,
                 first_met,
             } => self.meet(step, *was, *life, *first_met),
+            Order::NoteRival(life) => self.note_rival(step, *life),
+            Order::TakeBack(life) => self.take_back(step, *life),
             Order::Merge(shipment) => self.merge(step, shipment),
             Order::Acknowledge(receipt) => self.acknowledge(step, receipt),
             Order::Resend(contexts) => self.resend(step, contexts),
@@ -283,6 +290,12 @@ impl State {
                 partner.share_from_ms = step.at.ms();
             }
         }
+        self.accept_life(step, life)
+    }
+
+    fn accept_life(&mut self, step: &mut Step, life: Life) -> Result<(), Refusal> {
+        self.note_displaced(step);
+        let partner = self.partner_mut()?;
         partner.met.push(life);
         (partner.trail_acknowledged, partner.trail_received) = (0, 0);
         let site = partner.site.clone();

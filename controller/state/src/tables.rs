@@ -35,7 +35,7 @@ use crate::usage::Tally;
 use crate::{Digest, State, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 47] = [
+static KINDS: [Kind; 48] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -83,6 +83,7 @@ static KINDS: [Kind; 47] = [
     Kind::of::<crate::objects::Stored>(),
     Kind::of::<crate::objects::Task>(),
     Kind::of::<crate::erasures::Mark>(),
+    Kind::of::<crate::histories::Stored>(),
 ];
 
 /// What the value of a row says about it.

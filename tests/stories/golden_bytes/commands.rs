@@ -95,6 +95,10 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Objects(order) => super::objects::label(order),
+        Command::History(izar_state::histories::Order::BeginBackup { .. }) => "begin-backup",
+        Command::History(izar_state::histories::Order::NoteForeign(_)) => "note-foreign",
+        Command::Sites(izar_state::sites::Order::NoteRival(_)) => "note-rival",
+        Command::Sites(izar_state::sites::Order::TakeBack(_)) => "take-back",
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
         Command::RemoveFilter(_) => "remove-filter",
@@ -125,6 +129,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .into_iter()
         .chain(audit_commands())
         .chain(super::erasures::commands())
+        .chain(super::histories::commands())
         .chain(super::objects::commands())
         .chain(item_commands())
         .chain(master_key_commands())

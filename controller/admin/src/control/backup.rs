@@ -24,6 +24,7 @@ use izar_consensus::backup::take::{self, Chaining, Taking};
 use izar_consensus::backup::{Header, segment};
 use izar_consensus::store::Sealed;
 use izar_state::command::Command;
+use izar_state::histories::{HistoryId, Order};
 use izar_state::last_backup::{LastBackup, PLACE_BYTES};
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -54,6 +55,9 @@ pub struct Asked {
     /// With `chain`: nonces of earlier backups, separated by commas. If possible, inherit from the
     /// first that this controller took. `NONCE:BYTES` also checks the stored size of its chain.
     bases: Option<String>,
+    /// The highest `history.serial` of this history in the place where the backup will be stored.
+    #[serde(default)]
+    seen: u64,
 }
 
 pub async fn backup(
@@ -65,8 +69,14 @@ pub async fn backup(
         apart,
         chain,
         bases,
+        seen,
     }) = asked.map_err(|error| Error::Invalid(error.body_text()))?;
+    control.refuse_in_drill()?;
     let place = control.backup_place()?;
+    let new_id = HistoryId(rand::random());
+    control
+        .change_history(Order::BeginBackup { new_id, seen })
+        .await?;
     control.note_local("idle", "backup started").await;
     let texts = control.parts.raft.texts().pin();
     let store = control.parts.raft.durable().await?;
@@ -143,6 +153,7 @@ pub(super) fn streamed(taken: mpsc::Receiver<io::Result<Bytes>>) -> Response {
 
 /// This controller's sealed audit segments, with their file names next to a backup.
 async fn segments(control: &Control) -> Result<Vec<(String, Sealed)>, Error> {
+    control.refuse_in_drill()?;
     let disk = control.parts.raft.on_disk();
     let listed = tokio::task::spawn_blocking(move || disk.here())
         .await
@@ -203,6 +214,7 @@ pub async fn kept(Extract(control): Shared, body: Body) -> Result<Json<LastBacku
         taken_ms,
         applied,
         kept_as,
+        foreign,
     } = read(body).await?;
     if kept_as.len() > PLACE_BYTES {
         return Err(Error::Invalid(format!(
@@ -216,5 +228,8 @@ pub async fn kept(Extract(control): Shared, body: Body) -> Result<Json<LastBacku
         kept_as,
     };
     control.order(Command::NoteBackup(backup.clone())).await?;
+    if let Some(count) = foreign {
+        control.change_history(Order::NoteForeign(count)).await?;
+    }
     Ok(Json(backup))
 }

@@ -122,6 +122,7 @@ impl Control {
             term: leadership.term,
             applied: parts.raft.state().applied(),
             incarnation: config.incarnation,
+            drill: self.is_drill(),
             level,
             upgrade: Some(self.level()),
             members: parts.raft.members().iter().map(member).collect(),

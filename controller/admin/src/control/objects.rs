@@ -21,20 +21,23 @@ const LOOK: Duration = Duration::from_millis(100);
 pub(super) async fn show(Extract(control): Shared) -> Json<ObjectStore> {
     let objects = &control.parts.inference.objects;
     let (active, problem) = (objects.is_active(), objects.problem());
+    let read_only = control.is_drill();
     Json(control.parts.raft.state().read(|state| {
         ObjectStore {
             url: objects.url().map(str::to_owned),
             active,
+            read_only,
             problem,
             folders: state
                 .spaces()
                 .iter()
                 .map(|space| space.id.to_string())
                 .collect(),
-            needs_adoption: state
-                .spaces()
-                .iter()
-                .any(|space| !state.owns_space(space.id)),
+            needs_adoption: !read_only
+                && state
+                    .spaces()
+                    .iter()
+                    .any(|space| !state.owns_space(space.id)),
             pending_deletions: state.count_object_tasks(Queue::FileDeletions),
             pending_moves: state.count_object_tasks(Queue::Moves),
         }
@@ -47,6 +50,7 @@ pub(super) async fn adopt(
     body: Result<Json<Adoption>, JsonRejection>,
 ) -> Result<Json<ObjectStore>, Error> {
     let Json(Adoption { lost }) = body.map_err(|error| Error::Invalid(error.body_text()))?;
+    control.refuse_in_drill()?;
     let order = control.parts.inference.objects.adoption(lost).await?;
     control.order(Command::Objects(order)).await?;
     Ok(show(Extract(control)).await)

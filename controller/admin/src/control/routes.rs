@@ -12,9 +12,9 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, controllers, deploy, download,
-    drain, explain, filters, gpus, keys, level, listings, logs, models, objects, options, overview,
-    pulls, reader, redeploy, removals, revocations, separation, sites, sizing, storage, tenants,
-    usage,
+    drain, explain, filters, gpus, history, keys, level, listings, logs, models, objects, options,
+    overview, pulls, reader, redeploy, removals, revocations, separation, sites, sizing, storage,
+    tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
@@ -79,6 +79,7 @@ fn system() -> Routes {
     Router::new()
         .route("/v1/backup", get(backup::backup).post(backup::kept))
         .route("/v1/backup/sent/{nonce}", get(backup::sent))
+        .route("/v1/backup/history", get(history::show))
         .route("/v1/backup/erasures", get(storage::erasures))
         .route("/v1/backup/segments", get(backup::segment_names))
         .route("/v1/backup/segments/{name}", get(backup::one_segment))
@@ -117,6 +118,7 @@ fn system() -> Routes {
         )
         .route("/v1/gpus/release", post(gpus::release))
         .route("/v1/sites/{name}/lost", post(sites::declare_lost))
+        .route("/v1/sites/adopt/{life}", post(sites::adopt))
         .route("/v1/sites/drill", post(sites::drill))
         .route("/v1/alerts/silence", post(alerts::silence))
         .route("/v1/alerts/unsilence", post(alerts::unsilence))

@@ -14,7 +14,7 @@ use izar_common::id::SiteId;
 use izar_consensus::store::Reader;
 use izar_state::audit::{self, Event};
 use izar_state::command::{Command, Rejection};
-use izar_state::sites::{Fault, Order, Refusal, Replication};
+use izar_state::sites::{Fault, Life, Order, Refusal, Replication};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -75,6 +75,26 @@ pub(super) async fn declare_lost(
         .await?;
     log::warn!(site:%; "the other site was declared lost");
     Ok(Json(json!({ "lost": site })))
+}
+
+/// Accepts a life of the other site that waits for an operator, in place of the current one.
+pub(super) async fn adopt(
+    Extract(control): Shared,
+    Path(digits): Path<String>,
+) -> Result<Json<Value>, Error> {
+    const WHERE: &str = "izar sites lists the lives that wait to be adopted";
+    let site = control.partner()?;
+    let life = u64::from_str_radix(&digits, 16)
+        .map(Life)
+        .map_err(|_| Error::Invalid(format!("a life has 16 hexadecimal digits; {WHERE}")))?;
+    let order = control.parts.sites.adoption(life).await?.ok_or_else(|| {
+        Error::Conflict(format!(
+            "life {life} of site {site} does not answer, or has no quorum; {WHERE}"
+        ))
+    })?;
+    control.order(Command::Sites(order)).await?;
+    log::warn!(site:%, life:%; "an operator adopted a life of the other site");
+    Ok(Json(json!({ "site": site, "life": life.to_string() })))
 }
 
 /// Answers when the fault begins.

@@ -112,6 +112,7 @@ pub(super) async fn backup(
     Extract(control): Shared,
     Path(name): Path<String>,
 ) -> Result<Response, Error> {
+    control.refuse_in_drill()?;
     let (tenant, projects) = find(&control, &name).await?;
     let place = control.backup_place()?;
     control.note_local("idle", "backup started").await;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
+use izar_consensus::backup::drill;
 use izar_s3::{Client, Error};
 use izar_state::objects::SpaceId;
 use tokio::sync::{Notify, Semaphore};
@@ -45,6 +46,7 @@ impl Bucket {
     }
 
     pub(super) async fn put(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        self.check_may_write()?;
         self.limited(Box::pin(self.client.put(name, content))).await
     }
 
@@ -125,7 +127,15 @@ impl Bucket {
     }
 
     async fn delete(&self, name: String) -> Result<(), Error> {
+        self.check_may_write()?;
         self.limited(Box::pin(self.client.delete(&name))).await
+    }
+
+    fn check_may_write(&self) -> Result<(), Error> {
+        if self.settings.is_read_only {
+            return Err(Error::new("a drill only reads it", drill::REFUSAL));
+        }
+        Ok(())
     }
 
     async fn limited<T>(&self, request: BoxFuture<'_, Result<T, Error>>) -> Result<T, Error> {

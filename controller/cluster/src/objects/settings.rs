@@ -55,6 +55,9 @@ pub struct Settings {
     /// Seconds for one request of at most 8 MiB. Default 20, from 1 to 120.
     #[serde(default = "Settings::timeout_s")]
     pub timeout_s: u64,
+    /// Set for a drill; it is not a setting.
+    #[serde(skip)]
+    pub is_read_only: bool,
 }
 
 impl Settings {

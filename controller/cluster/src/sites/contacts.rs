@@ -1,9 +1,10 @@
 //! Connections to the partner's controllers, and what each last said about itself.
 //!
 //! Both sites dial, and a connection serves both directions, so it is enough if one site can reach the
-//! other. No data crosses a connection until pepper and master key have been compared.
+//! other. No data crosses a connection until pepper and master key have been compared. A *stranger*, which
+//! belongs to another life than the accepted one, is only watched.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use izar_common::quic::{ConnectError, Connection, Profile};
 use izar_common::seal::Under;
 use izar_common::tasks;
 use izar_common::wire::level;
+use izar_state::sites::Life;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -40,6 +42,10 @@ pub(super) struct Contact {
     pub standing: Arc<Standing>,
     /// When `standing` was requested.
     pub asked: Instant,
+    /// When it first named its life on this connection.
+    pub since: Instant,
+    /// This site has accepted another life of the partner.
+    pub is_stranger: bool,
     /// A lower bound on how far its clock is ahead of this one; negative if it is behind.
     pub ahead_ms: i64,
 }
@@ -59,16 +65,26 @@ pub(super) struct History {
     pub leader: Option<Contact>,
     /// When any of its controllers last answered, even with the wrong secrets.
     pub alive: Option<Instant>,
+    /// Rivals that the replicated state does not list yet. That needs a quorum and feature level 3.
+    pub unrecorded_rivals: BTreeSet<Life>,
     /// The latest problem of each activity, and its time.
     problems: BTreeMap<String, (String, Instant)>,
 }
 
+impl Contact {
+    /// Its life, if it knows a leader.
+    pub fn running_life(&self) -> Option<Life> {
+        self.standing.term.and(self.standing.life)
+    }
+}
+
 impl Contacts {
-    /// One contact for each controller.
+    /// One contact for each controller of the accepted life.
     pub fn all(&self) -> BTreeMap<NodeId, Contact> {
         let known = self.known.borrow();
         known
             .values()
+            .filter(|contact| !contact.is_stranger)
             .map(|contact| (contact.connection.peer().node.clone(), contact.clone()))
             .collect()
     }
@@ -78,7 +94,7 @@ impl Contacts {
         let known = self.known.borrow();
         let with_quorum = known
             .values()
-            .filter(|contact| contact.standing.term.is_some());
+            .filter(|contact| !contact.is_stranger && contact.standing.term.is_some());
         with_quorum
             .max_by_key(|contact| (contact.standing.term, contact.standing.leads))
             .cloned()
@@ -95,7 +111,7 @@ impl Contacts {
         let elected = known.wait_for(|known| {
             known
                 .values()
-                .any(|other| other.standing.term > standing.term)
+                .any(|other| !other.is_stranger && other.standing.term > standing.term)
         });
         tokio::select! {
             answer = protocol::ask(&connection, request) => answer,
@@ -200,7 +216,7 @@ impl Link {
     async fn follow_members(&self, connection: &Connection) {
         loop {
             if connection.level() >= level::SECOND
-                && self.check_secrets(connection.stable_id()).await.is_ok()
+                && self.check_accepted(connection.stable_id()).await.is_ok()
                 && let Ok(Answer::Controllers(list)) =
                     protocol::ask(connection, &Request::Controllers).await
             {
@@ -235,7 +251,7 @@ impl Link {
             let mut pause = HEARTBEAT;
             match self.greet(connection).await {
                 Ok(contact) => {
-                    if contact.standing.leads {
+                    if contact.standing.leads && !contact.is_stranger {
                         self.contacts.history().leader = Some(contact.clone());
                     }
                     if contact.standing.term.is_none() {
@@ -273,7 +289,17 @@ impl Link {
             ));
         }
 
-        self.endpoint.revoke(standing.revoked.iter().cloned());
+        let state = self.raft.state();
+        let accepted = state.read(|state| state.partner()?.met.last().copied());
+        let is_stranger = accepted.is_some() && accepted != standing.life;
+        if !is_stranger {
+            self.endpoint.revoke(standing.revoked.iter().cloned());
+        }
+        let since = match self.contacts.known.borrow().get(&connection.stable_id()) {
+            Some(before) if before.standing.life == standing.life => before.since,
+            _ => Instant::now(),
+        };
+
         // It read its clock at some time between the question and the answer.
         let nearest_ms = standing.now_ms.max(asked_ms).min(wall_ms());
         let ahead_ms = standing.now_ms.wrapping_sub(nearest_ms).cast_signed();
@@ -281,6 +307,8 @@ impl Link {
             connection: connection.clone(),
             standing: standing.into(),
             asked,
+            since,
+            is_stranger,
             ahead_ms,
         })
     }

@@ -1,4 +1,4 @@
-//! The leader's work: it recognizes the partner's lives, sends the feeds, and compares digests.
+//! The leader's work: it recognizes the partner's lives (`lives`), sends the feeds, and compares digests.
 //!
 //! All progress is in the replicated state, so the next leader continues where this one stops, and a
 //! deposed one can do no harm.
@@ -11,7 +11,7 @@ use izar_consensus::texts::Texts;
 use izar_state::sites::digest::{Bucket, Digest, Horizon};
 use izar_state::sites::feed::{Feed, Shipment};
 use izar_state::sites::merge::SharedRow;
-use izar_state::sites::{Life, Order, Partner, Refusal};
+use izar_state::sites::{Order, Partner, Refusal};
 use izar_state::text::TextId;
 use izar_state::{State, audit};
 use tokio::task::spawn_blocking;
@@ -71,73 +71,6 @@ impl Link {
         spawn_blocking(move || state.shared_digest(horizon))
             .await
             .map_err(Failure::other)
-    }
-
-    async fn follow_lives(&self) {
-        loop {
-            if let Err(failure) = self.recognize().await {
-                self.contacts.complain("pairing", failure);
-            }
-            sleep(COLLECT).await;
-        }
-    }
-
-    async fn recognize(&self) -> Result<(), Failure> {
-        let site = &self.settings.site;
-        let partner = self.raft.state().read(|state| state.partner().cloned());
-        let Some(partner) =
-            partner.filter(|partner| partner.site == *site && partner.own_life.is_some())
-        else {
-            let life = Life(rand::random_range(1..=u64::MAX));
-            return order(
-                &self.raft,
-                Order::Pair {
-                    partner: site.clone(),
-                    life,
-                },
-            )
-            .await;
-        };
-
-        let standings = self
-            .contacts
-            .known
-            .borrow()
-            .values()
-            .map(|contact| contact.standing.clone())
-            .collect::<Vec<_>>();
-        let mut lives = standings
-            .iter()
-            .filter_map(|standing| Some((standing.term.and(standing.life)?, standing.first_met)));
-        let Some((life, first_met)) = lives.next() else {
-            return Ok(());
-        };
-        if lives.any(|(other, _)| other != life) {
-            return Err(Failure::other(format!(
-                "two clusters are running as site {site}; stop one of them"
-            )));
-        }
-        match partner.met.last().copied() {
-            was if was == Some(life) => match standings.iter().map(|standing| standing.level).max()
-            {
-                Some(level) if level != partner.level => {
-                    order(&self.raft, Order::Level(level)).await
-                }
-                _ => Ok(()),
-            },
-            _ if partner.met.contains(&life) => Err(Refusal::Outdated.into()),
-            was => {
-                order(
-                    &self.raft,
-                    Order::Meet {
-                        was,
-                        life,
-                        first_met,
-                    },
-                )
-                .await
-            }
-        }
     }
 
     async fn forward(&self, feed: Feed) {

@@ -194,6 +194,8 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
 impl Link {
     fn problems(&self, report: &Report) -> Vec<String> {
         let (mut problems, own) = (self.contacts.problems(), env!("CARGO_PKG_VERSION"));
+        problems.extend(self.unconfirmed());
+        problems.extend(self.rejection());
         let all = self.contacts.all();
         if !all.is_empty() && self.contacts.best().is_none() {
             problems.push(format!("site {} answers, but has no quorum", report.site));

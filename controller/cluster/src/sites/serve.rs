@@ -52,7 +52,7 @@ impl Link {
         mut rx: Receiver,
     ) -> anyhow::Result<()> {
         if open == Open::Blob {
-            self.check_secrets(connection).await?;
+            self.check_accepted(connection).await?;
             return blob::serve_at(self.settings.model_mbit * 125_000, &self.store, tx, rx).await;
         }
         let answer = match timeout(LIMIT, rx.expect()).await? {
@@ -71,7 +71,7 @@ impl Link {
 
     async fn answer(&self, connection: usize, request: Request) -> Result<Answer, Failure> {
         if request != Request::Standing {
-            self.check_secrets(connection).await?;
+            self.check_accepted(connection).await?;
         }
         match request {
             Request::Standing => Ok(Answer::Standing(self.standing().into())),
@@ -97,17 +97,20 @@ impl Link {
         }
     }
 
-    /// Waits until the controller at the other end has shown the same secrets.
-    pub(super) async fn check_secrets(&self, connection: usize) -> Result<(), Failure> {
+    /// Waits until the controller at the other end has shown the same secrets, and the accepted life.
+    pub(super) async fn check_accepted(&self, connection: usize) -> Result<(), Failure> {
         let mut known = self.contacts.known.subscribe();
-        let shown = timeout(
-            PATIENCE,
-            known.wait_for(|known| known.contains_key(&connection)),
-        )
-        .await;
-        shown.map(drop).map_err(|_| {
-            Failure::other("the other site has not accepted this site's pepper and master key")
-        })
+        let accepted =
+            known.wait_for(|known| known.get(&connection).is_some_and(|one| !one.is_stranger));
+        if timeout(PATIENCE, accepted).await.is_ok() {
+            return Ok(());
+        }
+        if known.borrow().contains_key(&connection) {
+            return Err(Refusal::OtherLife.into());
+        }
+        Err(Failure::other(
+            "the other site has not accepted this site's pepper and master key",
+        ))
     }
 
     async fn merge(&self, mut shipment: Box<Shipment>) -> Result<Answer, Failure> {

@@ -159,6 +159,7 @@ impl Contents {
             trail_from: self.listed().next().map_or(0, |sealed| sealed.number),
             nonce: format!("{nonce:032x}"),
             base: None,
+            history: self.state.history().cloned(),
         }
     }
 

@@ -4,20 +4,21 @@
 //! A restore only leaves the list in the data directory. The controller proposes it before it serves,
 //! so members that found different lists still agree.
 
+use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use izar_common::id::{ClusterId, SiteId};
+use izar_common::id::ProjectId;
 use izar_common::seal::MasterKey;
 use izar_common::{blob, wire};
 use izar_state::command::{Command, Rejection, Reply};
-use izar_state::erasures::Erasure;
+use izar_state::erasures::{ALL_ITEMS, Erasure};
 
 use super::chain::Beside;
-use super::{Header, list};
+use super::{label, list};
 use crate::raft::Raft;
 
 /// The file in a restored data directory with the erasures that are still to be proposed: a JSON
@@ -25,33 +26,19 @@ use crate::raft::Raft;
 const PENDING: &str = "erasures.json";
 /// Its hash. Without it, a changed or lost list would bring erased data back unnoticed.
 const PENDING_HASH: &str = "erasures.sha256";
-const ENDING: &str = ".izarerased";
 const PURPOSE: &str = "erasures";
 /// Erasures in one command.
 const AT_ONCE: usize = 1000;
 /// Pause after a proposal that found no quorum.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// The name of the list that is made with a backup.
-pub fn file_name(backup: &Header) -> String {
-    let Header {
-        cluster,
-        site,
-        incarnation,
-        applied,
-        ..
-    } = backup;
-    format!("{cluster}-{site}.{incarnation}.{applied}{ENDING}")
-}
-
-/// The life and the index of a list, if it belongs to this cluster and site. Within a life, a later
-/// list replaces the earlier ones.
-pub fn position_of(name: &str, cluster: &ClusterId, site: &SiteId) -> Option<(u64, u64)> {
-    let numbers = name
-        .strip_prefix(&format!("{cluster}-{site}."))?
-        .strip_suffix(ENDING)?;
-    let (life, applied) = numbers.split_once('.')?;
-    Some((life.parse().ok()?, applied.parse().ok()?))
+/// A list next to a backup.
+#[derive(Debug, Clone)]
+pub struct List {
+    pub name: String,
+    /// Whether its history continues the backup. If not, it erases only the ids that it names: another
+    /// history's project of the same name holds other data.
+    pub is_own: bool,
 }
 
 pub fn write<W: Write>(
@@ -66,14 +53,19 @@ pub fn write<W: Write>(
     Ok(list.finish()?)
 }
 
-/// Checks every byte of these lists.
-pub fn verify(lists: &[String], key: &MasterKey, beside: Beside<'_>) -> anyhow::Result<()> {
+/// Checks every byte of these lists, of which the own ones come first. Returns the projects that only other
+/// histories erased as a whole.
+pub fn verify(
+    lists: &[List],
+    key: &MasterKey,
+    beside: Beside<'_>,
+) -> anyhow::Result<BTreeSet<ProjectId>> {
     read(lists, key, beside, |_| Ok(()))
 }
 
 /// Leaves the erasures of these lists in a restored data directory.
 pub(super) fn leave(
-    lists: &[String],
+    lists: &[List],
     key: &MasterKey,
     beside: Beside<'_>,
     data_dir: &Path,
@@ -98,25 +90,37 @@ pub(super) fn leave(
     Ok(hash_file.sync_all()?)
 }
 
+/// Passes each erasure that applies to `sink`, once. Returns the projects of the others.
 fn read(
-    lists: &[String],
+    lists: &[List],
     key: &MasterKey,
     beside: Beside<'_>,
     mut sink: impl FnMut(Erasure) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let mut read_one = |input: Box<dyn Read>| {
-        let mut list = list::Reader::open(input, key, PURPOSE)?;
+) -> anyhow::Result<BTreeSet<ProjectId>> {
+    let mut spared = BTreeSet::new();
+    let mut seen = HashSet::new();
+    let mut read_one = |input: Box<dyn Read>, is_own: bool| {
+        let mut list = list::Reader::open(label::split(input)?.1, key, PURPOSE)?;
         while let Some(frame) = list
             .next()
             .context("it is damaged, or sealed with another master key")?
         {
-            sink(wire::decode(&frame)?.0)?;
+            if lists.len() > 1 && !seen.insert(blob::hash(&frame)) {
+                continue;
+            }
+            let erasure: Erasure = wire::decode(&frame)?.0;
+            if is_own || erasure.turn.is_some_and(|id| id != ALL_ITEMS) {
+                sink(erasure)?;
+            } else {
+                spared.insert(erasure.project);
+            }
         }
         anyhow::Ok(())
     };
-    lists
-        .iter()
-        .try_for_each(|name| read_one(beside(name)?).with_context(|| name.clone()))
+    for List { name, is_own } in lists {
+        read_one(beside(name)?, *is_own).with_context(|| name.clone())?;
+    }
+    Ok(spared)
 }
 
 /// Reads what a restore has left in a data directory. The future proposes it, and waits for a quorum

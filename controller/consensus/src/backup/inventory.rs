@@ -76,6 +76,10 @@ impl Inventory {
             "the cluster was restored"
         );
         ensure!(
+            old.history.is_none() || old.history_id() == new.history_id(),
+            "the site was rolled back or cloned, and has begun a new history"
+        );
+        ensure!(
             base.length < chain::LIMIT,
             "the chain has reached {} backups",
             chain::LIMIT

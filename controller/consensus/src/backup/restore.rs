@@ -5,6 +5,7 @@
 //! Raft does not have to send them. The directory only becomes usable when everything is on disk;
 //! the daemon refuses it after an interrupted restore. A restore that fails removes what it wrote.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, lchown};
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use izar_common::blob;
-use izar_common::id::Hash;
+use izar_common::id::{Hash, ProjectId};
 use izar_common::seal::MasterKey;
 use izar_disk::Segments;
 use izar_state::rebirth::LAST_LIFE;
@@ -23,9 +24,10 @@ use serde::{Deserialize, Serialize};
 use super::archive::Item;
 use super::chain::{self, Beside, Chain};
 use super::coverage::Coverage;
+use super::erasures::{self, List};
 use super::load::{Loaded, NeededModel, load};
 use super::receipt::{self, Receipt};
-use super::{erasures, segment};
+use super::{drill, segment};
 use crate::raft::{self, rebuild};
 use crate::texts;
 
@@ -48,23 +50,38 @@ pub struct Restored {
     /// Fingerprint of the state: the same on every member.
     pub digest: Hash,
     pub models: Vec<NeededModel>,
+    /// Whether it is an isolated copy.
+    #[serde(default)]
+    pub drill: bool,
+    /// The projects that another history erased as a whole, and that this restore keeps.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub spared_projects: BTreeSet<ProjectId>,
     #[serde(flatten)]
     pub coverage: Coverage,
 }
 
-/// Restores a member. `incarnation` is the number of the new life; `None` means the one after the
-/// backup's. `erased` names the lists of erasures next to the backup, which the member must repeat
-/// before it serves (`None`: no list was found).
+/// How to restore a member.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Choices<'a> {
+    /// The number of the new life; `None` means the one after the backup's.
+    pub incarnation: Option<u64>,
+    /// The lists next to the backup, whose erasures the member repeats before it serves.
+    pub lists: &'a [List],
+    /// Whether to go on if none of them is the backup's own.
+    pub without_erasures: bool,
+    pub is_drill: bool,
+}
+
+/// Restores a member.
 pub fn restore<R: Read>(
     chain: Chain<'_, R>,
     options: &raft::Options,
     models_folder: &Path,
-    incarnation: Option<u64>,
-    erased: Option<&[String]>,
+    choices: Choices<'_>,
 ) -> anyhow::Result<Restored> {
     let (reader, key, beside) = (&chain.newest, chain.key, chain.beside);
     reader.header.belongs_to(&options.cluster, &options.site)?;
-    let life = incarnation.unwrap_or(reader.header.incarnation + 1);
+    let life = choices.incarnation.unwrap_or(reader.header.incarnation + 1);
     ensure!(
         life > reader.header.incarnation,
         "--incarnation: {life} is not above the backup's own, {}",
@@ -75,15 +92,16 @@ pub fn restore<R: Read>(
         "--incarnation: {life} is above {LAST_LIFE}: take the next number after the last life's"
     );
     ensure!(
-        erased.is_some() || !reader.header.conversations,
-        "there is no .izarerased file next to the backup, so erased conversations could come back; copy the newest one there, or add --without-erasures"
+        choices.lists.iter().any(|list| list.is_own)
+            || choices.without_erasures
+            || !reader.header.conversations,
+        "there is no .izarerased file next to the backup that is as new and of its history, so erased conversations could come back; copy the newest one there, or add --without-erasures"
     );
-    let erased = erased.unwrap_or_default();
-    erasures::verify(erased, key, beside)?;
+    let spared = erasures::verify(choices.lists, key, beside)?;
 
     let existed = options.data_dir.exists();
     rebuild::claim(options)?;
-    fill(chain, options, models_folder, life, erased).map_err(|error| {
+    fill(chain, options, models_folder, life, choices, spared).map_err(|error| {
         match rebuild::release(options, existed) {
             Ok(()) => error,
             Err(cause) => {
@@ -99,16 +117,20 @@ fn fill<R: Read>(
     options: &raft::Options,
     models_folder: &Path,
     life: u64,
-    erased: &[String],
+    choices: Choices<'_>,
+    spared_projects: BTreeSet<ProjectId>,
 ) -> anyhow::Result<Restored> {
     let (key, beside) = (chain.key, chain.beside);
     // First, because `--keep` may replace a list during a long restore.
-    erasures::leave(erased, key, beside, &options.data_dir).context("copy the erasures")?;
+    erasures::leave(choices.lists, key, beside, &options.data_dir).context("copy the erasures")?;
     let mut loaded = receive(chain, options, models_folder)?;
     let missing_segments = bring(&loaded, key, options, beside)?;
     let receipt = serde_json::to_vec(&Receipt::new(&loaded.header))?;
     write_synced(&options.data_dir.join(receipt::FILE), &receipt)?;
-    if let Some(partner) = &options.partner {
+    if choices.is_drill {
+        drill::mark(&options.data_dir).context("mark the copy as a drill")?;
+        loaded.state.forget_partner();
+    } else if let Some(partner) = &options.partner {
         loaded.state.expect_partner(partner);
     }
     let rebirth = loaded.state.begin_life(life);
@@ -140,6 +162,8 @@ fn fill<R: Read>(
         missing_segments,
         digest: rebuild::digest(options)?,
         models,
+        drill: choices.is_drill,
+        spared_projects,
         coverage: loaded.coverage,
     })
 }

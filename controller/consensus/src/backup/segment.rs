@@ -11,7 +11,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use izar_common::blob;
-use izar_common::id::{ClusterId, SiteId};
+use izar_common::id::{ClusterId, Hash, SiteId};
 use izar_common::seal::MasterKey;
 use izar_disk::Sealed;
 use izar_state::State;
@@ -46,15 +46,15 @@ pub fn name_beside(backup: &Header, state: &State, sealed: &Sealed) -> String {
     name_under(&backup.cluster, state, &backup.master_key, sealed)
 }
 
-/// Returns the number of the segment in a file of this name, if it belongs to this cluster and
-/// site.
-pub fn number_of(name: &str, cluster: &ClusterId, site: &SiteId) -> Option<u64> {
+/// Returns the number and the hash of the segment in a file of this name, if it belongs to this
+/// cluster and site.
+pub fn parse_name(name: &str, cluster: &ClusterId, site: &SiteId) -> Option<(u64, Hash)> {
     let rest = name
         .strip_prefix(&format!("{cluster}-{site}-"))?
         .strip_suffix(ENDING)?;
     let (number, hash) = rest.split_once('-')?;
     let hash = hash.split_once('.').map_or(hash, |(hash, _key)| hash);
-    (number.len() == 12 && hash.len() == 64).then(|| number.parse().ok())?
+    (number.len() == 12).then_some((number.parse().ok()?, hash.parse().ok()?))
 }
 
 /// Creates the file from the segment's own file.
@@ -117,16 +117,19 @@ mod tests {
         );
         let name = file_name(&cluster, &site, &sealed);
         let under_later_key = name.replace(ENDING, ".0a.izaraudit");
-        assert_eq!(number_of(&under_later_key, &cluster, &site), Some(7));
         assert_eq!(
-            (
-                number_of(&name, &cluster, &site),
-                number_of(&name, &cluster, &west)
-            ),
-            (Some(7), None)
+            parse_name(&under_later_key, &cluster, &site),
+            Some((7, hash))
         );
         assert_eq!(
-            number_of("bank-east-20261124T120000Z-9-c1.izarbak", &cluster, &site),
+            (
+                parse_name(&name, &cluster, &site),
+                parse_name(&name, &cluster, &west)
+            ),
+            (Some((7, hash)), None)
+        );
+        assert_eq!(
+            parse_name("bank-east-20261124T120000Z-9-c1.izarbak", &cluster, &site),
             None
         );
     }

@@ -18,7 +18,7 @@ use izar_state::level::Program;
 
 use super::chain::{Beside, Chain};
 use super::contents::{Contents, Maker};
-use super::restore::{Restored, restore};
+use super::restore::{Choices, Restored, restore};
 use super::*;
 use crate::raft::rebuild::{remains, sealed_segments};
 use crate::raft::{Member, Options};
@@ -124,7 +124,18 @@ fn restored_with(
 ) -> Result<Restored, String> {
     let blobs = options.data_dir.join("blobs");
     Chain::open(bytes, &key(), beside)
-        .and_then(|chain| restore(chain, options, &blobs, life, Some(&[])))
+        .and_then(|chain| {
+            restore(
+                chain,
+                options,
+                &blobs,
+                Choices {
+                    incarnation: life,
+                    without_erasures: true,
+                    ..Choices::default()
+                },
+            )
+        })
         .map_err(|error| format!("{error:#}"))
 }
 

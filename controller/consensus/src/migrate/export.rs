@@ -48,6 +48,7 @@ pub fn export(
         damaged_files: 0,
         trail_from: 0,
         base: None,
+        history: None,
         nonce: format!("{:032x}", rand::random::<u128>()),
     };
 

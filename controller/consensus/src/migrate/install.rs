@@ -17,7 +17,7 @@ use super::export::{export, file_of};
 use super::provisional;
 use crate::backup::Header;
 use crate::backup::chain::{self, Chain};
-use crate::backup::restore::{Restored, restore};
+use crate::backup::restore::{Choices, Restored, restore};
 use crate::raft::{Options, rebuild};
 
 /// Folders in the data directory: for the old files, the unfinished new ones, and the finished ones.
@@ -100,7 +100,7 @@ fn build(
         ..options.clone()
     };
     let restored = Chain::open(File::open(&file)?, key, &chain::alone)
-        .and_then(|chain| restore(chain, &staged, &scratch, None, None))
+        .and_then(|chain| restore(chain, &staged, &scratch, Choices::default()))
         .with_context(|| file.display().to_string())?;
     sync(&staged.data_dir.join(AUDIT))?;
     Ok(restored)

@@ -139,11 +139,10 @@ impl State {
     }
 
     pub(super) fn merge(&mut self, step: &mut Step, shipment: &Shipment) -> Result<(), Refusal> {
-        let received = self
-            .partner_in(shipment.lives.reversed())?
-            .feed(shipment.feed)
-            .received;
-        if shipment.after > received {
+        let partner = self.partner_in(shipment.lives.reversed())?;
+        let received = partner.feed(shipment.feed).received;
+        let resumes = received == 0 && partner.is_taken_back();
+        if shipment.after > received && !resumes {
             return Err(Refusal::Outdated);
         }
         let shipment = self.without_wiped(step, shipment);

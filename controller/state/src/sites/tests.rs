@@ -5,6 +5,7 @@
 
 mod cases;
 mod invariants;
+mod rivals;
 mod site;
 mod users;
 mod wipes;

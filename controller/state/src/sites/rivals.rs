@@ -1,0 +1,81 @@
+//! Lives of the partner that only an operator may accept: rivals, which appeared while the accepted life had
+//! a leader, and those that a later life displaced.
+//!
+//! A displaced life never learns that it was. When it is taken back, it gets all rows again, but continues
+//! its own feeds and its audit trail after what this site acknowledged before.
+
+use izar_common::wire::level;
+
+use super::{Life, Partner, Refusal};
+use crate::{State, Step};
+
+/// The most rivals that are remembered: a forgotten `--drill` every day for years.
+const RIVALS: usize = 1024;
+
+impl Partner {
+    /// Whether the accepted life had been displaced.
+    pub(super) fn is_taken_back(&self) -> bool {
+        let split = self.met.split_last();
+        split.is_some_and(|(accepted, earlier)| earlier.contains(accepted))
+    }
+}
+
+impl State {
+    /// The partner's lives that appeared while the accepted one had a leader.
+    pub fn rivals(&self) -> &[Life] {
+        let others = self.histories.other_lives.as_ref();
+        others.map_or(&[], |others| &others.rivals)
+    }
+
+    /// Lets a state that is being restored for a drill serve without waiting for the other site.
+    pub fn forget_partner(&mut self) {
+        self.sites.partner = None;
+    }
+
+    pub(super) fn note_rival(&mut self, step: &mut Step, life: Life) -> Result<(), Refusal> {
+        if self.partner_mut()?.met.contains(&life) || self.rivals().contains(&life) {
+            return Ok(());
+        }
+        self.change_other_lives(step, |others| {
+            if others.rivals.len() == RIVALS {
+                others.rivals.remove(0);
+            }
+            others.rivals.push(life);
+        });
+        Ok(())
+    }
+
+    /// Remembers where the copy of the accepted life's audit trail ends, before another life replaces it.
+    pub(super) fn note_displaced(&mut self, step: &mut Step) {
+        if self.level() >= level::THIRD
+            && let Some(partner) = self.partner()
+            && let Some(&life) = partner.met.last()
+        {
+            let received = partner.trail_received;
+            self.change_other_lives(step, |others| {
+                others.displaced.insert(life, received);
+            });
+        }
+    }
+
+    pub(super) fn take_back(&mut self, step: &mut Step, life: Life) -> Result<(), Refusal> {
+        let partner = self.partner_mut()?;
+        if !partner.met.contains(&life) || partner.own_life.is_none() {
+            return Err(Refusal::OtherLife);
+        }
+        if partner.met.last() == Some(&life) {
+            return Ok(());
+        }
+        self.accept_life(step, life)?;
+
+        let others = self.histories.other_lives.as_ref();
+        let received = others.and_then(|others| others.displaced.get(&life).copied());
+        let partner = self.partner_mut()?;
+        partner.trail_received = received.unwrap_or(0);
+        // Its idle feeds send nothing, unless this site is new to it.
+        for progress in &mut partner.feeds {
+            progress.has_reached_head = !partner.is_catching_up;
+        }
+        Ok(())
+    }
+}

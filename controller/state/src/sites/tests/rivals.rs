@@ -1,0 +1,51 @@
+//! A copy displaces site b at a random moment, and b is taken back later.
+
+use izar_common::wire::level;
+
+use super::*;
+
+const COPY: Life = Life(7);
+
+#[test]
+fn a_site_that_is_taken_back_loses_nothing() {
+    // These seeds have right clocks and no restores.
+    for seed in (2..50).step_by(6) {
+        displace_and_take_back(seed).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+    }
+}
+
+fn displace_and_take_back(seed: u64) -> Result<()> {
+    let mut world = World::new(seed)?;
+    for at in 0..2 {
+        world.sites[at].state.head.level = level::THIRD;
+        world.order(at, Order::Level(level::THIRD));
+    }
+    (0..STEPS / 4).try_for_each(|_| world.step())?;
+    if world.off.is_some() {
+        world.settle()?;
+    }
+
+    let real = world.sites[0].state.lives().unwrap().to;
+    let meet = Order::Meet {
+        was: Some(real),
+        life: COPY,
+        first_met: None,
+    };
+    for order in [Order::NoteRival(COPY), meet] {
+        assert_eq!(world.order(0, order), Reply::Done);
+    }
+    for at in [0, 1].repeat(5) {
+        world.now_ms += 10;
+        world.open_turn(at);
+        world.end_turn(at);
+        world.administer(at);
+        world.erase(at);
+    }
+    world.sites[0].restart()?;
+    assert_eq!(world.sites[0].state.rivals(), [COPY]);
+
+    assert_eq!(world.order(0, Order::TakeBack(real)), Reply::Done);
+    (0..STEPS / 4).try_for_each(|_| world.step())?;
+    world.settle()?;
+    world.check_end()
+}
