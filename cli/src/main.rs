@@ -19,6 +19,7 @@ mod bench;
 mod bundle;
 mod cache;
 mod chat;
+mod clock;
 mod common;
 mod controllers;
 mod dev;
@@ -142,6 +143,11 @@ enum Command {
     },
     /// Cancel a drain
     Undrain,
+    /// Show the date by which data expires, or confirm it
+    Clock {
+        #[command(subcommand)]
+        command: Option<clock::Command>,
+    },
     /// Empty the answer cache
     #[command(subcommand)]
     Cache(cache::Command),
@@ -279,6 +285,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Turns(command) => listings::turns(command, &common).await,
             Command::Metrics => metrics::run(&common).await,
             Command::Drain { force } => drain::drain(force, &common).await,
+            Command::Clock { command } => clock::run(command, &common).await,
             Command::Cache(command) => cache::run(command, &common).await,
             Command::Objects { command } => objects::run(command, &common).await,
             Command::Level { command } => level::run(command, &common).await,

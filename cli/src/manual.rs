@@ -20,7 +20,7 @@ pub const GROUPS: [(&str, &str); 8] = [
     ("Requests and audit", "requests turns explain audit acts"),
     (
         "Servers",
-        "controllers agents gpus sites drain undrain level pki master-key objects",
+        "controllers agents gpus sites drain undrain level clock pki master-key objects",
     ),
     ("Monitoring", "alerts metrics support-bundle"),
     ("Backups", "backup restore recover migrate"),

@@ -20,6 +20,7 @@ use izar_admin::monitor::{self, Monitor};
 use izar_cluster::agents::Agents;
 use izar_cluster::audit::{self, Audit};
 use izar_cluster::catalog::{self, Catalog};
+use izar_cluster::dates::Dates;
 use izar_cluster::kms::Keyring;
 use izar_cluster::leave::Leaving;
 use izar_cluster::metrics::Metrics;
@@ -161,7 +162,7 @@ impl Daemon {
             config.audit.reserve_mib.unwrap_or(0),
         )?;
         let held_logs = rejoin::hold_logs(&options, &endpoint)?;
-        let (raft, driver) = Raft::start(options.clone(), endpoint.clone(), clock.clone())?;
+        let (raft, driver) = Raft::start(options.clone(), endpoint.clone(), clock)?;
         // A controller without data can have any keys.
         let checked = raft
             .state()
@@ -350,6 +351,15 @@ impl Daemon {
         let https_settings = api_tls.server()?;
         let certificates = Arc::new(tls::Certificates::new(node_tls, Some(api_tls)));
         let (seen, ahead_ms) = (Arc::new(disk::Seen::default()), Arc::new(AtomicU64::new(0)));
+        let dates = Dates::new(
+            raft.clone(),
+            endpoint.clone(),
+            options.audit_ms,
+            ahead_ms.clone(),
+        );
+        background.restarting("clocks", dates.clone(), Dates::run);
+        let watched_dates = dates.clone();
+        problems.watch(Alarm::DateUnconfirmed, move || watched_dates.trouble());
         let monitor = Monitor::new(monitor::Parts {
             upgrade: upgrade.clone(),
             rotation: rotation.clone(),
@@ -413,6 +423,7 @@ impl Daemon {
         };
         let alerts = Alerts::new(config.alerts.clone(), receivers, parts);
         let control = Control::new(control::Parts {
+            dates,
             upgrade,
             monitor: monitor.clone(),
             alerts: alerts.clone(),
@@ -504,17 +515,10 @@ impl Daemon {
         measured::fall_backs(&metrics, agents.clone());
         sites.measure(&metrics);
         objects.measure(&metrics);
-        measured::clock(&metrics, raft.state().clone(), ahead_ms.clone());
+        measured::clock(&metrics, ahead_ms);
         background.restarting("leaving", leaving.clone(), |leaving| async move {
             leaving.watch().await
         });
-        background.restarting(
-            "clocks",
-            (endpoint.clone(), raft.clone(), ahead_ms, clock),
-            |(endpoint, raft, ahead_ms, clock)| async move {
-                peers::watch_clocks(&endpoint, &raft, &ahead_ms, &clock).await
-            },
-        );
         background.restarting("certificates", certificates.clone(), |dates| async move {
             dates.watch_dates().await
         });

@@ -22,6 +22,7 @@ use izar_tests::binaries::repository;
 
 use samples::{hash, job, name};
 
+pub mod ageing;
 mod agent;
 pub mod commands;
 pub mod erasures;

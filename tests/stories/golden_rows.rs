@@ -28,7 +28,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 48] = [
+const KINDS: [&str; 50] = [
     "head",
     "tenant",
     "project",
@@ -77,6 +77,8 @@ const KINDS: [&str; 48] = [
     "object-task",
     "erasure-mark",
     "history",
+    "date",
+    "date-provisional",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -86,7 +88,7 @@ fn file(row: &Row) -> PathBuf {
     if ["tenant", "project"].contains(&&*name) && id != DEFAULT.as_bytes() {
         name += "-set";
     }
-    if ["decision", "queued", "object", "history"].contains(&&*name) {
+    if ["decision", "queued", "object", "history", "date"].contains(&&*name) {
         name += &format!("-{}", hex(&izar_common::blob::hash(id).0[..2]));
     }
     if name == "erasure-mark" {
@@ -296,6 +298,8 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         .collect();
     let of_histories = crate::golden_bytes::histories::rows().into_iter();
     rows.extend(of_histories.filter(|row| KINDS[usize::from(row.key[0])] == "history"));
+    let of_dates = crate::golden_bytes::ageing::rows().into_iter();
+    rows.extend(of_dates.filter(|row| KINDS[usize::from(row.key[0])].starts_with("date")));
     let of_objects = crate::golden_bytes::objects::rows().into_iter();
     rows.extend(of_objects.filter(|row| KINDS[usize::from(row.key[0])].starts_with("object")));
     let of_wipes = crate::golden_bytes::erasures::rows().into_iter();

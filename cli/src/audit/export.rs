@@ -124,10 +124,30 @@ fn describe(report: &Report) -> String {
         ],
         &rows,
     );
+    text.extend(report.trails.iter().filter_map(describe_beginning));
     for TrailReport { name, faults, .. } in &report.trails {
         text.extend(faults.iter().map(|fault| format!("{name}: {fault}\n")));
     }
     text
+}
+
+fn describe_beginning(trail: &TrailReport) -> Option<String> {
+    let name = &trail.name;
+    let Some(beginning) = trail.beginning else {
+        let first = trail.first;
+        return (first > 1).then(|| {
+            format!("{name}: the export says nothing about the records before {first}\n")
+        });
+    };
+    match (beginning.expired, beginning.unrecorded) {
+        (0, 0) => None,
+        (expired, last) if last > expired => Some(format!(
+            "{name}: a version before 0.3.0 removed records 1 to {last}, without recording it\n"
+        )),
+        (last, _) => Some(format!(
+            "{name}: records 1 to {last} have expired, and that was recorded\n"
+        )),
+    }
 }
 
 /// Whoever can change an export can also sign it with a key of their own.

@@ -13,6 +13,7 @@ mod agents;
 pub mod alerts;
 pub mod audit;
 pub mod calendar;
+pub mod clock;
 pub mod controllers;
 mod deployments;
 pub mod filters;
@@ -92,7 +93,7 @@ pub struct Status {
     /// Members that this node cannot reach.
     #[serde(default)]
     pub away: Vec<Away>,
-    /// The latest time in any record.
+    /// The latest time in any record, as far as a controller's clock has reached it.
     #[serde(default)]
     pub latest_ms: u64,
     /// The newest stored backup that this node knows about.

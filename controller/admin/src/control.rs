@@ -13,6 +13,7 @@ mod alerts;
 pub mod audit;
 pub mod backup;
 pub mod cache;
+mod clock;
 pub mod console;
 mod controllers;
 mod deploy;
@@ -99,6 +100,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 /// Everything that the admin socket needs.
 pub struct Parts {
     pub raft: Raft,
+    pub dates: izar_cluster::dates::Dates,
     pub sites: Sites,
     pub agents: Agents,
     pub inference: Inference,

@@ -8,6 +8,7 @@
 pub mod agents;
 pub mod audit;
 pub mod catalog;
+pub mod dates;
 pub mod gauges;
 mod gpu_metrics;
 pub mod import;

@@ -1,55 +1,21 @@
 //! Asks the other controllers for their clocks and versions, for `GET /v1/peers`, which `izar
-//! doctor` uses, and for a metric.
+//! doctor` uses, and for `dates`.
 //!
 //! A controller that does not answer is not an error. The result shows that.
 
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures_util::future;
-use izar_common::clock::{Clock, wall_ms};
+use izar_common::clock::wall_ms;
 use izar_common::id::{NodeId, Role};
 use izar_common::quic::{self, Profile, Sender};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{About, Presence};
-use izar_consensus::raft::Raft;
 use serde::{Deserialize, Serialize};
 
 /// Longest wait for another controller, because an operator is waiting, too.
 const LIMIT: Duration = Duration::from_secs(2);
-
-/// How often clocks are compared for the metric.
-const COMPARE_EVERY: Duration = Duration::from_secs(30);
-
-/// Compares clocks regularly, and passes the result to `clock`. `ahead_ms` is how far the fastest
-/// other clock is ahead of this one, or 0. The times in records are not enough for this: without
-/// requests, for example at night, this clock catches up with the last record.
-pub async fn watch_clocks(
-    endpoint: &quic::Endpoint,
-    raft: &Raft,
-    ahead_ms: &AtomicU64,
-    clock: &Clock,
-) {
-    loop {
-        let others = raft.others();
-        let ahead: Vec<i64> = ask_all(endpoint, &others)
-            .await
-            .into_iter()
-            .filter_map(|peer| peer.ahead_ms)
-            .collect();
-        ahead_ms.store(
-            ahead
-                .iter()
-                .max()
-                .map_or(0, |ms| (*ms).max(0).unsigned_abs()),
-            Relaxed,
-        );
-        clock.compare(ahead, others.len() + 1);
-        tokio::time::sleep(COMPARE_EVERY).await;
-    }
-}
 
 /// Asks all of them at the same time, and waits for `LIMIT` at most.
 pub async fn ask_all(endpoint: &quic::Endpoint, others: &[(NodeId, SocketAddr)]) -> Vec<Peer> {

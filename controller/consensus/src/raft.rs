@@ -17,7 +17,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use izar_common::clock::Clock;
+use izar_common::clock::{Clock, Hlc};
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::quic::{self, Endpoint};
 use izar_common::wire::handshake::Open;
@@ -237,12 +237,20 @@ impl Raft {
         if needed > FIRST {
             // This node's own state is enough: the level never falls, so every member that applies
             // the command has reached it before.
-            let level = self.state.read(State::usable_level);
+            let level = match command.is_local() {
+                true => self.state.read(State::level),
+                false => self.state.read(State::usable_level),
+            };
             if needed > level {
                 return Ok(Reply::Rejected(Rejection::Level { needed, level }));
             }
         }
-        proposer::propose(&self.commands, command).await
+        proposer::propose(&self.commands, command, None).await
+    }
+
+    /// Proposes `Expire` with a time that was checked, so that a jump of the clock cannot come between.
+    pub async fn expire(&self, at: Hlc) -> Result<Reply, Unavailable> {
+        proposer::propose(&self.commands, Command::Expire, Some(at)).await
     }
 
     /// Returns once the state on this node includes everything that any node had committed when

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use izar_common::{blob, wire};
-use izar_state::audit::{Position, Progress};
+use izar_state::audit::{Place, Position, Progress};
 use izar_state::rows;
 use izar_tables::disk::Source;
 use redb::{ReadableDatabase, ReadableTable};
 
-use super::trail::segment_path;
+use super::trail::{first_place, segment_path};
 use super::{HEAD, Head, Held, META, ROWS, Reading, SEALED, Sealed, Segment, Snapshot};
 
 /// A handle that reads what is durable. Cheap to clone; any thread may use one.
@@ -42,6 +42,27 @@ impl Cut {
     pub fn audit_progress(&self) -> anyhow::Result<Progress> {
         let head = self.head.as_ref().context("the state has no rows")?;
         Ok(wire::decode::<rows::Head>(head)?.0.audit)
+    }
+
+    /// The number of the first record, or of the next one if there is none. Blocks on the disk.
+    pub fn first_record(&self) -> anyhow::Result<u64> {
+        if let Some(Segment::Sealed { sealed, .. }) = self.segments.first() {
+            return Ok(sealed.first);
+        }
+        match self.first_open()? {
+            Some(place) => Ok(place.seq),
+            None => Ok(self.audit_progress()?.written.size + 1),
+        }
+    }
+
+    /// The first record of the open segment. Blocks on the disk.
+    pub fn first_open(&self) -> anyhow::Result<Option<Place>> {
+        match self.segments.last() {
+            Some(Segment::Open { path, bytes, .. }) if *bytes > 0 => {
+                first_place(&std::fs::File::open(path)?)
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Where the last record ends.

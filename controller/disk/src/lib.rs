@@ -284,11 +284,11 @@ impl Store {
             .context("remove an audit segment that was sealed")
     }
 
-    /// Removes sealed segments whose last record is older than `before_ms`; returns how many. Does
-    /// nothing while anyone reads the trail: the next call removes them.
-    pub fn expire(&mut self, before_ms: u64) -> anyhow::Result<usize> {
+    /// Removes the sealed segments up to a number; returns how many. Returns `None` and does nothing while
+    /// anyone reads the trail.
+    pub fn expire(&mut self, through: u64) -> anyhow::Result<Option<usize>> {
         if self.reading.is_held() {
-            return Ok(0);
+            return Ok(None);
         }
         let forget = || -> anyhow::Result<Vec<Sealed>> {
             let transaction = database::begin_write(&self.source.database)?;
@@ -297,7 +297,7 @@ impl Store {
                 let mut table = transaction.open_table(SEALED)?;
                 for row in table.iter()? {
                     let sealed = wire::decode::<Sealed>(row?.1.value())?.0;
-                    if sealed.last_ms >= before_ms {
+                    if sealed.number > through {
                         break;
                     }
                     old.push(sealed);
@@ -323,7 +323,7 @@ impl Store {
                 _ => {}
             }
         }
-        Ok(old.len())
+        Ok(Some(old.len()))
     }
 }
 

@@ -239,21 +239,13 @@ fn segments_expire_as_a_whole_and_not_while_they_are_read() {
     store.put(on_days(1, 1, [1, 2, 8, 14, 20, 21]));
     store.flush().unwrap();
     assert_eq!(place.sealed().len(), 2);
-    assert_eq!(
-        store.expire(2 * DAY_MS).unwrap(),
-        0,
-        "its last record is not old enough"
-    );
+    assert_eq!(store.expire(0).unwrap(), Some(0));
     let cut = store.reader().trail().unwrap();
-    assert_eq!(store.expire(3 * DAY_MS).unwrap(), 0, "it is being read");
+    assert_eq!(store.expire(1).unwrap(), None, "it is being read");
     drop(cut);
-    assert_eq!(store.expire(3 * DAY_MS).unwrap(), 1);
+    assert_eq!(store.expire(1).unwrap(), Some(1));
     assert_eq!((trail(&store), place.sealed().len()), (vec![3, 4, 5, 6], 1));
-    assert_eq!(
-        store.expire(99 * DAY_MS).unwrap(),
-        1,
-        "the open segment stays"
-    );
+    assert_eq!(store.expire(99).unwrap(), Some(1), "the open segment stays");
     drop(store);
     assert_eq!(trail(&place.open().unwrap().store), [5, 6]);
 }

@@ -245,6 +245,7 @@ impl Trail {
             let is_full = self.first.is_some_and(|first| {
                 self.bytes + (place.end - from) as u64 > SEGMENT_BYTES
                     || place.ms >= first.ms + SEGMENT_MS
+                    || (place.ms < first.ms && begins_segment(&all[begins..place.end]))
             });
             if is_full {
                 self.write(&all[from..begins])?;
@@ -286,10 +287,22 @@ impl Trail {
     }
 }
 
-fn first_place(file: &File) -> anyhow::Result<Option<Place>> {
+fn begins_segment(frame: &[u8]) -> bool {
+    let frame = audit::frames(frame).flatten().next();
+    frame
+        .and_then(|frame| audit::Heading::of(frame.payload()))
+        .is_some_and(|heading| heading.event == "segment_begun")
+}
+
+pub fn first_place(mut file: &File) -> anyhow::Result<Option<Place>> {
     let mut begin = Vec::new();
-    file.take(audit::RECORD_LIMIT as u64 * 2)
-        .read_to_end(&mut begin)?;
+    // Nearly every record is shorter than a block.
+    for bytes in [BLOCK_BYTES, 2 * audit::RECORD_LIMIT] {
+        Read::take(&mut file, bytes as u64).read_to_end(&mut begin)?;
+        if audit::first(&begin).is_ok() {
+            break;
+        }
+    }
     Ok(audit::first(&begin)?)
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use izar_common::clock::Hlc;
 use izar_consensus::raft::Raft;
-use izar_state::command::Command;
 use tokio::time::sleep;
 
 /// How often the leader looks for something to remove.
@@ -16,16 +16,14 @@ const BUSY_PAUSE: Duration = Duration::from_millis(10);
 const UNFLUSHED: usize = 64;
 
 pub async fn run(raft: Raft) {
-    let is_due = |now_ms| {
-        let leads = raft.leadership().borrow().here;
-        leads && raft.state().read(|state| state.has_expired(now_ms))
-    };
     loop {
         sleep(LOOK_EVERY).await;
-        let now_ms = raft.clock().now().ms();
+        let now = raft.clock().now();
         let mut batches = 0_usize;
         let mut applied = raft.state().applied();
-        while is_due(now_ms) && raft.propose(Command::Expire).await.is_ok() {
+        while let Some(at) = due(&raft, now)
+            && raft.expire(at).await.is_ok()
+        {
             batches += 1;
             if batches.is_multiple_of(UNFLUSHED) && raft.durable().await.is_err() {
                 break;
@@ -35,4 +33,17 @@ pub async fn run(raft: Raft) {
             sleep(if is_busy { BUSY_PAUSE } else { PAUSE }).await;
         }
     }
+}
+
+/// The time for the next command, if this controller leads and there was something to remove at `began`.
+fn due(raft: &Raft, began: Hlc) -> Option<Hlc> {
+    let leads = raft.leadership().borrow().here;
+    let mut at = raft.clock().now();
+    raft.state().read(|state| {
+        if !state.has_replicated_date() {
+            // Below feature level 3, the command's own time decides what expires.
+            at = at.min(Hlc::from_ms(state.date()?.ms));
+        }
+        (leads && state.has_expired(at.min(began).ms())).then_some(at)
+    })
 }

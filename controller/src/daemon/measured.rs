@@ -9,7 +9,6 @@ use izar_admin::monitor::Snapshot;
 use izar_cluster::agents::Agents;
 use izar_cluster::metrics::{Kind, Metrics};
 use izar_cluster::problems::{Alarm, Problems};
-use izar_common::clock::wall_ms;
 use izar_common::disk;
 use izar_common::health::Machine;
 use izar_common::tls::Certificates;
@@ -40,15 +39,11 @@ pub fn machine(metrics: &Metrics, certificates: Arc<Certificates>, disk: Arc<dis
     });
 }
 
-/// Adds how far other controllers' clocks are ahead, from the last comparison or from the times in
-/// newer records.
-pub fn clock(metrics: &Metrics, state: izar_state::Shared, ahead_ms: Arc<AtomicU64>) {
+/// Adds how far other controllers' clocks are ahead, from the last comparison.
+pub fn clock(metrics: &Metrics, ahead_ms: Arc<AtomicU64>) {
     let help = "How far another controller's clock is ahead of this one, at most a minute ago.";
     metrics.number("izar_clock_ahead_seconds", help, Kind::Gauge, move || {
-        let recorded = state
-            .read(|state| state.latest().ms())
-            .saturating_sub(wall_ms());
-        recorded.max(ahead_ms.load(Relaxed)) as f64 / 1000.0
+        ahead_ms.load(Relaxed) as f64 / 1000.0
     });
 }
 

@@ -105,6 +105,7 @@ impl State {
                 let owners: Vec<u64> = self.spaces().iter().map(|space| space.owner).collect();
                 json!({"owners": owners})
             }
+            Command::Ageing(_) => self.describe_date(),
             Command::NoteBackup(_) => json!(self.last_backup),
             Command::Erase {
                 project,

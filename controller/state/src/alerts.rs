@@ -235,8 +235,8 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn expire_alerts(&mut self, step: &mut Step) {
-        let Alerts { alerts, silences } = self.alerts.remove_expired(step.at.ms());
+    pub(super) fn expire_alerts(&mut self, step: &mut Step, now_ms: u64) {
+        let Alerts { alerts, silences } = self.alerts.remove_expired(now_ms);
         alerts.values().for_each(|alert| step.delete(alert));
         silences.values().for_each(|silence| step.delete(silence));
     }

@@ -224,6 +224,13 @@ pub enum Event {
         revision: Hash,
     },
     Checkpoint(Checkpoint),
+    /// The records up to `last` have passed their retention, and all controllers remove them.
+    TrailExpired {
+        last: u64,
+        retention_days: u64,
+    },
+    /// The segment before this record began with a time in the future.
+    SegmentBegun,
     ItemStored {
         project: ProjectId,
         key: KeyId,

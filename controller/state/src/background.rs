@@ -139,8 +139,20 @@ impl State {
         };
         step.put_text(&request.tenant, TextId::request(request.turn), sealed);
         step.save(&request);
+        self.note_deadline(step, project, request.turn, request.expires_ms);
         self.add_background(request);
         Ok(())
+    }
+
+    /// Keeps a request at least until `expires_ms`.
+    pub(super) fn prolong_background(&mut self, step: &mut Step, name: Name, expires_ms: u64) {
+        let Backgrounds { all, by_expiry, .. } = &mut self.backgrounds;
+        if let Some(request) = all.get_mut(&name).filter(|it| it.expires_ms < expires_ms) {
+            by_expiry.remove(&(request.expires_ms, name.clone()));
+            by_expiry.insert((expires_ms, name));
+            request.expires_ms = expires_ms;
+            step.save(request);
+        }
     }
 
     /// Gives up a request. Has no effect on one that has already ended.

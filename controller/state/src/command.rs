@@ -246,6 +246,7 @@ pub enum Command {
     Objects(crate::objects::Order),
     Erasures(crate::erasures::Order),
     History(crate::histories::Order),
+    Ageing(crate::ageing::Order),
 }
 
 /// What a call does.
@@ -365,6 +366,7 @@ impl Command {
             | Command::SetNote { .. }
             | Command::Remove(_)
             | Command::SetAsleep { .. } => izar_common::wire::level::SECOND,
+            Command::Ageing(_) => izar_common::wire::level::THIRD,
             Command::SetSafeguards(new) => new.level(),
         }
     }
@@ -397,6 +399,18 @@ impl Command {
                 ..
             } => command.new_members(),
             _ => None,
+        }
+    }
+
+    /// Whether this site's own feature level is enough. The date must advance whatever the partner runs.
+    pub fn is_local(&self) -> bool {
+        match self {
+            Command::Ageing(order) => order.is_local(),
+            Command::Administer {
+                effect: Effect::Change(command),
+                ..
+            } => command.is_local(),
+            _ => false,
         }
     }
 

@@ -40,7 +40,7 @@ pub struct Exchange {
     pub turn: TurnId,
     /// Orders the exchanges of a context at this site. The last one is its head.
     pub place: u32,
-    /// When the context expires if no exchange follows, in Unix milliseconds.
+    /// When the context expires if no exchange follows, by the site's date (`ageing`).
     pub expires_ms: u64,
     /// The size of its sealed text.
     pub bytes: u32,
@@ -128,14 +128,16 @@ impl State {
         now_ms: u64,
     ) -> Option<Vec<Exchange>> {
         let chain = self.visible(self.chain(project, id))?;
-        (chain.last()?.expires_ms > now_ms && self.is_readable(&chain)).then_some(chain)
+        (self.is_current(chain.last()?, now_ms) && self.is_readable(&chain)).then_some(chain)
     }
 
     /// The tree that contains a turn, unless it has expired.
     pub fn tree(&self, project: &ProjectId, turn: TurnId, now_ms: u64) -> Option<Vec<Exchange>> {
         let chain = self.visible_holding(project, turn)?;
-        (chain[0].link.branches && chain.last()?.expires_ms > now_ms && self.is_readable(&chain))
-            .then_some(chain)
+        (chain[0].link.branches
+            && self.is_current(chain.last()?, now_ms)
+            && self.is_readable(&chain))
+        .then_some(chain)
     }
 
     /// Like `holding`, without what is erased.
@@ -276,7 +278,7 @@ impl State {
             .tenants
             .get(tenant)
             .map_or(0, |tenant| tenant.context_hours);
-        step.at.ms() + u64::from(hours) * 3_600_000
+        self.stamp_ms(step) + u64::from(hours) * 3_600_000
     }
 
     /// Like `check_next`, and refuses a turn that was erased or given up.
@@ -355,6 +357,8 @@ impl State {
         }
         self.close_turn(step, id, outcome.clone(), end)?;
         let project = exchange.project.clone();
+        let deadline_ms = self.expiry_ms(step, &exchange.tenant);
+        self.note_deadline(step, &project, link.context.0, deadline_ms);
         self.remove_background(step, (project.clone(), id));
         self.sweep_ahead(step, &exchange);
         self.add_exchange(step, chain, exchange, sealed);
@@ -390,14 +394,15 @@ impl State {
             return Ok(());
         }
 
-        if self.covers_exchange(exchange)
-            || exchange.expires_ms <= step.at.ms()
-            || self.check_link(project, *turn, *link).is_err()
-        {
+        if self.covers_exchange(exchange) || self.check_link(project, *turn, *link).is_err() {
             return Ok(());
         }
+        let Some(expires_ms) = self.imported_deadline_ms(step, exchange.expires_ms) else {
+            return Ok(());
+        };
         self.check_storage(tenant)?;
         let mut exchange = exchange.clone();
+        exchange.expires_ms = expires_ms;
         if let Some(head) = chain.last() {
             exchange.place = head.place + 1;
             exchange.expires_ms = exchange.expires_ms.max(head.expires_ms);

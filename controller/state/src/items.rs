@@ -390,7 +390,7 @@ impl State {
         }
         if self.part(&item.project, item.id, part.index).is_none() {
             let part = Part {
-                at_ms: step.at.ms(),
+                at_ms: self.stamp_ms(step),
                 ..part.clone()
             };
             self.bulk.save(step, &part);

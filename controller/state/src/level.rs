@@ -133,6 +133,7 @@ impl audit::Event {
             | Self::Checkpoint(..)
             | Self::ItemRemoved { .. } => FIRST,
             Self::MasterKeysChanged { .. } => izar_common::wire::level::SECOND,
+            Self::TrailExpired { .. } | Self::SegmentBegun => izar_common::wire::level::THIRD,
             Self::ItemStored { kind, .. } => kind.level(),
             Self::Conflict { subject, .. } => subject.level(),
         }

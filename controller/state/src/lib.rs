@@ -22,6 +22,7 @@ use izar_common::manifest::Manifest;
 
 pub mod acts;
 mod administer;
+pub mod ageing;
 pub mod alerts;
 pub mod audit;
 mod audit_orders;
@@ -163,6 +164,7 @@ pub struct State {
     objects: objects::Objects,
     sites: sites::Sites,
     alerts: alerts::Alerts,
+    ageing: ageing::Ageing,
     origins: Origins,
     /// Index of the last entry that was applied. Not part of the rows: the store keeps it.
     applied: u64,
@@ -198,6 +200,7 @@ impl State {
             objects: objects::Objects::default(),
             sites: sites::Sites::default(),
             alerts: alerts::Alerts::default(),
+            ageing: ageing::Ageing::default(),
             origins: Origins::default(),
             applied: 0,
         }
@@ -248,6 +251,7 @@ impl State {
         copy.head = self.head.clone();
         copy.config.tenants = self.config.tenants.clone();
         copy.config.projects = self.config.projects.clone();
+        copy.ageing = self.ageing.clone();
         copy.bulk = self.bulk.clone();
         copy.applied = self.applied;
         copy
@@ -324,6 +328,10 @@ impl State {
                 Ok(())
             }
             Command::Administer { call, effect } => self.administer(step, proposer, call, effect),
+            Command::Ageing(order) => {
+                self.run_ageing_order(step, order);
+                Ok(())
+            }
             Command::Expire => {
                 self.expire(step);
                 Ok(())

@@ -9,6 +9,7 @@ use izar_common::clock::Hlc;
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
+use crate::ageing::STOP_MS;
 use crate::partner::Name;
 use crate::rejection::Rejection;
 use crate::rows::{self, Replicated};
@@ -76,6 +77,18 @@ impl Nonces {
     pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Nonce> {
         self.iter()
             .take_while(move |nonce| nonce.signed_ms + KEPT_MS < now_ms)
+    }
+
+    /// The same if the clock may be ahead of the date. After a long stop, new nonces must not pile up until
+    /// the date reaches them. Those far ahead of it came from clients that agree with the clock.
+    pub fn forgettable(&self, date_ms: u64, clock_ms: u64) -> impl Iterator<Item = Nonce> {
+        let far_ahead = Nonce {
+            signed_ms: date_ms.saturating_add(STOP_MS),
+            digest: 0,
+        };
+        let ahead = self.by_time.range(far_ahead..).copied();
+        self.expired(date_ms)
+            .chain(ahead.take_while(move |nonce| nonce.signed_ms + KEPT_MS < clock_ms))
     }
 
     pub fn forget(&mut self, step: &mut Step, nonce: Nonce) {

@@ -247,7 +247,8 @@ impl State {
                 if self.remove_task(step, task)
                     && let Task::Delete(folder) = task
                 {
-                    self.add_task(step, Task::Recheck(step.at.ms(), folder.clone()));
+                    let at_ms = self.plausible(step.at).ms();
+                    self.add_task(step, Task::Recheck(at_ms, folder.clone()));
                 }
             }
             &Order::BeginModelFile { hash, bytes } => {
@@ -311,7 +312,7 @@ impl State {
         };
         // The expiry of an unfinished item is indexed by these times.
         if self.item(&part.item.project, part.item.id).is_some() {
-            stored.at_ms = step.at.ms().max(stored.at_ms + 1);
+            stored.at_ms = self.stamp_ms(step).max(stored.at_ms + 1);
             self.bulk.save(step, &stored);
         }
         true

@@ -47,7 +47,7 @@ impl State {
         assert!(incarnation <= LAST_LIFE, "the number of a life has a limit");
         let before = self.applied;
         self.applied = (incarnation - 1).max(before / ENTRIES + 1) * ENTRIES;
-        let now = Hlc(self.head.latest.0 + 1);
+        let now = self.not_ahead(Hlc(self.head.latest.0 + 1));
         let mut step = Step::new(self.applied, now, self.head.latest);
         let open = self.turns.open_turns();
         for turn in &open {
@@ -79,7 +79,7 @@ impl State {
         let starts = (incarnation - 1).max(self.origins.newest() / STARTS + 1) * STARTS;
         self.origins.outlive(starts);
         self.head.incarnation = incarnation;
-        self.head.latest = step.at;
+        self.head.latest = step.time;
         self.head.config_index = step.index;
         self.head.compacted = step.index;
         Rebirth {

@@ -106,7 +106,7 @@ pub fn contexts(state: &State, project: &ProjectId, after: Option<ContextId>) ->
             context_id: head.link.context.to_string(),
             turns: chain.len(),
             created_ms: head.link.context.0.ms(),
-            expires_ms: head.expires_ms,
+            expires_ms: state.calendar_expiry_ms(head),
         })
     };
     let mut contexts = Vec::new();

@@ -6,6 +6,7 @@
 //! audit trail, and `digest` finds rows that differ despite all this.
 
 pub(crate) mod bugs;
+mod dates;
 pub mod decisions;
 pub mod digest;
 pub mod feed;

@@ -35,7 +35,7 @@ use crate::usage::Tally;
 use crate::{Digest, State, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 48] = [
+static KINDS: [Kind; 50] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -84,6 +84,8 @@ static KINDS: [Kind; 48] = [
     Kind::of::<crate::objects::Task>(),
     Kind::of::<crate::erasures::Mark>(),
     Kind::of::<crate::histories::Stored>(),
+    Kind::of::<crate::ageing::Stored>(),
+    Kind::of::<crate::ageing::Provisional>(),
 ];
 
 /// What the value of a row says about it.

@@ -10,6 +10,7 @@ use crate::last_backup::PLACE_BYTES;
 use crate::turns::{Opening, Outcome};
 
 mod access;
+mod ageing;
 mod attachments;
 mod items;
 mod objects;

@@ -16,6 +16,7 @@ use izar_common::id::{
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
+use crate::ageing::TurnTimes;
 use crate::filter::Hit;
 use crate::kept::{self, KEPT_MS, Kept};
 use crate::nonces::Nonce;
@@ -405,6 +406,7 @@ impl Turns {
         id: TurnId,
         outcome: Outcome,
         at: Hlc,
+        times: TurnTimes,
         order: u64,
     ) -> Result<Vec<Remembered>, Rejection> {
         if self
@@ -419,11 +421,13 @@ impl Turns {
             .get_mut(&id)
             .filter(|r| r.order == 0)
             .ok_or(Rejection::UnknownTurn(id))?;
+        let goes_by_age = remembered.turn.opening.once.is_some() || outcome == Outcome::Abandoned;
+        let at = if goes_by_age { times.closed } else { at };
         remembered.turn.closed = Some((at, outcome));
         remembered.order = order;
         self.line_up(id);
-        let mut forgotten = self.kept.expire(at);
-        forgotten.extend(self.expire_abandoned(at));
+        let mut forgotten = self.kept.expire(times.now);
+        forgotten.extend(self.expire_abandoned(times.now));
         if self.closed.len() > REMEMBERED {
             forgotten.extend(self.closed.pop_first().map(|(_, id)| id));
         }
@@ -608,7 +612,8 @@ impl State {
             outcome: outcome.clone(),
         };
         self.settle(step, turn, &outcome);
-        let forgotten = self.turns.close(turn, outcome, step.at, order)?;
+        let times = self.turn_times(step.at);
+        let forgotten = self.turns.close(turn, outcome, step.at, times, order)?;
         self.head.closed_turns = order;
         self.save_turn(step, turn, &forgotten);
         let event = match end {

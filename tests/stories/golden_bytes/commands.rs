@@ -99,6 +99,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::History(izar_state::histories::Order::NoteForeign(_)) => "note-foreign",
         Command::Sites(izar_state::sites::Order::NoteRival(_)) => "note-rival",
         Command::Sites(izar_state::sites::Order::TakeBack(_)) => "take-back",
+        Command::Ageing(order) => super::ageing::label(order),
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
         Command::RemoveFilter(_) => "remove-filter",
@@ -131,6 +132,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(super::erasures::commands())
         .chain(super::histories::commands())
         .chain(super::objects::commands())
+        .chain(super::ageing::commands())
         .chain(item_commands())
         .chain(master_key_commands())
         .chain([tag_file()])

@@ -26,6 +26,8 @@ pub(super) fn messages(frames: &mut Frames) {
     let rows = state
         .shared_names()
         .filter_map(|name| state.shared_row(&name));
+    let dated = shipment(vec![SharedRow::Date(Some(1 << 40))], Vec::new());
+    frames.check("partner-request", "merge-dated", &Request::Merge(dated));
     let shipment = shipment(rows.collect(), vec![1, 2]);
     let need = Need {
         received: rights(),

@@ -97,6 +97,12 @@ impl Judge {
 
     fn note(&mut self, results: Vec<(&str, Findings)>, now_ms: u64) {
         let mut before = std::mem::take(&mut self.conditions);
+        // The clock may have gone back. Nothing would fire or resolve until it had caught up.
+        self.started_ms = self.started_ms.min(now_ms);
+        for condition in before.values_mut() {
+            condition.since_ms = condition.since_ms.map(|ms| ms.min(now_ms));
+            condition.last_ms = condition.last_ms.min(now_ms);
+        }
         self.unknown.clear();
         self.problems.clear();
         for (rule, Findings { holds, unknown }) in results {

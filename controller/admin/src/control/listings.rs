@@ -136,7 +136,9 @@ impl Control {
             running: parts.inference.running().len(),
             draining: *parts.inference.draining().borrow(),
             away: parts.raft.away().into_iter().map(away).collect(),
-            latest_ms: parts.raft.state().read(|state| state.latest().ms()),
+            latest_ms: parts
+                .dates
+                .reached_ms(parts.raft.state().read(|state| state.latest().ms())),
             last_backup: parts
                 .raft
                 .state()

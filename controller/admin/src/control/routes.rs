@@ -11,8 +11,8 @@ use axum::routing::{delete, get, post, put};
 use super::error::Error;
 use super::roles::{self, Role};
 use super::{
-    Control, Shared, acts, agents, alerts, audit, backup, cache, controllers, deploy, download,
-    drain, explain, filters, gpus, history, keys, level, listings, logs, models, objects, options,
+    Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy,
+    download, drain, explain, filters, gpus, history, keys, level, listings, logs, models, objects, options,
     overview, pulls, reader, redeploy, removals, revocations, separation, sites, sizing, storage,
     tenants, usage,
 };
@@ -39,6 +39,7 @@ fn reading() -> Routes {
     Router::new()
         .route("/v1/status", get(listings::status))
         .route("/v1/level", get(level::show))
+        .route("/v1/clock", get(clock::show))
         .route("/v1/overview", get(overview::overview))
         .route("/v1/alerts", get(alerts::list))
         .route("/v1/alerts/rules", get(alerts::rules))
@@ -145,6 +146,7 @@ fn security() -> Routes {
             get(filters::show).put(filters::put).delete(filters::remove),
         )
         .route("/v1/filter-test", post(filters::test))
+        .route("/v1/clock/confirm", post(clock::confirm))
         .route("/v1/separation", put(separation::set))
         .route("/v1/revocations", post(revocations::revoke))
         .route(

@@ -20,6 +20,15 @@ impl Snapshot {
             if let Some(signer) = &ours.fingerprints.other_trail {
                 differences.push(format!("the audit trails of {node} and {signer} differ"));
             }
+            for (other, theirs) in self.readings() {
+                if let Some((first, last)) =
+                    ours.fingerprints.lacks_records_of(&theirs.fingerprints)
+                {
+                    differences.push(format!(
+                        "{node} lacks audit records {first} to {last}, which {other} has"
+                    ));
+                }
+            }
             for (other, theirs) in self.readings().filter(|(other, _)| *other > node) {
                 match ours.fingerprints.has_same_rows(&theirs.fingerprints) {
                     Some(true) => {}

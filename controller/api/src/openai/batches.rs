@@ -121,10 +121,11 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
         endpoint: creation.endpoint,
         metadata: creation.metadata,
         address: client_address(&taken.ctx),
-        expires_ms: item
-            .id
-            .0
-            .ms()
+        expires_ms: gateway
+            .inference
+            .raft
+            .state()
+            .read(|state| state.start_ms(item.id.0.ms()))
             .saturating_add(gateway.inference.limits.batch_window_ms),
         line_bytes: gateway.inference.limits.body_bytes,
         image_line_bytes: gateway.inference.limits.image_body_bytes,

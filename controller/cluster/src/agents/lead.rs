@@ -39,7 +39,8 @@ pub(super) async fn run(inner: &Inner) {
     loop {
         let here = leadership.borrow_and_update().here;
         leader_since_ms = if here {
-            leader_since_ms.or_else(|| Some(wall_ms()))
+            // The clock may have gone back.
+            Some(wall_ms().min(leader_since_ms.unwrap_or(u64::MAX)))
         } else {
             None
         };

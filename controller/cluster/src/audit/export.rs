@@ -15,7 +15,7 @@ use izar_common::blob::Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, Signature};
-use izar_consensus::store::{Reader, Segment};
+use izar_consensus::store::{Reader, Sealed, Segment};
 use izar_state::audit::{self, Event, Frames, Heading, Position, Progress};
 use izar_state::merkle;
 use izar_state::sites::Life;
@@ -49,6 +49,19 @@ pub struct Trail {
     pub signed: u64,
     /// The SHA-256 of `NAME.leaves`.
     pub leaves: Hash,
+    /// Only for the site's own trail, from feature level 3 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub beginning: Option<Beginning>,
+}
+
+/// Where the trail begins on the controller, whatever period was exported.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Beginning {
+    pub first: u64,
+    /// The last record whose expiry was recorded.
+    pub expired: u64,
+    /// The last record that a version before 0.3.0 had removed.
+    pub unrecorded: u64,
 }
 
 /// The content of [`MANIFEST`].
@@ -195,7 +208,15 @@ impl<W: Write> Sender<'_, W> {
         disk: &Reader,
         (since_ms, until_ms): (u64, u64),
     ) -> anyhow::Result<BTreeMap<String, Trail>> {
-        let cut = disk.trail()?;
+        let (cut, rows) = disk.trail_and_snapshot()?;
+        let start = rows.outline()?.trail_start();
+        drop(rows);
+        let first = cut.first_record()?;
+        let beginning = start.map(|start| Beginning {
+            first,
+            expired: start.expired,
+            unrecorded: start.unrecorded,
+        });
         let Progress {
             signed, mut copies, ..
         } = cut.audit_progress()?;
@@ -213,6 +234,7 @@ impl<W: Write> Sender<'_, W> {
             sent.with_context(|| format!("audit segment {}", segment.number()))?;
             if let (Segment::Sealed { sealed, .. }, None) = (segment, enough)
                 && sealed.last_ms > until_ms
+                && !is_misdated(sealed, &cut.segments)
             {
                 // The next checkpoint may have been made before this segment ended, but not the one after it.
                 (signed, enough) = (signed.min(sealed.last), Some(self.checkpoints + 2));
@@ -230,6 +252,7 @@ impl<W: Write> Sender<'_, W> {
                     runs,
                     signed,
                     leaves: leaves.finish(),
+                    beginning: beginning.filter(|_| life.is_none()),
                 },
             ))
         };
@@ -282,6 +305,17 @@ impl<W: Write> Sender<'_, W> {
     fn note(&mut self, note: &Note) -> std::io::Result<()> {
         writeln!(self.out, "#{}", serde_json::json!(note))
     }
+}
+
+/// Whether a segment ends with the time of a clock that was ahead. Earlier times then follow it.
+fn is_misdated(sealed: &Sealed, all: &[Segment]) -> bool {
+    let goes_back = |other: &Segment| match other {
+        Segment::Sealed { sealed: other, .. } => {
+            other.number > sealed.number && other.last_ms < sealed.last_ms
+        }
+        Segment::Open { .. } => wall_ms() < sealed.last_ms,
+    };
+    all.iter().any(goes_back)
 }
 
 impl Files {

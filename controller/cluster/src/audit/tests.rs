@@ -304,9 +304,37 @@ fn the_export_of_a_period_ends_with_checkpoints_for_it() {
 }
 
 #[test]
+fn a_beginning_that_is_missing_without_having_expired_is_a_fault() {
+    let mut site = Site::new(|_| ());
+    let date = izar_common::wire::Tagged::default();
+    let begin = Command::Ageing(izar_state::ageing::Order::Begin {
+        date,
+        unrecorded: 0,
+    });
+    let changes = izar_state::fixture::apply(&mut site.state, vec![begin]).changes;
+    site.store.put(Write {
+        applied: site.state.applied(),
+        changes,
+        audit: Frames::default(),
+    });
+    site.store.flush().unwrap();
+    assert_eq!(
+        site.faults(site.export_of((8 * DAY_MS, u64::MAX)).path()),
+        [""; 0]
+    );
+
+    site.store.expire(1).unwrap();
+    let faults = site.faults(site.export().path());
+    assert!(
+        faults[0].starts_with("records 1 to 427 are missing"),
+        "{faults:?}"
+    );
+}
+
+#[test]
 fn records_can_be_verified_and_proved_after_older_ones_have_expired() {
     let mut site = Site::new(|_| ());
-    assert_eq!(site.store.expire(7 * DAY_MS).unwrap(), 1);
+    assert_eq!(site.store.expire(1).unwrap(), Some(1));
     assert_eq!(site.faults(site.export().path()), [""; 0]);
 
     let (disk, indexes) = (site.store.reader(), Indexes::new(site.dir.path()));

@@ -16,7 +16,7 @@ use izar_state::audit::{Event, Heading, RECORD_LIMIT, Record};
 use izar_state::merkle::{self, Tree};
 use serde::Serialize;
 
-use super::export::{MANIFEST, Signed, Trail};
+use super::export::{Beginning, MANIFEST, Signed, Trail};
 use super::signers::Signer;
 
 /// Faults that are listed for one trail. Checking stops after them.
@@ -47,6 +47,8 @@ pub struct TrailReport {
     pub first: u64,
     pub last: u64,
     pub faults: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub beginning: Option<Beginning>,
 }
 
 /// Compares lines with the hashes that the manifest signs.
@@ -89,6 +91,7 @@ pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
     for (name, trail) in &manifest.trails {
         let mut report = TrailReport {
             name: name.clone(),
+            beginning: trail.beginning,
             ..TrailReport::default()
         };
         if let Err(error) = report.check(folder, trail, &signers) {
@@ -105,6 +108,16 @@ pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
 
 impl TrailReport {
     fn check(&mut self, folder: &Path, trail: &Trail, signers: &[Signer]) -> anyhow::Result<()> {
+        if let Some(beginning) = trail.beginning {
+            let removed = beginning.expired.max(beginning.unrecorded);
+            if beginning.first.saturating_sub(1) > removed {
+                self.faults.push(format!(
+                    "records {} to {} are missing on the controller, and have not expired; export from another one",
+                    removed + 1,
+                    beginning.first - 1
+                ));
+            }
+        }
         for pair in trail.runs.windows(2) {
             let (before, after) = (pair[0].1, pair[1].0);
             self.faults.push(format!(

@@ -82,7 +82,10 @@ impl Objects {
             .read(|state| state.object_tasks(queue, cursor.as_ref(), PAGE + 1));
         let wait_ms = 1000 * RECHECK_AFTER_TIMEOUTS * bucket.settings.timeout_s;
         let now_ms = self.raft.clock().now().ms();
-        page.retain(|task| !matches!(task, Task::Recheck(at_ms, _) if at_ms + wait_ms > now_ms));
+        let has_passed = |ms| self.raft.state().read(|state| state.has_passed(ms, now_ms));
+        page.retain(
+            |task| !matches!(task, Task::Recheck(at_ms, _) if !has_passed(at_ms + wait_ms)),
+        );
         *cursor = (page.len() > PAGE).then(|| page[PAGE - 1].clone());
         page.truncate(PAGE);
         page

@@ -116,6 +116,9 @@ impl Link {
         else {
             return Ok(true);
         };
+        self.raft
+            .state()
+            .read(|state| state.date_shipment(&mut shipment, made_ms));
         // A single row that is larger than usual leaves no room for records.
         if !records.is_empty() && shipment.weight() <= ROW_BYTES {
             shipment.trail = audit::pack(

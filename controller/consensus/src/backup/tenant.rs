@@ -98,7 +98,8 @@ fn write_context(
     list: &mut list::Writer<impl Write>,
 ) -> anyhow::Result<()> {
     let context = chain[0].link.context;
-    let expires_ms = chain[chain.len() - 1].expires_ms;
+    let head = &chain[chain.len() - 1];
+    let expires_ms = raft.state().read(|state| state.calendar_expiry_ms(head));
     for exchange in head_branch_first(chain).cloned() {
         let Some(sealed) = raft.texts().read(TextId::exchange(exchange.turn))? else {
             let now = raft.state().read(|state| {

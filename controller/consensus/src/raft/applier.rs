@@ -116,7 +116,7 @@ impl Applier {
         let mut results = Vec::with_capacity(entries.len());
         let mut acknowledged = None;
         let mut starts = 0;
-        let (compacted, purged, latest, config, level) = self.state.write(|state| {
+        let (compacted, purged, trail_start, config, level) = self.state.write(|state| {
             let config_before = state.config_index();
             for (index, batch) in entries {
                 self.trees.note(&state.audit_progress().written);
@@ -135,7 +135,7 @@ impl Applier {
             (
                 state.compacted(),
                 state.purged(),
-                state.latest(),
+                state.trail_start(),
                 config,
                 state.level(),
             )
@@ -193,7 +193,7 @@ impl Applier {
             texts,
             compacted,
             purged,
-            latest_ms: latest.ms(),
+            trail_start,
             is_checkpoint: checkpoint.is_some(),
         })
     }

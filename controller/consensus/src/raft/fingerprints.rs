@@ -32,6 +32,10 @@ pub struct Fingerprints {
     pub latest: Option<(u64, Hash)>,
     /// The signer of the last checkpoint, if its audit tree differs from this member's.
     pub other_trail: Option<NodeId>,
+    /// The first audit record on its disk, from feature level 3 on.
+    pub first_record: Option<u64>,
+    /// The last record that it has removed on a command.
+    pub expired_records: u64,
 }
 
 /// This member's audit tree after each of the last entries that changed it.
@@ -56,6 +60,13 @@ impl Fingerprints {
             let (_, theirs) = other.sums().find(|(at, _)| at == index)?;
             Some(ours == theirs)
         })
+    }
+
+    /// The first and last audit record that the other has, and that are gone here without having expired.
+    pub fn lacks_records_of(&self, other: &Self) -> Option<(u64, u64)> {
+        let first = other.first_record?.max(self.expired_records + 1);
+        let own = self.first_record?;
+        (first < own).then(|| (first, own - 1))
     }
 
     fn sums(&self) -> impl DoubleEndedIterator<Item = &(u64, Hash)> {
@@ -99,6 +110,18 @@ mod tests {
             member.note((index.into(), digest), index % 10 == 0);
         }
         member
+    }
+
+    #[test]
+    fn a_trail_may_begin_later_than_another_only_by_what_has_expired() {
+        let trail = |first, expired_records| Fingerprints {
+            first_record: Some(first),
+            expired_records,
+            ..Fingerprints::default()
+        };
+        assert_eq!(trail(51, 50).lacks_records_of(&trail(1, 0)), None);
+        assert_eq!(trail(51, 0).lacks_records_of(&trail(51, 0)), None);
+        assert_eq!(trail(51, 20).lacks_records_of(&trail(1, 0)), Some((21, 50)));
     }
 
     #[test]

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use izar_common::clock::wall_ms;
 use izar_common::vitals::Vital;
 use izar_disk::{Store, Write};
+use izar_state::ageing::TrailStart;
 use izar_state::text::TextChange;
 use izar_state::{Config, Shared};
 use tokio::sync::watch;
@@ -42,14 +42,12 @@ pub struct Lot {
     pub compacted: u64,
     /// Index through which the log must leave no trace.
     pub purged: u64,
-    /// The latest time in the state.
-    pub latest_ms: u64,
+    /// How much of the audit trail has expired.
+    pub trail_start: Option<TrailStart>,
     /// The last entry is an audit checkpoint, at which members compare their rows.
     pub is_checkpoint: bool,
 }
 
-/// Time between two searches for expired audit segments.
-const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
 /// How often an idle keeper checks whether a tenant's storage has come back, or texts need mending.
 const TIDY_EVERY: Duration = Duration::from_secs(1);
 
@@ -63,8 +61,6 @@ pub struct Keeper {
     pub logged: Arc<LoggedCommit>,
     /// Publishes the index that the disk has reached.
     pub durable: watch::Sender<u64>,
-    /// How long audit segments are kept.
-    pub audit_ms: u64,
     pub fingerprints: watch::Sender<Fingerprints>,
 }
 
@@ -73,7 +69,9 @@ impl Keeper {
     pub fn run(mut self, lots: &Receiver) {
         let vital = Vital::new("state-keep");
         let mut interval = DURABLE_AFTER;
-        let (mut expire_at, mut pause) = (Instant::now(), Duration::ZERO);
+        let mut pause = Duration::ZERO;
+        // Where the trail begins by the durable state, and by this disk's files.
+        let (mut wanted_start, mut start) = (None, None);
         loop {
             let first = match lots.recv_timeout(pause) {
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -99,10 +97,10 @@ impl Keeper {
             if let Some(last) = last {
                 self.flush_state(&last);
                 interval = DURABLE_AFTER * self.store.flush_cost();
-                if Instant::now() >= expire_at {
-                    expire_at = Instant::now() + EXPIRE_EVERY;
-                    self.expire(last.latest_ms);
-                }
+                wanted_start = last.trail_start;
+            }
+            if wanted_start != start && wanted_start.is_some_and(|wanted| self.expire(wanted)) {
+                start = wanted_start;
             }
             vital.rest();
         }
@@ -150,19 +148,24 @@ impl Keeper {
         self.inbox.compact(last.compacted.min(applied), last.purged);
     }
 
-    fn expire(&mut self, latest_ms: u64) {
-        // Both clocks must agree, so that one that runs ahead cannot remove anything.
-        let now_ms = latest_ms.min(wall_ms());
-        let config = self.config.borrow().clone();
-        let held = config.holds.values().map(|hold| hold.since_ms);
-        match self
-            .store
-            .expire(held.fold(now_ms.saturating_sub(self.audit_ms), u64::min))
-        {
-            Ok(0) => {}
-            Ok(segments) => log::info!(segments; "removed expired audit segments"),
+    /// Removes the audit segments that have expired. Returns false while they are being read.
+    fn expire(&mut self, start: TrailStart) -> bool {
+        match self.store.expire(start.segment) {
+            Ok(None) => return false,
+            Ok(Some(0)) => {}
+            Ok(Some(segments)) => log::info!(segments; "removed expired audit segments"),
             Err(error) => fatal("remove old audit segments", &error),
         }
+        let first = self
+            .store
+            .reader()
+            .trail()
+            .and_then(|cut| cut.first_record());
+        self.fingerprints.send_modify(|own| {
+            own.first_record = first.ok();
+            own.expired_records = start.expired;
+        });
+        true
     }
 }
 

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use izar_common::clock::Clock;
+use izar_common::clock::{Clock, Hlc};
 use izar_common::wire;
 use izar_state::command::{Batch, Command, Origin, Reply};
 use izar_state::members::Membership;
@@ -53,6 +53,8 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Waiting {
     pub command: Command,
+    /// A time in place of the clock. The command then gets a batch of its own.
+    pub at: Option<Hlc>,
     pub reply: oneshot::Sender<Reply>,
 }
 
@@ -176,23 +178,27 @@ impl Proposer {
     fn send_next(&self, backlog: &mut VecDeque<Waiting>, next_seq: &mut u64) {
         let (mut commands, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut members = None;
-        while let Some(Waiting { command, reply }) = backlog.pop_front() {
+        let mut time = None;
+        while let Some(Waiting { command, at, reply }) = backlog.pop_front() {
             if reply.is_closed() {
                 continue;
             }
             let weight = command.weight();
             if !commands.is_empty()
-                && (bytes + weight > BATCH_BYTES || commands.len() == BATCH_COMMANDS)
+                && (at.is_some()
+                    || bytes + weight > BATCH_BYTES
+                    || commands.len() == BATCH_COMMANDS)
             {
-                backlog.push_front(Waiting { command, reply });
+                backlog.push_front(Waiting { command, at, reply });
                 break;
             }
             bytes += weight;
+            time = at;
             members = command.new_members().cloned();
             commands.push(command);
             replies.push(reply);
             // One entry must not change the members twice.
-            if members.is_some() {
+            if members.is_some() || time.is_some() {
                 break;
             }
         }
@@ -208,7 +214,7 @@ impl Proposer {
             origin: self.origin.clone(),
             seq,
             floor,
-            at: self.clock.now(),
+            at: time.unwrap_or_else(|| self.clock.now()),
             commands,
         };
         let frame = wire::to_bytes(&batch).freeze();
@@ -281,13 +287,14 @@ impl Proposer {
 pub async fn propose(
     commands: &mpsc::Sender<Waiting>,
     command: Command,
+    at: Option<Hlc>,
 ) -> Result<Reply, Unavailable> {
     let unavailable = |reason: &str| Unavailable {
         reason: reason.to_owned(),
     };
     let (reply, replied) = oneshot::channel();
     commands
-        .try_send(Waiting { command, reply })
+        .try_send(Waiting { command, at, reply })
         .map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => unavailable("too many proposals are waiting"),
             mpsc::error::TrySendError::Closed(_) => unavailable("this controller is stopping"),

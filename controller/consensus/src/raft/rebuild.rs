@@ -92,7 +92,7 @@ pub fn remains(options: &Options) -> anyhow::Result<Remains> {
             None => state.pass(entry.index),
         }
     }
-    let latest_ms = state.latest().ms();
+    let latest_ms = state.not_ahead(state.latest()).ms();
     let reach = Reach {
         node,
         applied,

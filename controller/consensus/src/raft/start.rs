@@ -279,7 +279,6 @@ fn start_threads(
         inbox: inbox.clone(),
         logged: logged.clone(),
         durable: durable_tx,
-        audit_ms: options.audit_ms,
         fingerprints: fingerprints_tx,
     };
     let threads = vec![
@@ -456,7 +455,8 @@ async fn compact(
     let propose = async {
         while compactable.changed().await.is_ok() {
             let through = *compactable.borrow_and_update();
-            if let Err(error) = proposer::propose(&commands, Command::CompactLog { through }).await
+            if let Err(error) =
+                proposer::propose(&commands, Command::CompactLog { through }, None).await
             {
                 ::log::debug!(error:%; "the log was not compacted");
             }

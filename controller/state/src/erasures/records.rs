@@ -133,7 +133,8 @@ impl State {
         if all == 0 || self.level() < level::SECOND {
             return 0;
         }
-        let first_charged = (self.head.latest.ms() / DAY_MS).saturating_sub(CHARGED_DAYS);
+        let first_charged =
+            (self.not_ahead(self.head.latest).ms() / DAY_MS).saturating_sub(CHARGED_DAYS);
         let days = Index::PermanentByDay.key().name(tenant.as_str());
         let recent = days.clone().all().from(days.number(first_charged));
         let charged: u64 = self.bulk.entries(recent).map(|day| day.count()).sum();

@@ -310,7 +310,7 @@ impl State {
     fn decide_on(&mut self, step: &mut Step, subject: Subject, new: Setting) {
         let time = match Bug::VersionFromClock.is_planted() {
             true => step.at,
-            false => step.at.max(Hlc(self.head.version.0 + 1)),
+            false => self.plausible(step.at).max(Hlc(self.head.version.0 + 1)),
         };
         self.head.version = time;
 

@@ -112,7 +112,9 @@ impl State {
     }
 
     fn complete_digest(&self, mut digest: Digest, horizon: Horizon) -> Digest {
-        let contexts = self.contexts_ending_by(horizon.expires_ms);
+        let date = self.ageing.date.as_ref();
+        let horizon_ms = date.map_or(horizon.expires_ms, |date| date.skewed(horizon.expires_ms));
+        let contexts = self.contexts_ending_by(horizon_ms);
         let exchanges = contexts.flat_map(|(project, id)| self.chain(&project, id));
         let erasures = self.erasures_ending_by(horizon.expires_ms);
         let left_out = exchanges
@@ -122,6 +124,10 @@ impl State {
             digest.toggle(summand);
         }
         digest.0.retain(|_, sum| *sum != Some(0));
+        if date.is_some_and(|date| !date.is_trusted) {
+            // The sites need not agree on what has expired.
+            digest.unsettle(Class::Contexts.buckets());
+        }
 
         for feed in Feed::ALL {
             if self.is_filling(feed) || self.unacknowledged_count(feed) > QUEUED_LIMIT {

@@ -61,7 +61,7 @@ impl State {
     pub(super) fn end_loss(&mut self, step: &mut Step) {
         while let Some(mut loss) = self.open_loss().cloned() {
             // Not the proposer's time: no day on which this site had the whole quota may begin later.
-            loss.until_ms = Some(step.time.ms());
+            loss.until_ms = Some(self.not_ahead(step.time).max(step.at).ms());
             step.send(&loss);
             self.merge_loss(step, &loss);
         }

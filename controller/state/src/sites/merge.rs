@@ -40,6 +40,8 @@ pub enum SharedRow {
     Exchange(Exchange, #[serde(with = "raw")] Vec<u8>),
     /// Likewise.
     Part(Part, #[serde(with = "raw")] Vec<u8>),
+    /// The sender's time, from which the deadlines of the following exchanges count (`dates`).
+    Date(Option<u64>),
 }
 
 impl SharedRow {
@@ -54,6 +56,7 @@ impl SharedRow {
             | Self::Nonce(_)
             | Self::Exchange(..) => level::FIRST,
             Self::Part(part, _) => part.item.kind.level(),
+            Self::Date(_) => wire::level::THIRD,
         }
     }
 
@@ -150,10 +153,15 @@ impl State {
             self.merge_rows(step, &shipment.rows)?;
         } else {
             // A repeated shipment can have texts that the first one lacked.
+            let mut from_ms = None;
             for row in &shipment.rows {
                 match row {
+                    SharedRow::Date(ms) => {
+                        from_ms = *ms;
+                        continue;
+                    }
                     SharedRow::Exchange(exchange, sealed) => {
-                        self.merge_exchange(step, exchange, sealed)
+                        self.merge_exchange(step, exchange, sealed, from_ms)
                     }
                     SharedRow::Part(part, sealed) => self.merge_part(step, part, sealed),
                     _ => continue,
@@ -179,8 +187,10 @@ impl State {
     /// Merges all rows that it can, even if it fails.
     fn merge_rows(&mut self, step: &mut Step, rows: &[SharedRow]) -> Result<(), Refusal> {
         let mut incomplete = Vec::new();
+        let mut from_ms = None;
         for row in rows {
             match row {
+                SharedRow::Date(ms) => from_ms = *ms,
                 SharedRow::Decision(decision) => self.merge_decision(step, decision),
                 SharedRow::Erasure(erasure) => self.merge_erasure(step, erasure),
                 SharedRow::Rights(rights) => self.merge_rights(step, rights),
@@ -191,7 +201,7 @@ impl State {
                     self.merge_part(step, part, sealed);
                 }
                 SharedRow::Exchange(exchange, sealed) => {
-                    if !self.merge_exchange(step, exchange, sealed)
+                    if !self.merge_exchange(step, exchange, sealed, from_ms)
                         && !Bug::OrphanDropped.is_planted()
                     {
                         incomplete.push(exchange.context_name());
@@ -210,12 +220,19 @@ impl State {
 
     /// Exchanges never change, so merging is a union. Returns false if the parent is missing: the
     /// conversation expired here during a partition, and was continued at the partner.
-    fn merge_exchange(&mut self, step: &mut Step, exchange: &Exchange, sealed: &[u8]) -> bool {
+    fn merge_exchange(
+        &mut self,
+        step: &mut Step,
+        exchange: &Exchange,
+        sealed: &[u8],
+        from_ms: Option<u64>,
+    ) -> bool {
+        let (exchange, has_expired) = &self.redate(step, exchange, from_ms);
         let is_erased = self.covers_exchange(exchange) && !Bug::ErasedTurnAccepted.is_planted();
 
         self.sweep_ahead(step, exchange);
         let chain = self.chain(&exchange.project, exchange.link.context);
-        if is_erased || (chain.is_empty() && exchange.expires_ms <= step.at.ms()) {
+        if is_erased || (chain.is_empty() && *has_expired) {
             return true;
         }
         let has = |turn| chain.iter().rev().any(|known| known.turn == turn);

@@ -4,6 +4,7 @@
 //! `IZAR_RUNS` sets the number of runs, and `IZAR_SEED` the first seed.
 
 mod cases;
+mod dates;
 mod invariants;
 mod rivals;
 mod site;
@@ -244,6 +245,7 @@ impl World {
                 .filter_map(|seq| Some(&site.disk.trail.get(seq as usize - 1)?.1[..]))
                 .collect();
             shipment.trail = audit::pack(&frames.concat());
+            site.state.date_shipment(&mut shipment, self.clock_ms(at));
             for row in &mut shipment.rows {
                 if let SharedRow::Exchange(exchange, sealed) = row
                     && !self.is_storage_down

@@ -241,11 +241,12 @@ impl State {
 
     fn close_partner_turn(&mut self, step: &mut Step, turn: TurnId, outcome: Outcome, at: Hlc) {
         self.head.closed_turns += 1;
+        let times = self.turn_times(at);
         // A restored partner may report a turn as abandoned even though its earlier life finished it.
-        if let Ok(forgotten) = self
-            .sites
-            .turns
-            .close(turn, outcome, at, self.head.closed_turns)
+        if let Ok(forgotten) =
+            self.sites
+                .turns
+                .close(turn, outcome, at, times, self.head.closed_turns)
         {
             self.save_partner_turn(step, turn, forgotten);
         }

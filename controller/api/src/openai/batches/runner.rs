@@ -147,7 +147,8 @@ async fn watch(job: &Job) -> Result<Stop, Error> {
         if is_stopped(job) {
             return Ok(Stop::Cancelled);
         }
-        if wall_ms() >= job.order.expires_ms {
+        let state = job.gateway.inference.raft.state();
+        if state.read(|state| state.has_passed(job.order.expires_ms, wall_ms())) {
             return Ok(Stop::Expired);
         }
         job.caller()?;

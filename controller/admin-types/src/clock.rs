@@ -1,0 +1,22 @@
+//! The date by which stored data ages.
+
+use serde::{Deserialize, Serialize};
+
+/// The most conversations that are counted for [`Clock::expiring_conversations`].
+pub const COUNTED: usize = 100_000;
+
+/// `GET /v1/clock`, and the answer to a confirmation.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Clock {
+    /// Whether data ages by the clocks. Otherwise it ages by elapsed time only.
+    pub confirmed: bool,
+    /// What a majority of the controllers' clocks shows, if there is one.
+    pub clock_ms: Option<u64>,
+    /// The time up to which data has aged. It advances about once a minute.
+    pub date_ms: u64,
+    /// Whether the site may have been stopped since the date was last confirmed.
+    pub may_have_stopped: bool,
+    /// What expires at once through the confirmation. Counting stops at 100,000 conversations.
+    pub expiring_conversations: usize,
+    pub expiring_audit_records: u64,
+}

@@ -1,0 +1,308 @@
+//! A site whose clocks jump, and that is stopped and restored.
+
+use izar_common::id::{ContextId, TurnId};
+use izar_common::wire::{Tagged, level};
+use rand::prelude::*;
+
+use super::workload::{chat, erase, indexes, random_commands, set_up};
+use super::{Batch, Command, Hlc, State, name, origin};
+use crate::ageing::{Confirmation, DAY_MS as DAY, Date, Order, Tick, TrailExpiry};
+use crate::audit::{self, LegalHold};
+
+const MINUTE: u64 = 60_000;
+const HOUR: u64 = 60 * MINUTE;
+const YEAR: u64 = 365 * DAY;
+const START: u64 = 50 * YEAR;
+
+struct Site {
+    state: State,
+    clock_ms: u64,
+}
+
+impl Site {
+    fn new(clock_ms: u64) -> Self {
+        let state = State::new(name("east"));
+        let mut site = Self { state, clock_ms };
+        site.apply(set_up(level::THIRD));
+        site.order(Order::Begin {
+            date: Tagged(Date::first(clock_ms, u64::MAX)),
+            unrecorded: 0,
+        });
+        site.run(0);
+        site
+    }
+
+    fn apply(&mut self, commands: Vec<Command>) {
+        let seq = self.state.applied() + 1;
+        let batch = Batch {
+            origin: origin(1),
+            seq,
+            floor: seq,
+            at: Hlc::from_ms(self.clock_ms),
+            commands,
+        };
+        self.state.apply(seq, &batch);
+    }
+
+    fn order(&mut self, order: Order) {
+        self.apply(vec![Command::Ageing(order)]);
+    }
+
+    fn date(&self) -> Date {
+        self.state.date().unwrap().clone()
+    }
+
+    fn tick(&mut self, elapsed_ms: u64, has_gap: bool) {
+        self.order(Order::Tick(Tagged(Tick {
+            version: self.date().version,
+            elapsed_ms,
+            has_gap,
+            clock_ms: Some(self.clock_ms),
+        })));
+        while self.state.has_expired(self.clock_ms) {
+            self.apply(vec![Command::Expire]);
+        }
+    }
+
+    /// Notices a jump, then lets time pass.
+    fn run(&mut self, ms: u64) {
+        self.tick(0, false);
+        for _ in 0..ms / (5 * MINUTE) {
+            self.clock_ms += 5 * MINUTE;
+            self.tick(5 * MINUTE, false);
+        }
+    }
+
+    fn stop_for(&mut self, ms: u64) {
+        self.clock_ms += ms;
+        self.tick(0, true);
+    }
+
+    fn confirm(&mut self, keeps_ages: bool) {
+        let clock_ms = self.clock_ms;
+        self.order(Order::Confirm(Tagged(Confirmation {
+            clock_ms,
+            keeps_ages,
+        })));
+    }
+
+    fn chat(&mut self) -> TurnId {
+        let turn = TurnId(u128::from(self.clock_ms) << 80 | u128::from(self.state.applied()));
+        self.apply(chat(turn, None, Vec::new()));
+        turn
+    }
+
+    fn reads(&self, turn: TurnId) -> bool {
+        self.state
+            .tree(&name("default"), turn, self.clock_ms)
+            .is_some()
+    }
+
+    fn stores(&self, turn: TurnId) -> bool {
+        !self
+            .state
+            .chain(&name("default"), ContextId(turn))
+            .is_empty()
+    }
+
+    fn assert_expire_in(&mut self, ms: u64, turns: &[TurnId]) {
+        self.run(ms - 5 * MINUTE);
+        assert!(turns.iter().all(|turn| self.reads(*turn)), "too early");
+        self.run(10 * MINUTE);
+        assert!(!turns.iter().any(|turn| self.stores(*turn)), "too late");
+    }
+
+    /// Ends a segment that is kept for two days.
+    fn seal(&mut self) -> TrailExpiry {
+        self.chat();
+        let segment = TrailExpiry {
+            segment: 1,
+            last: self.state.audit_seq(),
+            last_ms: self.clock_ms,
+            retention_ms: 2 * DAY,
+        };
+        self.chat();
+        segment
+    }
+
+    fn drops(&mut self, segment: TrailExpiry) -> bool {
+        self.order(Order::ExpireTrail(Tagged(segment)));
+        self.state.trail_start().unwrap().expired == segment.last
+    }
+}
+
+#[test]
+fn data_gets_its_retention_whatever_the_clocks_show_meanwhile() {
+    for wrong_ms in [START, START + HOUR, START + YEAR, START - YEAR] {
+        for is_corrected in [false, true] {
+            let mut site = Site::new(START);
+            let before = site.chat();
+            site.clock_ms = wrong_ms;
+            site.apply(vec![Command::Expire]);
+            let during = site.chat();
+            site.run(HOUR);
+            assert_eq!(site.date().is_trusted, wrong_ms == START);
+
+            if is_corrected {
+                site.clock_ms = START + HOUR;
+                site.run(0);
+                assert!(site.date().is_trusted);
+            }
+            site.assert_expire_in(23 * HOUR, &[before, during]);
+        }
+    }
+}
+
+#[test]
+fn a_confirmation_ages_only_what_was_stored_before_the_stop() {
+    let mut site = Site::new(START);
+    let old = site.chat();
+    site.clock_ms += 3 * DAY;
+    let mut new = vec![site.chat()];
+    site.stop_for(0);
+    new.extend((0..10).map(|_| site.chat()));
+    site.run(HOUR);
+    assert!(site.reads(old));
+
+    site.confirm(false);
+    assert_eq!(site.state.count_expiring(&site.date(), 100), 1);
+    assert!(!site.reads(old) && site.reads(new[0]));
+    site.assert_expire_in(23 * HOUR, &new);
+    assert!(!site.stores(old));
+}
+
+#[test]
+fn a_site_that_began_with_a_wrong_date_keeps_the_ages_of_its_data() {
+    for (wrong_ms, keeps_ages) in [(START + YEAR, false), (START - YEAR, true)] {
+        let mut site = Site::new(wrong_ms);
+        let before = site.chat();
+        site.clock_ms = START;
+        site.run(0);
+        site.confirm(keeps_ages);
+        let after = site.chat();
+
+        let listed = crate::reports::contexts(&site.state, &name("default"), None);
+        assert!(
+            listed
+                .contexts
+                .iter()
+                .all(|one| one.expires_ms == START + DAY)
+        );
+        site.assert_expire_in(DAY, &[before, after]);
+        assert!(site.date().is_trusted);
+    }
+}
+
+#[test]
+fn small_jumps_and_short_stops_add_up() {
+    for (step_ms, has_gap, allowed) in [(MINUTE, false, 5), (11 * MINUTE, true, 3)] {
+        let mut site = Site::new(START);
+        for count in 1..100 {
+            site.clock_ms += step_ms;
+            site.tick(0, has_gap);
+            assert_eq!(site.date().is_trusted, count <= allowed, "{count}");
+        }
+        site.clock_ms = START;
+        site.run(0);
+        assert!(site.date().is_trusted);
+    }
+}
+
+#[test]
+fn a_daily_restart_needs_no_confirmation() {
+    let mut site = Site::new(START);
+    for _ in 0..4 {
+        site.stop_for(25 * MINUTE);
+        assert!(site.date().is_trusted);
+        site.run(DAY);
+    }
+}
+
+#[test]
+fn elapsed_time_that_no_clock_confirms_does_not_count() {
+    let mut site = Site::new(START);
+    let turn = site.chat();
+    site.tick(YEAR, false);
+    site.assert_expire_in(DAY, &[turn]);
+}
+
+#[test]
+fn a_jump_does_not_forget_an_erasure() {
+    let mut site = Site::new(START);
+    let turn = site.chat();
+    site.apply(vec![erase(Some(turn))]);
+    site.clock_ms += YEAR;
+    site.run(23 * HOUR);
+    assert_eq!(site.state.erasures().count(), 1);
+    site.run(2 * HOUR);
+    assert_eq!(site.state.erasures().count(), 0);
+}
+
+#[test]
+fn a_restored_site_hides_what_is_overdue_without_deleting_it() {
+    let mut site = Site::new(START);
+    let old = site.chat();
+    site.state.head.incarnation += 1;
+    site.stop_for(3 * DAY);
+    let new = site.chat();
+    assert!(site.stores(old) && !site.reads(old) && site.reads(new));
+
+    site.clock_ms = START;
+    assert!(site.reads(old));
+}
+
+#[test]
+fn audit_records_age_by_the_date_and_not_by_the_time_in_them() {
+    for wrong_ms in [START, START + YEAR, START - YEAR] {
+        let mut site = Site::new(START);
+        site.clock_ms = wrong_ms;
+        let segment = site.seal();
+        site.clock_ms = START;
+        site.run(2 * DAY);
+        assert!(!site.drops(segment));
+        site.run(DAY + HOUR);
+        assert!(site.drops(segment));
+    }
+}
+
+#[test]
+fn a_legal_hold_outlasts_a_confirmation() {
+    let mut site = Site::new(START);
+    let segment = site.seal();
+    site.stop_for(YEAR);
+    assert!(!site.drops(segment));
+
+    let hold = LegalHold {
+        name: name("case"),
+        reason: String::new(),
+        since_ms: START,
+    };
+    site.apply(vec![Command::Audit(audit::Order::Hold(hold))]);
+    site.confirm(false);
+    assert!(!site.drops(segment));
+    site.apply(vec![Command::Audit(audit::Order::Release(name("case")))]);
+    assert!(site.drops(segment));
+}
+
+#[test]
+fn the_rows_hold_all_that_random_jumps_and_confirmations_leave() {
+    for seed in 0..6 {
+        println!("seed {seed}");
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut site = Site::new(START);
+        for _ in 0..200 {
+            match random.random_range(0..30) {
+                0 => site.clock_ms = START + random.random_range(0..3 * DAY),
+                1 => site.stop_for(random.random_range(0..DAY)),
+                2 => site.confirm(random.random()),
+                3 => site.run(HOUR),
+                _ => site.apply(random_commands(&site.state, &mut random)),
+            }
+        }
+        site.run(0);
+        let rows = site.state.rows().map(|row| row.value);
+        let mut loaded = State::from_rows(name("east"), 0, rows).unwrap();
+        assert_eq!(loaded.date(), site.state.date());
+        assert_eq!(indexes(&mut loaded), indexes(&mut site.state));
+    }
+}
