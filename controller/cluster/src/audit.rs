@@ -49,7 +49,7 @@ const RESERVE_PART: u64 = 20;
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
-    /// How many days to keep records. They are deleted within the following week. Default 200, at
+    /// How many days to keep records. They are deleted within eight more days. Default 200, at
     /// least 90. Must be the same on all controllers.
     pub retention_days: u64,
     /// With less free space than this, the controller records no new requests. Default: 256, or a
