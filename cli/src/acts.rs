@@ -3,6 +3,7 @@
 use clap::Args;
 use izar_admin_types::access::Administrator;
 use izar_admin_types::audit::{Acts, Line, Position};
+use izar_client::admin::escape;
 use serde_json::{Value, json};
 
 use crate::{Common, show};
@@ -12,6 +13,9 @@ pub struct Options {
     /// Maximum number of entries to show
     #[arg(long, default_value_t = 50)]
     limit: usize,
+    /// Only this administrator: a user's name, or a key's id
+    #[arg(long, value_name = "NAME")]
+    actor: Option<String>,
 }
 
 pub async fn whoami(common: &Common) -> anyhow::Result<()> {
@@ -27,12 +31,13 @@ pub async fn whoami(common: &Common) -> anyhow::Result<()> {
     })
 }
 
-pub async fn list(Options { limit }: Options, common: &Common) -> anyhow::Result<()> {
+pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow::Result<()> {
+    let filter = actor.map_or_else(String::new, |name| format!("&actor={}", escape(&name)));
     let (mut acts, mut next) = (Vec::new(), Some(Position::END));
     while let Some(before) = next.filter(|_| acts.len() < limit) {
         let page: Acts = common
             .admin()
-            .get(&common.listing(&format!("/v1/acts?before={before}")))
+            .get(&common.listing(&format!("/v1/acts?before={before}{filter}")))
             .await?;
         acts.extend(page.acts);
         next = page.next;
@@ -46,7 +51,10 @@ pub async fn list(Options { limit }: Options, common: &Common) -> anyhow::Result
         };
         vec![
             show::time(*at_ms),
-            act.call.actor.clone(),
+            match act.address {
+                Some(address) => format!("{} from {address}", act.call.actor),
+                None => act.call.actor.clone(),
+            },
             act.call.request.clone(),
             change,
         ]

@@ -102,9 +102,12 @@ pub enum Command {
 pub struct Filter {
     #[command(flatten)]
     period: Period,
-    /// Key id or access key
+    /// Key id, access key or secret; `-` reads it from standard input
     #[arg(long)]
     key: Option<String>,
+    /// Only the acts of this administrator: a user's name, or a key's id
+    #[arg(long, value_name = "NAME")]
+    actor: Option<String>,
     /// Only records of this project
     #[arg(long)]
     project: Option<String>,
@@ -132,7 +135,12 @@ struct Period {
     until: Option<String>,
 }
 
-pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
+pub async fn run(mut command: Command, common: &Common) -> anyhow::Result<()> {
+    if let Command::Search { filter, .. } | Command::Tail { filter, .. } = &mut command
+        && let Some(key) = &mut filter.key
+    {
+        *key = crate::keys::Named::read(key)?.id(&common.admin()).await?;
+    }
     match command {
         Command::Search { filter, limit, csv } => match csv {
             true => search_csv(&filter, limit.unwrap_or(usize::MAX), common).await,
@@ -308,6 +316,7 @@ impl Filter {
         let fields = parameters(&[
             ("key", &self.key),
             ("project", &self.project),
+            ("actor", &self.actor),
             ("status", &self.status),
             ("request", &self.request),
             ("event", &self.event),

@@ -1,5 +1,7 @@
 //! `izar keys`: API keys.
 
+mod named;
+
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use izar_admin_types::access::Separation;
@@ -9,6 +11,7 @@ use izar_common::seal::Under;
 use serde_json::json;
 
 use crate::{Common, policy, show};
+pub use named::Named;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -68,10 +71,18 @@ pub enum Command {
     Retire(Target),
     /// List keys, without their secrets
     List,
+    /// Show the key that a secret belongs to
+    Identify {
+        /// Bearer key or secret key; `-` reads it from standard input
+        secret: String,
+    },
     /// Revoke a key permanently
     Revoke {
-        #[command(flatten)]
-        target: Target,
+        /// Key id, access key or secret; `-` reads it from standard input
+        id: String,
+        /// Only show the key that would be affected
+        #[arg(long)]
+        dry_run: bool,
         /// Exit with 1 if the other site has not confirmed it; the key is revoked here in any case
         #[arg(long)]
         strict: bool,
@@ -158,18 +169,17 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             let rotated = admin.post(&path(&id, "rotate"), &json!({})).await?;
             show::print(common.json, &rotated, secret)
         }
-        Command::Retire(target) | Command::Revoke { target, .. } | Command::Remove(target)
-            if target.dry_run =>
+        Command::Identify { secret } => {
+            let key = Named::read(&secret)?.find(&admin).await?;
+            show::print(common.json, &key, describe)
+        }
+        Command::Retire(Target { id, dry_run })
+        | Command::Revoke { id, dry_run, .. }
+        | Command::Remove(Target { id, dry_run })
+            if dry_run =>
         {
-            let Keys { keys, .. } = admin.get("/v1/keys").await?;
-            let is_named = |key: &&KeyView| {
-                key.id.as_str() == target.id || key.access_key.as_ref() == Some(&target.id)
-            };
-            let key = keys
-                .iter()
-                .find(is_named)
-                .with_context(|| format!("there is no key {}", target.id))?;
-            show::print(common.json, key, |key| {
+            let key = Named::read(&id)?.find(&admin).await?;
+            show::print(common.json, &key, |key| {
                 format!("{}\nNothing was changed.\n", describe(key))
             })
         }
@@ -188,11 +198,8 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             &admin.get::<Keys>(&common.listing("/v1/keys")).await?,
             |all| table(&all.keys),
         ),
-        Command::Revoke {
-            target: Target { id, .. },
-            strict,
-        } => {
-            let view: KeyView = admin.post(&path(&id, "revoke"), &json!({})).await?;
+        Command::Revoke { id, strict, .. } => {
+            let view: KeyView = Named::read(&id)?.revoke(&admin).await?;
             show::print(common.json, &view, |v| {
                 format!("key {} is revoked{}\n", v.id, pending(v))
             })?;

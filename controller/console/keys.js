@@ -44,6 +44,7 @@ export function keys(state, project) {
           "security",
           button(t("New key"), () => create(context, project), { class: "primary" }),
           button(t("New administrator key"), () => createAdministrator(context)),
+          button(t("A key has leaked"), () => revokeLeaked(context)),
         ),
         listing(state, { title: project ? t("Keys of {0}", project) : t("Keys"), rows, words }, [
           [
@@ -109,13 +110,7 @@ function actions(context, key) {
   const withdraw = (verb, title, effect, method, path) =>
     button(verb, () =>
       confirm({ verb, title, effect, danger: true }, async () => {
-        /** @type {Key} */
-        const { pending_at } = await change(method, `keys/${key.id}${path}`);
-        if (pending_at)
-          state.notify(
-            t("Site {0} has not confirmed this, and may accept the old secret until it does.", pending_at),
-            true,
-          );
+        warnIfPending(state, await change(method, `keys/${key.id}${path}`));
         await context.reload();
       }),
     );
@@ -145,6 +140,38 @@ function actions(context, key) {
       "/revoke",
     ),
   ];
+}
+
+/** @param {State} state @param {Key} key */
+function warnIfPending(state, { pending_at }) {
+  if (!pending_at) return;
+  state.notify(t("Site {0} has not confirmed this, and may accept the old secret until it does.", pending_at), true);
+}
+
+/** @param {Context} context */
+function revokeLeaked({ state, reload }) {
+  const secret = text(t("Leaked secret"), "", {
+    type: "password",
+    autocomplete: "off",
+    required: true,
+    placeholder: "sk-izar-…, SK_…",
+  });
+  confirm(
+    {
+      title: t("A key has leaked"),
+      effect: t("It stops working at once. This cannot be undone."),
+      verb: t("Revoke"),
+      fields: secret.element,
+      danger: true,
+    },
+    async () => {
+      /** @type {Key} */
+      const key = await change("POST", "keys/revoke", { secret: secret.read() });
+      state.notify(t("{0} is revoked. To see what it did, search the audit trail for its id.", named(key)));
+      warnIfPending(state, key);
+      await reload();
+    },
+  );
 }
 
 /**

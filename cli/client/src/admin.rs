@@ -249,6 +249,11 @@ impl Admin {
         path: &str,
         body: Outgoing,
     ) -> anyhow::Result<(Response<Incoming>, Driver)> {
+        // Proxies and older controllers record URLs.
+        ensure!(
+            !izar_common::key_text::has_secret(path.as_bytes()),
+            "an argument is the secret of an API key, so nothing was sent; use the key's id, which this shows: izar keys identify -"
+        );
         let (stream, request): (Box<dyn Io>, _) = match self {
             Self::Remote(remote) => remote.connect(path).await?,
             Self::Socket(socket) => {

@@ -142,7 +142,9 @@ pub fn write(text: &str) -> anyhow::Result<()> {
 
 /// Prints an error, which may quote what a tenant has written.
 pub fn error(error: &anyhow::Error) {
-    eprintln!("izar: {}", printable::text(&format!("{error:#}")));
+    let message = format!("{error:#}");
+    let message = izar_common::key_text::redact(&message);
+    eprintln!("izar: {}", printable::text(&message));
 }
 
 #[cfg(test)]

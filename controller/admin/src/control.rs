@@ -26,6 +26,7 @@ pub mod gpus;
 pub mod history;
 mod identity;
 mod keys;
+mod leaks;
 pub mod level;
 mod listings;
 mod logs;
@@ -50,6 +51,7 @@ mod sizing;
 pub mod storage;
 mod tenants;
 mod usage;
+mod visits;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -142,6 +144,7 @@ pub struct Control {
     sent_backups: std::sync::Mutex<backup::Recent>,
     /// Number of refused callers.
     refused: AtomicU64,
+    recent_reads: visits::RecentReads,
     calendar: Calendar,
 }
 
@@ -157,6 +160,7 @@ impl Control {
             backing_up: Arc::new(Semaphore::new(1)),
             sent_backups: Default::default(),
             refused: AtomicU64::new(0),
+            recent_reads: Default::default(),
             calendar: Calendar::default(),
         });
         let informant = Arc::downgrade(&control);

@@ -114,7 +114,7 @@ pub fn routes() -> Router<Gateway> {
         let answer = move |gateway, taken| vectors::answer(gateway, taken, parse);
         router = router.route(
             route,
-            post(Endpoint::new(&Chat, Operation::Embeddings, answer)),
+            post(Endpoint::new(&Chat, Operation::Embeddings, answer).opens_turn()),
         );
     }
     router
@@ -122,17 +122,22 @@ pub fn routes() -> Router<Gateway> {
             "/tokenize",
             post(
                 Endpoint::new(&Chat, Operation::Models, tokens::tokenize)
+                    .available()
                     .for_images()
                     .counted(),
             ),
         )
         .route(
             "/detokenize",
-            post(Endpoint::new(&Chat, Operation::Models, tokens::detokenize).counted()),
+            post(
+                Endpoint::new(&Chat, Operation::Models, tokens::detokenize)
+                    .available()
+                    .counted(),
+            ),
         )
         .route(
             "/v1/key",
-            get(Endpoint::new(&Chat, None, key::show).counted()),
+            get(Endpoint::new(&Chat, None, key::show).available().counted()),
         )
         .route(
             "/v1/usage",
@@ -140,17 +145,21 @@ pub fn routes() -> Router<Gateway> {
         )
         .route(
             "/v1/models",
-            get(Endpoint::new(&Chat, Operation::Models, list_models).counted()),
+            get(Endpoint::new(&Chat, Operation::Models, list_models)
+                .available()
+                .counted()),
         )
         // A model's name may contain slashes, either plain or encoded as `%2F`.
         .route(
             "/v1/models/{*id}",
-            get(Endpoint::new(&Chat, Operation::Models, show_model).counted()),
+            get(Endpoint::new(&Chat, Operation::Models, show_model)
+                .available()
+                .counted()),
         )
 }
 
 async fn usage(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
-    let lines = quota::usage(&gateway.inference, &taken.caller, query(&taken.head.uri)?).await?;
+    let lines = quota::usage(&gateway.inference, &taken.caller, query(&taken.head.uri)?)?;
     let list = serde_json::json!({"object": "list", "data": lines});
     Ok(json(list.to_string().into_bytes()))
 }

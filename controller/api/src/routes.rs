@@ -1,6 +1,7 @@
 //! Every dialect and every route of the API.
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -14,12 +15,16 @@ use izar_gateway::dialect::Dialect;
 use izar_gateway::request::{self, Endpoint};
 use izar_gateway::response::typed;
 use izar_gateway::{Gateway, front, headers};
-use izar_inference::auth;
 use izar_inference::error::Error;
 use izar_inference::request_context::Label;
+use izar_inference::{auth, authority};
 use izar_state::policy::Operation;
 
 use crate::{anthropic, openai, openapi, signed, spans};
+
+/// How long `/readyz` tries to catch up before it checks a key. A controller that lags must still be
+/// able to say so.
+const READYZ_CATCH_UP: Duration = Duration::from_secs(1);
 
 /// Every dialect that clients can speak.
 pub static DIALECTS: &[&dyn Dialect] = &[
@@ -48,6 +53,7 @@ pub fn router(gateway: &Gateway, access: &Access, traces: &Traces) -> Router {
                     anthropic::count::count,
                 )
                 .for_images()
+                .available()
                 .counted(),
             ),
         )
@@ -157,6 +163,13 @@ async fn health() -> &'static str {
 /// Without an API key, only the status is returned, which is enough for load balancers. With a key,
 /// the body lists the deployments and what is missing.
 async fn readyz(State(gateway): State<Gateway>, request: Request) -> Response<Body> {
+    let mut is_unconfirmed = false;
+    if headers::bearer(request.headers()).is_ok() {
+        let was_starting = authority::is_starting(&gateway.inference);
+        let caught_up =
+            tokio::time::timeout(READYZ_CATCH_UP, authority::catch_up(&gateway.inference)).await;
+        is_unconfirmed = was_starting && !matches!(caught_up, Ok(Ok(_)));
+    }
     let readiness = gateway.inference.readiness();
     let ctx = front::context(request.extensions());
     let caller = headers::bearer(request.headers()).and_then(|secret| {
@@ -169,6 +182,7 @@ async fn readyz(State(gateway): State<Gateway>, request: Request) -> Response<Bo
     // The body names every deployment.
     let sees_all = |caller: auth::Caller| {
         caller.check_in(Operation::Models, &ctx).is_ok()
+            && (!is_unconfirmed || caller.project.available)
             && caller
                 .policies()
                 .iter()
@@ -181,7 +195,7 @@ async fn readyz(State(gateway): State<Gateway>, request: Request) -> Response<Bo
         ),
         false => Response::new(Body::empty()),
     };
-    if !readiness.ready && !readiness.available {
+    if (is_unconfirmed || !readiness.ready) && !readiness.available {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         response
             .headers_mut()

@@ -70,7 +70,7 @@ pub fn routes() -> Router<Gateway> {
     Router::new()
         .route(
             EMBEDDINGS,
-            post(Endpoint::new(&Chat, Operation::Embeddings, embed)),
+            post(Endpoint::new(&Chat, Operation::Embeddings, embed).opens_turn()),
         )
         .route(MODELS, get(plain(Operation::Models, list_models)))
         .route(USAGE, get(plain(Operation::Usage, usage)))
@@ -109,7 +109,7 @@ async fn list_models(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
 }
 
 async fn usage(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
-    let lines = quota::usage(&gateway.inference, &taken.caller, query(&taken.head.uri)?).await?;
+    let lines = quota::usage(&gateway.inference, &taken.caller, query(&taken.head.uri)?)?;
     Ok(json!({"usage": lines}))
 }
 

@@ -12,6 +12,7 @@ use axum::response::Response;
 use http_body_util::BodyExt;
 use izar_cluster::traces::{self, Span, TRACEPARENT, Traces};
 use izar_common::id::{NodeId, TurnId, WorkerId};
+use izar_common::key_text::redact;
 use izar_gateway::front::{REQUEST_ID, Streamed, context};
 use izar_inference::Inference;
 use izar_inference::trace::{EventKind, Trace};
@@ -39,7 +40,7 @@ pub(super) async fn follow(
     next: Next,
 ) -> Response {
     let (ctx, headers) = (context(request.extensions()), request.headers());
-    let (method, route) = (request.method(), ctx.label.route);
+    let (method, route) = (redact(request.method().as_str()), ctx.label.route);
     let is_api = ctx.label.dialect != "none";
     let name = || format!("{method} {route}");
     let span = is_api.then(|| traces.span(name, headers)).flatten();

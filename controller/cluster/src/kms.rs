@@ -256,6 +256,11 @@ impl Keyring {
         reseal(&self.0.master, tenant, aad, sealed)
     }
 
+    /// Decrypts a secret of a key pair.
+    pub fn pair_secret(&self, access_key: &str, sealed: &[u8]) -> Option<Vec<u8>> {
+        self.0.master.open(access_key.as_bytes(), sealed).ok()
+    }
+
     /// Identifies the current master key.
     pub fn fingerprint(&self) -> String {
         self.0.master.fingerprint()

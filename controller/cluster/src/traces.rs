@@ -148,6 +148,13 @@ pub fn response_headers(span: Option<&Span>, request: &HeaderMap) -> HeaderMap {
 }
 
 fn parent(request: &HeaderMap) -> Context {
+    // Spans are exported with the client's `tracestate`.
+    let mut states = request.get_all("tracestate").into_iter();
+    if states.any(|state| izar_common::key_text::has_secret(state.as_bytes())) {
+        let mut without = request.clone();
+        without.remove("tracestate");
+        return parent(&without);
+    }
     TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(request))
 }
 

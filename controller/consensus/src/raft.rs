@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 mod applier;
+mod behalf;
 mod compaction;
 mod drive;
 mod fingerprints;
@@ -62,6 +63,7 @@ use izar_state::members::Membership;
 use izar_state::{Config, State};
 
 use crate::texts::{self, Texts};
+pub use behalf::on_behalf_of;
 pub use compaction::BYTES as LOG_BYTES;
 pub use fingerprints::Fingerprints;
 pub use health::Hindrance;
@@ -245,6 +247,10 @@ impl Raft {
                 return Ok(Reply::Rejected(Rejection::Level { needed, level }));
             }
         }
+        let command = match behalf::attach_caller(command, &self.state) {
+            Ok(command) => command,
+            Err(rejection) => return Ok(Reply::Rejected(rejection)),
+        };
         proposer::propose(&self.commands, command, None).await
     }
 

@@ -67,10 +67,12 @@ impl Form {
                 bytes.extend_from_slice(&piece);
             }
             if name == "file" && file.is_none() && filename.len() <= NAME_BYTES {
+                crate::misplaced::check(filename.as_bytes())?;
                 file = Some((filename, Bytes::from(bytes)));
             } else if name == "file" || fields.len() == FIELDS || bytes.len() > FIELD_BYTES {
                 return Err(invalid(&format!("`{name:.40}` is repeated or too long")));
             } else {
+                crate::misplaced::check(&bytes)?;
                 fields.push((name, String::from_utf8_lossy(&bytes).into_owned()));
             }
         }

@@ -77,6 +77,9 @@ impl Front {
             Ok(Ok(response)) => response,
             Err(panicked) => (self.refuse)(label, &panicked.into()),
         };
+        if !response.status().is_success() {
+            response = Box::pin(crate::misplaced::redact(response)).await;
+        }
         if let Err(rest) = leftover.read().await {
             // The client may still be sending. Reading on for a moment gives it time to read the
             // response.

@@ -15,6 +15,7 @@ mod handle;
 pub mod headers;
 mod idempotency;
 mod leftover;
+pub mod misplaced;
 pub mod request;
 pub mod response;
 pub mod signature;

@@ -12,12 +12,13 @@ use axum::extract::{Path, State};
 use axum::http::{self, HeaderMap, HeaderName, HeaderValue, Response};
 use bytes::Bytes;
 use izar_common::chat::CAPSULE_BYTES;
+use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, KeyId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_inference::admit::images::{attachments, item_id};
 use izar_inference::admit::{Admitted, Claim, Query, admit};
 use izar_inference::aside::at_length;
-use izar_inference::auth::{self, Caller};
+use izar_inference::auth::{Caller, Grant};
 use izar_inference::cursor::Cursor;
 use izar_inference::error::Error;
 use izar_inference::evidence::Asked;
@@ -25,21 +26,23 @@ use izar_inference::input::{Prompt, Request};
 use izar_inference::output::{EventIds, Grounds, Head};
 use izar_inference::permits::Permit;
 use izar_inference::request_context::RequestContext;
-use izar_inference::{answer, memory};
+use izar_inference::{answer, authority, memory};
 use izar_services::knowledge;
 use izar_state::turns::{Once, Turn};
 use tokio::time::Instant;
 
 use crate::capsule::{self, Content};
-use crate::dialect::Dialect;
-use crate::front::{REQUEST_ID, Streamed, context};
+use crate::dialect::{Dialect, Proof};
+use crate::front::{REQUEST_ID, Streamed, client_address, context};
 use crate::response::{EventBody, event_stream, json};
 use crate::visit::Visit;
 use crate::{Gateway, body, headers, idempotency};
 pub use endpoint::{Endpoint, Taken, count_request};
+pub use identify::named_key;
 
 pub mod background;
 mod endpoint;
+mod identify;
 mod prompts;
 pub mod stored;
 pub mod unattended;
@@ -122,6 +125,9 @@ async fn receive(
                 "to resume a background request, fetch it by id with `starting_after`",
             ));
         }
+        // Its turn opens only after it is answered.
+        received.caller =
+            Box::pin(authority::confirm(&gateway.inference, &received.caller)).await?;
         let (once, stream) = (once(gateway, headers, &received)?, request.options.stream);
         count_request(gateway, &mut received.caller).await?;
         let caller = received.caller.clone();
@@ -228,12 +234,14 @@ async fn resume_kept(
     headers: &HeaderMap,
     visit: &mut Visit,
 ) -> Result<Response<Body>, Error> {
-    let mut caller = auth::authenticate(
-        headers::bearer(headers)?,
-        &gateway.inference.pepper,
-        &gateway.inference.config(),
-    )?;
-    visit.identify(&caller);
+    let (proof, address) = (
+        Proof::Bearer(headers::bearer(headers)?),
+        client_address(&ctx),
+    );
+    let caller = identify::caller(&gateway.inference, &proof, address, visit).await?;
+    let mut caller = authority::confirm(&gateway.inference, &caller).await?;
+    caller.check_validity(address, wall_ms())?;
+
     let in_path: Cursor = id.parse().map_err(|_| Error::UnknownStream)?;
     let cursor = match last_event(headers)? {
         None => in_path,
@@ -270,7 +278,12 @@ async fn resume_kept(
     };
     let dialect = dialect.ok_or(Error::NoRequest { reason: NOT_KEPT })?;
     let dialect = dialect.variant(headers).unwrap_or(dialect);
-    caller.check_in(dialect.operation(), &ctx)?;
+    let grant = Grant {
+        operation: Some(dialect.operation()),
+        address,
+        secret: None,
+    };
+    caller.allow(grant, wall_ms())?;
     count_request(gateway, &mut caller).await?;
     let request = parse(dialect, &body)?;
     let received = Received {

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use axum::http::{HeaderMap, request};
 use izar_common::blob;
-use izar_common::id::Hash;
+use izar_common::id::{Hash, KeyId};
 use izar_common::seal::MasterKey;
 use izar_common::signature::{Canonical, Parts};
 use izar_inference::auth::Caller;
@@ -57,12 +57,17 @@ impl<'a> Signature<'a> {
         })
     }
 
+    /// The key that the request names.
+    pub fn key(&self) -> Option<KeyId> {
+        keys::id_of(self.access_key)
+    }
+
     /// Checks the timestamp, and returns the caller that the request claims to come from.
     pub fn claimed(&self, config: &Config, now_ms: u64) -> Result<Caller, Error> {
         if self.signed_ms.abs_diff(now_ms) > WINDOW_MS {
             return Err(Error::Skewed { now_ms });
         }
-        let id = keys::id_of(self.access_key).ok_or(Error::WrongKey)?;
+        let id = self.key().ok_or(Error::WrongKey)?;
         let mut caller = Caller::of(&id, config)?;
         if !matches!(caller.key.credential, Credential::Pair { .. }) {
             return Err(Error::WrongKey);
@@ -75,14 +80,14 @@ impl<'a> Signature<'a> {
         Ok(caller)
     }
 
-    /// Checks that one of the caller's secrets signed this request.
+    /// Checks that one of the caller's secrets signed this request. Returns its position.
     pub fn verify(
         &self,
         caller: &Caller,
         master_key: &MasterKey,
         head: &request::Parts,
         body: &[u8],
-    ) -> Result<(), Error> {
+    ) -> Result<usize, Error> {
         let Credential::Pair { secrets } = &caller.key.credential else {
             return Err(Error::WrongKey);
         };
@@ -94,12 +99,12 @@ impl<'a> Signature<'a> {
             nonce: self.nonce,
             body,
         });
-        for sealed in secrets {
+        for (at, sealed) in secrets.iter().enumerate() {
             let secret = master_key
                 .open(self.access_key.as_bytes(), sealed)
                 .map_err(|_| Error::wrong_master_key())?;
             if canonical.verify(&secret, &self.hmac) {
-                return Ok(());
+                return Ok(at);
             }
         }
         Err(Error::WrongSignature)

@@ -3,10 +3,11 @@
 use axum::body::Body;
 use axum::http::{Method, Response, Uri};
 use izar_common::id::{KeyId, ProjectId, TenantId};
+use izar_common::key_text::redact;
 use izar_inference::Inference;
-use izar_inference::auth::Caller;
 use izar_inference::error::Error;
 use izar_inference::request_context::RequestContext;
+use izar_state::Key;
 use izar_state::audit::Call;
 
 use crate::front::{REQUEST_ID, client_address};
@@ -33,9 +34,10 @@ impl Visit {
         }
     }
 
-    pub fn identify(&mut self, caller: &Caller) {
-        self.tenant = Some(caller.tenant.clone());
-        self.caller = Some((caller.key.project.clone(), caller.key.id.clone()));
+    /// Names the key, which may be a revoked one.
+    pub fn identify(&mut self, key: &Key) {
+        self.tenant = Some(key.tenant.clone());
+        self.caller = Some((key.project.clone(), key.id.clone()));
     }
 
     pub fn fail(&mut self, error: &Error) {
@@ -74,7 +76,7 @@ impl Visit {
                 address: client_address(&self.ctx).to_canonical(),
                 project,
                 key,
-                request: format!("{} {path:.200}", self.method),
+                request: format!("{} {:.200}", self.method, redact(path)),
                 status: response.status().as_u16(),
                 code: self.code.map(str::to_owned),
             },

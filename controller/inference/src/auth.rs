@@ -30,6 +30,20 @@ pub struct Caller {
     pub stored_turns: Replication,
     /// The nonce of a signed request or of a line of a batch, until it is used up.
     pub nonce: Option<Nonce>,
+    /// What a client's request was allowed; `None` for work that has a `Mandate` instead.
+    pub grant: Option<Grant>,
+    /// The configuration in which the key was found.
+    pub(crate) config_index: u64,
+}
+
+/// What was checked when a request arrived, so that `authority` can check it again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Grant {
+    /// `None`: any valid key may call.
+    pub operation: Option<Operation>,
+    pub address: IpAddr,
+    /// Which of a pair's secrets signed the request.
+    pub secret: Option<usize>,
 }
 
 impl Caller {
@@ -51,6 +65,8 @@ impl Caller {
             time_zone: tenant.time_zone.clone(),
             stored_turns: tenant.replicated,
             nonce: None,
+            grant: None,
+            config_index: config.applied,
         })
     }
 
@@ -62,6 +78,15 @@ impl Caller {
     /// Whether its key or its project has a quota.
     pub fn has_quota(&self) -> bool {
         self.policies().into_iter().any(Policy::has_quota)
+    }
+
+    /// Checks the scopes that a request needs, and remembers them.
+    pub fn allow(&mut self, grant: Grant, now_ms: u64) -> Result<(), Error> {
+        self.grant = Some(grant);
+        match grant.operation {
+            Some(operation) => self.check(operation, grant.address, now_ms),
+            None => self.check_validity(grant.address, now_ms),
+        }
     }
 
     /// Checks every scope but that of models, which `models::find` checks.
@@ -82,11 +107,7 @@ impl Caller {
     pub fn check_unattended(&self, operation: Operation, now_ms: u64) -> Result<(), Error> {
         self.check_expiry(now_ms)?;
         for policy in self.policies() {
-            if policy
-                .operations
-                .as_ref()
-                .is_some_and(|allowed| !allowed.contains(&operation))
-            {
+            if !policy.allows(operation) {
                 let what = format!("the operation `{}`", operation.as_str());
                 return Err(Error::OutOfScope { what });
             }
@@ -100,12 +121,12 @@ impl Caller {
         self.check_expiry(now_ms)
     }
 
-    fn check_expiry(&self, now_ms: u64) -> Result<(), Error> {
-        let mut ends = self
+    pub(crate) fn check_expiry(&self, now_ms: u64) -> Result<(), Error> {
+        match self
             .policies()
-            .into_iter()
-            .filter_map(|policy| policy.expires_ms);
-        match ends.any(|end_ms| end_ms <= now_ms) {
+            .iter()
+            .any(|policy| policy.has_expired(now_ms))
+        {
             true => Err(Error::ExpiredKey),
             false => Ok(()),
         }
@@ -128,9 +149,14 @@ impl Caller {
 /// Finds the caller that an API key belongs to.
 pub fn authenticate(secret: &str, pepper: &Pepper, config: &Config) -> Result<Caller, Error> {
     check_caught_up(config)?;
-    let find = |pepper: &Pepper| config.keys.with_hash(&pepper.keyed_hash(secret));
-    let key = pepper.accepted().find_map(find).ok_or(Error::WrongKey)?;
+    let key = id_of(secret, pepper, config).ok_or(Error::WrongKey)?;
     Caller::of(key, config)
+}
+
+/// Finds a bearer key, even a revoked one.
+pub fn id_of<'a>(secret: &str, pepper: &Pepper, config: &'a Config) -> Option<&'a KeyId> {
+    let find = |pepper: &Pepper| config.keys.with_hash(&pepper.keyed_hash(secret));
+    pepper.accepted().find_map(find)
 }
 
 /// A site that is catching up cannot know which keys are valid.

@@ -537,6 +537,10 @@ impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
         match rejection {
             Rejection::KeyRevoked(_) | Rejection::UnknownKey(_) => Error::WrongKey,
+            Rejection::KeyExpired(_) => Error::ExpiredKey,
+            Rejection::OutOfScope(_) => Error::OutOfScope {
+                what: "this request any more".into(),
+            },
             Rejection::UnknownDeployment(id) => Error::UnknownModel {
                 name: id.to_string(),
                 models: Vec::new(),

@@ -8,6 +8,7 @@ use izar_cluster::audit::texts::Owner;
 use izar_common::blob::{self, Hasher};
 use izar_common::chat::Sampling;
 use izar_common::id::{Hash, TenantId, TurnId};
+use izar_common::key_text;
 use serde_json::{Value, json};
 
 use crate::Inference;
@@ -101,6 +102,12 @@ pub async fn record_text(
         true => Some(inference.shares.parts.enter(&caller.tenant).await?),
         false => None,
     };
+    // Auditors can read these texts, and must not get a key from them.
+    let redacted = at_length(text.len(), || {
+        key_text::has_secret(text)
+            .then(|| key_text::redact(&String::from_utf8_lossy(text)).into_owned())
+    });
+    let text = redacted.as_ref().map_or(text, String::as_bytes);
     let recorded = Box::pin(inference.audit.record_text(owner, is_answer, text)).await;
     recorded.map_err(|error| Error::Unavailable {
         reason: format!("{error:#}"),

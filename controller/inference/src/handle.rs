@@ -91,6 +91,7 @@ pub struct Shared {
     pub kill: CancellationToken,
 
     pub(crate) config: watch::Receiver<Arc<Config>>,
+    pub(crate) started: std::time::Instant,
     pub(crate) sites: Sites,
     pub catalog: Catalog,
     pub objects: Arc<Objects>,
@@ -137,6 +138,7 @@ impl Inference {
         Self(Arc::new(Shared {
             queues: Queues::new(parts.agents.clone(), metrics.clone(), limits.replica_wait()),
             config: parts.raft.config(),
+            started: std::time::Instant::now(),
             leadership: parts.raft.leadership(),
             raft: parts.raft,
             sites: parts.sites,

@@ -12,6 +12,7 @@ pub mod answer;
 pub mod aside;
 pub mod attached;
 pub mod auth;
+pub mod authority;
 pub mod cache;
 pub mod cache_use;
 pub mod compute;

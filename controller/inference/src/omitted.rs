@@ -31,6 +31,7 @@ impl Omitted {
                 '_'
             }
         };
+        let kind = izar_common::key_text::redact(kind);
         let kind: String = kind.chars().take(KIND_CHARS).map(plain).collect();
         let same = self
             .named

@@ -31,12 +31,11 @@ pub fn refusal(inference: &Inference, caller: &Caller, rejection: Rejection) -> 
 }
 
 /// The usage of the caller's project on the days that it asks for.
-pub async fn usage(
+pub fn usage(
     inference: &Inference,
     caller: &Caller,
     period: Period,
 ) -> Result<Vec<UsageLine>, Error> {
-    inference.raft.read_index().await?;
     let state = inference.raft.state();
     let days = state.read(|state| reports::days(state, &period));
     let days = days.map_err(|error| Error::invalid(error.0, error.to_string()))?;

@@ -139,6 +139,8 @@ impl Events {
 
 /// Shortens a reason so that it can be kept.
 pub fn reason(text: &str) -> String {
+    // A secret that begins in the part that is kept ends within this one.
+    let text = izar_common::key_text::redact(&text[..text.floor_char_boundary(4 * REASON_BYTES)]);
     // A character has at most 4 bytes.
     text.chars().take(REASON_BYTES / 4).collect()
 }

@@ -148,6 +148,7 @@ async fn retrieve(
     {
         return Err(unavailable.into());
     }
+    izar_inference::authority::recheck(inference, caller)?.check_in(Operation::Search, ctx)?;
 
     let mut found = Vec::new();
     for id in &wanted.stores {

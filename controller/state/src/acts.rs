@@ -1,5 +1,7 @@
 //! Administrative acts: who changed what, and how it was before and after.
 
+use std::net::IpAddr;
+
 use izar_common::id::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -37,6 +39,9 @@ pub struct Act {
     pub after: Value,
     /// Why it had no effect.
     pub refused: Option<String>,
+    /// Where the call came from; absent for the admin socket, and below feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
 }
 
 impl Role {

@@ -4,22 +4,52 @@
 
 mod refusals;
 
+use std::net::IpAddr;
+
 use izar_common::id::KeyId;
 use serde_json::{Value, json};
 
 use crate::acts::{Act, Call};
 use crate::alerts::{Order, Silence};
+use crate::authority::Authority;
 use crate::command::{Command, Effect, Origin, Rejection};
 use crate::filters::Filter;
 use crate::{Credential, State, Step, audit};
 
 impl State {
+    /// Runs a command if its caller's key still allows it.
+    pub(super) fn run_authorized(
+        &mut self,
+        step: &mut Step,
+        proposer: &Origin,
+        authority: &Authority,
+        now_ms: u64,
+        command: &Command,
+    ) -> Result<(), Rejection> {
+        let allowed = self.check_authority(authority, now_ms);
+        let Command::Administer { call, effect } = command else {
+            allowed?;
+            return self.run(step, proposer, command);
+        };
+        let address = Some(authority.address);
+        match (allowed, effect) {
+            (Err(rejection), Effect::Change(_)) => {
+                let refused = Effect::Refused(refusals::text(&rejection));
+                self.administer(step, proposer, call, &refused, address)?;
+                Err(rejection)
+            }
+            // A local act has already happened, so it is recorded in any case.
+            _ => self.administer(step, proposer, call, effect, address),
+        }
+    }
+
     pub(super) fn administer(
         &mut self,
         step: &mut Step,
         proposer: &Origin,
         call: &Call,
         effect: &Effect,
+        address: Option<IpAddr>,
     ) -> Result<(), Rejection> {
         let mut result = Ok(());
         let (before, after, refused) = match effect {
@@ -41,6 +71,7 @@ impl State {
             before,
             after,
             refused,
+            address,
         };
         self.audit(step, audit::Event::Administered { act: act.into() });
         result

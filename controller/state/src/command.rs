@@ -13,6 +13,7 @@ use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
 use crate::acts::Call;
+use crate::authority::Authority;
 use crate::background::{Background, Stop};
 use crate::contexts::Exchange;
 use crate::erasures::Erasure;
@@ -247,6 +248,12 @@ pub enum Command {
     Erasures(crate::erasures::Order),
     History(crate::histories::Order),
     Ageing(crate::ageing::Order),
+    /// Runs `command` only if the caller's key still allows it at `now_ms`, the proposer's wall clock.
+    Authorized {
+        authority: Tagged<Authority>,
+        now_ms: u64,
+        command: Box<Command>,
+    },
 }
 
 /// What a call does.
@@ -350,6 +357,9 @@ impl Command {
                 Effect::Change(command) => command.level(),
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
             },
+            Command::Authorized { command, .. } => {
+                command.level().max(izar_common::wire::level::THIRD)
+            }
             Command::RegisterModel(manifest) => manifest.level(),
             Command::RepeatErasures(all) => all.iter().map(Erasure::level).fold(FIRST, u16::max),
             Command::Erasures(_) => izar_common::wire::level::THIRD,
@@ -380,6 +390,11 @@ impl Command {
             | Command::ResealSecrets(_)
             | Command::Audit(audit::Order::AddTextKey(_)) => true,
             Command::Erasures(order) => order.text_count() > 0,
+            Command::Authorized { command, .. }
+            | Command::Administer {
+                effect: Effect::Change(command),
+                ..
+            } => command.has_text(),
             Command::Items(order) => order.text().is_some(),
             Command::Objects(order) => order.text().is_some(),
             Command::Sites(Order::Merge(shipment)) => shipment.rows.iter().any(|row| match row {
@@ -397,7 +412,8 @@ impl Command {
             Command::Administer {
                 effect: Effect::Change(command),
                 ..
-            } => command.new_members(),
+            }
+            | Command::Authorized { command, .. } => command.new_members(),
             _ => None,
         }
     }
@@ -482,6 +498,7 @@ impl Command {
                     stop: Stop::Failed { reason },
                     ..
                 } => reason.len(),
+                Command::Authorized { command, .. } => command.weight(),
                 Command::Administer { call, effect } => {
                     let inner = match effect {
                         Effect::Change(command) => command.weight(),

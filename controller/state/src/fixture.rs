@@ -110,6 +110,20 @@ pub fn deployment(replicas: u32) -> Deployment {
     }
 }
 
+/// A change to files that a key asks for at time 100, from 192.0.2.7.
+pub fn authorized(key: &str, command: Command) -> Command {
+    let authority = crate::authority::Authority {
+        key: Some(name(key)),
+        operation: Some(crate::policy::Operation::Files),
+        address: [192, 0, 2, 7].into(),
+    };
+    Command::Authorized {
+        authority: izar_common::wire::Tagged(authority),
+        now_ms: 100,
+        command: command.into(),
+    }
+}
+
 pub fn origin(incarnation: u64) -> Origin {
     Origin {
         node: name::<NodeId>("c1"),

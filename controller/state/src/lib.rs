@@ -26,6 +26,7 @@ pub mod ageing;
 pub mod alerts;
 pub mod audit;
 mod audit_orders;
+pub mod authority;
 pub mod background;
 pub mod caching;
 pub mod calendar;
@@ -327,11 +328,18 @@ impl State {
                 self.stop_background(step, (project.clone(), *turn), stop);
                 Ok(())
             }
-            Command::Administer { call, effect } => self.administer(step, proposer, call, effect),
             Command::Ageing(order) => {
                 self.run_ageing_order(step, order);
                 Ok(())
             }
+            Command::Administer { call, effect } => {
+                self.administer(step, proposer, call, effect, None)
+            }
+            Command::Authorized {
+                authority,
+                now_ms,
+                command,
+            } => self.run_authorized(step, proposer, authority, *now_ms, command),
             Command::Expire => {
                 self.expire(step);
                 Ok(())

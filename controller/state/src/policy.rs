@@ -1,7 +1,7 @@
 //! What a key or a project may do (its scopes) and how much of it (its quotas).
 //!
-//! A request must satisfy the policies of both its key and its project. Gateways check scopes;
-//! `quota` enforces quotas.
+//! A request must satisfy the policies of both its key and its project. Gateways and `authority` check
+//! scopes; `quota` enforces quotas.
 
 use std::net::IpAddr;
 
@@ -76,6 +76,18 @@ impl Policy {
             self.concurrent_requests,
         ];
         quotas.iter().any(Option::is_some)
+    }
+
+    /// Whether access has ended.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.expires_ms.is_some_and(|end_ms| end_ms <= now_ms)
+    }
+
+    /// Whether its scope includes an operation.
+    pub fn allows(&self, operation: Operation) -> bool {
+        self.operations
+            .as_ref()
+            .is_none_or(|allowed| allowed.contains(&operation))
     }
 
     /// Whether a client may connect from this address.

@@ -129,6 +129,10 @@ pub enum Rejection {
     Finished,
     #[error("another command changed the controllers at the same time; see izar controllers list")]
     MembersChanged,
+    #[error("key {0} or its project has expired")]
+    KeyExpired(KeyId),
+    #[error("the scopes of key {0} or its project do not allow this")]
+    OutOfScope(KeyId),
 }
 
 /// Why an [`Order`] or a request was refused.

@@ -12,6 +12,7 @@ use crate::turns::{Opening, Outcome};
 mod access;
 mod ageing;
 mod attachments;
+mod authority;
 mod items;
 mod objects;
 mod sweeps;

@@ -16,7 +16,7 @@ BUTTONS = {
     },
     "security": {
         "projects": {"New project", "New tenant", "Edit"},
-        "keys": {"New key", "New administrator key", "Edit", "Rotate", "Revoke"},
+        "keys": {"New key", "New administrator key", "A key has leaked", "Edit", "Rotate", "Revoke"},
     },
     "audit": {"keys": {"Approve"}},
 }
@@ -104,6 +104,22 @@ class Access(Single):
         auditor.submit("Approve")
         self.assertIn("choices", self.run_snippet(officer))
         self.assert_recorded(key, 1)
+
+    def test_a_leaked_key_is_revoked_by_its_secret_and_its_acts_are_found(self):
+        leaked = self.change("keys create --roles security")
+        headers = {"Authorization": f"Bearer {leaked['key']}"}
+        self.http.get(f"{self.endpoints[0]}/admin/v1/acts", headers=headers)
+        user = self.changer("keys")
+        user.press("A key has leaked")
+        user.submit("Revoke", {"Leaked secret": leaked["key"][:-1]}, refusal="no key has this secret")
+        user.submit("Revoke", {"Leaked secret": leaked["key"]})
+        expect(user.row(leaked["id"])).to_contain_text("revoked")
+
+        user.visit("audit")
+        user.fill({"Administrator": leaked["id"]})
+        user.press("Search")
+        expect(user.row("key_revoked")).to_have_count(0)
+        expect(user.row(leaked["id"])).to_contain_text("127.0.0.1")
 
     def test_keys_are_scoped_rotated_and_removed(self):
         def keys(note):

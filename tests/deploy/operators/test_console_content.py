@@ -34,7 +34,7 @@ DROP = """(zone, files) => {
 DIALOGS = {
     "models": ["Pull from a hub", "Import", "Deploy", "Scale", "Log"],
     "projects": ["New project", "New tenant"],
-    "keys": ["New key", "New administrator key", "Revoke"],
+    "keys": ["New key", "New administrator key", "A key has leaked", "Revoke"],
     "documents": ["New knowledge base"],
 }
 

@@ -92,6 +92,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::SetSafeguards(_) => "set-safeguards",
         Command::SetMembers(_) => "set-members",
         Command::SetNote { .. } => "set-note",
+        Command::Authorized { .. } => "authorized",
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Objects(order) => super::objects::label(order),
@@ -142,6 +143,7 @@ pub(super) fn commands(frames: &mut Frames) {
             set_safeguards(),
             remove(),
             super::members::set_members(),
+            izar_state::fixture::authorized("key-1", remove()),
             set_asleep(name("echo")),
             Command::SetNote {
                 key: name("key-1"),

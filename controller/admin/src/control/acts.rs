@@ -18,6 +18,8 @@ const PAGE: usize = 100;
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Wanted {
+    /// Only this administrator: a user's name, or a key's id.
+    actor: Option<String>,
     before: Option<Position>,
     stale: bool,
 }
@@ -26,7 +28,11 @@ pub(super) async fn list(
     Extract(control): Shared,
     asked: Asked<Wanted>,
 ) -> Result<Json<Acts>, Error> {
-    let Wanted { before, stale } = query(asked)?;
+    let Wanted {
+        actor,
+        before,
+        stale,
+    } = query(asked)?;
     let wanted = Query {
         site: Some(
             control
@@ -36,6 +42,7 @@ pub(super) async fn list(
                 .read(|state| state.site().to_string()),
         ),
         event: Some("administered".to_owned()),
+        actor,
         ..Query::default()
     };
     let (disk, indexes) = (control.trail(stale).await?, control.parts.audit.indexes());

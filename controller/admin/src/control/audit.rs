@@ -41,6 +41,8 @@ pub(super) struct Search {
     event: Option<String>,
     project: Option<String>,
     key: Option<String>,
+    /// Only the acts of this administrator: a user's name, or a key's id.
+    actor: Option<String>,
     status: Option<String>,
     request: Option<String>,
     /// The position of the last record of the previous page; with `after`, the oldest come first.
@@ -89,6 +91,7 @@ pub(super) async fn search(
         site: asked.site,
         event: asked.event,
         project: asked.project,
+        actor: asked.actor,
         // Records name a key pair by its id, not by its access key.
         key: asked
             .key

@@ -6,6 +6,7 @@ use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
 use izar_cluster::sites::protocol::Failure;
 use izar_cluster::{kms, objects};
+use izar_common::key_text::redact;
 use izar_consensus::raft::Unavailable;
 use izar_state::command::Rejection;
 use serde_json::json;
@@ -35,6 +36,10 @@ pub enum Error {
     /// There is no quorum now. The caller can try again.
     #[error("the cluster cannot commit changes right now: {0}")]
     Unavailable(String),
+    #[error(
+        "this controller reaches no quorum to confirm that the key is still valid; retry, use another controller, or use the admin socket"
+    )]
+    Unconfirmed,
     #[error("the object store is unavailable: {0}")]
     ObjectStore(String),
     #[error("{0}")]
@@ -49,7 +54,7 @@ impl Error {
             Self::Forbidden | Self::Role(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Conflict(_) => StatusCode::CONFLICT,
-            Self::Unavailable(_) | Self::ObjectStore(_) | Self::Provider => {
+            Self::Unavailable(_) | Self::Unconfirmed | Self::ObjectStore(_) | Self::Provider => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
@@ -69,7 +74,7 @@ impl IntoResponse for Error {
         (
             self.status(),
             challenge,
-            Json(json!({ "error": self.to_string() })),
+            Json(json!({ "error": redact(&self.to_string()) })),
         )
             .into_response()
     }
@@ -121,6 +126,7 @@ impl From<Rejection> for Error {
             | Rejection::UnknownItem(_)
             | Rejection::UnknownSilence
             | Rejection::UnknownTurn(_) => Self::NotFound(text),
+            Rejection::KeyExpired(_) | Rejection::OutOfScope(_) => Self::Token(text),
             Rejection::KeyExists(_)
             | Rejection::Finished
             | Rejection::Held { .. }

@@ -1,45 +1,61 @@
 //! Identifies callers of `/admin/v1`: by an API key that has roles, or by a token of the OIDC provider.
+//!
+//! A key is checked after this controller has caught up, again while its body arrives, and once more
+//! before anything that was read is sent. Every route passes here.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::extract::{MatchedPath, Request, State};
+use axum::body::Body;
+use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, stream};
 use izar_admin_types::access::Administrator;
-use izar_gateway::front;
-use izar_state::audit::Call;
+use izar_common::clock::wall_ms;
+use izar_common::key_text::BEARER_PREFIX;
+use izar_gateway::dialect::Proof;
+use izar_gateway::request::named_key;
+use izar_inference::authority;
+use izar_state::authority::Authority;
+use izar_state::{Key, KeyStatus};
 
 use super::Control;
 use super::error::Error;
-use super::keys::KEY_PREFIX;
 use super::oidc::Oidc;
+use super::visits::Visit;
 
-/// Adds the [`Administrator`] to a request, or refuses it.
+/// Adds the [`Administrator`] and its [`Authority`] to a request, or refuses it.
 pub(super) async fn authenticate(
     State((control, oidc)): State<(Arc<Control>, Option<Arc<Oidc>>)>,
     request: Request,
     next: Next,
-) -> Result<Response, Error> {
+) -> Response {
     let (mut head, body) = request.into_parts();
-    let caller = identify(&control, oidc, &mut head).await;
-    let caller = caller.inspect_err(|error| note_refusal(&control, &head, error.status()))?;
-    // `roles::guard` records only the refusals of those who have some role.
-    let stranger = caller.roles.is_empty().then(|| head.clone());
-    head.extensions.insert(caller);
-    let response = next.run(Request::from_parts(head, body)).await;
-    if let Some(head) = stranger.filter(|_| response.status() == StatusCode::FORBIDDEN) {
-        note_refusal(&control, &head, response.status());
-    }
-    Ok(response)
+    let visit = Visit::begin(&mut head);
+    let caller = identify(&control, oidc, &mut head, visit.address).await;
+    let key = bearer(&head.headers)
+        .and_then(|secret| named_key(&control.parts.inference, &Proof::Bearer(secret)));
+
+    let is_stranger = !caller.as_ref().is_ok_and(|caller| !caller.roles.is_empty());
+    let response = match caller {
+        Ok(caller) => {
+            head.extensions.insert(caller);
+            answer(&control, head, body, next).await
+        }
+        Err(error) => error.into_response(),
+    };
+    visit.end(&control, key.as_ref(), is_stranger, response.status());
+    response
 }
 
 async fn identify(
     control: &Control,
     oidc: Option<Arc<Oidc>>,
     head: &mut Parts,
+    address: IpAddr,
 ) -> Result<Administrator, Error> {
     let Some(token) = bearer(&head.headers) else {
         return Err(Error::Token(
@@ -47,21 +63,61 @@ async fn identify(
                 .into(),
         ));
     };
-    match oidc.filter(|_| !token.starts_with(KEY_PREFIX)) {
-        Some(oidc) => {
-            let (caller, hint) = oidc.identify(token).await?;
-            head.extensions.insert(hint);
-            Ok(caller)
+    let (caller, key) = if token.starts_with(BEARER_PREFIX) {
+        let Key { id, roles, .. } = by_key(control, token, address, is_diagnosis(head)).await?;
+        let name = format!("key:{id}");
+        (Administrator { name, roles }, Some(id))
+    } else if let Some(oidc) = oidc {
+        let (caller, hint) = oidc.identify(token).await?;
+        head.extensions.insert(hint);
+        (caller, None)
+    } else {
+        return Err(Error::Token(format!(
+            "this is not an API key, which begins with {BEARER_PREFIX}; to accept tokens, configure [admin.oidc]"
+        )));
+    };
+    head.extensions.insert(Authority {
+        key,
+        operation: None,
+        address,
+    });
+    Ok(caller)
+}
+
+/// Runs the handler for as long as the key stays valid.
+async fn answer(control: &Control, head: Parts, body: Body, next: Next) -> Response {
+    let caller: Authority = head
+        .extensions
+        .get()
+        .cloned()
+        .expect("`identify` has added it");
+    let state = control.parts.raft.state().clone();
+    let check = move || state.read(|state| state.check_authority(&caller, wall_ms()));
+
+    // The client decides when its body ends, so an empty piece checks that moment too.
+    let pieces = body
+        .into_data_stream()
+        .chain(stream::iter([Ok(Default::default())]));
+    let check_piece = check.clone();
+    let pieces = pieces.map(move |piece| check_piece().map_err(axum::Error::new).and(piece));
+
+    let is_read = head.method.is_safe();
+    let response = next
+        .run(Request::from_parts(head, Body::from_stream(pieces)))
+        .await;
+    match check() {
+        // A change that succeeded may have revoked its own key.
+        Err(rejection) if is_read || !response.status().is_success() => {
+            refusal(rejection.into()).into_response()
         }
-        None if token.starts_with(KEY_PREFIX) => by_key(
-            control,
-            token,
-            front::client_address(&front::context(&head.extensions)),
-        ),
-        None => Err(Error::Token(format!(
-            "this is not an API key, which begins with {KEY_PREFIX}; to accept tokens, configure [admin.oidc]"
-        ))),
+        _ => response,
     }
+}
+
+/// Whether a call only looks at the cluster, which must also be possible without a quorum.
+fn is_diagnosis(head: &Parts) -> bool {
+    let path = head.uri.path();
+    head.method == Method::GET && !path.starts_with("/v1/backup") && !path.ends_with("/backup")
 }
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {
@@ -75,47 +131,35 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
         .then_some(token.trim())
 }
 
-/// Records a refused call like one of the API, within the same limits. It names even a revoked key.
-fn note_refusal(control: &Control, head: &Parts, status: StatusCode) {
-    // The path itself can hold anything.
-    let Some(route) = head.extensions.get::<MatchedPath>() else {
-        return;
+async fn by_key(
+    control: &Control,
+    secret: &str,
+    address: IpAddr,
+    is_diagnosis: bool,
+) -> Result<Key, Error> {
+    let inference = &control.parts.inference;
+    let status = named_key(inference, &Proof::Bearer(secret)).map(|key| key.status);
+    let is_decided = match status {
+        Some(KeyStatus::Revoked) => true,
+        Some(KeyStatus::Active) if is_diagnosis => authority::catch_up(inference).await.is_ok(),
+        _ => inference.raft.read_index().await.is_ok(),
     };
-    let config = control.parts.raft.config().borrow().clone();
-    let key = bearer(&head.headers).and_then(|secret| {
-        let mut peppers = control.parts.pepper.accepted();
-        let id = peppers.find_map(|pepper| config.keys.with_hash(&pepper.keyed_hash(secret)))?;
-        config.keys.get(id)
-    });
-    let route = route.as_str().trim_start_matches("/admin");
-    let call = Call {
-        turn: front::context(&head.extensions).turn,
-        address: front::client_address(&front::context(&head.extensions)).to_canonical(),
-        project: key.map(|key| key.project.clone()),
-        key: key.map(|key| key.id.clone()),
-        request: format!("{:.10} /admin{route}", head.method.as_str()),
-        status: status.as_u16(),
-        code: None,
-    };
-    control
-        .parts
-        .audit
-        .note(key.map(|key| key.tenant.clone()), call);
-}
+    if !is_decided {
+        return Err(Error::Unconfirmed);
+    }
 
-fn by_key(control: &Control, secret: &str, address: IpAddr) -> Result<Administrator, Error> {
-    let found = control.parts.inference.find_key(secret, address);
-    let key = found.map_err(|error| match error.row().status >= 500 {
-        true => Error::Unavailable(error.to_string()),
-        false => Error::Token(error.to_string()),
-    })?;
+    let key = inference.find_key(secret, address).map_err(refusal)?;
     if key.roles.is_empty() {
         return Err(Error::Role(
             "this API key has no administrator role; create one that has, with: izar keys create --roles system".into(),
         ));
     }
-    Ok(Administrator {
-        name: format!("key:{}", key.id),
-        roles: key.roles,
-    })
+    Ok(key)
+}
+
+fn refusal(error: izar_inference::error::Error) -> Error {
+    match error.row().status >= 500 {
+        true => Error::Unavailable(error.to_string()),
+        false => Error::Token(error.to_string()),
+    }
 }

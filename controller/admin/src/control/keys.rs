@@ -8,6 +8,7 @@ use axum::{Extension, Json};
 use izar_admin_types::access::Administrator;
 use izar_admin_types::{CreatedKey, KeyView};
 use izar_common::id::{KeyId, ProjectId, SiteId};
+use izar_common::key_text::{BEARER_PREFIX, PAIR_PREFIX};
 use izar_state::command::{Command, Rejection};
 use izar_state::keys::{self, Credential};
 use izar_state::policy::Policy;
@@ -30,11 +31,6 @@ const MAX_CONCURRENT: u32 = 100_000;
 
 /// Longest note.
 const NOTE_BYTES: usize = 256;
-
-/// The prefix of every key, which makes leaked keys easy to recognize.
-pub(super) const KEY_PREFIX: &str = "sk-izar-";
-/// The same for the secret key of a pair.
-const SECRET_PREFIX: &str = "SK_";
 
 /// Random characters in a key after the prefix: 62^40 is 238 bits.
 const KEY_CHARACTERS: usize = 40;
@@ -82,7 +78,7 @@ pub async fn create_key(
             .inference
             .check_shared_pepper()
             .map_err(Error::Conflict)?;
-        let (secret, pepper) = (new_secret(KEY_PREFIX), &control.parts.pepper);
+        let (secret, pepper) = (new_secret(BEARER_PREFIX), &control.parts.pepper);
         let credential = Credential::Bearer {
             secret_hash: pepper.keyed_hash(&secret),
             pepper: pepper.name(),
@@ -266,11 +262,15 @@ pub async fn revoke_key(
     Path(id): Path<String>,
 ) -> Result<Json<KeyView>, Error> {
     let key = find(&control, &id).await?;
+    revoke(&control, key).await
+}
+
+pub(super) async fn revoke(control: &Control, key: KeyView) -> Result<Json<KeyView>, Error> {
     control.order(Command::RevokeKey(key.id.clone())).await?;
     log::info!(key:% = key.id; "key revoked");
     Ok(Json(KeyView {
         status: KeyStatus::Revoked,
-        pending_at: pending_at(&control, &key.id).await,
+        pending_at: pending_at(control, &key.id).await,
         ..key
     }))
 }
@@ -307,7 +307,7 @@ async fn find(control: &Control, name: &str) -> Result<KeyView, Error> {
 
 /// Returns a secret key for a pair, and the same sealed.
 fn new_signing_secret(control: &Control, id: &KeyId) -> (String, Vec<u8>) {
-    let (secret, place) = (new_secret(SECRET_PREFIX), keys::access_key(id));
+    let (secret, place) = (new_secret(PAIR_PREFIX), keys::access_key(id));
     let sealed = control
         .parts
         .master_key
@@ -362,11 +362,11 @@ mod tests {
 
     #[test]
     fn keys_are_long_random_and_recognizable() {
-        let (a, b) = (new_secret(KEY_PREFIX), new_secret(KEY_PREFIX));
+        let (a, b) = (new_secret(BEARER_PREFIX), new_secret(BEARER_PREFIX));
         assert_ne!(a, b);
-        assert_eq!(a.len(), KEY_PREFIX.len() + KEY_CHARACTERS);
+        assert_eq!(a.len(), BEARER_PREFIX.len() + KEY_CHARACTERS);
         assert!(
-            a.strip_prefix(KEY_PREFIX)
+            a.strip_prefix(BEARER_PREFIX)
                 .unwrap()
                 .bytes()
                 .all(|c| c.is_ascii_alphanumeric())

@@ -6,14 +6,18 @@ use std::time::Duration;
 
 use axum::body::Body;
 use izar_common::id::{DeploymentId, SERVED_LIMIT};
+use izar_common::key_text;
+use izar_consensus::raft::on_behalf_of;
 use izar_scheduler::planner;
 use izar_state::acts::Call;
-use izar_state::command::{Command, Effect, Reply};
+use izar_state::authority::Authority;
+use izar_state::command::{Command, Effect, Rejection, Reply};
 use izar_state::{Config, REPLICA_LIMIT};
 use serde::de::DeserializeOwned;
 
 use super::Control;
 use super::error::Error;
+use super::visits::HasAct;
 
 /// Largest request body. Bodies have a few fields; the longest is a path, with up to 4 KiB.
 const BODY_LIMIT: usize = 64 << 10;
@@ -22,7 +26,16 @@ const NOTE_WITHIN: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     /// The call that is being answered. `roles::guard` sets it, so that no handler can forget it.
-    pub(super) static CALL: Call;
+    pub(super) static CALL: Acting;
+}
+
+/// A call, and who makes it.
+#[derive(Clone)]
+pub(super) struct Acting {
+    pub call: Call,
+    /// `None` on the admin socket.
+    pub authority: Option<Authority>,
+    pub has_act: HasAct,
 }
 
 /// Reads and parses a request body.
@@ -37,8 +50,13 @@ pub(super) async fn read_up_to<T: DeserializeOwned>(body: Body, limit: usize) ->
     parse(&bytes)
 }
 
-/// Parses JSON. Errors name the field.
+/// Parses JSON. Errors name the field. No field may hold a key, because any can reach the audit trail.
 pub(super) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+    if key_text::has_secret(bytes) {
+        return Err(Error::Invalid(
+            "the body contains the secret of an API key, so nothing was changed; name a key by its id".into(),
+        ));
+    }
     let mut json = serde_json::Deserializer::from_slice(bytes);
     serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let path = error.path().to_string();
@@ -94,17 +112,35 @@ impl Control {
 
     /// Proposes an act in the caller's name.
     pub(super) async fn administer(&self, effect: Effect) -> Result<Reply, Error> {
-        let call = CALL.get();
-        Ok(self
+        let Acting {
+            call,
+            authority,
+            has_act,
+        } = CALL.get();
+        // An import proposes from a task of its own, outside the guard.
+        let proposal = self
             .parts
             .raft
-            .propose(Command::Administer { call, effect })
-            .await?)
+            .propose(Command::Administer { call, effect });
+        let reply = on_behalf_of(authority, proposal).await?;
+        // These can be refused before they reach the log.
+        if !matches!(
+            reply,
+            Reply::Rejected(
+                Rejection::Level { .. }
+                    | Rejection::KeyRevoked(_)
+                    | Rejection::KeyExpired(_)
+                    | Rejection::OutOfScope(_)
+            )
+        ) {
+            has_act.set();
+        }
+        Ok(reply)
     }
 
     /// Records an act that changes nothing replicated. Without a quorum, only the log has it.
     pub(super) async fn note(&self, effect: Effect) {
-        let Call { actor, request } = CALL.get();
+        let Call { actor, request } = CALL.get().call;
         log::info!(actor, request, effect:?; "administrative act");
         let _ = tokio::time::timeout(NOTE_WITHIN, self.administer(effect)).await;
     }

@@ -12,6 +12,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use axum::{Extension, Json};
 use izar_admin_types::access::Administrator;
+use izar_common::key_text::{has_secret, redact};
+use izar_consensus::raft::on_behalf_of;
 use izar_state::acts::Call;
 pub use izar_state::acts::Role;
 use izar_state::command::Effect;
@@ -19,7 +21,7 @@ use serde::Deserialize;
 
 use super::Control;
 use super::error::Error;
-use super::orders::CALL;
+use super::orders::{Acting, CALL};
 
 /// The group whose members have each role.
 #[derive(Debug, Clone, Deserialize)]
@@ -50,7 +52,8 @@ impl Groups {
     }
 }
 
-/// Lets a call through if its caller has the `needed` role; `None` means any role.
+/// Lets a call through if its caller has the `needed` role; `None` means any role. What its handler
+/// proposes takes effect only while the caller's key is valid.
 pub(super) async fn guard(
     State((control, needed)): State<(Arc<Control>, Option<Role>)>,
     Extension(Administrator { name, roles }): Extension<Administrator>,
@@ -61,12 +64,22 @@ pub(super) async fn guard(
         .uri()
         .path_and_query()
         .map_or("", |target| target.as_str());
-    let call = Call {
-        actor: name.clone(),
-        request: format!("{} {target:.300}", request.method()),
+    let call = Acting {
+        call: Call {
+            actor: name.clone(),
+            request: format!("{:.10} {:.300}", request.method().as_str(), redact(target)),
+        },
+        authority: request.extensions().get().cloned(),
+        has_act: request.extensions().get().cloned().unwrap_or_default(),
     };
     if needed.map_or(!roles.is_empty(), |role| roles.contains(&role)) {
-        return Ok(CALL.scope(call, next.run(request)).await);
+        if has_secret(target.as_bytes()) {
+            return Err(Error::Invalid(
+                "the URL contains the secret of an API key; name a key by its id, or send the secret in the body of POST /v1/keys/revoke or /v1/keys/identify".into(),
+            ));
+        }
+        let answer = on_behalf_of(call.authority.clone(), next.run(request));
+        return Ok(CALL.scope(call, answer).await);
     }
 
     control.refused.fetch_add(1, Relaxed);

@@ -12,7 +12,7 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy,
-    download, drain, explain, filters, gpus, history, keys, level, listings, logs, models, objects, options,
+    download, drain, explain, filters, gpus, history, keys, leaks, level, listings, logs, models, objects, options,
     overview, pulls, reader, redeploy, removals, revocations, separation, sites, sizing, storage,
     tenants, usage,
 };
@@ -46,6 +46,7 @@ fn reading() -> Routes {
         .route("/v1/audit/key", get(audit::key))
         .route("/v1/audit/holds", get(audit::holds))
         .route("/v1/keys", get(listings::keys))
+        .route("/v1/keys/identify", post(leaks::identify))
         .route("/v1/reader", get(reader::show))
         .route("/v1/separation", get(separation::show))
         .route("/v1/revocations", get(listings::revocations))
@@ -135,6 +136,7 @@ fn system() -> Routes {
 fn security() -> Routes {
     Router::new()
         .route("/v1/keys", post(keys::create_key))
+        .route("/v1/keys/revoke", post(leaks::revoke))
         .route("/v1/keys/{id}", delete(keys::delete_key))
         .route("/v1/keys/{id}/policy", put(keys::set_policy))
         .route("/v1/keys/{id}/note", put(keys::set_note))

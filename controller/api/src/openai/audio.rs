@@ -27,7 +27,11 @@ const FORMATS: [&str; 5] = ["json", "text", "verbose_json", "srt", "vtt"];
 pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
     router.route(
         ROUTE,
-        post(Endpoint::new(&Chat, Operation::Audio, transcribe).for_uploads()),
+        post(
+            Endpoint::new(&Chat, Operation::Audio, transcribe)
+                .for_uploads()
+                .available(),
+        ),
     )
 }
 

@@ -6,7 +6,7 @@ use axum::http::Response;
 use axum::routing::{MethodFilter, on};
 use izar_common::id::ItemId;
 use izar_gateway::Gateway;
-use izar_gateway::request::{Endpoint, Taken, count_request, query};
+use izar_gateway::request::{Endpoint, Taken, query};
 use izar_gateway::response::typed;
 use izar_inference::error::Error;
 use izar_inference::items;
@@ -69,7 +69,11 @@ impl Routes {
     where
         F: Future<Output = Answered> + Send + 'static,
     {
-        let endpoint = self.endpoint(answer);
+        let endpoint = Endpoint::new(&Chat, self.1, move |gateway, taken: Taken| async move {
+            izar_gateway::misplaced::check(&taken.body)?;
+            answer(gateway, taken).await
+        })
+        .counted();
         Self(self.0.route(path, on(method, endpoint)), self.1)
     }
 
@@ -78,24 +82,8 @@ impl Routes {
     where
         F: Future<Output = Answered> + Send + 'static,
     {
-        let endpoint = self.endpoint(answer).for_uploads();
+        let endpoint = Endpoint::new(&Chat, self.1, answer).counted().for_uploads();
         Self(self.0.route(path, on(MethodFilter::POST, endpoint)), self.1)
-    }
-
-    /// Counts each request, and catches up first: another controller may have just stored the object.
-    fn endpoint<F>(&self, answer: fn(Gateway, Taken) -> F) -> Endpoint
-    where
-        F: Future<Output = Answered> + Send + 'static,
-    {
-        Endpoint::new(
-            &Chat,
-            self.1,
-            move |gateway: Gateway, mut taken: Taken| async move {
-                count_request(&gateway, &mut taken.caller).await?;
-                gateway.inference.raft.read_index().await?;
-                answer(gateway, taken).await
-            },
-        )
     }
 }
 

@@ -1,5 +1,7 @@
 //! The fields of a record that searches ask for, read several times faster than the whole record.
 
+use std::borrow::Cow;
+
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
 use izar_state::audit::{Error, Frame};
@@ -13,7 +15,9 @@ pub struct Brief<'a> {
     pub event: &'a str,
     pub request: Option<TurnId>,
     pub project: Option<&'a str>,
+    /// For an act, the administrator's key.
     pub key: Option<&'a str>,
+    pub actor: Option<Cow<'a, str>>,
     pub status: Option<u16>,
 }
 
@@ -35,6 +39,15 @@ struct What<'a> {
     project: Option<Project<'a>>,
     key: Option<&'a str>,
     status: Option<u16>,
+    #[serde(borrow)]
+    act: Option<Act<'a>>,
+}
+
+#[derive(Deserialize)]
+struct Act<'a> {
+    /// A person's name may have escapes.
+    #[serde(borrow)]
+    actor: Cow<'a, str>,
 }
 
 #[derive(Deserialize)]
@@ -62,6 +75,11 @@ impl<'a> Brief<'a> {
             Some(Opening { turn, project, key }) => (Some(turn), Some(project), Some(key)),
             None => (what.turn, project, what.key),
         };
+        let actor = what.act.map(|act| act.actor);
+        let key = match actor {
+            Some(Cow::Borrowed(name)) => name.strip_prefix("key:"),
+            _ => key,
+        };
         Ok(Self {
             site,
             ms: at.ms(),
@@ -69,6 +87,7 @@ impl<'a> Brief<'a> {
             request,
             project,
             key,
+            actor,
             status: what.status,
         })
     }

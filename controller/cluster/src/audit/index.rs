@@ -144,10 +144,20 @@ impl Index {
     }
 
     fn ranges(&self, query: &Query) -> Vec<Range<usize>> {
-        let wanted = [&query.site, &query.event, &query.project, &query.key]
+        let mut wanted = [&query.site, &query.event, &query.project, &query.key]
             .map(|name| name.as_deref().map(checksum));
+        let (act, nobody) = (checksum("administered"), checksum(""));
+        if query.actor.is_some() {
+            wanted[1] = Some(act);
+        }
         let is_wanted = |(names, status): &Kind| {
-            let mut pairs = wanted.iter().zip(names);
+            // Indexes that older versions made do not have the keys of acts.
+            let known = if names[1] == act && names[3] == nobody {
+                3
+            } else {
+                4
+            };
+            let mut pairs = wanted.iter().zip(names).take(known);
             pairs.all(|(wanted, name)| wanted.is_none_or(|wanted| wanted == *name))
                 && query.has_status(*status)
         };

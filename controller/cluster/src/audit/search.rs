@@ -1,4 +1,5 @@
-//! Finds records of both sites by time, key, project, status, event or request id. Blocks on the disk.
+//! Finds records of both sites by time, key, administrator, project, status, event or request id.
+//! Blocks on the disk.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow;
@@ -30,6 +31,8 @@ pub struct Query {
     pub event: Option<String>,
     pub project: Option<String>,
     pub key: Option<String>,
+    /// Only the acts of this administrator: `unix:alice (1000)`, `unix:alice` or `alice`.
+    pub actor: Option<String>,
     pub status: Option<Status>,
     pub request: Option<TurnId>,
 }
@@ -170,9 +173,19 @@ impl Query {
             && is(&self.event, Some(brief.event))
             && is(&self.project, brief.project)
             && is(&self.key, brief.key)
+            && self.has_actor(brief.actor.as_deref())
             && self.has_status(brief.status)
             && self.overlaps(brief.ms, brief.ms)
             && (self.request.is_none() || self.request == brief.request)
+    }
+
+    fn has_actor(&self, actor: Option<&str>) -> bool {
+        let (Some(wanted), Some(actor)) = (&self.actor, actor) else {
+            return self.actor.is_none();
+        };
+        let short = actor.rsplit_once(" (").map_or(actor, |(name, _)| name);
+        let bare = short.split_once(':').map_or(short, |(_, name)| name);
+        [actor, short, bare].contains(&wanted.as_str())
     }
 
     pub(super) fn has_status(&self, status: Option<u16>) -> bool {
@@ -206,6 +219,7 @@ impl Entry {
         let address = match &what {
             Event::TurnOpened { opening } => opening.details.address,
             Event::Called(call) => Some(call.address),
+            Event::Administered { act } => act.address,
             _ => None,
         };
         Ok(Self {

@@ -236,7 +236,7 @@ async fn complete(gateway: Gateway, (project, turn): (ProjectId, TurnId)) {
         let row = error.row();
         if !row.repeatable || interruptions > INTERRUPTIONS || began.elapsed() > PATIENCE {
             let stop = Stop::Failed {
-                reason: format!("{:.500}", error.to_string()),
+                reason: format!("{:.500}", izar_common::key_text::redact(&error.to_string())),
             };
             // Without a quorum it stays unfinished, and is attempted again.
             let _ = gateway

@@ -1,6 +1,9 @@
 //! The way into every route that needs a key: authenticate, check scopes, read the body. On the way
 //! out, errors are written in the route's dialect, responses get the caller's quotas, and calls
 //! without a turn are noted for the audit trail.
+//!
+//! A handler need not check its key again: it runs after this controller has caught up, and the state
+//! checks whatever it proposes. Only routes that open a turn skip the first, because their commit does it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +15,17 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use izar_common::clock::wall_ms;
 use izar_common::id::KeyId;
-use izar_inference::auth::{self, Caller};
+use izar_inference::auth::{Caller, Grant};
+use izar_inference::authority::{self, on_behalf_of};
 use izar_inference::error::Error;
 use izar_inference::output::EventIds;
 use izar_inference::permits::Permit;
 use izar_inference::request_context::{RequestContext, Urgency};
+use izar_state::authority::Authority;
 use izar_state::command::{Command, Reply};
 use izar_state::policy::Operation;
 
-use super::{event_ids, receive, wait_for_intake};
+use super::{event_ids, identify, receive, wait_for_intake};
 use crate::dialect::{Dialect, Proof};
 use crate::front::{client_address, context};
 use crate::response::count_refusal;
@@ -38,6 +43,7 @@ pub struct Endpoint {
     /// `None`: any valid key may call.
     operation: Option<Operation>,
     holds: Holds,
+    catch_up: CatchUp,
     is_counted: bool,
     answer: Arc<dyn Fn(Gateway, Taken) -> BoxFuture<'static, Answered> + Send + Sync>,
 }
@@ -48,6 +54,15 @@ enum Holds {
     Text,
     Images,
     Upload,
+}
+
+/// How a route makes sure that it has the current state of the key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CatchUp {
+    First,
+    /// First, but a project that prefers availability is served without a quorum.
+    IfPossible,
+    WithTurn,
 }
 
 /// A request whose caller is known and may use the route.
@@ -78,6 +93,7 @@ impl Endpoint {
             dialect,
             operation: operation.into(),
             holds: Holds::Text,
+            catch_up: CatchUp::First,
             is_counted: false,
             answer: Arc::new(move |gateway, taken| Box::pin(answer(gateway, taken))),
         }
@@ -107,10 +123,28 @@ impl Endpoint {
         }
     }
 
+    /// Serves projects that prefer availability even without a quorum.
+    pub fn available(self) -> Self {
+        Self {
+            catch_up: CatchUp::IfPossible,
+            ..self
+        }
+    }
+
+    /// Saves the round trip that catches up. Only for a route whose every answer comes from a turn.
+    pub fn opens_turn(self) -> Self {
+        Self {
+            catch_up: CatchUp::WithTurn,
+            ..self
+        }
+    }
+
     /// The dialect's own route, which answers with text.
     pub fn of(dialect: &'static dyn Dialect) -> Self {
         let answer = move |gateway, taken| receive(gateway, dialect, taken);
-        Self::new(dialect, dialect.operation(), answer).for_images()
+        Self::new(dialect, dialect.operation(), answer)
+            .for_images()
+            .opens_turn()
     }
 
     async fn serve(self, gateway: Gateway, request: Request<Body>) -> Response<Body> {
@@ -120,7 +154,7 @@ impl Endpoint {
         let answered = match self.take_in(&gateway, &mut ctx, &mut visit, request).await {
             Ok(taken) => {
                 limited = taken.caller.has_quota().then(|| taken.caller.clone());
-                self.handle(&gateway, taken).await
+                self.handle_on_behalf(&gateway, taken).await
             }
             Err(error) => Err(gateway.inference.doubt_wrong_key(error)),
         };
@@ -135,7 +169,33 @@ impl Endpoint {
         response
     }
 
+    async fn handle_on_behalf(&self, gateway: &Gateway, taken: Taken) -> Answered {
+        let caller = Authority {
+            key: Some(taken.caller.key.id.clone()),
+            operation: self.operation,
+            address: client_address(&taken.ctx).to_canonical(),
+        };
+        match on_behalf_of(Some(caller.clone()), self.handle(gateway, taken)).await {
+            Err(error) if self.catch_up == CatchUp::WithTurn => Err(Box::pin(
+                authority::confirm_refusal(&gateway.inference, &caller, error),
+            )
+            .await),
+            answered => answered,
+        }
+    }
+
     async fn handle(&self, gateway: &Gateway, mut taken: Taken) -> Answered {
+        let inference = &gateway.inference;
+        match self.catch_up {
+            CatchUp::First => {
+                taken.caller = Box::pin(authority::confirm(inference, &taken.caller)).await?
+            }
+            CatchUp::IfPossible => {
+                taken.caller =
+                    Box::pin(authority::confirm_or_serve(inference, &taken.caller)).await?
+            }
+            CatchUp::WithTurn => {}
+        }
         if self.is_counted {
             Box::pin(count_request(gateway, &mut taken.caller)).await?;
         }
@@ -161,22 +221,9 @@ impl Endpoint {
         request: Request<Body>,
     ) -> Result<Taken, Error> {
         let (head, mut body) = request.into_parts();
-        let (proof, now_ms) = (self.dialect.proof(&head.headers)?, wall_ms());
-        let caller = match &proof {
-            Proof::Signed(signature) => signature.claimed(&gateway.inference.config(), now_ms)?,
-            Proof::Bearer(secret) => {
-                let caller = auth::authenticate(
-                    secret,
-                    &gateway.inference.pepper,
-                    &gateway.inference.config(),
-                )?;
-                gateway.inference.rehash(secret, &caller.key);
-                caller
-            }
-        };
-        visit.identify(&caller);
+        let (proof, address) = (self.dialect.proof(&head.headers)?, client_address(ctx));
         // Before the body, so that other networks cannot use up the key's permits.
-        caller.check_address(client_address(ctx))?;
+        let mut caller = identify::caller(&gateway.inference, &proof, address, visit).await?;
         let (class, deadline_ms) = (caller.project.class, caller.project.deadline_ms);
         ctx.urgency = urgency::read(&head.headers, class, deadline_ms, ctx.at)?;
         let event_ids = event_ids(&head.headers, false)?;
@@ -203,12 +250,33 @@ impl Endpoint {
             let limit = usual.body_bytes;
             return Err(Error::LargeBody { limit });
         }
-        if let Proof::Signed(signature) = proof {
-            signature.verify(&caller, &gateway.master_key, &head, &body)?;
-        }
-        match self.operation {
-            Some(operation) => caller.check(operation, client_address(ctx), now_ms)?,
-            None => caller.check_validity(client_address(ctx), now_ms)?,
+
+        let allow = |caller: &mut Caller| {
+            let secret = match &proof {
+                Proof::Signed(signature) => {
+                    Some(signature.verify(caller, &gateway.master_key, &head, &body)?)
+                }
+                Proof::Bearer(_) => None,
+            };
+            let operation = self.operation;
+            caller.allow(
+                Grant {
+                    operation,
+                    address,
+                    secret,
+                },
+                wall_ms(),
+            )
+        };
+        if let Err(refusal) = allow(&mut caller) {
+            Box::pin(authority::reconsider(
+                &gateway.inference,
+                Some(&caller.key),
+                refusal,
+            ))
+            .await?;
+            caller = authority::recheck(&gateway.inference, &caller)?;
+            allow(&mut caller)?;
         }
         Ok(Taken {
             ctx: *ctx,

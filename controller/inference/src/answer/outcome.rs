@@ -60,7 +60,7 @@ impl Ended {
             },
             Ended::Gone => Outcome::Cancelled { usage, course },
             Ended::Failed(error) => Outcome::Failed {
-                reason: error.to_string(),
+                reason: izar_common::key_text::redact(&error.to_string()).into_owned(),
                 status: error.row().status,
                 usage,
                 course,

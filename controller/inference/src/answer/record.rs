@@ -21,7 +21,7 @@ use crate::contexts::{self, Stored};
 use crate::error::Error;
 use crate::reuse::Reuse;
 use crate::screening::Screening;
-use crate::{Inference, evidence, quota};
+use crate::{Inference, authority, evidence, quota};
 
 /// Pause after the first failed attempt to record the end of a turn. It doubles after each further
 /// one, up to `MAX_RECORD_PAUSE`.
@@ -106,7 +106,11 @@ pub(super) async fn record_begin(
     match reply {
         Ok(Reply::Done) => {
             inference.metrics.commit_seconds.observe(begun.elapsed());
-            Ok(())
+            // The commit has brought this controller up to date.
+            authority::recheck_turn(inference, request).map_err(|error| NotOpened {
+                error,
+                may_commit: true,
+            })
         }
         Ok(Reply::Rejected(Rejection::UnknownTurn(_))) => Err(NotOpened {
             error: Error::UnknownStream,
@@ -239,6 +243,10 @@ async fn note_begin(
             may_commit: proposed,
         })
     };
+    authority::recheck_turn(inference, request).map_err(|error| NotOpened {
+        error,
+        may_commit: proposed,
+    })?;
     if !request.caller.project.available {
         return refused(reason.to_owned());
     }

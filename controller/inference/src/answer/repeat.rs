@@ -60,6 +60,12 @@ pub(super) fn reads_along(request: &Admitted) -> bool {
     matches!(&request.claim, Claim::Repeat(first) if progress(first) != Progress::Broken)
 }
 
+/// Such a request commits nothing before it answers, so it must catch up to check its key.
+pub(super) async fn confirm_caller(inference: &Inference, request: &Admitted) -> Result<(), Error> {
+    inference.raft.read_index().await?;
+    crate::authority::recheck_turn(inference, request)
+}
+
 /// The error if the only replicas that are ready would give a different answer.
 pub(super) fn no_exact_replica() -> Error {
     let reason = "no replica that would repeat the first answer exactly is ready".to_owned();

@@ -91,6 +91,9 @@ impl Turn {
             &mut self.client,
         )
         .await?;
+        if repeat::reads_along(&self.request) {
+            Box::pin(repeat::confirm_caller(&self.inference, &self.request)).await?;
+        }
         if let Supply::Tape(_) = supply {
             if !repeat::reads_along(&self.request) {
                 Box::pin(self.record_opening()).await?;

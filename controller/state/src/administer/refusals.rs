@@ -101,6 +101,10 @@ pub fn text(rejection: &Rejection) -> String {
         Rejection::UnknownItem(id) => format!("there is no item {id}"),
         Rejection::Finished => "it has already ended".into(),
         Rejection::MembersChanged => "the controllers have changed meanwhile".into(),
+        Rejection::KeyExpired(id) => format!("key {id} or its project has expired"),
+        Rejection::OutOfScope(id) => {
+            format!("the scopes of key {id} or its project do not allow this")
+        }
     }
 }
 
@@ -279,6 +283,8 @@ mod tests {
             Refusal::CatchingUp.into(),
             Refusal::Unacknowledged.into(),
             Rejection::MembersChanged,
+            Rejection::KeyExpired(id("x")),
+            Rejection::OutOfScope(id("x")),
         ]
     }
 

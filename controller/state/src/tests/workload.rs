@@ -5,7 +5,7 @@ use izar_state::State;
 use izar_state::command::Command;
 use izar_state::contexts::{Exchange, Link};
 use izar_state::erasures::{self, ALL_ITEMS, Erasure};
-use izar_state::fixture::{close, key, name, open};
+use izar_state::fixture::{authorized, close, key, name, open};
 use izar_state::items::{self, Kind};
 use izar_state::level::Program;
 use izar_tables::{Entry, Index, Span};
@@ -110,7 +110,8 @@ pub fn random_commands(state: &State, random: &mut SmallRng) -> Vec<Command> {
             let turn = id(now).0 ^ random.random_range(0..4_u128) << 80;
             return chat(TurnId(turn), parent.as_ref(), Vec::from_iter(source));
         }
-        (55..75, owner) => upload(id(now), owner.filter(|_| random.random())),
+        (55..70, owner) => upload(id(now), owner.filter(|_| random.random())),
+        (70..75, owner) => authorized("k", upload(id(now), owner.filter(|_| random.random()))),
         (75..81, Some(item)) => Command::Items(items::Order::Remove {
             key: item.key,
             project: item.project,

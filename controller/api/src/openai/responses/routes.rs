@@ -78,10 +78,9 @@ async fn unknown(uri: Uri) -> Response<Body> {
     Responses.error(&Error::UnknownRoute { method, path }, false)
 }
 
-/// Reads the id in the path, and catches up: another controller may have just stored the turn.
+/// Reads the id in the path, and counts the request.
 async fn named_turn(gateway: &Gateway, taken: &Taken) -> Result<TurnId, Error> {
     let turn = turn_of(taken.head.uri.path().split('/').nth(3).unwrap_or_default())?;
     count_request(gateway, &mut taken.caller.clone()).await?;
-    gateway.inference.raft.read_index().await?;
     Ok(turn)
 }

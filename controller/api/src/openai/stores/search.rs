@@ -65,7 +65,7 @@ struct Search {
 }
 
 pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
-    let endpoint = Endpoint::new(&Chat, Operation::Search, search);
+    let endpoint = Endpoint::new(&Chat, Operation::Search, search).available();
     router.route("/v1/vector_stores/{id}/search", post(endpoint))
 }
 

@@ -142,13 +142,16 @@ impl World {
             (0..3, _) if old.status == KeyStatus::Revoked => (Command::DeleteKey(key), None),
             (0, _) => (Command::RevokeKey(key.clone()), Some(Fact::Revoked(key))),
             (1..4, _) => (
-                Command::SetPolicy {
-                    key,
-                    policy: Policy {
-                        burst: Some(new.into()),
-                        ..Policy::default()
+                crate::fixture::authorized(
+                    old.id.as_str(),
+                    Command::SetPolicy {
+                        key,
+                        policy: Policy {
+                            burst: Some(new.into()),
+                            ..Policy::default()
+                        },
                     },
-                },
+                ),
                 None,
             ),
             (_, Credential::Bearer { .. }) => (

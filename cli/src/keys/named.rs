@@ -1,0 +1,88 @@
+//! A key as a command names it: by its id, or by its secret, which is only ever sent in a body.
+
+use std::io::{BufRead, IsTerminal, Read};
+
+use anyhow::{Context, ensure};
+use izar_admin_types::{KeyView, Keys};
+use izar_client::admin::{Admin, escape};
+use izar_common::key_text::{BEARER_PREFIX, PAIR_PREFIX};
+use serde_json::json;
+
+/// The most that is read from standard input. A secret has 48 characters.
+const INPUT_BYTES: u64 = 512;
+
+pub enum Named {
+    /// An id or an access key.
+    Id(String),
+    Secret(String),
+}
+
+impl Named {
+    /// Reads an argument; `-` stands for standard input.
+    pub fn read(argument: &str) -> anyhow::Result<Self> {
+        let text = match argument {
+            "-" => read_input()?,
+            _ => argument.to_owned(),
+        };
+        let text = text.trim().to_owned();
+        Ok(
+            match text.contains(BEARER_PREFIX) || text.contains(PAIR_PREFIX) {
+                true => Self::Secret(text),
+                false => Self::Id(text),
+            },
+        )
+    }
+
+    /// A name that may stand in a URL.
+    pub async fn id(self, admin: &Admin) -> anyhow::Result<String> {
+        match self {
+            Self::Id(id) => Ok(id),
+            Self::Secret(_) => Ok(self.find(admin).await?.id.to_string()),
+        }
+    }
+
+    pub async fn find(self, admin: &Admin) -> anyhow::Result<KeyView> {
+        match self {
+            Self::Secret(secret) => {
+                admin
+                    .post("/v1/keys/identify", &json!({"secret": secret}))
+                    .await
+            }
+            Self::Id(id) => {
+                let Keys { keys, .. } = admin.get("/v1/keys").await?;
+                let is_named =
+                    |key: &KeyView| key.id.as_str() == id || key.access_key.as_ref() == Some(&id);
+                keys.into_iter()
+                    .find(is_named)
+                    .with_context(|| format!("there is no key {id}"))
+            }
+        }
+    }
+
+    pub async fn revoke(self, admin: &Admin) -> anyhow::Result<KeyView> {
+        let (path, body) = match self {
+            Self::Secret(secret) => ("/v1/keys/revoke".to_owned(), json!({"secret": secret})),
+            Self::Id(id) => (format!("/v1/keys/{}/revoke", escape(&id)), json!({})),
+        };
+        admin.post(&path, &body).await
+    }
+}
+
+fn read_input() -> anyhow::Result<String> {
+    let stdin = std::io::stdin();
+    let mut input = stdin.lock().take(INPUT_BYTES);
+    let mut text = String::new();
+    let read = if stdin.is_terminal() {
+        eprint!("key: ");
+        input.read_line(&mut text)
+    } else {
+        input.read_to_string(&mut text)
+    };
+    read.context("read the key from standard input")?;
+    // Taking only the first of a list would leave the others working.
+    ensure!(
+        input.limit() > 0 && text.split_whitespace().count() == 1,
+        "standard input must hold exactly one key; run the command once for each"
+    );
+    Ok(text)
+}
