@@ -27,7 +27,7 @@ class Keys(Cluster):
     def request(self, key, route, body=None, **headers):
         """A request for `send` or `begin`, signed if the key is a pair."""
         content = b"" if body is None else json.dumps(body).encode()
-        if key.get("access_key"):
+        if key["key"].startswith("SK_"):
             return self.signed(key, content, route.replace("/api/v1/", ""))
         method, url = route.split()
         headers["Authorization"] = f"Bearer {key['key']}"
@@ -39,7 +39,7 @@ class Keys(Cluster):
     def upload(self, name="notes.txt"):
         request = self.request(self.ready, "POST /v1/files")
         return self.send(
-            {**request, "content": None, "files": {"file": (name, b"private")}, "data": {"purpose": "user_data"}}
+            {**request, "content": None, "files": {"file": (name, b"private")}, "data": {"purpose": "assistants"}}
         )
 
     def command(self, *words, stdin=""):
