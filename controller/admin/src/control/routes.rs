@@ -12,9 +12,9 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy,
-    download, drain, explain, filters, gpus, history, keys, leaks, level, listings, logs, models, objects, options,
-    overview, pulls, reader, redeploy, removals, revocations, separation, sites, sizing, storage,
-    tenants, usage,
+    download, drain, explain, filters, gpus, history, keys, leaks, level, listings, logs, models,
+    objects, options, overview, pulls, reader, redeploy, removals, revocations, separation, sites,
+    sizing, storage, tenants, usage,
 };
 
 type Routes = Router<Arc<Control>>;
