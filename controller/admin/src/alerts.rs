@@ -22,6 +22,7 @@ use izar_cluster::problems::Problems;
 use izar_cluster::sites::Sites;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ClusterId, NodeId, SiteId};
+use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::Raft;
 use izar_state::alerts::{self as stored, Alert, Order};
 use izar_state::command::Command;
@@ -268,7 +269,7 @@ impl Alerts {
             now_ms: wall_ms(),
         };
         let receiver = receiver.clone();
-        let sent = tokio::task::spawn_blocking(move || match &receiver.channel {
+        let sent = spawn_blocking(move || match &receiver.channel {
             Channel::Mail(mail) => mail.send(&notification),
             Channel::Webhook(webhook) => webhook.send(&notification).map(|()| None),
         });

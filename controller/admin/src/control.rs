@@ -73,6 +73,7 @@ use izar_cluster::sites::Sites;
 use izar_cluster::upgrade::Upgrade;
 use izar_common::id::ClusterId;
 use izar_common::seal::{MasterKey, Pepper};
+use izar_common::tasks::spawn_blocking;
 use izar_common::{blob, quic, tasks};
 use izar_consensus::raft::Raft;
 use izar_inference::Inference;
@@ -250,7 +251,7 @@ impl Control {
             gate.admits(caller)
                 .then(|| caller.identify(groups.as_ref()))
         };
-        let admitted = tokio::task::spawn_blocking(look_up).await.ok().flatten();
+        let admitted = spawn_blocking(look_up).await.ok().flatten();
         if admitted.is_none() {
             self.refused.fetch_add(1, Relaxed);
             log::warn!(uid = caller.uid, gid = caller.gid, pid = caller.pid.unwrap_or(0); "refused a caller of the admin socket");

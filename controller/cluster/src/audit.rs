@@ -26,6 +26,7 @@ use izar_common::disk;
 use izar_common::id::TenantId;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
+use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::{Raft, Unavailable};
 use izar_state::audit::{Call, Checkpoint, Order};
 use izar_state::command::Command;
@@ -193,7 +194,7 @@ impl Audit {
         loop {
             tokio::time::sleep(10 * TICK).await;
             let (indexes, disk) = (self.indexes(), self.0.raft.on_disk());
-            let made = tokio::task::spawn_blocking(move || indexes.complete(&disk));
+            let made = spawn_blocking(move || indexes.complete(&disk));
             // A search makes the indexes that it lacks, and reports what is wrong.
             if let Ok(Err(error)) = made.await {
                 log::debug!(error = format!("{error:#}"); "cannot index the audit trail");
@@ -204,7 +205,7 @@ impl Audit {
     async fn watch_disk(&self, reserve_mib: Option<u64>, problems: &Problems) {
         loop {
             let folder = self.0.data_dir.clone();
-            let room = tokio::task::spawn_blocking(move || disk::room(&folder)).await;
+            let room = spawn_blocking(move || disk::room(&folder)).await;
             if let Ok(Some((free_mib, total_mib))) = room {
                 let reserve_mib = reserve_mib.unwrap_or(RESERVE_MIB.min(total_mib / RESERVE_PART));
                 let is_full = free_mib < reserve_mib;

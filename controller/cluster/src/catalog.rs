@@ -22,7 +22,7 @@ use izar_common::blob;
 use izar_common::id::{Hash, NodeId, Role};
 use izar_common::manifest::File;
 use izar_common::quic::{self, Endpoint, Profile};
-use izar_common::tasks;
+use izar_common::tasks::{self, spawn_blocking};
 use izar_state::Config;
 use izar_text::{Bundle, Text};
 use serde::Serialize;
@@ -372,7 +372,7 @@ impl Catalog {
                 serde_json::from_slice(&json).map_err(|e| Failure::Unusable(e.to_string()))?;
             Text::new(&bundle).map_err(|e| Failure::Unusable(e.to_string()))
         };
-        let loaded = tokio::task::spawn_blocking(work).await;
+        let loaded = spawn_blocking(work).await;
         let text = loaded.map_err(|e| Failure::Unusable(format!("reading it failed: {e}")))??;
         self.0
             .texts

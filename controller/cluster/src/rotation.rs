@@ -19,6 +19,7 @@ use anyhow::ensure;
 use futures_util::future::BoxFuture;
 use izar_common::id::NodeId;
 use izar_common::seal::MasterKey;
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::{Tagged, level};
 use izar_consensus::raft::Raft;
 use izar_state::State;
@@ -245,7 +246,7 @@ impl Rotation {
         work: impl FnOnce(&Parts) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
         let parts = self.parts.clone();
-        tokio::task::spawn_blocking(move || work(&parts)).await?
+        spawn_blocking(move || work(&parts)).await?
     }
 }
 

@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
+use izar_common::tasks::spawn_blocking;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{
     Span as _, SpanKind, Status, TraceContextExt, Tracer as _, TracerProvider,
@@ -132,8 +133,7 @@ impl Traces {
     /// Sends the spans that are left.
     pub async fn stop(self) {
         if let Some((provider, _)) = self.0 {
-            let _ =
-                tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(TIMEOUT)).await;
+            let _ = spawn_blocking(move || provider.shutdown_with_timeout(TIMEOUT)).await;
         }
     }
 }

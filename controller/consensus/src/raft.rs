@@ -20,6 +20,7 @@ use anyhow::ensure;
 use izar_common::clock::{Clock, Hlc};
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::quic::{self, Endpoint};
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{Proposal, RaftBatch};
 use izar_common::{events, wire};
@@ -625,9 +626,7 @@ impl Driver {
                 .expect("no panic while the threads are held"),
         );
         let join = move || threads.into_iter().for_each(|thread| drop(thread.join()));
-        tokio::task::spawn_blocking(join)
-            .await
-            .expect("joining does not panic");
+        spawn_blocking(join).await.expect("joining does not panic");
     }
 }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::scrub::{Report, Settings};
+use izar_common::tasks::spawn_blocking;
 use izar_disk::{Reader, Segment};
 use izar_state::audit;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::raft::Raft;
 use crate::{mend, texts};

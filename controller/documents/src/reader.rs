@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use izar_common::image::Image;
+use izar_common::tasks::spawn_blocking;
 use izar_vision::Processor;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -240,7 +241,7 @@ async fn run<E: From<Error>>(
 async fn parse<T: Send + 'static>(
     parser: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    let parsed = tokio::task::spawn_blocking(parser).await;
+    let parsed = spawn_blocking(parser).await;
     Ok(parsed.map_err(std::io::Error::from)??)
 }
 

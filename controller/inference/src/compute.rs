@@ -1,6 +1,7 @@
 //! Runs a key's long work off the async runtime.
 
 use izar_common::id::KeyId;
+use izar_common::tasks::spawn_blocking;
 
 use crate::Inference;
 use crate::error::Error;
@@ -27,7 +28,7 @@ pub async fn compute<T: Send + 'static>(
     let memory = memory
         .map(|(mut charge, bytes)| charge.grow(bytes).map(|()| charge))
         .transpose()?;
-    let done = tokio::task::spawn_blocking(move || {
+    let done = spawn_blocking(move || {
         let done = work();
         drop((thread, memory));
         done

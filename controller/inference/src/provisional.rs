@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use izar_common::id::TurnId;
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::{self, Wire};
 use izar_consensus::raft::{Raft, Unavailable};
 use izar_state::command::{Command, Rejection, Reply};
@@ -265,7 +266,7 @@ impl Provisional {
             }
             written.context("append to provisional.log")
         };
-        tokio::task::spawn_blocking(write)
+        spawn_blocking(write)
             .await
             .context("wait for the writing thread")?
     }
@@ -361,7 +362,7 @@ impl Provisional {
                 Err(error) => log::warn!(error:%; "cannot truncate provisional.log"),
             }
         };
-        let _ = tokio::task::spawn_blocking(clear).await;
+        let _ = spawn_blocking(clear).await;
     }
 }
 

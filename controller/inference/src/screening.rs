@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use izar_common::chat::{Conversation, Message, Role};
 use izar_common::id::{Hash, ProjectId};
+use izar_common::tasks::spawn_blocking;
 use izar_state::Config;
 use izar_state::filter::{Category, Findings, Hit, List, Screen, Side, Syntax};
 use serde_json::Value;
@@ -40,7 +41,7 @@ impl Lists {
         };
         let compile = || async {
             let text = filter.text.clone();
-            match tokio::task::spawn_blocking(move || List::parse(&text)).await {
+            match spawn_blocking(move || List::parse(&text)).await {
                 Ok(Ok(list)) => Ok(Arc::new(list)),
                 // A newer version has accepted it. Answering without a list is not an option.
                 _ => Err(Error::Failed {

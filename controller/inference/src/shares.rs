@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use izar_common::id::{KeyId, TenantId};
+use izar_common::tasks::spawn_blocking;
 use izar_scheduler::queue::BATCH_WAIT;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -111,7 +112,7 @@ impl Pool {
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let place = self.enter(tenant).await?;
-        let done = tokio::task::spawn_blocking(move || {
+        let done = spawn_blocking(move || {
             let _place = place;
             work()
         });

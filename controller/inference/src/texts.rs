@@ -3,6 +3,7 @@
 //! Each text is bound to its tenant and its id. What it holds is up to `contexts` and `items`.
 
 use izar_common::id::TenantId;
+use izar_common::tasks::spawn_blocking;
 use izar_state::text::TextId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -53,6 +54,6 @@ pub async fn open_as<T: Send + 'static>(
         let plain = runtime.block_on(keyring.open(&tenant, &id.0, &sealed))?;
         parse(plain).ok_or_else(Error::wrong_master_key)
     };
-    let opened = tokio::task::spawn_blocking(move || ids.into_iter().map(open).collect());
+    let opened = spawn_blocking(move || ids.into_iter().map(open).collect());
     opened.await.unwrap_or(Err(Error::Stopping))
 }

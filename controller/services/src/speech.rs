@@ -10,6 +10,7 @@ use std::time::Duration;
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
 use izar_common::chat::{Task, Token};
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
 use izar_documents::{audio, reader};
 use izar_formats::model::whisper::{PIECE_SAMPLES, POSITIONS, SAMPLE_RATE};
@@ -181,7 +182,7 @@ impl Transcription {
     /// Models hear words in silence, noise and ringing.
     async fn may_have_speech(&self, piece: &[u8]) -> Result<bool, Error> {
         let piece = piece.to_vec();
-        let examined = tokio::task::spawn_blocking(move || audio::may_have_speech(&piece));
+        let examined = spawn_blocking(move || audio::may_have_speech(&piece));
         examined.await.map_err(|_| Error::Stopping)
     }
 

@@ -13,6 +13,7 @@ use izar_cluster::audit::search::{self, Entry, Page, Query, Start};
 use izar_cluster::audit::texts::Texts;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, HoldId, TenantId, TurnId};
+use izar_common::tasks::spawn_blocking;
 use izar_consensus::backup::take;
 use izar_consensus::store::Reader;
 use izar_state::audit::{Event, LegalHold, Order, Position, Record};
@@ -297,7 +298,7 @@ impl Control {
 pub(super) async fn blocking<T: Send + 'static>(
     read: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    let read = tokio::task::spawn_blocking(read).await;
+    let read = spawn_blocking(read).await;
     read.map_err(anyhow::Error::from)
         .flatten()
         .map_err(internal)

@@ -18,6 +18,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
 use izar_admin_types::storage::{Kept, Names};
+use izar_common::tasks::spawn_blocking;
 use izar_consensus::backup::contents::Tenants;
 use izar_consensus::backup::coverage::Sent;
 use izar_consensus::backup::take::{self, Chaining, Taking};
@@ -155,7 +156,7 @@ pub(super) fn streamed(taken: mpsc::Receiver<io::Result<Bytes>>) -> Response {
 async fn segments(control: &Control) -> Result<Vec<(String, Sealed)>, Error> {
     control.refuse_in_drill()?;
     let disk = control.parts.raft.on_disk();
-    let listed = tokio::task::spawn_blocking(move || disk.here())
+    let listed = spawn_blocking(move || disk.here())
         .await
         .expect("reading does not panic");
     let listed = listed.map_err(|error| Error::Internal(format!("{error:#}")))?;

@@ -7,6 +7,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State as Extract;
 use izar_admin_types::clock::{COUNTED, Clock};
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::Tagged;
 use izar_state::State;
 use izar_state::ageing::{Confirmation, Date, Order};
@@ -111,8 +112,7 @@ impl Control {
                 .count_expiring_records(&next)
                 .await
                 .map_err(internal)?;
-            let counting =
-                tokio::task::spawn_blocking(move || stored.count_expiring(&next, COUNTED));
+            let counting = spawn_blocking(move || stored.count_expiring(&next, COUNTED));
             view.expiring_conversations = counting.await.map_err(internal)?;
         }
         Ok(view)

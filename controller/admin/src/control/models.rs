@@ -13,7 +13,7 @@ use izar_common::blob::Progress;
 use izar_common::id::Hash;
 use izar_common::id::NodeId;
 use izar_common::manifest::Manifest;
-use izar_common::tasks;
+use izar_common::tasks::{self, spawn_blocking};
 use izar_state::command::Command;
 use izar_state::{Config, Model};
 use serde::Deserialize;
@@ -107,7 +107,7 @@ pub(super) async fn register(
     // Until the model is registered, the store would treat its files as unused and delete them.
     let _hold = store.hold().await;
     // This copies the whole model. `place` keeps other imports out until the end.
-    let work = tokio::task::spawn_blocking(move || {
+    let work = spawn_blocking(move || {
         let _place = place;
         match source {
             Source::Files { path, given } => import::import(

@@ -13,6 +13,7 @@ use izar_admin_types::TurnView;
 use izar_admin_types::alerts::{AlertView, Status};
 use izar_admin_types::overview::{Overview, Point, Table};
 use izar_common::clock::wall_ms;
+use izar_common::tasks::spawn_blocking;
 use izar_state::alerts::Silence;
 use serde::Deserialize;
 
@@ -56,7 +57,7 @@ pub(super) async fn overview(
         rows: in_range("rows", wanted.rows.unwrap_or(ROWS), 1, ROW_LIMIT)? as usize,
     };
     // A large site takes milliseconds, which streams must not wait for.
-    let made = tokio::task::spawn_blocking(move || control.overview(&filter, wanted.after_ms));
+    let made = spawn_blocking(move || control.overview(&filter, wanted.after_ms));
     Ok(Json(made.await.expect("making rows does not panic")))
 }
 

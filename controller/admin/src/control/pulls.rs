@@ -8,6 +8,7 @@ use axum::extract::{Path, State as Extract};
 use izar_cluster::import::pulls::{self, Begun};
 use izar_common::blob::Store;
 use izar_common::id::Hash;
+use izar_common::tasks::spawn_blocking;
 use izar_hub::{File, FilePath, PIECE_BYTES};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -73,7 +74,7 @@ pub async fn discard(Extract(control): Shared) -> Result<Json<Value>, Error> {
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<Json<T>, Error> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.map_err(|error| Error::Internal(error.to_string()))?
         .map(Json)
         .map_err(|error| Error::Invalid(format!("{error:#}")))

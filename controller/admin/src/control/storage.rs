@@ -16,6 +16,7 @@ use izar_cluster::rotation::rules::Replacement;
 use izar_cluster::sites::protocol::Question;
 use izar_common::id::{ProjectId, TenantId};
 use izar_common::seal::MasterKey;
+use izar_common::tasks::spawn_blocking;
 use izar_consensus::backup::take::{Given, give};
 use izar_consensus::backup::{erasures, tenant};
 use izar_consensus::scrub::{self, Damage};
@@ -158,7 +159,7 @@ pub(super) async fn restore(
             let _ = pieces.send(piece).await;
         }
     };
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = spawn_blocking(move || {
         tenant::read(given, &tenant, &key, |mut batch| {
             adopt(&key, &tenant, &mut batch)?;
             Ok(put.blocking_send(batch)?)

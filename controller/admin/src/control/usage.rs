@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::{DeletedContexts, Usage};
 use izar_common::id::{ContextId, ProjectId};
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
 use izar_state::command::{Command, Rejection};
 use izar_state::erasures::{self, ALL_ITEMS, Erasure};
@@ -82,8 +83,7 @@ pub async fn contexts(
     let project = project(&*control.config(asked.stale).await?, name)?;
     let after = context_id(asked.after)?;
     let stored = control.parts.raft.state().read(State::detached);
-    let page =
-        tokio::task::spawn_blocking(move || reports::contexts(&stored, &project, after)).await;
+    let page = spawn_blocking(move || reports::contexts(&stored, &project, after)).await;
     page.map(Json)
         .map_err(|error| Error::Internal(error.to_string()))
 }

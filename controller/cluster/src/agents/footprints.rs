@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::engines::EngineKind;
+use izar_common::tasks::spawn_blocking;
 use izar_formats::Location;
 use izar_formats::model::weights::Source;
 use izar_scheduler::fleet::Unsized;
@@ -104,5 +105,5 @@ async fn read(inner: &Inner, model: Model) -> anyhow::Result<Arc<Footprint>> {
             key.as_ref(),
         )?)?)
     };
-    Ok(Arc::new(tokio::task::spawn_blocking(read).await??))
+    Ok(Arc::new(spawn_blocking(read).await??))
 }

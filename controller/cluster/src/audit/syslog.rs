@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
+use izar_common::tasks::spawn_blocking;
 use izar_common::tls;
 use izar_consensus::raft::Raft;
 use izar_state::audit::Order;
@@ -145,7 +146,7 @@ impl Forwarder<'_> {
             };
             let read =
                 move || search::page(&disk, &indexes, &query, Start::After(sent), RECORDS_AT_ONCE);
-            let page = tokio::task::spawn_blocking(read).await??;
+            let page = spawn_blocking(read).await??;
             let messages: String = page
                 .records
                 .iter()

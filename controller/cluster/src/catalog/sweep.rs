@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use izar_common::blob;
 use izar_common::id::Hash;
+use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::Raft;
 
 /// Pause between attempts, while files are being imported or fetched, or without a quorum.
@@ -66,7 +67,7 @@ async fn sweep(raft: &Raft, store: &blob::Store) -> Result<(), String> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())
 }

@@ -1,6 +1,7 @@
 //! The leader's search for audit segments that have expired. The state decides, and records it; then each
 //! controller removes its files.
 
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::{Tagged, level};
 use izar_consensus::store::Segment;
 use izar_state::State;
@@ -76,6 +77,6 @@ impl Dates {
                 open_ms: cut.first_open()?.map(|place| place.ms),
             })
         };
-        tokio::task::spawn_blocking(read).await?
+        spawn_blocking(read).await?
     }
 }

@@ -15,6 +15,7 @@ use izar_common::blob::{self, Remote};
 use izar_common::id::Hash;
 use izar_common::manifest::File;
 use izar_common::read_at::ReadAt;
+use izar_common::tasks::spawn_blocking;
 use izar_state::objects::{ModelFile, Order};
 
 use super::health::Activity;
@@ -196,7 +197,7 @@ impl Objects {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.map_err(io::Error::other).flatten().map_err(disk_error)
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
+use izar_common::tasks::spawn_blocking;
 use izar_consensus::texts::Texts;
 use izar_state::sites::digest::{Bucket, Digest, Horizon};
 use izar_state::sites::feed::{Feed, Shipment};
@@ -14,7 +15,6 @@ use izar_state::sites::merge::SharedRow;
 use izar_state::sites::{Order, Partner, Refusal};
 use izar_state::text::TextId;
 use izar_state::{State, audit};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::protocol::{Answer, Failure, Request};

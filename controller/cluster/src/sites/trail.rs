@@ -4,6 +4,7 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::Raft;
 use izar_consensus::raft::tail::Records;
 use izar_consensus::store::{Reader, Segment};
@@ -46,8 +47,7 @@ impl Trail {
             .elapsed()
             > SKIP_AFTER;
         let (disk, first) = (raft.on_disk(), *wanted.start());
-        let (first, segment) =
-            tokio::task::spawn_blocking(move || load(&disk, first, may_skip)).await??;
+        let (first, segment) = spawn_blocking(move || load(&disk, first, may_skip)).await??;
         *self = Self {
             segment,
             failing_since: None,

@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use izar_common::id::ProjectId;
 use izar_common::seal::MasterKey;
+use izar_common::tasks::spawn_blocking;
 use izar_common::{blob, wire};
 use izar_state::command::{Command, Rejection, Reply};
 use izar_state::erasures::{ALL_ITEMS, Erasure};
@@ -142,7 +143,7 @@ pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output 
     let lines = pending(&path)?;
     Ok(async move {
         let (put, mut batches) = tokio::sync::mpsc::channel(1);
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = spawn_blocking(move || {
             let mut batch = Vec::new();
             for line in lines {
                 batch.extend(line?);

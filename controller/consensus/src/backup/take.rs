@@ -11,6 +11,7 @@ use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::ClusterId;
 use izar_common::seal::MasterKey;
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
 use izar_disk::{Cut, Reader, Snapshot};
 use tokio::sync::mpsc;
@@ -59,7 +60,7 @@ impl Taking {
         models: bool,
     ) -> anyhow::Result<Self> {
         let texts = raft.texts().pin();
-        let (cut, snapshot) = tokio::task::spawn_blocking(move || disk.trail_and_snapshot())
+        let (cut, snapshot) = spawn_blocking(move || disk.trail_and_snapshot())
             .await
             .expect("reading does not panic")?;
         let maker = Maker {
@@ -228,7 +229,7 @@ pub fn give(
     write: impl FnOnce(&mut Giving) -> anyhow::Result<()> + Send + 'static,
 ) -> mpsc::Receiver<io::Result<Bytes>> {
     let (pieces, taken) = mpsc::channel(PIECES);
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let mut out = Giving(pieces);
         let written = write(&mut out).and_then(|()| Ok(out.send(Bytes::new())?));
         if let Err(error) = written {

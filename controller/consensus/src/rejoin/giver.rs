@@ -8,6 +8,7 @@ use izar_common::blob;
 use izar_common::id::{ClusterId, Identity, NodeId};
 use izar_common::quic::{self, Receiver, Sender};
 use izar_common::seal::MasterKey;
+use izar_common::tasks::spawn_blocking;
 use izar_common::wire::peer::{RejoinAnswer, RejoinRequest};
 use izar_state::command::{Command, Reply};
 use tokio::sync::Semaphore;
@@ -145,7 +146,7 @@ impl Giver {
         .await?;
         let taking = taking.with_trail_listed();
         let (raft, applied) = (self.raft.clone(), taking.applied());
-        let term = tokio::task::spawn_blocking(move || raft.term_of(applied))
+        let term = spawn_blocking(move || raft.term_of(applied))
             .await
             .context("read the log")??;
         Ok((term, taking, place))

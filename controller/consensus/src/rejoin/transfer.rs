@@ -12,6 +12,7 @@ use bytes::Bytes;
 use izar_common::id::NodeId;
 use izar_common::quic::{Receiver, Sender};
 use izar_common::service;
+use izar_common::tasks::spawn_blocking;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{interval, timeout};
@@ -52,7 +53,7 @@ pub async fn make(
     write: impl FnOnce(Given) -> anyhow::Result<u64> + Send + 'static,
 ) -> anyhow::Result<Result<u64, String>> {
     let (put, given) = Given::queue();
-    let writing = tokio::task::spawn_blocking(move || write(given));
+    let writing = spawn_blocking(move || write(given));
     let received = AtomicU64::new(0);
     let copying = async { (receive(rx, put, &received).await, writing.await) };
     let (came, written) = tokio::select! {

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use izar_common::id::ItemId;
+use izar_common::tasks::spawn_blocking;
 use izar_inference::error::Error;
 use izar_inference::{Inference, items};
 use izar_search::{Cache, Index, Position};
@@ -128,6 +129,6 @@ pub fn unavailable(reason: impl ToString) -> Error {
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.map_err(failed)?.map_err(unavailable)
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use izar_cluster::outbound::Client;
+use izar_common::tasks::spawn_blocking;
 use jsonwebtoken::DecodingKey;
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
@@ -79,7 +80,7 @@ impl Provider {
     pub async fn follow(&self) {
         loop {
             let (began, source) = (Instant::now(), self.source.clone());
-            let fetched = tokio::task::spawn_blocking(move || source.fetch()).await;
+            let fetched = spawn_blocking(move || source.fetch()).await;
             let fetched = fetched.unwrap_or_else(|panic| Err(panic.into()));
             let stored = fetched.map(|keys| self.keys.store(Arc::new(keys)));
             let (_, worked) = self.fetched.send_replace((began, stored.is_ok()));

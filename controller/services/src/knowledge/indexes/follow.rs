@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_common::tasks;
+use izar_common::tasks::{self, spawn_blocking};
 use izar_documents::embedded::{self, Embedded};
 use izar_inference::error::Error;
 use izar_inference::items;
@@ -254,7 +254,7 @@ impl Follower<'_> {
 
     async fn drop_damaged(&self) -> Result<(), Error> {
         let index = self.index.clone();
-        tokio::task::spawn_blocking(move || index.drop_damaged())
+        spawn_blocking(move || index.drop_damaged())
             .await
             .map_err(failed)
     }
