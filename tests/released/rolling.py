@@ -12,14 +12,14 @@ import time
 from pathlib import Path
 
 from fixture import export_trails
-from load import CHAT, Load
+from load import Load
 from testbed import CONTROLLERS, PROGRAMS, Failure, Testbed
 
 AGENTS = {"a": ["a-agent", "a-second-agent"], "b": ["b-agent"]}
 ALL_CONTROLLERS = CONTROLLERS["a"] + CONTROLLERS["b"]
 # In the order of upgrade.yml, which is also that of a rollback.
 NODES = CONTROLLERS["a"] + AGENTS["a"] + CONTROLLERS["b"] + AGENTS["b"]
-LIMIT_ANSWERS = "models set echo --max-answer-tokens 30"
+OLD_LEVEL, NEW_LEVEL = 2, 3
 # Longer than a restarted controller waits for its agents before it agrees to a level.
 SETTLE_S = 13
 
@@ -43,18 +43,16 @@ def main(old: Path) -> None:
 
 def upgrade_with_the_level_held(sites: "Sites") -> None:
     for node in ("a-c3", "b-c1"):
-        (sites.folder / node / "hold-level").touch()
+        sites.izar("level hold", node)
     for node in NODES:
         sites.replace(node, PROGRAMS)
-        sites.assert_refused(LIMIT_ANSWERS, "needs feature level 2")
-    sites.assert_levels_stay(a=1, b=1)
+    sites.assert_levels_stay(a=OLD_LEVEL, b=OLD_LEVEL)
     assert sites.admin("level")["held_by"] == ["a-c3"]
-    sites.wait_for_metric("a-c1", r"izar_worker_fallbacks\{.*\} 1")
     sites.assert_same_data()
 
 
 def roll_back(sites: "Sites") -> None:
-    """Old controllers meet new agents here, whose workers have fallen back."""
+    """Old controllers meet new agents here."""
     backup = sites.admin(f"backup --incremental --to {sites.folder}/backups")["kept_as"]
     sites.run(sites.old / "izar", "backup", "verify", backup, "--master-key", "master.key")
     for node in NODES:
@@ -68,31 +66,29 @@ def roll_back(sites: "Sites") -> None:
 
 
 def upgrade_for_good(sites: "Sites") -> None:
-    """First an agent keeps the new feature off, then the other site's version, and then that site's hold."""
+    """First an agent keeps the new level off, then the other site's version, and then that site's hold."""
     for node in [*CONTROLLERS["a"], "a-agent"]:
         sites.replace(node, PROGRAMS)
     sites.izar("level release", "a-c3")
-    sites.assert_levels_stay(a=1, b=1)
+    sites.assert_levels_stay(a=OLD_LEVEL, b=OLD_LEVEL)
     assert sites.admin("level")["waits_for"] == ["a-second-agent"]
 
     sites.replace("a-second-agent", PROGRAMS)
-    sites.until("level 2 at site a", lambda: sites.admin("level")["level"] == 2)
+    sites.until("the new level at site a", lambda: sites.admin("level")["level"] == NEW_LEVEL)
     for node in ("b-c1", "b-agent"):
-        sites.assert_refused(LIMIT_ANSWERS, "needs feature level 2")
+        assert sites.admin("level")["usable"] == OLD_LEVEL
         sites.replace(node, PROGRAMS)
-    sites.assert_levels_stay(a=2, b=1)
+    sites.assert_levels_stay(a=NEW_LEVEL, b=OLD_LEVEL)
     sites.izar("level release", "b-c1")
-    sites.until("level 2 at both sites", lambda: sites.admin("level")["usable"] == 2)
+    sites.until("the new level at both sites", lambda: sites.admin("level")["usable"] == NEW_LEVEL)
 
 
 def use_the_new_level(sites: "Sites") -> None:
-    sites.izar(LIMIT_ANSWERS)
-    sites.wait_for_partner("a-c1")
     # An old agent that comes late still serves.
     sites.replace("b-agent", sites.old)
     for node in ALL_CONTROLLERS:
-        answer = sites.api(sites.key, "POST /v1/chat/completions", {**CHAT, "max_tokens": 99}, node)
-        assert answer["usage"]["completion_tokens"] == 30, (node, answer)
+        assert sites.admin("clock", node)["confirmed"], node
+        assert sites.admin("status", node)["alarms"] == {}, node
 
     with sites.load.avoiding("a-c3"):
         sites.stop("a-c3")
@@ -119,7 +115,6 @@ class Sites(Testbed):
         super().__init__()
         self.old = old
         self.restarts = 0
-        self.environment["IZAR_ECHO_FALL_BACK"] = "a test asked for it"
 
     def install(self) -> None:
         """Starts the release, and the load."""
@@ -134,7 +129,11 @@ class Sites(Testbed):
         for node in NODES:
             self.launch(node, self.old)
         self.wait_for_partner("a-c1")
+        self.until("the release's level", lambda: self.admin("level")["usable"] == OLD_LEVEL)
         self.key: str = self.admin("keys create")["key"]
+        self.officer: str = self.admin("keys create --roles security")["key"]
+        self.izar("tenants set pilot")
+        self.izar("projects set trial --tenant pilot")
         self.izar("models import --echo --name echo --next-ms 10")
         self.izar("models deploy echo --replicas 2")
         self.wait_for_partner("a-c1")
@@ -162,10 +161,23 @@ class Sites(Testbed):
             with self.load.avoiding("b-c1" if node in AGENTS["b"] else node):
                 self.restart(node, programs)
 
-        # Every mix of versions must write the same audit records for a change and for a refusal.
-        self.izar("keys create")
-        self.assert_refused("models undeploy nothing", "no deployment")
+        self.administer(node if node in ALL_CONTROLLERS else "a-c1")
         self.load.check()
+
+    def administer(self, node: str) -> None:
+        """Every mix of versions must apply changes, erasures and refusals alike, and write the same audit records."""
+        created = self.api(self.officer, "POST /admin/v1/keys", {"project": "trial"}, node)
+        files = {"file": ("note.txt", b"A note.")}
+        file = self.api(created["key"], "POST /v1/files", None, node, data={"purpose": "assistants"}, files=files)
+        self.wait_for_partner(node)
+        self.izar("tenants erase pilot -y", node)
+        self.wait_for_partner(node)
+        for one in ("a-c1", "b-c1"):
+            assert self.request(created["key"], f"GET /v1/files/{file['id']}", node=one).status_code == 404, one
+
+        self.api(self.officer, f"POST /admin/v1/keys/{created['id']}/revoke", None, node)
+        assert self.request(created["key"], "GET /v1/files", node=node).status_code == 401
+        self.assert_refused("models undeploy nothing", "no deployment")
 
     def lose_disk(self, node: str, programs: Path) -> None:
         with self.load.avoiding(node):
@@ -205,7 +217,7 @@ class Sites(Testbed):
         self.assert_fails(reason, PROGRAMS / "izar", "--socket", "a-c1.sock", *words.split())
 
     def assert_old_controller_is_refused(self, node: str) -> None:
-        self.assert_fails("is at feature level 2", self.old / "izar-controller", "--config", f"{node}.toml")
+        self.assert_fails(f"is at feature level {NEW_LEVEL}", self.old / "izar-controller", "--config", f"{node}.toml")
 
     def assert_fails(self, reason: str, *line: str | Path) -> None:
         try:
