@@ -418,10 +418,12 @@ impl Command {
         }
     }
 
-    /// Whether this site's own feature level is enough. The date must advance whatever the partner runs.
+    /// Whether this site's own feature level is enough, because the partner never sees its rows. The date must
+    /// advance, and histories must be told apart, whatever the partner runs.
     pub fn is_local(&self) -> bool {
         match self {
             Command::Ageing(order) => order.is_local(),
+            Command::History(_) | Command::Sites(Order::NoteRival(_) | Order::TakeBack(_)) => true,
             Command::Administer {
                 effect: Effect::Change(command),
                 ..

@@ -162,7 +162,7 @@ impl TryFrom<String> for HistoryId {
 }
 
 impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 46;
+    const TYPE: u16 = rows::FIRST_TYPE + 47;
     const LIMIT: usize = rows::LIMIT;
 }
 

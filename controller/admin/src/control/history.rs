@@ -10,7 +10,7 @@ use izar_consensus::backup::drill;
 use izar_consensus::backup::lineage::{Lineage, Recorded};
 use izar_state::State;
 use izar_state::audit::{Event, Record};
-use izar_state::command::Command;
+use izar_state::command::{Command, Reply};
 use izar_state::histories::Order;
 use serde::Deserialize;
 
@@ -62,10 +62,13 @@ impl Control {
     pub(super) async fn change_history(&self, order: Order) -> Result<(), Error> {
         let raft = &self.parts.raft;
         raft.read_index().await?;
-        if raft.state().read(State::usable_level) >= level::THIRD {
-            raft.propose(Command::History(order)).await?;
+        if raft.state().read(State::level) < level::THIRD {
+            return Ok(());
         }
-        Ok(())
+        match raft.propose(Command::History(order)).await? {
+            Reply::Done => Ok(()),
+            Reply::Rejected(rejection) => Err(rejection.into()),
+        }
     }
 
     pub(super) fn is_drill(&self) -> bool {

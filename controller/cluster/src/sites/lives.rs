@@ -54,14 +54,10 @@ impl Sites {
         let Some((partner, contact)) = link.partner().zip(link.contact_of(life)) else {
             return Ok(None);
         };
-        if !partner.met.contains(&life) {
-            return Ok(Some(meeting(&partner, life, &contact)));
+        if partner.met.contains(&life) {
+            return Ok(Some(Order::TakeBack(life)));
         }
-        // The life that displaced it may have stopped at a lower level.
-        if contact.standing.level > partner.level && link.contacts.best().is_none() {
-            order(&self.raft, Order::Level(contact.standing.level)).await?;
-        }
-        Ok(Some(Order::TakeBack(life)))
+        Ok(Some(meeting(&partner, life, &contact)))
     }
 }
 
@@ -88,7 +84,7 @@ impl Link {
             }
             let unrecorded = self.contacts.history().unrecorded_rivals.first().copied();
             if let Some(life) = unrecorded
-                && self.raft.state().read(State::usable_level) >= level::THIRD
+                && self.raft.state().read(State::level) >= level::THIRD
                 && order(&self.raft, Order::NoteRival(life)).await.is_ok()
             {
                 self.contacts.history().unrecorded_rivals.remove(&life);

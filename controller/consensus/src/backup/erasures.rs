@@ -16,7 +16,7 @@ use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
 use izar_common::{blob, wire};
 use izar_state::command::{Command, Rejection, Reply};
-use izar_state::erasures::{ALL_ITEMS, Erasure};
+use izar_state::erasures::Erasure;
 
 use super::chain::Beside;
 use super::{label, list};
@@ -54,8 +54,8 @@ pub fn write<W: Write>(
     Ok(list.finish()?)
 }
 
-/// Checks every byte of these lists, of which the own ones come first. Returns the projects that only other
-/// histories erased as a whole.
+/// Checks every byte of these lists, of which the own ones come first. Returns the names of the projects
+/// and tenants that only other histories erased as a whole.
 pub fn verify(
     lists: &[List],
     key: &MasterKey,
@@ -91,7 +91,7 @@ pub(super) fn leave(
     Ok(hash_file.sync_all()?)
 }
 
-/// Passes each erasure that applies to `sink`, once. Returns the projects of the others.
+/// Passes each erasure that applies to `sink`, once. Returns the projects and tenants of the others.
 fn read(
     lists: &[List],
     key: &MasterKey,
@@ -110,7 +110,7 @@ fn read(
                 continue;
             }
             let erasure: Erasure = wire::decode(&frame)?.0;
-            if is_own || erasure.turn.is_some_and(|id| id != ALL_ITEMS) {
+            if is_own || erasure.names_one_id() {
                 sink(erasure)?;
             } else {
                 spared.insert(erasure.project);

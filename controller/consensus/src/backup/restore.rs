@@ -53,7 +53,7 @@ pub struct Restored {
     /// Whether it is an isolated copy.
     #[serde(default)]
     pub drill: bool,
-    /// The projects that another history erased as a whole, and that this restore keeps.
+    /// The projects and tenants that another history erased as a whole, and that this restore keeps.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub spared_projects: BTreeSet<ProjectId>,
     #[serde(flatten)]
