@@ -11,7 +11,7 @@ use crate::command::{Batch, Command, Effect};
 use crate::rejection::Rejection;
 use crate::sites::{self, merge::SharedRow};
 use crate::text::TextChange;
-use crate::{State, Step};
+use crate::{State, Step, items};
 
 impl State {
     /// Whether the log may have texts that are erased.
@@ -28,13 +28,17 @@ impl State {
         rejection: Option<&Rejection>,
     ) {
         // New data that meets a limit is not erased data, and its client must not keep erasures pending.
+        // A key that is revoked along with an erasure may still have had a part or an answer on its way.
+        let command = unwrapped(command);
         let may_be_erased = rejection.is_none_or(|rejection| {
-            matches!(command, Command::ImportExchanges(_) | Command::Erasures(_))
+            is_import(command)
                 || matches!(
                     rejection,
                     Rejection::UnknownContext(_)
                         | Rejection::UnknownItem(_)
                         | Rejection::UnknownTurn(_)
+                        | Rejection::KeyRevoked(_)
+                        | Rejection::UnknownKey(_)
                         | Rejection::Sites(_)
                 )
         });
@@ -48,7 +52,7 @@ impl State {
     /// Follows a batch that had no effect, such as a proposal that arrived twice.
     pub(crate) fn note_ignored(&mut self, step: &mut Step, batch: &Batch) {
         let mut commands = batch.commands.iter();
-        if commands.any(|command| self.texts_to_store(command) > 0) {
+        if commands.any(|command| self.texts_to_store(unwrapped(command)) > 0) {
             self.mark_discarded(step);
             for (key, value) in self.bulk.finish(step.index) {
                 step.push(key, value);
@@ -81,11 +85,28 @@ impl State {
             Command::Sites(sites::Order::Merge(shipment)) => {
                 shipment.rows.iter().filter(counts).count()
             }
-            Command::Administer {
-                effect: Effect::Change(command),
-                ..
-            } => self.texts_to_store(command),
             _ => 0,
         }
     }
+}
+
+/// A command without its caller and its record.
+fn unwrapped(command: &Command) -> &Command {
+    match command {
+        Command::Authorized { command, .. }
+        | Command::Administer {
+            effect: Effect::Change(command),
+            ..
+        } => unwrapped(command),
+        _ => command,
+    }
+}
+
+fn is_import(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::ImportExchanges(_)
+            | Command::Erasures(_)
+            | Command::Items(items::Order::Import(..))
+    )
 }

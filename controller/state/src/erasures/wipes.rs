@@ -16,6 +16,7 @@ use izar_common::wire::level;
 
 use super::rounds::Target;
 use super::{ALL_ITEMS, Erasure};
+use crate::ageing::TOLERANCE_MS;
 use crate::bulk::{Index, Key};
 use crate::rejection::Rejection;
 use crate::turns::Opening;
@@ -136,14 +137,16 @@ impl State {
     }
 
     /// Whether the partner may have begun a turn before it applied one of this site's wipes.
-    pub(crate) fn may_precede_wipe(&self, opening: &Opening) -> bool {
+    pub(crate) fn may_precede_wipe(&self, opening: &Opening, now_ms: u64) -> bool {
         // Without its record, only its id says when it began. A wrong guess costs a stream, not data.
+        // The time of a wipe in the future says nothing.
         let is_unrecorded = self.turn(&opening.turn).is_none();
+        let since_it_began = opening.turn.ms() + 1..now_ms + TOLERANCE_MS;
         let wipes = self.wipes(&opening.tenant, &opening.project);
         self.is_interrupted(&opening.project, opening.turn)
             || wipes.iter().any(|wipe| {
                 self.is_unacknowledged(&wipe.into())
-                    || (is_unrecorded && opening.turn.ms() < wipe.at_ms)
+                    || (is_unrecorded && since_it_began.contains(&wipe.at_ms))
             })
     }
 

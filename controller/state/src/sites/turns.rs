@@ -136,7 +136,8 @@ impl State {
         let all = self.project_erasure(&opening.tenant, &opening.project);
         if let Some(link) = opening.terms.link
             && link.parent.is_none()
-            && (all.is_some_and(|all| id.ms() < all.at_ms) || self.may_precede_wipe(opening))
+            && (all.is_some_and(|all| id.ms() < all.at_ms)
+                || self.may_precede_wipe(opening, step.at.ms()))
         {
             return Err(Rejection::UnknownContext(link.context));
         }

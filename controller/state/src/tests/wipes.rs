@@ -8,7 +8,7 @@ use super::workload::*;
 use crate::audit::{self, Event, LegalHold, Text, TextKey};
 use crate::command::{Command, Rejection, Reply};
 use crate::erasures::{self, ALL_ITEMS, Erasure, Mark};
-use crate::fixture::{apply, name, open};
+use crate::fixture::{apply, authorized, name, open};
 use crate::items::{self, Kind};
 use crate::{BATCH, State};
 
@@ -256,4 +256,21 @@ fn an_erased_text_that_enters_the_log_again_makes_another_purge_due() {
         assert!(state.log_has_erased());
     }
     assert_eq!(state.last_erasure(), erased, "no new backup is needed");
+}
+
+#[test]
+fn an_erased_text_makes_a_purge_due_also_if_its_key_is_refused() {
+    let state = &mut state();
+    store(state, 1);
+    let late = backup(state);
+    apply(state, vec![erase_tenant(), Command::RevokeKey(name("k"))]);
+    finish_sweeps(state);
+
+    for command in late {
+        let through = state.applied();
+        reply(state, Command::PurgeLog { through });
+        assert!(!state.log_has_erased());
+        assert_ne!(reply(state, authorized("k", command)), Reply::Done);
+        assert!(state.log_has_erased());
+    }
 }
