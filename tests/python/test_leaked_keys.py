@@ -213,6 +213,11 @@ class Withdrawn(Keys):
             waiting = [self.begin(self.request(*call)) for _, *call in calls]
             self.assertEqual([one.getresponse().status for one in waiting], [call[0] for call in calls])
 
+            # After a restart, it cannot tell how old its keys are.
+            self.kill(0)
+            until(lambda: self.http.get(f"{self.endpoints[0]}/healthz").is_success)
+            self.assertEqual(self.call(admin, "GET /admin/v1/overview").status_code, 503)
+
 
 class Leaked(Keys):
     OPTIONS = "--echo-next-ms 5 --controllers 1 --log-level debug"

@@ -86,6 +86,7 @@ pub async fn resume(
     let mut visit = Visit::new(&parts.method, &parts.uri, ctx);
     let resumed = resume_kept(&gateway, ctx, &id, &parts.headers, &mut visit).await;
     let mut response = resumed.unwrap_or_else(|error| {
+        let error = gateway.inference.doubt_wrong_key(error);
         visit.fail(&error);
         gateway.refuse(&error)
     });

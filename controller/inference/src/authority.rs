@@ -65,9 +65,13 @@ pub async fn catch_up(inference: &Inference) -> Result<Freshness, Error> {
 
 /// Whether this controller has just started, and has not heard of a leader yet.
 pub fn is_starting(inference: &Inference) -> bool {
+    !has_met_leader(inference) && inference.started.elapsed() < START_TIMEOUT
+}
+
+/// Whether this controller has had a leader since its start. If not, its keys may be of any age.
+pub fn has_met_leader(inference: &Inference) -> bool {
     let since = inference.leadership.borrow().leaderless_since;
-    since.is_some_and(|since| since <= inference.started)
-        && inference.started.elapsed() < START_TIMEOUT
+    since.is_none_or(|since| since > inference.started)
 }
 
 /// Catches up after a key was refused, because it may be new, extended or rotated. `Ok` means that the

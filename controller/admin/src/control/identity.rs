@@ -114,7 +114,7 @@ async fn answer(control: &Control, head: Parts, body: Body, next: Next) -> Respo
     }
 }
 
-/// Whether a call only looks at the cluster, which must also be possible without a quorum.
+/// Whether a call only looks at the cluster, which must stay possible when the quorum is lost.
 fn is_diagnosis(head: &Parts) -> bool {
     let path = head.uri.path();
     head.method == Method::GET && !path.starts_with("/v1/backup") && !path.ends_with("/backup")
@@ -141,7 +141,9 @@ async fn by_key(
     let status = named_key(inference, &Proof::Bearer(secret)).map(|key| key.status);
     let is_decided = match status {
         Some(KeyStatus::Revoked) => true,
-        Some(KeyStatus::Active) if is_diagnosis => authority::catch_up(inference).await.is_ok(),
+        Some(KeyStatus::Active) if is_diagnosis && authority::has_met_leader(inference) => {
+            authority::catch_up(inference).await.is_ok()
+        }
         _ => inference.raft.read_index().await.is_ok(),
     };
     if !is_decided {
