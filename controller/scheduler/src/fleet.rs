@@ -124,6 +124,18 @@ impl Fleet {
         }
     }
 
+    /// Lowers all times after the clock was set back. No agent would be lost, and no worker idle, until it
+    /// had caught up.
+    pub fn rewind(&mut self, now_ms: u64) {
+        self.since_ms = self.since_ms.min(now_ms);
+        for view in self.agents.values_mut() {
+            view.last_report_ms = view.last_report_ms.min(now_ms);
+            for used_ms in view.used_ms.values_mut() {
+                *used_ms = now_ms.min(*used_ms);
+            }
+        }
+    }
+
     pub fn footprint(&self, revision: &Hash) -> Option<&Footprint> {
         self.footprints.get(revision)?.as_deref().ok()
     }

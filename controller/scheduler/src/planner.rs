@@ -207,6 +207,11 @@ impl<'a> Draft<'a> {
             let Some(since_ms) = placement.retiring_ms else {
                 return true;
             };
+            // The clock was ahead. The worker would keep its memory until that time.
+            if since_ms > times.now_ms + RETIRE_LIMIT_MS {
+                placement.retiring_ms = Some(times.now_ms);
+                return true;
+            }
             let Some(view) = fleet
                 .agents
                 .get(&placement.agent)

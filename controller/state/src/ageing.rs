@@ -164,6 +164,8 @@ impl State {
         step.save(&Stored::Date(Tagged(next.clone())));
         *date = Some(next);
         self.correct_share(step);
+        self.correct_alerts(step);
+        self.correct_last_backup(step);
     }
 
     /// For the record of a confirmation.
@@ -196,6 +198,16 @@ impl State {
                 self.plausible(time)
             }
             _ => time,
+        }
+    }
+
+    /// The same in Unix milliseconds. A time in the future becomes that of the last tick.
+    pub(crate) fn not_ahead_ms(&self, ms: u64) -> u64 {
+        match &self.ageing.date {
+            Some(date) if date.is_trusted && date.skewed(ms) > date.ms + TOLERANCE_MS => {
+                date.calendar(date.ms)
+            }
+            _ => ms,
         }
     }
 
@@ -233,7 +245,7 @@ impl State {
 }
 
 impl Wire for Stored {
-    const TYPE: u16 = rows::FIRST_TYPE + 46;
+    const TYPE: u16 = rows::FIRST_TYPE + 48;
     const LIMIT: usize = rows::LIMIT;
 }
 

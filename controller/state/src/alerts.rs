@@ -235,6 +235,20 @@ impl State {
         Ok(())
     }
 
+    /// An alert from a clock that was ahead would stay listed, and end for its receivers, only at that time.
+    pub(super) fn correct_alerts(&mut self, step: &mut Step) {
+        let mut alerts = std::mem::take(&mut self.alerts.alerts);
+        for alert in alerts.values_mut() {
+            let changed_ms = self.not_ahead_ms(alert.changed_ms());
+            if changed_ms < alert.changed_ms() {
+                alert.fired_ms = alert.fired_ms.min(changed_ms.saturating_sub(1));
+                alert.resolved_ms = alert.resolved_ms.map(|_| changed_ms);
+                step.save(alert);
+            }
+        }
+        self.alerts.alerts = alerts;
+    }
+
     pub(super) fn expire_alerts(&mut self, step: &mut Step, now_ms: u64) {
         let Alerts { alerts, silences } = self.alerts.remove_expired(now_ms);
         alerts.values().for_each(|alert| step.delete(alert));

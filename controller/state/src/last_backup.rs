@@ -71,6 +71,19 @@ impl State {
         }
     }
 
+    /// Lowers the time of a backup from a clock that was ahead. It would hide that backups have stopped.
+    pub(super) fn correct_last_backup(&mut self, step: &mut Step) {
+        let Some(mut backup) = self.last_backup.take() else {
+            return;
+        };
+        let taken_ms = self.not_ahead_ms(backup.taken_ms);
+        if taken_ms < backup.taken_ms {
+            backup.taken_ms = taken_ms;
+            step.save(&backup);
+        }
+        self.last_backup = Some(backup);
+    }
+
     pub fn last_backup(&self) -> Option<&LastBackup> {
         self.last_backup.as_ref()
     }

@@ -46,6 +46,7 @@ impl State {
         manifest: &Manifest,
     ) -> Result<(), Rejection> {
         let revision = manifest.revision();
+        let registered = self.registration_time(step, manifest);
         let models = &mut self.config.models;
         if models.contains_key(&revision) {
             return Ok(());
@@ -54,13 +55,25 @@ impl State {
         let model = Model {
             revision,
             manifest: manifest.clone(),
-            registered: step.at,
+            registered,
         };
         step.save(&model);
         models.insert(revision, model);
         let name = manifest.name.clone();
         self.audit(step, audit::Event::ModelRegistered { revision, name });
         Ok(())
+    }
+
+    /// A name means its newest revision, so a wrong clock must not change their order.
+    fn registration_time(&self, step: &Step, manifest: &Manifest) -> Hlc {
+        if !self.has_replicated_date() {
+            return step.at;
+        }
+        let models = self.config.models.values();
+        models
+            .filter(|model| model.manifest.name == manifest.name)
+            .map(|model| Hlc(model.registered.0 + 1))
+            .fold(self.plausible(step.at), Hlc::max)
     }
 
     /// Removes a revision that no deployment wants and no worker runs.

@@ -53,12 +53,28 @@ struct Soft {
     prefixes: Prefixes,
     paces: Paces,
     sessions: HashMap<NodeId, Connection>,
+    /// What the clock showed at the last look.
+    clock_ms: u64,
+}
+
+impl Soft {
+    /// Reads the clock, and corrects the times that it gave if it has been set back since.
+    fn now_ms(&mut self) -> u64 {
+        let now_ms = wall_ms();
+        if now_ms < self.clock_ms {
+            self.fleet.rewind(now_ms);
+            self.paces = Paces::default();
+        }
+        self.clock_ms = now_ms;
+        now_ms
+    }
 }
 
 impl Roster {
     pub fn new(config: watch::Receiver<Arc<Config>>) -> Self {
         let (fleet, prefixes) = (Fleet::new(wall_ms()), Prefixes::default());
         let soft = Soft {
+            clock_ms: fleet.since_ms,
             fleet,
             prefixes,
             paces: Paces::default(),
@@ -84,9 +100,9 @@ impl Roster {
 
     /// Returns a copy of what is known now.
     pub fn fleet(&self) -> Fleet {
-        let soft = self.soft();
+        let mut soft = self.soft();
+        let now_ms = soft.now_ms();
         let mut fleet = soft.fleet.clone();
-        let now_ms = wall_ms();
         for view in fleet.agents.values_mut() {
             let why = |worker: &WorkerReport| {
                 Some((
@@ -234,7 +250,8 @@ impl Roster {
             .and_then(|view| view.report.as_deref().map(look));
         let moved = before.is_none_or(|before| before != look(&report));
         soft.prefixes.report(agent, &report);
-        soft.fleet.report(agent, report, wall_ms());
+        let now_ms = soft.now_ms();
+        soft.fleet.report(agent, report, now_ms);
         drop(soft);
         self.freed.notify_one();
         if moved {

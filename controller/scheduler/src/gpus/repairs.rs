@@ -141,7 +141,7 @@ fn order(
 ) -> Option<(u64, NodeId, Command)> {
     let last_ms = |record: &GpuRecord| record.ordered_ms.last().copied();
     let due = |(record, _): &&(&GpuRecord, Action)| {
-        last_ms(record).is_none_or(|last_ms| now_ms.saturating_sub(last_ms) >= AGAIN_MS)
+        last_ms(record).is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= AGAIN_MS)
     };
     let due: Vec<&(&GpuRecord, Action)> = sick.iter().filter(due).collect();
     // Restarting the server resets all GPUs, so the most thorough repair covers the others.

@@ -159,6 +159,21 @@ fn a_retired_worker_ends_when_it_is_idle_and_every_controller_knows() {
 }
 
 #[test]
+fn times_from_a_clock_that_was_ahead_delay_nothing() {
+    const AHEAD: u64 = 1_000 * NOW;
+    let mut config = config("m 1", "m.0@a1 m.1@a2!");
+    config.plan.workers.get_mut("m.1").unwrap().retiring_ms = Some(AHEAD);
+    let mut fleet = fleet("a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0", AHEAD);
+    let corrected = plan(&config, &fleet, TIMES).unwrap();
+    assert_eq!(corrected.workers["m.1"].retiring_ms, Some(NOW));
+
+    let agent = "a1".parse().unwrap();
+    fleet.disconnect(&agent);
+    fleet.rewind(NOW - LOST_MS);
+    assert!(is_lost(&fleet, TIMES, &agent));
+}
+
+#[test]
 fn a_lost_agent_loses_its_workers_only_if_another_can_take_them() {
     check("m 2", "m.0@a1 m.1@a2", "a1 -a2 a3", "m.0@a1 m.1@a3");
     check("m 2", "m.0@a1 m.1@a2", "a1 -a2", "m.0@a1 m.1@a1");

@@ -105,7 +105,7 @@ fn id(project: &ProjectId, turn: TurnId) -> Vec<u8> {
 }
 
 impl Wire for Provisional {
-    const TYPE: u16 = rows::FIRST_TYPE + 47;
+    const TYPE: u16 = rows::FIRST_TYPE + 49;
     const LIMIT: usize = rows::LIMIT;
 }
 

@@ -7,7 +7,9 @@ use rand::prelude::*;
 use super::workload::{chat, erase, indexes, random_commands, set_up};
 use super::{Batch, Command, Hlc, State, name, origin};
 use crate::ageing::{Confirmation, DAY_MS as DAY, Date, Order, Tick, TrailExpiry};
+use crate::alerts;
 use crate::audit::{self, LegalHold};
+use crate::last_backup::LastBackup;
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -236,6 +238,32 @@ fn a_jump_does_not_forget_an_erasure() {
     assert_eq!(site.state.erasures().count(), 1);
     site.run(2 * HOUR);
     assert_eq!(site.state.erasures().count(), 0);
+}
+
+#[test]
+fn alerts_and_backups_do_not_stay_in_the_future() {
+    let mut site = Site::new(START);
+    site.clock_ms += YEAR;
+    let alert = alerts::Name {
+        rule: "IzarDateUnconfirmed".into(),
+        subject: String::new(),
+    };
+    let fire = alerts::Order::Update {
+        fire: vec![(alert.clone(), String::new())],
+        resolve: Vec::new(),
+    };
+    let backup = LastBackup {
+        node: name("c1"),
+        taken_ms: site.clock_ms,
+        applied: 1,
+        kept_as: String::new(),
+    };
+    site.apply(vec![Command::Alerts(fire), Command::NoteBackup(backup)]);
+
+    site.clock_ms = START;
+    site.run(0);
+    assert!(site.state.alerts().alerts[&alert].fired_ms <= START);
+    assert_eq!(site.state.last_backup().unwrap().taken_ms, START);
 }
 
 #[test]
