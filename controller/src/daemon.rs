@@ -360,6 +360,8 @@ impl Daemon {
         background.restarting("clocks", dates.clone(), Dates::run);
         let watched_dates = dates.clone();
         problems.watch(Alarm::DateUnconfirmed, move || watched_dates.trouble());
+        let watched_dates = dates.clone();
+        problems.watch(Alarm::WrongClock, move || watched_dates.own_trouble());
         let monitor = Monitor::new(monitor::Parts {
             upgrade: upgrade.clone(),
             rotation: rotation.clone(),

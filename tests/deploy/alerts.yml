@@ -389,6 +389,17 @@ tests:
             exp_annotations: {summary: "c1: a controller cannot serve requests; izar alerts list says more"}
   - interval: 1m
     input_series:
+      - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="wrong_clock"}'
+        values: '0 0 1 1'
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarControllerClockWrong, exp_alerts: []}
+      - eval_time: 3m
+        alertname: IzarControllerClockWrong
+        exp_alerts:
+          - exp_labels: {cluster: b, site: e, node: c1, severity: critical}
+            exp_annotations: {summary: "c1: a controller's clock is wrong; izar alerts list says more"}
+  - interval: 1m
+    input_series:
       - series: 'izar_alarm{cluster="b",site="e",node="c1",kind="old_copy"}'
         values: '0 0 1 1'
     alert_rule_test:

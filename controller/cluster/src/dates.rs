@@ -6,8 +6,8 @@
 mod trail;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
@@ -39,6 +39,8 @@ pub struct Dates {
     /// How long audit records are kept.
     audit_ms: u64,
     ahead_ms: Arc<AtomicU64>,
+    /// How far the majority's clocks were ahead of this one at the last comparison.
+    behind_ms: Arc<AtomicI64>,
 }
 
 /// One comparison of the controllers' clocks.
@@ -74,6 +76,7 @@ impl Dates {
             endpoint,
             audit_ms,
             ahead_ms,
+            behind_ms: Arc::default(),
         }
     }
 
@@ -82,7 +85,7 @@ impl Dates {
         let mut seen = self.see();
         let mut last = self.compare().await;
         let mut majority_at = last.at;
-        let mut last_role = None;
+        let (mut last_role, mut had_trouble) = (None, false);
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let current = self.see();
@@ -104,6 +107,12 @@ impl Dates {
             {
                 log::debug!(error = format!("{error:#}"); "cannot advance the date yet");
             }
+
+            let trouble = self.trouble().or_else(|| self.own_trouble());
+            if let Some(problem) = trouble.as_deref().filter(|_| !had_trouble) {
+                log::error!(problem; "a clock cannot be trusted; see docs/clocks.md");
+            }
+            had_trouble = trouble.is_some();
         }
     }
 
@@ -119,6 +128,18 @@ impl Dates {
                 format_time(clock_ms)
             ),
             None => "no majority of the controllers agrees on the time, so data ages by elapsed time only; correct the clocks that izar doctor names".to_owned(),
+        })
+    }
+
+    /// How this controller's clock differs from the majority's, for an alert, if that is far.
+    pub fn own_trouble(&self) -> Option<String> {
+        let behind_ms = self.behind_ms.load(Relaxed);
+        let minutes = behind_ms.unsigned_abs() / 60_000;
+        let side = if behind_ms > 0 { "behind" } else { "ahead of" };
+        (behind_ms.unsigned_abs() > TOLERANCE_MS).then(|| {
+            format!(
+                "its clock is {minutes} minutes {side} the majority's, so it may refuse valid keys and certificates; correct it"
+            )
         })
     }
 
@@ -154,6 +175,7 @@ impl Dates {
 
         let most_ms = ahead.iter().copied().fold(0, i64::max);
         self.ahead_ms.store(most_ms.unsigned_abs(), Relaxed);
+        self.behind_ms.store(agreed_ms.unwrap_or(0), Relaxed);
         self.raft.clock().compare(ahead, peers.len() + 1);
         comparison
     }

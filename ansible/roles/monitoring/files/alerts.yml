@@ -200,6 +200,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.site }}: the date is not confirmed; izar alerts list says more"
+      - alert: IzarControllerClockWrong
+        expr: max by (cluster, site, node) (izar_alarm{kind="wrong_clock"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }}: a controller's clock is wrong; izar alerts list says more"
       - alert: IzarControllerNotReady
         expr: max by (cluster, site, node) (izar_alarm{kind="not_ready"}) > 0
         for: 1m

@@ -446,6 +446,18 @@ pub static RULES: &[Rule] = &[
         check: |facts, _, found| site_alarm(Alarm::DateUnconfirmed, facts, found),
     },
     Rule {
+        name: "IzarControllerClockWrong",
+        severity: Severity::Critical,
+        for_s: 0,
+        threshold: Threshold::None,
+        title: ["A controller's clock is wrong", "控制器的时钟有误"],
+        advice: [
+            "Correct its clock. Until then, stored data ages by the majority's clocks.",
+            "请校正该控制器的时钟；在此之前，数据的保留期以多数派的时钟为准。",
+        ],
+        check: |facts, _, found| controller_alarm(Alarm::WrongClock, facts, found),
+    },
+    Rule {
         name: "IzarControllerNotReady",
         severity: Severity::Warning,
         for_s: 60,

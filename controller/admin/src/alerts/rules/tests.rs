@@ -202,6 +202,7 @@ const FAULTS: &[(&str, Fault)] = &[
     }),
     ("KmsFails c1", |w| w.raise(Alarm::Kms)),
     ("DateUnconfirmed east", |w| w.raise(Alarm::DateUnconfirmed)),
+    ("ControllerClockWrong c1", |w| w.raise(Alarm::WrongClock)),
     ("ControllerNotReady c1", |w| w.raise(Alarm::NotReady)),
     ("ControllerRolledBack c1", |w| w.raise(Alarm::OldCopy)),
     ("ControllerSecretWrong east", |w| {
