@@ -25,7 +25,7 @@ use super::fatal;
 use super::fingerprints::{Fingerprints, Trees, signed_tree};
 use super::inbox::Inbox;
 use super::keeper::{self, Lot};
-use super::old_copy::OldCopy;
+use super::old_copy::{OldCopy, known_starts};
 use super::proposer::Unsettled;
 use super::room::Room;
 use super::tail::Tail;
@@ -129,7 +129,7 @@ impl Applier {
             for (_, result) in &results {
                 self.texts.stage(&result.texts);
             }
-            starts = state.starts_of(&self.origin.node);
+            starts = known_starts(state, &self.origin.node);
             acknowledged = state.partner().map(|partner| partner.trail_acknowledged);
             let config = (state.config_index() != config_before).then(|| state.config_snapshot());
             (

@@ -26,6 +26,7 @@ use futures_util::future;
 use izar_common::disk;
 use izar_common::id::NodeId;
 use izar_common::quic::Endpoint;
+use izar_state::State;
 use izar_state::members::Stage;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -184,6 +185,14 @@ impl OldCopy {
 impl Phase {
     fn abstains(&self) -> bool {
         matches!(self, Self::Asking { .. } | Self::Restarting)
+    }
+}
+
+/// The newest start of a member that the state knows. A removal raises that number, but is no evidence.
+pub(super) fn known_starts(state: &State, node: &NodeId) -> u64 {
+    match state.members() {
+        Some(list) if list.get(node).is_none() => 0,
+        _ => state.starts_of(node),
     }
 }
 

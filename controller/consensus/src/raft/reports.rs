@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::old_copy::known_starts;
 use super::room::Spare;
 use super::terms::life_of;
 use super::{Member, Options, Position, Raft};
@@ -193,7 +194,7 @@ impl Raft {
         let room = self.measure_room().await;
         let (applied, your_starts) = self
             .state
-            .read(|state| (state.applied(), state.starts_of(peer)));
+            .read(|state| (state.applied(), known_starts(state, peer)));
         let (leads, members_version) = (self.leadership.borrow().here, self.members().version);
         let known = self.reports.known();
         Report {
