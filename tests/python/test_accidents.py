@@ -42,7 +42,7 @@ class Site(unittest.TestCase):
 
     def wait_until_serving(self, *nodes):
         for node in nodes:
-            self.bed.until(f"{node} to be ready", lambda node=node: self.readyz(node).json()["ready"])
+            self.bed.until(f"{node} to be ready", lambda node=node: '"ready":true' in self.readyz(node).text)
             self.bed.until(f"{node} to answer", lambda node=node: self.chat(node).is_success)
 
     def wait_for_alert(self, name, words, at=C1):
@@ -214,6 +214,7 @@ class Readiness(Site):
         config.write_text(right)
         bed.start(C3)
         self.wait_until_serving(*ALL)
+        self.assertNotIn(NOTICE, bed.log(C3), "a replaced controller is no old copy")
         bed.until("no alarm", lambda: not any("wrong_secret" in bed.izar("--json status", node) for node in ALL))
 
 

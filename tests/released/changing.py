@@ -99,6 +99,7 @@ class Changing(Testbed):
         code = self.daemons[node].wait(TIMEOUT_S)
         self.stop(node)
         assert f"controller {node} was removed from site" in self.log(node), self.log(node)[-2000:]
+        assert "rolled back" not in self.log(node), self.log(node)[-2000:]
         (self.folder / f"{node}.log").unlink()
         return code
 

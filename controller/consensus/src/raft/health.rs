@@ -45,7 +45,9 @@ impl Raft {
         } else if self.unsettled.is_stalled() {
             Some(Hindrance::Stalled)
         } else {
-            (!self.health.has_caught_up.load(Relaxed)).then_some(Hindrance::Starting)
+            let is_current =
+                self.health.has_caught_up.load(Relaxed) || self.unsettled.has_settled();
+            (!is_current).then_some(Hindrance::Starting)
         }
     }
 }

@@ -99,6 +99,10 @@ impl Unsettled {
     pub fn is_stalled(&self) -> bool {
         self.is_stalled.load(SeqCst)
     }
+    /// Whether any batch was settled, which proves that this node has caught up since its start.
+    pub fn has_settled(&self) -> bool {
+        self.last_settled.load(SeqCst) > 0
+    }
     /// Whether this process can have sent `frame` under this number.
     pub fn may_have_sent(&self, seq: u64, frame: &[u8]) -> bool {
         match self.lock().get(&seq) {
