@@ -38,9 +38,9 @@ pub async fn confirm(inference: &Inference, caller: &Caller) -> Result<Caller, E
     recheck(inference, caller)
 }
 
-/// Like [`confirm`], but a project that prefers availability needs no quorum.
+/// Like [`confirm`], but a project that prefers availability needs no quorum, except on an old copy.
 pub async fn confirm_or_serve(inference: &Inference, caller: &Caller) -> Result<Caller, Error> {
-    if !caller.project.available {
+    if !caller.project.available || inference.raft.old_copy().is_recovering() {
         return confirm(inference, caller).await;
     }
     if inference.raft.wait_for_leader().await {
