@@ -143,7 +143,7 @@ class Backups(Sites):
         for other in (self.folder / self.place).glob("*.izarbak"):
             if other.name != backup:
                 other.unlink()
-        self.assertIn("another history of this site erased project default", self.restore(backup))
+        self.assertIn("another history of this site erased the project or tenant default", self.restore(backup))
         self.start(A)
         self.assertEqual([self.has(kept), self.has(erased)], [True, False])
 
@@ -188,6 +188,24 @@ class Backups(Sites):
         own = [self.backup("--keep 2") for _ in range(2)]
         self.check_listed([shared, *own], forgotten)
 
+    def test_a_recovered_site_keeps_its_history_and_the_backups_of_its_tenants(self):
+        erased = self.upload()
+        before = self.backup()
+        old = self.bed.admin(f"tenants backup default --to {self.place}")["kept_as"]
+        self.bed.izar("tenants erase default")
+        kept = self.upload()
+        self.bed.kill(A)
+        recovered = Path(self.bed.admin(f"recover --config {A}.toml --to {self.place}")["kept_as"]).name
+        shutil.rmtree(self.folder / A)
+        self.assertNotIn("WARNING", self.restore(recovered))
+        self.start(A)
+        self.assertEqual([self.has(erased), self.has(kept)], [False, True])
+        self.check_listed([before, recovered], [])
+
+        self.check_listed([self.backup("--keep 1 --remove-foreign")], [])
+        self.bed.izar(f"tenants restore default {old}")
+        self.assertEqual([self.has(erased), self.has(kept)], [False, True])
+
 
 class Upgraded(Sites):
     def test_backups_without_an_id_are_told_apart_before_and_after_the_level_rises(self):
@@ -215,6 +233,23 @@ class Upgraded(Sites):
             self.restore(source)
             self.bed.start(A)
             self.assertEqual([self.has(file) for file in (kept, erased, erased_later)], expected)
+
+    def test_a_later_erasure_of_a_tenant_applies_to_an_old_backup_although_the_agents_are_gone(self):
+        bed = self.bed
+        bed.write(A, [A])
+        bed.write("a-agent", [A])
+        self.install_old()
+        bed.start("a-agent")
+        self.key = bed.deploy()
+        file, backup = self.upload(), self.backup()
+        self.upgrade()
+        bed.izar("tenants erase default")
+        self.backup()
+        bed.kill("a-agent")
+        self.wipe(A)
+        self.restore(backup)
+        bed.start(A)
+        self.assertEqual([self.has(file), self.has(self.upload())], [False, True])
 
     def install_old(self):
         """A site that stays at level 1 writes the backups of the first release."""

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use izar_common::id::NodeId;
+use izar_consensus::backup::erasures;
 use izar_consensus::raft::{self, Raft, Unavailable};
 use izar_scheduler::fleet::Fleet;
 use izar_state::command::Command;
@@ -52,6 +53,8 @@ struct Inner {
     agents: Agents,
     data_dir: PathBuf,
     started: Instant,
+    /// The level that the site had reached after the backup that it was restored from, if its erasures need it.
+    former_level: Option<u16>,
     obstacles: watch::Sender<Obstacles>,
     /// The last report that the group is known to have. Locked from a decision until its report is
     /// applied, so that an earlier agreement cannot overtake a hold.
@@ -65,6 +68,7 @@ impl Upgrade {
             agents,
             data_dir: options.data_dir.clone(),
             started: Instant::now(),
+            former_level: erasures::pending_level(&options.data_dir),
             obstacles: watch::Sender::default(),
             reported: Mutex::default(),
         }))
@@ -144,6 +148,7 @@ impl Upgrade {
             agents,
             data_dir,
             started,
+            former_level,
             ..
         } = &*self.0;
         // In doubt it is held, because a rise cannot be undone.
@@ -151,7 +156,11 @@ impl Upgrade {
             .await
             .unwrap_or(true);
         let config = raft.config().borrow().clone();
-        let agents = awaited_agents(&agents.fleet(), &config.plan);
+        // A restored site does not serve before it has repeated its erasures, and its agents may be gone.
+        let agents = match *former_level > Some(raft.state().read(State::level)) {
+            true => BTreeSet::new(),
+            false => awaited_agents(&agents.fleet(), &config.plan),
+        };
         let has_just_restarted = raft.origin().incarnation > 1 && started.elapsed() < RECONNECT;
 
         let level = match is_held || has_just_restarted || !agents.is_empty() {

@@ -169,6 +169,13 @@ pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output 
     })
 }
 
+/// The feature level that the erasures left by a restore need. [`repeat`] reports a list that cannot be read.
+pub fn pending_level(data_dir: &Path) -> Option<u16> {
+    let lines = pending(&data_dir.join(PENDING)).ok()?;
+    let erasures = lines.map_while(Result::ok).flatten();
+    erasures.map(|erasure| erasure.level()).max()
+}
+
 /// The erasures on each line of [`PENDING`]; none if there is no such file.
 fn pending(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Vec<Erasure>>> + use<>> {
     let file = path.try_exists()?.then(|| File::open(path)).transpose()?;
@@ -189,7 +196,7 @@ pub(super) async fn insist(raft: &Raft, command: Command) {
             // A list can be from a higher feature level than its backup.
             Ok(Reply::Rejected(Rejection::Level { needed, .. })) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    log::warn!(needed; "the erasures to repeat need a higher feature level; this controller serves once izar status shows it");
+                    log::warn!(needed; "the erasures to repeat need a higher feature level; this controller serves once it has risen; see: izar level");
                 }
             }
             Ok(_) => return,
