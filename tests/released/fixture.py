@@ -71,8 +71,8 @@ def unpack(testbed: Testbed, version: str) -> Fixture:
 
 def pack(testbed: Testbed, names: list[str], fixture: Fixture, target: Path) -> None:
     """Writes the named files of the testbed and the answers to `target`."""
-    # A killed controller leaves this description of its listeners behind.
-    for file in testbed.folder.glob("*/endpoints.json"):
+    # These reports name local paths, and the next start replaces them.
+    for file in [*testbed.folder.glob("*/endpoints.json"), *testbed.folder.glob("*/scrub.json")]:
         file.unlink()
 
     answers = json.dumps(dataclasses.asdict(fixture), ensure_ascii=False, indent=1).encode() + b"\n"

@@ -281,7 +281,7 @@ class Recorder:
         self.respond("trial")
         self.upload("trial", "before.txt", "Erased.", "assistants")
         self.testbed.izar("tenants erase pilot -y")
-        self.testbed.until("the erasure", lambda: "all erasures are complete" in self.testbed.izar("contexts erasures"))
+        self.settle()
         self.respond("trial")
         self.upload("trial", "after.txt", "Kept.", "assistants")
 
