@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, ProjectId, TenantId};
-use izar_common::tasks;
 use izar_gateway::Gateway;
 use izar_gateway::dialect::Dialect;
 use izar_gateway::request::unattended::Handler;
