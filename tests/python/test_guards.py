@@ -37,8 +37,8 @@ class Tenants(Cluster):
         ids = [client.files.create(file=file, purpose="assistants").id for file in files]
         return client.vector_stores.create(file_ids=ids, extra_body=fields).id
 
-    def indexed(self, client, store):
-        until(lambda: client.vector_stores.retrieve(store).status == "completed")
+    def indexed(self, client, store, seconds=60):
+        until(lambda: client.vector_stores.retrieve(store).status == "completed", seconds)
         return client.vector_stores.files.list(store).data[0]
 
     def job(self, client, lines=EXAMPLE * 20, **settings):
@@ -153,7 +153,8 @@ class Shares(Tenants):
             client.vector_stores.files.create(store, file_id=file, attributes={"k": "v" * (131_073 - len('{"k":""}'))})
 
         sections = ("many.md", b"# a\nx\n# b\nx\n" * 50_000 + b"# c\nx\n")
-        failed = self.indexed(client, self.store(client, sections, model="echo"))
+        # This takes about ten seconds of a processor, and readers get a tenth of one that is busy.
+        failed = self.indexed(client, self.store(client, sections, model="echo"), seconds=600)
         self.assertIn("100000 passages", failed.last_error.message)
 
     def test_a_prefix_must_leave_room_for_a_passage(self):
