@@ -11,7 +11,7 @@ from cluster import Cluster, until
 from testbed import Failure
 
 C1, C2, C3, AGENT = "a-c1", "a-c2", "a-c3", "a-agent"
-ALERT = "IzarDateUnconfirmed"
+UNCONFIRMED, WRONG = "IzarDateUnconfirmed", "IzarControllerClockWrong"
 
 
 class Site(unittest.TestCase):
@@ -44,12 +44,14 @@ class Site(unittest.TestCase):
     def wait_for_date(self, is_confirmed, node=C1):
         self.bed.until("the date", lambda: self.bed.admin("clock", node)["confirmed"] == is_confirmed)
 
-    def wait_for_alert(self, is_firing):
-        def fires():
-            alerts = self.bed.admin("alerts list")["alerts"]
-            return any(one["rule"] == ALERT and one["status"] == "firing" for one in alerts)
+    def alerts(self):
+        return self.bed.admin("alerts list")["alerts"]
 
-        self.bed.until("the alert", lambda: fires() == is_firing)
+    def wait_for_alert(self, is_firing, rule=UNCONFIRMED, subject="a"):
+        def fires():
+            return (rule, subject, "firing") in [(one["rule"], one["subject"], one["status"]) for one in self.alerts()]
+
+        self.bed.until(rule, lambda: fires() == is_firing)
 
     def confirm(self, ahead_s, options="", node=C1):
         stated = time.strftime("%Y-%m-%dT%H:%MZ", time.gmtime(time.time() + ahead_s))
@@ -103,21 +105,31 @@ class OneController(Site):
             self.confirm(0)
         with self.assertRaisesRegex(Failure, "with its offset"):
             self.bed.izar("clock confirm now")
+        self.bed.izar("models import --echo --name other --next-ms 1")
 
         self.shift(-2 * DAY, C1)
         self.say()
         self.shift(0, C1)
         self.wait_for_alert(False)
+        self.assertLess(max(one["since_ms"] for one in self.alerts()) / 1000, time.time())
+        newest = self.bed.admin("models import --echo --name other --next-ms 2")["revision"]
+        self.assertEqual(self.bed.admin("models deploy other")["revision"], newest)
         self.assert_expire_in(DAY, 3)
         self.assertEqual(self.trail()["first"], 1)
         self.assertLess(self.bed.admin("status")["latest_ms"] / 1000, time.time() + 1)
         self.bed.api(brief, "GET /v1/models")
         self.bed.until("a new segment", lambda: self.events("segment_begun"))
 
-    def test_a_restart_needs_no_confirmation_and_data_expires_on_time(self):
+    def test_small_jumps_add_up_and_data_expires_on_time_after_a_short_stop(self):
         self.begin(C1)
         self.bed.izar("tenants set default --context-hours 1")
         response = self.say()
+        for minutes in range(4, 80, 4):
+            self.shift(minutes * 60, C1)
+            self.bed.wait_for_quorum(C1)
+        self.wait_for_date(False)
+        self.assertTrue(self.reads(response))
+
         self.restart(40 * 60, C1)
         self.wait_for_date(False)
         self.confirm(40 * 60)
@@ -181,6 +193,7 @@ class ThreeControllers(Site):
         for change, node in ((self.shift, leader), (self.restart, follower)):
             change(YEAR, node)
             self.say(node, previous_response_id=old)
+            self.wait_for_alert(True, WRONG, node)
             self.wait_for_date(True, node)
             self.assertEqual(self.trail(node)["first"], 1)
             self.shift(0, node)
@@ -239,9 +252,9 @@ class RealModel(clocks.Shiftable, Cluster):
         first = client.responses.create(input="What is the capital of France?", **options)
         self.assertIn("Paris", first.output_text)
 
-        date_ms = self.izar("clock")["date_ms"]
         clocks.shift(YEAR, self.config(leader))
-        until(lambda: "IzarClocksApart" in str(self.izar("alerts list", leader)["alerts"]), 180)
+        until(lambda: WRONG in str(self.izar("alerts list", leader)["alerts"]), 180)
+        date_ms = self.izar("clock")["date_ms"]
         until(lambda: self.izar("clock")["date_ms"] > date_ms, 180)
         self.assertEqual(client.responses.retrieve(first.id).output_text, first.output_text)
         clocks.shift(0, self.config(leader))

@@ -68,6 +68,9 @@ struct Checkpoints {
     /// What the last checkpoint signed, if it matched.
     signed: Option<Tree>,
     checked: Option<(u64, u64)>,
+    /// Whether the manifest accounts for all records before the first. A jump of the clocks can end the
+    /// first segment before the first checkpoint.
+    is_beginning_known: bool,
 }
 
 /// Verifies the export in a folder. Without `trusted`, it uses the key that the export names. Blocks.
@@ -139,8 +142,11 @@ impl TrailReport {
             listed = None;
         }
 
-        let (mut lines, mut line, mut checkpoints) =
-            (open(&lines)?, Vec::new(), Checkpoints::default());
+        let (mut lines, mut line) = (open(&lines)?, Vec::new());
+        let mut checkpoints = Checkpoints {
+            is_beginning_known: trail.beginning.is_some_and(|it| it.unrecorded == 0),
+            ..Checkpoints::default()
+        };
         while (&mut lines)
             .take(RECORD_LIMIT as u64)
             .read_until(b'\n', &mut line)?
@@ -284,7 +290,7 @@ impl Checkpoints {
                 "the checkpoint in record {seq} does not continue the one before it"
             ));
         }
-        if !is_complete && first == 1 {
+        if !is_complete && first == 1 && !self.is_beginning_known {
             return Err("the first records are missing, too few to have expired".to_owned());
         }
         if is_complete {
