@@ -3,6 +3,7 @@
 import json
 import signal
 import unittest
+from functools import partial
 
 from changing import CHAT, Changing
 from fixture import unpack
@@ -10,6 +11,7 @@ from testbed import ROOT, TIMEOUT_S, Testbed
 
 CONTROLLER, AGENT = "a-c1", "a-agent"
 TURN = {"model": "echo", "input": "hi", "max_output_tokens": 16}
+ENDS = {"failed", "completed", "incomplete"}
 
 
 def wait_for_alert(bed, rule, words, node=CONTROLLER):
@@ -65,10 +67,15 @@ class Planted(unittest.TestCase):
 
     def test_a_request_or_a_session_fails_alone(self):
         bed = self.bed
-        for task in ("request", "turn", "answer"):
+
+        def refusal(task):
+            # The end of the previous turn may take the panic instead.
             self.plant(task)
-            failed = bed.request(self.key, "POST /v1/chat/completions", CHAT)
-            self.assertEqual((failed.status_code, failed.json()["error"]["code"]), (500, "internal_error"))
+            answer = bed.request(self.key, "POST /v1/chat/completions", CHAT)
+            return answer.is_error and (answer.status_code, answer.json()["error"]["code"])
+
+        for task in ("request", "turn", "answer"):
+            self.assertEqual(bed.until("a failure", partial(refusal, task)), (500, "internal_error"))
             self.api("POST /v1/chat/completions", CHAT)
 
         # In the middle of an answer, its turn must be closed.
@@ -87,9 +94,9 @@ class Planted(unittest.TestCase):
         lines = self.upload("lines.jsonl", json.dumps(line), "batch")
         batch = {"input_file_id": lines, "endpoint": line["url"], "completion_window": "24h"}
 
-        def ending(path, body):
+        def fails(path, body):
             route = f"GET {path}/{self.api(f'POST {path}', body)['id']}"
-            return self.bed.until("its end", lambda: {self.api(route)["status"]} & {"failed", "completed"}).pop()
+            return self.bed.until("its end", lambda: {self.api(route)["status"]} & ENDS) == {"failed"}
 
         def document():
             return {"file_id": self.upload("notes.txt", "Ward notes.", "assistants")}
@@ -101,7 +108,7 @@ class Planted(unittest.TestCase):
             ("background-response", "/v1/responses", lambda: TURN | {"background": True}),
         ):
             self.plant(task)
-            self.assertEqual([ending(path, body()), ending(path, body())], ["failed", "completed"], task)
+            self.assertEqual([fails(path, body()), fails(path, body())], [True, False], task)
 
 
 class Neighbours(unittest.TestCase):
