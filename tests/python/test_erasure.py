@@ -5,6 +5,7 @@ import shutil
 import clocks
 from cluster import Cluster, until
 from sites import A, B, Sites
+from test_batches import wait_for_level
 from test_storage import read, sealed_texts
 
 
@@ -12,8 +13,7 @@ class Ward:
     """Stores and reads a tenant's data. Put this before a cluster among the bases of a test class."""
 
     def setUp(self):
-        for at in range(len(self.endpoints)):
-            until(lambda at=at: self.izar("level", at)["usable"] >= 3)
+        wait_for_level(self)
 
     def project(self, name, tenant, at=0):
         """Returns the key of a new project."""
@@ -82,6 +82,19 @@ class OneSite(Ward, clocks.Shiftable, Cluster):
         self.assertIn("hello", self.izar(f"audit texts {self.request}")["request"])
         self.izar("tenants erase late")
         self.assertEqual(self.statuses(key, after), {404})
+
+    def test_erasing_the_conversations_of_a_project_under_a_wrong_clock_spares_files_and_later_texts(self):
+        key = self.project("talks", "talks")
+        for hours in (8, -8):
+            file, response = self.store(key)
+            self.shift(hours)
+            self.izar("contexts remove talks --all")
+            self.shift(0)
+            self.assertEqual(self.statuses(key, [response]), {404})
+            self.assertIn("have been erased", self.fails(f"audit texts {self.request}"))
+
+            self.assertEqual(self.statuses(key, [file, *self.store(key)]), {200})
+            self.assertIn("hello", self.izar(f"audit texts {self.request}")["request"])
 
     def test_erased_texts_that_a_restore_offers_after_the_purge_leave_the_log_again(self):
         key = self.project("offered", "offered")

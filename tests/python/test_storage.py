@@ -13,7 +13,9 @@ def sealed_texts(folder):
         rest = read(file)
         while rest:
             end = 4 + int.from_bytes(rest[:4], "big")
-            tags.add(rest[end - 16 : end])
+            # A record that is being written has no tag yet, and an empty one would be found in every file.
+            if end <= len(rest):
+                tags.add(rest[end - 16 : end])
             rest = rest[end:]
     return tags - {bytes(16)}
 
