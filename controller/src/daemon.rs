@@ -505,11 +505,7 @@ impl Daemon {
             |(raft, endpoint)| audit::fetch::run(raft, endpoint),
         );
         measured::comparison(&metrics, monitor.snapshots());
-        background.restarting(
-            "monitor",
-            (monitor, endpoint.clone()),
-            |(monitor, endpoint)| monitor.run(endpoint),
-        );
+        background.restarting("monitor", monitor, Monitor::run);
         background.restarting("alerts", alerts, Alerts::run);
         measured::alarms(&metrics, problems.clone(), agents.clone());
         measured::machine(&metrics, certificates.clone(), seen.clone());

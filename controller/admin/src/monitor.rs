@@ -7,7 +7,6 @@ pub mod comparison;
 pub mod history;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,8 +20,8 @@ use izar_cluster::rotation::rules::KeyReport;
 use izar_cluster::upgrade::{Obstacles, Upgrade};
 use izar_common::clock::wall_ms;
 use izar_common::health::Machine;
-use izar_common::id::{NodeId, Role};
-use izar_common::quic::{self, Connection, Profile, Sender};
+use izar_common::id::NodeId;
+use izar_common::quic::{self, Sender};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::ReadingAnswer;
 use izar_common::{disk, tls};
@@ -98,13 +97,6 @@ pub struct Monitor {
     snapshots: watch::Sender<Arc<Snapshot>>,
 }
 
-/// Another controller, and the connection that is kept to it.
-struct Peer {
-    node: NodeId,
-    address: SocketAddr,
-    connection: Option<Connection>,
-}
-
 impl Monitor {
     pub fn new(parts: Parts) -> Self {
         Self {
@@ -119,26 +111,15 @@ impl Monitor {
     }
 
     /// Takes snapshots for ever. Cancellation-safe.
-    pub async fn run(self, endpoint: Arc<quic::Endpoint>) {
-        let mut peers: Vec<Peer> = Vec::new();
+    pub async fn run(self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last = Instant::now();
         loop {
             ticks.tick().await;
-            let others = self.parts.raft.others().into_iter();
-            let current = others.map(|(node, address)| {
-                let known = peers.iter_mut().find(|peer| peer.node == node);
-                Peer {
-                    connection: known.and_then(|peer| peer.connection.take()),
-                    node,
-                    address,
-                }
-            });
-            peers = current.collect();
-
             let (own, now, now_ms) = (self.reading(), Instant::now(), wall_ms());
-            let asked = peers.iter_mut().map(|peer| peer.ask(&endpoint));
+            let others = self.parts.raft.others().into_iter();
+            let asked = others.map(|(node, _)| ask(&self.parts.raft, node));
             let mut controllers: BTreeMap<_, _> =
                 future::join_all(asked).await.into_iter().collect();
             controllers.insert(self.parts.raft.origin().node.clone(), Some(own));
@@ -218,27 +199,14 @@ impl Snapshot {
     }
 }
 
-impl Peer {
-    async fn ask(&mut self, endpoint: &quic::Endpoint) -> (NodeId, Option<Reading>) {
-        // The connection is kept only if the call succeeds.
-        let kept = self.connection.take();
-        let asking = async {
-            let connection = match kept {
-                Some(connection) => connection,
-                None => {
-                    let (node, role) = (Some(&self.node), Role::Controller);
-                    let connecting = endpoint.connect(self.address, role, node, Profile::Requests);
-                    connecting.await.ok()?
-                }
-            };
-            let (mut tx, mut rx) = connection.open_bi(Open::Reading).await.ok()?;
-            quic::finish(&mut tx);
-            let ReadingAnswer(json) = rx.expect().await.ok()?;
-            Some((connection, serde_json::from_str(&json).ok()?))
-        };
-        let answer = tokio::time::timeout(PEER_LIMIT, asking).await;
-        let (connection, reading) = answer.ok().flatten().unzip();
-        self.connection = connection;
-        (self.node.clone(), reading)
-    }
+async fn ask(raft: &Raft, node: NodeId) -> (NodeId, Option<Reading>) {
+    let asking = async {
+        let connection = raft.connection_to(&node).await?;
+        let (mut tx, mut rx) = connection.open_bi(Open::Reading).await.ok()?;
+        quic::finish(&mut tx);
+        let ReadingAnswer(json) = rx.expect().await.ok()?;
+        serde_json::from_str::<Reading>(&json).ok()
+    };
+    let reading = tokio::time::timeout(PEER_LIMIT, asking).await;
+    (node, reading.ok().flatten())
 }

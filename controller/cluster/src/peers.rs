@@ -6,12 +6,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use futures_util::future;
+use futures_util::{FutureExt, future};
 use izar_common::clock::wall_ms;
 use izar_common::id::{NodeId, Role};
-use izar_common::quic::{self, Profile, Sender};
+use izar_common::quic::{self, Connection, Profile, Sender};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{About, Presence};
+use izar_consensus::raft::Raft;
 use serde::{Deserialize, Serialize};
 
 /// Longest wait for another controller, because an operator is waiting, too.
@@ -19,37 +20,44 @@ const LIMIT: Duration = Duration::from_secs(2);
 
 /// Asks all of them at the same time, and waits for `LIMIT` at most.
 pub async fn ask_all(endpoint: &quic::Endpoint, others: &[(NodeId, SocketAddr)]) -> Vec<Peer> {
-    let asked = others.iter().map(async |(node, address)| {
-        let about = tokio::time::timeout(LIMIT, ask(endpoint, node, *address))
-            .await
-            .ok()
-            .flatten();
-        let (about, ahead_ms) = about.unzip();
-        let (version, presence) = about.map(|about| (about.version, about.presence)).unzip();
-        Peer {
-            node: node.clone(),
-            version,
-            presence,
-            ahead_ms,
-        }
-    });
+    let mut asked = Vec::new();
+    for (node, address) in others {
+        let connecting =
+            endpoint.connect(*address, Role::Controller, Some(node), Profile::Requests);
+        asked.push(ask(node, connecting.map(Result::ok)));
+    }
+    future::join_all(asked).await
+}
+
+/// The same for the other members, over Raft's connections.
+pub async fn ask_members(raft: &Raft) -> Vec<Peer> {
+    let others = raft.others();
+    let mut asked = Vec::new();
+    for (node, _) in &others {
+        asked.push(ask(node, raft.connection_to(node)));
+    }
     future::join_all(asked).await
 }
 
 /// What another controller reports about itself, and how far its clock is ahead of this one.
-async fn ask(
-    endpoint: &quic::Endpoint,
-    node: &NodeId,
-    address: SocketAddr,
-) -> Option<(About, i64)> {
-    let connecting = endpoint.connect(address, Role::Controller, Some(node), Profile::Requests);
-    let connection = connecting.await.ok()?;
-    let (sent_ms, sent) = (wall_ms(), Instant::now());
-    let (_tx, mut rx) = connection.open_bi(Open::About).await.ok()?;
-    let about: About = rx.expect().await.ok()?;
-    let ahead_ms = ahead(sent_ms, sent.elapsed(), about.now_ms);
-    connection.close("done");
-    Some((about, ahead_ms))
+async fn ask(node: &NodeId, connecting: impl Future<Output = Option<Connection>>) -> Peer {
+    let asking = async {
+        let connection = connecting.await?;
+        let (sent_ms, sent) = (wall_ms(), Instant::now());
+        let (_tx, mut rx) = connection.open_bi(Open::About).await.ok()?;
+        let about: About = rx.expect().await.ok()?;
+        let ahead_ms = ahead(sent_ms, sent.elapsed(), about.now_ms);
+        Some((about, ahead_ms))
+    };
+    let answer = tokio::time::timeout(LIMIT, asking).await;
+    let (about, ahead_ms) = answer.ok().flatten().unzip();
+    let (version, presence) = about.map(|about| (about.version, about.presence)).unzip();
+    Peer {
+        node: node.clone(),
+        version,
+        presence,
+        ahead_ms,
+    }
 }
 
 /// How far another clock is ahead, if it showed `there_ms` in the middle of a request. The error is

@@ -471,6 +471,14 @@ impl Raft {
     pub fn away(&self) -> Vec<(NodeId, Duration)> {
         self.net.away()
     }
+    /// Waits for Raft's connection to a peer, without a limit. `None` if it is no member. Cancellation-safe.
+    ///
+    /// Regular questions share it, because the handshakes around a pause would cost more than catching up.
+    pub async fn connection_to(&self, node: &NodeId) -> Option<quic::Connection> {
+        let mut connections = self.net.connection(node)?;
+        let connected = connections.wait_for(Option::is_some).await.ok()?;
+        connected.clone()
+    }
     /// Whether a node is another member of this group.
     pub fn is_peer(&self, node: &NodeId) -> bool {
         self.net.id_of(node).is_some()

@@ -65,6 +65,7 @@ struct Peer {
     id: u64,
     node: NodeId,
     up: AtomicBool,
+    connection: watch::Sender<Option<Connection>>,
     /// Since when there has been no connection.
     away_since: Mutex<Option<Instant>>,
     urgent: Mutex<Urgent>,
@@ -73,6 +74,15 @@ struct Peer {
     bulk_filled: Notify,
     proposals: Mutex<VecDeque<Bytes>>,
     proposals_filled: Notify,
+}
+
+/// Withdraws a shared connection when it is dropped.
+struct Unshare<'a>(&'a watch::Sender<Option<Connection>>);
+
+impl Drop for Unshare<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(None);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -156,6 +166,13 @@ impl Net {
             .values()
             .find(|peer| peer.node == *node)
             .map(|peer| peer.id)
+    }
+
+    /// Follows the connection to a peer.
+    pub fn connection(&self, node: &NodeId) -> Option<watch::Receiver<Option<Connection>>> {
+        let peers = self.peers.load();
+        let peer = peers.values().find(|peer| peer.node == *node)?;
+        Some(peer.connection.subscribe())
     }
 
     /// Queues messages for sending. What cannot be sent is dropped and reported to `inbox`.
@@ -248,6 +265,7 @@ impl Peer {
             id,
             node,
             up: AtomicBool::new(false),
+            connection: watch::Sender::new(None),
             away_since: Mutex::new(Some(Instant::now())),
             urgent: Mutex::default(),
             urgent_filled: Notify::new(),
@@ -333,6 +351,8 @@ impl Peer {
     async fn dial(self: Arc<Self>, net: Arc<Net>, endpoint: Arc<Endpoint>, inbox: Arc<Inbox>) {
         let mut pause = BACK_OFF.0;
         let mut failures = 0;
+        // The task is aborted at a stop, and the connection must end with it.
+        let _unshare = Unshare(&self.connection);
         let node = &self.node;
         while let Some(address) = net.address_of(&self, failures) {
             match endpoint
@@ -344,7 +364,9 @@ impl Peer {
                     (pause, failures) = (BACK_OFF.0, 0);
                     self.up.store(true, Ordering::Release);
                     *lock(&self.away_since) = None;
+                    self.connection.send_replace(Some(connection.clone()));
                     let error = self.serve(&connection).await;
+                    self.connection.send_replace(None);
                     self.up.store(false, Ordering::Release);
                     *lock(&self.away_since) = Some(Instant::now());
                     connection.close("the stream failed");

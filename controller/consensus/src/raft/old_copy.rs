@@ -286,7 +286,7 @@ async fn ask(
     member: &Member,
     members_version: u64,
 ) -> Option<Promises> {
-    match reports::exchange(raft, endpoint, member, &mut None).await {
+    match reports::exchange(raft, member).await {
         // There may be members that this one has not heard of yet (`members/news`).
         Ok(report) if report.members_version > members_version => None,
         Ok(report) => Some(Promises {

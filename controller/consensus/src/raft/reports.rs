@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use futures_util::{FutureExt, future};
+use futures_util::future;
 use izar_common::id::{Hash, NodeId, Role};
 use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::wire::handshake::Open;
@@ -273,13 +273,11 @@ pub async fn report_failed_start(options: &Options, endpoint: &Endpoint, secrets
 }
 
 /// Exchanges reports with every peer. Cancellation-safe.
-pub(super) async fn run(raft: Raft, endpoint: Arc<Endpoint>) {
+pub(super) async fn run(raft: Raft) {
     let mut lists = raft.watch_members();
     loop {
         let peers = raft.peers();
-        let all = peers
-            .iter()
-            .map(|peer| keep_exchanging(&raft, &endpoint, peer));
+        let all = peers.iter().map(|peer| keep_exchanging(&raft, peer));
         tokio::select! {
             _ = future::join_all(all), if !peers.is_empty() => {}
             _ = lists.changed() => {}
@@ -287,37 +285,33 @@ pub(super) async fn run(raft: Raft, endpoint: Arc<Endpoint>) {
     }
 }
 
-async fn keep_exchanging(raft: &Raft, endpoint: &Endpoint, peer: &Member) {
+async fn keep_exchanging(raft: &Raft, peer: &Member) {
     let mut hurry = raft.reports.hurry.subscribe();
-    let mut connection = None;
+    let Some(mut connections) = raft.net.connection(&peer.node) else {
+        return;
+    };
     loop {
-        match exchange(raft, endpoint, peer, &mut connection).await {
+        match exchange(raft, peer).await {
             Ok(report) => raft.hear(peer.id, &peer.node, report),
             Err(Unanswered::OldVersion) => raft.hear(peer.id, &peer.node, Report::default()),
             Err(Unanswered::Away) => {}
         }
-        let due = timeout(EVERY, hurry.changed());
-        let _ = tokio::join!(sleep(HURRIED), due);
+        // A new connection may lead to a new process, which must be heard before Raft relies on it.
+        let due = async {
+            tokio::select! {
+                _ = hurry.changed() => {}
+                Ok(()) = connections.changed() => {}
+            }
+        };
+        let _ = tokio::join!(sleep(HURRIED), timeout(EVERY, due));
     }
 }
 
-/// Sends a report to a peer, and returns its own. `kept` holds the connection between calls.
-pub(super) async fn exchange(
-    raft: &Raft,
-    endpoint: &Endpoint,
-    peer: &Member,
-    kept: &mut Option<Connection>,
-) -> Result<Report, Unanswered> {
-    let is_open = |connection: &Connection| connection.closed().now_or_never().is_none();
-    let connection = match kept.take().filter(is_open) {
-        Some(connection) => connection,
-        None => connect(endpoint, peer).await?,
-    };
-    let answer = call(&connection, &raft.report_for(peer.id, &peer.node).await).await;
-    if !matches!(answer, Err(Unanswered::Away)) {
-        *kept = Some(connection);
-    }
-    answer
+/// Sends a report to a peer, and returns its own.
+pub(super) async fn exchange(raft: &Raft, peer: &Member) -> Result<Report, Unanswered> {
+    let connected = timeout(LIMIT, raft.connection_to(&peer.node)).await;
+    let connection = connected.ok().flatten().ok_or(Unanswered::Away)?;
+    call(&connection, &raft.report_for(peer.id, &peer.node).await).await
 }
 
 async fn connect(endpoint: &Endpoint, peer: &Member) -> Result<Connection, Unanswered> {

@@ -405,10 +405,7 @@ fn start_tasks(
         room,
     };
     let checks = [
-        (
-            "raft-reports",
-            reports::run(raft.clone(), endpoint.clone()).boxed(),
-        ),
+        ("raft-reports", reports::run(raft.clone()).boxed()),
         (
             "raft-old-copy",
             old_copy::run(raft.clone(), endpoint.clone()).boxed(),
