@@ -136,6 +136,29 @@ class OldCopies(Site):
         self.bed.start(C1, C3)
         self.check_recovery(file, C3)
 
+    def test_every_answer_of_an_old_copy_is_audited_although_all_controllers_have_restarted(self):
+        self.begin()
+        self.snapshot(C3)
+        self.restart(C3)
+        for _ in range(20):
+            self.chat(C3)
+        file = self.upload(C3).json()["id"]
+        self.bed.kill(C1, C2)
+        self.roll_back(C3)
+        self.bed.start(C3)
+        self.bed.until("a listener", lambda: self.readyz(C3))
+
+        def ask(_):
+            return self.bed.until("an answer", lambda: (got := self.chat(C3)).is_success and got)
+
+        with ThreadPoolExecutor(8) as pool:
+            answers = pool.map(ask, range(8))
+            self.bed.start(C1, C2)
+            requests = [answer.headers["x-request-id"] for answer in answers]
+        self.check_recovery(file, C3)
+        for request in requests:
+            self.assertIn("turn_opened", self.bed.izar(f"audit search --request {request}"))
+
     def test_two_old_copies_recover_from_the_third_controller(self):
         self.begin()
         for node in (C2, C3):
