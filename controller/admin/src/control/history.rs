@@ -54,7 +54,11 @@ pub fn foreign_backups(state: &State) -> Option<String> {
     let count = Some(state.foreign_backups()).filter(|count| *count > 0)?;
     let kept_as = &state.last_backup()?.kept_as;
     let place = kept_as.rsplit_once('/').map_or(".", |(place, _)| place);
-    Some(izar_consensus::backup::lineage::advice(place, count))
+    // The place comes last, because an alert cuts a long text.
+    Some(format!(
+        "move away the backups of another history of this site ({count}), or remove them with izar backup \
+         --remove-foreign; they are in {place}"
+    ))
 }
 
 impl Control {
