@@ -118,7 +118,7 @@ fn restored_text(r: &Restored, node: &str) -> String {
     out += &missing_trail(r.missing_segments);
     for project in &r.spared_projects {
         out += &format!(
-            "WARNING: another history of this site erased the project or tenant {project}. Its data is kept here; erase it again if it must go.\n"
+            "WARNING: another history of this site erased the project or tenant {project}. This restore does not repeat that; erase it again if its data must go.\n"
         );
     }
     if r.drill {
