@@ -351,12 +351,7 @@ impl Daemon {
         let https_settings = api_tls.server()?;
         let certificates = Arc::new(tls::Certificates::new(node_tls, Some(api_tls)));
         let (seen, ahead_ms) = (Arc::new(disk::Seen::default()), Arc::new(AtomicU64::new(0)));
-        let dates = Dates::new(
-            raft.clone(),
-            endpoint.clone(),
-            options.audit_ms,
-            ahead_ms.clone(),
-        );
+        let dates = Dates::new(raft.clone(), options.audit_ms, ahead_ms.clone());
         background.restarting("clocks", dates.clone(), Dates::run);
         let watched_dates = dates.clone();
         problems.watch(Alarm::DateUnconfirmed, move || watched_dates.trouble());

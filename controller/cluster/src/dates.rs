@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
-use izar_common::quic::Endpoint;
 use izar_common::wire::{Tagged, level};
 use izar_consensus::raft::Raft;
 use izar_state::State;
@@ -35,7 +34,6 @@ const AGREE_MS: u64 = 60_000;
 #[derive(Clone)]
 pub struct Dates {
     raft: Raft,
-    endpoint: Arc<Endpoint>,
     /// How long audit records are kept.
     audit_ms: u64,
     ahead_ms: Arc<AtomicU64>,
@@ -65,15 +63,9 @@ struct Seen {
 
 impl Dates {
     /// Keeps in `ahead_ms` how far the fastest other clock is ahead of this one.
-    pub fn new(
-        raft: Raft,
-        endpoint: Arc<Endpoint>,
-        audit_ms: u64,
-        ahead_ms: Arc<AtomicU64>,
-    ) -> Self {
+    pub fn new(raft: Raft, audit_ms: u64, ahead_ms: Arc<AtomicU64>) -> Self {
         Self {
             raft,
-            endpoint,
             audit_ms,
             ahead_ms,
             behind_ms: Arc::default(),
@@ -151,7 +143,7 @@ impl Dates {
     /// Asks the other controllers for their clocks, and corrects this one's hybrid clock by them.
     pub async fn compare(&self) -> Comparison {
         let (own_ms, at) = (wall_ms(), Instant::now());
-        let peers = peers::ask_all(&self.endpoint, &self.raft.others()).await;
+        let peers = peers::ask_members(&self.raft).await;
         let ahead: Vec<i64> = peers.iter().filter_map(|peer| peer.ahead_ms).collect();
 
         let members = self.raft.members();
