@@ -12,7 +12,7 @@ use anyhow::ensure;
 use futures_util::future;
 use izar_common::disk;
 use izar_common::id::{NodeId, Role};
-use izar_common::quic::{self, Endpoint, Profile, Receiver, Sender};
+use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::seal::MasterKey;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::level;
@@ -49,7 +49,7 @@ async fn keep_saving(raft: &Raft, options: &Options) {
     }
 }
 
-/// Each exchange costs a handshake, so a settled site makes none.
+/// A settled site makes no exchanges.
 async fn keep_exchanging(raft: &Raft, options: &Options, endpoint: &Endpoint, key: &MasterKey) {
     // The version that each controller has answered with.
     let mut confirmed: BTreeMap<NodeId, u64> = BTreeMap::new();
@@ -82,7 +82,8 @@ async fn keep_exchanging(raft: &Raft, options: &Options, endpoint: &Endpoint, ke
         let own = raft.whole_members();
         let own = own.as_deref();
         let exchanges = asked.into_iter().map(|member| async move {
-            let theirs = exchange(endpoint, key, &member, own).await?;
+            let connecting = connect(raft, endpoint, &member);
+            let theirs = exchange(connecting, key, &member.node, own).await?;
             raft.hear_of(&theirs);
             Some((member.node, theirs.version))
         });
@@ -156,7 +157,7 @@ impl Search {
             .filter(|member| !before.contains(member))
             .chain(&before)
             .filter(|member| member.node != self.configured.node)
-            .map(|member| exchange(endpoint, key, member, None))
+            .map(|member| exchange(dial(endpoint, member), key, &member.node, None))
             .collect();
         let lists = future::join_all(asked).await.into_iter().flatten();
         self.newest = lists
@@ -168,22 +169,17 @@ impl Search {
 
 /// Sends a list to a controller, and returns the one that it has.
 async fn exchange(
-    endpoint: &Endpoint,
+    connecting: impl Future<Output = anyhow::Result<Connection>>,
     key: &MasterKey,
-    member: &Member,
+    node: &NodeId,
     own: Option<&Membership>,
 ) -> Option<Membership> {
-    let Member { node, address, .. } = member;
     let asking = async {
-        let connecting =
-            endpoint.connect(*address, Role::Controller, Some(node), Profile::Requests);
         let connection = connecting.await?;
         ensure!(connection.level() >= level::SECOND, "it is too old");
         let (mut tx, mut rx) = connection.open_bi(Open::Members).await?;
         send(key, own, &mut tx).await?;
-        let list = receive(key, &mut rx).await;
-        connection.close("done");
-        list
+        receive(key, &mut rx).await
     };
     timeout(INTERVAL, asking)
         .await
@@ -192,6 +188,20 @@ async fn exchange(
             log::debug!(node:%, error:%; "a controller did not send its list of members");
             None
         })
+}
+
+/// Raft already tries every known address of a member.
+async fn connect(raft: &Raft, endpoint: &Endpoint, member: &Member) -> anyhow::Result<Connection> {
+    match raft.connection_to(&member.node).await {
+        Some(connection) => Ok(connection),
+        None => dial(endpoint, member).await,
+    }
+}
+
+async fn dial(endpoint: &Endpoint, member: &Member) -> anyhow::Result<Connection> {
+    let Member { node, address, .. } = member;
+    let connecting = endpoint.connect(*address, Role::Controller, Some(node), Profile::Requests);
+    Ok(connecting.await?)
 }
 
 async fn send(key: &MasterKey, list: Option<&Membership>, tx: &mut Sender) -> anyhow::Result<()> {
