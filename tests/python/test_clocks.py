@@ -190,14 +190,19 @@ class ThreeControllers(Site):
         old = self.say()
         leader = self.bed.leader(C1)
         follower = next(node for node in nodes if node != leader)
+        misdated = []
         for change, node in ((self.shift, leader), (self.restart, follower)):
             change(YEAR, node)
-            self.say(node, previous_response_id=old)
+            misdated.append(self.say(node))
             self.wait_for_alert(True, WRONG, node)
             self.wait_for_date(True, node)
             self.assertEqual(self.trail(node)["first"], 1)
+            self.assertTrue(self.reads(old, node))
             self.shift(0, node)
-        self.assert_expire_in(DAY, 1)
+        self.assert_expire_in(DAY, 3)
+        # Their deadlines are provisional for a few more seconds, and a stop would not age them meanwhile.
+        for response in misdated:
+            self.bed.api(self.key, f"DELETE /v1/responses/{response}")
 
         self.restart(300 * DAY, *nodes)
         new = self.say()
