@@ -5,7 +5,7 @@ import signal
 import unittest
 
 from changing import CHAT, Changing, Clients
-from testbed import TIMEOUT_S, Failure
+from testbed import Failure
 
 ALL = C1, C2, C3, C4, C5 = [f"a-c{number}" for number in range(1, 6)]
 AGENT = "a-agent"
@@ -139,10 +139,8 @@ class Controllers(unittest.TestCase):
 
         bed.start(C3, C4, C5)
         # With its vote, one of the others leads. Their logs begin too late for it, so it restarts and copies.
-        self.assertEqual(bed.daemons[C3].wait(TIMEOUT_S), 1)
+        bed.until("a restart", lambda: "controller restarts" in bed.log(C3))
         self.assertRegex(bed.log(C3), f"leader=({C4}|{C5})")
-        bed.stop(C3)
-        bed.start(C3)
         bed.wait_for_quorum(C3)
         bed.izar("tenants set ward", C3)
 
