@@ -20,6 +20,9 @@ use super::reads::{self, Answer};
 use super::reports::Reports;
 use super::writer::Job;
 
+/// A process that stands still for this long loses its connections (`Profile::Raft`).
+const SUSPENDED: Duration = Duration::from_secs(3);
+
 /// What the loop works with.
 pub struct Loop {
     pub me: u64,
@@ -57,6 +60,7 @@ impl Loop {
             // In this order, because the report that ends the wait can also reveal an old copy.
             inputs.abstains = self.reports.is_waiting() || self.old_copy.abstains();
             inputs.floor = self.reports.floor();
+            inputs.was_suspended = last.elapsed() > self.tick * wait as u32 + SUSPENDED;
             let stop = inputs.shutdown;
             let passed = last.elapsed().as_nanos() / self.tick.as_nanos();
             let ticks = passed.min(wait as u128) as u32;

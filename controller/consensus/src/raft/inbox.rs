@@ -56,6 +56,8 @@ pub struct Inputs {
     pub hand_over: BTreeSet<u64>,
     /// Whether this member must ignore its peers, its proposals and the time.
     pub abstains: bool,
+    /// Whether this process has just been suspended for longer than its connections last.
+    pub was_suspended: bool,
     /// No log that is behind this position may be elected.
     pub floor: Position,
     pub shutdown: bool,

@@ -250,6 +250,9 @@ impl Node {
     pub fn step(&mut self, inputs: Inputs, ticks: usize) -> Effects {
         let mut effects = Effects::default();
         self.floor = self.floor.max(inputs.floor);
+        if inputs.was_suspended {
+            self.strain.excuse(2 * self.times.election_ticks);
+        }
         let (inputs, ticks) = match inputs.abstains {
             true => (self.abstain(inputs), 0),
             false => (inputs, ticks),

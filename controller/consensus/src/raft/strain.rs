@@ -14,6 +14,8 @@ pub struct Strain {
     late_ticks: usize,
     now: usize,
     until: usize,
+    /// Before this tick, no heartbeat counts as late.
+    excused_until: usize,
     /// The term and the tick in which each peer was last heard.
     heard: BTreeMap<u64, (u64, usize)>,
 }
@@ -25,6 +27,7 @@ impl Strain {
             late_ticks: (election_ticks / 3).max(4 * heartbeat_ticks),
             now: 0,
             until: 0,
+            excused_until: 0,
             heard: BTreeMap::new(),
         }
     }
@@ -33,10 +36,17 @@ impl Strain {
     pub fn hear(&mut self, peer: u64, term: u64) {
         if let Some((last_term, last)) = self.heard.insert(peer, (term, self.now))
             && last_term == term
+            && last >= self.excused_until
             && self.now - last > self.late_ticks
         {
             self.until = self.now + MEMORY_TICKS;
         }
+    }
+
+    /// Ignores gaps that begin within `ticks`. After its own suspension, a member reconnects and catches
+    /// up, which delays heartbeats once and must not slow the next failover.
+    pub fn excuse(&mut self, ticks: usize) {
+        self.excused_until = self.now + ticks;
     }
 
     /// Returns whether this tick counts toward an election. Under strain two of five do, so that three
@@ -53,6 +63,18 @@ mod tests {
 
     fn counted(strain: &mut Strain, ticks: usize) -> usize {
         (0..ticks).filter(|_| strain.tick()).count()
+    }
+
+    #[test]
+    fn only_the_first_gaps_after_a_suspension_are_excused() {
+        let mut strain = Strain::new(25, 2);
+        strain.excuse(25);
+        for _ in 0..3 {
+            strain.hear(2, 1);
+            assert_eq!(counted(&mut strain, 20), 20);
+        }
+        strain.hear(2, 1);
+        assert_eq!(counted(&mut strain, 20), 8);
     }
 
     #[test]
