@@ -351,6 +351,7 @@ class Drill(Sites):
         self.start(A)
         bed.kill(A)
         self.start(A)
+        bed.write("a-agent", [A])
         bed.start("a-agent")
         self.assertIn("DRILL", bed.izar("status"))
         self.assertTrue(self.has(file) and self.has(self.upload()))
@@ -402,7 +403,7 @@ class Drill(Sites):
             bed.write(node, members, ("b", bed.address(B, "partner")))
             self.configure(objects + NEIGHBOURS_TOML.format_map({k: v.port for k, v in neighbours.items()}), node)
         bed.write(B, [B], ("a", bed.address(A, "partner")))
-        bed.write("a-agent", [A])
+        bed.write("a-agent", members)
         bed.start("a-agent")
         self.start(*members, B)
         return neighbours.values(), relay
