@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import tempfile
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 HOUR = 3600
@@ -28,9 +29,9 @@ class Shiftable:
     """Put this before `Cluster` among the bases of a test class."""
 
     @classmethod
-    def start(cls, *arguments, **options):
+    def start(cls, *arguments: Any, **options: Any) -> None:
         with mock.patch.dict(os.environ, environment()):
-            super().start(*arguments, **options)
+            super().start(*arguments, **options)  # type: ignore[misc]
 
 
 def shift(seconds: int, *configs: Path) -> None:
