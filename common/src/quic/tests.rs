@@ -349,7 +349,7 @@ async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
     )
     .await
     .unwrap();
-    let reason = "the peer speaks schemas 900 to 901, this node 1 to 2";
+    let reason = "the peer speaks schemas 900 to 901, this node 1 to 3";
     assert_eq!(
         welcome,
         Welcome::Refused {

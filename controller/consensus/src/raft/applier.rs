@@ -289,7 +289,7 @@ mod tests {
         let bytes = wire::to_bytes(&batch);
         let said = applier.apply(&[(1, Some(batch))]).unwrap_err().to_string();
         assert!(
-            said.contains("is at feature level 2, and this program (version 0.0.9) knows up to 1"),
+            said.contains("is at feature level 3, and this program (version 0.0.9) knows up to 1"),
             "{said}"
         );
         let said = batch_of(&entry(2, &bytes[..bytes.len() - 1]))

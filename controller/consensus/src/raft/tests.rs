@@ -619,7 +619,7 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
         member.done(report(Program::own())).await;
     }
     until("the level rises after the last upgrade", async || {
-        known(&members, FIRST + 1)
+        known(&members, Program::own().level)
     })
     .await;
     let applied = all[2].raft.propose(limit_answers(None, Some(5))).await;

@@ -17,7 +17,7 @@ use crate::contexts::Link;
 use crate::erasures::{self, Erasure};
 use crate::fixture::{close, name};
 use crate::items::{self, Item, Kind, Part};
-use crate::sites::Order;
+use crate::sites::{Order, Refusal};
 use crate::text::TextId;
 use crate::{Project, Tenant};
 
@@ -134,7 +134,10 @@ impl Ward {
         let ms = world.now_ms - DAY_MS + world.random.random_range(0..2 * DAY_MS);
         let id = TurnId(u128::from(ms) << 80 | u128::from(world.random.random::<u64>()));
         let (what, command) = match world.random.random_range(0..7) {
-            0..3 => turn(world, at, &project, &key_name, id),
+            0..3 => match turn(world, at, &project, &key_name, id) {
+                Some(turn) => turn,
+                None => return Ok(()),
+            },
             3..6 => file(&world.sites[at], &project, &key_name, id),
             _ => text_key(&project, Hash(world.random.random()), ms),
         };
@@ -219,13 +222,14 @@ fn furnish(world: &mut World, at: usize, project: &ProjectId) -> String {
     key_name
 }
 
+/// Opens a turn, unless the site is catching up with its partner.
 fn turn(
     world: &mut World,
     at: usize,
     project: &ProjectId,
     key: &str,
     turn: TurnId,
-) -> (What, Command) {
+) -> Option<(What, Command)> {
     let mut opening = world.opening(at, project.as_str());
     let continued = opening
         .terms
@@ -240,19 +244,19 @@ fn turn(
     opening.tenant = tenant();
     opening.key = name(key);
     opening.terms.link = Some(link);
-    world.apply(at, Command::OpenTurn(opening));
+    if world.apply(at, Command::OpenTurn(opening)) == Reply::Rejected(Refusal::CatchingUp.into()) {
+        return None;
+    }
 
     let Command::CloseTurn { outcome, .. } = close(turn.0) else {
         unreachable!()
     };
-    (
-        What::Turn(link.context, turn),
-        Command::AppendTurn {
-            turn,
-            outcome,
-            sealed: vec![1],
-        },
-    )
+    let append = Command::AppendTurn {
+        turn,
+        outcome,
+        sealed: vec![1],
+    };
+    Some((What::Turn(link.context, turn), append))
 }
 
 fn file(site: &Site, project: &ProjectId, key: &str, id: TurnId) -> (What, Command) {
