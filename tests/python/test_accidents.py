@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import json
 import os
 import secrets
 import shutil
@@ -198,14 +199,28 @@ class Readiness(Site):
         self.begin()
         leader = self.bed.leader(C1)
         one, other = set(ALL) - {leader}
+        self.bed.izar("projects set triage --available true")
+        leaked = self.bed.admin("keys create --project triage", one)
         with self.hanging_disk(one):
             self.assertTrue(self.chat(leader).is_success)
+            self.bed.izar(f"keys revoke {leaked['id']}", leader)
+            self.assertEqual(self.bed.request(leaked["key"], "GET /v1/models", node=one).status_code, 503)
             self.wait_until_unready(one, "behind the leader")
             self.assertTrue(self.readyz(leader).is_success)
             with self.hanging_disk(other):
                 self.assertEqual(self.chat(leader).status_code, 503)
                 self.wait_until_unready(leader, "proposals time out")
         self.bed.until("readiness", lambda: all(self.readyz(node).is_success for node in ALL))
+
+    def test_no_erasure_counts_as_complete_while_a_controller_is_silent(self):
+        self.begin()
+        bed = self.bed
+        bed.api(self.key, f"DELETE /v1/files/{self.upload(C1).json()['id']}")
+        bed.until("the purge", lambda: bed.admin("contexts erasures")["log_purged"])
+        bed.kill(C3)
+        bed.until("doubt", lambda: not bed.admin("contexts erasures")["log_purged"])
+        bed.start(C3)
+        bed.until("certainty", lambda: bed.admin("contexts erasures")["log_purged"])
 
     def test_a_wrong_secret_is_refused_with_data_and_without(self):
         self.begin()
@@ -279,6 +294,8 @@ class Room(Site):
         bed.wait_for_partner(C1)
         self.key = bed.deploy()
         leaked = bed.admin("keys create")
+        bed.izar("projects set desk --audit-texts true")
+        audited = bed.admin("keys create --project desk")["key"]
         early = self.upload(C1).json()["id"]
         bed.wait_for_partner(C1)
 
@@ -291,6 +308,9 @@ class Room(Site):
         self.assertEqual(self.upload(C1).status_code, 507)
         self.assertEqual(status("POST /v1/responses", {**TURN, "store": True}), 507)
         self.assertEqual(status("POST /v1/responses", TURN), 200)
+        self.assertEqual(status("POST /v1/chat/completions", CHAT, audited), 200)
+        padded = {"content": json.dumps(CHAT) + " " * 70_000, "headers": {"Content-Type": "application/json"}}
+        self.assertEqual(bed.request(audited, "POST /v1/chat/completions", **padded).status_code, 507)
         model = f"models import {ROOT}/tests/golden/llama --name llama"
         self.assertRaisesRegex(Failure, f"model files on controller {C3}", bed.izar, model)
 

@@ -172,9 +172,18 @@ class OneController(Site):
         self.restart(YEAR, C1)
         self.wait_for_date(False)
         self.assertTrue(self.reads(response))
+        self.bed.izar("tenants set pilot")
+        self.bed.izar("projects set trial --tenant pilot")
+        self.bed.izar("tenants erase pilot -y")
         self.shift(0, C1)
         self.wait_for_date(True)
         self.assertTrue(self.reads(response))
+
+        # An erasure from the future neither blocks an upload nor keeps the next erasure from covering it.
+        key = self.bed.admin("keys create --project trial")["key"]
+        file = self.bed.api(key, "POST /v1/files", data={"purpose": "assistants"}, files={"file": ("a.txt", b"a")})
+        self.bed.izar("tenants erase pilot -y")
+        self.assertEqual(self.bed.request(key, f"GET /v1/files/{file['id']}").status_code, 404)
 
         self.restart(2 * DAY, C1)
         self.wait_for_date(False)

@@ -43,8 +43,12 @@ pub async fn confirm_or_serve(inference: &Inference, caller: &Caller) -> Result<
     if !caller.project.available || inference.raft.old_copy().is_recovering() {
         return confirm(inference, caller).await;
     }
-    if inference.raft.wait_for_leader().await {
-        let _ = catch_up(inference).await;
+    // A controller that lags behind a leader has a quorum, which may have revoked the key.
+    if inference.raft.wait_for_leader().await
+        && let Err(error) = catch_up(inference).await
+        && inference.raft.wait_for_leader().await
+    {
+        return Err(error);
     }
     recheck(inference, caller)
 }

@@ -9,6 +9,7 @@ use izar_common::blob::{self, Hasher};
 use izar_common::chat::Sampling;
 use izar_common::id::{Hash, TenantId, TurnId};
 use izar_common::key_text;
+use izar_consensus::raft::room::SMALL_BYTES;
 use serde_json::{Value, json};
 
 use crate::Inference;
@@ -108,6 +109,11 @@ pub async fn record_text(
             .then(|| key_text::redact(&String::from_utf8_lossy(text)).into_owned())
     });
     let text = redacted.as_ref().map_or(text, String::as_bytes);
+    // Every controller stores it. An answer that was admitted is always recorded.
+    let _room = match !is_answer && text.len() > SMALL_BYTES {
+        true => Some(Box::pin(inference.raft.reserve(None, text.len())).await?),
+        false => None,
+    };
     let recorded = Box::pin(inference.audit.record_text(owner, is_answer, text)).await;
     recorded.map_err(|error| Error::Unavailable {
         reason: format!("{error:#}"),

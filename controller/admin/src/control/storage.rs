@@ -79,10 +79,12 @@ impl Control {
     /// How far erasures have got, without asking the other site.
     pub(super) fn erasure_progress(&self) -> Progress {
         let site = self.parts.monitor.snapshots().borrow().clone();
+        // A controller that does not answer may still have everything.
         let indexes_purged = site
-            .readings()
+            .controllers
+            .iter()
             .filter(|(node, _)| **node != self.parts.raft.origin().node)
-            .filter_map(|(_, reading)| reading.indexes_purged)
+            .filter_map(|(_, reading)| reading.as_ref().map_or(Some(0), |it| it.indexes_purged))
             .fold(self.parts.inference.indexes_purged.load(Relaxed), u64::min);
         self.parts.raft.state().read(|state| Progress {
             storage_usable: !self.parts.raft.texts().may_hold_erased(),

@@ -175,11 +175,14 @@ pub async fn erase_tenant(
         }
     }
     for project in own.into_iter().filter(|_| is_by_project) {
+        // After an erasure under a clock that was ahead, ids have that time.
+        let raft = &control.parts.raft;
+        let earliest_ms = raft.state().read(|state| state.earliest_item_ms(&project));
         let items = Erasure {
             tenant: tenant.clone(),
             project,
             turn: Some(ALL_ITEMS),
-            at_ms: control.parts.raft.clock().now().ms(),
+            at_ms: raft.clock().now().ms().max(earliest_ms),
             expires_ms: u64::MAX,
         };
         control.order(Command::RepeatErasures(vec![items])).await?;

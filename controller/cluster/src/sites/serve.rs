@@ -10,6 +10,7 @@ use izar_common::quic::{self, Connection, Receiver, Sender};
 use izar_common::tasks;
 use izar_common::wire::Tagged;
 use izar_common::wire::handshake::Open;
+use izar_consensus::raft::room::SMALL_BYTES;
 use izar_state::audit;
 use izar_state::sites::feed::{Backlog, Feed, Shipment};
 use izar_state::sites::merge::SharedRow;
@@ -18,7 +19,7 @@ use izar_state::text::TextId;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
 
-use super::protocol::{Answer, Failure, LIMIT, PROOF, Request, Standing};
+use super::protocol::{Answer, Failure, LIMIT, PROOF, Question, Request, Standing};
 use super::wait::PATIENCE;
 use super::{Link, order};
 use crate::kms;
@@ -88,6 +89,10 @@ impl Link {
                 .map(|()| Answer::Done),
             Request::Digest(horizon) => self.digest(horizon).await.map(Answer::Digest),
             Request::Inquire(question) => {
+                if matches!(question, Question::Erasures) {
+                    // A controller that has not heard of an erasure would call it complete.
+                    self.raft.durable().await.map_err(Failure::other)?;
+                }
                 let informant = self.informant.get().ok_or(Failure::Unreachable)?;
                 Ok(Answer::Json(informant(question).to_string()))
             }
@@ -153,7 +158,9 @@ impl Link {
         // Erasures and revocations have a feed of their own, which this never holds up.
         let is_data =
             |row: &SharedRow| matches!(row, SharedRow::Exchange(..) | SharedRow::Part(..));
-        let _room = match shipment.rows.iter().any(is_data) {
+        let may_have_audited_texts =
+            shipment.feed != Feed::Decisions && shipment.trail.len() > SMALL_BYTES;
+        let _room = match may_have_audited_texts || shipment.rows.iter().any(is_data) {
             true => Some(
                 self.raft
                     .reserve(None, shipment.weight())
