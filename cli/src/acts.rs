@@ -32,7 +32,9 @@ pub async fn whoami(common: &Common) -> anyhow::Result<()> {
 }
 
 pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow::Result<()> {
-    let filter = actor.map_or_else(String::new, |name| format!("&actor={}", escape(&name)));
+    let filter = actor.map_or_else(String::new, |name| {
+        format!("&actor={}", escape(name.trim()))
+    });
     let (mut acts, mut next) = (Vec::new(), Some(Position::END));
     while let Some(before) = next.filter(|_| acts.len() < limit) {
         let page: Acts = common
@@ -43,11 +45,19 @@ pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow:
         next = page.next;
     }
     acts.truncate(limit);
+    if acts.is_empty() && !filter.is_empty() {
+        eprintln!("warning: no act has this administrator; check the name, which must be exact");
+    }
 
     let row = |Line { at_ms, act, .. }: &Line| {
         let change = match &act.refused {
             Some(reason) => format!("refused: {reason}"),
             None => differences("", &act.before, &act.after).join(", "),
+        };
+        // A key that was revoked by its secret is not in the path.
+        let call = match act.before["id"].as_str() {
+            Some(id) if !act.call.request.contains(id) => format!("{} ({id})", act.call.request),
+            _ => act.call.request.clone(),
         };
         vec![
             show::time(*at_ms),
@@ -55,7 +65,7 @@ pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow:
                 Some(address) => format!("{} from {address}", act.call.actor),
                 None => act.call.actor.clone(),
             },
-            act.call.request.clone(),
+            call,
             change,
         ]
     };

@@ -246,7 +246,8 @@ class Readiness(Site):
             bed.until("a refusal", lambda: "another pepper than the other" in self.chat(C3).text)
             self.assertEqual((self.readyz(C3).status_code, self.chat(C3).status_code), (503, 503))
             self.assertRaisesRegex(Failure, "secrets.pepper", bed.izar, "keys create", C3)
-            self.wait_for_alert("IzarControllerSecretWrong", "another pepper")
+            self.assertRaisesRegex(Failure, "may still work", bed.izar, f"keys revoke {self.key}", C3)
+            self.wait_for_alert("IzarControllerSecretWrong", f"{C3}: this controller has another pepper")
 
         bed.stop(C3)
         config.write_text(right)

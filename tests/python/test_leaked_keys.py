@@ -280,11 +280,23 @@ class Leaked(Keys):
         until(lambda: any(record["status"] == 401 for record in self.records(pair["access_key"])))
         self.check_stored_nowhere(second["key"])
 
+    def test_a_secret_is_found_however_it_was_copied(self):
+        key = self.key()
+        secret = key["key"]
+        utf16 = "\0".join(secret + "\r\n")
+        for form in ("\ufeff{}\r\n", "'{}',", "Bearer {}", 'OPENAI_API_KEY="{}"', "{}\u200b", utf16, "S" + secret[1:]):
+            done = self.command("keys", "identify", "-", stdin=form.format(secret))
+            self.assertIn(key["id"], done.stdout, done.stderr)
+
+        self.izar(f"keys revoke {secret[-40:]}")
+        self.assertIn(f"POST /v1/keys/revoke ({key['id']})", self.output("acts"))
+        self.assertIn("no act has", self.command("acts", "--actor", key["id"][:-1]).stderr)
+
     def test_a_wrong_secret_is_explained_and_not_quoted(self):
         secret = self.key()["key"]
         for text, words in [
-            (secret[:-1], "no key has"),
-            (f"'{secret}'", "must begin"),
+            (secret[:-1], "incomplete"),
+            (secret[:-4] + "0000", "no key has"),
             ("", "one key"),
             (f"{secret}\n" * 2, "one key"),
         ]:

@@ -75,11 +75,17 @@ pub(super) async fn run(to: &str, common: &Common) -> anyhow::Result<()> {
 
 /// Judges each site by its controller's lineage, or else by its last backup in `all`.
 fn find_foreign(all: &[Stored], lineage: Option<&Lineage>) -> BTreeSet<String> {
-    let latest: BTreeMap<_, _> = all
-        .iter()
-        .flat_map(|one| &one.header)
-        .map(|header| ((&header.cluster, &header.site), header))
-        .collect();
+    let mut latest = BTreeMap::new();
+    for header in all.iter().flat_map(|one| &one.header) {
+        let last = latest
+            .entry((&header.cluster, &header.site))
+            .or_insert(header);
+        // Within one history, the log tells the order better than a clock.
+        let is_same = header.history_id().is_some() && header.history_id() == last.history_id();
+        if !is_same || header.applied > last.applied {
+            *last = header;
+        }
+    }
     let surveys = latest.into_values().map(|latest| match lineage {
         Some(lineage) if lineage.is_namesake(latest) => Survey::by_lineage(all.to_vec(), lineage),
         _ => Survey::by_headers(all.to_vec(), latest),

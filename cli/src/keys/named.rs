@@ -10,6 +10,8 @@ use serde_json::json;
 
 /// The most that is read from standard input. A secret has 48 characters.
 const INPUT_BYTES: u64 = 512;
+/// No id has more letters and digits in a row. A longer word is a secret whose prefix is damaged.
+const ID_CHARACTERS: usize = 32;
 
 pub enum Named {
     /// An id or an access key.
@@ -25,12 +27,18 @@ impl Named {
             _ => argument.to_owned(),
         };
         let text = text.trim().to_owned();
-        Ok(
-            match text.contains(BEARER_PREFIX) || text.contains(PAIR_PREFIX) {
-                true => Self::Secret(text),
-                false => Self::Id(text),
-            },
-        )
+        let mut words = text.split(|c: char| !c.is_ascii_alphanumeric());
+        if text.contains(BEARER_PREFIX)
+            || text.contains(PAIR_PREFIX)
+            || words.any(|word| word.len() > ID_CHARACTERS)
+        {
+            return Ok(Self::Secret(text));
+        }
+        ensure!(
+            text.split_whitespace().count() == 1,
+            "give exactly one key: its secret, its id or its access key"
+        );
+        Ok(Self::Id(text))
     }
 
     /// A name that may stand in a URL.
@@ -71,18 +79,19 @@ impl Named {
 fn read_input() -> anyhow::Result<String> {
     let stdin = std::io::stdin();
     let mut input = stdin.lock().take(INPUT_BYTES);
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let read = if stdin.is_terminal() {
         eprint!("key: ");
-        input.read_line(&mut text)
+        input.read_until(b'\n', &mut bytes)
     } else {
-        input.read_to_string(&mut text)
+        input.read_to_end(&mut bytes)
     };
     read.context("read the key from standard input")?;
-    // Taking only the first of a list would leave the others working.
     ensure!(
-        input.limit() > 0 && text.split_whitespace().count() == 1,
-        "standard input must hold exactly one key; run the command once for each"
+        input.limit() > 0,
+        "standard input must hold one key, in less than {INPUT_BYTES} bytes"
     );
-    Ok(text)
+    // Keys are ASCII, so this reads them in UTF-16 and behind a byte order mark, too.
+    bytes.retain(|byte| byte.is_ascii() && *byte != 0);
+    Ok(bytes.into_iter().map(char::from).collect())
 }

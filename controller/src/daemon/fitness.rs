@@ -39,7 +39,10 @@ impl Fitness {
         });
         let own = inference.clone();
         problems.watch(Alarm::WrongSecret, move || {
+            // The alert is about the site, so the cause must name the controller.
+            let node = &own.raft.origin().node;
             own.wrong_secret()
+                .map(|reason| format!("{node}: {reason}"))
                 .into_iter()
                 .chain(own.peers_with_wrong_secrets())
         });

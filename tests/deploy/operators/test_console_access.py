@@ -111,7 +111,7 @@ class Access(Single):
         self.http.get(f"{self.endpoints[0]}/admin/v1/acts", headers=headers)
         user = self.changer("keys")
         user.press("A key has leaked")
-        user.submit("Revoke", {"Leaked secret": leaked["key"][:-1]}, refusal="no key has this secret")
+        user.submit("Revoke", {"Leaked secret": leaked["key"][:-1]}, refusal="it is incomplete")
         user.submit("Revoke", {"Leaked secret": leaked["key"]})
         expect(user.row(leaked["id"])).to_contain_text("revoked")
 

@@ -57,7 +57,7 @@ pub fn foreign_backups(state: &State) -> Option<String> {
     // The place comes last, because an alert cuts a long text.
     Some(format!(
         "move away the backups of another history of this site ({count}), or remove them with izar backup \
-         --remove-foreign; they are in {place}"
+         --remove-foreign --to PLACE; they are in {place}"
     ))
 }
 

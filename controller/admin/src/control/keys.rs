@@ -33,7 +33,7 @@ const MAX_CONCURRENT: u32 = 100_000;
 const NOTE_BYTES: usize = 256;
 
 /// Random characters in a key after the prefix: 62^40 is 238 bits.
-const KEY_CHARACTERS: usize = 40;
+pub(super) const KEY_CHARACTERS: usize = 40;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

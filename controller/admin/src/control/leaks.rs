@@ -15,7 +15,8 @@ use serde::Deserialize;
 
 use super::audit::blocking;
 use super::error::Error;
-use super::{Control, Shared, keys};
+use super::keys::{self, KEY_CHARACTERS};
+use super::{Control, Shared};
 
 /// Largest body. A secret has 48 characters.
 const BODY_LIMIT: usize = 1 << 10;
@@ -29,12 +30,12 @@ struct Leaked {
 
 pub(super) async fn identify(Extract(control): Shared, body: Body) -> Result<Json<KeyView>, Error> {
     let Leaked { secret } = read(body).await?;
-    Ok(Json(find(&control, secret.trim()).await?))
+    Ok(Json(find(&control, &secret).await?))
 }
 
 pub(super) async fn revoke(Extract(control): Shared, body: Body) -> Result<Json<KeyView>, Error> {
     let Leaked { secret } = read(body).await?;
-    let key = find(&control, secret.trim()).await?;
+    let key = find(&control, &secret).await?;
     keys::revoke(&control, key).await
 }
 
@@ -44,29 +45,46 @@ async fn read(body: Body) -> Result<Leaked, Error> {
     leaked.ok_or_else(|| Error::Invalid(r#"the body must be {"secret": "…"}, with one key"#.into()))
 }
 
-async fn find(control: &Control, secret: &str) -> Result<KeyView, Error> {
+async fn find(control: &Control, pasted: &str) -> Result<KeyView, Error> {
+    let random = random_part(pasted)?;
     let (config, pepper) = (control.current().await?, &control.parts.pepper);
-    let key = if secret.starts_with(BEARER_PREFIX) {
-        auth::id_of(secret, pepper, &config).and_then(|id| config.keys.get(id).cloned())
-    } else if secret.starts_with(PAIR_PREFIX) {
-        // Pairs have no index. Comparing hashes reveals nothing by its duration.
-        let (keyring, wanted) = (control.parts.keyring.clone(), blob::hash(secret.as_bytes()));
-        let has_secret = move |key: &&Key| match &key.credential {
-            Credential::Bearer { .. } => false,
-            Credential::Pair { secrets } => secrets
-                .iter()
-                .filter_map(|sealed| keyring.pair_secret(&access_key(&key.id), sealed))
-                .any(|secret| blob::hash(&secret) == wanted),
-        };
-        blocking(move || Ok(config.keys.values().find(has_secret).cloned())).await?
-    } else {
-        return Err(Error::Invalid(format!(
-            "secret: it must begin with {BEARER_PREFIX} or {PAIR_PREFIX}"
-        )));
+    let bearer = auth::id_of(&format!("{BEARER_PREFIX}{random}"), pepper, &config);
+    if let Some(key) = bearer.and_then(|id| config.keys.get(id)) {
+        return Ok(KeyView::new(key, pepper));
+    }
+
+    // Pairs have no index. Comparing hashes reveals nothing by its duration.
+    let keyring = control.parts.keyring.clone();
+    let wanted = blob::hash(format!("{PAIR_PREFIX}{random}").as_bytes());
+    let has_secret = move |key: &&Key| match &key.credential {
+        Credential::Bearer { .. } => false,
+        Credential::Pair { secrets } => secrets
+            .iter()
+            .filter_map(|sealed| keyring.pair_secret(&access_key(&key.id), sealed))
+            .any(|secret| blob::hash(&secret) == wanted),
     };
-    key.map(|key| KeyView::new(&key, pepper)).ok_or_else(|| {
-        Error::NotFound(
-            "no key has this secret; check that it is complete, or it may be retired, removed, or from another cluster".into(),
-        )
-    })
+    let pair = blocking(move || Ok(config.keys.values().find(has_secret).cloned())).await?;
+    match (pair, control.parts.inference.wrong_secret()) {
+        (Some(key), _) => Ok(KeyView::new(&key, pepper)),
+        (None, Some(reason)) => Err(Error::Conflict(format!(
+            "the key may still work, so repeat this at another controller: {reason}"
+        ))),
+        (None, None) => Err(Error::NotFound(
+            "no key has this secret; it may be retired, removed, or from another cluster".into(),
+        )),
+    }
+}
+
+/// Finds the secret in what was copied with it, such as quotes, `Bearer` or the name of a variable.
+fn random_part(pasted: &str) -> Result<&str, Error> {
+    let words = pasted.split(|c: char| !c.is_ascii_alphanumeric());
+    let found: Vec<&str> = words.filter(|word| word.len() == KEY_CHARACTERS).collect();
+    match found[..] {
+        [one] => Ok(one),
+        [] => Err(Error::Invalid(format!(
+            "secret: it is incomplete; {KEY_CHARACTERS} letters and digits follow {BEARER_PREFIX} or {PAIR_PREFIX}"
+        ))),
+        // Taking only the first of a list would leave the others working.
+        _ => Err(Error::Invalid("secret: give one key at a time".into())),
+    }
 }

@@ -440,8 +440,8 @@ pub static RULES: &[Rule] = &[
         threshold: Threshold::None,
         title: ["The date is not confirmed", "日期尚未确认"],
         advice: [
-            "Run `izar clock`. Correct the clocks, or run `izar clock confirm` if they are right.",
-            "执行 `izar clock`；时钟有误则校正时钟，无误则执行 `izar clock confirm`。",
+            "Run `izar clock`. Correct the clocks, or run `izar clock confirm TIME` if they are right.",
+            "执行 `izar clock`；时钟有误则校正时钟，无误则执行 `izar clock confirm TIME`。",
         ],
         check: |facts, _, found| site_alarm(Alarm::DateUnconfirmed, facts, found),
     },
@@ -539,8 +539,8 @@ pub static RULES: &[Rule] = &[
             "备份位置中有另一套安装的备份",
         ],
         advice: [
-            "Run `izar backup list`, and move or remove those that it marks as foreign.",
-            "执行 `izar backup list`，移走或删除标记为 foreign 的备份。",
+            "Run `izar backup list --to PLACE`, and move or remove those that it marks as foreign.",
+            "执行 `izar backup list --to PLACE`，移走或删除标记为 foreign 的备份。",
         ],
         check: |facts, _, found| site_alarm(Alarm::ForeignBackups, facts, found),
     },
