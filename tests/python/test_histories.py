@@ -147,6 +147,12 @@ class Backups(Sites):
         self.start(A)
         self.assertEqual([self.has(kept), self.has(erased)], [True, False])
 
+    def test_a_backup_from_a_fast_clock_makes_no_later_one_foreign(self):
+        clocks.shift(8 * clocks.HOUR, self.folder / f"{A}.toml")
+        early = self.backup()
+        clocks.shift(0, self.folder / f"{A}.toml")
+        self.check_listed([early, self.backup()], [], node="absent")
+
     def test_two_restores_of_one_backup_share_only_the_erasures_of_ids(self):
         kept, erased = self.upload(), self.upload()
         source = self.backup()
