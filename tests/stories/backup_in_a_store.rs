@@ -247,8 +247,10 @@ fn an_interrupted_backup_leaves_nothing_in_a_store() {
     let socket = site.path("dying.sock");
     let listener = UnixListener::bind(&socket).unwrap();
     let status = site.admin(1).json(&["status"]).unwrap().to_string();
+    let history = json!({ "cluster": taken["cluster"], "site": taken["site"] }).to_string();
     let answers = [
         ("GET /v1/status ", &*status),
+        ("GET /v1/backup/history ", &*history),
         ("GET /v1/backup/segments ", r#"{"names":[]}"#),
     ];
     let begin = || loop {
