@@ -75,7 +75,7 @@ class Remote(Cluster):
         key = self.izar("keys create --roles security")
         flags = f"--address {self.endpoints[0].removeprefix('https://')} --key {key['key']} --ca {self.ready['ca']}"
         izar(f"{flags} projects create ward --deadline-ms 30s")
-        self.assertRegex(self.remote("acts").stdout, f"key:{key['id']} +PUT /v1/projects/ward")
+        self.assertRegex(self.remote("acts").stdout, f"key:{key['id']} from 127.0.0.1 +PUT /v1/projects/ward")
         self.assertIn("needs the system role", izar(f"models scale echo 2 {flags}", 1).stderr)
 
     def test_mistakes_in_the_connection_name_their_fix(self):

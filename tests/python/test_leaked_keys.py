@@ -289,7 +289,7 @@ class Leaked(Keys):
             self.assertIn(key["id"], done.stdout, done.stderr)
 
         self.izar(f"keys revoke {secret[-40:]}")
-        self.assertIn(f"POST /v1/keys/revoke ({key['id']})", self.output("acts"))
+        self.assertIn(f"POST /v1/keys/revoke ({key['id']})", self.command("acts").stdout)
         self.assertIn("no act has", self.command("acts", "--actor", key["id"][:-1]).stderr)
 
     def test_a_wrong_secret_is_explained_and_not_quoted(self):
