@@ -131,7 +131,7 @@ class Sites(Testbed):
         self.wait_for_partner("a-c1")
         self.until("the release's level", lambda: self.admin("level")["usable"] == OLD_LEVEL)
         self.key: str = self.admin("keys create")["key"]
-        self.officer: str = self.admin("keys create --roles security")["key"]
+        self.officer: str = self.admin("keys create --roles security,audit")["key"]
         self.izar("tenants set pilot")
         self.izar("projects set trial --tenant pilot")
         self.izar("models import --echo --name echo --next-ms 10")
