@@ -40,7 +40,7 @@ pub fn commands() -> [Command; 3] {
     [
         Order::Tenant(name("bank")),
         Order::ImportExchanges(wipes.clone(), vec![(exchange, vec![9])]),
-        Order::ImportPart(wipes, part(7), vec![9]),
+        Order::ImportPart(wipes, Box::new(part(7)), vec![9]),
     ]
     .map(Command::Erasures)
 }

@@ -24,7 +24,7 @@ pub enum Order {
     /// Like [`Command::ImportExchanges`], from a backup that was taken after these wipes.
     ImportExchanges(Vec<Erasure>, Vec<(Exchange, Vec<u8>)>),
     /// The same for [`items::Order::Import`].
-    ImportPart(Vec<Erasure>, Part, #[serde(with = "raw")] Vec<u8>),
+    ImportPart(Vec<Erasure>, Box<Part>, #[serde(with = "raw")] Vec<u8>),
 }
 
 /// The command that restores exchanges from a backup with these wipes.
@@ -39,7 +39,7 @@ pub fn import_exchanges(wipes: &[Erasure], all: Vec<(Exchange, Vec<u8>)>) -> Com
 /// The same for a part of an item.
 pub fn import_part(wipes: &[Erasure], part: Part, sealed: Vec<u8>) -> Command {
     match reaching(wipes, &[(&part.item.tenant, &part.item.project)]) {
-        Some(wipes) => Command::Erasures(Order::ImportPart(wipes, part, sealed)),
+        Some(wipes) => Command::Erasures(Order::ImportPart(wipes, Box::new(part), sealed)),
         None => Command::Items(items::Order::Import(part, sealed)),
     }
 }

@@ -45,7 +45,7 @@ struct Thing {
 #[derive(Debug)]
 enum What {
     Turn(ContextId, TurnId),
-    File(Part),
+    File(Box<Part>),
     TextKey(Hash),
 }
 
@@ -165,7 +165,7 @@ impl Ward {
         {
             world.apply(
                 at,
-                erasures::import_part(&thing.after, part.clone(), vec![1]),
+                erasures::import_part(&thing.after, Part::clone(part), vec![1]),
             );
         }
     }
@@ -280,7 +280,7 @@ fn file(site: &Site, project: &ProjectId, key: &str, id: TurnId) -> (What, Comma
         at_ms: 0,
     };
     (
-        What::File(part.clone()),
+        What::File(Box::new(part.clone())),
         Command::Items(items::Order::Put(part, vec![1])),
     )
 }
