@@ -645,7 +645,7 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
         .map(|error| format!("{error:#}"))
         .expect("it is refused");
     assert!(
-        refused.contains("feature level 2") && refused.contains("(version 0.0.9)"),
+        refused.contains("feature level 3") && refused.contains("(version 0.0.9)"),
         "{refused}"
     );
     for member in all {
