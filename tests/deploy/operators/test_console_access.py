@@ -106,7 +106,7 @@ class Access(Single):
         self.assert_recorded(key, 1)
 
     def test_a_leaked_key_is_revoked_by_its_secret_and_its_acts_are_found(self):
-        leaked = self.change("keys create --roles security")
+        leaked = self.izar("keys create --roles security")
         headers = {"Authorization": f"Bearer {leaked['key']}"}
         self.http.get(f"{self.endpoints[0]}/admin/v1/acts", headers=headers)
         user = self.changer("keys")
