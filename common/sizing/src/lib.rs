@@ -41,6 +41,10 @@ pub const FORMATS: [Quant; 4] = [Quant::Int4, Quant::Int8, Quant::F16, Quant::F3
 pub const EXPERT_LIMIT: usize = 250_000;
 pub const PARAMETER_LIMIT: u64 = 100_000_000_000_000;
 
+/// The most prompt tokens in a step on a card. A step of a mixture of experts reads nearly all weights,
+/// so it should have many rows for each expert.
+pub const CARD_CHUNK: usize = 2048;
+
 /// Kept free on a card for any model: compiled kernels, NCCL's buffers, and the allocator's pages.
 const SPARE_BYTES: u64 = 2 << 30;
 

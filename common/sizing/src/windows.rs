@@ -6,10 +6,7 @@ use izar_common::prefix::BLOCK;
 use izar_common::wire::agent::{CacheType, EngineOptions};
 use izar_formats::model::config::{Compression, Config};
 
-use crate::EXTRA_SEQUENCES;
-
-/// The most prompt tokens in a step.
-const PROMPT_ROWS: usize = 512;
+use crate::{CARD_CHUNK, EXTRA_SEQUENCES};
 
 /// What a token sees: its own group of tokens up to itself, and some groups before that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +53,7 @@ impl Lookback {
     pub fn pages(self, max_batch: usize, checkpoints: usize) -> usize {
         let saved = (self.tokens() - 1).div_ceil(self.page());
         let running = (max_batch + EXTRA_SEQUENCES as usize) * (saved + 2);
-        running + PROMPT_ROWS / self.page() + checkpoints * saved
+        running + CARD_CHUNK / self.page() + checkpoints * saved
     }
 }
 
