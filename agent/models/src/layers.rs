@@ -217,7 +217,7 @@ impl Loading<'_> {
 
     /// Reads this process's part of a feed-forward block that every token uses.
     pub fn dense(&self, name: &str, intermediate: usize, limit: Option<f32>) -> Result<Mlp, Error> {
-        let role = limit.map_or(Role::Projection, |_| Role::Expert);
+        let role = limit.map_or(Role::Projection, |_| Role::Limited);
         self.block(
             role,
             name,
@@ -231,7 +231,7 @@ impl Loading<'_> {
 
     /// Reads the feed-forward block of a routed expert.
     pub fn mlp(&self, name: &str, inner: Cut, limit: Option<f32>) -> Result<Mlp, Error> {
-        self.block(Role::Expert, name, inner, limit)
+        self.block(Role::Routed, name, inner, limit)
     }
 
     fn block(&self, role: Role, name: &str, inner: Cut, limit: Option<f32>) -> Result<Mlp, Error> {

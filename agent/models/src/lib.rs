@@ -183,6 +183,8 @@ pub struct Options {
     pub format: Format,
     /// On a card: whether tensors keep the checkpoint's format if it has kernels, instead of f16.
     pub is_native: bool,
+    /// Whether routed experts are stored in int4. `format` is then int8.
+    pub int4_experts: bool,
     /// On a card: whether tensor cores are used, which round activations to 16 bits.
     pub tensor_cores: bool,
     /// On a card: whether small steps are replayed as graphs.
@@ -215,6 +217,7 @@ impl Default for Options {
             device: Device::Cpu,
             format: Format::Int4,
             is_native: false,
+            int4_experts: false,
             tensor_cores: false,
             graphs: true,
             activations: Activations::Auto,
@@ -243,6 +246,7 @@ impl Options {
             device: options.device,
             activations: options.activations,
             is_native: options.quant == Quant::Native,
+            int4_experts: options.quant == Quant::Int4Experts,
             tensor_cores: options.device != Device::Cpu
                 && options.kernels == Kernels::Auto
                 && options.quant != Quant::F32,
@@ -430,7 +434,7 @@ fn format_of(quant: Quant) -> Format {
         Quant::F32 => Format::F32,
         Quant::F16 | Quant::Native => Format::F16,
         Quant::Int16 => Format::Int16,
-        Quant::Int8 => Format::Int8,
+        Quant::Int8 | Quant::Int4Experts => Format::Int8,
         Quant::Int4 => Format::Int4,
     }
 }

@@ -89,7 +89,11 @@ pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64
         .checked_sub(weights + steps)
         .filter(|left| *left > 0)
     else {
-        let fitting = FORMATS.into_iter().rev().find(|&quant| {
+        let mut formats = FORMATS.to_vec();
+        if footprint.has_experts() {
+            formats.insert(1, Quant::Int4Experts);
+        }
+        let fitting = formats.into_iter().rev().find(|&quant| {
             footprint.fixed_bytes(&EngineOptions {
                 quant,
                 ..engine.clone()
@@ -161,6 +165,7 @@ pub(super) fn engine(options: &Options) -> EngineOptions {
         device: options.device,
         quant: match options.format {
             _ if options.is_native => Quant::Native,
+            _ if options.int4_experts => Quant::Int4Experts,
             Format::F32 => Quant::F32,
             Format::F16 => Quant::F16,
             Format::Int16 => Quant::Int16,

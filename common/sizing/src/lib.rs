@@ -134,6 +134,12 @@ impl Footprint {
         self.weights.precision == Precision::FourBits
     }
 
+    /// Whether the model is a mixture of experts.
+    pub fn has_experts(&self) -> bool {
+        let layers = &self.config.layers;
+        layers.iter().any(|layer| layer.experts().is_some())
+    }
+
     /// The most parts of a split: each needs a head.
     pub fn max_split(&self) -> u32 {
         let heads = self.config.layers.iter().map(|layer| layer.heads);

@@ -14,6 +14,8 @@ pub(crate) const INT4_BITS: f64 = 5.0;
 #[derive(Debug, Clone, Copy)]
 pub struct Storage {
     quant: Quant,
+    /// The format of routed experts.
+    routed: Quant,
     on_card: bool,
     is_for_tables: bool,
     precision: Precision,
@@ -36,8 +38,13 @@ impl Storage {
 
     pub(crate) fn of(precision: Precision, quant: Quant, device: Device) -> Self {
         let on_card = device != Device::Cpu || quant == Quant::Native;
+        let (quant, routed) = match quant {
+            Quant::Int4Experts => (Quant::Int8, Quant::Int4),
+            other => (other, other),
+        };
         Self {
             quant,
+            routed,
             on_card,
             is_for_tables: false,
             precision,
@@ -59,7 +66,7 @@ impl Storage {
             Quant::Int8 if self.on_card => fits(INT8_BITS),
             Quant::Int4 if self.on_card => fits(INT4_BITS),
             Quant::Int4 => scheme.code == Code::Integer(4),
-            Quant::Int8 | Quant::Native => true,
+            Quant::Int8 | Quant::Int4Experts | Quant::Native => true,
         }
     }
 
@@ -82,6 +89,15 @@ impl Storage {
         Self {
             quant,
             is_for_tables: true,
+            ..self
+        }
+    }
+
+    /// The rules for routed experts. They are nearly all of a large mixture's weights, but a token meets
+    /// only a few of them, so their errors matter least.
+    pub fn for_routed_experts(self) -> Self {
+        Self {
+            quant: self.routed,
             ..self
         }
     }

@@ -16,8 +16,9 @@ const STATES: usize = 6;
 pub fn quant_of_vision(quant: Quant, device: Device) -> Quant {
     match quant {
         Quant::F32 => Quant::F32,
+        Quant::F16 | Quant::Native => Quant::F16,
         // On a CPU, this is also the fastest format for many rows.
-        Quant::Int16 | Quant::Int8 | Quant::Int4 if device == Device::Cpu => Quant::Int16,
+        _ if device == Device::Cpu => Quant::Int16,
         _ => Quant::F16,
     }
 }

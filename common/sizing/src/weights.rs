@@ -55,6 +55,8 @@ struct Matrix {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
     Table,
+    /// It belongs to a routed expert.
+    Routed,
     /// Latent attention derives other matrices from it.
     Derived,
     /// The last matrix of a block. A split divides its inputs.
@@ -152,10 +154,10 @@ impl Matrix {
     /// The memory of the largest of `split` parts.
     fn bits(self, storage: Storage, split: usize) -> f64 {
         let Self { role, inputs, .. } = self;
-        let storage = if role == Role::Table {
-            storage.for_tables()
-        } else {
-            storage
+        let storage = match role {
+            Role::Table => storage.for_tables(),
+            Role::Routed => storage.for_routed_experts(),
+            _ => storage,
         };
         let share = self.division.largest_share(split);
         let rows = self.outputs.next_multiple_of(LANES) as f64;
@@ -175,7 +177,7 @@ impl Matrix {
             Quant::F32 => 32.0 * inputs as f64,
             Quant::F16 | Quant::Native => 16.0 * inputs as f64,
             Quant::Int16 => INT16_BITS * inputs as f64,
-            Quant::Int8 => INT8_BITS * padded,
+            Quant::Int8 | Quant::Int4Experts => INT8_BITS * padded,
             Quant::Int4 => INT4_BITS * padded,
         };
         share * rows * row_bits
@@ -186,7 +188,7 @@ impl Role {
     fn of(name: &str) -> Self {
         match name.rsplit('.').nth(1).unwrap_or_default() {
             _ if is_table(name) => Self::Table,
-            _ if name.contains(".experts.") => Self::Other,
+            _ if name.contains(".experts.") => Self::Routed,
             "kv_b_proj" => Self::Derived,
             "down_proj" | "w2" | "o_proj" | "out_proj" | "wo_b" => Self::Last,
             _ => Self::Other,

@@ -294,6 +294,7 @@ impl EngineOptions {
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match self.device {
+            _ if self.quant == Quant::Int4Experts => level::THIRD,
             _ if self.external.is_some() || self.draft.is_some() => level::SECOND,
             Device::AnyCuda => level::SECOND,
             Device::Cpu | Device::Cuda(_) | Device::Wgpu => level::FIRST,
@@ -431,6 +432,8 @@ words! {
         Int16 = "int16",
         /// On a card: each tensor as the checkpoint has it, such as bf16, FP8 or FP4.
         Native = "native",
+        /// For a mixture of experts: routed experts as in int4, and everything else as in int8. Level 3.
+        Int4Experts = "int4-experts",
     }
 }
 words! {
@@ -539,7 +542,7 @@ mod tests {
 
     #[test]
     fn options_have_the_same_names_everywhere() {
-        for word in ["f32", "f16", "int8", "int4", "int16"] {
+        for word in ["f32", "f16", "int8", "int4", "int16", "int4-experts"] {
             let quant: Quant = word.parse().unwrap();
             assert_eq!(
                 (quant.to_string(), serde_json::to_value(quant).unwrap()),
@@ -548,7 +551,7 @@ mod tests {
         }
         assert_eq!(
             "int5".parse::<Quant>().unwrap_err().to_string(),
-            "`int5` is not one of f32, f16, int8, int4, int16, native"
+            "`int5` is not one of f32, f16, int8, int4, int16, native, int4-experts"
         );
         assert_eq!(
             "sse"

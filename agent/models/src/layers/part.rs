@@ -16,8 +16,10 @@ use crate::{Error, format_of};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Projection,
-    /// On a card each must be one matrix, to be stacked, or for the limit of its gate.
-    Expert,
+    /// Part of a routed expert. On a card it must be one matrix, to be stacked.
+    Routed,
+    /// Part of another block whose gate has a limit. On a card it must be one matrix, too.
+    Limited,
     /// The embedding or the output layer.
     Table,
     /// It has this format in every deployment.
@@ -64,8 +66,8 @@ impl Loading<'_> {
                 );
             }
         }
-        let is_stacked = role == Role::Expert && self.ops.has_card();
-        let needs_one_kernel = is_stacked || parts.iter().all(Part::has_floats);
+        let is_one_matrix = matches!(role, Role::Routed | Role::Limited) && self.ops.has_card();
+        let needs_one_kernel = is_one_matrix || parts.iter().all(Part::has_floats);
         if needs_one_kernel && parts.chunk_by(Part::shares_kernel).count() > 1 {
             let floats = projections
                 .iter()
@@ -115,6 +117,7 @@ impl Loading<'_> {
     fn storage_for(&self, role: Role) -> Storage {
         match role {
             Role::Table => self.storage.for_tables(),
+            Role::Routed => self.storage.for_routed_experts(),
             _ => self.storage,
         }
     }
