@@ -77,7 +77,7 @@ pub struct Options {
     /// 0]
     #[arg(long)]
     max_context: Option<u32>,
-    /// Weight format in memory: f32, f16, int16, int8, int4, or on a GPU native (as in the
+    /// Weight format in memory: f32, f16, int16, int8, int4, int4-experts, or on a GPU native (as in the
     /// checkpoint) [default: as for `izar models deploy`]
     #[arg(long)]
     quant: Option<Quant>,

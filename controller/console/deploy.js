@@ -8,7 +8,7 @@ import { failure, muted, panel } from "./parts.js";
 import { number, size, t } from "./text.js";
 import { badge, table } from "./views.js";
 
-const PRECISIONS = ["native", "f32", "f16", "int16", "int8", "int4"];
+const PRECISIONS = ["native", "f32", "f16", "int16", "int8", "int4-experts", "int4"];
 const MIB = 2 ** 20;
 
 /**

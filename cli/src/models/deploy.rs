@@ -32,9 +32,9 @@ pub struct Deploy {
     /// each server, or wgpu [default: cpu]
     #[arg(long)]
     device: Option<Device>,
-    /// Weight format in memory: f32, f16, int16, int8, int4, or on a GPU native (as in the
-    /// checkpoint) [default: native on a GPU, int8 on a CPU, less only if nothing else fits; int16 for
-    /// embedding models]
+    /// Weight format in memory: f32, f16, int16, int8, int4, int4-experts (int8, with routed experts in
+    /// int4), or on a GPU native (as in the checkpoint) [default: native on a GPU, int8 on a CPU, less
+    /// only if nothing else fits; int16 for embedding models]
     #[arg(long)]
     quant: Option<Quant>,
     /// Precision of activations with int4 and int8 weights: int8 or int16 [default: int8]

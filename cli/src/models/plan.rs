@@ -114,6 +114,7 @@ async fn compute(plan: &Plan, footprint: &Footprint, common: &Common) -> anyhow:
         quant: plan.quant,
         max_context: plan.max_context,
         max_batch: plan.max_batch,
+        level: None,
     };
     Report::new(footprint, hardware, given).map_err(|why| anyhow!(why))
 }
@@ -152,7 +153,8 @@ fn human(report: &Report) -> String {
     )
 }
 
-fn human_server(Server { hardware, layouts }: &Server) -> String {
+fn human_server(server: &Server) -> String {
+    let (hardware, layouts) = (&server.hardware, &server.layouts);
     let size = |bytes: u64| match bytes >> 30 {
         0 => format!("{} MiB", bytes.div_ceil(1 << 20)),
         _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
@@ -186,8 +188,15 @@ fn human_server(Server { hardware, layouts }: &Server) -> String {
         }
         None if layouts.is_empty() => "this --quant needs a GPU".to_owned(),
         None => {
-            "the model does not fit; it needs more memory, or a smaller --max-context".to_owned()
+            // A controller of version 0.2.0 gives no reason.
+            let why = server.shortfall.as_deref();
+            let why = why.unwrap_or("it needs more memory, or a smaller --max-context");
+            format!("the model does not fit: {why}")
         }
     };
-    format!("{title}\n{table}{verdict}\n\n")
+    let more = match server.full_context_split {
+        Some(split) => format!("\nthe full context needs --split {split}"),
+        None => String::new(),
+    };
+    format!("{title}\n{table}{verdict}{more}\n\n")
 }

@@ -7,6 +7,7 @@ use clap::Args;
 use izar_admin_types::Begun;
 use izar_client::admin::{Admin, IMPORT_TIMEOUT, escape};
 use izar_common::id::{Hash, NodeId};
+use izar_common::wire::agent::Quant;
 use izar_hub::{Destination, File, Folder, Outline, Purpose, Reference};
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Report};
@@ -94,7 +95,7 @@ pub async fn run(pull: Pull, common: &Common) -> anyhow::Result<()> {
         .map_err(|error| anyhow!("{error:#}; without a cluster, use --to DIR"))?;
     if let Some(footprint) = outline.footprint() {
         ensure!(
-            pull.force || servers.is_empty() || fits(footprint, servers),
+            pull.force || servers.is_empty() || fits(footprint, &servers),
             "{model} fits on no connected agent, even at 4 bits; `izar models plan {model}` shows what it needs, and --force downloads it anyway"
         );
     }
@@ -113,13 +114,18 @@ pub async fn run(pull: Pull, common: &Common) -> anyhow::Result<()> {
 }
 
 /// Whether any server could run the model, if nothing else ran there.
-fn fits(footprint: &Footprint, servers: Vec<Hardware>) -> bool {
-    let report = Report::new(footprint, servers, Given::default()).expect("no context is demanded");
-    report
-        .servers
-        .iter()
-        .flat_map(|server| &server.layouts)
-        .any(|layout| layout.fits)
+fn fits(footprint: &Footprint, servers: &[Hardware]) -> bool {
+    // A plan shows int4 for a mixture of experts only on request.
+    [None, Some(Quant::Int4)].into_iter().any(|quant| {
+        let given = Given {
+            quant,
+            ..Given::default()
+        };
+        let report = Report::new(footprint, servers.to_vec(), given);
+        let servers = report.expect("no context is demanded").servers;
+        let mut layouts = servers.iter().flat_map(|server| &server.layouts);
+        layouts.any(|layout| layout.fits)
+    })
 }
 
 async fn download<D: Destination + Send + 'static>(

@@ -3,10 +3,12 @@
 //! Quality comes first: the checkpoint's own precision on more cards beats rounded weights on fewer.
 //! The choice is made once, and stored with the deployment, so its answers never change by themselves.
 
+pub mod advice;
 pub mod hardware;
 pub mod report;
 
 use izar_common::wire::agent::{CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
+use izar_common::wire::level;
 use izar_sizing::Footprint;
 
 /// The maximum processes per worker: twice the device count of the largest common servers.
@@ -21,6 +23,8 @@ pub struct Open {
     pub quant: bool,
     pub split: bool,
     pub cache: bool,
+    /// The sites' feature level, which limits the formats.
+    pub level: u16,
 }
 
 /// Options that fit.
@@ -39,8 +43,20 @@ pub fn choose(
     open: Open,
     room: impl Fn(&EngineOptions) -> Vec<u64>,
 ) -> Option<Choice> {
+    let candidates = candidates(footprint, engine, open);
+    candidates.into_iter().find_map(|engine| {
+        // The smallest place that is large enough, so that as many replicas as possible fit.
+        room(&engine)
+            .into_iter()
+            .rev()
+            .find_map(|free| fit(footprint, &engine, open.cache, free))
+    })
+}
+
+/// The options that [`choose`] tries, the best first.
+fn candidates(footprint: &Footprint, engine: &EngineOptions, open: Open) -> Vec<EngineOptions> {
     let quants = match open.quant {
-        true => precisions(footprint, engine),
+        true => precisions(footprint, engine, open.level),
         false => vec![engine.quant],
     };
     // More processes do not give a host more memory.
@@ -55,15 +71,7 @@ pub fn choose(
             ..engine.clone()
         })
     });
-    candidates
-        .filter(|engine| engine.check().is_ok())
-        .find_map(|engine| {
-            // The smallest place that is large enough, so that as many replicas as possible fit.
-            room(&engine)
-                .into_iter()
-                .rev()
-                .find_map(|free| fit(footprint, &engine, open.cache, free))
-        })
+    candidates.filter(|engine| engine.check().is_ok()).collect()
 }
 
 /// Sizes the cache for a process or card with this much memory; `None` if the model does not fit.
@@ -127,8 +135,9 @@ pub fn best_precision(footprint: Option<&Footprint>, engine: &EngineOptions) -> 
     }
 }
 
-/// That format, followed by each that needs less memory.
-pub fn precisions(footprint: &Footprint, engine: &EngineOptions) -> Vec<Quant> {
+/// That format, followed by each that needs less memory. Of a mixture of experts, only the routed
+/// experts go below 8 bits, if the sites' feature `level` has a format for that.
+pub fn precisions(footprint: &Footprint, engine: &EngineOptions, level: u16) -> Vec<Quant> {
     let bytes = |quant| {
         footprint.weight_bytes(&EngineOptions {
             quant,
@@ -138,7 +147,11 @@ pub fn precisions(footprint: &Footprint, engine: &EngineOptions) -> Vec<Quant> {
     let best = best_precision(Some(footprint), engine);
     // A few percent are not worth rounding the weights again.
     let limit = bytes(best) / 10 * 9;
-    let smaller = [Quant::F16, Quant::Int8, Quant::Int4]
+    let smallest = match footprint.has_experts() && level >= level::THIRD {
+        true => Quant::Int4Experts,
+        false => Quant::Int4,
+    };
+    let smaller = [Quant::F16, Quant::Int8, smallest]
         .into_iter()
         .filter(|quant| bytes(*quant) < limit);
     std::iter::once(best).chain(smaller).collect()

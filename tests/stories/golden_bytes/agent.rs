@@ -350,6 +350,7 @@ pub fn agent(frames: &mut Frames) {
         frames.check("submit", kind, &Submit { worker, job });
     }
     options(frames);
+    int4_experts(frames);
 }
 
 /// One GPU in every state, with every repair.
@@ -399,15 +400,43 @@ fn health() -> Health {
     }
 }
 
-/// Every word of every option, in one assignment.
-fn options(frames: &mut Frames) {
-    let worker = |engine: EngineOptions| WorkerSpec {
+/// The format of level 3.
+fn int4_experts(frames: &mut Frames) {
+    let engine = EngineOptions {
+        quant: Quant::Int4Experts,
+        ..engine()
+    };
+    assert_eq!(engine.level(), izar_common::wire::level::THIRD);
+    let message = assignment_of(vec![worker_with(engine)]);
+    frames.check("down", "int4-experts", &message);
+}
+
+fn worker_with(engine: EngineOptions) -> WorkerSpec {
+    WorkerSpec {
         worker: name("echo.1"),
         deployment: name("echo"),
         revision: hash(6),
         manifest: manifest(Kind::Gguf),
         engine,
+    }
+}
+
+fn assignment_of(workers: Vec<WorkerSpec>) -> Down {
+    let generation = Generation {
+        incarnation: 1,
+        applied: 1,
     };
+    Down::Assignment(Assignment {
+        generation,
+        workers,
+        holds: Vec::new(),
+        order: None,
+        files: Vec::new(),
+    })
+}
+
+/// Every word of every option, in one assignment.
+fn options(frames: &mut Frames) {
     let quants = [Quant::F32, Quant::F16, Quant::Int8, Quant::Int4];
     let kernels = [
         Kernels::Auto,
@@ -417,19 +446,19 @@ fn options(frames: &mut Frames) {
         Kernels::Avx512,
     ];
     let caches = [CacheType::F16, CacheType::F32];
-    let quants = quants.map(|quant| worker(EngineOptions { quant, ..engine() }));
+    let quants = quants.map(|quant| worker_with(EngineOptions { quant, ..engine() }));
     let kernels = kernels.map(|kernels| {
-        worker(EngineOptions {
+        worker_with(EngineOptions {
             kernels,
             ..engine()
         })
     });
-    let caches = caches.map(|cache| worker(EngineOptions { cache, ..engine() }));
-    let devices =
-        [Device::Cpu, Device::Cuda(1)].map(|device| worker(EngineOptions { device, ..engine() }));
+    let caches = caches.map(|cache| worker_with(EngineOptions { cache, ..engine() }));
+    let devices = [Device::Cpu, Device::Cuda(1)]
+        .map(|device| worker_with(EngineOptions { device, ..engine() }));
     let activations = [Activations::Auto, Activations::Int8, Activations::Int16];
     let activations = activations.map(|activations| {
-        worker(EngineOptions {
+        worker_with(EngineOptions {
             activations,
             ..engine()
         })
@@ -441,21 +470,7 @@ fn options(frames: &mut Frames) {
         .chain(devices)
         .chain(activations)
         .collect();
-    let generation = Generation {
-        incarnation: 1,
-        applied: 1,
-    };
-    frames.check(
-        "down",
-        "options",
-        &Down::Assignment(Assignment {
-            generation,
-            workers,
-            holds: Vec::new(),
-            order: None,
-            files: Vec::new(),
-        }),
-    );
+    frames.check("down", "options", &assignment_of(workers));
 }
 
 pub fn worker(frames: &mut Frames) {

@@ -11,11 +11,11 @@ const MARKS: [&str; 2] = ["<!-- plan -->\n", "<!-- /plan -->"];
 const PAGES: [(&str, &str); 2] = [
     (
         "docs/gpu-setup.md",
-        "Calculated by `izar models plan MODEL --gpus 8xA100-80GB`: the longest context/how many 4K-token requests fit the cache (`--max-batch` allows 32 by default). **Bold** formats round the weights; a dash does not fit.",
+        "Calculated by `izar models plan MODEL --gpus 8xA100-80GB`: the longest context/how many 4K-token requests fit the cache (`--max-batch` allows 32 by default). Each column is a `--split`. **Bold** formats round the weights; a dash does not fit.",
     ),
     (
         "docs/gpu-setup.zh-CN.md",
-        "下表由 `izar models plan <model> --gpus 8xA100-80GB` 计算得出，每格为“最长上下文/缓存可同时容纳的 4K token 请求数”（`--max-batch` 默认只允许 32 个）。**粗体**表示权重须量化为该格式，“–”表示显存不足。",
+        "下表由 `izar models plan <model> --gpus 8xA100-80GB` 计算得出，每格为“最长上下文/缓存可同时容纳的 4K token 请求数”（`--max-batch` 默认只允许 32 个），每列对应一个 `--split` 值。**粗体**表示权重须量化为该格式，“–”表示显存不足。",
     ),
 ];
 
@@ -149,11 +149,28 @@ fn plan(config: &Value, options: &str) -> Output {
     cli::run("izar", &line.split_whitespace().collect::<Vec<_>>())
 }
 
-fn layouts(config: &Value, options: &str) -> Vec<Value> {
-    let output = plan(config, &format!("--json --gpus 8xA100-80GB {options}"));
+/// The plan for a server with this many A100s.
+fn server(config: &Value, gpus: u64, options: &str) -> Value {
+    let output = plan(config, &format!("--json --gpus {gpus}xA100-80GB {options}"));
     assert!(output.success, "{}", output.stderr);
-    let report: Value = serde_json::from_str(&output.stdout).unwrap();
-    report["servers"][0]["layouts"].as_array().unwrap().clone()
+    let mut report: Value = serde_json::from_str(&output.stdout).unwrap();
+    report["servers"][0].take()
+}
+
+fn layouts(config: &Value, options: &str) -> Vec<Value> {
+    let server = server(config, 8, options);
+    server["layouts"].as_array().unwrap().clone()
+}
+
+fn published(name: &str) -> Value {
+    let mut models = models().into_iter();
+    models.find(|model| model.0 == name).unwrap().2
+}
+
+fn number_after(text: &str, words: &str) -> u64 {
+    let (_, rest) = text.split_once(words).expect(text);
+    let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
+    digits.parse().expect(text)
 }
 
 fn row(name: &str, layouts: &[Value]) -> String {
@@ -209,6 +226,65 @@ fn the_manual_has_the_current_table_of_what_fits_on_a100s() {
             );
         }
     }
+}
+
+#[test]
+fn r1_on_eight_cards_has_only_its_routed_experts_in_4_bits() {
+    let all = layouts(&v3(), "");
+    let mut fitting = all.iter().filter(|layout| layout["fits"] == true);
+    assert!(all.iter().any(|layout| layout["default"] == true));
+    assert!(fitting.all(|layout| layout["quant"] == "int4-experts"));
+
+    // The published 671 billion weights have 654 in routed experts, and 2 in tables, which int4 spares too.
+    let bytes = |quant| {
+        let layouts = layouts(&v3(), &format!("--quant {quant}"));
+        layouts[0]["weight_bytes"].as_f64().unwrap()
+    };
+    let spared = (bytes("int4-experts") - bytes("int4")) * 8.0 / 3.5;
+    assert!((14.5e9..15.5e9).contains(&spared), "{spared}");
+}
+
+#[test]
+fn a_plan_names_the_fewest_cards_that_hold_the_full_context() {
+    let config = published("R1-Distill-Llama-70B");
+    let said = plan(&config, "--gpus 8xA100-80GB").stdout;
+    assert!(said.contains("--quant native --split 2\n"), "{said}");
+    let split = number_after(&said, "the full context needs --split ");
+    let context = |gpus| {
+        let server = server(&config, gpus, "--quant native");
+        server["layouts"].as_array().unwrap().last().unwrap()["context"].clone()
+    };
+    assert_eq!(context(split), 131_072);
+    assert_ne!(context(split - 1), 131_072);
+
+    let said = plan(&published("R1-Distill-Qwen-7B"), "--gpus 8xA100-80GB").stdout;
+    assert!(!said.contains("context needs"), "{said}");
+}
+
+#[test]
+fn a_plan_says_how_much_memory_is_missing_and_what_would_fit() {
+    let fits = |config: &Value, gpus, options: &str| {
+        let server = server(config, gpus, options);
+        let mut layouts = server["layouts"].as_array().unwrap().iter();
+        let fits = layouts.any(|layout| layout["fits"] == true);
+        assert_eq!(server["shortfall"].is_null(), fits, "{server}");
+        fits
+    };
+    let pro = published("V4-Pro");
+    let said = plan(&pro, "--gpus 8xA100-80GB").stdout;
+    let needed = number_after(&said, "does not fit: in native it needs ");
+    let missing = number_after(&said, "on each of 8 GPUs, and ");
+    assert!((78 << 10..80 << 10).contains(&(needed - missing)), "{said}");
+    let gpus = number_after(&said, "on a server with ");
+    assert!(fits(&pro, gpus, "") && !fits(&pro, gpus - 1, ""), "{said}");
+
+    let qwen = published("R1-Distill-Qwen-32B");
+    let options = |tokens: u64| format!("--quant native --max-context {tokens}");
+    let said = plan(&qwen, &format!("--gpus 1xA100-80GB {}", options(131_072))).stdout;
+    assert!(said.contains("with --quant int"), "{said}");
+    let tokens = number_after(&said, "with --max-context ");
+    assert!(fits(&qwen, 1, &options(tokens)), "{said}");
+    assert!(!fits(&qwen, 1, &options(tokens + 256)), "{said}");
 }
 
 #[test]

@@ -223,6 +223,7 @@ fn check_deployment(
         split: is_auto || (is_new && order.split.is_none() && engine.device == Device::AnyCuda),
         cache: order.cache_bytes.is_none()
             && (is_new || was.is_some_and(|was| draft::resizes_cache(was, &engine, fleet))),
+        level,
     };
     if open.quant {
         engine.quant = default_quant(model, &engine, fleet);

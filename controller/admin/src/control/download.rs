@@ -17,6 +17,7 @@ use izar_common::tasks;
 use izar_hub::{Destination, File, Outline, Purpose, Reference, Settings, sums};
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Report};
+use izar_state::State;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
@@ -86,9 +87,14 @@ pub(super) async fn plan(Extract(control): Shared, body: Body) -> Result<Json<Va
     let source = Source::of(&read(body).await?)?;
     let outline = detached(move || source.outline()).await?;
     let servers = Hardware::of(&control.parts.agents.fleet());
+    let level = control.parts.raft.state().read(State::usable_level);
+    let given = Given {
+        level: Some(level),
+        ..Given::default()
+    };
     let plan = outline
         .footprint()
-        .map(|footprint| Report::new(footprint, servers, Given::default()))
+        .map(|footprint| Report::new(footprint, servers, given))
         .transpose()
         .map_err(Error::Invalid)?;
     let bytes = sums::total_bytes(outline.files());

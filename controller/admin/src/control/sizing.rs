@@ -9,14 +9,15 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State as Extract};
 use izar_common::engines::EngineKind;
 use izar_common::wire::agent::{Device, EngineOptions, Quant};
+use izar_common::wire::level;
 use izar_scheduler::cards;
 use izar_scheduler::fleet::{AgentView, Fleet, Unsized};
 use izar_scheduler::planner::{self, Beside};
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Report};
-use izar_scheduler::sizing::{self, Choice, Open};
+use izar_scheduler::sizing::{self, Choice, Open, advice};
 use izar_sizing::Footprint;
-use izar_state::{Config, Deployment, Model};
+use izar_state::{Config, Deployment, Model, State};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -92,6 +93,7 @@ pub async fn plan(
         quant,
         max_context,
         max_batch,
+        level: Some(control.parts.raft.state().read(State::usable_level)),
     };
     Report::new(&footprint, hardware, given)
         .map(Json)
@@ -169,11 +171,12 @@ pub(super) fn complete(
         .choose(open, Beside::OtherDeployments)
         .or_else(|| fitting.choose(open, Beside::Nothing));
     if let Some(choice) = choice {
-        let notes = fitting
-            .rounding(&choice)
-            .into_iter()
-            .chain(context_note(footprint, &choice));
-        return Ok((choice.engine.clone(), notes.collect()));
+        let notes = [
+            fitting.rounding(&choice),
+            fitting.format_note(&choice, open.level),
+            fitting.context_note(&choice),
+        ];
+        return Ok((choice.engine, notes.into_iter().flatten().collect()));
     }
 
     let single = EngineOptions {
@@ -181,7 +184,7 @@ pub(super) fn complete(
         ..engine.clone()
     };
     if !fitting.room(&single, Beside::Nothing).is_empty() {
-        return failed(engine, fitting.advice());
+        return failed(engine, fitting.shortfall(open));
     }
     if must_fit {
         let why = planner::unmet(config, fleet, deployment)
@@ -200,8 +203,8 @@ pub(super) fn complete(
         cache_bytes: engine.cache_budget(),
         engine,
     };
-    let note = context_note(footprint, &choice).filter(|_| choice.cache_bytes > 0);
-    Ok((choice.engine, Vec::from_iter(note)))
+    let note = (choice.cache_bytes > 0).then(|| fitting.context_note(&choice));
+    Ok((choice.engine, Vec::from_iter(note.flatten())))
 }
 
 impl Fitting<'_> {
@@ -225,6 +228,7 @@ impl Fitting<'_> {
         let rounded = match choice.engine.quant {
             quant if quant == best => return None,
             Quant::Int4 => "4 bits (int4), which makes answers noticeably worse".to_owned(),
+            Quant::Int4Experts => "8 bits, and the routed experts to 4 (int4-experts)".to_owned(),
             quant => quant.to_string(),
         };
         Some(format!(
@@ -232,55 +236,60 @@ impl Fitting<'_> {
         ))
     }
 
-    /// Says that the model fits no server, and what would.
-    fn advice(&self) -> String {
-        let engine = &self.deployment.engine;
-        let whole = EngineOptions {
-            split: 1,
-            ..engine.clone()
-        };
-        let mib = sizing::least_bytes(self.footprint, &whole) >> 20;
-        let open = Open {
-            quant: true,
-            split: true,
-            cache: false,
-        };
-        let instead = match self.choose(open, Beside::Nothing) {
-            Some(Choice { engine, .. }) => format!(
-                "it would with --quant {} --split {}",
-                engine.quant, engine.split
-            ),
-            None if engine.max_context > 0 || engine.cache_bytes > 0 => {
-                "lower --max-context or --cache-mib, or see izar models plan".to_owned()
+    /// Says so if the format does not suit the model.
+    fn format_note(&self, choice: &Choice, level: u16) -> Option<String> {
+        match (choice.engine.quant, self.footprint.has_experts()) {
+            (Quant::Int4, true) if !self.footprint.is_int4() => {
+                let when = match level < level::THIRD {
+                    true => ", and needs feature level 3 (see izar level)",
+                    false => "",
+                };
+                Some(format!(
+                    "int4 also rounds attention and shared experts to 4 bits; --quant int4-experts keeps them at 8{when}"
+                ))
             }
-            None => {
-                "nor does it in 4 bits; see izar models plan --gpus for larger servers".to_owned()
+            (Quant::Int4Experts, false) => {
+                Some("the model has no routed experts, so all its weights get 8 bits".to_owned())
             }
-        };
-        format!(
-            "the model needs at least {mib} MiB in {}, and does not fit any connected server; {instead}",
-            engine.quant
-        )
+            _ => None,
+        }
     }
-}
 
-/// Says what context remains, if the cache does not hold a full one.
-fn context_note(
-    footprint: &Footprint,
-    Choice {
-        engine,
-        cache_bytes,
-    }: &Choice,
-) -> Option<String> {
-    let cache = footprint.cache(engine);
-    let tokens = cache.tokens(*cache_bytes);
-    let context = footprint.context(engine);
-    let remedy = match engine.cache_budget() {
-        0 => "more GPUs (--split)".to_owned(),
-        _ => format!("--cache-mib {}", cache.bytes_for(context).div_ceil(1 << 20)),
-    };
-    (tokens < context).then(|| match engine.max_context {
-        0 => format!("the cache leaves a context of about {tokens} of the model's {context} tokens; all of them need {remedy}"),
-        _ => format!("its workers will not start, because the cache holds {tokens} tokens; a context of {context} needs {remedy}"),
-    })
+    /// Says what context remains, if the cache does not hold a full one, and what would hold it.
+    fn context_note(&self, choice: &Choice) -> Option<String> {
+        let (footprint, engine) = (self.footprint, &choice.engine);
+        let cache = footprint.cache(engine);
+        let tokens = cache.tokens(choice.cache_bytes);
+        let context = footprint.context(engine);
+        if tokens >= context {
+            return None;
+        }
+        let split = |beside| {
+            advice::full_context_split(footprint, choice, |engine| self.room(engine, beside))
+        };
+        let remedy = if engine.cache_budget() > 0 {
+            format!("--cache-mib {}", cache.bytes_for(context).div_ceil(1 << 20))
+        } else if let Some(split) = split(Beside::OtherDeployments) {
+            format!("--split {split}")
+        } else if let Some(split) = split(Beside::Nothing) {
+            format!("--split {split}, once that many GPUs are free")
+        } else {
+            "more GPU memory than a connected server has".to_owned()
+        };
+        Some(match engine.max_context {
+            0 => format!(
+                "the cache leaves a context of about {tokens} of the model's {context} tokens; all of them need {remedy}"
+            ),
+            _ => format!(
+                "its workers will not start, because the cache holds {tokens} tokens; a context of {context} needs {remedy}"
+            ),
+        })
+    }
+
+    /// Says that the model fits no server, by how much, and what would.
+    fn shortfall(&self, open: Open) -> String {
+        let room = |engine: &EngineOptions| self.room(engine, Beside::Nothing);
+        let why = advice::shortfall(self.footprint, &self.deployment.engine, open, room);
+        format!("the model does not fit any connected server: {why}")
+    }
 }

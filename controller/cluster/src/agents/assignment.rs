@@ -4,7 +4,7 @@ use izar_common::draft::Draft;
 use izar_common::health::Generation;
 use izar_common::health::gpu::GPUS;
 use izar_common::id::NodeId;
-use izar_common::wire::agent::{Assignment, EngineOptions, WorkerSpec};
+use izar_common::wire::agent::{Assignment, EngineOptions, Quant, WorkerSpec};
 use izar_common::wire::level;
 use izar_scheduler::planner::WORKERS_PER_AGENT;
 use izar_state::Config;
@@ -29,6 +29,10 @@ pub fn assignment(config: &Config, agent: &NodeId, level: u16) -> Assignment {
         .workers
         .iter()
         .filter_map(|(worker, placement)| Some((worker, placement.on(agent)?)));
+    // An older agent could not decode its assignment. The planner moves such a worker elsewhere.
+    let placed = placed.filter(|(_, placement)| {
+        placement.engine.quant != Quant::Int4Experts || level >= level::THIRD
+    });
     let specs = placed.filter_map(|(worker, placement)| {
         let model = config.models.get(&placement.revision)?;
         Some(WorkerSpec {
@@ -167,6 +171,16 @@ mod tests {
         let manifest = config.models[&revision].manifest.clone();
         assert_eq!(draft(level::SECOND), model(Some(manifest.into())));
         assert_eq!(draft(level::FIRST), None);
+    }
+
+    #[test]
+    fn an_older_agent_gets_no_worker_in_a_format_that_it_cannot_decode() {
+        let mut config = config("m 1, n 1", "m.0@a1 n.0@a1");
+        let place = config.plan.workers.values_mut().next().unwrap();
+        place.engine.quant = Quant::Int4Experts;
+        let workers = |level| assignment(&config, &"a1".parse().unwrap(), level).workers;
+        assert_eq!(workers(level::THIRD).len(), 2);
+        assert_eq!(workers(level::SECOND), workers(level::THIRD)[1..]);
     }
 
     #[test]

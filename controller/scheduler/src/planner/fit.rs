@@ -8,9 +8,10 @@ use std::cmp::Reverse;
 
 use izar_common::engines::EngineKind;
 use izar_common::id::{DeploymentId, Hash, NodeId};
-use izar_common::wire::agent::{Device, EngineOptions};
+use izar_common::wire::agent::{Device, EngineOptions, Quant};
 use izar_common::wire::external::Group;
 use izar_common::wire::external::Kind;
+use izar_common::wire::level;
 use izar_state::{Deployment, Placement, Standing};
 
 use super::{Draft, MEMORY_SHARE, WORKERS_PER_AGENT, is_twin};
@@ -86,6 +87,8 @@ pub enum Misfit {
     Lack(#[from] Lack),
     #[error("{0}")]
     Engine(String),
+    #[error("is too old for the format {0}; upgrade it")]
+    Format(Quant),
     #[error("has one already")]
     Occupied,
     #[error("has {WORKERS_PER_AGENT} workers already")]
@@ -212,16 +215,17 @@ impl Draft<'_> {
         }
     }
 
-    /// Whether an agent has the labels that a deployment requires. Without a report, assume that it does.
+    /// Whether an agent has the labels and knows the format that a deployment requires. Without a report,
+    /// assume that it does.
     pub(super) fn allows(&self, agent: &NodeId, deployment: &Deployment) -> Result<(), Misfit> {
-        let Some(report) = self
-            .fleet
-            .agents
-            .get(agent)
-            .and_then(|view| view.report.as_ref())
-        else {
+        let view = self.fleet.agents.get(agent);
+        let Some((view, report)) = view.and_then(|view| Some((view, view.report.as_ref()?))) else {
             return Ok(());
         };
+        let quant = deployment.engine.quant;
+        if quant == Quant::Int4Experts && view.level < level::THIRD {
+            return Err(Misfit::Format(quant));
+        }
         let mut labels = deployment.constraints.labels.iter();
         match labels.find(|(key, value)| report.labels.get(*key) != Some(value)) {
             Some((key, value)) => Err(Misfit::Label {

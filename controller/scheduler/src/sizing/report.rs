@@ -2,11 +2,12 @@
 
 use izar_common::prefix::BLOCK;
 use izar_common::wire::agent::{Device, EngineOptions, Quant};
+use izar_common::wire::level;
 use izar_sizing::Footprint;
 use serde::{Deserialize, Serialize};
 
 use super::hardware::Hardware;
-use super::{LEAST_CONTEXT, MAX_SPLIT, Open, choose, fit, precisions};
+use super::{LEAST_CONTEXT, MAX_SPLIT, Open, advice, choose, fit, precisions};
 
 /// What a model can do on some kinds of servers, if it has them to itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +27,12 @@ pub struct Server {
     pub hardware: Hardware,
     /// By the number of cards, and then from the best precision down.
     pub layouts: Vec<Layout>,
+    /// The fewest cards that hold the full context, if those of the default layout do not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_context_split: Option<u32>,
+    /// If no layout fits: how much memory is missing, and what would fit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shortfall: Option<String>,
 }
 
 /// One way to run a replica. Memory is that of each card.
@@ -53,6 +60,8 @@ pub struct Given {
     pub quant: Option<Quant>,
     pub max_context: Option<u32>,
     pub max_batch: Option<u32>,
+    /// The sites' feature level, if it is known.
+    pub level: Option<u16>,
 }
 
 impl Report {
@@ -75,32 +84,29 @@ impl Report {
             asked if asked == context => asked,
             asked => return Err(format!("max_context: {asked} is not in 1..={context}")),
         };
-        let server = |hardware| Server {
-            layouts: layouts(
-                footprint,
-                &hardware,
-                &engine,
-                given.quant.is_none(),
-                request_tokens,
-            ),
-            hardware,
+        let open = Open {
+            quant: given.quant.is_none(),
+            split: true,
+            cache: true,
+            level: given.level.unwrap_or(level::NEWEST),
         };
+        let plan = |hardware| server(footprint, hardware, &engine, open, request_tokens);
         Ok(Self {
             context,
             request_tokens,
             max_batch: engine.max_batch,
-            servers: hardware.into_iter().map(server).collect(),
+            servers: hardware.into_iter().map(plan).collect(),
         })
     }
 }
 
-fn layouts(
+fn server(
     footprint: &Footprint,
-    hardware: &Hardware,
+    hardware: Hardware,
     engine: &EngineOptions,
-    is_quant_open: bool,
+    open: Open,
     request_tokens: u64,
-) -> Vec<Layout> {
+) -> Server {
     let device = if hardware.gpus == 0 {
         Device::Cpu
     } else {
@@ -112,14 +118,11 @@ fn layouts(
     };
     let free = hardware.usable_bytes();
     let most = hardware.gpus.clamp(1, MAX_SPLIT).min(footprint.max_split());
-    let open = Open {
-        quant: is_quant_open,
-        split: true,
-        cache: true,
-    };
-    let default = choose(footprint, &engine, open, |engine| {
-        Vec::from_iter((engine.split <= most).then_some(free))
-    });
+    let room = |engine: &EngineOptions| Vec::from_iter((engine.split <= most).then_some(free));
+    let default = choose(footprint, &engine, open, room);
+    let full_context_split = default
+        .as_ref()
+        .and_then(|choice| advice::full_context_split(footprint, choice, room));
     let default = default.map(|choice| (choice.engine.split, choice.engine.quant));
 
     let layout = |engine: EngineOptions| {
@@ -139,17 +142,18 @@ fn layouts(
             requests: cache_tokens / request_tokens.next_multiple_of(BLOCK as u64),
         }
     };
-    let quants = match is_quant_open {
-        true => precisions(footprint, &engine),
+    let quants = match open.quant {
+        true => precisions(footprint, &engine, open.level),
         false => vec![engine.quant],
     };
     let is_shown = |split: &u32| {
         split.is_power_of_two()
             || *split == most
+            || Some(*split) == full_context_split
             || default.is_some_and(|(chosen, _)| chosen == *split)
     };
     let engine = &engine;
-    (1..=most)
+    let layouts: Vec<Layout> = (1..=most)
         .filter(is_shown)
         .flat_map(|split| {
             quants.iter().map(move |&quant| EngineOptions {
@@ -160,5 +164,12 @@ fn layouts(
         })
         .filter(|engine| engine.check().is_ok())
         .map(layout)
-        .collect()
+        .collect();
+    let is_short = default.is_none() && !layouts.is_empty();
+    Server {
+        hardware,
+        layouts,
+        full_context_split,
+        shortfall: is_short.then(|| advice::shortfall(footprint, engine, open, room)),
+    }
 }

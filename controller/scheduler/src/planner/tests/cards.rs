@@ -135,6 +135,7 @@ impl Cluster {
             quant: true,
             split: true,
             cache: true,
+            level: level::NEWEST,
         };
         let choice = sizing::choose(footprint, &deployment.engine, open, |engine| {
             let wanted = Deployment {
@@ -313,6 +314,37 @@ fn weights_are_rounded_only_if_more_cards_do_not_help() {
     assert_eq!(choice(&[48]), Some((Quant::Int8, 1, 0)));
     assert_eq!(choice(&[32]), Some((Quant::Int4, 1, 0)));
     assert_eq!(choice(&[16]), None);
+}
+
+#[test]
+fn only_agents_that_know_a_format_get_its_workers() {
+    let mut cluster = Cluster::new(1, &[&[80], &[80]]);
+    cluster.engine().quant = Quant::Int4Experts;
+    let why = cluster.blocked();
+    assert!(why.contains("too old for the format int4-experts"), "{why}");
+    cluster.a1().level = level::THIRD;
+    assert_eq!(cluster.settle(), "a1:0");
+
+    cluster.a1().level = level::SECOND;
+    cluster.fleet.agents.get_mut("a2").unwrap().level = level::THIRD;
+    assert_eq!(cluster.settle(), "a2:0", "a1 was rolled back");
+}
+
+#[test]
+fn a_mixture_keeps_8_bits_outside_of_routed_experts_from_level_3_on() {
+    let mixture = r#"{"model_type": "qwen3_moe", "hidden_size": 2048, "intermediate_size": 6144, "num_hidden_layers": 48,
+        "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128, "vocab_size": 151936, "num_experts": 128,
+        "num_experts_per_tok": 8, "moe_intermediate_size": 768, "max_position_embeddings": 40960}"#;
+    let smallest = |config: &str, level| {
+        let footprint = Footprint::from_json("config.json", config.as_bytes()).unwrap();
+        sizing::precisions(&footprint, &EngineOptions::default(), level)
+    };
+    assert_eq!(
+        smallest(mixture, level::THIRD),
+        [Quant::Int8, Quant::Int4Experts]
+    );
+    assert_eq!(smallest(mixture, level::SECOND), [Quant::Int8, Quant::Int4]);
+    assert_eq!(smallest(MODEL, level::THIRD), [Quant::Int8, Quant::Int4]);
 }
 
 #[test]
