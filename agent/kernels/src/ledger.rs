@@ -31,6 +31,8 @@ pub struct Ledger {
     pub written_bytes: u64,
     /// How often the host waited for the card.
     pub syncs: u64,
+    /// How often the threads of a split model's cards waited for each other.
+    pub barriers: u64,
     /// Bytes that were copied to the host.
     pub returned_bytes: u64,
     /// Bytes that attention reads for each position of a step's sequences. A graph serves any
@@ -103,6 +105,7 @@ impl Ledger {
             read_bytes: with(self.read_bytes, other.read_bytes),
             written_bytes: with(self.written_bytes, other.written_bytes),
             syncs: with(self.syncs, other.syncs),
+            barriers: with(self.barriers, other.barriers),
             returned_bytes: with(self.returned_bytes, other.returned_bytes),
             position_bytes: with(self.position_bytes, other.position_bytes),
         }

@@ -13,6 +13,7 @@
 mod all_reduce;
 pub mod cuda;
 mod draw;
+pub mod dry_run;
 pub mod experts;
 mod gates;
 pub mod gradients;

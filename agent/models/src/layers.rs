@@ -1,5 +1,6 @@
 //! The layers of decoders, and how they are read from a checkpoint.
 
+mod blank;
 mod part;
 
 use std::ops::Range;
@@ -9,7 +10,7 @@ use izar_common::chat::Token;
 use izar_formats::model::config::Config;
 use izar_formats::model::weights::Source;
 use izar_kernels::sparse::Entries;
-use izar_kernels::{Format, Input, Linear, Mlp, Ops, Plan, Row, Steps};
+use izar_kernels::{Format, Input, Linear, Mlp, Ops, Plan, Row, Steps, dry_run};
 use izar_sizing::Storage;
 
 use super::group::{Group, scaled};
@@ -145,6 +146,9 @@ pub struct Loading<'a> {
 impl Loading<'_> {
     /// Reads a tensor as f32 numbers.
     pub fn rows(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
+        if dry_run::is_on() {
+            return Ok(vec![0.0; shape.iter().product()]);
+        }
         Ok(self.source.rows(self.config, name, shape)?)
     }
     pub fn vector(&self, name: &str, width: usize) -> Result<Tensor<1>, Error> {

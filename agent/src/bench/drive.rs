@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use izar_common::chat::{Class, Inputs, Job, JobEvent, Sampling, Task, Token};
+use izar_common::health::Load;
 use izar_common::id::{DeploymentId, Hash, TurnId};
 use izar_common::wire::agent::EngineOptions;
 use izar_engine::registry;
@@ -129,6 +130,10 @@ impl Drive {
     }
     pub fn cancel(&mut self, job: u64) {
         self.engine.cancel(job);
+    }
+
+    pub fn load(&self) -> Load {
+        self.engine.load()
     }
 
     /// The number of sequences in the batch.

@@ -18,7 +18,7 @@ use izar_common::wire::agent;
 
 use super::Error;
 use super::check::Trust;
-use crate::ledger;
+use crate::{dry_run, ledger};
 
 /// Planes in a cube, for all kernels whose planes work alone.
 pub const PLANES: usize = 4;
@@ -158,6 +158,7 @@ impl Card {
     /// Copies weights to the card. Their size is a multiple of 4.
     pub(super) fn upload(&self, bytes: &[u8]) -> Buffer {
         let buffer = self.lasting(bytes.len());
+        let bytes = if dry_run::is_on() { &[] } else { bytes };
         for (index, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
             let mut piece = Bytes::from_bytes_vec(piece.to_vec());
             self.client.staging(std::iter::once(&mut piece), false);

@@ -14,8 +14,8 @@ use burn::tensor::DType;
 use super::attention::Shape;
 use super::product_check::Kind;
 use super::{Card, Error};
-use crate::ledger;
 use crate::startup::{self, Event};
+use crate::{dry_run, ledger};
 
 /// The most characters of a panic's message in a reason. CubeCL appends sources and backtraces.
 const PANIC_CHARS: usize = 240;
@@ -113,7 +113,7 @@ impl Card {
             return Ok(());
         }
         let before = ledger::total();
-        attempt(check)??;
+        dry_run::excuse(attempt(check)?)?;
         ledger::count(|total| *total = before);
         checked().insert(kind);
         super::save_kernels();
@@ -141,6 +141,9 @@ pub fn seeded(count: usize, seed: u32) -> Vec<f32> {
 
 /// Names the first number that is off by more than `tolerance` times the largest expected one.
 pub fn compare(got: &[f32], expected: &[f32], tolerance: f32) -> Result<(), String> {
+    if dry_run::is_on() {
+        return Ok(());
+    }
     assert_eq!(got.len(), expected.len(), "both sides compute the same");
     let bound = tolerance * expected.iter().fold(0.0, |most, x| x.abs().max(most));
     let is_near = |at: usize| (got[at] - expected[at]).abs() <= bound;

@@ -15,7 +15,7 @@ use super::card::{Buffer, Card, element, grid};
 use super::kept::Order;
 use crate::cpu::isa::BLOCK;
 use crate::cpu::pack::Packed;
-use crate::{Format, Row};
+use crate::{Format, Row, dry_run};
 
 /// Weights that a thread reads at once.
 pub const OCTET: usize = 8;
@@ -82,8 +82,8 @@ impl Matrix {
         bias: Option<Vec<f32>>,
     ) -> Self {
         let coding = Coding::of(format, row(0));
-        let integers = matches!(coding, Coding::Int8 | Coding::Int4)
-            .then(|| Packed::new(format, outputs, inputs, &row));
+        let is_rounded = matches!(coding, Coding::Int8 | Coding::Int4) && !dry_run::is_on();
+        let integers = is_rounded.then(|| Packed::new(format, outputs, inputs, &row));
         let put = |output, codes: &mut [u8], scales: &mut [u8]| match &integers {
             Some(packed) => put_integers(packed, output, codes, scales),
             None => put_floats(coding, row(output), codes, scales),
@@ -126,15 +126,17 @@ impl Matrix {
         let mut codes = vec![0; stored_rows(outputs) * row_bytes];
         // Without scales, each row still needs a chunk.
         let mut scales = vec![0; stored_rows(outputs) * scale_bytes.max(1)];
+        let filled = if dry_run::is_on() { 0 } else { outputs };
         codes
             .par_chunks_mut(row_bytes)
             .zip(scales.par_chunks_mut(scale_bytes.max(1)))
-            .take(outputs)
+            .take(filled)
             .enumerate()
             .for_each(|(output, (codes, scales))| put(output, codes, scales));
         scales.truncate(stored_rows(outputs) * scale_bytes);
         scales
             .par_chunks_mut(OCTET * scale_bytes.max(1))
+            .take(filled.div_ceil(OCTET))
             .for_each(|rows| interleave(rows, coding.scale_bytes()));
         let is_whole = codes.len() as u64 <= card.buffer_limit(4).min(WHOLE_BYTES);
         let (first, second) = codes.split_at(outputs.div_ceil(2) * row_bytes);

@@ -134,6 +134,7 @@ impl Ring {
         failures()[self.rank] = own.as_ref().err().map(named);
         self.meet();
         let first = failures().iter().flatten().next().cloned();
+        ledger::count(|total| total.barriers += 1);
         meeting.wait();
         first.map_or(Ok(own?), Err)
     }
@@ -182,6 +183,7 @@ impl Ring {
     /// Waits until every card's calls have passed through CubeCL's queue to the driver.
     fn meet(&self) {
         self.card().client.exclusive(|| ()).expect("the card works");
+        ledger::count(|total| total.barriers += 1);
         self.members.meeting.wait();
     }
 

@@ -16,6 +16,7 @@ use super::Shapes;
 use crate::cpu::isa::Isa;
 use crate::cuda::check::{attempt, compare, seeded};
 use crate::cuda::{self, Card};
+use crate::dry_run::excuse;
 use crate::experts::{Experts, Router};
 use crate::startup;
 use crate::{Draw, Edit, Format, Heads, Linear, Mlp, Ops, Path, Row, values};
@@ -57,7 +58,7 @@ impl Shapes {
                 cpu: Ops::cpu(Path::Kernels(Isa::best())),
             };
             let _step = startup::step(device, &format!("checking {what}"));
-            let verdict = attempt(|| run(&check).map(|()| check.card.release_memory()));
+            let verdict = attempt(|| excuse(run(&check)).map(|()| check.card.release_memory()));
             cuda::save_kernels();
             let what = what.to_owned();
             verdict

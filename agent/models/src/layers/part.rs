@@ -6,10 +6,10 @@ use izar_common::wire::agent::Activations;
 use izar_formats::gguf::GgmlType;
 use izar_formats::model::quantized::{BLOCK, Factors, Quantized};
 use izar_formats::model::weights::{Blocks, Raw};
-use izar_kernels::{Format, Linear, Row};
+use izar_kernels::{Format, Linear, Row, dry_run};
 use izar_sizing::Storage;
 
-use super::{Cut, Loading};
+use super::{Cut, Loading, blank};
 use crate::{Error, format_of};
 
 /// What a layer is for, as far as that affects how it is stored.
@@ -104,8 +104,11 @@ impl Loading<'_> {
                 let is_aligned = |raw: &Raw| {
                     raw.scales.is_empty() || raw.tile[1].is_multiple_of(8) && starts_at(raw.tile[1])
                 };
-                let raw = self.source.raw(&name, shape)?.filter(is_aligned);
-                raw.map(Matrix::Raw).map(rows)
+                let raw = match dry_run::is_on() {
+                    true => blank::raw(self.source, &name, shape)?,
+                    false => self.source.raw(&name, shape)?,
+                };
+                raw.filter(is_aligned).map(Matrix::Raw).map(rows)
             }
             _ => None,
         };

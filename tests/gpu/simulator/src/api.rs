@@ -16,6 +16,17 @@ macro_rules! export {
     )+};
 }
 
+/// Exports functions that need no server and never fail. CubeCL calls some of them at every launch.
+macro_rules! export_plain {
+    ($(fn $name:ident($($argument:ident: $type:ty),*) $body:block)+) => {$(
+        #[unsafe(no_mangle)]
+        extern "C" fn $name($($argument: $type),*) -> i32 {
+            $body;
+            0
+        }
+    )+};
+}
+
 mod devices;
 mod graphs;
 mod launches;
@@ -25,6 +36,7 @@ mod transfers;
 use std::cell::Cell;
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard};
 
+use crate::accounts;
 use crate::server::{Card, Node, Position, Server, Stream, Work};
 use crate::settings::SETTINGS;
 use graphs::require_no_recording;
@@ -60,9 +72,11 @@ thread_local! {
 }
 
 fn call(body: impl FnOnce(Locked) -> Status) -> i32 {
-    let status = body(SERVER.lock().expect("a panic ends the process"));
-    CHANGED.notify_all();
-    status.err().unwrap_or(0)
+    accounts::timed(|| {
+        let status = body(SERVER.lock().expect("a panic ends the process"));
+        CHANGED.notify_all();
+        status.err().unwrap_or(0)
+    })
 }
 
 fn require(condition: bool, status: i32) -> Status {
@@ -75,9 +89,21 @@ fn create<T>(objects: &mut Vec<T>, object: T) -> usize {
     objects.len() - 1
 }
 
-/// Records a call of the current card in the report.
+/// Records a call of the current card in the report. A dry run has too many.
 fn note(call: std::fmt::Arguments<'_>) {
-    SETTINGS.record("calls", format_args!("{} {call}", CURRENT.get()));
+    if !SETTINGS.is_dry {
+        SETTINGS.record("calls", format_args!("{} {call}", CURRENT.get()));
+    }
+}
+
+/// Charges the current card for memory.
+fn take(server: &mut Server, bytes: usize) -> Status {
+    let card = CURRENT.get();
+    if server.cards[card].account.take(card, bytes) {
+        return Ok(());
+    }
+    note(format_args!("refused {bytes}"));
+    Err(NO_MEMORY)
 }
 
 fn submit(server: &mut Server, stream: usize, work: Work) -> Status {

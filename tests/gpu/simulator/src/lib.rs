@@ -7,12 +7,13 @@
 //! Where a card may do several things, the simulator does the one that shows a mistake: new memory is
 //! NaN, asynchronous copies arrive at the last moment, and warps run in two orders.
 //!
-//! It does not model time, ptxas, the rounding inside tensor cores, or races within a warp or between
-//! blocks. Bounds are those of the driver's allocations, so a tensor that overruns its neighbour in
-//! an allocator's page shows only by its results.
+//! `accounts` charges a card for what the driver and NCCL take. It does not model time, ptxas, the
+//! rounding inside tensor cores, or races within a warp or between blocks. Bounds are those of the driver's
+//! allocations, so a tensor that overruns its neighbour in an allocator's page shows only by its results.
 //!
 //! Source: NVIDIA, "Parallel Thread Execution ISA".
 
+mod accounts;
 mod api;
 mod cache;
 mod counters;

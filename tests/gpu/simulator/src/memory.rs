@@ -10,6 +10,7 @@ use memmap2::{MmapMut, MmapOptions};
 use crate::Result;
 use crate::cache::Cache;
 use crate::counters::Counters;
+use crate::settings::SETTINGS;
 use crate::warp::{LANES, Lanes, Mask, Warp, has};
 
 const OFFSET_BITS: u32 = 40;
@@ -65,12 +66,20 @@ impl Global {
         self.0.remove(&address);
     }
 
+    /// In a dry run, all memory is zero.
     pub fn read(&mut self, address: u64, bytes: usize) -> Result<Vec<u8>> {
-        Ok(inverted(self.range(address, bytes)?))
+        let stored = self.range(address, bytes)?;
+        Ok(match SETTINGS.is_dry {
+            true => vec![0; bytes],
+            false => inverted(stored),
+        })
     }
 
     pub fn write(&mut self, address: u64, bytes: &[u8]) -> Result {
         let stored = self.range(address, bytes.len())?;
+        if SETTINGS.is_dry {
+            return Ok(());
+        }
         stored
             .iter_mut()
             .zip(bytes)

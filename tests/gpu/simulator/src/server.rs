@@ -5,11 +5,13 @@
 //! all its cards have reached it.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use half::bf16;
 
 use crate::Result;
+use crate::accounts::{Account, Totals};
 use crate::cache::{Cache, Traffic};
 use crate::kernel::Kernel;
 use crate::launch::Launch;
@@ -30,6 +32,7 @@ pub struct Server {
     /// Pinned host memory, by its address.
     pub pinned: BTreeMap<usize, memmap2::MmapMut>,
     pub allocations: u64,
+    pub totals: Totals,
     pub warps: Vec<Warp>,
     /// The step that `FAKE_COUNT` names, and the first card's cache since it began.
     pub counted: (String, Cache),
@@ -38,7 +41,7 @@ pub struct Server {
 #[derive(Default)]
 pub struct Card {
     pub memory: Global,
-    pub used_bytes: usize,
+    pub account: Account,
     pub launches: u64,
     /// A fault stays for the life of the process.
     pub has_failed: bool,
@@ -103,6 +106,8 @@ pub struct Part {
     pub to: Option<u64>,
     pub is_bf16: bool,
     pub numbers: usize,
+    /// Whether a graph has launched it.
+    pub is_replayed: bool,
 }
 
 impl Server {
@@ -186,6 +191,9 @@ impl Server {
     }
 
     fn launch(&mut self, card: usize, launch: &Launch) -> Result {
+        if SETTINGS.is_dry {
+            return Ok(());
+        }
         match SETTINGS
             .count
             .as_ref()
@@ -216,7 +224,8 @@ impl Server {
             .iter()
             .map(|start| self.streams[start.stream].card)
             .collect();
-        if SETTINGS.hang.as_ref().is_some_and(|file| file.exists())
+        if exists(&SETTINGS.hang)
+            || parts[0].is_replayed && exists(&SETTINGS.hang_graphs)
             || !starts.iter().all(|start| self.run(*start))
             || cards.iter().any(|card| self.cards[*card].has_failed)
         {
@@ -234,7 +243,7 @@ impl Server {
 
     /// Like NCCL's ring, it begins each slice of the numbers on another card, and rounds after each term.
     fn add(&mut self, cards: &[usize], parts: &[Part]) -> Result {
-        if SETTINGS.count.as_ref().is_some_and(|file| file.exists()) {
+        if SETTINGS.is_dry || exists(&SETTINGS.count) {
             return Ok(());
         }
         let Part {
@@ -278,4 +287,8 @@ impl Server {
             .filter_map(|(card, part)| Some((*card, part.to?)));
         receivers.try_for_each(|(card, to)| self.cards[card].memory.write(to, &bytes))
     }
+}
+
+fn exists(file: &Option<PathBuf>) -> bool {
+    file.as_ref().is_some_and(|file| file.exists())
 }

@@ -17,7 +17,9 @@ pub static SETTINGS: LazyLock<Settings> = LazyLock::new(|| Settings {
     miss: variable("FAKE_MISS"),
     fault: variable("FAKE_FAULT"),
     count: variable("FAKE_COUNT"),
+    is_dry: variable::<u8>("FAKE_DRY") == Some(1),
     hang: variable("FAKE_HANG"),
+    hang_graphs: variable("FAKE_HANG_GRAPHS"),
     corrupt: list("FAKE_CORRUPT"),
 });
 
@@ -29,7 +31,9 @@ pub struct Settings {
     pub miss: Option<u64>,
     pub fault: Option<u64>,
     pub count: Option<PathBuf>,
+    pub is_dry: bool,
     pub hang: Option<PathBuf>,
+    pub hang_graphs: Option<PathBuf>,
     corrupt: Vec<String>,
 }
 

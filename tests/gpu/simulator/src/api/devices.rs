@@ -26,12 +26,15 @@ export! {
     // A context is the number of its card, plus 1.
     fn cuDevicePrimaryCtxRetain(_, out: Out<usize>, card: u32) { out.write(card as usize + 1) }
     fn cuDevicePrimaryCtxRelease_v2(_) {}
-    fn cuCtxSetCurrent(_, context: usize) { CURRENT.set(context.saturating_sub(1)) }
     fn cuCtxGetCurrent(_, out: Out<usize>) { out.write(CURRENT.get() + 1) }
     fn cuCtxGetStreamPriorityRange(_, least: Out<i32>, greatest: Out<i32>) {
         least.write(0);
         greatest.write(-5)
     }
+}
+
+export_plain! {
+    fn cuCtxSetCurrent(context: usize) { CURRENT.set(context.saturating_sub(1)) }
 }
 
 /// The most shared memory of a block.

@@ -7,8 +7,9 @@ use std::cell::Cell;
 use std::collections::HashMap;
 
 use super::launches::count_launch;
-use super::{CAPTURING, CURRENT, INVALID, Out, Status, create, note, require, submit, wait};
-use crate::server::{Event, Node, Server, Work};
+use super::{CAPTURING, CURRENT, INVALID, Out, Status, create, note, require, submit, take, wait};
+use crate::accounts::NODE_BYTES;
+use crate::server::{Event, Node, Part, Server, Work};
 use crate::settings::SETTINGS;
 
 const UNJOINED: i32 = 904;
@@ -20,7 +21,6 @@ thread_local!(static MODE: Cell<u32> = const { Cell::new(GLOBAL) });
 
 export! {
     fn cuEventCreate(mut server, out: Out<usize>) { out.write(create(&mut server.events, Event::Unset)) }
-    fn cuEventDestroy_v2(_) {}
     fn cuEventRecord(mut server, event: usize, stream: usize) {
         server.events[event] = match server.streams[stream].recording {
             Some(graph) => Event::Recorded { graph, node: create(&mut server.graphs[graph], (stream, Node::Mark)) },
@@ -33,7 +33,9 @@ export! {
             Event::At(position) => server.streams[position.stream].card,
             _ => CURRENT.get(),
         };
-        SETTINGS.record("calls", format_args!("{card} wait"));
+        if !SETTINGS.is_dry {
+            SETTINGS.record("calls", format_args!("{card} wait"));
+        }
         match server.events[event] {
             Event::Unset => {}
             Event::At(position) => drop(wait(server, position)?),
@@ -68,7 +70,12 @@ export! {
     }
     // CubeCL looks for nodes that allocate, which cannot be recorded here.
     fn cuGraphGetNodes(_, _graph: usize, _nodes: usize, count: Out<usize>) { count.write(0) }
-    fn cuGraphInstantiateWithFlags(_, out: Out<usize>, graph: usize) { out.write(graph) }
+    fn cuGraphInstantiateWithFlags(mut server, out: Out<usize>, graph: usize) {
+        let work = server.graphs[graph].iter().filter(|(_, node)| matches!(node, Node::Launch(_) | Node::Sum(_)));
+        let bytes = work.count() * NODE_BYTES;
+        take(&mut server, bytes)?;
+        out.write(graph)
+    }
     fn cuGraphUpload(_) {}
     fn cuGraphDestroy(_) {}
     fn cuGraphExecDestroy(_) {}
@@ -82,11 +89,15 @@ export! {
                 Node::Mark => continue,
                 Node::Wait(mark) => Work::Wait(positions[mark]),
                 Node::Launch(launch) => Work::Launch(launch),
-                Node::Sum(part) => Work::Sum(part),
+                Node::Sum(part) => Work::Sum(Part { is_replayed: true, ..part }),
             };
             submit(&mut server, stream, work)?
         }
     }
+}
+
+export_plain! {
+    fn cuEventDestroy_v2() {}
 }
 
 /// Nothing may allocate or wait while a graph is recorded: on any card, unless the thread is exempt.

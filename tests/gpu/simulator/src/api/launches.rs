@@ -3,7 +3,9 @@
 use std::ffi::{CStr, c_char};
 
 use super::devices::SHARED_BYTES;
-use super::{CURRENT, INVALID, INVALID_PTX, Out, Status, create, note, require, submit, wait};
+use super::{
+    CURRENT, INVALID, INVALID_PTX, Out, Status, create, note, require, submit, take, wait,
+};
 use crate::kernel::Kernel;
 use crate::launch::Launch;
 use crate::server::{Server, Stream, Work};
@@ -18,12 +20,14 @@ export! {
             eprintln!("simulated card: {error}");
             INVALID_PTX
         })?;
+        // Machine code is about as long as its PTX.
+        take(&mut server, text.len())?;
+        server.totals.modules += u64::from(CURRENT.get() == 0);
         let module = *out.write(create(&mut server.kernels, kernel.into()));
         SETTINGS.record(&format!("{}-{module}.ptx", std::process::id()), format_args!("{text}"))
     }
     fn cuModuleGetFunction(_, out: Out<usize>, module: usize) { out.write(module) }
     fn cuModuleUnload(_) {}
-    fn cuFuncSetAttribute(_) {}
 
     fn cuLaunchKernel(
         mut server, module: usize, x: u32, y: u32, z: u32, a: u32, b: u32, c: u32, shared: u32, stream: usize,
@@ -37,6 +41,7 @@ export! {
         let kind = if server.streams[stream].recording.is_some() { "record" } else { "launch" };
         note(format_args!("{kind} {}-{module} {} {shared}", std::process::id(), launch.threads()));
         count_launch(&mut server)?;
+        server.totals.tallest_grid = server.totals.tallest_grid.max(y).max(z);
         submit(&mut server, stream, Work::Launch(launch))?
     }
 
@@ -48,6 +53,10 @@ export! {
         let end = server.end(stream);
         drop(wait(server, end)?)
     }
+}
+
+export_plain! {
+    fn cuFuncSetAttribute() {}
 }
 
 fn new_stream(server: &mut Server) -> usize {

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use super::{CHANGED, Out, Status, create, note, require, submit};
+use super::{CHANGED, CURRENT, Out, Status, create, note, require, submit, take};
+use crate::accounts::{COMMUNICATOR_BYTES, recorded_call_bytes};
 use crate::server::{Group, Part, Server, Work};
 
 const CUDA_ERROR: i32 = 1;
@@ -22,13 +23,14 @@ struct Id {
 }
 
 export! {
-    fn ncclGetVersion(_, out: Out<i32>) { out.write(22_705) }
+    fn ncclGetVersion(_, out: Out<i32>) { out.write(22_105) }
     fn ncclGetUniqueId(mut server, out: Out<Id>) {
         out.write(Id { group: create(&mut server.groups, Group::default()), _rest: [0; 120] })
     }
     fn ncclCommInitRank(mut server, out: Out<usize>, ranks: u32, id: Id, rank: u32) {
         let setting = |name| std::env::var(name).unwrap_or_else(|_| "unset".into());
         note(format_args!("join {} {}", setting("NCCL_SOCKET_IFNAME"), setting("NCCL_P2P_DIRECT_DISABLE")));
+        take(&mut server, COMMUNICATOR_BYTES).map_err(|_| CUDA_ERROR)?;
         server.groups[id.group].parts.resize(ranks as usize, VecDeque::new());
         server.groups[id.group].joined += 1;
         drop(CHANGED.wait_while(server, |server| server.groups[id.group].joined < ranks as usize));
@@ -70,7 +72,12 @@ fn start(
         to,
         numbers,
         is_bf16: kind == BFLOAT16,
+        is_replayed: false,
     };
+    if server.streams[stream].recording.is_some() {
+        take(server, recorded_call_bytes()).map_err(|_| CUDA_ERROR)?;
+    }
+    server.totals.sums += u64::from(CURRENT.get() == 0);
     submit(server, stream, Work::Sum(part)).map_err(|_| CUDA_ERROR)
 }
 

@@ -2,9 +2,10 @@
 
 use super::{
     CURRENT, INVALID, Locked, NO_MEMORY, Out, Status, note, require, require_no_recording, submit,
-    wait,
+    take, wait,
 };
-use crate::server::{Server, Transfer, Work};
+use crate::accounts;
+use crate::server::{Card, Server, Transfer, Work};
 use crate::settings::SETTINGS;
 
 /// `CUDA_MEMCPY2D`.
@@ -30,8 +31,12 @@ const HOST: u32 = 1;
 
 export! {
     fn cuMemGetInfo_v2(server, free: Out<usize>, total: Out<usize>) {
-        let bytes = *total.write(SETTINGS.cards[CURRENT.get()].bytes);
-        free.write(bytes - server.cards[CURRENT.get()].used_bytes)
+        if SETTINGS.is_dry {
+            accounts::record_totals(&server);
+        }
+        let card = CURRENT.get();
+        total.write(SETTINGS.cards[card].bytes);
+        free.write(server.cards[card].account.free_bytes(card))
     }
     fn cuMemAlloc_v2(mut server, out: Out<u64>, bytes: usize) {
         server.block("cuMemAlloc");
@@ -40,12 +45,12 @@ export! {
     fn cuMemAllocAsync(mut server, out: Out<u64>, bytes: usize) { out.write(allocate(&mut server, bytes)?) }
     fn cuMemFree_v2(server, address: u64) {
         let card = &mut wait_for_card(server, "cuMemFree")?.cards[CURRENT.get()];
-        card.used_bytes -= card.memory.size(address).ok_or(INVALID)?;
+        release(card, address)?;
         card.memory.free(address)
     }
     fn cuMemFreeAsync(mut server, address: u64, stream: usize) {
         let card = server.streams[stream].card;
-        server.cards[card].used_bytes -= server.cards[card].memory.size(address).ok_or(INVALID)?;
+        release(&mut server.cards[card], address)?;
         let free: Transfer = Box::new(move |memory| {
             memory.free(address);
             Ok(())
@@ -86,19 +91,23 @@ export! {
 
 fn allocate(server: &mut Server, bytes: usize) -> Result<u64, i32> {
     require_no_recording(server)?;
+    take(server, accounts::mapped(bytes))?;
     let card = &mut server.cards[CURRENT.get()];
-    if card.used_bytes + bytes > SETTINGS.cards[CURRENT.get()].bytes {
-        note(format_args!("refused {bytes}"));
-        return Err(NO_MEMORY);
-    }
     server.allocations += 1;
     let address = card
         .memory
         .allocate(server.allocations, bytes)
         .ok_or(NO_MEMORY)?;
-    card.used_bytes += bytes;
-    note(format_args!("used {}", card.used_bytes));
+    card.account.allocated_bytes += bytes;
+    note(format_args!("used {}", card.account.allocated_bytes));
     Ok(address)
+}
+
+fn release(card: &mut Card, address: u64) -> Status {
+    let bytes = card.memory.size(address).ok_or(INVALID)?;
+    card.account.allocated_bytes -= bytes;
+    card.account.give_back(accounts::mapped(bytes));
+    Ok(())
 }
 
 /// Freeing waits for all streams of the card.

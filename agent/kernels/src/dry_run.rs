@@ -1,0 +1,29 @@
+//! A dry run, in which simulated cards keep their accounts and compute nothing; see `tests/gpu/full_size.py`.
+//!
+//! Everything is allocated, compiled and launched as usual, checks included. But weights are neither
+//! converted nor copied, and wrong numbers fail no check. Only a build for tests can begin one.
+
+#[cfg(feature = "wgpu-tests")]
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+#[cfg(feature = "wgpu-tests")]
+static IS_ON: AtomicBool = AtomicBool::new(false);
+
+/// Makes the rest of this process a dry run.
+#[cfg(feature = "wgpu-tests")]
+pub fn begin() {
+    IS_ON.store(true, Relaxed);
+}
+
+#[inline]
+pub fn is_on() -> bool {
+    #[cfg(feature = "wgpu-tests")]
+    return IS_ON.load(Relaxed);
+    #[cfg(not(feature = "wgpu-tests"))]
+    false
+}
+
+/// Lets a check of numbers pass in a dry run.
+pub fn excuse(verdict: Result<(), String>) -> Result<(), String> {
+    if is_on() { Ok(()) } else { verdict }
+}
