@@ -26,6 +26,8 @@ mod cache;
 mod card;
 #[cfg(feature = "gpu")]
 pub mod check;
+#[cfg(all(feature = "gpu", feature = "reference-choices"))]
+pub(crate) mod choices;
 #[cfg(feature = "cuda")]
 mod compiled;
 #[cfg(feature = "cuda")]

@@ -11,6 +11,8 @@
 #![deny(unsafe_code)]
 
 mod all_reduce;
+#[cfg(feature = "reference-choices")]
+pub mod choices;
 pub mod cuda;
 mod draw;
 pub mod dry_run;

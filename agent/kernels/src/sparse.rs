@@ -10,6 +10,8 @@ use half::f16;
 use half::slice::HalfFloatSliceExt;
 use izar_formats::model::config;
 
+#[cfg(feature = "reference-choices")]
+use crate::choices;
 use crate::cpu::memory::{room, spare, zeros};
 use crate::cpu::pool;
 #[cfg(feature = "gpu")]
@@ -304,21 +306,18 @@ impl Chooser {
         let queries = rotated(self.indexer.query.forward(low_rank), heads);
         let weights = values(self.indexer.weights.forward(x));
         let (mut chosen, keys) = (vec![Vec::new(); places.len()], &self.keys);
+        #[cfg(feature = "reference-choices")]
+        let visit = choices::Visit::of(choices::Chooser::Indexer);
         pool::each(&mut chosen, |row, chosen| {
             let (blocks, position) = places[row];
             *chosen = (0..=position).collect();
             if chosen.len() > top_k {
                 let queries = &queries[row * heads * dim..][..heads * dim];
-                *chosen = largest(
-                    &keys.scores(
-                        ops,
-                        blocks,
-                        chosen,
-                        queries,
-                        &weights[row * heads..][..heads],
-                    ),
-                    top_k,
-                );
+                let weights = &weights[row * heads..][..heads];
+                let scores = keys.scores(ops, blocks, chosen, queries, weights);
+                #[cfg(feature = "reference-choices")]
+                let scores = visit.settle(row, scores);
+                *chosen = largest(&scores, top_k);
                 chosen.shrink_to_fit();
             }
         });

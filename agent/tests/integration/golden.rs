@@ -15,6 +15,7 @@ mod mtp;
 mod pairs;
 mod quantized;
 mod recurrent;
+mod rounding;
 #[cfg(feature = "wgpu-tests")]
 mod sparse;
 
@@ -24,7 +25,6 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::{Class, Job, JobEvent, Logprobs, Sampling, Task, Token};
 use izar_common::id::{DeploymentId, Hash, TurnId};
-use izar_common::wire::agent::Activations;
 use izar_engine::executor::Executor;
 use izar_engine::sampler::Grammars;
 use izar_engine::{Engine, Lm, State};
@@ -109,13 +109,25 @@ fn argmax(row: &[f32]) -> Token {
 }
 
 /// Returns the largest difference between two rows of logits, relative to the largest logit.
+/// It is infinite if a logit is not a number.
 fn distance(got: &[f32], expected: &[f32]) -> f32 {
     assert_eq!(got.len(), expected.len());
+    if got.iter().chain(expected).any(|logit| !logit.is_finite()) {
+        return f32::INFINITY;
+    }
     let largest = expected.iter().fold(0.0_f32, |m, x| m.max(x.abs()));
     got.iter()
         .zip(expected)
         .fold(0.0_f32, |m, (a, b)| m.max((a - b).abs()))
         / largest
+}
+
+/// The largest [`distance`] between two lists of rows.
+fn worst_row(got: &[Vec<f32>], expected: &[Vec<f32>]) -> f32 {
+    assert!(got.len() == expected.len() && !got.is_empty());
+    let both = got.iter().zip(expected);
+    both.map(|(got, expected)| distance(got, expected))
+        .fold(0.0, f32::max)
 }
 
 /// Runs chunks of several sequences in one step, and returns the rows of each.
@@ -196,89 +208,6 @@ fn logits_and_best_tokens_agree_in_a_ragged_batch_and_in_chunks() {
             check_rows(&format!("{name} case {id}"), case, &rows[id as usize]);
         }
     });
-}
-
-/// The bounds are wide, because random weights have no structure and small models amplify every
-/// error. int4 is compared with Burn's operations on the same int4 weights, except for models with
-/// experts, where rounding may change the choice of experts and with it the result.
-#[test]
-fn quantized_formats_stay_within_their_bounds() {
-    for (folder, golden) in checkpoints() {
-        let config = Source::open(&folder).unwrap().config().unwrap();
-        if config.layers.iter().any(|layer| layer.indexer.is_some()) {
-            check_typical_errors(&folder, &golden.cases.last().unwrap().prompt);
-            continue;
-        }
-        let last = |options: &Options, case: &Case| {
-            let mut loaded = load(&folder, options);
-            step(loaded.model.as_mut(), &[(0, 0, &case.prompt)])
-                .remove(0)
-                .pop()
-                .unwrap()
-        };
-        let kernels = |format, cache| Options {
-            format,
-            cache,
-            ..exact(izar_kernels::Path::Kernels(Isa::best()))
-        };
-        for case in &golden.cases {
-            let name = folder.display();
-            for (format, bound) in [
-                (Format::F32, 5e-3),
-                (Format::F16, 5e-3),
-                (Format::Int8, 0.4),
-            ] {
-                let off = distance(
-                    &last(&kernels(format, CacheFormat::F16), case),
-                    &case.last_logits,
-                );
-                assert!(off < bound, "{name} {format:?}: {off}");
-            }
-            if config.mixture().is_some() {
-                continue;
-            }
-            let int4 = Options {
-                format: Format::Int4,
-                ..exact(izar_kernels::Path::Reference)
-            };
-            let off = distance(
-                &last(&kernels(Format::Int4, CacheFormat::F32), case),
-                &last(&int4, case),
-            );
-            assert!(off < 0.4, "{name} int4: {off}");
-        }
-    }
-}
-
-/// Any rounding can change which keys an indexer chooses, so the median position counts. The bounds are
-/// those in `docs/performance.md`.
-fn check_typical_errors(folder: &Path, prompt: &[Token]) {
-    let rows = |format, cache, activations| {
-        let options = Options {
-            format,
-            cache,
-            activations,
-            ..exact(izar_kernels::Path::Kernels(Isa::best()))
-        };
-        step(load(folder, &options).model.as_mut(), &[(0, 0, prompt)]).remove(0)
-    };
-    let exact = rows(Format::F32, CacheFormat::F32, Activations::Auto);
-    for (format, activations, bound) in [
-        (Format::F16, Activations::Auto, 0.01),
-        (Format::Int8, Activations::Int16, 0.2),
-        (Format::Int8, Activations::Auto, 0.35),
-        (Format::Int4, Activations::Auto, 0.8),
-    ] {
-        let mut errors: Vec<_> = rows(format, CacheFormat::F16, activations)
-            .iter()
-            .zip(&exact)
-            .map(|(got, exact)| distance(got, exact))
-            .collect();
-        errors.sort_by(f32::total_cmp);
-        let (name, median) = (folder.display(), errors[errors.len() / 2]);
-        println!("{name} {format:?} {activations:?}: {median}");
-        assert!(median < bound, "{name} {format:?}: {median}");
-    }
 }
 
 fn job(case: &Case, delivered: usize) -> Job {

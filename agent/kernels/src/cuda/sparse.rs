@@ -33,7 +33,10 @@ impl Cache {
             true => self.score_on_tensor_cores(&queries, &weights, keys, &scores),
             false => self.score_portably(&queries, &weights, keys, &scores),
         }
-        card.wrap(scores, [keys.rows, most])
+        let scores = card.wrap(scores, [keys.rows, most]);
+        #[cfg(feature = "reference-choices")]
+        let scores = super::choices::settle(card, crate::choices::Chooser::Indexer, scores);
+        scores
     }
 
     pub(super) fn score_portably(

@@ -6,7 +6,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use izar_common::wire::agent::{Device, EngineOptions, Quant};
 
+use super::rounding::{Reference, Verdicts};
 use super::*;
+
+/// So many tokens go beyond every checkpoint's window, and beyond what its indexer keeps.
+const BEGINNING: usize = 48;
 
 /// Only one test may use the cards at a time.
 pub fn turn() -> MutexGuard<'static, ()> {
@@ -41,6 +45,10 @@ fn logits_agree_and_have_the_same_bits_in_any_batch() {
 
         let alone = alone(model, &golden.cases.last().unwrap().prompt);
         assert!(Some(&alone) == together.last(), "{}", folder.display());
+
+        let mut cpu = load(&folder, &exact(options.path));
+        let error = worst_row(&together.concat(), &step(cpu.model.as_mut(), &all).concat());
+        assert!(error <= TOLERANCE, "{}: {error}", folder.display());
     }
 }
 
@@ -93,67 +101,48 @@ fn tensor_cores_agree_and_have_the_same_bits_in_any_batch() {
         format: Format::F16,
         tensor_cores: true,
         cache: izar_kernels::CacheFormat::F16,
-        ..exact.clone()
+        ..exact
     };
+    let mut verdicts = Verdicts::default();
     for (folder, golden) in checkpoints() {
         let (name, mut loaded) = (folder.display(), load(&folder, &options));
         let (model, prompt) = (loaded.model.as_mut(), &golden.cases.last().unwrap().prompt);
         let together = step(model, &[(0, 0, &golden.cases[0].prompt), (1, 0, prompt)]).remove(1);
         assert!(alone(model, prompt) == together, "{name}");
-        let mut cpu = load(
-            &folder,
-            &Options {
-                device: Device::Cpu,
-                format: Format::F16,
-                ..exact.clone()
-            },
-        );
-        let median = median_distance(&together, &step(cpu.model.as_mut(), &[(0, 0, prompt)])[0]);
-        println!("{name}: median error {median}");
-        assert!(
-            median < 0.01 && !izar_kernels::cuda::has_fallen_back(),
-            "{name}"
-        );
+        drop(loaded);
+
+        let beginning = &prompt[..prompt.len().min(BEGINNING)];
+        let result = compare(&folder, &options, beginning, 0.02);
+        verdicts.add(&name.to_string(), result);
     }
+    verdicts.assert_all_right();
+    assert!(!izar_kernels::cuda::has_fallen_back());
 }
 
-/// Factors in bf16 change which few keys a random indexer chooses, so here it keeps them all.
 #[test]
-fn fp8_weights_agree_on_tensor_cores_if_no_keys_are_dropped() {
+fn fp8_weights_agree_on_tensor_cores() {
     let (_turn, exact) = card();
     let mut all = checkpoints().into_iter();
     let (folder, golden) = all
         .find(|(folder, _)| folder.ends_with("deepseek-v3.2-fp8"))
         .unwrap();
-    let prompt = &golden.cases.last().unwrap().prompt;
-    let copy = tempfile::tempdir().unwrap();
-    for file in std::fs::read_dir(&folder).unwrap().flatten() {
-        std::fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
-    }
-    let file = copy.path().join("config.json");
-    let mut config: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
-    config["index_topk"] = prompt.len().into();
-    std::fs::write(file, config.to_string()).unwrap();
-
-    let cpu = Options {
-        device: Device::Cpu,
-        ..exact.clone()
-    };
-    let card = Options {
+    let options = Options {
         format: Format::F16,
         is_native: true,
         tensor_cores: true,
         cache: izar_kernels::CacheFormat::F16,
         ..exact
     };
-    let [sparse, dense] = [&*folder, copy.path()].map(|folder| {
-        let rows =
-            |options| step(load(folder, options).model.as_mut(), &[(0, 0, prompt)]).remove(0);
-        median_distance(&rows(&card), &rows(&cpu))
-    });
-    println!("median error {dense} with all keys, {sparse} with chosen ones");
-    assert!(dense < 0.02 && !izar_kernels::cuda::has_fallen_back());
+    let prompt = &golden.cases.last().unwrap().prompt;
+    let error = compare(&folder, &options, prompt, 0.06).unwrap();
+    println!("worst row {error}");
+    assert!(!izar_kernels::cuda::has_fallen_back());
+}
+
+/// Computes a prompt in one step; see [`Reference::check`].
+fn compare(folder: &Path, options: &Options, prompt: &[Token], bound: f32) -> Result<f32, f32> {
+    let reference = Reference::new(folder, options, 1, vec![prompt.to_vec()]);
+    reference.check(load(folder, options), options.device, prompt.len(), bound)
 }
 
 /// Computes a prompt as a chunk, a small one, then single tokens, which replay a graph.
@@ -163,17 +152,6 @@ fn alone(model: &mut dyn CausalLm, prompt: &[Token]) -> Vec<Vec<f32>> {
         rows.extend(step(model, &[(7, rows.len(), &prompt[rows.len()..][..size])]).remove(0));
     }
     rows
-}
-
-/// Any rounding can change a choice of experts or keys, so the median position counts.
-fn median_distance(got: &[Vec<f32>], expected: &[Vec<f32>]) -> f32 {
-    let mut errors: Vec<_> = got
-        .iter()
-        .zip(expected)
-        .map(|(got, expected)| distance(got, expected))
-        .collect();
-    errors.sort_by(f32::total_cmp);
-    errors[errors.len() / 2]
 }
 
 #[test]
@@ -221,11 +199,9 @@ fn greedy_continuations_agree_through_the_engine() {
 #[test]
 fn every_format_agrees_with_the_same_weights_on_the_cpu() {
     let (_turn, options) = card();
+    let mut verdicts = Verdicts::default();
     for (folder, golden) in checkpoints() {
         let prompt = &golden.cases.last().unwrap().prompt;
-        let run = |options: &Options| {
-            step(load(&folder, options).model.as_mut(), &[(0, 0, prompt)]).remove(0)
-        };
         // The checkpoint's own formats are exact, FP8 and FP4 too. Latent attention derives matrices in f16.
         let attention = Source::open(&folder).unwrap().config().unwrap().layers[0].attention;
         let is_latent = matches!(attention, izar_formats::model::config::Attention::Latent(_));
@@ -243,21 +219,17 @@ fn every_format_agrees_with_the_same_weights_on_the_cpu() {
             formats.push((Format::F16, false, true, 1e-2));
         }
         for (format, is_native, tensor_cores, bound) in formats {
-            let got = run(&Options {
+            let options = Options {
                 format,
                 is_native,
                 tensor_cores,
                 ..options.clone()
-            });
-            let format = if is_native { Format::F32 } else { format };
-            let expected = run(&Options {
-                format,
-                ..exact(izar_kernels::Path::Reference)
-            });
-            let (name, median) = (folder.display(), median_distance(&got, &expected));
-            assert!(median < bound, "{name} {format:?}: {median}");
+            };
+            let name = format!("{} {format:?}, native {is_native}", folder.display());
+            verdicts.add(&name, compare(&folder, &options, prompt, bound));
         }
     }
+    verdicts.assert_all_right();
 }
 
 /// Latent attention derives matrices in f16, and tensor cores round activations.

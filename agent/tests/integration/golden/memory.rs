@@ -13,6 +13,7 @@ fn the_largest_part_of_a_model_takes_the_calculated_memory() {
         let footprint = Footprint::read(&Source::open(&folder).unwrap()).unwrap();
         for (quant, split) in FORMATS
             .into_iter()
+            .chain([Quant::Int4Experts])
             .flat_map(|quant| [(quant, 1), (quant, 2), (quant, 3)])
         {
             let engine = EngineOptions {

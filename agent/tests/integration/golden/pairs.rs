@@ -1,6 +1,7 @@
 //! The CUDA path against the reference operations, for every pair of: checkpoint, format of weights,
 //! format of the cache, rows in a step, cards, and graphs. It needs four cards: `tests/gpu/run pairs`
-//! simulates them.
+//! simulates them. `IZAR_PAIRS='deepseek-v4 in int8;qwen3 '` runs only the cases whose names contain
+//! one of these texts.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -10,6 +11,7 @@ use izar_common::wire::agent::{CacheType, Device, EngineOptions, Quant};
 use izar_engine::split;
 use izar_kernels::startup::{self, Event};
 
+use super::rounding::{Reference, Verdicts};
 use super::*;
 
 /// `None` is a copy of the checkpoint in bf16, which keeps that format.
@@ -27,9 +29,9 @@ const ROWS: [usize; 4] = [1, 9, 32, 128];
 /// The number of cards, and whether they use graphs. A split model always does.
 const CARDS: [(u32, bool); 4] = [(1, true), (1, false), (2, true), (4, true)];
 
-/// As many sequences as the largest step has. Where rounding changes a choice of experts or keys, the rest
-/// of that sequence differs too, so fewer cannot tell that from a fault.
-const SEQUENCES: usize = 8;
+/// The most tokens of a sequence, and of its chunk in a step.
+const LENGTH: usize = 32;
+const CHUNK: usize = 16;
 
 /// An index into the checkpoints, and one into each of the lists above.
 type Choice = [usize; 5];
@@ -51,58 +53,38 @@ fn every_pair_of_options_agrees_with_the_reference() {
         .into_iter()
         .map(|(folder, _)| folder)
         .collect();
-    let mut wrong = Vec::new();
+    let selected = std::env::var("IZAR_PAIRS").unwrap_or_default();
+    let mut verdicts = Verdicts::default();
     for [family, weights, cache, rows, cards] in covering(&folders) {
         let (quant, rows, (split, graphs)) = (WEIGHTS[weights], ROWS[rows], CARDS[cards]);
-        let copy = quant.is_none().then(|| in_bf16(&folders[family]));
-        let folder = copy.as_ref().map_or(&*folders[family], |copy| copy.path());
+        let folder = &folders[family];
         let heads = Source::open(folder).unwrap().config().unwrap().layers[0].heads;
         let split = split.min(heads as u32);
         let engine = EngineOptions {
-            device: Device::Cuda(0),
-            quant: quant.unwrap_or(Quant::Native),
             cache: CACHES[cache],
-            cache_bytes: 8 << 20,
-            max_context: 32,
-            max_batch: 1,
-            split,
-            ..EngineOptions::default()
+            ..engine(quant.unwrap_or(Quant::Native), split)
         };
-        // The simulator is slow, so it computes more than one batch only where that is in doubt.
-        let (error, best) = match compare(folder, &engine, graphs, rows, 1) {
-            (error, _) if error > bound(&engine) => {
-                compare(folder, &engine, graphs, rows, SEQUENCES)
-            }
-            close => close,
-        };
-        let line = format!(
-            "{} in {}, {} cache, {rows} rows, {split} cards, graphs {graphs}: median error {error:.5}, {best:.0} % same best tokens",
-            folders[family].file_name().unwrap().display(),
+        let name = format!(
+            "{} in {}, {} cache, {rows} rows, {split} cards, graphs {graphs}",
+            folder.file_name().unwrap().display(),
             quant.map_or("bf16", Quant::as_str),
             engine.cache,
         );
-        println!("{line}");
-        if error.is_nan() || error > bound(&engine) {
-            wrong.push(line);
+        if selected.split(';').any(|text| name.contains(text)) {
+            let copy = quant.is_none().then(|| in_bf16(folder));
+            let folder = copy.as_ref().map_or(folder.as_path(), |copy| copy.path());
+            verdicts.add(&name, compare(folder, &engine, graphs, rows));
         }
     }
-    wrong.append(&mut EVENTS.lock().unwrap());
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    verdicts.assert_all_right();
+    assert_eq!(*EVENTS.lock().unwrap(), Vec::<String>::new());
 }
 
 #[test]
 fn quantized_checkpoints_agree_on_two_cards() {
     let _turn = card::turn();
     izar_kernels::cuda::configure(true);
-    let engine = EngineOptions {
-        device: Device::Cuda(0),
-        quant: Quant::Native,
-        cache_bytes: 8 << 20,
-        max_context: 32,
-        max_batch: 1,
-        split: 2,
-        ..EngineOptions::default()
-    };
+    let mut verdicts = Verdicts::default();
     for name in [
         "gptq-act-order",
         "gptq-act-order-experts",
@@ -111,77 +93,64 @@ fn quantized_checkpoints_agree_on_two_cards() {
         let (path, _) = quantized::models()
             .find(|(path, _)| path.ends_with(name))
             .unwrap();
-        let (error, _) = compare(&path, &engine, true, 1, 1);
-        println!("{name}: median error {error:.5}");
-        assert!(error < 0.02 && !izar_kernels::cuda::has_fallen_back());
+        verdicts.add(name, compare(&path, &engine(Quant::Native, 2), true, 1));
+    }
+    verdicts.assert_all_right();
+    assert!(!izar_kernels::cuda::has_fallen_back());
+}
+
+/// Its kernels are those of int8 and int4, so it needs no pairs of its own.
+#[test]
+fn int4_experts_agree_beside_int8() {
+    let _turn = card::turn();
+    izar_kernels::cuda::configure(true);
+    let mut verdicts = Verdicts::default();
+    for (name, split) in [("deepseek-v4", 1), ("deepseek-v3", 2)] {
+        let mut all = checkpoints().into_iter();
+        let (folder, _) = all.find(|(folder, _)| folder.ends_with(name)).unwrap();
+        let engine = engine(Quant::Int4Experts, split);
+        verdicts.add(name, compare(&folder, &engine, true, 9));
+    }
+    verdicts.assert_all_right();
+    assert!(!izar_kernels::cuda::has_fallen_back());
+}
+
+fn engine(quant: Quant, split: u32) -> EngineOptions {
+    EngineOptions {
+        device: Device::Cuda(0),
+        quant,
+        cache_bytes: 8 << 20,
+        max_context: LENGTH as u32,
+        max_batch: 1,
+        split,
+        ..EngineOptions::default()
     }
 }
 
-/// The largest median error. Random weights amplify rounding, and bf16 has three bits less than f16.
+/// The largest error of any row. bf16 has three bits less than f16.
 fn bound(engine: &EngineOptions) -> f32 {
     let has_bf16_factors = !matches!(engine.quant, Quant::F32 | Quant::F16);
     let has_bf16_sums = engine.split > 1 && engine.quant != Quant::F32;
     match has_bf16_factors || has_bf16_sums || engine.cache == CacheType::Bf16 {
-        true => 0.04,
-        false => 0.005,
+        true => 0.08,
+        false => 0.01,
     }
 }
 
-/// Returns the median distance of the logits, because rounding can change a choice of experts or keys,
-/// and the percentage of rows with the same best token.
-fn compare(
-    folder: &Path,
-    engine: &EngineOptions,
-    graphs: bool,
-    rows: usize,
-    sequences: usize,
-) -> (f32, f32) {
-    let options = Options::of(engine).unwrap();
-    let got = compute(on_cards(folder, engine, graphs), rows, sequences);
-
-    // Integers are rounded in blocks, which begin where a part begins. So the reference is split too.
-    let reference = |group| {
-        let format = if options.is_native {
-            Format::F32
-        } else {
-            options.format
-        };
-        compute(
-            load(
-                folder,
-                &Options {
-                    format,
-                    group,
-                    cache_bytes: 8 << 20,
-                    ..exact(izar_kernels::Path::Reference)
-                },
-            ),
-            rows,
-            sequences,
-        )
-    };
-    let expected = std::thread::scope(|scope| {
-        let mut groups = group(engine.split as usize);
-        let first = groups.next().unwrap();
-        for group in groups {
-            scope.spawn(|| reference(group));
-        }
-        reference(first)
-    });
-    assert!(got.iter().flatten().all(|logit| logit.is_finite()));
-    let both = got.iter().zip(&expected);
-    let mut errors: Vec<_> = both
-        .clone()
-        .map(|(got, expected)| distance(got, expected))
+/// Computes sequences in steps of this many rows; see [`Reference::check`].
+fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> Result<f32, f32> {
+    let chunk = rows.min(CHUNK);
+    let length = LENGTH / chunk * chunk;
+    let vocabulary = Source::open(folder).unwrap().config().unwrap().vocabulary;
+    let token = |at: usize| ((at * at * 31 + at * 7 + 3) % vocabulary) as Token;
+    let sequences = (0..rows / chunk)
+        .map(|id| (0..length).map(|at| token(id * LENGTH + at)).collect())
         .collect();
-    errors.sort_by(f32::total_cmp);
-    let same = both
-        .filter(|(got, expected)| argmax(got) == argmax(expected))
-        .count();
-    (
-        errors[errors.len() / 2],
-        100.0 * same as f32 / got.len() as f32,
-    )
+
+    let options = Options::of(engine).unwrap();
+    let reference = Reference::new(folder, &options, engine.split as usize, sequences);
+    let loaded = on_cards(folder, engine, graphs);
+    reference.check(loaded, engine.device, chunk, bound(engine))
 }
 
 /// Loads a model as a worker does.
@@ -206,26 +175,6 @@ pub fn on_cards(folder: &Path, engine: &EngineOptions, graphs: bool) -> Loaded {
         .model(),
     };
     loaded.unwrap()
-}
-
-/// Computes at least this many sequences of about 32 tokens, in steps of this many rows.
-fn compute(mut loaded: Loaded, rows: usize, sequences: usize) -> Vec<Vec<f32>> {
-    let chunk = rows.min(16);
-    let batch = rows / chunk;
-    let token = |at: usize| ((at * at * 31 + at * 7 + 3) % loaded.vocabulary) as Token;
-    let tokens: Vec<_> = (0..32 * sequences.max(batch)).map(token).collect();
-    let sequences: Vec<_> = (0..).zip(tokens.chunks(32)).collect();
-    let mut logits = Vec::new();
-    for batch in sequences.chunks(batch) {
-        for start in (0..=32 - chunk).step_by(chunk) {
-            let chunks: Vec<_> = batch
-                .iter()
-                .map(|&(id, own)| (id, start, &own[start..start + chunk]))
-                .collect();
-            logits.extend(step(loaded.model.as_mut(), &chunks).concat());
-        }
-    }
-    logits
 }
 
 /// Chooses cases, greedily, until they contain every pair of values that any case has.

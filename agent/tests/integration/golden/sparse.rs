@@ -14,10 +14,16 @@ const DECODED: usize = 5;
 fn logits_agree_in_any_batch_and_a_decode_step_waits_once() {
     let _turn = card::turn();
     for (folder, golden) in families() {
+        let case = golden.cases.last().unwrap();
+        let mut cpu = load(&folder, &exact(izar_kernels::Path::Kernels(Isa::best())));
+        let expected = step(cpu.model.as_mut(), &[(0, 0, &case.prompt)]).remove(0);
         for split in [1, 3] {
             let rows = whole_and_decoded(&folder, &golden, &engine(split));
             let name = format!("{} on {split} cards", folder.display());
-            check_rows(&name, golden.cases.last().unwrap(), &rows);
+            check_rows(&name, case, &rows);
+            let error = worst_row(&rows, &expected);
+            println!("{name}: worst row {error:e}");
+            assert!(error <= TOLERANCE, "{name}: worst row {error}");
         }
     }
 }

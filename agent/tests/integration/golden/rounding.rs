@@ -1,0 +1,228 @@
+//! Bounds the error of arithmetic in few bits, in every row.
+//!
+//! The reference has the same rounded weights, and computes with them in f32. The tested model makes the
+//! reference's choice of experts and keys (see `izar_kernels::choices`). What remains is the rounding of
+//! activations and of the cache, so no row has an excuse.
+
+use izar_common::wire::agent::{Activations, Device, EngineOptions, Quant};
+use izar_kernels::choices::{Follower, Scores};
+
+use super::*;
+
+/// No test accepts a larger error in any row. A row of zeros has the error 1.
+const LARGEST_BOUND: f32 = 0.25;
+
+/// The logits of some sequences of equal length, and the scores behind its choices.
+pub struct Reference {
+    sequences: Vec<Vec<Token>>,
+    /// One sequence after the other.
+    rows: Vec<Vec<f32>>,
+    scores: Scores,
+}
+
+impl Reference {
+    /// Computes with the weights that a model gets with these `options`. Integers are rounded in blocks,
+    /// which begin where a part begins, so the reference is `split` like the model.
+    pub fn new(folder: &Path, options: &Options, split: usize, sequences: Vec<Vec<Token>>) -> Self {
+        let chunks: Vec<_> = (0..)
+            .zip(&sequences)
+            .map(|(id, tokens)| (id, 0, &tokens[..]))
+            .collect();
+        let compute = |group| {
+            let options = Options {
+                // A checkpoint's own formats are exact in f32.
+                format: match options.is_native {
+                    true => Format::F32,
+                    false => options.format,
+                },
+                int4_experts: options.int4_experts,
+                group,
+                cache_bytes: 8 << 20,
+                ..exact(izar_kernels::Path::Reference)
+            };
+            let mut model = load(folder, &options).model;
+            Scores::record(|| step(model.as_mut(), &chunks).concat())
+        };
+        let (rows, scores) = std::thread::scope(|scope| {
+            let mut groups = group(split);
+            let first = groups.next().unwrap();
+            for group in groups {
+                scope.spawn(|| compute(group));
+            }
+            compute(first)
+        });
+        Self {
+            sequences,
+            rows,
+            scores,
+        }
+    }
+
+    /// Computes the sequences together, `chunk` tokens of each in a step, with a newly loaded model.
+    /// Returns the error of the worst row; as `Err` if it exceeds the `bound`.
+    pub fn check(
+        &self,
+        loaded: Loaded,
+        device: Device,
+        chunk: usize,
+        bound: f32,
+    ) -> Result<f32, f32> {
+        self.judge(&self.follow(loaded, device, chunk, bound), bound)
+    }
+
+    fn follow(&self, loaded: Loaded, device: Device, chunk: usize, bound: f32) -> Vec<Vec<f32>> {
+        // Scores are about as exact as logits.
+        let follower = Follower::new(&self.scores, 2.0 * bound, device);
+        let mut model = loaded.model;
+        let length = self.sequences[0].len();
+        let mut got = vec![Vec::new(); self.rows.len()];
+        for start in (0..length).step_by(chunk) {
+            let positions = start..length.min(start + chunk);
+            let chunks: Vec<_> = (0..)
+                .zip(&self.sequences)
+                .map(|(id, tokens)| (id, start, &tokens[positions.clone()]))
+                .collect();
+            let rows: Vec<usize> = (0..got.len())
+                .filter(|row| positions.contains(&(row % length)))
+                .collect();
+            let logits = follower.step(&rows, || step(model.as_mut(), &chunks));
+            for (row, logits) in rows.iter().zip(logits.concat()) {
+                got[*row] = logits;
+            }
+        }
+        got
+    }
+
+    fn judge(&self, got: &[Vec<f32>], bound: f32) -> Result<f32, f32> {
+        assert!(bound <= LARGEST_BOUND);
+        match worst_row(got, &self.rows) {
+            error if error <= bound => Ok(error),
+            error => Err(error),
+        }
+    }
+}
+
+/// Collects comparisons, so that one run shows all that fail.
+#[derive(Default)]
+pub struct Verdicts {
+    count: usize,
+    wrong: Vec<String>,
+}
+
+impl Verdicts {
+    /// Takes a result of [`Reference::check`].
+    pub fn add(&mut self, name: &str, result: Result<f32, f32>) {
+        let (Ok(error) | Err(error)) = result;
+        let line = format!("{name}: worst row {error:.5}");
+        println!("{line}");
+        self.count += 1;
+        self.wrong.extend(result.is_err().then_some(line));
+    }
+
+    pub fn assert_all_right(self) {
+        assert!(self.count > 0, "nothing was compared");
+        assert!(self.wrong.is_empty(), "{:#?}", self.wrong);
+    }
+}
+
+/// The bounds are those in `docs/performance.md`.
+#[test]
+fn every_row_stays_within_the_bound_of_its_format() {
+    let mut verdicts = Verdicts::default();
+    for (folder, golden) in checkpoints() {
+        let prompt = &golden.cases.last().unwrap().prompt;
+        for quant in [Quant::F16, Quant::Int8, Quant::Int4, Quant::Int4Experts] {
+            let bounds: &[_] = match quant {
+                Quant::F16 => &[(Activations::Auto, 0.02)],
+                Quant::Int4Experts if !has_experts(&folder) => continue,
+                Quant::Int4Experts => &[(Activations::Auto, 0.25)],
+                _ => &[(Activations::Int16, 0.02), (Activations::Auto, 0.25)],
+            };
+            let reference = Reference::new(&folder, &on_cpu(quant), 1, vec![prompt.clone()]);
+            for &(activations, bound) in bounds {
+                let options = Options {
+                    activations,
+                    ..on_cpu(quant)
+                };
+                let loaded = load(&folder, &options);
+                let name = folder.file_name().unwrap().display();
+                verdicts.add(
+                    &format!("{name} {quant}, activations {activations}"),
+                    reference.check(loaded, Device::Cpu, prompt.len(), bound),
+                );
+            }
+        }
+    }
+    verdicts.assert_all_right();
+}
+
+/// Every comparison of rows goes through `judge`, with this bound or a smaller one.
+#[test]
+fn one_wrong_row_fails_a_comparison() {
+    let mut all = checkpoints().into_iter();
+    let (folder, golden) = all.find(|one| one.0.ends_with("deepseek-v4.1")).unwrap();
+    let prompt = golden.cases.last().unwrap().prompt[..48].to_vec();
+    let options = on_cpu(Quant::Int4);
+    let reference = Reference::new(&folder, &options, 1, vec![prompt]);
+    let right = reference.follow(load(&folder, &options), Device::Cpu, 16, LARGEST_BOUND);
+    assert!(reference.judge(&right, LARGEST_BOUND).is_ok());
+
+    for row in 0..right.len() {
+        let scaled = |factor: f32| right[row].iter().map(|logit| factor * logit).collect();
+        let neighbour = right[(row + 1) % right.len()].clone();
+        let mut one_nan = right[row].clone();
+        one_nan[row] = f32::NAN;
+        for wrong in [scaled(0.0), scaled(0.5), neighbour, one_nan] {
+            let mut planted = right.clone();
+            planted[row] = wrong;
+            assert!(reference.judge(&planted, LARGEST_BOUND).is_err(), "{row}");
+        }
+    }
+}
+
+/// Following the reference must not hide a fault in the model itself.
+#[test]
+fn a_model_that_reads_one_wrong_token_fails_a_comparison() {
+    let options = on_cpu(Quant::Int8);
+    for (folder, golden) in checkpoints().iter().filter(|one| has_experts(&one.0)) {
+        let prompt = golden.cases.last().unwrap().prompt[..24].to_vec();
+        let mut reference = Reference::new(folder, &options, 1, vec![prompt]);
+        reference.sequences[0][23] ^= 1;
+        let result = reference.check(load(folder, &options), Device::Cpu, 8, LARGEST_BOUND);
+        assert!(result.is_err(), "{}: {result:?}", folder.display());
+    }
+}
+
+#[test]
+fn int4_experts_differs_from_int8_only_in_routed_experts() {
+    for (folder, golden) in checkpoints() {
+        let [mut mixed, mut int8] =
+            [Quant::Int4Experts, Quant::Int8].map(|quant| load(&folder, &on_cpu(quant)).model);
+        let tensors = Source::open(&folder).unwrap().config().unwrap().tensors();
+        let routed = tensors.iter().filter(|one| one.name.contains(".experts."));
+        let weights: usize = routed
+            .map(|one| one.shape[0].next_multiple_of(16) * one.shape[1].next_multiple_of(32))
+            .sum();
+        // With its share of the scales, a weight has 8.5 bits in int8, and 5 in int4.
+        let saved = int8.weight_bytes() - mixed.weight_bytes();
+        assert_eq!(16 * saved, 7 * weights, "{}", folder.display());
+
+        let chunks = [(0, 0, &golden.cases[0].prompt[..])];
+        let is_same = step(mixed.as_mut(), &chunks) == step(int8.as_mut(), &chunks);
+        assert_eq!(is_same, weights == 0, "{}", folder.display());
+    }
+}
+
+fn on_cpu(quant: Quant) -> Options {
+    let engine = EngineOptions {
+        quant,
+        cache_bytes: 8 << 20,
+        ..EngineOptions::default()
+    };
+    Options::of(&engine).unwrap()
+}
+
+fn has_experts(folder: &Path) -> bool {
+    let config = Source::open(folder).unwrap().config().unwrap();
+    config.mixture().is_some()
+}
