@@ -20,6 +20,8 @@ pub fn of(mut statements: Vec<Statement<'_>>) -> Option<Vec<Statement<'_>>> {
                 (true, _) if matches!(instruction.words[..], ["ld" | "atom", "shared", ..]) => {
                     return None;
                 }
+                // Votes only skip arithmetic, so a trace may take either branch.
+                (true, _) if instruction.words[0] == "vote" => &instruction.operands[2..],
                 (true, _) => &instruction.operands[..],
                 (false, Some(address)) => address,
                 (false, None) => continue,

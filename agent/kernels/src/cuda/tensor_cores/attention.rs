@@ -2,25 +2,39 @@
 //!
 //! A block takes a *tile*: the heads that share keys, for some neighbouring rows of one sequence. So
 //! it reads each key once for all of them. Chunks of keys are dealt to a fixed number of *splits*,
-//! which are merged in order. A tile with more than its share of a step's keys gets a block for each
-//! split; otherwise one block does them all. Both give the same bits. The card decides, so one graph
-//! serves every length.
+//! which are merged in order. One block may do all splits of a tile. But a tile that is long, or that
+//! would leave processors idle in the last *wave* of blocks, is cut into pieces of one or more splits,
+//! and a second kernel merges them. Both give the same bits. The card decides, so one graph serves
+//! every length.
 //!
-//! Sources: Dao 2023, "FlashAttention-2"; Dao et al. 2023, "Flash-Decoding".
+//! The main loop takes a *stage* of 16 or 32 keys. It masks only the stages in which a row ends, and
+//! scales a row's sums only when its largest logit has grown by much. Neither choice changes the bits of
+//! the tile's other rows.
+//!
+//! Sources: Dao 2023, "FlashAttention-2"; Dao et al. 2023, "Flash-Decoding". Scaling only when
+//! needed follows FlashAttention-4.
+
+mod check;
+mod layout;
 
 use burn::tensor::DType;
 
+use self::layout::{Layout, Sizes, WARP_RANK, WARP_WIDTH};
 use super::{PROCESSORS, Source};
 use crate::cuda::attention::{Prior, Shape};
 use crate::cuda::cache::{Cache, Keys};
 use crate::cuda::card::{Buffer, grid};
-use crate::cuda::check::{Subject, compare, seeded};
-use crate::{Input, ledger, values};
+use crate::cuda::check::Subject;
+use crate::ledger;
 
-const CHUNK: usize = 128;
-/// The most numbers of a key, and of a value, that fit into the registers of a warp.
-const WARP_WIDTH: usize = 144;
-const WARP_RANK: usize = 128;
+/// How finely the tiles of a step are cut.
+#[derive(Clone, Copy)]
+struct Spread {
+    /// A tile is long if it has more work than one of this many blocks should.
+    blocks: usize,
+    /// The blocks of a wave.
+    wave: usize,
+}
 
 impl Cache {
     /// Whether the tensor cores compute this attention, and correctly.
@@ -46,64 +60,39 @@ impl Cache {
         keys: &Keys,
         prior: Option<&Prior>,
     ) -> (Buffer, Buffer) {
-        // With narrow heads, only one warp of a block computes while decoding.
-        let blocks = PROCESSORS * if shape.rank <= WARP_RANK { 2 } else { 1 };
-        self.flash_in(blocks, shape, scale, queries, keys, prior)
+        let spread = Spread::over_card(&shape.layout(keys.run));
+        self.flash_in(spread, shape, scale, queries, keys, prior)
     }
 
-    /// Splits tiles until the work fills this many `blocks`.
     fn flash_in(
         &self,
-        blocks: usize,
+        spread: Spread,
         shape: Shape,
         scale: f32,
         queries: &Buffer,
         keys: &Keys,
         prior: Option<&Prior>,
     ) -> (Buffer, Buffer) {
-        let (card, rows, group) = (&self.card, keys.rows, shape.heads / shape.kv_heads);
-        let warps = shape
-            .width
-            .div_ceil(WARP_WIDTH)
-            .max(shape.rank.div_ceil(WARP_RANK))
-            .next_power_of_two();
-        // Rows with lists of their own cannot share a tile.
-        let teams = if warps == 4 && (keys.run > 1 || group > 16) {
-            2
-        } else {
-            4 / warps
-        };
-        let tile_heads = group.min(16 * teams);
-        let per_task = shape.kv_heads * group.div_ceil(tile_heads);
-        let splits = (128 / shape.kv_heads).max(16);
-        // Lists of chosen keys are short.
-        let chunk = if keys.run == 1 { CHUNK / 2 } else { CHUNK };
+        let (card, rows, layout) = (&self.card, keys.rows, shape.layout(keys.run));
+        let storage = [
+            ("HALF", usize::from(self.dtype == DType::F16)),
+            ("VALUE", shape.value),
+            ("STRIDE", shape.stride),
+        ];
         let source = |name, threads| Source {
             file: include_str!("attention.cu"),
             name,
             threads,
-            constants: vec![
-                ("HALF", (self.dtype == DType::F16).into()),
-                ("HEADS", shape.heads),
-                ("KV_HEADS", shape.kv_heads),
-                ("WIDTH", shape.width),
-                ("RANK", shape.rank),
-                ("VALUE", shape.value),
-                ("STRIDE", shape.stride),
-                ("RUN", keys.run),
-                ("CHUNK", chunk),
-                ("SPLITS", splits),
-                ("WARPS", warps),
-                ("TILE_HEADS", tile_heads),
-                ("TILE_ROWS", 16 * teams / tile_heads),
-            ],
+            constants: storage.into_iter().chain(layout.constants()).collect(),
         };
 
-        // Fewer than `share` tiles can each have more than that part of all keys.
-        let (partials, share) = (card.scratch(), blocks.div_ceil(per_task));
+        let partials = card.scratch();
         let room = partials.bytes / (4 * shape.heads * (shape.rank / 2 + 8));
-        let further =
-            (rows.min(share) * (keys.most.div_ceil(chunk).clamp(1, splits) - 1)).min(room);
+        let tasks_in = |blocks: usize| blocks.div_ceil(layout.task_blocks);
+        let share = tasks_in(spread.blocks);
+        let splits = keys.most.div_ceil(layout.chunk).clamp(1, layout.splits);
+        // Long tiles add fewer than `share` tasks, and filling the last wave adds at most a wave.
+        let further = (share + tasks_in(spread.wave)).min(rows * (splits - 1));
         let (tasks, places) = (card.growing(4 * (rows + further)), card.empty(rows));
         let (out, logits) = (
             card.empty(rows * shape.heads * shape.rank),
@@ -117,6 +106,7 @@ impl Cache {
             rows,
             rows + further,
             share,
+            spread.wave,
             room,
             before[0].map_or(0, |logits| logits.bytes / 4),
             before[1].is_some().into(),
@@ -136,9 +126,9 @@ impl Cache {
                 &[&tasks, &places],
                 &sizes,
             );
-            source("flash_attend", 32 * warps * teams).launch(
+            source("flash_attend", layout.threads()).launch(
                 card,
-                grid((rows + further) * per_task, 1, 1),
+                grid((rows + further) * layout.task_blocks, 1, 1),
                 &[
                     queries,
                     &self.buffer,
@@ -163,77 +153,33 @@ impl Cache {
         }
         (out, logits)
     }
+}
 
-    /// Compares with the portable kernel, which `self_test` has compared with the CPU.
-    fn check_flash(&self, shape: Shape, run: usize) -> Result<(), String> {
-        let (card, (cache, keys)) = (&self.card, self.sample(run));
-        let heads = keys.rows * shape.heads;
-        let numbers = |count, seed| Buffer::of(card.tensor(seeded(count, seed), [count]));
-        let (queries, scale) = (
-            numbers(heads * shape.width, 2),
-            3.0 / (shape.width as f32).sqrt(),
-        );
-        let prior = Prior {
-            logits: numbers(heads, 3),
-            values: Some(numbers(heads * shape.rank, 4)),
+impl Shape {
+    fn layout(self, run: usize) -> Layout {
+        let sizes = Sizes {
+            heads: self.heads,
+            kv_heads: self.kv_heads,
+            width: self.width,
+            rank: self.rank,
+            run,
         };
-        let read = |(out, logits)| {
-            [
-                values(card.wrap(out, [heads, shape.rank])),
-                values(card.wrap(logits, [heads])),
-            ]
-        };
-        let expected = read(cache.attend_portably(shape, scale, &queries, &keys, Some(&prior)));
-        let [whole, split] = [0, 1 << 20].map(|blocks| {
-            read(cache.flash_in(blocks, shape, scale, &queries, &keys, Some(&prior)))
-        });
-        for part in 0..2 {
-            compare(&whole[part], &expected[part], self.tolerance())?;
-            compare(&split[part], &whole[part], 0.0)?;
-        }
-        Ok(())
+        Layout::new(sizes, PROCESSORS)
     }
+}
 
-    /// A small cache like this one, with seeded numbers in blocks that run backwards. Its rows see several
-    /// chunks or a few keys, and all but the first belong to one sequence.
-    pub(super) fn sample(&self, run: usize) -> (Self, Keys) {
-        let (card, counts) = (
-            &self.card,
-            [CHUNK + 37, CHUNK, CHUNK + 1].into_iter().chain(1..=13),
-        );
-        let (rows, items) = (counts.clone().count(), (CHUNK + 37).div_ceil(run) + 1);
-        let stored = card.tensor(
-            seeded(items * run * self.width, 1),
-            [items * run, self.width],
-        );
-        let mut cache = Self::of(card, stored.clone());
-        (cache.buffer, cache.dtype) = (card.rounded(Input::from(stored), self.dtype), self.dtype);
-        let heads = counts
-            .enumerate()
-            .flat_map(|(row, count)| [count, 2 * rows + row.min(1)]);
-        let table = card.words(
-            heads
-                .chain((0..items).rev())
-                .map(|word| word as u32)
-                .collect(),
-        );
-        (
-            cache,
-            Keys {
-                table,
-                rows,
-                run,
-                most: CHUNK + 37,
-            },
-        )
-    }
+impl Spread {
+    const WHOLE: Self = Self { blocks: 0, wave: 1 };
+    /// A block for each split.
+    const FINEST: Self = Self {
+        blocks: 1 << 20,
+        wave: 1,
+    };
 
-    /// Relative to the largest result. Queries and weights are rounded like the keys.
-    pub(super) fn tolerance(&self) -> f32 {
-        if self.dtype == DType::F16 {
-            2e-3
-        } else {
-            1.5e-2
+    fn over_card(layout: &Layout) -> Self {
+        Self {
+            blocks: PROCESSORS * layout.resident(),
+            wave: PROCESSORS,
         }
     }
 }

@@ -209,6 +209,46 @@ fn attention_has_the_same_bits_alone_and_among_rows_that_fill_the_card() {
 }
 
 #[test]
+fn a_prompt_has_the_same_bits_in_any_chunks_and_as_separate_rows() {
+    let (_turn, ops) = card(true);
+    let card = ops.card().unwrap();
+    // Separate rows fill more than a wave in the first case, and less in the second.
+    for (heads, width, rank, length) in [(5, 16, 16, 150), (16, 576, 512, 25)] {
+        // Logits differ so much that neighbouring rows scale their sums in different stages.
+        let shape = Latent {
+            heads,
+            width,
+            rank,
+            scale: 24.0 / (width as f32).sqrt(),
+        };
+        let (cache, count) = (filled(&ops, width), |row: usize| 240 + row);
+        let list: Vec<_> = (0..count(length).div_ceil(TOKENS))
+            .map(|item| item / 3 % 6)
+            .collect();
+        let queries = seeded(length * heads * width, 2);
+        // Rows that alternate between two copies of the list do not share tiles.
+        let attend = |rows: std::ops::Range<usize>, copies: usize| {
+            let starts = |row: usize| [count(row), 2 * rows.len() + row % copies * list.len()];
+            let table = rows.clone().flat_map(starts).chain(list.repeat(copies));
+            let keys = Keys {
+                table: card.words(table.map(|word| word as u32).collect()),
+                rows: rows.len(),
+                run: TOKENS,
+                most: count(rows.end - 1),
+            };
+            let own = queries[rows.start * heads * width..rows.end * heads * width].to_vec();
+            values(cache.attend_latent(shape, ops.tensor(own, [rows.len(), heads, width]), &keys))
+        };
+        let whole = attend(0..length, 1);
+        assert!(whole.iter().all(|number| number.is_finite()));
+        let chunks = [0..1, 1..16, 16..17, 17..length];
+        assert_eq!(chunks.map(|rows| attend(rows, 1)).concat(), whole);
+        assert_eq!(attend(0..length, 2), whole);
+    }
+    assert_eq!(card.uses_tensor_cores(), card.name != Device::Wgpu);
+}
+
+#[test]
 fn the_indexer_agrees() {
     for (heads, width) in [(11, 12), (64, 128)] {
         compare(2e-3, |ops| {
