@@ -102,6 +102,9 @@ pub struct Engine {
     /// How many seconds an NVIDIA card may take for one step, of starting up or of computing. 1 to
     /// 86,400. Default: the environment variable `IZAR_CARD_TIMEOUT_S`, or 50.
     pub card_timeout_s: Option<u64>,
+    /// Whether workers on NVIDIA cards replay decode steps as CUDA graphs. Without them, decoding is slower and gives
+    /// the same results. Default: true, unless the environment variable `IZAR_CARD_GRAPHS` is 0.
+    pub card_graphs: Option<bool>,
 }
 
 /// A list of CPUs without duplicates, in the order given.

@@ -87,6 +87,10 @@ impl Daemon {
                 Some(seconds) => Duration::from_secs(seconds),
                 None => izar_kernels::startup::timeout()?,
             },
+            card_graphs: match config.engine.card_graphs {
+                Some(are_allowed) => are_allowed,
+                None => izar_kernels::startup::allows_graphs()?,
+            },
             cores: facts.cores,
             engines: config.engines,
             log_level: config.log.level.clone(),

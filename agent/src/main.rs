@@ -100,6 +100,7 @@ fn main() -> ExitCode {
 
 fn run(mut arguments: Arguments) -> anyhow::Result<()> {
     izar_kernels::startup::timeout()?;
+    izar_kernels::startup::allows_graphs()?;
     match arguments.command.take() {
         Some(Command::Worker { log_level, .. }) => {
             let agent = parent(log_level.as_deref())?;

@@ -31,6 +31,7 @@ use crate::gpu::{Fit, Gpus};
 use crate::reconcile::{Action, reconcile, threads};
 
 pub mod files;
+mod graphs;
 mod jobs;
 mod process;
 mod pulse;
@@ -63,6 +64,8 @@ pub struct Options {
     pub cores: u32,
     /// How long a card may take for one step.
     pub card_timeout: Duration,
+    /// Whether cards may replay steps as graphs.
+    pub card_graphs: bool,
     pub log_level: Option<String>,
     pub engines: BTreeMap<String, settings::Settings>,
 }

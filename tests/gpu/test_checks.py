@@ -104,6 +104,21 @@ class Workers(Case):
         self.cluster.worker("card", "ready")
         self.assertEqual(self.ask("card"), self.ask("cpu"))
 
+    def test_after_a_graph_hangs_before_any_weight_is_read_the_next_start_serves_without_graphs(self):
+        hang = self.folder / "hang"
+        self.passes(*small(), "--split", "2", FAKE_CARDS=TWO_CARDS)
+        hang.touch()
+        self.deploy("--split", "2", FAKE_CARDS=TWO_CARDS, FAKE_HANG_GRAPHS=str(hang), IZAR_CARD_TIMEOUT_S="20")
+        worker = self.cluster.worker("card", "ready")
+        self.assertRegex(worker["detail"], "plain launches replace graphs, because the worker hung with them")
+        self.assertIn("trying a graph with sums between 2 cards did not finish within 20 s", self.cluster.log())
+        self.assertEqual(self.ask("card"), self.ask("cpu"))
+
+    def test_an_operator_can_turn_graphs_off(self):
+        self.assertEqual(self.deploy(IZAR_CARD_GRAPHS="0")["detail"], "")
+        self.assertEqual(self.ask("card"), self.ask("cpu"))
+        self.assertNotRegex((self.cluster.folder / "report/calls").read_text(), "record|graph")
+
 
 class Probes(Case):
     def test_a_sound_card_passes_with_timings(self):
@@ -142,6 +157,14 @@ class Probes(Case):
             FAKE_CARDS=TWO_CARDS,
             FAKE_CORRUPT="sums",
         )
+
+    def test_the_trial_of_a_graph_measures_its_memory_and_notices_wrong_sums(self):
+        options = (*small(), "--split", "2")
+        costly = {"FAKE_CARDS": "A100:80:3900,A100:80:3900", "NCCL_CUMEM_ENABLE": "1"}
+        self.fails(r"\d+ MiB are missing", *options, **costly)
+        self.passes(*options, **costly | {"NCCL_CUMEM_ENABLE": "0"})
+        said = self.fails("plain launches replace graphs", *options, FAKE_CARDS=TWO_CARDS, FAKE_CORRUPT="graphs")
+        self.assertLess(said.rindex("plain launches replace graphs"), said.index("reading the weights"))
 
     def test_a_driver_that_does_not_start_gets_its_remedy(self):
         for code, remedy in ((802, "Fabric Manager"), (999, "nvidia-uvm"), (100, "MIG"), (803, "different versions")):

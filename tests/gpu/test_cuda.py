@@ -34,7 +34,7 @@ class Cuda(unittest.TestCase):
         # CubeCL itself waits now and then, before it reuses the memory of earlier copies.
         self.assertLess(sum(own.count("wait") for own in kinds) / len(kinds), 1.3)
         self.assertNotIn("refused", [words[0] for words in server.calls()])
-        self.assertGreater(server.peak_bytes(), 5 << 30)
+        self.assertGreater(server.peak_bytes(), 4 << 30)
 
     def test_each_card_of_a_split_model_decodes_with_one_graph_and_one_wait(self):
         for family in ("llama", "deepseek-v3.2", "deepseek-v4", "deepseek-v4.1"):
@@ -81,8 +81,8 @@ class Cuda(unittest.TestCase):
         self.assertRegex(self.refusal(alone, "--split 2"), "libnccl.so cannot be loaded.*install NCCL")
 
     def test_weights_that_do_not_fit_are_refused_before_loading_with_a_format_that_would(self):
-        small = self.server("small:80:4400")
+        small = self.server("small:80:5700")
         said = self.refusal(small, "--quant f16", llama_7b(4, "F16"))
-        self.assertRegex(said, r"the weights need \d+ MiB .* would fit with --quant int8")
+        self.assertRegex(said, r"\d+ MiB are missing: the weights need \d+ MiB.* would fit with --quant int8")
         self.assertLess(small.peak_bytes(), 100 << 20)
         small.bench(llama_7b(4, "F16"), f"{SMALL} --quant int8")

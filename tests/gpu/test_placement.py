@@ -14,8 +14,8 @@ from cluster import Cluster, dev, until
 # With so short a context, there are few kernels to compile.
 SMALL = ("--max-batch", "1", "--max-context", "8")
 CARD_MIB = 4096
-# What the planner leaves for the driver, which takes nothing of a simulated card.
-DRIVER_BYTES = 1536 << 20
+# What the planner leaves for the driver, beyond what it takes of a simulated card.
+DRIVER_BYTES = 256 << 20
 
 
 class Placement(unittest.TestCase):

@@ -20,7 +20,7 @@ pub fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
         (card, _) => format!(
             "{} {}{}",
             izar_kernels::cuda::name(card).unwrap_or_default(),
-            izar_kernels::KERNELS,
+            izar_kernels::CARD_KERNELS,
             if is_fast { " tensor cores" } else { "" }
         ),
     };

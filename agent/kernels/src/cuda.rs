@@ -205,12 +205,27 @@ pub fn open(device: Device) -> Result<burn::tensor::Device, Error> {
     }
 }
 
-/// Connects the cards of a split model, and checks that they sum correctly. Returns each card's end.
+/// The cards of a split model, once they are connected.
+pub struct Connection {
+    /// Each card's end.
+    pub links: Vec<Arc<dyn AllReduce>>,
+    /// The memory that a sum in a graph takes of a card, as measured. `None` if they must do without graphs.
+    pub graph_sum_bytes: Option<u64>,
+}
+
+/// Connects the cards of a split model. Checks that they sum correctly, and, if `graphs` are wanted, in a graph too.
 #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-pub fn connect(devices: &[Device], sums_in_bf16: bool) -> Result<Vec<Arc<dyn AllReduce>>, Error> {
+pub fn connect(devices: &[Device], sums_in_bf16: bool, graphs: bool) -> Result<Connection, Error> {
     #[cfg(feature = "gpu")]
-    return Ring::connect(devices, sums_in_bf16)
-        .map(|rings| rings.into_iter().map(|ring| Arc::new(ring) as _).collect());
+    return Ring::connect(devices, sums_in_bf16).and_then(|rings| {
+        Ok(Connection {
+            graph_sum_bytes: match graphs {
+                true => ring::try_graphs(&rings)?,
+                false => None,
+            },
+            links: rings.into_iter().map(|ring| Arc::new(ring) as _).collect(),
+        })
+    });
     #[cfg(not(feature = "gpu"))]
     Err(Error::NotBuilt {
         device: devices[0],

@@ -65,9 +65,13 @@ pub fn step<T>(positions: usize, compute: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Leaves the work of the calling thread out of the counts.
-pub fn ignore_thread() {
-    IS_IGNORED.set(true);
+/// Sets whether the work of the calling thread is left out of the counts.
+pub fn ignore_thread(is_ignored: bool) {
+    IS_IGNORED.set(is_ignored);
+}
+
+pub fn is_thread_ignored() -> bool {
+    IS_IGNORED.get()
 }
 
 /// Changes the counts.

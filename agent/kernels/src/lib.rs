@@ -68,9 +68,12 @@ macro_rules! on_card {
 
 pub(crate) use on_card;
 
-/// The version of the kernels, part of the numerics id. Increase it with every change that affects
+/// The version of the CPU's kernels, part of the numerics id. Increase it with every change that affects
 /// results, even in the last bit.
 pub const KERNELS: u32 = 4;
+
+/// The same for cards, so that a change to their kernels leaves the id of CPUs as it is.
+pub const CARD_KERNELS: u32 = 5;
 
 /// The implementation of the operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,6 +159,14 @@ impl Ops {
     pub fn finish(&self, result: Tensor<2>) {
         on_card!(self, card => card.check(result));
         drop(result);
+    }
+
+    /// Returns to a card's driver what was only needed for loading.
+    pub fn release_memory(&self) {
+        #[cfg(feature = "gpu")]
+        if let Some(card) = self.card() {
+            card.release_memory();
+        }
     }
 
     /// Creates a linear layer. `row` returns the weights of each output.

@@ -14,6 +14,14 @@ use izar_common::wire::agent::Device;
 /// The environment variable with the deadline in seconds. An agent sets it for its workers.
 pub const TIMEOUT_VARIABLE: &str = "IZAR_CARD_TIMEOUT_S";
 
+/// The environment variable that turns graphs off with 0. An agent sets it for its workers.
+pub const GRAPHS_VARIABLE: &str = "IZAR_CARD_GRAPHS";
+
+/// How the steps begin that replay graphs, and what a worker says of any step that hangs. Its agent looks for these.
+pub const TRYING_GRAPHS: &str = "trying a graph with sums";
+pub const WARMING_UP: &str = "warming up";
+pub const LATE: &str = "did not finish within";
+
 /// Long enough to compile the kernels of a step, and short enough to report a hang within a minute.
 const TIMEOUT: Duration = Duration::from_secs(50);
 
@@ -64,6 +72,17 @@ pub fn timeout() -> anyhow::Result<Duration> {
     }
 }
 
+/// Whether the environment allows graphs.
+pub fn allows_graphs() -> anyhow::Result<bool> {
+    match std::env::var_os(GRAPHS_VARIABLE) {
+        Some(text) if text == "0" => Ok(false),
+        Some(text) if text != "1" => {
+            anyhow::bail!("{GRAPHS_VARIABLE}: {text:?} is neither 0 nor 1")
+        }
+        _ => Ok(true),
+    }
+}
+
 /// Begins a step. A CPU has none.
 #[must_use]
 pub fn step(device: Device, action: &str) -> Option<Step> {
@@ -106,7 +125,7 @@ fn begin(device: Device, action: &str, timeouts: u32, progress: fn() -> u64) -> 
     let name = format!("{device}: {action}");
     report(Event::Began(name.clone()));
     let late = format!(
-        "{name} did not finish within {} s; look for a fault with `nvidia-smi`, or raise \
+        "{name} {LATE} {} s; look for a fault with `nvidia-smi`, or raise \
          engine.card_timeout_s ({TIMEOUT_VARIABLE})",
         limit.as_secs()
     );

@@ -56,7 +56,7 @@ impl Steps {
         plan: &Plan,
         tokens: &[Token],
         is_regular: bool,
-        compute: &mut dyn FnMut(&Plan) -> Option<Tensor<2>>,
+        compute: &mut (dyn FnMut(&Plan) -> Option<Tensor<2>> + Send),
     ) -> Option<Tensor<2>> {
         #[cfg(feature = "gpu")]
         if let Some(steps) = &mut self.card {

@@ -65,7 +65,7 @@ pub use warm_up::WarmUp;
 /// it is not hung.
 pub static LAYERS: AtomicU64 = AtomicU64::new(0);
 
-/// The most prompt tokens in a step.
+/// The most rows in a step of an encoder or a vision tower.
 const CHUNK: usize = 512;
 
 /// For which of a chunk's tokens the logits are needed.
@@ -189,6 +189,8 @@ pub struct Options {
     pub tensor_cores: bool,
     /// On a card: whether small steps are replayed as graphs.
     pub graphs: bool,
+    /// The memory that a sum over cards takes in a graph, as measured.
+    pub graph_sum_bytes: u64,
     /// The precision of activations for integer weights, if kernels are used.
     pub activations: Activations,
     pub path: izar_kernels::Path,
@@ -220,6 +222,7 @@ impl Default for Options {
             int4_experts: false,
             tensor_cores: false,
             graphs: true,
+            graph_sum_bytes: 0,
             activations: Activations::Auto,
             path: izar_kernels::Path::Kernels(Isa::best()),
             cache: CacheFormat::F16,
@@ -250,7 +253,8 @@ impl Options {
             tensor_cores: options.device != Device::Cpu
                 && options.kernels == Kernels::Auto
                 && options.quant != Quant::F32,
-            graphs: true,
+            graphs: startup::allows_graphs().map_err(|error| Error::Options(error.to_string()))?,
+            graph_sum_bytes: 0,
             format: format_of(options.quant),
             path: match options.kernels {
                 Kernels::Auto => izar_kernels::Path::Kernels(Isa::best()),
@@ -422,7 +426,7 @@ pub fn check_device(config: &Config, source: &Source, options: &Options) -> Resu
         cache: options.cache,
         blocks: room.blocks,
         context: room.context,
-        rows: (CHUNK + options.max_batch).min(options.max_batch * room.context),
+        rows: (memory::CARD_CHUNK + options.max_batch).min(options.max_batch * room.context),
     };
     ops.self_test(options.device, &shapes)
         .map_err(Error::Device)
@@ -463,11 +467,13 @@ pub fn build(config: &Config, source: &Source, options: &Options) -> Result<Load
     };
     let layers = options.draft_of(config, source)?;
     let layers = layers.as_ref();
+    let model = match config.residual {
+        Residual::HyperConnections(shape) => v4::load(&loading, shape, checkpoints, layers)?,
+        Residual::Single => decoder::load(&loading, layers)?,
+    };
+    loading.ops.release_memory();
     Ok(Loaded {
-        model: match config.residual {
-            Residual::HyperConnections(shape) => v4::load(&loading, shape, checkpoints, layers)?,
-            Residual::Single => decoder::load(&loading, layers)?,
-        },
+        model,
         tower,
         checkpoints: (config.state_bytes().is_some() || layers.is_some()).then_some(checkpoints),
         context,

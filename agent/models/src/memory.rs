@@ -1,18 +1,24 @@
 //! How large a worker's cache can be. `izar_sizing` knows that before any weight is read, so a model
 //! that cannot fit is refused at once.
 //!
-//! On a card, the cache takes what the weights and the steps leave. It never grows: when it is full,
-//! the planner preempts.
+//! On a card, the cache takes what the weights and the steps leave of the memory that the driver reports as
+//! free. It never grows: when it is full, the planner preempts.
 
 use izar_common::draft::Draft;
 use izar_common::wire::agent::{CACHE_BYTES, CacheType, EngineOptions, Kernels, Quant};
 use izar_formats::model::config::{Config, Wanted};
 use izar_formats::model::weights::Source;
 use izar_kernels::{CacheFormat, Format, Ops, TOKENS, cuda};
-pub use izar_sizing::EXTRA_SEQUENCES;
-use izar_sizing::{Cache, FORMATS, Footprint};
+pub use izar_sizing::{CARD_CHUNK, CARD_PAIRS, EXTRA_SEQUENCES};
+use izar_sizing::{Cache, FORMATS, Footprint, connection_bytes};
 
 use super::{Error, Options};
+
+/// The most cards that a refusal suggests.
+const SERVER_CARDS: u32 = 8;
+
+/// A refusal names NCCL's memory for graphs if it is more than this.
+const NOTABLE_GRAPH_BYTES: u64 = 1 << 30;
 
 /// The size of a cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,44 +85,52 @@ pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64
     let footprint = Footprint::new(config, source).with_draft(options.draft_model.clone());
     let engine = engine(options);
     let weights = footprint.weight_bytes(&engine) + footprint.draft_bytes(&engine);
-    let steps = footprint.step_bytes(&engine);
+    // The cards are connected by now, so NCCL's buffers are missing from what is free.
+    let graphs = options.graph_sum_bytes * footprint.graph_sums();
+    let steps = footprint.step_bytes(&engine) - connection_bytes(&engine) + graphs;
     let refused = |reason| Error::Memory {
         device: options.device,
         reason,
     };
-    let mib = |bytes: u64| bytes >> 20;
-    let Some(left) = free_bytes
-        .checked_sub(weights + steps)
-        .filter(|left| *left > 0)
-    else {
-        let mut formats = FORMATS.to_vec();
-        if footprint.has_experts() {
-            formats.insert(1, Quant::Int4Experts);
-        }
-        let fitting = formats.into_iter().rev().find(|&quant| {
-            footprint.fixed_bytes(&EngineOptions {
-                quant,
-                ..engine.clone()
-            }) + CACHE_BYTES
-                <= free_bytes
-        });
-        let advice = match fitting {
-            Some(quant) => format!("they would fit with --quant {quant}"),
-            None => "free the card, or use more cards with --split".to_owned(),
-        };
-        let states = match mib(footprint.cache(&engine).reserved_bytes()) {
-            0 => String::new(),
-            size => format!(
-                "; {size} MiB of the steps are recurrent states, which a smaller --max-batch reduces"
-            ),
-        };
-        return Err(refused(format!(
-            "the weights need {} MiB and the steps {} MiB, but {} MiB are free; {advice}{states}",
+    let least_cache = match options.cache_bytes {
+        0 => footprint
+            .cache(&engine)
+            .bytes_for(options.max_context.min(config.context).max(1) as u64),
+        _ => 0,
+    };
+    let missing = (weights + steps + least_cache).saturating_sub(free_bytes);
+    if missing > 0 {
+        let states = footprint.cache(&engine).reserved_bytes();
+        let mut reason = format!(
+            "{} MiB are missing: the weights need {} MiB, the steps {} MiB and the cache at least {} MiB, but {} MiB \
+             are free; {}",
+            missing.div_ceil(1 << 20),
             mib(weights),
             mib(steps),
-            mib(free_bytes)
-        )));
-    };
+            mib(least_cache),
+            mib(free_bytes),
+            advice(
+                &footprint,
+                &engine,
+                free_bytes.saturating_sub(graphs),
+                free_bytes.saturating_sub(weights + steps)
+            ),
+        );
+        if mib(states) > 0 {
+            reason += &format!(
+                "; {} MiB of the steps are recurrent states, which a smaller --max-batch reduces",
+                mib(states)
+            );
+        }
+        if graphs > NOTABLE_GRAPH_BYTES {
+            reason += &format!(
+                "; NCCL takes {} MiB of the steps for graphs, which NCCL_CUMEM_ENABLE=0 or engine.card_graphs = false saves",
+                mib(graphs)
+            );
+        }
+        return Err(refused(reason));
+    }
+    let left = free_bytes - weights - steps;
     match options.cache_bytes {
         0 => Ok(footprint.rest_of_card(&engine, left)),
         bytes if bytes <= left => Ok(bytes),
@@ -127,6 +141,58 @@ pub fn budget(config: &Config, source: &Source, options: &Options) -> Result<u64
             mib(left)
         ))),
     }
+}
+
+/// Says what would fit on cards with `free_bytes`, of which this deployment leaves `left_bytes` for its cache.
+fn advice(
+    footprint: &Footprint,
+    engine: &EngineOptions,
+    free_bytes: u64,
+    left_bytes: u64,
+) -> String {
+    let fits = |other: EngineOptions| {
+        let context = footprint.context(engine).min(engine.max_context.into());
+        let cache = footprint.cache(&other).bytes_for(context).max(CACHE_BYTES);
+        footprint.fixed_bytes(&other) + cache <= free_bytes + connection_bytes(engine)
+    };
+    let mut formats = FORMATS.to_vec();
+    if footprint.has_experts() {
+        formats.insert(1, Quant::Int4Experts);
+    }
+    let quant = formats.into_iter().rev().find(|&quant| {
+        fits(EngineOptions {
+            quant,
+            ..engine.clone()
+        })
+    });
+    let mut splits = engine.split + 1..=footprint.max_split().min(SERVER_CARDS);
+    let split = splits.find(|&split| {
+        fits(EngineOptions {
+            split,
+            ..engine.clone()
+        })
+    });
+    let context = footprint
+        .cache(engine)
+        .tokens(footprint.rest_of_card(engine, left_bytes));
+    let choices = [
+        (context > 0).then(|| format!("--max-context {context}")),
+        quant.map(|quant| format!("--quant {quant}")),
+        split.map(|split| format!("--split {split}")),
+    ];
+    match choices
+        .into_iter()
+        .flatten()
+        .collect::<Vec<_>>()
+        .join(" or ")
+    {
+        none if none.is_empty() => "free the card, or use larger cards".to_owned(),
+        choices => format!("they would fit with {choices}"),
+    }
+}
+
+fn mib(bytes: u64) -> u64 {
+    bytes >> 20
 }
 
 /// Checks that an NVIDIA card holds a model that keeps nothing between its steps.

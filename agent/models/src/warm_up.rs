@@ -3,18 +3,14 @@
 
 use izar_common::chat::Token;
 use izar_common::wire::agent::Device;
-use izar_kernels::startup;
+use izar_kernels::startup::{self, WARMING_UP};
 use izar_kernels::{TOKENS, cuda};
+use izar_sizing::{CARD_CHUNK, GRAPHS};
 
 use super::{Batch, CausalLm, Error, Options, Wants, draft};
 
-/// The rows of every graph, smallest first: each keeps pages as large as the largest tensor so far.
-const GRAPHS: [usize; 22] = [
-    1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 24, 32, 48, 64, 96, 128,
-];
-
 /// Chunks of prompts, up to the largest that the planner makes.
-const CHUNKS: [usize; 8] = [4, 8, 16, 32, 64, 128, 256, 512];
+const CHUNKS: [usize; 10] = [4, 8, 16, 32, 64, 128, 256, 512, 1024, CARD_CHUNK];
 
 #[derive(Debug)]
 pub struct WarmUp {
@@ -63,7 +59,7 @@ impl WarmUp {
             ""
         };
         for &(rows, wants) in &self.steps {
-            let action = format!("warming up with a step of size {rows}{sums}");
+            let action = format!("{WARMING_UP} with a step of size {rows}{sums}");
             let _step = startup::step(self.device, &action);
             let table: Vec<u32> = (0..rows.div_ceil(TOKENS) as u32).collect();
             let tokens: Vec<_> = (0..rows).map(|row| (row % vocabulary) as Token).collect();
@@ -125,7 +121,7 @@ mod tests {
         };
         assert_eq!(rows(2, 50), [1, 2, 4, 8, 16, 32, 50]);
         assert_eq!(rows(32, 3), [1, 2, 3]);
-        assert_eq!(rows(20, 8192)[15..], [16, 24, 32, 64, 128, 256, 512]);
-        assert_eq!(rows(1000, 8192)[20..], [96, 128, 256, 512]);
+        assert_eq!(rows(20, 600)[15..], [16, 24, 32, 64, 128, 256, 512, 600]);
+        assert_eq!(rows(1000, 8192)[20..], [96, 128, 256, 512, 1024, 2048]);
     }
 }

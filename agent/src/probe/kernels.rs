@@ -124,10 +124,16 @@ fn check(options: &EngineOptions, model: Option<&Local>) -> anyhow::Result<()> {
             .warm_up
             .run(loaded.model.as_mut(), loaded.vocabulary)?);
     }
-    if devices.len() > 1 {
-        cuda::connect(&devices, true)?;
-    }
     let whole = izar_models::Options::of(options)?;
+    if devices.len() > 1 {
+        let connection = cuda::connect(&devices, true, whole.graphs)?;
+        if let Some(bytes) = connection.graph_sum_bytes {
+            print(
+                "graphs",
+                &format!("a sum takes {} KiB of each card", bytes >> 10),
+            );
+        }
+    }
     for device in devices {
         let ops = izar_kernels::Ops::open(device, whole.path, true)?;
         ops.survey(device, whole.cache, |error| {

@@ -25,7 +25,7 @@ use izar_common::wire::{Reader, Tagged, Writer, pixels};
 use izar_external::processes::{GRACE, is_stopped};
 use izar_external::settings::Settings;
 use izar_external::worker::{SETUP, Setup};
-use izar_kernels::startup::TIMEOUT_VARIABLE;
+use izar_kernels::startup::{GRAPHS_VARIABLE, TIMEOUT_VARIABLE};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -50,6 +50,12 @@ const END_LIMIT: Duration = Duration::from_secs(2);
 /// stopped, so its jobs lose at most twice this time.
 const WATCH: Duration = Duration::from_millis(200);
 const WATCH_IDLE: Duration = Duration::from_secs(1);
+
+/// What is added to the reason why a worker has hung while serving: on one card, and on several.
+pub const CARD_HANGS: [&str; 2] = [
+    "; the card did not answer within engine.card_timeout_s",
+    "; a card or a sum over NCCL did not return within engine.card_timeout_s",
+];
 
 /// A worker that has loaded its model.
 #[derive(Debug)]
@@ -81,6 +87,7 @@ impl Process {
         name: &WorkerId,
         log_level: Option<&str>,
         card_timeout: Duration,
+        has_graphs: bool,
         tail: &Tail,
         external: Option<&Settings>,
     ) -> std::io::Result<Self> {
@@ -98,6 +105,7 @@ impl Process {
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         command.env(REPORTS, "1");
         command.env(TIMEOUT_VARIABLE, card_timeout.as_secs().to_string());
+        command.env(GRAPHS_VARIABLE, if has_graphs { "1" } else { "0" });
         if logging::is_under_journald() {
             command.env(logging::JOURNAL_VARIABLE, "1");
         }
@@ -216,8 +224,8 @@ impl Process {
         let pulse = Pulse::new(Instant::now(), self.engine.device, self.card_timeout);
         let cause = match self.engine.cards().len() {
             0 => "",
-            1 => "; the card did not answer within engine.card_timeout_s",
-            _ => "; a card or a sum over NCCL did not return within engine.card_timeout_s",
+            1 => CARD_HANGS[0],
+            _ => CARD_HANGS[1],
         };
         let (rx, tx) = (&mut self.rx, &mut self.tx);
         let frames = AtomicU64::new(0);
@@ -364,6 +372,7 @@ mod tests {
             &WorkerId::new("w.0").unwrap(),
             None,
             LOAD_LIMIT,
+            true,
             &Tail::default(),
             None,
         )

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Options;
 use super::files::{self, Files, Sources, damaged};
+use super::graphs::Graphs;
 use super::jobs::{Jobs, RunningJob};
 use super::process::{Process, Ready};
 use super::tail::Tail;
@@ -246,11 +247,13 @@ impl Replica {
     ) {
         let worker = &self.spec.worker;
         let (mut backoff, mut failures) = (Backoff::new(RESTART_FIRST, RESTART_MOST), 0u32);
+        let mut graphs = Graphs::new(options.card_graphs);
         loop {
-            let (reason, ready) = match self.live(options, store, sources, stop).await {
+            let (reason, ready) = match self.live(options, graphs, store, sources, stop).await {
                 End::Stopped => break,
                 End::Failed { reason, ready } => (reason, ready),
             };
+            graphs = graphs.after(&reason);
             if ready.is_some_and(|time| time >= HEALTHY) {
                 backoff.reset();
                 failures = 0;
@@ -289,6 +292,7 @@ impl Replica {
     async fn live(
         &self,
         options: &Options,
+        graphs: Graphs,
         store: &Store,
         sources: &Sources,
         stop: &CancellationToken,
@@ -322,6 +326,7 @@ impl Replica {
             &self.spec.worker,
             options.log_level.as_deref(),
             options.card_timeout,
+            graphs == Graphs::On,
             &self.tail,
             external.map(|external| &options.engines[&external.name]),
         );
@@ -342,7 +347,7 @@ impl Replica {
             .chain([&self.spec.manifest])
             .collect();
         let served = tokio::select! {
-            served = stop.run_until_cancelled(self.serve(&mut process, files, draft)) => served,
+            served = stop.run_until_cancelled(self.serve(&mut process, files, draft, graphs)) => served,
             reason = damaged(&manifests, store) => Some((reason, None)),
             reason = self.until_fenced(), if self.spec.engine.group().is_some() => Some((reason, None)),
         };
@@ -425,6 +430,7 @@ impl Replica {
         process: &mut Process,
         files: Files,
         draft: Option<DraftModel>,
+        graphs: Graphs,
     ) -> (String, Option<Duration>) {
         let worker = &self.spec.worker;
         let begun = Instant::now();
@@ -437,7 +443,7 @@ impl Replica {
         }
         let Ready {
             numerics,
-            fall_backs,
+            mut fall_backs,
         } = match process
             .load(
                 &self.spec.manifest,
@@ -455,6 +461,10 @@ impl Replica {
             Ok(ready) => ready,
             Err(reason) => return (reason, None),
         };
+        if let Some(reason) = graphs.fall_back() {
+            log::warn!(worker:%, reason; "the worker falls back to slower kernels");
+            fall_backs.push(reason.to_owned());
+        }
         for reason in &fall_backs {
             self.note_fall_back(reason);
         }

@@ -79,6 +79,7 @@ impl Agent {
             cpus: Vec::new(),
             cores: 1,
             card_timeout: Duration::from_secs(50),
+            card_graphs: true,
             log_level: None,
         };
         let sources = Sources::default();

@@ -26,6 +26,7 @@ fn options() -> Options {
         cpus: Vec::new(),
         cores: 1,
         card_timeout: Duration::from_secs(50),
+        card_graphs: true,
         log_level: Some("debug".into()),
     }
 }

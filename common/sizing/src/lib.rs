@@ -8,6 +8,7 @@
 mod cache;
 mod draft;
 mod draft_layers;
+mod steps;
 mod storage;
 mod vision;
 mod weights;
@@ -15,10 +16,10 @@ mod windows;
 
 use std::sync::Arc;
 
-use izar_common::wire::agent::{CACHE_BYTES, Device, EngineOptions, Kernels, Quant};
+use izar_common::wire::agent::{CACHE_BYTES, EngineOptions, Kernels, Quant};
 use izar_formats::model::Error;
 use izar_formats::model::config::draft::Draft;
-use izar_formats::model::config::{Attention, Config, LayerSpec, Residual};
+use izar_formats::model::config::{Config, LayerSpec};
 use izar_formats::model::encoder::Encoder;
 use izar_formats::model::vision::Vision;
 use izar_formats::model::weights::Source;
@@ -27,6 +28,8 @@ use izar_formats::model::whisper::Whisper;
 pub use cache::{Cache, EXTRA_SEQUENCES};
 pub use draft::draft_options;
 use draft_layers::DraftLayers;
+use steps::SPARE_BYTES;
+pub use steps::{CARD_CHUNK, CARD_PAIRS, GRAPHS, connection_bytes};
 use storage::Precision;
 pub use storage::Storage;
 pub use vision::{FEATURE_BYTES, quant_of_vision};
@@ -40,19 +43,6 @@ pub const FORMATS: [Quant; 4] = [Quant::Int4, Quant::Int8, Quant::F16, Quant::F3
 /// have a tenth of the experts, counted over all layers, and a sixtieth of the parameters.
 pub const EXPERT_LIMIT: usize = 250_000;
 pub const PARAMETER_LIMIT: u64 = 100_000_000_000_000;
-
-/// The most prompt tokens in a step on a card. A step of a mixture of experts reads nearly all weights,
-/// so it should have many rows for each expert.
-pub const CARD_CHUNK: usize = 2048;
-
-/// Kept free on a card for any model: compiled kernels, NCCL's buffers, and the allocator's pages.
-const SPARE_BYTES: u64 = 2 << 30;
-
-/// An estimate of NCCL's buffers for each further card with which a card sums.
-const CONNECTION_BYTES: u64 = 512 << 20;
-
-/// The rows of a step's prompts and of all graphs together, which keep their memory.
-const STEP_ROWS: usize = 2048;
 
 /// Everything about a language model that decides its memory.
 #[derive(Debug, Clone, PartialEq)]
@@ -190,52 +180,5 @@ impl Footprint {
         let bytes = |weights: &Weights| weights.bytes(quant, engine.device, split);
         let layers = self.used_layers(engine);
         vision + bytes(&self.weights) + layers.map_or(0, |layers| bytes(&layers.weights))
-    }
-
-    /// The memory that computing needs. On a host, all but recurrent states and images is part of the system's share.
-    pub fn step_bytes(&self, engine: &EngineOptions) -> u64 {
-        let states = self.cache(engine).reserved_bytes();
-        let images = self.vision.as_ref().map(vision::step_bytes);
-        if matches!(engine.device, Device::Cpu | Device::Wgpu) {
-            return states + images.map_or(0, |bytes| bytes + FEATURE_BYTES as u64);
-        }
-        let config = &self.config;
-        let context = self.context(engine) as usize;
-        let widest = |width: &dyn Fn(&LayerSpec) -> usize| {
-            config.layers.iter().map(width).max().unwrap_or(0)
-        };
-        let intermediate = widest(&LayerSpec::intermediate);
-        let inner = widest(&|layer| {
-            layer
-                .experts()
-                .map_or(0, |experts| experts.per_token * config.hidden)
-        });
-        let heads = widest(&|layer| match layer.attention {
-            Attention::Latent(_) => layer.heads * 3 * layer.entry_width(),
-            Attention::Recurrent(sizes) => {
-                2 * sizes.channels(layer.heads) + 3 * layer.heads * sizes.value_dim
-            }
-            _ => layer.heads * 3 * layer.head_dim(),
-        });
-        let own_heads = heads / engine.split.max(1) as usize;
-        let scores = widest(&|layer| layer.indexer.map_or(0, |_| context.next_power_of_two()));
-        // The streams, their copy in a product, and a memory for each.
-        let streams = match config.residual {
-            Residual::HyperConnections(shape) => 3 * shape.streams * config.hidden,
-            Residual::Single => 0,
-        };
-        let row = config.vocabulary + streams + 3 * intermediate + inner + own_heads + scores;
-        // An answer's logits exist three times: as sums, as a result, and in the draw.
-        let rows = STEP_ROWS + 3 * engine.max_batch as usize;
-        // A matrix that a split cuts inside of a tile is converted to f16.
-        let converted = if engine.split > 1 {
-            self.weight_bytes(engine) / 100
-        } else {
-            0
-        };
-        let connections = engine.split.max(2).next_power_of_two().ilog2();
-        let spare =
-            SPARE_BYTES + u64::from(connections - 1) * CONNECTION_BYTES + images.unwrap_or(0);
-        spare + states + windows::bytes(config, engine, 0) + converted + (4 * rows * row) as u64
     }
 }

@@ -12,6 +12,7 @@ use izar_kernels::startup::{self, Event};
 use izar_kernels::{Logits, ledger};
 use izar_models::group::Group;
 use izar_models::{Batch, CausalLm, Error, Loaded, Options, memory};
+use rayon::prelude::*;
 
 use super::Load;
 
@@ -21,14 +22,19 @@ struct Leader {
     others: Vec<SyncSender<Arc<Batch>>>,
 }
 
-/// Loads a part on each card.
+/// Loads a part on each card, side by side.
 pub fn load(load: &Load) -> Result<Loaded, Error> {
     let devices: Vec<_> = load.engine.cards().map(Device::Cuda).collect();
     let whole = load.options()?;
-    let links = cuda::connect(&devices, whole.tensor_cores).map_err(Error::Device)?;
+    let cuda::Connection {
+        links,
+        graph_sum_bytes,
+    } = cuda::connect(&devices, whole.tensor_cores, whole.graphs).map_err(Error::Device)?;
     let options = |(rank, link)| Options {
         device: devices[rank],
         group: Group::linked(rank, devices.len(), link),
+        graphs: graph_sum_bytes.is_some(),
+        graph_sum_bytes: graph_sum_bytes.unwrap_or(0),
         ..whole.clone()
     };
     let mut parts: Vec<_> = links.into_iter().enumerate().map(options).collect();
@@ -44,11 +50,13 @@ pub fn load(load: &Load) -> Result<Loaded, Error> {
         .iter_mut()
         .for_each(|part| part.cache_bytes = cache_bytes);
 
+    // The cards share the worker's threads, so the host holds no more matrices at once than for one card.
     let read = |part| izar_models::load(&load.manifest, &load.files, load.key.as_ref(), part);
-    let first = read(&parts[0])?;
+    let mut loaded: Vec<_> = parts.par_iter().map(read).collect::<Result<_, _>>()?;
+    let first = loaded.remove(0);
     let mut others = Vec::new();
-    for part in &parts[1..] {
-        others.push(follow(read(part)?.model, part.device)?);
+    for (own, device) in loaded.into_iter().zip(&devices[1..]) {
+        others.push(follow(own.model, *device)?);
     }
     Ok(Loaded {
         model: Box::new(Leader {
@@ -80,7 +88,7 @@ impl CausalLm for Leader {
 fn follow(mut part: Box<dyn CausalLm>, device: Device) -> Result<SyncSender<Arc<Batch>>, Error> {
     let (steps, submitted) = sync_channel::<Arc<Batch>>(1);
     let mut work = move || {
-        ledger::ignore_thread();
+        ledger::ignore_thread(true);
         for batch in &submitted {
             part.forward(&batch).finish();
         }

@@ -3,7 +3,8 @@
 //! All threads of a process share one stream, so work runs in the order in which it was launched.
 //! Only one thread may compute on a card at a time, because a graph records whatever is launched.
 
-use std::sync::{Arc, Mutex, Once, OnceLock, PoisonError};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Once, OnceLock};
 
 use burn::tensor::{Bytes, DType, Shape, Tensor};
 use burn_cubecl::tensor::CubeTensor;
@@ -44,8 +45,6 @@ pub struct Card {
     pub(super) lanes: usize,
     pub(super) has_bf16: bool,
     pub(super) trust: Arc<Trust>,
-    /// Held while the allocator is in another mode, which applies to all threads.
-    mode: Arc<Mutex<()>>,
     scratch: Arc<OnceLock<Buffer>>,
 }
 
@@ -85,7 +84,6 @@ impl Card {
             has_bf16,
             name,
             trust: Arc::new(Trust::new(uses_tensor_cores && has_tensor_cores)),
-            mode: Arc::default(),
             scratch: Arc::default(),
         })
     }
@@ -142,16 +140,29 @@ impl Card {
         cubecl::future::block_on(self.client.sync()).expect("the card works");
     }
 
-    /// Allocates memory outside of Burn's pools, whose pages would grow to its size.
+    /// Runs `work` on CubeCL's thread for this card, where each call reaches the driver at once. From any other
+    /// thread it passes through a queue, which a split model would have to drain at every sum.
+    pub(super) fn directly<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let is_ignored = ledger::is_thread_ignored();
+        let work = move || {
+            ledger::ignore_thread(is_ignored);
+            catch_unwind(AssertUnwindSafe(work))
+        };
+        let result = self.client.exclusive(work).expect("the card works");
+        result.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    /// Allocates memory outside of Burn's pages, which would grow to its size. Once dropped, it serves
+    /// allocations of the same size until [`Card::release_memory`].
     pub(super) fn lasting(&self, bytes: usize) -> Buffer {
         let limit = self.client.properties().memory.max_page_size;
         assert!(
             bytes as u64 <= limit,
             "a tensor needs {bytes} bytes, but a buffer of this device holds {limit}; use a smaller quant"
         );
-        let _mode = self.mode.lock().unwrap_or_else(PoisonError::into_inner);
         let (client, bytes) = (&self.client, bytes.next_multiple_of(4).max(4));
-        let handle = client.memory_dedicated_allocation(bytes, |bytes| client.empty(bytes));
+        // CubeCL would search all of its "dedicated" buffers at every other allocation.
+        let handle = client.memory_persistent_allocation(bytes, |bytes| client.empty(bytes));
         Buffer { handle, bytes }
     }
 

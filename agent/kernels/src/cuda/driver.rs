@@ -21,13 +21,17 @@ const HEADERS: [&str; 3] = ["cuda_fp16.h", "crt/mma.h", "cuda/barrier"];
 const OLDEST: i32 = 6;
 
 /// Variables that are set unless the operator has.
-const ENVIRONMENT: [(&str, &str); 3] = [
+const ENVIRONMENT: [(&str, &str); 5] = [
     // Number the cards as NVML does.
     ("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),
     // All cards are in one process, and the unit may forbid the server's other addresses.
     ("NCCL_SOCKET_IFNAME", "lo"),
     // NCCL before 2.23 reads the other cards' tensors directly, which their allocator does not allow.
     ("NCCL_P2P_DIRECT_DISABLE", "1"),
+    // With its other allocator, NCCL 2.21 takes 2 MiB for each call in a graph.
+    ("NCCL_CUMEM_ENABLE", "0"),
+    // Newer ones would allocate at some later sum, after the cache has taken the card.
+    ("NCCL_RUNTIME_CONNECT", "0"),
 ];
 
 pub fn set_environment() {

@@ -6,25 +6,25 @@
 //!
 //! A sum's kernel waits on its card until the others have launched theirs. Meanwhile, a call such as
 //! loading a kernel or pinning memory can wait for that card and hold up the other threads' launches:
-//! a deadlock. So the threads meet before and after each launch, and no other call comes in between.
+//! a deadlock. So the threads meet before and after the launches of a sum, and no other call comes between.
 //! They wait only for each other, never for the cards.
+
+mod trial;
 
 use std::ops::Range;
 use std::sync::{Arc, Barrier, Mutex, PoisonError};
 
 use burn::tensor::{DType, Tensor};
+use cubecl::device::DeviceId;
 use cubecl::prelude::*;
 use cubecl::server::ReduceOperation;
 use izar_common::wire::agent::Device;
 
 use super::Error;
 use super::card::{Buffer, Card, configure, element};
-use super::check::{attempt, compare};
 use crate::startup;
 use crate::{AllReduce, Block, Ops, ledger, values};
-
-/// The shapes of the known sums. NCCL has different protocols for small and large ones.
-const KNOWN_SUMS: [[usize; 2]; 2] = [[1, 7], [2, 1 << 18]];
+pub use trial::try_graphs;
 
 /// A card's place among those that share a model.
 #[derive(Debug, Clone)]
@@ -32,8 +32,6 @@ pub struct Ring {
     rank: usize,
     /// The type in which the results of blocks are summed.
     dtype: DType,
-    /// A number whose sum only orders work.
-    signal: Buffer,
     members: Arc<Members>,
 }
 
@@ -43,8 +41,8 @@ struct Members {
     meeting: Barrier,
     /// Why each card has failed at its last piece of work, if it has.
     failures: Mutex<Vec<Option<String>>>,
-    /// What each card gives to a gather.
-    parts: Mutex<Vec<Option<Buffer>>>,
+    /// Those that each card gives to a gather.
+    columns: Mutex<Vec<Range<usize>>>,
 }
 
 impl Ring {
@@ -58,28 +56,16 @@ impl Ring {
         let members = Arc::new(Members {
             meeting: Barrier::new(cards.len()),
             failures: Mutex::new(vec![None; cards.len()]),
-            parts: Mutex::new(vec![None; cards.len()]),
+            columns: Mutex::new(vec![0..0; cards.len()]),
             cards,
         });
         let place = |rank: usize| Self {
             rank,
             dtype,
-            signal: members.cards[rank].upload(&[0; 4]),
             members: members.clone(),
         };
         let rings: Vec<_> = (0..names.len()).map(place).collect();
-
-        let action = format!("checking sums over NCCL between {} cards", names.len());
-        let _step = startup::step(names[0], &action);
-        for shape in KNOWN_SUMS {
-            std::thread::scope(|scope| {
-                let start = |ring| scope.spawn(move || Self::check(ring, shape));
-                let threads: Vec<_> = rings.iter().map(start).collect();
-                threads
-                    .into_iter()
-                    .try_for_each(|thread| thread.join().expect("a check catches its panics"))
-            })?;
-        }
+        trial::check_sums(&rings)?;
         Ok(rings)
     }
 
@@ -89,53 +75,73 @@ impl Ring {
         self.sum_in(self.dtype, part, residual)
     }
 
-    /// Joins the columns of all cards' parts on the first card. The others get their own part back.
-    fn gather(&self, own: Tensor<2>) -> Tensor<2> {
-        let Members { cards, parts, .. } = &*self.members;
-        let parts = || parts.lock().unwrap_or_else(PoisonError::into_inner);
-        parts()[self.rank] = Some(Buffer::of(own.clone()));
-        // CubeCL lets a sum wait for the card's earlier kernels, but not a transfer to the card. That
-        // could overwrite memory that they still use, so a sum goes first.
-        self.meet();
-        self.add_round(1, &self.signal, &self.signal, DType::F32);
+    /// Joins the `columns` of all cards to `[rows, width]` on the first card. The others get their own part back.
+    ///
+    /// The parts lie one after the other, and each card has zeros in place of the others'. So sums join them, of
+    /// which only those count that lead to the first card.
+    fn gather(&self, own: Tensor<2>, columns: Range<usize>, width: usize) -> Tensor<2> {
+        let (card, rows) = (self.card(), own.dims()[0]);
+        let parts = card.empty(rows * width);
+        ledger::moved(4 * rows * columns.len(), parts.bytes);
+        surround_with_zeros::launch(
+            &card.client,
+            card.grid_over([rows, width]),
+            card.cube(),
+            Buffer::of(own.clone()).arg(),
+            parts.arg(),
+            rows * columns.start,
+            width,
+        );
+        let zeros = self.zeros_for(&parts);
+        let all_columns = || {
+            let all = self.members.columns.lock();
+            all.unwrap_or_else(PoisonError::into_inner)
+        };
+        all_columns()[self.rank] = columns;
 
-        let mut arrived = Vec::new();
-        let mut on_the_way = Vec::new();
-        for mut holder in (0..cards.len()).filter(|_| self.rank == 0) {
-            let mut part = parts()[holder].take().expect("each card has left its part");
-            // It passes along the pairs of the sums, because each further connection takes memory.
-            while holder > 0 {
-                let next = holder & (holder - 1);
-                let mut client = cards[holder].client.clone();
-                on_the_way.push(part.clone());
-                part.handle =
-                    client.to_client(part.handle, &cards[next].client, element(DType::F32));
-                holder = next;
-            }
-            arrived.push(part);
-        }
-        // Only after the first meeting have all transfers entered the cards' queues.
         self.meet();
-        self.card().client.sync_collective();
-        self.meet();
-        match self.rank {
-            0 => self.join(&arrived, own.dims()[0]),
-            _ => own,
+        let all_columns = all_columns().clone();
+        let within = |all: &Buffer, ranks: Range<usize>| {
+            let start = all_columns[ranks.start].start;
+            let end = all_columns[ranks.end - 1].end;
+            all.part(4 * rows * start, 4 * rows * (end - start))
+        };
+        for (size, ranks) in self.rounds().filter(|(size, ranks)| ranks[0] % size == 0) {
+            let run = ranks[0]..self.count().min(ranks[0] + 2 * size);
+            let [sum, zeros] = [&parts, &zeros].map(|all| within(all, run.clone()));
+            self.add(&ranks, &sum, &zeros, DType::F32);
         }
+        self.end_sums();
+        if self.rank > 0 {
+            return own;
+        }
+
+        let all = card.empty(rows * width);
+        ledger::moved(all.bytes, all.bytes);
+        for (rank, columns) in all_columns.iter().enumerate() {
+            place_columns::launch(
+                &card.client,
+                card.grid_over([rows, columns.len()]),
+                card.cube(),
+                within(&parts, rank..rank + 1).arg(),
+                all.arg(),
+                columns.start,
+                columns.len(),
+                width,
+            );
+        }
+        card.wrap(all, [rows, width])
     }
 
     /// Meets the other cards. If any has a failure, all return one: their own, or the first card's.
     pub(super) fn agree<T>(&self, own: Result<T, String>) -> Result<T, String> {
-        let Members {
-            failures, meeting, ..
-        } = &*self.members;
+        let failures = &self.members.failures;
         let failures = || failures.lock().unwrap_or_else(PoisonError::into_inner);
         let named = |why| format!("on {}, {why}", self.card().name);
         failures()[self.rank] = own.as_ref().err().map(named);
         self.meet();
         let first = failures().iter().flatten().next().cloned();
-        ledger::count(|total| total.barriers += 1);
-        meeting.wait();
+        self.wait();
         first.map_or(Ok(own?), Err)
     }
 
@@ -143,46 +149,83 @@ impl Ring {
         &self.members.cards[self.rank]
     }
 
+    fn count(&self) -> usize {
+        self.members.cards.len()
+    }
+
     fn sum_in(&self, dtype: DType, part: Tensor<2>, residual: Option<Tensor<2>>) -> Tensor<2> {
-        let (card, shape) = (self.card(), part.dims());
-        let count = self.members.cards.len();
+        let shape = part.dims();
         let mut sum = Buffer::of(part);
         if dtype != DType::F32 {
             sum = self.convert(&sum, None, shape, [DType::F32, dtype]);
         }
-        let zeros = (!count.is_power_of_two()).then(|| Buffer::of(card.zeros([1, sum.bytes / 4])));
+        let zeros = self.zeros_for(&sum);
         self.meet();
-        for round in 0..count.next_power_of_two().ilog2() {
-            self.add_round(1 << round, &sum, zeros.as_ref().unwrap_or(&sum), dtype);
+        for (_, ranks) in self.rounds() {
+            self.add(&ranks, &sum, &zeros, dtype);
         }
-        card.client.sync_collective();
+        self.end_sums();
         if dtype != DType::F32 || residual.is_some() {
             sum = self.convert(&sum, residual.map(Buffer::of), shape, [dtype, DType::F32]);
         }
-        card.wrap(sum, shape)
+        self.card().wrap(sum, shape)
     }
 
-    /// Before, runs of `size` cards have the same `sum`; afterwards, runs of twice as many.
-    fn add_round(&self, size: usize, sum: &Buffer, zeros: &Buffer, dtype: DType) {
-        let cards = &self.members.cards;
-        let ranks = partners(self.rank, cards.len(), size);
-        if let [first, .., last] = ranks[..] {
-            let has_term = self.rank == first || self.rank == last;
-            ledger::moved(sum.bytes, sum.bytes);
-            self.card().client.clone().all_reduce(
-                if has_term { sum } else { zeros }.handle.clone(),
-                sum.handle.clone(),
-                element(dtype),
-                ranks.iter().map(|at| cards[*at].device.to_id()).collect(),
-                ReduceOperation::Sum,
-            );
+    /// What a card without a partner adds to `sum`. If all have partners, that is never read.
+    fn zeros_for(&self, sum: &Buffer) -> Buffer {
+        match self.count().is_power_of_two() {
+            true => sum.clone(),
+            false => Buffer::of(self.card().zeros([1, sum.bytes / 4])),
         }
+    }
+
+    /// The rounds in which this card sums, with its [`partners`]. Before one, runs of so many cards have the
+    /// same sum; afterwards, runs of twice as many.
+    fn rounds(&self) -> impl Iterator<Item = (usize, Vec<usize>)> {
+        let sizes = (0..self.count().next_power_of_two().ilog2()).map(|round| 1 << round);
+        sizes
+            .map(|size| (size, partners(self.rank, self.count(), size)))
+            .filter(|(_, ranks)| ranks.len() > 1)
+    }
+
+    /// Lets NCCL allocate for all rounds while no sum is under way.
+    fn join_partners(&self) {
+        for (_, ranks) in self.rounds() {
+            let mut client = self.card().client.clone();
+            client.ensure_init_collective(self.ids(&ranks));
+        }
+    }
+
+    fn add(&self, ranks: &[usize], sum: &Buffer, zeros: &Buffer, dtype: DType) {
+        let has_term = self.rank == ranks[0] || self.rank == ranks[ranks.len() - 1];
+        ledger::moved(sum.bytes, sum.bytes);
+        self.card().client.clone().all_reduce(
+            if has_term { sum } else { zeros }.handle.clone(),
+            sum.handle.clone(),
+            element(dtype),
+            self.ids(ranks),
+            ReduceOperation::Sum,
+        );
+    }
+
+    fn ids(&self, ranks: &[usize]) -> Vec<DeviceId> {
+        let id = |rank: &usize| self.members.cards[*rank].device.to_id();
+        ranks.iter().map(id).collect()
+    }
+
+    /// Makes the card's next kernels wait for its sums.
+    fn end_sums(&self) {
+        self.card().client.sync_collective();
         self.meet();
     }
 
     /// Waits until every card's calls have passed through CubeCL's queue to the driver.
     fn meet(&self) {
         self.card().client.exclusive(|| ()).expect("the card works");
+        self.wait();
+    }
+
+    fn wait(&self) {
         ledger::count(|total| total.barriers += 1);
         self.members.meeting.wait();
     }
@@ -209,60 +252,6 @@ impl Ring {
             types.map(element),
         );
         out
-    }
-
-    fn join(&self, parts: &[Buffer], rows: usize) -> Tensor<2> {
-        let card = self.card();
-        let width = |part: &Buffer| part.bytes / 4 / rows;
-        let total = parts.iter().map(width).sum();
-        let all = card.empty(rows * total);
-        ledger::moved(all.bytes, all.bytes);
-        let mut first = 0;
-        for part in parts {
-            place_columns::launch(
-                &card.client,
-                card.grid_over([rows, width(part)]),
-                card.cube(),
-                part.arg(),
-                all.arg(),
-                first,
-                width(part),
-                total,
-            );
-            first += width(part);
-        }
-        card.wrap(all, [rows, total])
-    }
-
-    /// Sums and gathers integers that are small enough to be exact in bf16.
-    fn check(&self, shape @ [rows, width]: [usize; 2]) -> Result<(), Error> {
-        let (card, count) = (self.card(), self.members.cards.len());
-        let period = 128 / count;
-        let term = |rank: usize, at: usize| ((rank + at % 1021) % period + 1) as f32;
-        let own: Vec<_> = (0..rows * width).map(|at| term(self.rank, at)).collect();
-        let results = attempt(|| {
-            let part = || card.tensor(own.clone(), shape);
-            let results = [
-                self.sum_in(DType::F32, part(), None),
-                self.sum(part(), None),
-                self.sum(card.zeros(shape), Some(part())),
-                self.gather(part()),
-            ];
-            results.map(values)
-        });
-
-        let total = |at| (0..count).map(|rank| term(rank, at)).sum();
-        let sum: Vec<f32> = (0..own.len()).map(total).collect();
-        let placed = |at: usize| term(at / width % count, at / width / count * width + at % width);
-        let gathered = match self.rank {
-            0 => (0..count * own.len()).map(placed).collect(),
-            _ => own.clone(),
-        };
-        let compared = results.and_then(|results| {
-            let mut both = results.iter().zip([&sum, &sum, &own, &gathered]);
-            both.try_for_each(|(got, expected)| compare(got, expected, 0.0))
-        });
-        compared.map_err(|why| Error::Sum(card.name, why))
     }
 }
 
@@ -291,10 +280,10 @@ impl AllReduce for Ring {
         &self,
         _ops: &Ops,
         own: Tensor<2>,
-        _columns: Range<usize>,
-        _width: usize,
+        columns: Range<usize>,
+        width: usize,
     ) -> Tensor<2> {
-        self.gather(own)
+        self.gather(own, columns, width)
     }
 
     fn ring(&self) -> Option<&Ring> {
@@ -355,6 +344,18 @@ fn convert_terms<A: Float, B: Float>(
             value += residual[at];
         }
         out[at] = B::cast_from(value);
+    }
+}
+
+#[cube(launch)]
+fn surround_with_zeros(part: &[f32], all: &mut [f32], first: usize, width: usize) {
+    if (ABSOLUTE_POS_X as usize) < width {
+        let at = CUBE_POS_Y as usize * width + ABSOLUTE_POS_X as usize;
+        let mut value = 0.0f32;
+        if at >= first && at < first + part.len() {
+            value = part[at - first];
+        }
+        all[at] = value;
     }
 }
 

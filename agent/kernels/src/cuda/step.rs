@@ -22,8 +22,8 @@ use crate::ledger::{self, Ledger};
 /// Larger steps take so long that their launches do not matter, and each graph keeps its memory.
 pub const GRAPH_ROWS: usize = 128;
 
-/// A step with a tensor that is larger than the allocator's pages makes it replace them on the way.
-/// Only the next run allocates all that the recording will need.
+/// CubeCL keeps some buffers of a step's first run for later ones. Only the second allocates all that the
+/// recording will need.
 const REHEARSALS: usize = 2;
 
 /// What the kernels of a step share.
@@ -71,6 +71,11 @@ impl Steps {
         }
     }
 
+    /// False after a fall-back.
+    pub fn has_graphs(&self) -> bool {
+        self.graphs.is_some()
+    }
+
     /// Whether a regular step with this many tokens would be computed several times, to record its graph.
     pub fn would_record(&self, tokens: usize) -> bool {
         let rows = bucket(tokens);
@@ -87,7 +92,7 @@ impl Steps {
         host: &crate::Plan,
         tokens: &[Token],
         is_regular: bool,
-        mut compute: impl FnMut(&crate::Plan) -> Option<Tensor<2>>,
+        mut compute: impl FnMut(&crate::Plan) -> Option<Tensor<2>> + Send,
     ) -> Option<Tensor<2>> {
         let step = &host.step;
         let mut table = Table::new(TOKENS, self.context);
@@ -125,17 +130,19 @@ impl Steps {
         &mut self,
         inputs: &Inputs,
         is_regular: bool,
-        compute: &mut dyn FnMut(&Staged) -> Option<Tensor<2>>,
+        compute: &mut (dyn FnMut(&Staged) -> Option<Tensor<2>> + Send),
     ) -> Option<Tensor<2>> {
         let before = ledger::total();
-        let replayed = if is_regular && inputs.rows() <= GRAPH_ROWS {
-            self.replay(inputs, |staged| {
-                compute(staged).expect("a regular step has logits")
-            })
-        } else {
-            None
-        };
-        let logits = replayed.or_else(|| compute(&inputs.stage(&self.card)));
+        let logits = self.card.clone().directly(|| {
+            let replayed = if is_regular && inputs.rows() <= GRAPH_ROWS {
+                self.replay(inputs, |staged| {
+                    compute(staged).expect("a regular step has logits")
+                })
+            } else {
+                None
+            };
+            replayed.or_else(|| compute(&inputs.stage(&self.card)))
+        });
         ledger::count(|total| {
             total.read_bytes += (*total - before).position_bytes * inputs.positions as u64;
         });
@@ -146,7 +153,7 @@ impl Steps {
     fn replay(
         &mut self,
         inputs: &Inputs,
-        compute: impl FnMut(&Staged) -> Tensor<2>,
+        compute: impl FnMut(&Staged) -> Tensor<2> + Send,
     ) -> Option<Tensor<2>> {
         let rows = inputs.rows();
         if let Some(recorded) = self.graphs.as_ref()?.get(&rows) {
@@ -176,7 +183,7 @@ impl Steps {
     fn record_checked(
         &self,
         inputs: &Inputs,
-        mut compute: impl FnMut(&Staged) -> Tensor<2>,
+        mut compute: impl FnMut(&Staged) -> Tensor<2> + Send,
     ) -> Result<Recorded, String> {
         let card = &self.card;
         let staged = inputs.reserve(card);
@@ -195,7 +202,10 @@ impl Steps {
         let mut other = inputs.clone();
         other.tokens.iter_mut().for_each(|token| *token ^= 1);
         other.refill(card, &staged);
-        let recorded = self.record(staged, compute)?;
+        // A graph keeps every page that it touches, and pages are as large as the tensors of prompts. So its
+        // tensors get buffers of their own.
+        let record = |staged| self.record(staged, compute);
+        let recorded = card.client.memory_persistent_allocation(staged, record)?;
         self.launch(&recorded, inputs)?;
         let got = self.together(|| bits(recorded.logits.clone()))?;
         match self.on_any_card(got != expected) {

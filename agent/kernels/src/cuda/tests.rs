@@ -66,7 +66,7 @@ fn step(
     ops: &Ops,
     spans: Vec<Span>,
     pairs: usize,
-    mut compute: impl FnMut(&Plan, usize) -> Tensor<2>,
+    mut compute: impl FnMut(&Plan, usize) -> Tensor<2> + Send,
 ) -> Vec<f32> {
     let rows = spans.last().unwrap().rows.end;
     let frequencies: Vec<_> = (0..pairs).map(|pair| 0.6_f32.powi(pair as i32)).collect();

@@ -268,7 +268,7 @@ fn step(
     ops: &Ops,
     span: Span,
     pairs: usize,
-    mut compute: impl FnMut(&Plan, usize) -> Tensor<2>,
+    mut compute: impl FnMut(&Plan, usize) -> Tensor<2> + Send,
 ) -> Vec<f32> {
     let rows = span.rows.len();
     let frequencies: Vec<_> = (0..pairs).map(|pair| 0.9_f32.powi(pair as i32)).collect();

@@ -1,4 +1,4 @@
-//! NCCL: groups of cards in one process, sums of f32 and bf16, and transfers within pairs.
+//! NCCL: groups of cards in one process, sums of f32 and bf16, and transfers within pairs, with which 0.2.0 gathers.
 
 use std::collections::VecDeque;
 
