@@ -171,9 +171,7 @@ def judge(deployment: Deployment, last: Line, planned: Line) -> bool:
         "in use": in_use / sum(planned[part] for part in ("weight_bytes", "step_bytes", "cache_bytes")),
     }
     agrees = all(abs(ratio - 1) <= TOLERANCE for ratio in ratios.values())
-    print(
-        f"  least free: {free / GIB:.2f} GiB; cache: {sizes['cache_tokens']} tokens; grids up to {last['tallest_grid']} high"
-    )
+    print(f"  least free: {free / GIB:.2f} GiB; cache: {sizes['cache_tokens']} tokens; grid: {last['tallest_grid']}")
     print("  against the plan:", ", ".join(f"{name} {ratio:.3f}" for name, ratio in ratios.items()))
     return bool(free >= GIB) and agrees != deployment.has_costly_graphs
 
