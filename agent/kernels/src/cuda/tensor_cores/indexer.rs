@@ -12,6 +12,8 @@ use crate::values;
 const TILES: usize = 32;
 /// With fewer keys, a block would mostly read queries.
 const KEYS: usize = 256;
+/// The keys that a block takes at a time.
+const STAGE: usize = 64;
 
 impl Cache {
     /// Whether the tensor cores compute these scores, and correctly.
@@ -46,15 +48,12 @@ impl Cache {
                 ("RUN", keys.run),
             ],
         };
-        let parts = most
-            .div_ceil(KEYS)
-            .min((8 * PROCESSORS).div_ceil(keys.rows));
         let read = [queries, weights, &self.buffer, &keys.table];
         // SAFETY: the keys name only slots of this cache, and no row has more than `most`.
         unsafe {
             source.launch(
                 &self.card,
-                grid(parts, keys.rows, 1),
+                grid(parts(keys.rows, most), keys.rows, 1),
                 &read,
                 &[scores],
                 &[most],
@@ -76,4 +75,16 @@ impl Cache {
         });
         compare(&got, &expected, self.tolerance())
     }
+}
+
+/// The blocks that share a row's keys. If they can, all blocks together fill their waves to 85 %.
+fn parts(rows: usize, most: usize) -> usize {
+    let enough = most.div_ceil(KEYS).min((8 * PROCESSORS).div_ceil(rows));
+    let is_balanced = |parts: &usize| {
+        let blocks = parts * rows;
+        100 * blocks >= 85 * blocks.next_multiple_of(PROCESSORS)
+    };
+    (enough..=most.div_ceil(STAGE))
+        .find(is_balanced)
+        .unwrap_or(enough)
 }
