@@ -15,9 +15,9 @@ TWO_CARDS = "A100:80:8192,A100:80:8192"
 SMALL = ("--quant", "f16", "--max-batch", "1", "--max-context", "32")
 
 
-def probe(*options, simulate=(), **variables):
+def probe(*options, simulate=(), program=PROGRAMS / "izar-agent", **variables):
     """Returns the exit code, and all that `izar-agent probe --kernels` has said."""
-    line = [ROOT / "tests/gpu/simulate", *simulate, PROGRAMS / "izar-agent", "probe", "--kernels", "--device", "cuda:0"]
+    line = [ROOT / "tests/gpu/simulate", *simulate, program, "probe", "--kernels", "--device", "cuda:0"]
     done = subprocess.run(
         [*line, *options], env=os.environ | variables, capture_output=True, text=True, timeout=3600, check=False
     )
@@ -137,6 +137,26 @@ class Probes(Case):
             for kernel in kernels:
                 with self.subTest(family=family, kernel=kernel):
                     self.fails("(the|its) check|NCCL failed", *options, FAKE_CORRUPT=kernel, FAKE_CARDS=TWO_CARDS)
+
+    def falls_back_with_fault(self, right, wrong, message):
+        """Replaces a piece of a kernel's source in a copy of the agent, which compiles it at its start."""
+        content, program = (PROGRAMS / "izar-agent").read_bytes(), self.folder / "izar-agent"
+        self.assertTrue(right.encode() in content and len(wrong) <= len(right), right)
+        program.write_bytes(content.replace(right.encode(), wrong.ljust(len(right)).encode()))
+        program.chmod(0o700)
+        cache = self.enterContext(tempfile.TemporaryDirectory())
+        message = f"portable kernels replace the tensor cores, because {message}"
+        self.fails(message, *small(), program=program, XDG_CACHE_HOME=cache)
+
+    def test_a_fault_of_attention_that_only_long_prompts_meet_causes_a_fall_back(self):
+        faults = {
+            "a split's second chunk is skipped": ("(SPLITS - 1) * CHUNK", "(SPLITS + 9) * CHUNK"),
+            "earlier sums are not scaled": ("sums[v][2 * r + c] *= factor", "sums[v][2 * r + c] *= 1"),
+            "late stages are not masked": ("key + KEYS > min(count[0], count[1])", "key < 4000"),
+        }
+        for fault, (right, wrong) in faults.items():
+            with self.subTest(fault):
+                self.falls_back_with_fault(right, wrong, "attention with .* in a long row")
 
     def test_no_two_variants_of_a_kernel_have_the_same_key_in_the_cache(self):
         for family, kernels in (("qwen2", "auto"), ("deepseek-v4", "auto"), ("deepseek-v3.2", "reference")):
