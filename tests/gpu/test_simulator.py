@@ -151,7 +151,7 @@ class Driver(unittest.TestCase):
         return self.read(self.out)
 
     def counters(self):
-        numbers = map(int, (self.folder / "launches").read_text().split()[-5:])
+        numbers = map(int, (self.folder / "launches").read_text().split()[-6:-1])
         return dict(zip(("tensor", "scalar", "sectors", "passes", "conflicts"), numbers, strict=True))
 
     def assert_found(self, message, body, threads=32):

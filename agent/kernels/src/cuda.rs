@@ -53,6 +53,8 @@ mod nvidia;
 #[cfg(feature = "gpu")]
 mod product_check;
 #[cfg(feature = "gpu")]
+mod radix;
+#[cfg(feature = "gpu")]
 mod recurrent;
 #[cfg(feature = "gpu")]
 mod ring;

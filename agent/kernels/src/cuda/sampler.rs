@@ -1,16 +1,22 @@
 //! Draws tokens on the card, so that a step returns four bytes for each answer instead of its logits.
 //!
-//! The rules and their order are those of `engine::sampler`. A cube takes one row. It sorts nothing:
-//! every limit, and the token itself, is found bit by bit with sums over the row. The sums have a
-//! fixed order, so a draw does not depend on the other rows.
+//! The rules and their order are those of `engine::sampler`. A cube takes one row, and sorts nothing. It
+//! reads the row once for the largest logit, once for the weights, at most twice each for top-k and
+//! top-p, and a little more than once for the token. Sums of floats have a fixed order, so a draw is the
+//! same in any batch.
+
+mod limits;
+#[cfg(all(test, feature = "wgpu-tests"))]
+mod tests;
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
 use izar_common::chat::Token;
 
 use super::card::{Buffer, Card, LOWEST, NONE, grid};
-use super::nvidia::claim_registers;
-use super::rows::{WIDE, cube_max, cube_sum};
+use super::nvidia::{claim_registers, converge};
+use super::radix::plane_part;
+use super::rows::{WIDE, cube_max, cube_sum, share};
 use crate::{Draw, ledger};
 
 /// Words that describe a draw, and an edit.
@@ -39,7 +45,6 @@ impl Card {
                 work.arg(),
                 tokens.arg(),
                 vocabulary,
-                vocabulary.next_power_of_two().ilog2() as usize,
                 self.lanes,
             );
         }
@@ -48,30 +53,41 @@ impl Card {
             .map(|token| (token != NONE).then_some(token))
             .collect()
     }
+
+    /// Waits for some rows of a tensor, and copies only those.
+    pub fn read_rows(&self, x: Tensor<2>, rows: &[usize]) -> Vec<f32> {
+        let bytes = 4 * rows.len() * x.dims()[1];
+        let selected = Buffer::of(self.select(x, rows)).part(0, bytes);
+        let words = self.read(&selected).into_iter();
+        words.map(f32::from_bits).collect()
+    }
 }
 
-/// Returns the words of all draws, followed by their masks and edits.
+/// Returns the words of all draws, followed by their masks and edits. A mask leaves out the tokens that
+/// have an edit, so that the kernel meets each logit only once.
 fn encode(draws: &[Draw], vocabulary: usize) -> Vec<u32> {
     let mut words = vec![0; DRAW * draws.len()];
     for (index, draw) in draws.iter().enumerate() {
-        let mask = draw.mask.as_ref().map_or(NONE, |mask| {
-            let start = words.len();
-            words.extend(mask);
-            words.resize(start + vocabulary.div_ceil(32), 0);
-            start as u32
-        });
+        let mask = words.len();
+        let has_mask = draw.mask.is_some() || !draw.edits.is_empty();
+        if has_mask {
+            words.extend(draw.mask.iter().flatten());
+            let missing = if draw.mask.is_some() { 0 } else { u32::MAX };
+            words.resize(mask + vocabulary.div_ceil(32), missing);
+        }
         let edits = words.len() as u32;
-        for edit in draw
-            .edits
-            .iter()
-            .filter(|edit| (edit.token as usize) < vocabulary)
-        {
-            words.push(edit.token);
-            words.extend([edit.bias, edit.repetition, edit.penalty].map(f32::to_bits));
+        for edit in &draw.edits {
+            let token = edit.token as usize;
+            let (word, bit) = (mask + token / 32, 1 << (token % 32));
+            if token < vocabulary && words[word] & bit != 0 {
+                words[word] &= !bit;
+                words.push(edit.token);
+                words.extend([edit.bias, edit.repetition, edit.penalty].map(f32::to_bits));
+            }
         }
         let own = [
             draw.row as u32,
-            mask,
+            if has_mask { mask as u32 } else { NONE },
             edits,
             words.len() as u32,
             draw.temperature.to_bits(),
@@ -85,8 +101,7 @@ fn encode(draws: &[Draw], vocabulary: usize) -> Vec<u32> {
     words
 }
 
-/// `work` first holds the edited logits, then their weights. After the edits, each thread touches
-/// only its own tokens. `bits` are enough for any token.
+/// `work` first holds the edited logits, then their weights.
 #[cube(launch_unchecked)]
 fn draw(
     logits: &[f32],
@@ -94,23 +109,15 @@ fn draw(
     work: &mut [f32],
     tokens: &mut [u32],
     vocabulary: usize,
-    bits: usize,
     #[comptime] lanes: usize,
 ) {
     claim_registers();
     let mut shared = Shared::<[f32]>::new_slice(WIDE);
-    let (own, step) = (UNIT_POS as usize, CUBE_DIM as usize);
-    let (order, start) = (DRAW * CUBE_POS, CUBE_POS * vocabulary);
-    edit(logits, orders, work, vocabulary);
+    let bins = Shared::<[Atomic<u32>]>::new_slice(comptime!(limits::WORDS * WIDE * lanes));
+    limits::clear(&bins);
 
-    let mut best = LOWEST.runtime();
-    let mut best_token = 0usize;
-    for token in range_stepped(own, vocabulary, step) {
-        if work[start + token] > best {
-            best = work[start + token];
-            best_token = token;
-        }
-    }
+    let order = DRAW * CUBE_POS;
+    let (best, best_token) = edit(logits, orders, work, vocabulary);
     let largest = cube_max(best, &mut shared, lanes);
     let first = cube_max(
         select(best == largest, -(best_token as f32), LOWEST),
@@ -121,164 +128,132 @@ fn draw(
 
     let temperature = f32::reinterpret(orders[order + 4]);
     if temperature > 0.0 && largest > LOWEST && largest < -LOWEST {
+        let top_k = orders[order + 5];
         let min_p = f32::reinterpret(orders[order + 6]);
-        for token in range_stepped(own, vocabulary, step) {
-            let weight = ((work[start + token] - largest) / temperature).exp();
-            work[start + token] =
-                select(work[start + token] > LOWEST && weight >= min_p, weight, 0.0);
-        }
-        if orders[order + 5] > 0 {
-            keep(
-                work,
-                vocabulary,
-                bits,
-                orders[order + 5] as f32,
-                true,
-                &mut shared,
-                lanes,
-            );
-        }
         let top_p = f32::reinterpret(orders[order + 7]);
-        if top_p < 1.0 {
-            let total = sum_before(&*work, vocabulary, vocabulary, &mut shared, lanes);
-            keep(
-                work,
-                vocabulary,
-                bits,
-                (total * top_p).max(1.0),
-                false,
-                &mut shared,
-                lanes,
-            );
-        }
-
-        // The token is the first with which the sum reaches the point.
-        let total = sum_before(&*work, vocabulary, vocabulary, &mut shared, lanes);
-        let point = (total * f32::reinterpret(orders[order + 8])).max(1e-30);
-        let mut before = 0usize;
-        for bit in 0..bits {
-            let tried = before | (1usize << (bits - 1 - bit));
-            let sum = sum_before(&*work, vocabulary, tried, &mut shared, lanes);
-            before = select(sum < point, tried, before);
-        }
-        token = before as u32;
+        let is_limited = top_k > 0 || top_p < 1.0;
+        let sum = limits::weigh(
+            work,
+            &bins,
+            vocabulary,
+            largest,
+            temperature,
+            min_p,
+            is_limited,
+            lanes,
+        );
+        let total = cube_sum(sum, &mut shared, lanes);
+        let (border, ties, kept) = limits::limit(
+            &*work,
+            &bins,
+            vocabulary,
+            total,
+            top_k,
+            top_p,
+            &mut shared,
+            lanes,
+        );
+        let point = kept * f32::reinterpret(orders[order + 8]);
+        token = token_at(&*work, vocabulary, border, ties, point, &mut shared, lanes) as u32;
     }
     if UNIT_POS == 0 {
         tokens[CUBE_POS] = token;
     }
 }
 
-/// Copies a row of logits, and applies its mask and its edits.
+/// Copies a row of logits, and applies its mask and its edits. Returns the thread's largest logit, and
+/// the lowest token that has it.
 #[cube]
-fn edit(logits: &[f32], orders: &[u32], work: &mut [f32], vocabulary: usize) {
+fn edit(logits: &[f32], orders: &[u32], work: &mut [f32], vocabulary: usize) -> (f32, usize) {
     let (own, step) = (UNIT_POS as usize, CUBE_DIM as usize);
     let (order, start) = (DRAW * CUBE_POS, CUBE_POS * vocabulary);
-    let mask = orders[order + 1];
+    let (row, mask) = (orders[order] as usize * vocabulary, orders[order + 1]);
+    let mut best = LOWEST.runtime();
+    let mut best_token = 0usize;
     for token in range_stepped(own, vocabulary, step) {
-        let logit = logits[orders[order] as usize * vocabulary + token];
+        let logit = logits[row + token];
         let mut is_allowed = logit > LOWEST;
         if mask != NONE {
             let word = orders[mask as usize + token / 32];
             is_allowed = is_allowed && (word >> (token % 32) as u32) & 1 == 1;
         }
         work[start + token] = select(is_allowed, logit, LOWEST);
+        if is_allowed && logit > best {
+            best = logit;
+            best_token = token;
+        }
     }
     sync_storage();
+
     let edits = orders[order + 2] as usize;
     for at in range_stepped(edits + EDIT * own, orders[order + 3] as usize, EDIT * step) {
-        let token = start + orders[at] as usize;
-        if work[token] > LOWEST {
-            let logit = work[token] + f32::reinterpret(orders[at + 1]);
+        let token = orders[at] as usize;
+        let logit = logits[row + token];
+        if logit > LOWEST {
+            let biased = logit + f32::reinterpret(orders[at + 1]);
             let repetition = f32::reinterpret(orders[at + 2]);
-            let repeated = select(logit > 0.0, logit / repetition, logit * repetition);
-            work[token] = repeated - f32::reinterpret(orders[at + 3]);
+            let repeated = select(biased > 0.0, biased / repetition, biased * repetition);
+            let edited = repeated - f32::reinterpret(orders[at + 3]);
+            work[start + token] = edited;
+            if edited > best || (edited == best && token < best_token) {
+                best = edited;
+                best_token = token;
+            }
         }
     }
     sync_storage();
+    (best, best_token)
 }
 
-/// Keeps the fewest tokens, heaviest first and lowest among equals, whose number or weight reaches
-/// `wanted`. The others get the weight 0.
+/// Returns the kept token in whose weight a point of the cumulative distribution lies, or else the last
+/// one. Each plane sums a part of the row, and the search goes on in the part with the point.
 #[cube]
-fn keep(
-    work: &mut [f32],
-    vocabulary: usize,
-    bits: usize,
-    wanted: f32,
-    #[comptime] is_count: bool,
-    shared: &mut [f32],
-    #[comptime] lanes: usize,
-) {
-    // Weights have the order of their bits, and those of 1 are below 2^30.
-    let mut border = 0u32;
-    for bit in 0..30u32 {
-        let tried = border | (0x2000_0000u32 >> bit);
-        let kept = measure(
-            &*work, vocabulary, tried, vocabulary, is_count, shared, lanes,
-        );
-        border = select(kept >= wanted, tried, border);
-    }
-    // Usually one token lies on the border, and none of the bits needs a search.
-    let on_border = measure(&*work, vocabulary, border, vocabulary, true, shared, lanes)
-        - measure(&*work, vocabulary, border, 0usize, true, shared, lanes);
-    let has_ties = on_border > 1.0 && border > 0;
-    let mut last = select(has_ties, 0usize, vocabulary);
-    for bit in 0..select(has_ties, bits, 0usize) {
-        let tried = last | (1usize << (bits - 1 - bit));
-        let kept = measure(&*work, vocabulary, border, tried, is_count, shared, lanes);
-        last = select(kept < wanted, tried, last);
-    }
-    let start = CUBE_POS * vocabulary;
-    for token in range_stepped(UNIT_POS as usize, vocabulary, CUBE_DIM as usize) {
-        if !is_kept(work[start + token], token, border, last + 1) {
-            work[start + token] = 0.0;
-        }
-    }
-}
-
-/// The number or the weight of the tokens that [`is_kept`] accepts.
-#[cube]
-fn measure(
+fn token_at(
     work: &[f32],
     vocabulary: usize,
     border: u32,
-    end: usize,
-    #[comptime] is_count: bool,
-    shared: &mut [f32],
+    ties: f32,
+    point: f32,
+    sums: &mut [f32],
     #[comptime] lanes: usize,
-) -> f32 {
-    let mut sum = 0.0f32;
-    for token in range_stepped(UNIT_POS as usize, vocabulary, CUBE_DIM as usize) {
-        let weight = work[CUBE_POS * vocabulary + token];
-        let is_kept = is_kept(weight, token, border, end);
-        sum += if is_count {
-            f32::cast_from(is_kept)
-        } else {
-            select(is_kept, weight, 0.0)
-        };
-    }
-    cube_sum(sum, shared, lanes)
-}
+) -> usize {
+    let mut counts = Shared::<[f32]>::new_slice(WIDE);
+    let (plane, lane) = (UNIT_POS as usize / lanes, UNIT_POS as usize % lanes);
+    let mut begin = 0usize;
+    let mut end = vocabulary;
+    let mut left = point;
+    let mut ties_left = ties;
+    while end - begin > 1usize {
+        let length = plane_part(end - begin);
+        let first = begin + plane * length;
+        let mut above = 0.0f32;
+        let mut tied = 0.0f32;
+        for token in range_stepped(first + lane, (first + length).min(end), lanes) {
+            let weight = work[CUBE_POS * vocabulary + token];
+            above += select(u32::reinterpret(weight) > border, weight, 0.0);
+            tied += f32::cast_from(u32::reinterpret(weight) == border);
+        }
+        converge();
+        let (plane_above, plane_tied) = (plane_sum(above), plane_sum(tied));
+        share(plane_above, sums, lanes);
+        share(plane_tied, &mut counts, lanes);
 
-/// Whether a weight is above the border, or on it and belongs to a token before `end`.
-#[cube]
-fn is_kept(weight: f32, token: usize, border: u32, end: usize) -> bool {
-    let bits = u32::reinterpret(weight);
-    bits > border || (bits == border && token < end)
-}
-
-/// The weight of the tokens before `end`.
-#[cube]
-fn sum_before(
-    work: &[f32],
-    vocabulary: usize,
-    end: usize,
-    shared: &mut [f32],
-    #[comptime] lanes: usize,
-) -> f32 {
-    let mut sum = 0.0f32;
-    for token in range_stepped(UNIT_POS as usize, end.min(vocabulary), CUBE_DIM as usize) {
-        sum += work[CUBE_POS * vocabulary + token];
+        let mut chosen = 0usize;
+        let mut beyond = left;
+        let mut spare_ties = ties_left;
+        for part in 0..WIDE {
+            let kept_ties = counts[part].min(spare_ties);
+            let weight = sums[part] + kept_ties * f32::reinterpret(border);
+            if weight > 0.0 && beyond >= 0.0 {
+                chosen = part;
+                left = beyond;
+                ties_left = spare_ties;
+            }
+            beyond -= weight;
+            spare_ties -= kept_ties;
+        }
+        begin += chosen * length;
+        end = end.min(begin + length);
     }
-    cube_sum(sum, shared, lanes)
+    begin
 }

@@ -1,7 +1,7 @@
 //! The indexer of sparse attention: scores every key of a row, and chooses the best.
 //!
-//! The choice needs no sorting. It finds the score of the last chosen key bit by bit, by counting
-//! the keys that reach it. Among equal scores the lowest position wins, as on the CPU.
+//! The choice needs no sorting. It reads the scores at most four times for that of the last chosen key
+//! (see `radix`), and twice for the list. Among equal scores the lowest position wins, as on the CPU.
 
 use burn::tensor::Tensor;
 use cubecl::prelude::*;
@@ -10,7 +10,10 @@ use izar_formats::model::config::Candidates;
 use super::cache::{Cache, Keys, key_count, slot};
 use super::card::{Buffer, Card, LOWEST, element, grid};
 use super::nvidia::{claim_registers, converge};
-use super::rows::{WIDE, cube_sum, share};
+use super::radix::{
+    LOADS, after_digit, bin_of, crossing, is_undecided, of_thread, plane_part, planes_before,
+};
+use super::rows::{WIDE, share};
 use crate::ledger;
 
 /// Heads whose products with a key a thread computes at once.
@@ -223,66 +226,92 @@ fn choose(
         chosen[2 * row + 1] = list as u32;
     }
 
-    let mut border = 0u32;
-    let bits = select(wanted < count, 32u32, 0u32);
-    for bit in 0..bits {
-        let tried = border | (0x8000_0000u32 >> bit);
-        let reached = reaching(scores, row * width, count, tried, &mut shared, lanes);
-        border = select(reached >= wanted as f32, tried, border);
-    }
-    let above = reaching(scores, row * width, count, border + 1, &mut shared, lanes);
+    let (border, ties) = find_border(scores, row * width, count, wanted, &mut shared, lanes);
 
-    let mut ties_left = wanted as f32 - above;
-    let mut written = 0.0f32;
-    for begin in range_stepped(0usize, count, CUBE_DIM as usize) {
-        let key = begin + UNIT_POS as usize;
-        let rank = select(
-            key < count,
-            ordered(scores[row * width + key.min(count - 1)]),
-            0,
-        );
-        let (earlier_ties, ties) = count_before(rank == border, &mut shared, lanes);
-        let is_chosen = rank > border || (rank == border && earlier_ties < ties_left);
-        let (earlier, all) = count_before(is_chosen, &mut shared, lanes);
-        if is_chosen {
-            chosen[list + (written + earlier) as usize] = slot(table, row, key, run) as u32;
+    // Each plane lists a part of the keys. First it counts them, for the places of the later planes.
+    let length = plane_part(count);
+    let (begin, lane) = (
+        UNIT_POS as usize / lanes * length,
+        UNIT_POS as usize % lanes,
+    );
+    let end = (begin + length).min(count);
+    let mut above = 0.0f32;
+    let mut tied = 0.0f32;
+    for key in range_stepped(begin + lane, end, lanes) {
+        let rank = ordered(scores[row * width + key]);
+        above += f32::cast_from(rank > border);
+        tied += f32::cast_from(rank == border);
+    }
+    converge();
+    let (plane_above, plane_tied) = (plane_sum(above), plane_sum(tied));
+    share(plane_above, &mut shared, lanes);
+    above = planes_before(&shared, lanes);
+    share(plane_tied, &mut shared, lanes);
+    tied = planes_before(&shared, lanes);
+
+    for first in range_stepped(begin, end, lanes) {
+        let key = first + lane;
+        let rank = ordered(scores[row * width + key.min(end - 1)]);
+        let (is_above, is_tied) = (key < end && rank > border, key < end && rank == border);
+        let (own_above, own_tied) = (f32::cast_from(is_above), f32::cast_from(is_tied));
+        converge();
+        let earlier_above = above + plane_exclusive_sum(own_above);
+        let earlier_tied = tied + plane_exclusive_sum(own_tied);
+        above += plane_sum(own_above);
+        tied += plane_sum(own_tied);
+        if is_above || (is_tied && earlier_tied < ties) {
+            let place = (earlier_above + earlier_tied.min(ties)) as usize;
+            chosen[list + place] = slot(table, row, key, run) as u32;
         }
-        ties_left -= ties;
-        written += all;
     }
 }
 
-/// Counts the scores whose [`ordered`] bits are at least `least`.
+/// Returns the [`ordered`] bits above which all scores are chosen, and how many of those that have them.
 #[cube]
-fn reaching(
+fn find_border(
     scores: &[f32],
     start: usize,
     count: usize,
-    least: u32,
+    wanted: usize,
     shared: &mut [f32],
     #[comptime] lanes: usize,
-) -> f32 {
-    let mut reached = 0.0f32;
-    for key in range_stepped(UNIT_POS as usize, count, CUBE_DIM as usize) {
-        reached += f32::cast_from(ordered(scores[start + key]) >= least);
-    }
-    cube_sum(reached, shared, lanes)
-}
+) -> (u32, f32) {
+    let bins = Shared::<[Atomic<u32>]>::new_slice(comptime!(WIDE * lanes));
+    let (own, step) = (bin_of(UNIT_POS) as usize, CUBE_DIM as usize);
+    bins[own].store(0u32);
+    sync_cube();
 
-/// Returns how many earlier threads of the cube are marked, and how many in all.
-#[cube]
-fn count_before(is_marked: bool, shared: &mut [f32], #[comptime] lanes: usize) -> (f32, f32) {
-    let mark = f32::cast_from(is_marked);
-    converge();
-    let mut earlier = plane_exclusive_sum(mark);
-    share(plane_sum(mark), shared, lanes);
-    let mut all = 0.0f32;
-    #[unroll]
-    for plane in 0..WIDE {
-        earlier += select(plane < UNIT_POS as usize / lanes, shared[plane], 0.0);
-        all += shared[plane];
+    let mut border = 0u32;
+    let mut left = wanted as f32;
+    let mut open = select(wanted < count, 32u32, 0u32);
+    while open > 0u32 {
+        let shift = after_digit(open, lanes);
+        for first in range_stepped(UNIT_POS as usize, count, LOADS * step) {
+            let mut loaded = Array::<f32>::new(LOADS);
+            #[unroll]
+            for load in 0..LOADS {
+                loaded[load] = 0.0;
+                if first + load * step < count {
+                    loaded[load] = scores[start + first + load * step];
+                }
+            }
+            #[unroll]
+            for load in 0..LOADS {
+                let rank = ordered(loaded[load]);
+                if first + load * step < count && is_undecided(rank, border, open) {
+                    bins[((rank - border) >> shift) as usize].fetch_add(1u32);
+                }
+            }
+        }
+        sync_cube();
+        let members = f32::cast_from(bins[own].exchange(0u32));
+        let (thread, before) = crossing(members, left, shared, lanes);
+        border += bin_of(thread) << shift;
+        left -= before;
+        // If the whole bin is chosen, the other digits do not matter.
+        open = select(of_thread(members, thread, shared) > left, shift, 0u32);
     }
-    (earlier, all)
+    (border, left)
 }
 
 /// Bits that have the order of the scores, and are never 0. Both zeros are equal, and NaN is last.

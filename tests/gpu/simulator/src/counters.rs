@@ -16,6 +16,8 @@ pub struct Counters {
     pub scalar: u64,
     /// Sectors that warps ask for, before any cache.
     sectors: u64,
+    /// Those of them that are loaded.
+    pub loaded: u64,
     /// The bytes of them that are used. Only counted with a cache.
     pub useful: u64,
     /// Stores to global memory, and the blocks that make any.
@@ -53,7 +55,9 @@ impl Counters {
                 .filter(|pair| pair[0] ^ pair[1] >= unit)
                 .count() as u64
         };
-        self.sectors += distinct(SECTOR);
+        let sectors = distinct(SECTOR);
+        self.sectors += sectors;
+        self.loaded += if is_store { 0 } else { sectors };
         self.stores += u64::from(is_store);
         if let Some(cache) = cache {
             self.useful += distinct(1) * bytes as u64;

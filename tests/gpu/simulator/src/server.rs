@@ -204,9 +204,10 @@ impl Server {
             None => {}
         }
         let counters = launch.run(&mut self.cards[card].memory, &mut self.warps)?;
+        let (name, loaded) = (&launch.kernel.name, counters.loaded);
         SETTINGS.record(
             "launches",
-            format_args!("{card} {} {counters}", launch.kernel.name),
+            format_args!("{card} {name} {counters} {loaded}"),
         );
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Loads, stores, atomic sums and asynchronous copies.
+//! Loads, stores, atomic operations and asynchronous copies.
 
 use super::{Action, Operands, compute, unknown};
 use crate::memory::{LOCAL, PARAMETERS, SHARED};
@@ -18,7 +18,7 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
     let is_hint = |word: &&str| {
         matches!(
             *word,
-            "nc" | "ca" | "cg" | "cs" | "volatile" | "L2::128B" | "v2" | "v4"
+            "nc" | "ca" | "cg" | "cs" | "volatile" | "relaxed" | "L2::128B" | "v2" | "v4"
         )
     };
     let words: Vec<_> = words
@@ -55,6 +55,7 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
         ["atom" | "red", ref space @ .., "add", "f32"] => {
             atomic(operands, space, |a: f32, b| a + b)
         }
+        ["atom", ref space @ .., "exch", "b32"] => atomic(operands, space, |_: u32, new| new),
         ["cp", "async", "shared" | "shared::cta", "global"] => match operands.constant(2)? {
             4 => start_copy::<4>(operands),
             8 => start_copy::<8>(operands),
@@ -140,7 +141,7 @@ fn transfer<T: Value, const N: usize>(
 fn atomic<T: Value>(
     operands: &mut Operands<'_, '_>,
     space: &[&str],
-    add: fn(T, T) -> T,
+    combine: fn(T, T) -> T,
 ) -> Result<Action> {
     let first = usize::from(operands.texts.len() == 3);
     let (result, address, term) = (
@@ -153,7 +154,7 @@ fn atomic<T: Value>(
         for lane in lanes(warp.active) {
             warp.active = 1 << lane;
             let old = T::decode(u32::from_le_bytes(block.load(warp, &addresses)?[lane]).into());
-            let new = add(old, terms[lane]).encode() as u32;
+            let new = combine(old, terms[lane]).encode() as u32;
             block.store(warp, &addresses, [new.to_le_bytes(); LANES])?;
             if let Some(result) = result {
                 warp.set(result, |_| old);
