@@ -20,6 +20,7 @@ use izar_common::chat::{Job, JobEvent, Logprobs, Sampling, Token};
 use izar_kernels::cpu::sampler::{self as row, Scratch, Shape};
 use izar_text::grammar::Mask;
 
+pub use card::draw_on_card;
 use excluded::Excluded;
 use grammar::Constraint;
 pub use grammar::Grammars;

@@ -60,6 +60,21 @@ impl Logits {
         values.chunks_exact(self.vocabulary).take(self.rows)
     }
 
+    /// Returns some rows. A card's are copied into `copy`, which waits for the step, and no others are.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables, clippy::ptr_arg))]
+    pub fn rows_at<'a>(&'a self, rows: &[usize], copy: &'a mut Vec<f32>) -> Vec<&'a [f32]> {
+        if rows.is_empty() {
+            return Vec::new();
+        }
+        #[cfg(feature = "gpu")]
+        if let Some((card, logits)) = &self.card {
+            *copy = card.read_rows(logits.clone(), rows);
+            return copy.chunks_exact(self.vocabulary).collect();
+        }
+        let all: Vec<_> = self.rows().collect();
+        rows.iter().map(|row| all[*row]).collect()
+    }
+
     pub fn vocabulary(&self) -> usize {
         self.vocabulary
     }

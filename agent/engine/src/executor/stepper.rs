@@ -175,59 +175,40 @@ fn draw_round(
     drawers: &mut Drawers,
     round: &[Draw<'_>],
 ) -> Vec<Result<sampler::Drawn, Failure>> {
-    if logits.is_on_card() {
-        return draw_on_card(logits, drawers, round);
-    }
-    let rows: Vec<&[f32]> = logits.rows().collect();
-    let take = |draw: &Draw<'_>| (drawers.remove(&draw.sequence).expect(OPENED), None);
-    let mut drawing: Vec<(Drawer, Option<sampler::Drawn>)> = round.iter().map(take).collect();
-    pool::each(&mut drawing, |i, (drawer, drawn)| {
-        *drawn = drawer.draw(rows[round[i].row])
-    });
+    let take = |draw: &Draw<'_>| (drawers.remove(&draw.sequence).expect(OPENED), draw.row);
+    let mut drawing: Vec<_> = round.iter().map(take).collect();
+    let drawn = match logits.is_on_card() {
+        true => sampler::draw_on_card(logits, &mut drawing),
+        false => draw_on_host(logits, &mut drawing),
+    };
     let mut results = Vec::new();
-    for (draw, (drawer, drawn)) in round.iter().zip(drawing) {
+    for ((draw, (drawer, _)), drawn) in round.iter().zip(drawing).zip(drawn) {
         results.push(drawn.ok_or_else(|| failure(&drawer)));
         drawers.insert(draw.sequence, drawer);
     }
     results
 }
 
-/// The logits reach the host only if somebody wants log-probabilities.
-fn draw_on_card(
-    logits: &Logits,
-    drawers: &mut Drawers,
-    round: &[Draw<'_>],
-) -> Vec<Result<sampler::Drawn, Failure>> {
-    let order = |own: &Draw<'_>| {
-        let drawer = drawers.get_mut(&own.sequence).expect(OPENED);
-        drawer.order(own.row, logits.vocabulary())
-    };
-    let orders: Vec<_> = round.iter().map(order).collect();
-    let valid: Vec<_> = orders.iter().flatten().cloned().collect();
-    let mut tokens = if valid.is_empty() {
-        Vec::new()
-    } else {
-        logits.draw_on_card(&valid)
-    }
-    .into_iter();
-
-    let accept = |(own, order): (&Draw<'_>, Option<izar_kernels::Draw>)| {
-        let drawer = drawers.get_mut(&own.sequence).expect(OPENED);
-        let drawn = order.and_then(|order| {
-            let row = || logits.rows().nth(order.row).expect("the step has this row");
-            drawer.accept(tokens.next().flatten(), row)
-        });
-        drawn.ok_or_else(|| failure(drawer))
-    };
-    round.iter().zip(orders).map(accept).collect()
+/// Draws a token for each drawer, from its row.
+fn draw_on_host(logits: &Logits, drawers: &mut [(Drawer, usize)]) -> Vec<Option<sampler::Drawn>> {
+    let rows: Vec<&[f32]> = logits.rows().collect();
+    let mut drawing: Vec<_> = drawers.iter_mut().map(|own| (own, None)).collect();
+    pool::each(&mut drawing, |_, (own, drawn)| {
+        *drawn = own.0.draw(rows[own.1])
+    });
+    drawing.into_iter().map(|(_, drawn)| drawn).collect()
 }
 
 /// Computes the log-probabilities of known tokens.
 fn score(scores: &[Score], logits: &Logits) -> Vec<Scored> {
+    let own_rows = |score: &Score| score.row..score.row + score.tokens.len();
+    let rows: Vec<_> = scores.iter().flat_map(own_rows).collect();
+    let mut copy = Vec::new();
+    let mut rows = logits.rows_at(&rows, &mut copy).into_iter();
     let mut each = Vec::new();
     for score in scores {
-        let own = logits.rows().skip(score.row).zip(&score.tokens);
-        each.extend(own.map(|(row, token)| (row, *token, score.count, None)));
+        let own = score.tokens.iter().zip(rows.by_ref());
+        each.extend(own.map(|(token, row)| (row, *token, score.count, None)));
     }
     pool::each(&mut each, |_, (row, token, count, found)| {
         *found = sampler::score(row, *token, *count)

@@ -1,16 +1,54 @@
 //! Draws whose logits are on a card. The host states the rules of each, while the card is still
-//! computing the step, and gets only the tokens back.
+//! computing the step, and gets only the tokens back, and the rows of those who want log-probabilities.
 
 use std::collections::BTreeMap;
 
 use izar_common::chat::Token;
-use izar_kernels::{Draw, Edit};
+use izar_kernels::cpu::pool;
+use izar_kernels::{Draw, Edit, Logits};
 
 use super::{Drawer, Drawn, forbid, row, score, uniform};
 
+/// Like [`Drawer::draw`], for several drawers, each with its row. The host's part runs in the pool.
+pub fn draw_on_card(logits: &Logits, drawers: &mut [(Drawer, usize)]) -> Vec<Option<Drawn>> {
+    let vocabulary = logits.vocabulary();
+    let mut drawn = vec![None; drawers.len()];
+    let mut ordering: Vec<_> = drawers.iter_mut().map(|own| (own, None)).collect();
+    pool::each(&mut ordering, |_, (own, order)| {
+        *order = own.0.order(own.1, vocabulary)
+    });
+    let (mut orders, mut waiting) = (Vec::new(), Vec::new());
+    for ((own, order), result) in ordering.into_iter().zip(&mut drawn) {
+        if let Some(order) = order {
+            orders.push(order);
+            waiting.push((own, result));
+        }
+    }
+    let tokens = match orders.is_empty() {
+        true => Vec::new(),
+        false => logits.draw_on_card(&orders),
+    };
+
+    let (mut rows, mut reading) = (Vec::new(), Vec::new());
+    for (((drawer, row), result), token) in waiting.into_iter().zip(tokens) {
+        if token.is_none() || drawer.logprobs.is_some() {
+            rows.push(*row);
+            reading.push((drawer, token, result));
+        } else {
+            *result = drawer.accept(token, &[]);
+        }
+    }
+    let mut copy = Vec::new();
+    let rows = logits.rows_at(&rows, &mut copy);
+    pool::each(&mut reading, |at, (drawer, token, result)| {
+        **result = drawer.accept(*token, rows[at])
+    });
+    drawn
+}
+
 impl Drawer {
     /// Describes the next draw, from this row of logits. Returns `None` like [`Drawer::draw`].
-    pub fn order(&mut self, row: usize, vocabulary: usize) -> Option<Draw> {
+    fn order(&mut self, row: usize, vocabulary: usize) -> Option<Draw> {
         let grammar = self.mask()?;
         let grammar = grammar.as_ref().map(|mask| mask.words());
         let shape = self.shape;
@@ -30,20 +68,14 @@ impl Drawer {
         })
     }
 
-    /// Takes the card's answer to the last order. `logits` is called only for log-probabilities, or to
+    /// Takes the card's answer to the last order. `logits` are read only for log-probabilities, or to
     /// explain a failure.
-    pub fn accept<'a>(
-        &mut self,
-        token: Option<Token>,
-        logits: impl FnOnce() -> &'a [f32],
-    ) -> Option<Drawn> {
+    fn accept(&mut self, token: Option<Token>, logits: &[f32]) -> Option<Drawn> {
         let Some(token) = token else {
-            self.failure = Some(self.no_token(logits()));
+            self.failure = Some(self.no_token(logits));
             return None;
         };
-        let logprobs = self
-            .logprobs
-            .and_then(|count| score(logits(), token, count));
+        let logprobs = self.logprobs.and_then(|count| score(logits, token, count));
         self.advance(token);
         Some(Drawn { token, logprobs })
     }
@@ -92,13 +124,13 @@ impl Drawer {
 
 #[cfg(all(test, feature = "wgpu-tests"))]
 mod tests {
-    use std::sync::{Mutex, PoisonError};
+    use std::sync::{Mutex, MutexGuard, PoisonError};
 
     use izar_common::chat::Sampling;
     use izar_common::wire::agent::Device;
     use izar_kernels::cpu::isa::Isa;
     use izar_kernels::cuda::check::seeded;
-    use izar_kernels::{Ops, Path};
+    use izar_kernels::{Ops, Path, ledger};
 
     use super::*;
     use crate::sampler::Grammars;
@@ -106,13 +138,19 @@ mod tests {
 
     const VOCABULARY: usize = 1237;
 
-    /// Draws 20 tokens on the host and on the card, where each draw has company.
-    fn check(logits: &[f32], change: impl Fn(&mut Sampling)) {
+    /// Opens the card for one test at a time.
+    fn card() -> (MutexGuard<'static, ()>, Ops) {
         static CARD: Mutex<()> = Mutex::new(());
-        let _alone = CARD.lock().unwrap_or_else(PoisonError::into_inner);
+        let alone = CARD.lock().unwrap_or_else(PoisonError::into_inner);
         let device =
             std::env::var("IZAR_DEVICE").map_or(Device::Wgpu, |word| word.parse().unwrap());
         let ops = Ops::open(device, Path::Kernels(Isa::Portable), false).unwrap();
+        (alone, ops)
+    }
+
+    /// Draws 20 tokens on the host and on the card, where each draw has company.
+    fn check(logits: &[f32], change: impl Fn(&mut Sampling)) {
+        let (_alone, ops) = card();
         let mut job = job(&[1, 2, 900], &[], 100);
         job.sampling.temperature = 0.8;
         change(&mut job.sampling);
@@ -123,7 +161,7 @@ mod tests {
             let orders = [Draw::default(), own.order(1, VOCABULARY).unwrap()];
             let token = ops.card().unwrap().draw(both.clone(), &orders)[1];
             assert_eq!(
-                own.accept(token, || logits),
+                own.accept(token, logits),
                 host.draw(logits),
                 "{:?}",
                 job.sampling
@@ -156,6 +194,30 @@ mod tests {
                 (sampling.allowed_tokens, sampling.min_tokens) = (vec![7, 40, 41, 1236], 10);
                 sampling.bad_words = vec![vec![40, 41]];
             });
+        }
+    }
+
+    #[test]
+    fn only_the_rows_of_those_who_want_log_probabilities_are_copied() {
+        const ROWS: usize = 128;
+        let (_alone, ops) = card();
+        let numbers = seeded(ROWS * VOCABULARY, 3);
+        let logits = Logits::of(&ops, ops.tensor(numbers.clone(), [ROWS, VOCABULARY]), ROWS);
+        for wanting in [vec![], vec![77], (5..ROWS).step_by(7).collect()] {
+            let drawer = |row: usize| {
+                let mut job = job(&[1], &[], 100);
+                job.sampling.logprobs = wanting.contains(&row).then_some(2);
+                Drawer::new(&job, &[], &Grammars::new(None)).unwrap()
+            };
+            let mut drawers: Vec<_> = (0..ROWS).map(|row| (drawer(row), row)).collect();
+            let before = ledger::total();
+            let drawn = draw_on_card(&logits, &mut drawers);
+            let returned = (ledger::total() - before).returned_bytes as usize;
+            assert_eq!(returned, 4 * (ROWS + wanting.len() * VOCABULARY));
+
+            let on_host = |(row, logits)| drawer(row).draw(logits);
+            let expected = numbers.chunks(VOCABULARY).enumerate().map(on_host);
+            assert_eq!(drawn, expected.collect::<Vec<_>>());
         }
     }
 

@@ -1,8 +1,8 @@
 //! Computes the token masks of structured answers, in parallel with the model: the next mask starts
 //! as soon as a token is drawn, and is needed only when the next one is.
 //!
-//! The first structured job starts two threads: one compiles grammars (and, once, the model's
-//! vocabulary), and the other computes masks. So compiling a large schema never delays running
+//! The first structured job starts the threads: one compiles grammars (and, once, the model's
+//! vocabulary), and the others compute masks. So compiling a large schema never delays running
 //! answers. `izar_text::grammar` limits the cost of both, so waits are short.
 
 use std::path::{Path, PathBuf};
@@ -19,11 +19,15 @@ use super::Failure;
 /// most one, and there are at most 4096 sequences in a batch and 512 waiting.
 const WORK: usize = 8192;
 
+/// Most threads for masks. With these, 128 masks of two milliseconds each take less than a card's step.
+const MASK_THREADS: usize = 16;
+
 /// Compiles the grammars of one model. Cheap to clone.
 #[derive(Clone)]
 pub struct Grammars {
     /// The path of the model's text bundle, if it has one.
     text: Option<PathBuf>,
+    mask_threads: usize,
     threads: Arc<OnceLock<Threads>>,
 }
 
@@ -99,8 +103,15 @@ impl Grammars {
     pub fn new(text: Option<PathBuf>) -> Self {
         Self {
             text,
+            mask_threads: 1,
             threads: Arc::default(),
         }
+    }
+
+    /// Computes masks on up to this many threads instead of one, for a model that leaves the cores idle.
+    pub fn with_threads(mut self, count: usize) -> Self {
+        self.mask_threads = count.clamp(1, MASK_THREADS);
+        self
     }
 
     fn threads(&self) -> Result<&Threads, String> {
@@ -111,18 +122,25 @@ impl Grammars {
             .text
             .clone()
             .ok_or("this model has no tokenizer, so it cannot follow a grammar")?;
-        let start = |name: &str, run: Box<dyn FnOnce(Receiver<Work>) + Send>| {
-            let (work, waiting) = sync_channel(WORK);
-            std::thread::Builder::new()
-                .name(name.into())
-                .spawn(move || run(waiting))
-                .map(|_| work)
-        };
-        let failed = |error| format!("cannot start a thread for grammars: {error}");
-        let compile =
-            start("grammars", Box::new(move |work| compile(&text, &work))).map_err(failed)?;
-        let mask = start("masks", Box::new(|work| masks(&work))).map_err(failed)?;
-        Ok(self.threads.get_or_init(|| Threads { compile, mask }))
+        let (to_compile, grammars) = sync_channel(WORK);
+        start("grammars", move || compile(&text, &grammars))?;
+        let (mask, waiting) = sync_channel(WORK);
+        let waiting = Arc::new(Mutex::new(waiting));
+        for _ in 0..self.mask_threads {
+            let waiting = waiting.clone();
+            start("masks", move || masks(&waiting))?;
+        }
+        Ok(self.threads.get_or_init(|| Threads {
+            compile: to_compile,
+            mask,
+        }))
+    }
+}
+
+fn start(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), String> {
+    match std::thread::Builder::new().name(name.into()).spawn(run) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("cannot start a thread for grammars: {error}")),
     }
 }
 
@@ -176,12 +194,13 @@ fn load(text: &Path) -> Result<Compiler, Failure> {
     Compiler::new(&text).map_err(|error| refused(&error))
 }
 
-fn masks(work: &Receiver<Work>) {
+fn masks(work: &Mutex<Receiver<Work>>) {
+    let next = || work.lock().expect("receiving does not panic").recv();
     while let Ok(Work::Mask {
         mut matcher,
         token,
         promise,
-    }) = work.recv()
+    }) = next()
     {
         if promise.idle() {
             continue;
@@ -288,6 +307,35 @@ pub(super) mod tests {
             taken.push(token);
         }
         assert!((1..=3).contains(&taken.len()), "{taken:?}");
+    }
+
+    #[test]
+    fn several_threads_compute_masks_at_once() {
+        const THREADS: usize = 3;
+        let (_dir, grammars) = golden();
+        let grammars = grammars.with_threads(THREADS);
+        let grammar = Grammar::Regex("[a-c]{3}".into());
+        let slots: [Slot; THREADS] = Default::default();
+        // A thread cannot finish the mask for a slot that is locked.
+        let held: Vec<_> = slots[1..].iter().map(Slot::lock).collect();
+        for slot in slots.iter().rev() {
+            let mut constraint = Constraint::new(&grammar, &[], &grammars).unwrap();
+            let work = Work::Mask {
+                token: allowed(&constraint.mask().unwrap())[0],
+                matcher: constraint.matcher.take().unwrap(),
+                promise: Promise(slot.clone()),
+            };
+            assert!(grammars.threads().unwrap().mask.send(work).is_ok());
+        }
+
+        let limit = std::time::Duration::from_secs(60);
+        let filled = &slots[0].0.1;
+        let (made, _) = filled
+            .wait_timeout_while(slots[0].lock(), limit, |made| made.is_none())
+            .unwrap();
+        assert!(matches!(*made, Some(Ok(_))));
+        drop(held);
+        assert!(slots[1..].iter().all(|slot| slot.wait().is_ok()));
     }
 
     #[test]
