@@ -33,7 +33,7 @@ use izar_models::{Batch, Wants};
 use super::blocks::{Block, Blocks};
 use super::checkpoints::Checkpoints;
 use super::images::{self, Encoded, Images};
-use super::pace::{self, Pace};
+use super::pace::{Pace, Work};
 use super::sampler::{self, Drawer, Failure, Grammars};
 use super::sequence::{self, Advance, Limits, Opening, Sequence, SequenceId, Share};
 pub use super::step::{Drawn, Score, Scored, Step};
@@ -93,8 +93,8 @@ pub struct Batcher {
     /// `None` if the engine does not draft.
     drafts: Option<Drafts>,
     pace: Pace,
-    /// The numbers of answers and prompt tokens in the current step.
-    under_way: (usize, usize),
+    /// What the current step computes.
+    under_way: Work,
     /// Whether the current step computes only urgent sequences.
     urgent_only: bool,
     /// The number of such steps since the others were last computed, and their duration in seconds.
@@ -124,8 +124,8 @@ impl Batcher {
             encoding: None,
             is_encoding: false,
             drafts: None,
-            pace: Pace::default(),
-            under_way: (0, 0),
+            pace: Pace::cpu(),
+            under_way: Work::default(),
             urgent_only: false,
             paused: (0, 0.0),
             stepping: Vec::new(),
@@ -139,6 +139,11 @@ impl Batcher {
     /// Sets how many checkpoints are kept, if the model has state.
     pub fn with_checkpoints(mut self, limit: Option<usize>) -> Self {
         self.blocks.checkpoints = limit.map(Checkpoints::new);
+        self
+    }
+    /// Sets the rule for the size of chunks. By default, it is that of a CPU.
+    pub fn with_pace(mut self, pace: Pace) -> Self {
+        self.pace = pace;
         self
     }
     pub fn with_images(mut self, reads_images: bool) -> Self {
@@ -252,23 +257,13 @@ impl Batcher {
             .filter(|s| !urgent_only || s.class == Class::Urgent);
         let (mut prompts, answers): (Vec<_>, Vec<_>) = taken.partition(|s| s.pending().len() > 1);
         prompts.sort_by_key(|s| s.class);
-        let mut budget = match answers.len() {
-            _ if self.is_encoding => 0,
-            0 => pace::MOST,
-            _ if urgent_only => pace::MOST,
-            count => self.pace.beside(count, prompts.len()),
+        self.under_way = Work {
+            is_unusual: urgent_only || self.is_encoding,
+            ..Work::default()
         };
-        if catch_up {
-            budget = budget.min(CATCH_UP_TOKENS);
-        }
-        // These steps say nothing about the usual time between two tokens.
-        let is_unusual = urgent_only || self.is_encoding;
-        self.under_way = (if is_unusual { 0 } else { answers.len() }, budget);
         self.stepping.clear();
-        let mut rows = SCORED_ROWS
-            .min(SCORED_LOGITS / self.limits.vocabulary.max(1))
-            .max(1);
         for sequence in answers {
+            self.under_way.add_answer(sequence.computed());
             self.stepping.push((sequence.id, sequence.computed()));
             add(
                 step,
@@ -277,15 +272,32 @@ impl Batcher {
                 sequence.share(1, 0, &self.limits),
             );
         }
+
+        let mut rows = SCORED_ROWS
+            .min(SCORED_LOGITS / self.limits.vocabulary.max(1))
+            .max(1);
+        let mut ready = Vec::new();
+        for sequence in &prompts {
+            let most = sequence.share(usize::MAX, rows, &self.limits).tokens;
+            ready.push(sequence.computed()..sequence.computed() + most);
+        }
+        let mut budget = match self.is_encoding {
+            true => 0,
+            false => self.pace.budget(self.under_way, &ready),
+        };
+        if catch_up {
+            budget = budget.min(CATCH_UP_TOKENS);
+        }
         for sequence in prompts {
             let share = sequence.share(budget, rows, &self.limits);
             if share.tokens > 0 {
-                self.stepping.push((sequence.id, sequence.computed()));
+                let start = sequence.computed();
+                self.under_way.add_chunk(start..start + share.tokens);
+                self.stepping.push((sequence.id, start));
                 add(step, self.blocks.checkpoints.as_mut(), sequence, share);
                 (budget, rows) = (budget - share.tokens, rows - share.scores.min(rows));
             }
         }
-        self.under_way.1 -= budget;
     }
     /// Decides whether the next step encodes an image instead of computing prompts, and which.
     fn next_encoding(&mut self, may_encode: bool) -> Option<images::Order> {
@@ -329,8 +341,7 @@ impl Batcher {
     /// Plans the step after the current one, if it would only continue the same answers. It becomes
     /// the current step with the next [`Batcher::finish`].
     pub fn plan_ahead(&mut self) -> Option<Step> {
-        let (_, prompt_tokens) = self.under_way;
-        let is_steady = prompt_tokens == 0
+        let is_steady = self.under_way.tokens == 0
             && !self.has_urgent()
             && !self.wants_room()
             && self.running.iter().all(Sequence::is_drawing);
@@ -377,8 +388,9 @@ impl Batcher {
     /// Makes the step that was planned ahead the current one, now that its tokens are known.
     fn enter_ahead(&mut self) {
         self.stepping = std::mem::take(&mut self.ahead);
-        self.under_way = (self.stepping.len(), 0);
-        for (id, _) in &self.stepping {
+        self.under_way = Work::default();
+        for (id, computed) in &self.stepping {
+            self.under_way.add_answer(*computed);
             if let Some(sequence) = self.running.iter_mut().find(|s| s.id == *id) {
                 sequence.compute(1);
                 if let Some(checkpoints) = &mut self.blocks.checkpoints {
@@ -509,8 +521,7 @@ impl Batcher {
             .checkpoints
             .iter_mut()
             .for_each(Checkpoints::finish);
-        let (answers, prompt) = self.under_way;
-        self.pace.learn(answers, prompt, seconds);
+        self.pace.learn(self.under_way, seconds);
         let others = self.running.len() + self.waiting.len() > self.stepping.len();
         let (steps, before) = self.paused;
         self.paused = if self.urgent_only && others {
@@ -645,5 +656,7 @@ fn add(
     sequence.compute(tokens);
 }
 
+#[cfg(test)]
+mod pacing;
 #[cfg(test)]
 mod tests;

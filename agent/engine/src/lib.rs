@@ -46,6 +46,7 @@ use izar_models::adapter::Lora;
 
 use batch::Batcher;
 use executor::{Computed, Executor, Facts, Outcome};
+use pace::Pace;
 use sampler::Grammars;
 use sequence::Limits;
 
@@ -132,6 +133,8 @@ pub struct Lm {
     batcher: Option<Batcher>,
     grammars: Grammars,
     max_batch: usize,
+    /// For the batcher.
+    pace: Pace,
     weight_bytes: usize,
     plans_ahead: bool,
     /// Steps that the executor has not finished: the current one, and perhaps one planned ahead.
@@ -150,12 +153,19 @@ impl Lm {
             batcher: None,
             grammars,
             max_batch,
+            pace: Pace::cpu(),
             weight_bytes: 0,
             plans_ahead: false,
             submitted: 0,
             watch: Watch::default(),
             answers: Vec::new(),
         }
+    }
+
+    /// See [`Batcher::with_pace`].
+    pub fn with_pace(mut self, pace: Pace) -> Self {
+        self.pace = pace;
+        self
     }
 
     /// Like [`Engine::submit`], with the adapter that the job names.
@@ -217,6 +227,7 @@ impl Lm {
                     eos,
                 };
                 let batcher = Batcher::new(limits, self.max_batch, blocks, self.grammars.clone())
+                    .with_pace(self.pace.clone())
                     .with_checkpoints(checkpoints)
                     .with_images(reads_images);
                 self.batcher = Some(match drafts {

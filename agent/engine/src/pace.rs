@@ -1,209 +1,90 @@
-//! Decides how many prompt tokens a step may compute beside running answers, from measured step
-//! times. Pure: times are arguments.
+//! Decides how many prompt tokens a step may compute, from measured step times. Pure: times are
+//! arguments.
 //!
-//! If a step takes several times as long as the previous ones, people reading an answer notice the
-//! pause, while those waiting for their first token gain little. The cost of a prompt token differs
-//! by orders of magnitude between machines and models, so it is measured. Steps without prompt
-//! tokens give the line `a + b * answers`. The time that other steps take beyond this line, divided
-//! by their prompt tokens, is the cost of one.
+//! Large chunks finish a prompt sooner, but running answers pause for as long as a step takes. CPUs and
+//! cards need different rules for that. The size of a chunk never changes a result.
 
-/// With prompt tokens, a step may take at most this many times as long as without them, …
-const SLOWER: f64 = 2.0;
+mod card;
+mod cpu;
 
-/// … and at most this many times the typical time between two tokens, because readers compare a
-/// pause with the others in the same answer.
-const TYPICAL: f64 = 2.0;
+use std::ops::Range;
+
+/// Fewest prompt tokens in a step, so that a prompt is finished even on the slowest machine.
+pub const LEAST: usize = 4;
 
 /// With more prompts than this in the batch, steps may be longer in proportion. Then all steps are
 /// long, so readers see no difference between them, and larger chunks are computed faster.
 const CALM: f64 = 4.0;
 
-/// How fast the typical time between tokens is learned: its relative change with each token.
-const LEARN: f64 = 0.01;
+/// The rule for a device, with what it has measured.
+#[derive(Debug, Clone)]
+pub enum Pace {
+    Cpu(cpu::Pace),
+    Card(Box<card::Pace>),
+}
 
-/// Fewest prompt tokens in a step, so that a prompt is finished even on the slowest machine, …
-pub const LEAST: usize = 4;
-
-/// … and most: a larger chunk would not be computed faster.
-pub const MOST: usize = 512;
-
-/// Prompt tokens in a step before anything is measured; or twice the number of answers, if that is
-/// more.
-const FIRST: usize = 32;
-
-/// A step's weight shrinks by this factor with each later step of its kind, so that the last few
-/// hundred count.
-const FADE: f64 = 0.995;
-
-/// How many steps of each kind are needed before the measurements are used.
-const KNOWN: u32 = 8;
-
-/// Measured step times, in seconds.
-#[derive(Debug, Clone, Default)]
-pub struct Pace {
-    /// Over the steps without prompt tokens, the weighted sums of: 1, answers, answers², time, time
-    /// * answers.
-    sums: [f64; 5],
-    /// The time per prompt token.
-    token: f64,
-    /// The numbers of measured steps without and with prompt tokens.
-    known: [u32; 2],
-    /// Approximately the median time between two tokens of an answer; 0 before the first.
-    typical: f64,
+/// What a step computes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Work {
+    /// Answers, each with one token, and the sum of their lengths.
+    pub answers: usize,
+    pub keys: usize,
+    /// Prompt tokens, and the sum of the tokens that each of them attends to.
+    pub tokens: usize,
+    pub pairs: usize,
+    /// The length of the longest sequence after the step.
+    pub longest: usize,
+    /// Whether the step computes only urgent sequences, or also encodes an image. Then it says nothing
+    /// about the usual time between two tokens.
+    pub is_unusual: bool,
 }
 
 impl Pace {
-    /// Records the duration of a step with one token for each of `answers` answers, and `prompt`
-    /// prompt tokens.
-    pub fn learn(&mut self, answers: usize, prompt: usize, seconds: f64) {
-        if answers == 0 || seconds <= 0.0 {
-            return;
-        }
-        let towards = if seconds > self.typical {
-            1.0 + LEARN
-        } else {
-            1.0 - LEARN
-        };
-        self.typical = if self.typical == 0.0 {
-            seconds
-        } else {
-            self.typical * towards.powi(answers as i32)
-        };
-        let (k, p) = (answers as f64, prompt as f64);
-        // A much longer step was interrupted by other work on the machine, so only part of its time
-        // counts.
-        let expected = self.alone(k) + self.token.max(0.0) * p;
-        let seconds = if self.is_known() {
-            seconds.min(2.0 * expected)
-        } else {
-            seconds
-        };
-        let kind = usize::from(prompt > 0);
-        self.known[kind] = self.known[kind].saturating_add(1);
-        if prompt > 0 {
-            let token = (seconds - self.alone(k)) / p;
-            self.token +=
-                (token - self.token) * (1.0 / f64::from(self.known[kind])).max(1.0 - FADE);
-            return;
-        }
-        for (sum, x) in self
-            .sums
-            .iter_mut()
-            .zip([1.0, k, k * k, seconds, seconds * k])
-        {
-            *sum = *sum * FADE + x;
+    pub fn cpu() -> Self {
+        Self::Cpu(cpu::Pace::default())
+    }
+
+    pub fn card() -> Self {
+        Self::Card(Box::default())
+    }
+
+    /// Returns how many prompt tokens may join a step that has only its answers so far. `prompts` are
+    /// the positions that each prompt could compute, in the order in which they get their turn.
+    pub fn budget(&self, answers: Work, prompts: &[Range<usize>]) -> usize {
+        let is_paced = answers.answers > 0 && !answers.is_unusual;
+        match self {
+            Self::Cpu(pace) if is_paced => pace.beside(answers.answers, prompts.len()),
+            Self::Cpu(_) => cpu::MOST,
+            Self::Card(pace) if is_paced => pace.beside(answers, prompts),
+            Self::Card(pace) => pace.alone(answers, prompts),
         }
     }
 
-    /// Returns how many prompt tokens a step may compute beside `answers` answers, while `prompts`
-    /// prompts are in the batch.
-    pub fn beside(&self, answers: usize, prompts: usize) -> usize {
-        if !self.is_known() {
-            return FIRST.max(2 * answers);
+    /// Records the duration of a step.
+    pub fn learn(&mut self, work: Work, seconds: f64) {
+        match self {
+            Self::Cpu(_) if work.is_unusual => {}
+            Self::Cpu(pace) => pace.learn(work.answers, work.tokens, seconds),
+            Self::Card(pace) => pace.learn(work, seconds),
         }
-        let alone = self.alone(answers as f64);
-        let hurry = (prompts as f64 / CALM).max(1.0);
-        let most = hurry * (SLOWER * alone).min(TYPICAL * self.typical);
-        // If the measured cost of a prompt token is 0, the quotient is infinite and becomes `MOST`.
-        (((most - alone) / self.token.max(0.0)) as usize).clamp(LEAST, MOST)
-    }
-
-    fn is_known(&self) -> bool {
-        self.known.iter().all(|steps| *steps >= KNOWN)
-    }
-
-    /// Estimates the duration of a step without prompt tokens: a line fitted through the measured
-    /// ones, or their mean if all had about the same number of answers.
-    fn alone(&self, answers: f64) -> f64 {
-        let [n, k, kk, t, tk] = self.sums;
-        if n == 0.0 {
-            return 0.0;
-        }
-        let spread = n * kk - k * k;
-        if spread < 1e-3 * n * kk {
-            return t / n;
-        }
-        let slope = ((n * tk - k * t) / spread).max(0.0);
-        ((t - slope * k) / n).max(0.0) + slope * answers
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Work {
+    /// Adds the next token of an answer, which has `computed` tokens in the cache.
+    pub fn add_answer(&mut self, computed: usize) {
+        self.answers += 1;
+        self.keys += computed + 1;
+        self.longest = self.longest.max(computed + 1);
+    }
 
-    /// Feeds measurements of a machine that takes `a` microseconds for each step, `b` for each
-    /// answer and `c` for each prompt token, with some noise.
-    fn learned(pace: &mut Pace, [a, b, c]: [f64; 3]) {
-        for step in 0..400 {
-            let (answers, prompt) = (1 + step * 7 % 5, if step % 3 == 0 { 16 } else { 0 });
-            let noise = 1.0 + (step * 13 % 11) as f64 / 100.0;
-            let stall = if step % 50 == 49 { 30.0 } else { 1.0 };
-            pace.learn(
-                answers,
-                prompt,
-                (a + b * answers as f64 + c * prompt as f64) * 1e-6 * noise * stall,
-            );
+    /// Adds some positions of a prompt.
+    pub fn add_chunk(&mut self, positions: Range<usize>) {
+        if positions.is_empty() {
+            return;
         }
-    }
-
-    fn check(
-        machine: [f64; 3],
-        answers: usize,
-        prompts: usize,
-        expected: std::ops::RangeInclusive<usize>,
-    ) {
-        let mut pace = Pace::default();
-        learned(&mut pace, machine);
-        let beside = pace.beside(answers, prompts);
-        assert!(
-            expected.contains(&beside),
-            "{machine:?} with {answers} and {prompts}: {beside}"
-        );
-    }
-
-    #[test]
-    fn a_step_takes_at_most_twice_as_long_whatever_the_machine() {
-        check([2500.0, 800.0, 600.0], 1, 1, LEAST..=7);
-        check([20_000.0, 100.0, 100.0], 1, 1, 120..=300);
-        check([20_000.0, 100.0, 10.0], 1, 1, 400..=MOST);
-        check([100.0, 10.0, 5000.0], 1, 1, LEAST..=LEAST);
-    }
-
-    #[test]
-    fn a_step_of_more_answers_than_usual_has_fewer_prompt_tokens_unless_prompts_pile_up() {
-        check([2500.0, 800.0, 600.0], 5, 4, 5..=10);
-        check([2500.0, 800.0, 600.0], 10, 4, LEAST..=LEAST);
-        check([2500.0, 800.0, 600.0], 5, 12, 20..=60);
-    }
-
-    #[test]
-    fn a_machine_that_changes_is_measured_again() {
-        let mut pace = Pace::default();
-        learned(&mut pace, [2500.0, 800.0, 600.0]);
-        (0..4).for_each(|_| learned(&mut pace, [20_000.0, 100.0, 100.0]));
-        assert!(
-            (60..=300).contains(&pace.beside(1, 1)),
-            "{}",
-            pace.beside(1, 1)
-        );
-    }
-
-    #[test]
-    fn before_any_measurement_a_fixed_rule_applies() {
-        let mut pace = Pace::default();
-        assert_eq!((pace.beside(1, 1), pace.beside(40, 1)), (32, 80));
-        (0..100).for_each(|_| pace.learn(1, 0, 0.01));
-        assert_eq!(
-            pace.beside(1, 1),
-            32,
-            "steps without prompt tokens do not show what those cost"
-        );
-        (0..100).for_each(|_| pace.learn(1, 32, 0.04));
-        assert!(
-            (8..=24).contains(&pace.beside(1, 1)),
-            "{}",
-            pace.beside(1, 1)
-        );
+        self.tokens += positions.len();
+        self.pairs += positions.len() * (positions.start + positions.end + 1) / 2;
+        self.longest = self.longest.max(positions.end);
     }
 }

@@ -13,6 +13,7 @@ use izar_common::chat::Token;
 use izar_common::draft::Draft;
 use izar_common::engines::EngineKind;
 use izar_common::manifest::Kind;
+use izar_common::wire::agent::{EngineOptions, Kernels};
 use izar_formats::model::Error;
 use izar_kernels::startup::{self, Event};
 use izar_models::Loaded;
@@ -25,6 +26,7 @@ use crate::echo::Echo;
 use crate::embedder::{Embedder, Facts};
 use crate::executor::Executor;
 use crate::inputs::Limits;
+use crate::pace::Pace;
 use crate::sampler::Grammars;
 use crate::transcriber::Transcriber;
 use crate::tuning::Tunable;
@@ -81,7 +83,10 @@ fn echo(model: &split::Load) -> Started {
 }
 
 fn decoder(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
-    let grammars = Grammars::new(text.clone());
+    let mut grammars = Grammars::new(text.clone());
+    if model.engine.device.is_cuda() {
+        grammars = grammars.with_threads(model.threads(0).count);
+    }
     let base = model.clone();
     let load = move || {
         let mut loaded = model.model()?;
@@ -94,7 +99,16 @@ fn decoder(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
     let woken = wake.clone();
     let executor = Executor::start_drafting(base.threads(0), load, move || woken())?;
     let lm = Lm::new(executor, grammars, base.engine.max_batch as usize);
+    let lm = lm.with_pace(pace(&base.engine));
     Ok(Box::new(Tunable::new(lm, base, wake)))
+}
+
+/// Only our kernels on NVIDIA's cards keep memory for large chunks.
+fn pace(engine: &EngineOptions) -> Pace {
+    match engine.device.is_cuda() && engine.kernels != Kernels::Reference {
+        true => Pace::card(),
+        false => Pace::cpu(),
+    }
 }
 
 /// Loads what proposes tokens for a model that has just been loaded.

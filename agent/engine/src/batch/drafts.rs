@@ -11,6 +11,7 @@ use izar_models::draft::MOST_ROWS;
 
 use super::{Batcher, URGENT_PLACES, add};
 use crate::draft::Report;
+use crate::pace::Work;
 use crate::sequence::SequenceId;
 use crate::step::{Drawn, Room, Step};
 
@@ -67,8 +68,10 @@ impl Batcher {
         }
 
         self.stepping.clear();
+        self.under_way = Work::default();
         let mut each = Vec::new();
         for sequence in &mut self.running {
+            self.under_way.add_answer(sequence.computed());
             self.stepping.push((sequence.id, sequence.computed()));
             each.push(sequence.room_for_proposals(&mut self.blocks, count, &self.limits));
             let share = sequence.share(1, 0, &self.limits);
@@ -78,7 +81,6 @@ impl Batcher {
         }
         let total = rows - count;
         step.room = Some(Room { each, total });
-        self.under_way = (count, 0);
         true
     }
 

@@ -130,9 +130,10 @@ impl Drop for Page {
 mod tests {
     use izar_formats::model::config::Compression;
     use izar_kernels::TOKENS;
+    use izar_sizing::CARD_CHUNK;
 
     use super::*;
-    use crate::{Batch, CHUNK, Wants};
+    use crate::{Batch, Wants};
 
     /// A batch of one, four urgent sequences, and that of the warm-up.
     const SEQUENCES: usize = 6;
@@ -176,7 +177,7 @@ mod tests {
             for (id, own) in sequences.iter_mut().enumerate() {
                 let start = own.len();
                 let count = if id == prompt {
-                    CHUNK - step * 7 % 40
+                    CARD_CHUNK - step * 7 % 40
                 } else {
                     1
                 };

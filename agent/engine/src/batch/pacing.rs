@@ -1,0 +1,276 @@
+//! Drives the planner with the modelled times of a card, and measures what users would see.
+
+use izar_common::chat::{JobEvent, Token};
+use izar_sizing::{CARD_CHUNK, CARD_PAIRS};
+
+use super::{Batcher, Grammars, Limits, Pace};
+use crate::sampler::{Drawn, mix};
+use crate::sequence::tests::job;
+
+const PROMPT: usize = 4096;
+const PAUSE: f64 = 0.25;
+
+/// The durations of steps, in seconds.
+#[derive(Debug, Clone, Copy)]
+struct Card {
+    decode: f64,
+    /// For each prompt token, and for each token that it attends to.
+    token: f64,
+    pair: f64,
+    /// For a step with a prompt. If it overlaps, the card computes meanwhile.
+    fixed: f64,
+    overlaps: bool,
+    /// Each step is longer or shorter by up to this share.
+    noise: f64,
+    /// One in this many steps is stalled for a second.
+    stalls: u64,
+}
+
+const USUAL: Card = Card {
+    decode: 0.025,
+    token: 3e-4,
+    pair: 0.0,
+    fixed: 0.0,
+    overlaps: false,
+    noise: 0.0,
+    stalls: u64::MAX,
+};
+
+/// A planner on a card.
+struct Worker {
+    card: Card,
+    batcher: Batcher,
+    jobs: u64,
+    random: u64,
+}
+
+/// The steps of a prompt, without their stalls.
+#[derive(Debug, Default)]
+struct Timed {
+    seconds: f64,
+    longest_step: f64,
+    chunks: Vec<usize>,
+}
+
+impl Worker {
+    fn new(card: Card, context: usize) -> Self {
+        let limits = Limits {
+            context,
+            vocabulary: 100,
+            eos: vec![2],
+        };
+        let batcher = Batcher::new(limits, 32, context / 4, Grammars::new(None));
+        Self {
+            card,
+            batcher: batcher.with_pace(Pace::card()),
+            jobs: 0,
+            random: card.fixed.to_bits(),
+        }
+    }
+
+    /// Starts an answer that never ends, after a prompt of this length.
+    fn answering(card: Card, context: usize, prompt: usize) -> Self {
+        let mut worker = Self::new(card, context);
+        worker.submit(prompt, u32::MAX);
+        for _ in 0..10 {
+            worker.step(&mut Timed::default());
+        }
+        worker
+    }
+
+    /// Submits a prompt that shares nothing with the others.
+    fn submit(&mut self, tokens: usize, max_tokens: u32) {
+        self.jobs += 1;
+        let prompt = vec![10 + self.jobs as Token; tokens];
+        let ended = self
+            .batcher
+            .submit(self.jobs, job(&prompt, &[], max_tokens));
+        assert_eq!(ended, None);
+    }
+
+    /// Computes a prompt, up to its first token.
+    fn prompt(&mut self, tokens: usize) -> Timed {
+        self.submit(tokens, 1);
+        let mut timed = Timed::default();
+        while !self.step(&mut timed) {}
+        timed
+    }
+
+    /// Returns whether a job has ended.
+    fn step(&mut self, timed: &mut Timed) -> bool {
+        let step = self.batcher.plan().expect("a job runs");
+        let (card, mut tokens, mut pairs) = (self.card, 0, 0);
+        for chunk in step.batch.chunks.iter().filter(|chunk| chunk.tokens > 1) {
+            tokens += chunk.tokens;
+            pairs += chunk.tokens * (chunk.start + chunk.tokens / 2);
+        }
+        let computing = card.decode + card.token * tokens as f64 + card.pair * pairs as f64;
+        let exact = match tokens {
+            0 => computing,
+            _ if card.overlaps => computing.max(card.fixed),
+            _ => computing + card.fixed,
+        };
+        self.random = mix(self.random);
+        let error = (self.random >> 32) as f64 / f64::from(u32::MAX) * 2.0 - 1.0;
+        let seconds = exact * (1.0 + card.noise * error);
+        let stall = f64::from(self.random.is_multiple_of(card.stalls));
+        timed.seconds += seconds;
+        timed.longest_step = timed.longest_step.max(seconds);
+        timed.chunks.push(tokens);
+
+        let drawn = Drawn {
+            token: 9,
+            logprobs: None,
+        };
+        let drawn = step.draws.iter().map(|id| (*id, Ok(drawn.clone())));
+        let events = self
+            .batcher
+            .finish(Vec::new(), drawn.collect(), seconds + stall);
+        let is_done = |(_, event): &(u64, JobEvent)| matches!(event, JobEvent::Done { .. });
+        events.iter().any(is_done)
+    }
+}
+
+/// The time of a prompt on an idle worker, without noise and stalls.
+fn alone(card: Card, tokens: usize) -> f64 {
+    let quiet = Card {
+        noise: 0.0,
+        stalls: u64::MAX,
+        ..card
+    };
+    Worker::new(quiet, 2 * tokens).prompt(tokens).seconds
+}
+
+/// The card with each of these fixed costs in milliseconds, added and overlapping.
+fn with_fixed_costs(card: Card, costs: impl Iterator<Item = u32>) -> impl Iterator<Item = Card> {
+    costs.flat_map(move |cost| {
+        [false, true].map(|overlaps| Card {
+            fixed: f64::from(cost) / 1000.0,
+            overlaps,
+            ..card
+        })
+    })
+}
+
+/// Checks the first prompt after a start, and later ones after a short one.
+fn check_beside_an_answer(card: Card, first_prompt: usize) {
+    let most_seconds = 2.0 * alone(card, PROMPT);
+    let mut worker = Worker::answering(card, 2 * PROMPT, first_prompt);
+    for number in 0..3 {
+        let timed = worker.prompt(PROMPT);
+        assert!(
+            timed.seconds <= most_seconds && timed.longest_step <= PAUSE,
+            "prompt {number} after {first_prompt} tokens, {card:?}: {timed:?} against {most_seconds}"
+        );
+        worker.prompt(20);
+    }
+}
+
+#[test]
+fn beside_an_answer_a_prompt_takes_at_most_twice_its_time_and_pauses_are_short() {
+    for card in with_fixed_costs(USUAL, 0..=100) {
+        check_beside_an_answer(card, 8);
+        check_beside_an_answer(card, 3000);
+    }
+}
+
+#[test]
+fn noise_and_stalls_do_not_disturb_the_pace() {
+    let rough = Card {
+        noise: 0.03,
+        stalls: 20,
+        ..USUAL
+    };
+    for card in with_fixed_costs(rough, 0..=100) {
+        check_beside_an_answer(card, 200);
+    }
+}
+
+#[test]
+fn a_larger_model_gets_smaller_chunks() {
+    let large = Card {
+        decode: 0.04,
+        token: 1e-3,
+        noise: 0.03,
+        ..USUAL
+    };
+    for card in with_fixed_costs(large, (0..=60).step_by(10)) {
+        check_beside_an_answer(card, 200);
+    }
+}
+
+#[test]
+fn chunks_shrink_as_the_context_grows_and_recover_with_the_next_prompt() {
+    const LONG: usize = 65_536;
+    let attending = Card {
+        pair: 2e-8,
+        noise: 0.03,
+        ..USUAL
+    };
+    for card in with_fixed_costs(attending, [0, 50].into_iter()) {
+        let mut worker = Worker::answering(card, 2 * LONG, 200);
+        for tokens in [LONG, PROMPT] {
+            let timed = worker.prompt(tokens);
+            assert!(
+                timed.seconds <= 2.0 * alone(card, tokens) && timed.longest_step <= PAUSE,
+                "{tokens} tokens, {card:?}: {timed:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_prompt_does_not_starve_if_no_step_is_as_short_as_a_pause() {
+    for decode in [0.1, 0.15, 0.2, 0.5] {
+        let card = Card {
+            decode,
+            fixed: 0.1,
+            ..USUAL
+        };
+        let mut worker = Worker::answering(card, 2 * PROMPT, 200);
+        worker.prompt(PROMPT);
+        worker.prompt(20);
+        let timed = worker.prompt(PROMPT);
+        assert!(timed.chunks.len() <= PROMPT / 200, "{card:?}: {timed:?}");
+    }
+}
+
+#[test]
+fn a_card_that_slows_down_is_measured_again() {
+    let mut worker = Worker::answering(USUAL, 2 * PROMPT, 200);
+    worker.prompt(PROMPT);
+    worker.card.token *= 2.0;
+    worker.prompt(PROMPT);
+    let timed = worker.prompt(PROMPT);
+    assert!(timed.longest_step <= PAUSE, "{timed:?}");
+}
+
+#[test]
+fn chunks_are_largest_alone_or_with_a_small_model() {
+    let chunks = Worker::new(USUAL, 2 * PROMPT).prompt(PROMPT).chunks;
+    assert_eq!(chunks, [CARD_CHUNK; 2]);
+
+    let small = Card {
+        token: 4e-5,
+        ..USUAL
+    };
+    let mut worker = Worker::answering(small, 2 * PROMPT, 200);
+    worker.prompt(PROMPT);
+    let chunks = worker.prompt(PROMPT).chunks;
+    assert_eq!(chunks[0], CARD_CHUNK - 1, "the answer has a row");
+}
+
+#[test]
+fn chunks_at_the_end_of_a_very_long_prompt_keep_to_the_memory_for_steps() {
+    let tokens = 2 * CARD_PAIRS / CARD_CHUNK;
+    let quick = Card {
+        token: 1e-5,
+        ..USUAL
+    };
+    let mut end = 0;
+    for chunk in Worker::new(quick, tokens + 16).prompt(tokens).chunks {
+        end += chunk;
+        assert!(chunk * end <= CARD_PAIRS, "{chunk} tokens up to {end}");
+        assert!(chunk >= CARD_CHUNK / 2 || end == tokens, "{chunk} at {end}");
+    }
+}
