@@ -5,6 +5,7 @@
 //! engine through the public modules.
 
 pub mod arguments;
+pub mod beside;
 pub mod drive;
 pub mod embeddings;
 pub mod engine;

@@ -14,9 +14,11 @@ use izar_engine::{Engine, Events, State};
 
 use super::local::Local;
 
-/// How long to wait for an event. Even a large model on a slow machine needs far less, for a step
-/// and for loading.
+/// How long to wait for an event. Even a large model on a slow machine needs far less for a step.
 const STALL: Duration = Duration::from_secs(600);
+
+/// How long to wait for a model to load. The largest have 700 GB.
+const LOAD_STALL: Duration = Duration::from_secs(2 * 3600);
 
 /// A single pending wake-up is enough, because a poll takes everything that has happened.
 const WAKES: usize = 1;
@@ -36,6 +38,8 @@ pub struct Drive {
     engine: Box<dyn Engine>,
     woken: Receiver<()>,
     jobs: u64,
+    /// For all jobs.
+    pub top_p: f32,
 }
 
 impl Drive {
@@ -57,9 +61,10 @@ impl Drive {
             engine: start(Box::new(wake))?,
             woken,
             jobs: 0,
+            top_p: 1.0,
         };
         while *drive.engine.state() != State::Ready {
-            drive.wait().context("wait for the model")?;
+            drive.wait(LOAD_STALL).context("wait for the model")?;
             drive.poll()?;
         }
         Ok(drive)
@@ -91,6 +96,7 @@ impl Drive {
     ) -> u64 {
         let sampling = Sampling {
             temperature,
+            top_p: self.top_p,
             seed: self.jobs + 1,
             max_tokens: max_tokens as u32,
             ignore_eos: ends == Ends::Ignored,
@@ -166,8 +172,18 @@ impl Drive {
             if !events.is_empty() {
                 return Ok(events);
             }
-            self.wait()?;
+            self.wait(STALL)?;
         }
+    }
+
+    /// Waits until each of these jobs has had an event, and drops all events until then.
+    pub fn await_first_tokens(&mut self, jobs: &[u64]) -> anyhow::Result<()> {
+        let mut silent = jobs.to_vec();
+        while !silent.is_empty() {
+            let events = self.events()?;
+            silent.retain(|job| !events.iter().any(|(number, _)| number == job));
+        }
+        Ok(())
     }
 
     /// Waits until nothing runs any more, and drops the remaining events.
@@ -175,7 +191,7 @@ impl Drive {
         self.poll()?;
         // Steps with cancelled jobs may still be running.
         while self.engine.load().jobs() > 0 || self.engine.due().is_some() {
-            self.wait()?;
+            self.wait(STALL)?;
             self.poll()?;
         }
         Ok(())
@@ -193,14 +209,14 @@ impl Drive {
         }
         Ok(events)
     }
-    fn wait(&self) -> anyhow::Result<()> {
+    fn wait(&self, stall: Duration) -> anyhow::Result<()> {
         let limit = self
             .engine
             .due()
-            .map_or(STALL, |due| due.saturating_duration_since(Instant::now()));
+            .map_or(stall, |due| due.saturating_duration_since(Instant::now()));
         match self.woken.recv_timeout(limit) {
-            Err(RecvTimeoutError::Timeout) if limit == STALL => {
-                bail!("no event for {} s", STALL.as_secs())
+            Err(RecvTimeoutError::Timeout) if limit == stall => {
+                bail!("no event for {} s", stall.as_secs())
             }
             Err(RecvTimeoutError::Disconnected) => bail!("the executor ended"),
             Ok(()) | Err(RecvTimeoutError::Timeout) => Ok(()),

@@ -22,6 +22,7 @@ use izar_kernels::ledger::{self, Ledger};
 use serde::Serialize;
 
 use super::arguments::EngineArguments;
+use super::beside::{self, ANSWER_PROMPT, Beside};
 use super::drive::{Drive, Ends};
 use super::ledger::Account;
 use super::local::Local;
@@ -61,6 +62,12 @@ pub struct Options {
     /// Sampling temperature; 0 always takes the most probable token, as most benchmarks do
     #[arg(long, default_value_t = 0.0)]
     pub temperature: f32,
+    /// With a temperature, draw only from the most probable tokens that add up to this probability
+    #[arg(long, default_value_t = 1.0)]
+    pub top_p: f32,
+    /// Also measure the first token beside these numbers of running answers, and their longest pause
+    #[arg(long, value_delimiter = ',')]
+    pub beside: Vec<usize>,
     /// Give all streams the same prompt, so that they share its cache
     #[arg(long)]
     pub shared_prefix: bool,
@@ -92,6 +99,7 @@ pub struct Report {
     pub tokens: usize,
     pub rounds: usize,
     pub temperature: f32,
+    pub top_p: f32,
     pub shared_prefix: bool,
     /// The time until the engine is ready, including the warm-up.
     pub load_s: f64,
@@ -110,6 +118,8 @@ pub struct Report {
     /// The time to the first token when the same prompt comes a second time.
     pub ttft_again_ms: f64,
     pub decode: Vec<Decode>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub beside: Vec<Beside>,
     pub bandwidth_bytes_per_s: f64,
     /// The rate at which a single stream reads weights, as a share of the bandwidth.
     pub bandwidth_share: Option<f64>,
@@ -133,6 +143,8 @@ pub struct Round {
     pub ttft_s: f64,
     pub ttft_again_s: f64,
     pub decode: Vec<Decode>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub beside: Vec<Beside>,
     /// The last step of each `decode`.
     #[serde(skip)]
     steps: Vec<Ledger>,
@@ -148,9 +160,12 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
         .copied()
         .max()
         .context("--batch: no number of streams")?;
+    let with_prompt = options.beside.iter().map(|answers| answers + 1);
+    let streams = with_prompt.fold(streams, usize::max);
     let begun = Instant::now();
     let mut drive = Drive::start(&model, &options.engine.options(options.quant, streams))?;
     let load_s = begun.elapsed().as_secs_f64();
+    drive.top_p = options.top_p;
     let (resident_loaded_bytes, _) = machine::resident()?;
     let mut bench = Bench {
         options,
@@ -182,6 +197,14 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
             tokens_per_s: middle(&|r| r.decode[i].tokens_per_s)?,
         });
     }
+    let mut beside = Vec::new();
+    for (i, streams) in options.beside.iter().enumerate() {
+        beside.push(Beside {
+            streams: *streams,
+            ttft_ms: middle(&|r| r.beside[i].ttft_ms)?,
+            pause_ms: middle(&|r| r.beside[i].pause_ms)?,
+        });
+    }
     let read_bytes =
         (weights_bytes as f64 * model.read_parameters as f64 / model.parameters as f64) as u64;
     let single = decode.iter().find(|d| d.streams == 1);
@@ -210,6 +233,7 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
         tokens: options.tokens,
         rounds: options.rounds,
         temperature: options.temperature,
+        top_p: options.top_p,
         shared_prefix: options.shared_prefix,
         load_s,
         resident_loaded_bytes,
@@ -223,6 +247,7 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
         ttft_again_ms: middle(&|r| r.ttft_again_s)? * 1e3,
         bandwidth_share: single.map(|d| d.tokens_per_s * read_bytes as f64 / bandwidth),
         decode,
+        beside,
         bandwidth_bytes_per_s: bandwidth,
         all_rounds: rounds,
     })
@@ -243,6 +268,8 @@ pub fn decode_alone(
         tokens,
         rounds: 1,
         temperature: 0.0,
+        top_p: 1.0,
+        beside: Vec::new(),
         shared_prefix: false,
         quant,
         engine: engine.clone(),
@@ -282,6 +309,25 @@ fn check(options: &Options, model: &Local) -> anyhow::Result<()> {
         "--ledger counts the work of a card; add --device cuda:0 or --device wgpu"
     );
     ensure!(options.tokens >= 1, "--tokens 0: nothing would be measured");
+    ensure!(
+        options.top_p > 0.0 && options.top_p <= 1.0,
+        "--top-p {}: use more than 0, and at most 1",
+        options.top_p
+    );
+    for streams in &options.beside {
+        ensure!(
+            (1..=MAX_STREAMS).contains(streams),
+            "--beside {streams}: use 1 to {MAX_STREAMS} streams"
+        );
+        let (tokens, context) = (
+            beside::answer_tokens(*streams, options.prompt),
+            context(options, model),
+        );
+        ensure!(
+            options.prompt.min(ANSWER_PROMPT) + tokens <= context,
+            "--beside {streams}: answers of up to {tokens} tokens do not fit the context of {context}"
+        );
+    }
     for streams in &options.batch {
         ensure!(
             (1..=MAX_STREAMS).contains(streams),
@@ -346,10 +392,15 @@ impl Bench<'_> {
             });
             steps.push(step);
         }
+        let mut beside = Vec::new();
+        for streams in &self.options.beside {
+            beside.push(self.beside(*streams)?);
+        }
         Ok(Round {
             ttft_s,
             ttft_again_s,
             decode,
+            beside,
             steps,
         })
     }
@@ -368,6 +419,15 @@ impl Bench<'_> {
         self.drive.settle()?;
         Ok(seconds)
     }
+    /// Measures a new prompt beside this many answers.
+    fn beside(&mut self, streams: usize) -> anyhow::Result<Beside> {
+        let mut others: Vec<_> = (0..streams).map(|_| self.prompt()).collect();
+        for other in &mut others {
+            other.truncate(ANSWER_PROMPT);
+        }
+        let prompt = self.prompt();
+        beside::measure(self.drive, &others, &prompt, self.options.temperature)
+    }
     /// Measures the total speed of several streams, in tokens per second. Also returns their last step.
     /// The first stream has the `cached` prompt, which saves time.
     fn decode(&mut self, streams: usize, cached: &[Token]) -> anyhow::Result<(f64, Ledger)> {
@@ -384,11 +444,7 @@ impl Bench<'_> {
                     .submit(&prompt, length, self.options.temperature, Ends::Ignored),
             );
         }
-        let mut silent = jobs.clone();
-        while !silent.is_empty() {
-            let events = self.drive.events()?;
-            silent.retain(|job| !events.iter().any(|(number, _)| number == job));
-        }
+        self.drive.await_first_tokens(&jobs)?;
         let (begun, wanted, mut counted) = (Instant::now(), streams * self.options.tokens, 0);
         while counted < wanted {
             for (_, event) in self.drive.events()? {
@@ -459,6 +515,15 @@ impl Report {
             "  again",
             format!("{:.2} ms for the same prompt", self.ttft_again_ms),
         );
+        for beside in &self.beside {
+            line(
+                &format!("  beside {}", beside.streams),
+                format!(
+                    "{:.2} ms; the answers pause for up to {:.2} ms",
+                    beside.ttft_ms, beside.pause_ms
+                ),
+            );
+        }
         line(
             "prefill",
             format!("{:.1} tokens/s", self.prefill_tokens_per_s),
@@ -541,10 +606,26 @@ mod tests {
     }
 
     #[test]
+    fn a_prompt_is_measured_beside_running_answers() {
+        let sampled = ["--temperature", "1", "--top-p", "0.9"];
+        let more = [&sampled[..], &["--batch", "1", "--beside", "1,3"]].concat();
+        let report = measure(&options(&more)).unwrap();
+        let streams: Vec<_> = report.beside.iter().map(|own| own.streams).collect();
+        assert_eq!(streams, [1, 3]);
+        for own in &report.beside {
+            assert!(0.0 < own.pause_ms && own.pause_ms <= own.ttft_ms, "{own:?}");
+        }
+        assert!(report.text().contains("beside 3 "), "{}", report.text());
+    }
+
+    #[test]
     fn what_cannot_be_measured_is_refused() {
         let error = |more: &[&str]| measure(&options(more)).unwrap_err().to_string();
         assert!(error(&["--batch", "0"]).contains("--batch 0"));
         assert!(error(&["--max-context", "21", "--batch", "1"]).contains("the context of 21"));
+        assert!(error(&["--beside", "0"]).contains("--beside 0"));
+        assert!(error(&["--beside", "600"]).contains("--beside 600: answers"));
+        assert!(error(&["--top-p", "0"]).contains("--top-p 0"));
         assert!(error(&["--ledger"]).contains("--device"));
         assert!(error(&["--batch", "600"]).contains("do not fit"));
     }
