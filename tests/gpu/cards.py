@@ -15,6 +15,14 @@ PROGRAMS = pathlib.Path(os.environ.get("IZAR_PROGRAMS", ROOT / "target/debug"))
 NVIDIA = WORK / "cuda-12.9/nvidia"
 # The numbers in a line of the simulator's `counts`.
 COLUMNS = ("tensor", "scalar", "sectors", "passes", "conflicts", "useful", "moved", "needed", "blocks")
+# The processors of an A100, and the least `balance` of a large grid.
+PROCESSORS = 108
+BALANCED = 0.85
+
+
+def balance(blocks: int) -> float:
+    """The share of the processors' turns that these blocks fill."""
+    return blocks / (PROCESSORS * -(-blocks // PROCESSORS))
 
 
 def llama_7b(layers, dtype):

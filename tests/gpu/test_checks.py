@@ -138,7 +138,7 @@ class Probes(Case):
                 with self.subTest(family=family, kernel=kernel):
                     self.fails("(the|its) check|NCCL failed", *options, FAKE_CORRUPT=kernel, FAKE_CARDS=TWO_CARDS)
 
-    def falls_back_with_fault(self, right, wrong, message):
+    def falls_back_with_fault(self, right, wrong, message, *options):
         """Replaces a piece of a kernel's source in a copy of the agent, which compiles it at its start."""
         content, program = (PROGRAMS / "izar-agent").read_bytes(), self.folder / "izar-agent"
         self.assertTrue(right.encode() in content and len(wrong) <= len(right), right)
@@ -146,7 +146,7 @@ class Probes(Case):
         program.chmod(0o700)
         cache = self.enterContext(tempfile.TemporaryDirectory())
         message = f"portable kernels replace the tensor cores, because {message}"
-        self.fails(message, *small(), program=program, XDG_CACHE_HOME=cache)
+        self.fails(message, *options, program=program, XDG_CACHE_HOME=cache)
 
     def test_a_fault_of_attention_that_only_long_prompts_meet_causes_a_fall_back(self):
         faults = {
@@ -156,7 +156,17 @@ class Probes(Case):
         }
         for fault, (right, wrong) in faults.items():
             with self.subTest(fault):
-                self.falls_back_with_fault(right, wrong, "attention with .* in a long row")
+                self.falls_back_with_fault(right, wrong, "attention with .* in a long row", *small())
+
+    def test_a_fault_in_either_way_to_add_a_products_splits_causes_a_fall_back(self):
+        faults = {
+            "the running sums of long prompts": ("if (split > first_split)", "if (split > 1)"),
+            "the second kernel of short batches": ("word split = 0; split < s.splits", "word split = 1; split < s.splits"),
+        }
+        for fault, (right, wrong) in faults.items():
+            with self.subTest(fault):
+                # The small models have too few inputs for splits, unlike the probe's own matrices.
+                self.falls_back_with_fault(right, wrong, "a product of 8 rows with 512 x 1024")
 
     def test_no_two_variants_of_a_kernel_have_the_same_key_in_the_cache(self):
         for family, kernels in (("qwen2", "auto"), ("deepseek-v4", "auto"), ("deepseek-v3.2", "reference")):

@@ -11,10 +11,10 @@ that the mathematics asks for. Any other `mma` counts as an instruction, and so 
 import argparse
 import sys
 
-from . import attention, products
+from . import attention, grids, products
 
 # Each prints its tables, and returns whether all bounds hold.
-PARTS = {"products": products.report, "attention": attention.report}
+PARTS = {"products": products.report, "grids": grids.report, "attention": attention.report}
 
 
 def main() -> None:

@@ -85,4 +85,6 @@ def disassemble(kernel: Kernel) -> Code:
     registers, stack, shared = (int(re.findall(rf"{name}:(\d+)", text)[0]) for name in ("REG", "STACK", "SHARED"))
     by_registers = REGISTERS // (-(-registers // 8) * 8 * kernel.threads)
     by_memory = SHARED_BYTES // (shared + kernel.dynamic_shared_bytes + RESERVED_BYTES)
-    return Code(loops, registers, stack, min(by_registers, by_memory))
+    # The stack also has the arrays that a kernel puts there itself.
+    declared = sum(map(int, re.findall(r"__local_depot\d+\[(\d+)\]", kernel.ptx)))
+    return Code(loops, registers, max(stack - declared, 0), min(by_registers, by_memory))

@@ -67,12 +67,7 @@ impl Experts {
             scale: rule.scale,
             bias: bias.map(|bias| card.upload(f32::as_bytes(bias))),
             table: table.map(|table| card.upload(u32::as_bytes(table))),
-            stacks: stacks.map(|both| {
-                both.map(|stack| Matrix {
-                    busy: (rule.per_token * stack.count / rule.count).max(1),
-                    ..stack
-                })
-            }),
+            stacks,
             first,
             limit,
         }
@@ -111,6 +106,7 @@ impl Experts {
                     table,
                     size,
                     repeats,
+                    load: (rows * self.rule.per_token) as f32 / self.rule.count as f32,
                 },
                 epilogue,
             )

@@ -33,11 +33,12 @@ pub(super) enum Rows<'a> {
     /// The rows take turns: row `i` meets matrix `i % count`.
     InTurn,
     /// `[count, 1 + size]`: a matrix and its rows of the result. Each row of the input serves
-    /// `repeats` neighbouring rows of the result.
+    /// `repeats` neighbouring rows of the result. A matrix has `load` rows on average.
     Tiles {
         table: &'a Buffer,
         size: usize,
         repeats: usize,
+        load: f32,
     },
 }
 
@@ -123,7 +124,7 @@ impl Matrix {
         let fast = Kernel {
             uses_tensor_cores: true,
             has_table,
-            tile: self.tensor_tile(rows),
+            tile: self.tensor_tile(rows, has_table),
         };
         if self.suits_tensor_cores() && self.check_tensor_cores(fast, usage) {
             return fast;
@@ -154,7 +155,7 @@ impl Matrix {
         epilogue: Epilogue,
     ) -> Tensor<2> {
         match kernel.uses_tensor_cores {
-            true => self.on_tensor_cores(x, order, epilogue),
+            true => self.on_tensor_cores(x, order, epilogue, kernel.tile, None),
             false => self.portable(x, order, epilogue),
         }
     }
@@ -172,6 +173,7 @@ impl Matrix {
                 table,
                 size,
                 repeats,
+                ..
             } => {
                 let tiles = table.bytes / 4 / (1 + size);
                 (Some(table), size, repeats, grid(tiles, cubes, 1))

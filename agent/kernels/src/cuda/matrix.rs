@@ -31,8 +31,6 @@ pub struct Matrix {
     pub(super) outputs: usize,
     pub(super) inputs: usize,
     pub(super) count: usize,
-    /// How many of them a single token keeps busy.
-    pub(super) busy: usize,
     /// One buffer, or one for each half of the outputs.
     pub(super) codes: Vec<Buffer>,
     pub(super) scales: Buffer,
@@ -150,7 +148,6 @@ impl Matrix {
             outputs,
             inputs,
             count: 1,
-            busy: 1,
             order: None,
             codes: parts.into_iter().map(|part| card.upload(part)).collect(),
             scales: card.upload(&scales),
@@ -223,7 +220,6 @@ impl Stack {
         }
         let all = self.all.get_or_insert_with(|| Matrix {
             count: self.count,
-            busy: self.count,
             codes: vec![card.lasting(self.count * one.codes[0].bytes)],
             scales: card.lasting(self.count * one.scales.bytes),
             order: one.order.as_ref().map(|order| Order {

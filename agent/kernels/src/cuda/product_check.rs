@@ -2,6 +2,9 @@
 //!
 //! The card computes all of it. The CPU reads some rows of weights back, decodes them with code of
 //! its own, and computes a sample of the results in f64.
+//!
+//! A long prompt has the tensor cores add a column's splits in one block, and a short batch in a second
+//! kernel. The check takes one tile, and has some of its columns added in each way.
 
 use half::{bf16, f16};
 use izar_formats::model::minifloat::{e2m1, e4m3};
@@ -115,6 +118,23 @@ impl Matrix {
     }
 
     fn compare_product(&self, kernel: Kernel, usage: Usage) -> Result<(), String> {
+        if !kernel.uses_tensor_cores {
+            return self.compare_launch(kernel, usage, None, &[]);
+        }
+        let (launches, outputs) = self.tensor_samples(kernel.has_table);
+        launches
+            .into_iter()
+            .try_for_each(|whole| self.compare_launch(kernel, usage, Some(whole), &outputs))
+    }
+
+    /// `whole` is for [`Matrix::on_tensor_cores`]. The sample includes the outputs in `wanted`.
+    fn compare_launch(
+        &self,
+        kernel: Kernel,
+        usage: Usage,
+        whole: Option<usize>,
+        wanted: &[usize],
+    ) -> Result<(), String> {
         let rows = kernel.tile * if kernel.has_table { 2 } else { self.count };
         let (card, width) = (&self.card, usage.width);
         let outputs = self.outputs / if usage.has_gate { 2 } else { 1 };
@@ -132,7 +152,7 @@ impl Matrix {
             None if usage.has_gate => Epilogue::Gate(Some(LIMIT)),
             None => Epilogue::None,
         };
-        let result = self.launch_sample(kernel, input, epilogue);
+        let result = self.launch_sample(kernel, input, epilogue, whole);
 
         if let Some(gain) = gain {
             host::rms_norm(&mut x, &gain, EPSILON);
@@ -156,7 +176,10 @@ impl Matrix {
                             .map_or(0.0, |all| all[row * outputs + output]),
                     )
             };
-            for output in sample(outputs, OUTPUTS) {
+            for output in sample(outputs, OUTPUTS)
+                .into_iter()
+                .chain(wanted.iter().copied())
+            {
                 let expected = match usage.has_gate {
                     true => sum(output).gate(sum(outputs + output)),
                     false => sum(output),
@@ -173,7 +196,13 @@ impl Matrix {
         Ok(())
     }
 
-    fn launch_sample(&self, kernel: Kernel, x: Input, epilogue: Epilogue) -> Buffer {
+    fn launch_sample(
+        &self,
+        kernel: Kernel,
+        x: Input,
+        epilogue: Epilogue,
+        whole: Option<usize>,
+    ) -> Buffer {
         let size = kernel.tile;
         let tile =
             |first| std::iter::once(self.matrix_of(kernel, first)).chain(first..first + size);
@@ -184,10 +213,14 @@ impl Matrix {
                 table,
                 size,
                 repeats: 1,
+                load: 0.0,
             },
             false => Rows::InTurn,
         };
-        Buffer::of(self.launch(kernel, x, order, epilogue))
+        Buffer::of(match whole {
+            Some(_) => self.on_tensor_cores(x, order, epilogue, size, whole),
+            None => self.launch(kernel, x, order, epilogue),
+        })
     }
 
     /// The matrix of a stack that a row meets. The two tiles take the first and the last.

@@ -4,27 +4,29 @@
 //! cores multiply the bare codes with the input in bf16; each group's scale is applied to its sum in
 //! f32, and its offset to the sum of its inputs. So no weight is rounded a second time.
 //!
-//! A matrix with too few outputs for the whole card is split along its inputs, at every size of batch.
-//! With enough rows, one block does all splits in their order, which gives the same bits.
+//! [`layout`] divides the work among blocks, in a way that gives a row the same bits in any batch.
 //!
 //! Source: Frantar et al. 2024, "MARLIN".
 
+mod layout;
+
 use burn::tensor::Tensor;
 
+use self::layout::{OUTPUTS, Shape, busy_tiles};
 use super::{PROCESSORS, Source};
 use crate::cuda::card::{Buffer, grid};
 use crate::cuda::linear::{Epilogue, Rows};
 use crate::cuda::matrix::{Coding, Matrix, OCTET, stored_rows};
 use crate::{Input, ledger};
 
-/// The outputs of a block, which has as many threads.
-const OUTPUTS: usize = 128;
 /// The bits of a row of weights in one stage of the kernel's pipeline.
 const STAGE_BITS: usize = 512;
-/// A shorter split would write about as much as it reads.
-const SPLIT_INPUTS: usize = 256;
+/// The most words that the totals of a row's inputs take in a stage.
+const TOTAL_WORDS: usize = 8;
 /// Threads in a block of the kernels before and after the product.
 const THREADS: usize = 256;
+/// The blocks that prepare the input, if it has enough numbers. That many are always balanced.
+const FACTOR_BLOCKS: usize = 6 * PROCESSORS;
 
 impl Matrix {
     pub(in crate::cuda) fn suits_tensor_cores(&self) -> bool {
@@ -32,41 +34,54 @@ impl Matrix {
             && !matches!(self.coding, Coding::Fp8(group) if !group.is_multiple_of(32))
     }
 
-    /// The rows that a block takes. Quantized weights meet more of the input in a stage.
-    pub(in crate::cuda) fn tensor_tile(&self, rows: usize) -> usize {
-        let most = if self.coding.bits() == 16 { 128 } else { 64 };
-        rows.next_power_of_two().clamp(8, most)
+    /// The rows that a block takes, if each matrix has about this many.
+    pub(in crate::cuda) fn tensor_tile(&self, rows: usize, has_table: bool) -> usize {
+        match has_table {
+            true => self.tensor_shape(true).fitting_tile(rows),
+            false => self.tensor_shape(false).tile(rows),
+        }
     }
 
-    /// Like [`Matrix::portable`].
+    /// What a check must cover: the numbers of whole columns with which it launches, and an output
+    /// from each end of the columns that have splits.
+    pub(in crate::cuda) fn tensor_samples(&self, has_table: bool) -> (Vec<usize>, [usize; 2]) {
+        let layout = self.tensor_shape(has_table).layout(1);
+        let ends = [layout.unsplit, layout.columns];
+        let outputs = ends.map(|column| column.min(layout.columns - 1) * OUTPUTS / 2);
+        (layout.samples(), outputs)
+    }
+
+    /// Like [`Matrix::portable`]. Only a check says how many columns are `whole`.
     pub(in crate::cuda) fn on_tensor_cores(
         &self,
         x: Input,
         order: Rows<'_>,
         epilogue: Epilogue,
+        tile: usize,
+        whole: Option<usize>,
     ) -> Tensor<2> {
         let (card, coding, [sources, width]) = (&self.card, self.coding, x.rows.dims());
         assert!(width >= self.inputs, "a row has all inputs");
-        let (table, tile, tiles, repeats) = match order {
+        let (table, tiles, repeats, mut layout) = match order {
             Rows::InTurn => {
-                let (each, tile) = (sources / self.count, self.tensor_tile(sources / self.count));
-                (None, tile, each.div_ceil(tile) * self.count, 1)
+                let tiles = (sources / self.count).div_ceil(tile) * self.count;
+                (None, tiles, 1, self.tensor_shape(false).layout(tiles))
             }
             Rows::Tiles {
                 table,
                 size,
                 repeats,
-            } => (Some(table), size, table.bytes / 4 / (1 + size), repeats),
+                load,
+            } => {
+                assert_eq!(size, tile, "the table is for this kernel");
+                let layout = self
+                    .tensor_shape(true)
+                    .layout_for_about(busy_tiles(self.count, load, tile));
+                (Some(table), table.bytes / 4 / (1 + size), repeats, layout)
+            }
         };
-        let (rows, half, blocks) = (
-            sources * repeats,
-            self.outputs.div_ceil(2),
-            self.outputs.div_ceil(OUTPUTS),
-        );
-        let splits = PROCESSORS
-            .div_ceil(blocks * self.busy)
-            .min(self.inputs / SPLIT_INPUTS)
-            .max(1);
+        layout.whole = whole.unwrap_or(layout.whole);
+        let (rows, half) = (sources * repeats, self.outputs.div_ceil(2));
         let stages = (self.inputs * coding.bits()).div_ceil(STAGE_BITS);
         let (stored, padded) = (self.octets() * OCTET, stages * STAGE_BITS / coding.bits());
 
@@ -76,7 +91,7 @@ impl Matrix {
         let sizes = {
             let after = [self.bias.is_some(), residual.is_some(), limit.is_some()];
             [
-                &[rows, repeats, width, self.inputs, self.outputs][..],
+                &[rows, sources, repeats, width, self.inputs, self.outputs][..],
                 &[
                     self.count,
                     stored_rows(self.outputs),
@@ -87,21 +102,25 @@ impl Matrix {
                     stored / coding.group(),
                     stages,
                 ],
-                &[splits, tile, gain.is_some().into(), table.is_some().into()],
+                &[layout.splits, tile, layout.unsplit, layout.whole],
+                &[gain.is_some(), table.is_some()].map(usize::from),
                 &after.map(usize::from),
                 &[epsilon, limit].map(|number| number.unwrap_or(0.0).to_bits() as usize),
             ]
             .concat()
         };
         let factors = card.empty(sources * padded * coding.bits().max(16) / 32);
-        let totals = card.empty(2 * sources * padded / span(coding));
+        // The kernel reads the totals a stage ahead. Only integers have offsets, which need them.
+        let totals = match coding {
+            Coding::Int8 | Coding::Int4 | Coding::Nibbles(_) | Coding::Bytes(_) => {
+                card.empty(sources * (stages + 1) * TOTAL_WORDS)
+            }
+            _ => factors.clone(),
+        };
         let out = card.empty(rows * outputs);
-        // Most tiles of a table are empty if the experts are spread over many cards.
-        let is_whole = splits == 1 || blocks * table.map_or(tiles, |_| tiles / 8) >= PROCESSORS;
-        let depth = if is_whole { 1 } else { splits };
-        let sums = match splits == 1 || (is_whole && limit.is_none()) {
-            true => out.clone(),
-            false => card.empty(depth * rows * self.outputs),
+        let partials = match layout.parts() {
+            0 => out.clone(),
+            parts => card.empty(parts * rows * OUTPUTS),
         };
         let listed = table.map_or(rows, |_| tiles * tile);
         let weights = self.bytes() / self.count * self.count.min(rows);
@@ -117,7 +136,7 @@ impl Matrix {
         let (first, second) = (&self.codes[0], &self.codes[self.codes.len() - 1]);
         let parts = padded
             .div_ceil(4 * THREADS)
-            .min((4 * PROCESSORS).div_ceil(sources));
+            .min(FACTOR_BLOCKS.div_ceil(sources));
         // SAFETY: the buffers have these sizes, and a table names only rows of the result and matrices of this stack.
         unsafe {
             source("factors", THREADS, constants(coding, 0)).launch(
@@ -139,17 +158,21 @@ impl Matrix {
             ];
             source("matmul", OUTPUTS, constants(coding, tile)).launch(
                 card,
-                grid(tiles, blocks, depth),
+                grid(tiles, layout.blocks(), 1),
                 &read,
-                &[&sums, &out],
+                &[&partials, &out],
                 &sizes,
             );
-            if !is_whole {
-                let all = grid(listed, half.div_ceil(THREADS), 1);
+            if layout.parts() > 0 {
+                let all = grid(
+                    listed.div_ceil(THREADS / 32),
+                    layout.columns - layout.whole,
+                    1,
+                );
                 source("conclude", THREADS, Vec::new()).launch(
                     card,
                     all,
-                    &[&sums, places, bias, added],
+                    &[&partials, places, bias, added],
                     &[&out],
                     &sizes,
                 );
@@ -157,16 +180,15 @@ impl Matrix {
         }
         card.wrap(out, [rows, outputs])
     }
-}
 
-/// The inputs whose products are summed before they are scaled. They lie within a group and a stage.
-fn span(coding: Coding) -> usize {
-    let stage = STAGE_BITS / coding.bits();
-    match coding.scale_bytes() {
-        0 => stage,
-        // For the offsets, one warp sums the inputs of a span.
-        _ if matches!(coding, Coding::Nibbles(_) | Coding::Bytes(_)) => coding.group().min(32),
-        _ => stage.min(1 << coding.group().trailing_zeros()),
+    fn tensor_shape(&self, has_table: bool) -> Shape {
+        Shape {
+            outputs: self.outputs,
+            inputs: self.inputs,
+            bits: self.coding.bits(),
+            group: self.coding.group(),
+            matrices: if has_table { 1 } else { self.count },
+        }
     }
 }
 
@@ -184,7 +206,6 @@ fn constants(coding: Coding, tile: usize) -> Vec<(&'static str, usize)> {
         ("HALF", (coding == Coding::F16).into()),
         ("BITS", coding.bits()),
         ("GROUP", coding.group()),
-        ("SPAN", span(coding)),
         ("TILE", tile),
     ]
 }

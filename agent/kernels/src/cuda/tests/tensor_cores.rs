@@ -139,6 +139,24 @@ fn one_block_for_all_splits_gives_the_same_bits_as_a_block_for_each() {
 }
 
 #[test]
+fn a_batch_with_both_whole_and_split_columns_gives_the_bits_of_a_single_row() {
+    // Three columns with two splits. For 54 tiles, two of the columns are whole.
+    let (shape @ [outputs, inputs], rows) = ([2 * 128 + 3, 512], 54 * 128 - 5);
+    let (_turn, ops) = card(true);
+    let linear = coded(&ops, Coding::Bf16, shape);
+    let (x, residual) = (
+        matrix(&ops, [rows, inputs], 2),
+        matrix(&ops, [rows, outputs], 3),
+    );
+    let all = values(linear.forward_onto(x.clone(), residual.clone()));
+    for row in [0, 1000, rows - 1] {
+        let own = |all: &Tensor<2>| all.clone().slice(s![row..row + 1, ..]);
+        let alone = linear.forward_onto(own(&x), own(&residual));
+        assert_eq!(values(alone), all[row * outputs..][..outputs]);
+    }
+}
+
+#[test]
 fn activations_beyond_the_range_of_f16_do_not_overflow_with_integer_weights() {
     for coding in [Coding::Int8, Coding::Int4] {
         compare(1e-2, |ops| {
