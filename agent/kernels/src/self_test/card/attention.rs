@@ -131,7 +131,7 @@ impl Check<'_> {
         &self,
         pairs: usize,
         new_cache: impl Fn(&Ops, CacheFormat, usize) -> Cache,
-        attend: impl Fn(&Ops, &mut Cache, &Plan, usize, u32) -> Tensor<2>,
+        attend: impl Fn(&Ops, &mut Cache, &Plan, usize, u32) -> Tensor<2> + Sync,
     ) -> Verdict {
         let shapes = self.shapes;
         let length = KEYS
