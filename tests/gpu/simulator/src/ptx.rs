@@ -3,13 +3,14 @@
 use crate::Result;
 
 /// Directives that end with their line, and do not affect results.
-const IGNORED: [&str; 7] = [
+const IGNORED: [&str; 8] = [
     ".version",
     ".target",
     ".address_size",
     ".loc",
     ".file",
     ".maxntid",
+    ".reqntid",
     ".minnctapersm",
 ];
 
