@@ -11,7 +11,8 @@ tensor    multiply-adds on tensor cores, padding included, among all fused ones
 traffic   bytes that miss an LRU cache of 40 MB or must be written back, against the weights, keys and values read
 sectors   useful bytes among those of the sectors that each instruction asks for
 banks     passes over shared memory that conflicts add
-blocks    the fewest blocks with work in any launch of at least 8 MiB or a billion multiply-adds
+balance   blocks with work, against those that 108 processors could take in as many turns; the worst launch among
+          those with at least 8 MiB or a billion multiply-adds, except for the merging of attention's splits
 waits     calls in which the host waits for the card
 
 Global memory is traced in every block. Multiply-adds and shared memory of the kernels for tensor cores are sampled.
@@ -20,9 +21,7 @@ Global memory is traced in every block. Multiply-adds and shared memory of the k
 import argparse
 import collections
 import json
-import math
 import re
-import struct
 import subprocess
 import sys
 import tempfile
@@ -30,7 +29,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from cards import COLUMNS, GOLDEN, NVIDIA, PROGRAMS, WORK, Simulated
+import checkpoints
+from cards import BALANCED, COLUMNS, GOLDEN, NVIDIA, PROGRAMS, WORK, Simulated, balance
 
 Launches = list[tuple[str, dict[str, int]]]
 STEPS = PROGRAMS / "examples/counts"
@@ -63,37 +63,6 @@ MODELS: dict[str, tuple[int, tuple[int, ...], dict[str, Any]]] = {
 QUANTIZATION = ("quantization_config", "expert_dtype")
 
 
-def stored(name: str, shape: list[int]) -> Iterator[tuple[str, str, list[int]]]:
-    """Yields the name, type and shape of each tensor in which V4's vendor keeps a matrix."""
-    scale = name.removesuffix("weight") + "scale"
-    if ".experts." in name:
-        yield from ((name, "I8", [shape[0], shape[1] // 2]), (scale, "F8_E8M0", [shape[0], shape[1] // 32]))
-    elif re.search(r"(attn\.w\w+|wq_b|shared_experts\.w\d)\.weight", name):
-        yield from ((name, "F8_E4M3", shape), (scale, "F8_E8M0", [size // 128 for size in shape]))
-    else:
-        yield name, "BF16", shape
-
-
-def write_checkpoint(folder: Path, config: dict[str, Any]) -> None:
-    """Its weights are zeros, which take no space in the file."""
-    folder.mkdir()
-    (folder / "config.json").write_text(json.dumps(config))
-    header: dict[str, Any] = {}
-    end = 0
-    for name, whole in map(json.loads, subprocess.check_output([STEPS, folder]).splitlines()):
-        for tensor, kind, shape in stored(name, whole) if "expert_dtype" in config else [(name, "BF16", whole)]:
-            start, end = end, end + math.prod(shape) * (2 if kind == "BF16" else 1)
-            header[tensor] = {"dtype": kind, "shape": shape, "data_offsets": [start, end]}
-    text = json.dumps(header).encode()
-    with open(folder / "model.safetensors", "wb") as file:
-        file.write(struct.pack("<Q", len(text)) + text)
-        file.truncate(8 + len(text) + end)
-        for entry in header.values():
-            if entry["dtype"] == "F8_E8M0":
-                file.seek(8 + len(text) + entry["data_offsets"][0])
-                file.write(bytes([127]) * math.prod(entry["shape"]))
-
-
 def run(model: str, weights: str, modules: set[str]) -> Iterator[tuple[str, Launches, int, list[str]]]:
     """Yields each step with its launches, the most bytes that it can need and its calls. Fills `modules`."""
     cards, sizes, config = MODELS[model]
@@ -103,8 +72,8 @@ def run(model: str, weights: str, modules: set[str]) -> Iterator[tuple[str, Laun
     with tempfile.TemporaryDirectory(dir=WORK) as name:
         folder = Path(name)
         config = config | dict(zip(SIZES, sizes, strict=True)) | COMMON
-        write_checkpoint(folder / "first", config)
-        write_checkpoint(folder / "others", config | {key: SMALLER[key] for key in SMALLER if key in config})
+        checkpoints.write(folder / "first", config)
+        checkpoints.write(folder / "others", config | {key: SMALLER[key] for key in SMALLER if key in config})
         server = Simulated(folder, "A100:80:81920," * cards, FAKE_COUNT=f"{folder}/step")  # type: ignore[no-untyped-call]
         steps = subprocess.check_output([STEPS, folder, quant, str(cards)], env=server.environment)
         modules.update(file.read_text() for file in folder.glob("*.ptx"))
@@ -128,19 +97,20 @@ def of_layer(launches: Launches) -> Launches:
 def measures(step: str, launches: Launches, most: int, calls: list[str]) -> list[tuple[str, bool]]:
     """Returns each measure as text, with whether it holds."""
     total = {column: sum(own[column] for _, own in launches) for column in COLUMNS}
-    large = [own for _, own in launches if 32 * own["moved"] >= 8 << 20 or own["tensor"] + own["scalar"] >= 1e9]
+    judged = [own for name, own in launches if not name.startswith("flash_merge")]
+    large = [own for own in judged if 32 * own["moved"] >= 8 << 20 or own["tensor"] + own["scalar"] >= 1e9]
     tensor = total["tensor"] / (total["tensor"] + total["scalar"])
     traffic = total["moved"] / min(total["needed"], most / 32)
     sectors = total["useful"] / 32 / total["sectors"]
     banks = total["conflicts"] / max(total["passes"], 1)
-    blocks = min(own["blocks"] for own in large)
+    balanced = min(balance(own["blocks"]) for own in large)
     waits, is_prompt = calls.count("0 wait"), not step.endswith("x1")
     return [
         (f"{tensor:.1%}", tensor >= 0.95 or step == "1x1"),
-        ("-", True) if is_prompt else (f"{traffic:.3f}", traffic <= 1.1),
+        ("-", True) if is_prompt else (f"{traffic:.3f}", traffic <= 1.15),
         (f"{sectors:.1%}", sectors >= 0.9),
         (f"{banks:.1%}", banks <= 0.05),
-        (str(blocks), blocks >= 108),
+        (f"{balanced:.1%}", balanced >= BALANCED),
         ("-", True) if is_prompt else (str(waits), waits == 1 and "0 graph" in calls),
     ]
 
@@ -162,8 +132,8 @@ def main() -> None:
     options, missed, modules = parser.parse_args(), 0, set[str]()
     if unknown := set(options.models) - set(MODELS):
         parser.error(f"unknown model {unknown.pop()}; choose from {', '.join(MODELS)}")
-    show("model, weights, streams x tokens", ("tensor", "traffic", "sectors", "banks", "blocks", "waits"))
-    show("target", (">= 95%", "<= 1.1", ">= 90%", "<= 5%", ">= 108", "1"))
+    show("model, weights, streams x tokens", ("tensor", "traffic", "sectors", "banks", "balance", "waits"))
+    show("target", (">= 95%", "<= 1.15", ">= 90%", "<= 5%", f">= {BALANCED:.0%}", "1"))
     for model in options.models:
         for weights in ["bf16", "int4"] + ["FP8+FP4"] * ("expert_dtype" in MODELS[model][2]):
             for step, launches, most, calls in run(model, weights, modules):

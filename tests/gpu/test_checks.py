@@ -161,7 +161,7 @@ class Probes(Case):
     def test_a_fault_in_either_way_to_add_a_products_splits_causes_a_fall_back(self):
         faults = {
             "the running sums of long prompts": ("if (split > first_split)", "if (split > 1)"),
-            "the second kernel of short batches": ("word split = 0; split < s.splits", "word split = 1; split < s.splits"),
+            "the second kernel of short batches": ("split = 0; split < s.splits", "split = 1; split < s.splits"),
         }
         for fault, (right, wrong) in faults.items():
             with self.subTest(fault):
