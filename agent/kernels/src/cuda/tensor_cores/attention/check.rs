@@ -1,6 +1,6 @@
 //! Compares flash attention with the portable kernel, which `self_test` has compared with the CPU.
 //!
-//! Short rows meet the masks. Two long ones meet what only long prompts do: stages without a mask, the later
+//! Short rows meet the masks. Three long ones meet what only long prompts do: stages without a mask, the later
 //! chunks of a split, and sums that are scaled because a late key outweighs all before it. Their lists name the same
 //! few slots again and again, so the cache stays small.
 
@@ -93,8 +93,8 @@ impl Cache {
         }
     }
 
-    /// Like [`Cache::sample`]. Given a number of `quiet` keys, two long rows follow, each a sequence of its own.
-    /// The first goes on to loud keys, and the second ends before them.
+    /// Like [`Cache::sample`]. Given a number of `quiet` keys, three long rows follow. The first must mask the
+    /// loud keys that its neighbour sees. The last is a sequence of its own, and sees most of them without a mask.
     fn sample_with(&self, run: usize, quiet: Option<usize>) -> (Self, Keys) {
         let (card, items) = (&self.card, SHORT.div_ceil(run) + 1);
         let mut numbers = seeded(2 * items * run * self.width, 1);
@@ -109,7 +109,7 @@ impl Cache {
         let mut rows = vec![(SHORT, 0), (CHUNK, 1), (CHUNK + 1, 1)];
         rows.extend((1..=SHORT_ROWS - rows.len()).map(|count| (count, 1)));
         if let Some(quiet) = quiet {
-            rows.extend([(quiet + SHORT, 0), (quiet - run - 3, 1)]);
+            rows.extend([(quiet - run - 3, 1), (quiet + 37, 1), (quiet + SHORT, 0)]);
         }
         let quiet_items = quiet.map_or(items, |quiet| quiet / run);
         let list = (0..items).rev().cycle().take(quiet_items);
