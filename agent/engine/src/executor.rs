@@ -17,6 +17,7 @@ use std::time::Instant;
 use izar_common::chat::Token;
 use izar_kernels::cpu::pool::{self, Threads};
 use izar_kernels::cuda::panic_message;
+use izar_kernels::dry_run;
 use izar_models::{Error, Loaded};
 
 use super::draft::{Drafting, Report};
@@ -197,7 +198,7 @@ fn work<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>
         say(match results.map_err(Outcome::Broken)? {
             Some(results) => Outcome::Stepped {
                 results,
-                seconds: begun.elapsed().as_secs_f64(),
+                seconds: dry_run::duration(begun).as_secs_f64(),
             },
             None => Outcome::Aborted,
         });

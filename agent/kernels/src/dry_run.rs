@@ -5,6 +5,7 @@
 
 #[cfg(feature = "wgpu-tests")]
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 #[cfg(feature = "wgpu-tests")]
 static IS_ON: AtomicBool = AtomicBool::new(false);
@@ -26,4 +27,12 @@ pub fn is_on() -> bool {
 /// Lets a check of numbers pass in a dry run.
 pub fn excuse(verdict: Result<(), String>) -> Result<(), String> {
     if is_on() { Ok(()) } else { verdict }
+}
+
+/// How long a step has taken. A dry run must get the largest chunks, however slow its machine is.
+pub fn duration(begun: Instant) -> Duration {
+    match is_on() {
+        true => Duration::from_millis(1),
+        false => begun.elapsed(),
+    }
 }

@@ -34,6 +34,7 @@ mod nccl;
 mod transfers;
 
 use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard};
 
 use crate::accounts;
@@ -65,6 +66,7 @@ static SERVER: LazyLock<Mutex<Server>> = LazyLock::new(|| {
 
 /// Signals threads that wait for another card.
 static CHANGED: Condvar = Condvar::new();
+static WAITING: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     /// The card of this thread's context.
@@ -74,7 +76,10 @@ thread_local! {
 fn call(body: impl FnOnce(Locked) -> Status) -> i32 {
     accounts::timed(|| {
         let status = body(SERVER.lock().expect("a panic ends the process"));
-        CHANGED.notify_all();
+        // It is a system call, which would slow down every launch.
+        if WAITING.load(SeqCst) > 0 {
+            CHANGED.notify_all();
+        }
         status.err().unwrap_or(0)
     })
 }
@@ -132,9 +137,14 @@ fn wait(server: Locked, until: Position) -> Result<Locked, i32> {
     require_no_recording(&server)?;
     let card = server.streams[until.stream].card;
     let is_pending = |server: &mut Server| !server.run(until) && !server.cards[card].has_failed;
-    let server = CHANGED
-        .wait_while(server, is_pending)
-        .expect("a panic ends the process");
+    let server = wait_while(server, is_pending);
     require(!server.cards[card].has_failed, ILLEGAL_ADDRESS)?;
     Ok(server)
+}
+
+fn wait_while(server: Locked, is_pending: impl FnMut(&mut Server) -> bool) -> Locked {
+    WAITING.fetch_add(1, SeqCst);
+    let server = CHANGED.wait_while(server, is_pending);
+    WAITING.fetch_sub(1, SeqCst);
+    server.expect("a panic ends the process")
 }

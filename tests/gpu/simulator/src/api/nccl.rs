@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{CHANGED, CURRENT, Out, Status, create, note, require, submit, take};
+use super::{CURRENT, Out, Status, create, note, require, submit, take, wait_while};
 use crate::accounts::{COMMUNICATOR_BYTES, recorded_call_bytes};
 use crate::server::{Group, Part, Server, Work};
 
@@ -33,7 +33,7 @@ export! {
         take(&mut server, COMMUNICATOR_BYTES).map_err(|_| CUDA_ERROR)?;
         server.groups[id.group].parts.resize(ranks as usize, VecDeque::new());
         server.groups[id.group].joined += 1;
-        drop(CHANGED.wait_while(server, |server| server.groups[id.group].joined < ranks as usize));
+        drop(wait_while(server, |server| server.groups[id.group].joined < ranks as usize));
         out.write(id.group * RANKS + rank as usize)
     }
     fn ncclCommDestroy(_) {}
