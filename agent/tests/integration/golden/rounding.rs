@@ -5,12 +5,14 @@
 //! activations and of the cache, so no row has an excuse.
 
 use izar_common::wire::agent::{Activations, Device, EngineOptions, Quant};
+use izar_formats::model::config::Attention;
 use izar_kernels::choices::{Follower, Scores};
+use izar_kernels::{Ops, Row};
 
 use super::*;
 
 /// No test accepts a larger error in any row. A row of zeros has the error 1.
-const LARGEST_BOUND: f32 = 0.25;
+const LARGEST_BOUND: f32 = 0.2;
 
 /// The logits of some sequences of equal length, and the scores behind its choices.
 pub struct Reference {
@@ -125,21 +127,17 @@ impl Verdicts {
     }
 }
 
-/// The bounds are those in `docs/performance.md`.
 #[test]
 fn every_row_stays_within_the_bound_of_its_format() {
     let mut verdicts = Verdicts::default();
     for (folder, golden) in checkpoints() {
         let prompt = &golden.cases.last().unwrap().prompt;
         for quant in [Quant::F16, Quant::Int8, Quant::Int4, Quant::Int4Experts] {
-            let bounds: &[_] = match quant {
-                Quant::F16 => &[(Activations::Auto, 0.02)],
-                Quant::Int4Experts if !has_experts(&folder) => continue,
-                Quant::Int4Experts => &[(Activations::Auto, 0.25)],
-                _ => &[(Activations::Int16, 0.02), (Activations::Auto, 0.25)],
-            };
+            if quant == Quant::Int4Experts && !has_experts(&folder) {
+                continue;
+            }
             let reference = Reference::new(&folder, &on_cpu(quant), 1, vec![prompt.clone()]);
-            for &(activations, bound) in bounds {
+            for (activations, bound) in bounds(&folder, quant) {
                 let options = Options {
                     activations,
                     ..on_cpu(quant)
@@ -195,21 +193,45 @@ fn a_model_that_reads_one_wrong_token_fails_a_comparison() {
 
 #[test]
 fn int4_experts_differs_from_int8_only_in_routed_experts() {
+    let bytes = |format, shape: &[usize]| {
+        let (ops, zeros) = (Ops::cpu(on_cpu(Quant::Int8).path), vec![0.0; shape[1]]);
+        let layer = ops.linear(format, shape[0], shape[1], |_| Row::F32(&zeros), None, 1);
+        layer.bytes()
+    };
     for (folder, golden) in checkpoints() {
         let [mut mixed, mut int8] =
             [Quant::Int4Experts, Quant::Int8].map(|quant| load(&folder, &on_cpu(quant)).model);
         let tensors = Source::open(&folder).unwrap().config().unwrap().tensors();
         let routed = tensors.iter().filter(|one| one.name.contains(".experts."));
-        let weights: usize = routed
-            .map(|one| one.shape[0].next_multiple_of(16) * one.shape[1].next_multiple_of(32))
+        let expected: usize = routed
+            .map(|one| bytes(Format::Int8, &one.shape) - bytes(Format::Int4, &one.shape))
             .sum();
-        // With its share of the scales, a weight has 8.5 bits in int8, and 5 in int4.
         let saved = int8.weight_bytes() - mixed.weight_bytes();
-        assert_eq!(16 * saved, 7 * weights, "{}", folder.display());
+        assert_eq!(saved, expected, "{}", folder.display());
 
         let chunks = [(0, 0, &golden.cases[0].prompt[..])];
         let is_same = step(mixed.as_mut(), &chunks) == step(int8.as_mut(), &chunks);
-        assert_eq!(is_same, weights == 0, "{}", folder.display());
+        assert_eq!(is_same, !has_experts(&folder), "{}", folder.display());
+    }
+}
+
+/// The activations to try on a CPU, each with its bound. `docs/performance.md` has them too.
+fn bounds(folder: &Path, quant: Quant) -> Vec<(Activations, f32)> {
+    let layers = Source::open(folder).unwrap().config().unwrap().layers;
+    let has = |kind: fn(&Attention) -> bool| layers.iter().any(|layer| kind(&layer.attention));
+    if quant == Quant::F16 {
+        return vec![(Activations::Auto, 0.004)];
+    }
+    // The matrices that latent attention derives always get activations of 8 bits.
+    let wide = match has(|attention| matches!(attention, Attention::Latent(_))) {
+        true => (Activations::Int16, 0.1),
+        false => (Activations::Int16, 0.004),
+    };
+    // For a sequence's first token, a recurrent head returns `(q · k) v`, normalized. Where `q · k` is
+    // nearly 0, 8 bits can flip that sign, so nothing is bounded. Other families test the same products.
+    match has(|attention| matches!(attention, Attention::Recurrent(_))) {
+        true => vec![wide],
+        false => vec![wide, (Activations::Auto, LARGEST_BOUND)],
     }
 }
 
