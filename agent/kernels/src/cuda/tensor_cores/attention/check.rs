@@ -109,7 +109,11 @@ impl Cache {
         let mut rows = vec![(SHORT, 0), (CHUNK, 1), (CHUNK + 1, 1)];
         rows.extend((1..=SHORT_ROWS - rows.len()).map(|count| (count, 1)));
         if let Some(quiet) = quiet {
-            rows.extend([(quiet - run - 3, 1), (quiet + 37, 1), (quiet + SHORT, 0)]);
+            rows.extend([
+                (quiet - 2 * run - 3, 2),
+                (quiet + 37, 2),
+                (quiet + SHORT, 0),
+            ]);
         }
         let quiet_items = quiet.map_or(items, |quiet| quiet / run);
         let list = (0..items).rev().cycle().take(quiet_items);
