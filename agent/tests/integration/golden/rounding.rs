@@ -193,10 +193,18 @@ fn a_model_that_reads_one_wrong_token_fails_a_comparison() {
 
 #[test]
 fn int4_experts_differs_from_int8_only_in_routed_experts() {
+    // The gate and up projections are one matrix, whose outputs are padded together.
     let bytes = |format, shape: &[usize]| {
         let (ops, zeros) = (Ops::cpu(on_cpu(Quant::Int8).path), vec![0.0; shape[1]]);
-        let layer = ops.linear(format, shape[0], shape[1], |_| Row::F32(&zeros), None, 1);
-        layer.bytes()
+        let layer = ops.linear(
+            format,
+            2 * shape[0],
+            shape[1],
+            |_| Row::F32(&zeros),
+            None,
+            1,
+        );
+        layer.bytes() / 2
     };
     for (folder, golden) in checkpoints() {
         let [mut mixed, mut int8] =
