@@ -5,7 +5,7 @@
 //! activations and of the cache, so no row has an excuse.
 
 use izar_common::wire::agent::{Activations, Device, EngineOptions, Quant};
-use izar_formats::model::config::Attention;
+use izar_formats::model::config::{Attention, LayerSpec};
 use izar_kernels::choices::{Follower, Scores};
 use izar_kernels::{Ops, Row};
 
@@ -193,27 +193,24 @@ fn a_model_that_reads_one_wrong_token_fails_a_comparison() {
 
 #[test]
 fn int4_experts_differs_from_int8_only_in_routed_experts() {
-    // The gate and up projections are one matrix, whose outputs are padded together.
-    let bytes = |format, shape: &[usize]| {
-        let (ops, zeros) = (Ops::cpu(on_cpu(Quant::Int8).path), vec![0.0; shape[1]]);
-        let layer = ops.linear(
-            format,
-            2 * shape[0],
-            shape[1],
-            |_| Row::F32(&zeros),
-            None,
-            1,
-        );
-        layer.bytes() / 2
+    let bytes = |format: Format, outputs: usize, inputs: usize| {
+        let (ops, zeros) = (Ops::cpu(on_cpu(Quant::Int8).path), vec![0.0; inputs]);
+        let layer = ops.linear(format, outputs, inputs, |_| Row::F32(&zeros), None, 1);
+        layer.bytes()
     };
     for (folder, golden) in checkpoints() {
         let [mut mixed, mut int8] =
             [Quant::Int4Experts, Quant::Int8].map(|quant| load(&folder, &on_cpu(quant)).model);
-        let tensors = Source::open(&folder).unwrap().config().unwrap().tensors();
-        let routed = tensors.iter().filter(|one| one.name.contains(".experts."));
-        let expected: usize = routed
-            .map(|one| bytes(Format::Int8, &one.shape) - bytes(Format::Int4, &one.shape))
-            .sum();
+        let config = Source::open(&folder).unwrap().config().unwrap();
+        let routed = |format: Format| -> usize {
+            let mixtures = config.layers.iter().filter_map(LayerSpec::experts);
+            let each = mixtures.map(|experts| {
+                let gate_up = bytes(format, 2 * experts.intermediate, config.hidden);
+                experts.count * (gate_up + bytes(format, config.hidden, experts.intermediate))
+            });
+            each.sum()
+        };
+        let expected = routed(Format::Int8) - routed(Format::Int4);
         let saved = int8.weight_bytes() - mixed.weight_bytes();
         assert_eq!(saved, expected, "{}", folder.display());
 
