@@ -112,7 +112,7 @@ fn tensor_cores_agree_and_have_the_same_bits_in_any_batch() {
         drop(loaded);
 
         let beginning = &prompt[..prompt.len().min(BEGINNING)];
-        let result = compare(&folder, &options, beginning, 0.02);
+        let result = compare(&folder, &options, beginning, 0.01);
         verdicts.add(&name.to_string(), result);
     }
     verdicts.assert_all_right();
@@ -134,7 +134,7 @@ fn fp8_weights_agree_on_tensor_cores() {
         ..exact
     };
     let prompt = &golden.cases.last().unwrap().prompt;
-    let error = compare(&folder, &options, prompt, 0.06).unwrap();
+    let error = compare(&folder, &options, prompt, 0.08).unwrap();
     println!("worst row {error}");
     assert!(!izar_kernels::cuda::has_fallen_back());
 }

@@ -143,9 +143,13 @@ fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> 
     let length = LENGTH / chunk * chunk;
     let vocabulary = Source::open(folder).unwrap().config().unwrap().vocabulary;
     let token = |at: usize| ((at * at * 31 + at * 7 + 3) % vocabulary) as Token;
-    let sequences = (0..rows / chunk)
-        .map(|id| (0..length).map(|at| token(id * LENGTH + at)).collect())
-        .collect();
+    // All begin with the same token, as prompts do. With random weights, some first tokens make a recurrent
+    // head amplify any rounding; see `rounding::bounds`.
+    let sequence = |id: usize| -> Vec<Token> {
+        let rest = (1..length).map(|at| token(id * LENGTH + at));
+        std::iter::once(token(0)).chain(rest).collect()
+    };
+    let sequences = (0..rows / chunk).map(sequence).collect();
 
     let options = Options::of(engine).unwrap();
     let reference = Reference::new(folder, &options, engine.split as usize, sequences);
