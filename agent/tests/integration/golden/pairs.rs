@@ -9,6 +9,7 @@ use std::sync::Mutex;
 use izar_agent::bench::local::Local;
 use izar_common::wire::agent::{CacheType, Device, EngineOptions, Quant};
 use izar_engine::split;
+use izar_formats::model::config::{Attention, Config, LayerSpec};
 use izar_kernels::startup::{self, Event};
 
 use super::rounding::{Reference, Verdicts};
@@ -128,12 +129,18 @@ fn engine(quant: Quant, split: u32) -> EngineOptions {
 }
 
 /// The largest error of any row. bf16 has three bits less than f16.
-fn bound(engine: &EngineOptions) -> f32 {
+fn bound(config: &Config, engine: &EngineOptions) -> f32 {
     let has_bf16_factors = !matches!(engine.quant, Quant::F32 | Quant::F16);
     let has_bf16_sums = engine.split > 1 && engine.quant != Quant::F32;
-    match has_bf16_factors || has_bf16_sums || engine.cache == CacheType::Bf16 {
+    let bound = match has_bf16_factors || has_bf16_sums || engine.cache == CacheType::Bf16 {
         true => 0.08,
         false => 0.01,
+    };
+    // A recurrent head normalizes its result, which magnifies the error of a small one.
+    let is_recurrent = |layer: &LayerSpec| matches!(layer.attention, Attention::Recurrent(_));
+    match config.layers.iter().any(is_recurrent) {
+        true => 2.0 * bound,
+        false => bound,
     }
 }
 
@@ -141,8 +148,8 @@ fn bound(engine: &EngineOptions) -> f32 {
 fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> Result<f32, f32> {
     let chunk = rows.min(CHUNK);
     let length = LENGTH / chunk * chunk;
-    let vocabulary = Source::open(folder).unwrap().config().unwrap().vocabulary;
-    let token = |at: usize| ((at * at * 31 + at * 7 + 3) % vocabulary) as Token;
+    let config = Source::open(folder).unwrap().config().unwrap();
+    let token = |at: usize| ((at * at * 31 + at * 7 + 3) % config.vocabulary) as Token;
     // All begin with the same token, as prompts do. With random weights, some first tokens make a recurrent
     // head amplify any rounding; see `rounding::bounds`.
     let sequence = |id: usize| -> Vec<Token> {
@@ -154,7 +161,7 @@ fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> 
     let options = Options::of(engine).unwrap();
     let reference = Reference::new(folder, &options, engine.split as usize, sequences);
     let loaded = on_cards(folder, engine, graphs);
-    reference.check(loaded, engine.device, chunk, bound(engine))
+    reference.check(loaded, engine.device, chunk, bound(&config, engine))
 }
 
 /// Loads a model as a worker does.
