@@ -106,7 +106,8 @@ fn a_draw_agrees_with_the_cpu_and_is_the_same_in_any_batch() {
     let card = ops.card().unwrap();
     let cases = (rows(), proptest::collection::vec(draws(), 8));
     let result = runner().run(&cases, |(shape, draws)| {
-        let row = row(shape);
+        // The CPU's top-k ranks 0 above -0. On a card they have the same weight, and are ties.
+        let row: Vec<_> = row(shape).iter().map(|logit| logit + 0.0).collect();
         let logits = ops.tensor(row.clone(), [1, row.len()]);
         let tokens = card.draw(logits.clone(), &draws);
         for (draw, token) in draws.iter().zip(&tokens) {
