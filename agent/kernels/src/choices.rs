@@ -1,5 +1,5 @@
-//! Lets a test give a model the choice of experts and keys that a reference has made. Only builds with
-//! the feature `reference-choices` have this module, and no release has that.
+//! Lets a test give a model the choice of experts and keys that a reference has made. No program
+//! records or follows scores, and the part for cards exists only in builds for tests.
 //!
 //! Where two scores are nearly equal, any rounding can change a choice, and with it the rest of a
 //! sequence. A comparison could then not tell rounding from a fault. So the reference's scores are
@@ -105,13 +105,13 @@ impl Follower {
         if self.device == Device::Cpu {
             return on_this_thread(Mode::Follow(self.guide.clone(), rows.into()), step);
         }
-        #[cfg(feature = "gpu")]
+        #[cfg(feature = "wgpu-tests")]
         crate::cuda::choices::prepare(&self.guide, rows);
         step()
     }
 }
 
-#[cfg(feature = "gpu")]
+#[cfg(feature = "wgpu-tests")]
 impl Drop for Follower {
     fn drop(&mut self) {
         if self.device != Device::Cpu {

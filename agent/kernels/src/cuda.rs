@@ -26,7 +26,7 @@ mod cache;
 mod card;
 #[cfg(feature = "gpu")]
 pub mod check;
-#[cfg(all(feature = "gpu", feature = "reference-choices"))]
+#[cfg(feature = "wgpu-tests")]
 pub(crate) mod choices;
 #[cfg(feature = "cuda")]
 mod compiled;

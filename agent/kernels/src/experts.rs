@@ -11,7 +11,6 @@ use izar_common::chat::Token;
 use izar_common::image::is_placeholder;
 use izar_formats::model::config::{self, Scoring};
 
-#[cfg(feature = "reference-choices")]
 use crate::choices::{Chooser, Visit};
 use crate::cpu::memory::{room, spare};
 #[cfg(feature = "gpu")]
@@ -193,7 +192,6 @@ impl Blocks {
     /// `tokens`.
     fn sum(&self, ops: &Ops, x: &[f32], logits: &[f32], tokens: &[Token]) -> Vec<f32> {
         let rule = &self.rule;
-        #[cfg(feature = "reference-choices")]
         let logits = &Visit::of(Chooser::Router).settle_rows(logits, rule.count)[..];
         let hidden = x.len() * rule.count / logits.len();
         // For each expert, the rows that use it and their weights.

@@ -11,7 +11,6 @@
 #![deny(unsafe_code)]
 
 mod all_reduce;
-#[cfg(feature = "reference-choices")]
 pub mod choices;
 pub mod cuda;
 mod draw;

@@ -10,7 +10,6 @@ use half::f16;
 use half::slice::HalfFloatSliceExt;
 use izar_formats::model::config;
 
-#[cfg(feature = "reference-choices")]
 use crate::choices;
 use crate::cpu::memory::{room, spare, zeros};
 use crate::cpu::pool;
@@ -306,7 +305,6 @@ impl Chooser {
         let queries = rotated(self.indexer.query.forward(low_rank), heads);
         let weights = values(self.indexer.weights.forward(x));
         let (mut chosen, keys) = (vec![Vec::new(); places.len()], &self.keys);
-        #[cfg(feature = "reference-choices")]
         let visit = choices::Visit::of(choices::Chooser::Indexer);
         pool::each(&mut chosen, |row, chosen| {
             let (blocks, position) = places[row];
@@ -315,7 +313,6 @@ impl Chooser {
                 let queries = &queries[row * heads * dim..][..heads * dim];
                 let weights = &weights[row * heads..][..heads];
                 let scores = keys.scores(ops, blocks, chosen, queries, weights);
-                #[cfg(feature = "reference-choices")]
                 let scores = visit.settle(row, scores);
                 *chosen = largest(&scores, top_k);
                 chosen.shrink_to_fit();

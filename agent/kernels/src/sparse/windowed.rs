@@ -53,14 +53,12 @@ impl Ops {
     ) {
         let heads = weights.len() / rows.len();
         let width = heads * keys.width;
-        #[cfg(feature = "reference-choices")]
         let visit = crate::choices::Visit::of(crate::choices::Chooser::Indexer);
         pool::each(rows, |index, row| {
             let (blocks, entries) = among(row);
             let queries = &queries[index * width..][..width];
             let weights = &weights[index * heads..][..heads];
             let scores = keys.scores(self, blocks, &entries, queries, weights);
-            #[cfg(feature = "reference-choices")]
             let scores = visit.settle(index, scores);
             take(row, &entries, &scores);
         });
