@@ -184,8 +184,8 @@ def show(lines: list[Line]) -> None:
 
 
 def compare(other: Path) -> None:
-    """Both get a format that 0.2.0 has too."""
-    deployment = Deployment(R1, 8, "int4")
+    """Both get a format that 0.2.0 has too, and a small batch, with which they start sooner."""
+    deployment = Deployment(R1, 8, "int4", max_batch=1)
     with tempfile.TemporaryDirectory(dir=WORK) as folder:
         model = Path(folder) / "model"
         checkpoints.write(model, R1)
@@ -210,7 +210,9 @@ def main() -> None:
         with tempfile.TemporaryDirectory(dir=WORK) as folder:
             model = Path(folder) / "model"
             checkpoints.write(model, deployment.config)
-            lines = run(deployment, model, PROGRAMS / "examples/full_size")
+            # Graphs have taken their memory once the worker has started.
+            only = ["prompts"] if deployment.has_costly_graphs else []
+            lines = run(deployment, model, PROGRAMS / "examples/full_size", *only)
             show(lines)
             if not judge(deployment, lines[-1], plan(deployment, model)):
                 failed.append(name)

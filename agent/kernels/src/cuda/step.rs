@@ -239,6 +239,7 @@ impl Steps {
             staged,
             ledger: Ledger {
                 launches: 1,
+                barriers: 0,
                 ..ledger::total() - begun
             },
         })

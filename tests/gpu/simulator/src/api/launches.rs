@@ -1,6 +1,7 @@
 //! Modules, launches and streams.
 
 use std::ffi::{CStr, c_char};
+use std::sync::LazyLock;
 
 use super::devices::SHARED_BYTES;
 use super::{
@@ -10,6 +11,8 @@ use crate::kernel::Kernel;
 use crate::launch::Launch;
 use crate::server::{Server, Stream, Work};
 use crate::settings::SETTINGS;
+
+static PROCESS: LazyLock<u32> = LazyLock::new(std::process::id);
 
 export! {
     fn cuModuleLoadData(mut server, out: Out<usize>, text: *const c_char) {
@@ -24,7 +27,7 @@ export! {
         take(&mut server, text.len())?;
         server.totals.modules += u64::from(CURRENT.get() == 0);
         let module = *out.write(create(&mut server.kernels, kernel.into()));
-        SETTINGS.record(&format!("{}-{module}.ptx", std::process::id()), format_args!("{text}"))
+        SETTINGS.record(&format!("{}-{module}.ptx", *PROCESS), format_args!("{text}"))
     }
     fn cuModuleGetFunction(_, out: Out<usize>, module: usize) { out.write(module) }
     fn cuModuleUnload(_) {}
@@ -39,7 +42,7 @@ export! {
         require(!launch.grid.contains(&0) && x <= i32::MAX as u32 && y.max(z) <= 65_535, INVALID)?;
         require((1..=1024).contains(&launch.threads()) && shared <= SHARED_BYTES, INVALID)?;
         let kind = if server.streams[stream].recording.is_some() { "record" } else { "launch" };
-        note(format_args!("{kind} {}-{module} {} {shared}", std::process::id(), launch.threads()));
+        note(format_args!("{kind} {}-{module} {} {shared}", *PROCESS, launch.threads()));
         count_launch(&mut server)?;
         server.totals.tallest_grid = server.totals.tallest_grid.max(y).max(z);
         submit(&mut server, stream, Work::Launch(launch))?
