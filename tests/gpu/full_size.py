@@ -141,7 +141,11 @@ def run(deployment: Deployment, model: Path, program: Path, *more: str) -> list[
         if deployment.has_costly_graphs:
             variables["NCCL_CUMEM_ENABLE"] = "1"
         line = [str(word) for word in (program, model, deployment.quant, deployment.cards, deployment.max_batch, *more)]
-        return list(map(json.loads, subprocess.check_output(line, env=os.environ | variables).splitlines()))
+        done = subprocess.run(line, env=os.environ | variables, stdout=subprocess.PIPE, check=False)
+    lines = list(map(json.loads, done.stdout.splitlines()))
+    if done.returncode:
+        sys.exit(f"{program.name} ended with {done.returncode}, after {lines[-1]['name'] if lines else 'nothing'}")
+    return lines
 
 
 def plan(deployment: Deployment, model: Path) -> Line:
