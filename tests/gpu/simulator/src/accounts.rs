@@ -4,6 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use crate::api::clock::{Clock, cpu_ns};
 use crate::server::Server;
 use crate::settings::SETTINGS;
 
@@ -37,12 +38,6 @@ pub struct Totals {
     pub sums: u64,
     /// Along y or z, where CUDA allows 65,535 blocks.
     pub tallest_grid: u32,
-}
-
-#[derive(Clone, Copy)]
-enum Clock {
-    Process = 2,
-    Thread = 3,
 }
 
 impl Account {
@@ -114,13 +109,4 @@ pub fn record_totals(server: &Server) {
 
 fn usable_bytes(card: usize) -> usize {
     SETTINGS.cards[card].bytes.saturating_sub(DRIVER_BYTES)
-}
-
-fn cpu_ns(clock: Clock) -> u64 {
-    unsafe extern "C" {
-        safe fn clock_gettime(clock: i32, time: &mut [u64; 2]) -> i32;
-    }
-    let mut time = [0; 2];
-    clock_gettime(clock as i32, &mut time);
-    time[0] * 1_000_000_000 + time[1]
 }

@@ -27,6 +27,7 @@ macro_rules! export_plain {
     )+};
 }
 
+pub mod clock;
 mod devices;
 mod graphs;
 mod launches;
