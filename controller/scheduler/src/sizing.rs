@@ -111,6 +111,10 @@ pub fn host_cache(footprint: &Footprint, engine: &EngineOptions, share_bytes: u6
 /// The least memory of each process or card of a worker.
 pub fn least_bytes(footprint: &Footprint, engine: &EngineOptions) -> u64 {
     let cache = match engine.cache_budget() {
+        // See `Footprint::rest_of_card`.
+        0 if engine.split > 1 => least_cache(footprint, engine)
+            .div_ceil(99)
+            .saturating_mul(100),
         0 => least_cache(footprint, engine),
         bytes => bytes,
     };

@@ -285,6 +285,17 @@ fn a_plan_says_how_much_memory_is_missing_and_what_would_fit() {
     let tokens = number_after(&said, "with --max-context ");
     assert!(fits(&qwen, 1, &options(tokens)), "{said}");
     assert!(!fits(&qwen, 1, &options(tokens + 256)), "{said}");
+
+    let said = plan(&v3(), "--gpus 6xA100-80GB --max-context 163840").stdout;
+    let tokens = number_after(&said, "with --max-context ");
+    let split = server(&v3(), 6, &format!("--max-context {tokens}"));
+    let on_all_cards = split["layouts"].as_array().unwrap().last().unwrap();
+    assert_eq!(on_all_cards["context"], tokens, "{said}");
+
+    let flash = published("V4-Flash");
+    let said = plan(&flash, "--gpus 4xA100-80GB --max-batch 4096").stdout;
+    let batch = number_after(&said, "with --max-batch ");
+    assert!(fits(&flash, 4, &format!("--max-batch {batch}")), "{said}");
 }
 
 #[test]

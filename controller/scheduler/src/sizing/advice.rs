@@ -56,6 +56,7 @@ pub fn shortfall(
                 0 => closest.shorter_context(footprint),
                 _ => closest.smaller_cache(footprint),
             });
+            remedies.extend(closest.smaller_batch(footprint));
             remedies.extend(closest.larger_server(footprint, &room));
             closest.describe()
         }
@@ -165,6 +166,19 @@ impl Closest {
         let contexts: Vec<u32> = (1..=steps).map(|step| step * CONTEXT_STEP).collect();
         let longest = contexts[..contexts.partition_point(fits)].last()?;
         Some(format!("with --max-context {longest}"))
+    }
+
+    fn smaller_batch(&self, footprint: &Footprint) -> Option<String> {
+        let fits = |&max_batch: &u32| {
+            let engine = EngineOptions {
+                max_batch,
+                ..self.engine.clone()
+            };
+            fit(footprint, &engine, true, self.free_bytes).is_some()
+        };
+        let halves = (1..u32::BITS).map(|times| self.engine.max_batch >> times);
+        let largest = halves.take_while(|batch| *batch > 0).find(fits)?;
+        Some(format!("with --max-batch {largest}"))
     }
 
     fn smaller_cache(&self, footprint: &Footprint) -> Option<String> {
