@@ -359,12 +359,15 @@ def add_model(options: Options) -> None:
 
         options.model = cards.llama_7b(32, "BF16")
     options.model = options.model.resolve()
-    config = json.loads((options.model / "config.json").read_text())
-    options.config = config | config.get("text_config", {})
+    try:
+        config = json.loads((options.model / "config.json").read_text())
+        options.config = config | config.get("text_config", {})
+    except (ValueError, AttributeError, TypeError) as error:
+        fail(f"{options.model}/config.json is not a model's configuration: {error}")
     room = options.config.get("max_position_embeddings", sys.maxsize) - options.tokens - 2
     options.long = options.long or sorted({min(length, room) for length in LONG})
     if max(options.long) > room or room < 1:
-        fail(f"the model's context leaves {room} tokens for a prompt; lower --long or --tokens")
+        fail(f"the model's context leaves {max(room, 0)} tokens for a prompt; lower --long or --tokens")
 
 
 def main() -> None:
