@@ -1,0 +1,73 @@
+//! Starts the tasks that work for clients: the admin socket, the API, and the services' loops. They stop
+//! before all others, so that turns can still be closed.
+
+use std::os::unix::net::UnixListener;
+
+use izar_admin::control::{self, Control};
+use izar_common::tasks;
+use izar_config::Config;
+use izar_consensus::backup::{erasures, receipt};
+use izar_consensus::raft::Raft;
+use izar_services::knowledge::Knowledge;
+
+use super::background::Background;
+use super::requests::Requests;
+
+/// Serves the admin socket: the `inherited` one, or a new one.
+pub fn start_admin(
+    config: &Config,
+    control: Control,
+    inherited: Option<UnixListener>,
+    serving: &Background,
+) -> anyhow::Result<()> {
+    let socket = match inherited {
+        Some(inherited) => control::inherit(inherited)?,
+        None => control::bind(&config.admin.socket, config.admin.group.as_deref())?,
+    };
+    let served = control.serve(socket, serving.end.clone());
+    serving.tasks.spawn(tasks::vital("admin-listener", served));
+    Ok(())
+}
+
+/// Completes a restore, if there was one, and then runs `api` and the services.
+pub fn start_api(
+    config: &Config,
+    raft: &Raft,
+    requests: &Requests,
+    api: impl Future<Output = ()> + Send + 'static,
+    serving: &Background,
+) -> anyhow::Result<()> {
+    let shutdown = &serving.end;
+    let recorded = receipt::record(raft.clone(), config.data_dir.clone());
+    let recorded = shutdown.clone().run_until_cancelled_owned(async {
+        if let Err(error) = recorded.await {
+            log::warn!(error = format!("{error:#}"); "cannot record who restored this controller");
+        }
+    });
+    serving.tasks.spawn(tasks::job("restore-receipt", recorded));
+
+    // After a restore, no client may read what was erased since the backup.
+    let erased = shutdown
+        .clone()
+        .run_until_cancelled_owned(erasures::repeat(raft.clone(), &config.data_dir)?);
+    let jobs = shutdown
+        .clone()
+        .run_until_cancelled_owned(tasks::restarting(
+            "items",
+            requests.inference.clone(),
+            izar_services::runner::run,
+        ));
+    let indexes = shutdown
+        .clone()
+        .run_until_cancelled_owned(tasks::restarting(
+            "indexes",
+            requests.knowledge.clone(),
+            Knowledge::run,
+        ));
+    serving.tasks.spawn(tasks::vital("api", async move {
+        if erased.await.is_some() {
+            tokio::join!(api, jobs, indexes);
+        }
+    }));
+    Ok(())
+}
