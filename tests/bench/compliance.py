@@ -45,8 +45,8 @@ def write_list():
 
 
 def measure_filter(listed):
-    for language in ("English", "Chinese"):
-        pages = [page for page in sorted(ROOT.glob("docs/*.md")) if ("zh-CN" in page.name) == (language == "Chinese")]
+    for language, folder in (("English", "docs"), ("Chinese", "docs/zh-CN")):
+        pages = [page for page in sorted(ROOT.glob(f"{folder}/*.md")) if "zh-CN" not in page.name]
         text = words.FOLDER / "text.txt"
         text.write_text("".join(page.read_text() for page in pages))
         report = izar("bench", "filter", listed, text)

@@ -16,7 +16,7 @@ import settings
 from reference import PROGRAMS, REFRESH, ROOT
 from rust_types import Workspace
 
-PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")]
+PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
 
 
 class Reference(unittest.TestCase):
@@ -30,7 +30,7 @@ class Reference(unittest.TestCase):
 
     def test_every_error_code_is_explained_with_its_status(self):
         codes = error_codes.in_source(ROOT)
-        for page in ("docs/reference/errors.md", "docs/reference/errors.zh-CN.md"):
+        for page in ("docs/reference/errors.md", "docs/zh-CN/reference/errors.md"):
             self.assertEqual(codes, error_codes.in_page(ROOT / page), f"edit {page}")
 
     def test_the_settings_are_those_that_the_daemons_accept(self):
@@ -81,7 +81,7 @@ class Pages(unittest.TestCase):
             for link in re.findall(r"\]\((?!https?:)([^) ]+)\)", without_code(page)):
                 path, _, anchor = link.partition("#")
                 target = page.parent / (path or page.name)
-                with self.subTest(page=page.name, link=link):
+                with self.subTest(page=str(page.relative_to(ROOT)), link=link):
                     self.assertTrue(target.exists())
                     if anchor:
                         self.assertIn(anchor, anchors(target))
@@ -90,9 +90,27 @@ class Pages(unittest.TestCase):
         names = {page.name.split(".")[0] for page in ROOT.glob("docs/*.md")} - {"architecture"}
         written = [page for page in ROOT.glob("docs/reference/*.md") if REFRESH not in page.read_text()]
         names |= {f"reference/{page.name.split('.')[0]}" for page in written}
-        for suffix in (".md", ".zh-CN.md"):
-            readme = (ROOT / f"README{suffix}").read_text()
-            self.assertEqual([name for name in names if f"(docs/{name}{suffix}" not in readme], [], suffix)
+        for readme, folder in (("README.md", "docs"), ("README.zh-CN.md", "docs/zh-CN")):
+            text = (ROOT / readme).read_text()
+            self.assertEqual([name for name in names if f"({folder}/{name}.md" not in text], [], readme)
+
+    def test_chinese_pages_are_in_their_folder_and_linked_with_the_english_ones(self):
+        docs = ROOT / "docs"
+        # The console names this one, which only points into the folder.
+        self.assertEqual(list(docs.rglob("*.zh-CN.md")), [docs / "alerts.zh-CN.md"])
+        for chinese in docs.glob("zh-CN/**/*.md"):
+            name = chinese.relative_to(docs / "zh-CN")
+            up = "../" * (len(name.parts) - 1)
+            self.assertIn(f"[English](../{up}{name})", chinese.read_text().splitlines()[:3])
+            self.assertIn(f"[中文]({up}zh-CN/{name})", (docs / name).read_text().splitlines()[:3])
+
+    def test_the_pages_that_released_versions_name_still_exist(self):
+        names = """
+            administrators alerts alerts.zh-CN backup bare-metal clocks containers damage documents engines filter
+            gpu-setup gpus limits master-key migration model-formats models object-store operating signed-api sites
+            systemd upgrading
+        """
+        self.assertEqual([name for name in names.split() if not (ROOT / f"docs/{name}.md").exists()], [])
 
 
 def without_code(page):

@@ -435,7 +435,7 @@ class Calls(Cluster):
 
 class Inputs(Calls):
     def test_both_pages_these_tests_and_the_defaults_agree(self):
-        self.assertEqual([row[2:] for row in limits_page.rows("limits.zh-CN.md")], [row[2:] for row in PAGE])
+        self.assertEqual([row[2:] for row in limits_page.rows("zh-CN/limits.md")], [row[2:] for row in PAGE])
         names = [row.name for row in PAGE if row.section != limits_page.READERS]
         self.assertCountEqual(names, [*EXACT, *NAMED, *COUNTED, *TESTED, *IN_PROCESS])
 

@@ -33,7 +33,7 @@ fn every_alert_has_a_runbook_in_both_languages_and_a_test_that_makes_it_fire() {
         alerts.len() >= 17 && alerts.contains("IzarNoLeader"),
         "{alerts:?}"
     );
-    for file in ["docs/operating.md", "docs/operating.zh-CN.md"] {
+    for file in ["docs/operating.md", "docs/zh-CN/operating.md"] {
         let text = read(file);
         let told: BTreeSet<&str> = after(&text, "\n| `Izar").into_iter().collect();
         let expected: BTreeSet<&str> = alerts

@@ -124,7 +124,7 @@ fn the_documented_proxies_forward_streams_immediately_and_avoid_a_drained_contro
     for program in ["nginx", "haproxy"] {
         assert_eq!(
             block("load-balancing.md", program),
-            block("load-balancing.zh-CN.md", program),
+            block("zh-CN/load-balancing.md", program),
             "in every language"
         );
         if !izar_tests::prerequisites::has(program) {

@@ -14,7 +14,7 @@ const PAGES: [(&str, &str); 2] = [
         "Calculated by `izar models plan MODEL --gpus 8xA100-80GB`: the longest context/how many 4K-token requests fit the cache (`--max-batch` allows 32 by default). Each column is a `--split`. **Bold** formats round the weights; a dash does not fit.",
     ),
     (
-        "docs/gpu-setup.zh-CN.md",
+        "docs/zh-CN/gpu-setup.md",
         "下表由 `izar models plan <model> --gpus 8xA100-80GB` 计算得出，每格为“最长上下文/缓存可同时容纳的 4K token 请求数”（`--max-batch` 默认只允许 32 个），每列对应一个 `--split` 值。**粗体**表示权重须量化为该格式，“–”表示显存不足。",
     ),
 ];
