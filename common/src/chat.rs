@@ -4,6 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -236,9 +237,21 @@ pub enum Grammar {
 ///
 /// The class decides when an answer is computed, never what it says.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "common.chat.Class")]
 pub enum Class {
     /// A payment may depend on it: it overtakes all others, which pause while it is computed. For
     /// short prompts and answers.
@@ -431,8 +444,9 @@ impl Job {
 pub const CAPSULE_BYTES: usize = 64 << 10;
 
 /// Why an answer ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "common.chat.Finish")]
 pub enum Finish {
     /// The model ended it, or a stop string occurred.
     Stop,

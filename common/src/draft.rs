@@ -4,6 +4,7 @@
 use std::ops::AddAssign;
 use std::path::PathBuf;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::id::Hash;
@@ -36,7 +37,8 @@ pub struct DraftModel {
 }
 
 /// Counts proposed tokens.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.draft.Drafted")]
 pub struct Drafted {
     /// They became part of the answer.
     pub accepted: u32,

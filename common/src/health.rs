@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DeploymentId, Hash, NumericsId, WorkerId};
@@ -11,15 +12,19 @@ pub mod gpu;
 
 /// Orders assignments: the highest wins, and a newer cluster incarnation beats every index of an
 /// older one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
+)]
+#[schemars(rename = "common.health.Generation")]
 pub struct Generation {
     pub incarnation: u64,
     pub applied: u64,
 }
 
 /// Where a worker is in its life cycle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "common.health.WorkerState")]
 pub enum WorkerState {
     /// Its model's files are being fetched.
     Fetching,
@@ -33,7 +38,8 @@ pub enum WorkerState {
 }
 
 /// A worker's current load.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.health.Load")]
 pub struct Load {
     /// Sequences in the batch, and jobs waiting for a place in it.
     pub running: u32,
@@ -52,7 +58,8 @@ impl Load {
 }
 
 /// One worker as its agent sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.health.WorkerReport")]
 pub struct WorkerReport {
     pub worker: WorkerId,
     pub deployment: DeploymentId,
@@ -84,7 +91,8 @@ impl WorkerReport {
 
 /// What an agent reports about its machine: problems that an operator must solve before they stop
 /// it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.health.Machine")]
 pub struct Machine {
     /// When the first of the certificates in use expires, Unix seconds.
     pub certificate_expires: i64,

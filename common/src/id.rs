@@ -7,6 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The longest name of a node, site, tenant or project. DNS labels have the same limit, so names
@@ -74,9 +75,10 @@ fn check_served(text: &str) -> Result<(), Error> {
 
 macro_rules! names {
     ($check:ident: $($(#[$doc:meta])* $name:ident;)*) => {$(
-        $(#[$doc])*
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
         #[serde(try_from = "String")]
+        #[schemars(description = "")]
+        $(#[$doc])*
         pub struct $name(std::sync::Arc<str>);
 
         impl $name {
@@ -122,34 +124,45 @@ macro_rules! names {
 names! {
     check_name:
     /// One deployment of Izar: one private CA, one set of sites.
+    #[schemars(rename = "common.id.ClusterId")]
     ClusterId;
     /// A location with its own Raft group.
+    #[schemars(rename = "common.id.SiteId")]
     SiteId;
     /// A controller or an agent.
+    #[schemars(rename = "common.id.NodeId")]
     NodeId;
     /// An organisation or department whose data is kept apart.
+    #[schemars(rename = "common.id.TenantId")]
     TenantId;
     /// A part of a tenant that has keys, scopes and quotas.
+    #[schemars(rename = "common.id.ProjectId")]
     ProjectId;
     /// Names a key without revealing it.
+    #[schemars(rename = "common.id.KeyId")]
     KeyId;
     /// A legal hold on the audit trail.
+    #[schemars(rename = "common.id.HoldId")]
     HoldId;
     /// A GPU, by the identity that its driver reports, in lower case: `gpu-8a5b…`. It stays the
     /// same if the card moves to another slot.
+    #[schemars(rename = "common.id.GpuId")]
     GpuId;
 }
 
 names! {
     check_served:
     /// A model that is served under a name.
+    #[schemars(rename = "common.id.DeploymentId")]
     DeploymentId;
     /// One replica of a deployment on an agent, `<deployment>.<number>`.
+    #[schemars(rename = "common.id.WorkerId")]
     WorkerId;
 }
 
 /// SHA-256 of some content; identifies files and model revisions.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
+#[schemars(with = "String", inline, description = "")]
 pub struct Hash(pub [u8; 32]);
 
 impl Hash {
@@ -214,7 +227,8 @@ impl<'de> Deserialize<'de> for Hash {
 }
 
 /// A request to a model and its answer. Also the `X-Request-Id` of the API.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
+#[schemars(with = "String", inline, description = "")]
 pub struct TurnId(pub u128);
 
 impl TurnId {
@@ -300,7 +314,8 @@ impl FromStr for ContextId {
 
 /// Something that a project stores, such as a file or an adapter. It is made like a turn's id, so that
 /// an erasure can name either.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
+#[schemars(with = "String", inline, description = "")]
 pub struct ItemId(pub TurnId);
 
 impl ItemId {
@@ -348,7 +363,8 @@ impl<'de> Deserialize<'de> for ItemId {
 /// Identifies everything that determines a worker's results bit for bit: model revision,
 /// quantization, kernels, instruction set. Two workers with the same id compute the same logits for
 /// the same tokens.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
+#[schemars(with = "String", inline, description = "")]
 pub struct NumericsId(pub u64);
 
 impl NumericsId {
@@ -417,8 +433,11 @@ impl<'de> Deserialize<'de> for NumericsId {
 }
 
 /// The role that a certificate grants its holder.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "common.id.Role")]
 pub enum Role {
     Controller,
     Agent,

@@ -1,5 +1,6 @@
 //! Describes a model: its files with their hashes, and what a controller needs to serve it.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::engines::EngineKind;
@@ -30,8 +31,9 @@ pub struct File {
 }
 
 /// The format of a model's files.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "common.manifest.Kind")]
 pub enum Kind {
     /// No weights: deterministic words for tests and benchmarks. Times are in microseconds.
     Echo {

@@ -8,6 +8,7 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -23,7 +24,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(600);
 const ERRORS: usize = 20;
 
 /// The table `[scrub]` of both daemons.
-#[derive(Debug, Clone, Copy, Deserialize)]
+#[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// Seconds from the end of one pass to the next. Default 86,400, at least 1.
@@ -33,8 +34,9 @@ pub struct Settings {
 }
 
 /// The result of the last pass. Fields may be added.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "common.scrub.Report")]
 pub struct Report {
     pub models_folder: PathBuf,
     /// In Unix milliseconds; `None` until the first pass has ended.

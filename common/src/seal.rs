@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use rand::TryRngCore as _;
 use ring::{aead, hmac};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::config;
@@ -157,8 +158,9 @@ pub struct Pepper {
 }
 
 /// Which pepper was used for something, relative to the current one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "common.seal.Under")]
 pub enum Under {
     Current,
     Next,

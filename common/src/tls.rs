@@ -18,6 +18,7 @@ use rustls::server::NoServerSessionStorage;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::id::{ClusterId, Identity, NodeId, Role, SiteId};
@@ -38,17 +39,20 @@ use verify::{PeerVerifier, check_own};
 pub const ALPN: &[u8] = b"izar/1";
 
 /// The files with a node's certificate and the CA that it trusts.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Files {
     /// PEM of the CA that signs every node of the cluster. It contains both CAs while one replaces
     /// the other.
+    #[schemars(extend("format" = "path"))]
     pub ca: PathBuf,
     /// PEM of this node's certificate, followed by intermediate certificates if there are any.
+    #[schemars(extend("format" = "path"))]
     pub cert: PathBuf,
     /// PEM of this node's private key; only its owner may read it. Default: the credential
     /// `node.key`.
     #[serde(default = "Files::credential")]
+    #[schemars(extend("format" = "path"))]
     pub key: PathBuf,
 }
 
@@ -376,7 +380,7 @@ pub fn https_client(ca: &Path) -> anyhow::Result<Arc<ClientConfig>> {
 }
 
 /// The oldest version of TLS that an outside service may use.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "serde_json::Value")]
 pub enum MinVersion {
     /// Only with ECDHE, and AES-GCM or ChaCha20-Poly1305.

@@ -257,7 +257,6 @@ fn each_library_has_one_home() {
         ("sd_notify", &["common/src/service"]),
         ("listenfd", &["common/src/service"]),
         ("tower_http", &["controller/gateway/src/access"]),
-        ("utoipa", &["controller/api/src/openapi"]),
         (
             "axum",
             &[

@@ -16,6 +16,7 @@ use izar_common::quic::{Connection, Endpoint, Receiver, Sender, bulk};
 use izar_common::tasks;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::{Tagged, level};
+use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -29,7 +30,7 @@ use crate::{blocking, lock};
 const DOWNLOADS: usize = 3;
 
 /// How agents pass model files on to each other.
-#[derive(Debug, Clone, Copy, Deserialize)]
+#[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// Whether this agent exchanges model files with other agents. Default true. If not, it fetches

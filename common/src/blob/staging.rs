@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use ring::digest;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Hasher, PIECE_BYTES, Store, finish, hash, hash_file, hash_reader};
@@ -22,7 +23,8 @@ const ENDING: &str = "staged";
 const STRETCH_BYTES: u64 = if cfg!(test) { 1000 } else { 64 << 20 };
 
 /// An import's progress, in bytes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.blob.staging.Progress")]
 pub struct Progress {
     pub done: u64,
     pub total: u64,

@@ -7,6 +7,7 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::id::GpuId;
@@ -31,8 +32,11 @@ pub fn reason(mut text: String) -> String {
 }
 
 /// A GPU's state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "common.health.gpu.State")]
 pub enum State {
     /// It has not been read yet.
     Unknown,
@@ -99,8 +103,11 @@ impl fmt::Display for State {
 }
 
 /// The repair that a GPU needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "common.health.gpu.Repair")]
 pub enum Repair {
     None,
     /// Reset the GPU.
@@ -123,8 +130,9 @@ impl fmt::Display for Repair {
 }
 
 /// What happens if a GPU is not healthy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "common.health.gpu.Mode")]
 pub enum Mode {
     /// It is only reported.
     Observe,
@@ -136,8 +144,11 @@ pub enum Mode {
 }
 
 /// A repair that agents can carry out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "common.health.gpu.Action")]
 pub enum Action {
     /// Reset each of the GPUs.
     Reset,
@@ -226,7 +237,8 @@ pub struct RepairReport {
 }
 
 /// The state and readings of one GPU.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.health.gpu.View")]
 pub struct View {
     pub id: GpuId,
     /// Its number on the server, as in `nvidia-smi`.
@@ -336,7 +348,8 @@ impl Health {
 
 /// A restriction on a GPU that controllers remember and include in each assignment, so that it
 /// outlives the agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.health.gpu.Hold")]
 pub struct Hold {
     pub gpu: GpuId,
     /// Whether only an operator can lift it. Otherwise, a restart of the server also does.

@@ -3,6 +3,7 @@
 //! Both derive from the master key, so they are the same at both sites and after a restore.
 
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{DataKey, MasterKey, Pepper};
@@ -16,7 +17,8 @@ pub struct AuditKey {
 }
 
 /// An Ed25519 signature as its two halves, R and S.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.seal.audit.Signature")]
 pub struct Signature([Hash; 2]);
 
 impl AuditKey {

@@ -12,6 +12,7 @@ use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwap;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Holder, NodeTls, check_chain_of, holder_of};
@@ -19,7 +20,8 @@ use crate::clock;
 use crate::id::{NodeId, Role};
 
 /// Revokes all certificates that a node had before its current one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.tls.revoked.Revocation")]
 pub struct Revocation {
     pub role: Role,
     pub node: NodeId,

@@ -6,6 +6,7 @@ mod stored;
 use std::fmt;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::external::{External, Group, Offers};
@@ -327,8 +328,9 @@ impl EngineOptions {
 /// Defines an enum whose variants are single words in JSON and on command lines.
 macro_rules! words {
     ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $word:literal,)* }) => {
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+        #[schemars(description = "")]
         $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
         pub enum $name {
             $($(#[$variant_doc])* #[serde(rename = $word)] $variant,)*
         }
@@ -355,8 +357,9 @@ macro_rules! words {
 }
 
 /// The device that runs a model: `cpu`, or `cuda:0` for the first NVIDIA card that the worker sees.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(rename = "common.wire.agent.Device")]
 pub enum Device {
     Cpu,
     Cuda(u16),
@@ -423,6 +426,7 @@ pub struct UnknownWord {
 
 words! {
     /// Format of weights in memory. Smaller formats are faster and less exact.
+    #[schemars(rename = "common.wire.agent.Quant")]
     Quant {
         F32 = "f32",
         F16 = "f16",
@@ -439,6 +443,7 @@ words! {
 words! {
     /// Precision of activations for integer weights. 16 bits nearly halve the speed
     /// of large batches, hardly slow down a single stream, and leave a negligible error.
+    #[schemars(rename = "common.wire.agent.Activations")]
     Activations {
         /// 8 bits.
         Auto = "auto",
@@ -448,6 +453,7 @@ words! {
 }
 words! {
     /// The kernels that compute a model.
+    #[schemars(rename = "common.wire.agent.Kernels")]
     Kernels {
         /// The fastest kernels that the processor supports.
         Auto = "auto",
@@ -462,6 +468,7 @@ words! {
 }
 words! {
     /// Format of cached keys and values.
+    #[schemars(rename = "common.wire.agent.CacheType")]
     CacheType {
         F16 = "f16",
         F32 = "f32",

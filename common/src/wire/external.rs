@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Tagged;
@@ -21,8 +22,9 @@ pub const OPTIONS_BYTES: usize = 1024;
 pub const GROUP_PORTS: u16 = 16;
 
 /// The command line and the HTTP API that an engine has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "common.wire.external.Kind")]
 pub enum Kind {
     Vllm,
     Sglang,
@@ -37,7 +39,8 @@ pub struct Offers {
 }
 
 /// One engine of an agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.wire.external.Offer")]
 pub struct Offer {
     pub kind: Kind,
     /// It is a server that Izar does not start.
@@ -51,7 +54,8 @@ pub struct Offer {
 }
 
 /// The engine of a deployment or a worker.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.wire.external.External")]
 pub struct External {
     pub name: String,
     pub kind: Kind,
@@ -66,7 +70,8 @@ pub struct External {
 }
 
 /// A replica on several servers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "common.wire.external.Group")]
 pub struct Group {
     /// Where the first server, which gets the jobs, waits for the others.
     pub head: SocketAddr,

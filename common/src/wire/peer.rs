@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Wire;
@@ -193,8 +194,11 @@ pub struct Controllers {
 }
 
 /// How long a controller intends to stay; the longest comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "common.wire.peer.Presence")]
 pub enum Presence {
     Serves,
     /// It is draining: clients are asked to move to other controllers.

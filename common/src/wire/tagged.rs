@@ -4,9 +4,11 @@
 //! record until it is set. A field that the reader does not know is an error, because the reader
 //! would drop it when it writes the value again. Set a new field only where its level allows.
 
+use std::borrow::Cow;
 use std::ops::Deref;
 
 use ciborium::Value;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -25,6 +27,20 @@ impl<T> Deref for Tagged<T> {
 
     fn deref(&self) -> &T {
         &self.0
+    }
+}
+
+impl<T: JsonSchema> JsonSchema for Tagged<T> {
+    fn schema_name() -> Cow<'static, str> {
+        T::schema_name()
+    }
+
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        generator.subschema_for::<T>()
     }
 }
 

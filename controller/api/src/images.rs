@@ -9,6 +9,7 @@ use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use izar_common::image::Source;
 use izar_inference::error::Error;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 
@@ -30,7 +31,8 @@ const SPELLINGS: [(&str, &str); 8] = [
 ];
 
 /// OpenAI's `image_url` or Anthropic's `source`: an object, or only the URL.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, JsonSchema)]
+#[schemars(schema_with = "crate::openapi::object_or::<String>")]
 pub struct Location(Fields);
 
 #[derive(Debug, Default, Deserialize)]

@@ -2,7 +2,7 @@
 //!
 //! It is written from what runs: bodies from the types that read them (`shape`), answers and errors
 //! from the dialects that write them (`samples`, `errors`). Only texts and ranges are written down
-//! by hand, next to each dialect. utoipa has the types of the document.
+//! by hand, next to each dialect.
 //!
 //! The admin API's part, `admin.json`, is generated from its sources by `tests/manual/reference.py`.
 
@@ -16,22 +16,9 @@ use izar_gateway::dialect::Dialect;
 use izar_inference::error::Error;
 use izar_state::tenants::DEADLINE_LIMIT_MS;
 use serde_json::{Value, json};
-use utoipa::openapi::example::ExampleBuilder;
-use utoipa::openapi::path::{
-    OperationBuilder, ParameterBuilder, ParameterIn, PathItem, PathsBuilder,
-};
-use utoipa::openapi::request_body::RequestBodyBuilder;
-use utoipa::openapi::schema::{ComponentsBuilder, ObjectBuilder};
-use utoipa::openapi::security::{
-    ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
-};
-use utoipa::openapi::{
-    ContentBuilder, Header, HttpMethod, InfoBuilder, OpenApiBuilder, Ref, RefOr, Required,
-    ResponseBuilder, Schema, Server, Type,
-};
 
 pub use schema::{ANY, Limit, Note, note};
-pub use shape::Shape;
+pub use shape::{Shape, object_or};
 
 mod errors;
 mod samples;
@@ -118,14 +105,17 @@ pub enum Errors {
 
 /// One route of the API.
 pub struct Route {
-    method: HttpMethod,
+    /// In lower case, as OpenAPI writes it.
+    method: &'static str,
     path: &'static str,
     summary: &'static str,
     /// Which API it belongs to. Its errors have the same form on every route.
     api: &'static str,
     query: &'static [Note],
-    body: Option<(RefOr<Schema>, Value)>,
-    answers: Vec<(&'static str, Option<RefOr<Schema>>, Value)>,
+    /// The schema and an example of what it reads.
+    body: Option<Value>,
+    /// The same for what it answers with, by media type.
+    answers: BTreeMap<&'static str, Value>,
     /// A status other than 200 that is no error, and what it means.
     other: Option<(u16, &'static str)>,
     errors: Errors,
@@ -141,13 +131,13 @@ impl Route {
         write_error: fn(&Error) -> Response<Body>,
     ) -> Self {
         Self {
-            method: HttpMethod::Get,
+            method: "get",
             path,
             summary,
             api: OWN,
             query: &[],
             body: None,
-            answers: Vec::new(),
+            answers: BTreeMap::new(),
             other: None,
             errors,
             write_error,
@@ -171,7 +161,7 @@ impl Route {
 
     /// Adds the body that it takes, which makes it a route for POST.
     pub fn reads(self, body: &Shape, notes: &[Note], example: Value) -> Self {
-        let body = Some((schema::schema(body, notes), example));
+        let body = Some(json!({"schema": schema::schema(body, notes), "example": example}));
         Self {
             body,
             ..self.post()
@@ -181,7 +171,7 @@ impl Route {
     /// Makes it a route for POST.
     pub fn post(self) -> Self {
         Self {
-            method: HttpMethod::Post,
+            method: "post",
             ..self
         }
     }
@@ -189,7 +179,7 @@ impl Route {
     /// Makes it a route for DELETE.
     pub fn delete(self) -> Self {
         Self {
-            method: HttpMethod::Delete,
+            method: "delete",
             ..self
         }
     }
@@ -218,85 +208,78 @@ impl Route {
         let shape = shapes.reduce(Shape::or).expect("there is an example");
         let example = examples.into_iter().next().expect("there is an example");
         let schema = schema::schema(&shape, notes);
-        self.answers.push((JSON, Some(schema), example));
+        self.answers
+            .insert(JSON, json!({"schema": schema, "example": example}));
         self
     }
 
     /// Adds a text that it answers with. Events have no schema: it would be that of the whole stream
     /// to some programs, and that of each event to others.
     pub fn text(mut self, kind: &'static str, example: &str) -> Self {
-        let text = ObjectBuilder::new().schema_type(Type::String);
-        let schema = (kind != EVENTS).then(|| text.into());
-        self.answers.push((kind, schema, example.into()));
+        let mut content = json!({"example": example});
+        if kind != EVENTS {
+            content["schema"] = json!({"type": "string"});
+        }
+        self.answers.insert(kind, content);
         self
     }
 
-    fn operation(&self) -> OperationBuilder {
-        let mut operation = OperationBuilder::new()
-            .summary(Some(self.summary))
-            .operation_id(Some(self.id()));
+    fn operation(&self) -> Value {
+        let mut operation = json!({"summary": self.summary, "operationId": self.id()});
+        let parameters = self.parameters();
+        if !parameters.is_empty() {
+            operation["parameters"] = parameters.into();
+        }
+        if let Some(body) = &self.body {
+            operation["requestBody"] = json!({"content": {JSON: body}, "required": true});
+        }
+
+        let responses = &mut operation["responses"];
+        for (status, text) in [(200, "The answer.")].into_iter().chain(self.other) {
+            responses[status.to_string()] = json!({"description": text, "content": self.answers});
+        }
+        for status in self.errors().into_keys() {
+            let error = format!("#/components/responses/{}", self.error_name(status));
+            responses[status.to_string()] = json!({"$ref": error});
+        }
+
+        operation["security"] = match self.errors {
+            Errors::Never => json!([]),
+            Errors::Metrics => json!([{METRICS_TOKEN: []}]),
+            Errors::Signed => {
+                let all: Value = SIGNATURE
+                    .iter()
+                    .map(|note| (note.field, json!([])))
+                    .collect();
+                json!([all])
+            }
+            _ => json!([{KEY: []}]),
+        };
+        operation
+    }
+
+    fn parameters(&self) -> Vec<Value> {
+        let mut parameters = Vec::new();
         for name in self.path.split('{').skip(1) {
             let name = name.split('}').next().unwrap_or_default();
-            let parameter = ParameterBuilder::new()
-                .name(name)
-                .parameter_in(ParameterIn::Path)
-                .required(Required::True)
-                .schema(Some(ObjectBuilder::new().schema_type(Type::String)));
-            operation = operation.parameter(parameter);
+            parameters.push(
+                json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
+            );
         }
-        for note in self.query {
-            operation = operation.parameter(parameter(note, ParameterIn::Query));
-        }
-        if let Some((schema, example)) = &self.body {
-            let content = ContentBuilder::new().schema(Some(schema.clone()));
-            let content = content.example(Some(example.clone())).build();
-            let body = RequestBodyBuilder::new().content(JSON, content);
-            operation = operation.request_body(Some(body.required(Some(Required::True)).build()));
+        parameters.extend(self.query.iter().map(|note| parameter(note, "query")));
+        if self.body.is_some() {
             let repeating = if self.api == OWN { &[] } else { REPEATING };
-            for note in URGENCY.iter().chain(repeating) {
-                operation = operation.parameter(parameter(note, ParameterIn::Header));
-            }
+            let headers = URGENCY.iter().chain(repeating);
+            parameters.extend(headers.map(|note| parameter(note, "header")));
         }
-        operation = match self.errors {
-            Errors::Never => operation.securities(Some([])),
-            Errors::Metrics => operation.security(requires(METRICS_TOKEN)),
-            Errors::Signed => operation.security(
-                SIGNATURE
-                    .iter()
-                    .fold(SecurityRequirement::default(), |all, note| {
-                        all.add(note.field, [""; 0])
-                    }),
-            ),
-            _ => operation.security(requires(KEY)),
-        };
-        let mut answer = ResponseBuilder::new().description("The answer.");
-        for (kind, schema, example) in &self.answers {
-            let content = ContentBuilder::new().schema(schema.clone());
-            answer = answer.content(*kind, content.example(Some(example.clone())).build());
-        }
-        let answer = answer.build();
-        if let Some((status, text)) = self.other {
-            let other = ResponseBuilder::from(answer.clone()).description(text);
-            operation = operation.response(status.to_string(), other);
-        }
-        operation = operation.response("200", answer);
-        for status in self.errors().into_keys() {
-            let error = Ref::from_response_name(self.error_name(status));
-            operation = operation.response(status.to_string(), error);
-        }
-        operation
+        parameters
     }
 
     /// A name for generated clients, such as `post_v1_chat_completions`.
     fn id(&self) -> String {
-        let method = match self.method {
-            HttpMethod::Post => "post",
-            HttpMethod::Delete => "delete",
-            _ => "get",
-        };
         let words = self.path.split(|c: char| !c.is_alphanumeric());
         let words = words.filter(|word| !word.is_empty());
-        words.fold(method.to_owned(), |id, word| format!("{id}_{word}"))
+        words.fold(self.method.to_owned(), |id, word| format!("{id}_{word}"))
     }
 
     /// The name of an error's form. Routes that belong to no dialect can have any form.
@@ -319,7 +302,7 @@ impl Route {
     }
 
     /// The form of errors with the same status, with an example for each code.
-    fn error(&self, errors: &[Error]) -> ResponseBuilder {
+    fn error(&self, errors: &[Error]) -> Value {
         let write = |error| {
             let body = (self.write_error)(error).into_body();
             let body = body.collect().now_or_never();
@@ -331,26 +314,24 @@ impl Route {
         let schema = schema::schema(&shape.unwrap_or_default(), &[]);
         let codes: Vec<_> = errors.iter().map(|error| error.row().code).collect();
         let examples = codes.iter().zip(examples);
-        let examples =
-            examples.map(|(code, json)| (*code, ExampleBuilder::new().value(Some(json)).build()));
-        let content = ContentBuilder::new()
-            .schema(Some(schema))
-            .examples_from_iter(examples);
-        let mut response = ResponseBuilder::new()
-            .description(format!("Why the request failed: `{}`.", codes.join("`, `")))
-            .content(JSON, content.build());
+        let examples: Value = examples
+            .map(|(code, json)| (*code, json!({"value": json})))
+            .collect();
+        let mut response = json!({
+            "description": format!("Why the request failed: `{}`.", codes.join("`, `")),
+            "content": {JSON: {"schema": schema, "examples": examples}},
+        });
         if errors
             .iter()
             .any(|error| error.row().retry_after_s.is_some())
         {
-            let seconds = ObjectBuilder::new().schema_type(Type::Integer);
-            response = response.header("Retry-After", Header::new(seconds));
+            response["headers"] = json!({"Retry-After": {"schema": {"type": "integer"}}});
         }
         response
     }
 }
 
-fn parameter(note: &Note, place: ParameterIn) -> ParameterBuilder {
+fn parameter(note: &Note, place: &str) -> Value {
     let is_number = matches!(note.limits, [Limit::Range(..)]);
     let shape = Shape {
         integer: is_number,
@@ -362,21 +343,17 @@ fn parameter(note: &Note, place: ParameterIn) -> ParameterBuilder {
         text: "",
         ..*note
     };
-    ParameterBuilder::new()
-        .name(note.field)
-        .parameter_in(place)
-        .required(Required::False)
-        .description(Some(note.text))
-        .schema(Some(schema::schema(&shape, &[value])))
+    json!({
+        "name": note.field,
+        "in": place,
+        "description": note.text,
+        "required": false,
+        "schema": schema::schema(&shape, &[value]),
+    })
 }
 
-fn requires(scheme: &str) -> SecurityRequirement {
-    SecurityRequirement::new(scheme, [""; 0])
-}
-
-fn bearer(text: &str) -> SecurityScheme {
-    let http = HttpBuilder::new().scheme(HttpAuthScheme::Bearer);
-    SecurityScheme::Http(http.description(Some(text)).build())
+fn bearer(text: &str) -> Value {
+    json!({"type": "http", "scheme": "bearer", "description": text})
 }
 
 /// The routes that belong to no API: those for operators and load balancers, and this document.
@@ -413,35 +390,33 @@ pub fn operating(write_error: fn(&Error) -> Response<Body>) -> Vec<Route> {
 
 /// Writes the document.
 pub fn document(routes: &[Route]) -> Vec<u8> {
-    let (mut paths, mut components) = (PathsBuilder::new(), ComponentsBuilder::new());
+    let mut document = json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Izar",
+            "description": "Language models on your own servers, with the APIs of OpenAI and Anthropic, a signed API under `/api`, and the admin API under `/admin`.",
+            "version": env!("CARGO_PKG_VERSION"),
+        },
+        "servers": [{"url": "/"}],
+    });
     for route in routes {
-        paths = paths.path(
-            route.path,
-            PathItem::new(route.method.clone(), route.operation()),
-        );
+        document["paths"][route.path][route.method] = route.operation();
         for (status, errors) in route.errors() {
-            components = components.response(route.error_name(status), route.error(&errors));
+            document["components"]["responses"][route.error_name(status)] = route.error(&errors);
         }
     }
-    for note in SIGNATURE {
-        let header = ApiKey::Header(ApiKeyValue::with_description(note.field, note.text));
-        components = components.security_scheme(note.field, SecurityScheme::ApiKey(header));
+    if let Some(paths) = document["paths"].as_object_mut() {
+        paths.sort_keys();
     }
-    let components = components
-        .security_scheme(KEY, bearer("An API key (`izar keys create`)."))
-        .security_scheme(METRICS_TOKEN, bearer("The token for metrics."));
-    let info = InfoBuilder::new()
-        .title("Izar")
-        .version(env!("CARGO_PKG_VERSION"))
-        .description(Some(
-            "Language models on your own servers, with the APIs of OpenAI and Anthropic, a signed API under `/api`, and the admin API under `/admin`.",
-        ));
-    let document = OpenApiBuilder::new()
-        .info(info)
-        .servers(Some([Server::new("/")]))
-        .paths(paths)
-        .components(Some(components.build()));
-    let mut document = json!(document.build());
+
+    let schemes = &mut document["components"]["securitySchemes"];
+    for note in SIGNATURE {
+        schemes[note.field] =
+            json!({"type": "apiKey", "in": "header", "name": note.field, "description": note.text});
+    }
+    schemes[KEY] = bearer("An API key (`izar keys create`).");
+    schemes[METRICS_TOKEN] = bearer("The token for metrics.");
+
     let admin = serde_json::from_str(include_str!("openapi/admin.json"));
     merge(&mut document, admin.expect("it is generated as JSON"));
     document.to_string().into()

@@ -29,6 +29,7 @@ use izar_inference::output::Head;
 use izar_inference::{items, quota};
 use izar_state::policy::Operation;
 use izar_state::reports;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -204,16 +205,17 @@ fn context_id(taken: &Taken) -> Result<ContextId, Error> {
         .ok_or(Error::UnknownContext)
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct EmbeddingFields {
+    #[serde(alias = "model")]
+    model_id: String,
+    input: Content<String>,
+    dimensions: Option<u32>,
+    truncate_prompt_tokens: Option<i64>,
+}
+
 fn embeddings(json: &[u8]) -> Result<Asked, Error> {
-    #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct Fields {
-        #[serde(alias = "model")]
-        model_id: String,
-        input: Content<String>,
-        dimensions: Option<u32>,
-        truncate_prompt_tokens: Option<i64>,
-    }
     #[derive(Serialize)]
     struct Data<'a> {
         embeddings: Vec<Vec<f32>>,
@@ -222,7 +224,7 @@ fn embeddings(json: &[u8]) -> Result<Asked, Error> {
         request_id: String,
     }
 
-    let fields: Fields = body::parse(json)?;
+    let fields: EmbeddingFields = body::parse(json)?;
     let texts = match fields.input {
         Content::Text(text) => vec![text],
         Content::Parts(texts) => texts,

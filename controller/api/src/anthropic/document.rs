@@ -52,15 +52,12 @@ const NOTES: &[Note] = &[
     .within(&[Limit::Range(0.0, u32::MAX as f64)]),
 ];
 
-/// These are only read to refuse them.
-const REFUSED: &[&str] = &["mcp_servers", "container"];
-
 /// Describes every route of this API.
 pub fn routes() -> Vec<Route> {
     let hello = json!([{"role": "user", "content": "Hello!"}]);
     let summary = "Answers a conversation, in Anthropic's format";
     let answer = Route::of(&Messages, summary, &[], refuse).reads(
-        &Messages::body().without(REFUSED),
+        &Messages::body(),
         NOTES,
         json!({"model": "smollm2-135m", "max_tokens": 50, "messages": hello}),
     );
@@ -72,7 +69,7 @@ pub fn routes() -> Vec<Route> {
         .collect();
     let count = Route::get(count::ROUTE, summary, Errors::Run, refuse)
         .reads(
-            &Messages::body().without(REFUSED),
+            &Messages::body(),
             &notes,
             json!({"model": "smollm2-135m", "messages": hello}),
         )

@@ -9,6 +9,7 @@ use izar_inference::attached::prepend;
 use izar_inference::error::Error;
 use izar_inference::input::{self, Budget, Options, Prompt, Reasoning, Request, Variable};
 use izar_inference::transcript::{self, Transcript, UnknownCall};
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
@@ -27,7 +28,7 @@ const BILLING: &str = "x-anthropic-billing-header:";
 const EFFORTS: [&str; 5] = ["low", "medium", "high", "xhigh", "max"];
 
 /// The body as clients write it.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 pub struct Body {
     model: Option<String>,
     messages: Option<Vec<MessageIn>>,
@@ -46,17 +47,19 @@ pub struct Body {
     output_format: Option<Format>,
     context_management: Option<ContextManagement>,
     // These are only read to refuse them.
+    #[schemars(skip)]
     mcp_servers: Option<Vec<IgnoredAny>>,
+    #[schemars(skip)]
     container: Option<IgnoredAny>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct MessageIn {
     role: Option<String>,
     content: Option<Content<Block>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct ToolIn {
     r#type: Option<String>,
     name: Option<String>,
@@ -65,38 +68,38 @@ struct ToolIn {
     strict: Option<bool>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Choice {
     r#type: Option<String>,
     name: Option<String>,
     disable_parallel_tool_use: Option<bool>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Thinking {
     r#type: Option<String>,
     display: Option<String>,
     budget_tokens: Option<i64>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct OutputConfig {
     effort: Option<String>,
     format: Option<Format>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Format {
     r#type: Option<String>,
     schema: Option<Box<RawValue>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct ContextManagement {
     edits: Option<Vec<Edit>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Edit {
     r#type: Option<String>,
 }
@@ -334,7 +337,7 @@ fn share(name: &str, value: Option<f64>) -> Result<Option<f32>, Error> {
 }
 
 /// A content block. Which fields it has depends on its type.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Block {
     r#type: Option<String>,
     text: Option<String>,
@@ -351,7 +354,7 @@ struct Block {
 }
 
 /// A block of the system prompt or of a tool's result.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct TextBlock {
     r#type: Option<String>,
     text: Option<String>,

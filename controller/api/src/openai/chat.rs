@@ -13,6 +13,7 @@ use izar_gateway::dialect::Dialect;
 use izar_inference::error::Error;
 use izar_inference::input::{Options, Prompt, Reasoning, Request, is_blank};
 use izar_inference::output::{self, Answer, Events, Head};
+use schemars::JsonSchema;
 use serde::de::{self, Deserialize, Deserializer, SeqAccess, Visitor};
 use serde::{Deserialize as FromJson, Serialize};
 use serde_json::Value;
@@ -29,7 +30,7 @@ pub struct Chat;
 impl Chat {
     /// The fields that it reads, for `/openapi.json`.
     pub fn body() -> Shape {
-        Shape::read_by::<Parameters<Vec<MessageIn>>>()
+        Shape::read_by::<Parameters<Vec<MessageIn>, serde_json::Value>>()
     }
 }
 
@@ -119,7 +120,7 @@ impl Dialect for Chat {
     }
 }
 
-#[derive(Debug, FromJson)]
+#[derive(Debug, FromJson, JsonSchema)]
 struct MessageIn {
     role: Option<String>,
     content: Option<Content>,
@@ -135,27 +136,28 @@ struct MessageIn {
     tool_call_id: Option<String>,
 }
 
-#[derive(Debug, FromJson)]
+#[derive(Debug, FromJson, JsonSchema)]
 struct CallIn {
     id: Option<String>,
     r#type: Option<String>,
     function: Option<FunctionIn>,
 }
 
-#[derive(Debug, FromJson)]
+#[derive(Debug, FromJson, JsonSchema)]
 struct FunctionIn {
     name: Option<String>,
     arguments: Option<String>,
 }
 
 /// The content of a message: a text, or an array of parts.
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(untagged)]
 enum Content {
     Text(String),
     Parts(Vec<Part>),
 }
 
-#[derive(Debug, FromJson)]
+#[derive(Debug, FromJson, JsonSchema)]
 struct Part {
     r#type: Option<String>,
     text: Option<String>,

@@ -10,6 +10,7 @@ use izar_inference::error::Error;
 use izar_inference::input::{Prompt, Request};
 use izar_inference::output::{self, Answer, Events, Head};
 use izar_state::policy::Operation;
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::Value;
@@ -28,7 +29,7 @@ pub struct Completions;
 impl Completions {
     /// The fields that it reads, for `/openapi.json`.
     pub fn body() -> Shape {
-        Shape::read_by::<Parameters<IgnoredAny, PromptIn>>()
+        Shape::read_by::<Parameters<serde_json::Value, PromptIn>>()
     }
 }
 
@@ -97,10 +98,12 @@ impl Dialect for Completions {
 }
 
 /// The value of `prompt`: a text, the tokens of one prompt, or an array of texts and token arrays.
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(with = "crate::content::Content<Item>")]
 pub struct PromptIn(Vec<Item>);
 
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(untagged)]
 pub enum Item {
     Text(String),
     Token(Token),

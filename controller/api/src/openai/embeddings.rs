@@ -15,6 +15,7 @@ use izar_inference::admit::inputs::{Cut, Inputs, Prompting};
 use izar_inference::error::Error;
 use izar_inference::models::Wanted;
 use izar_inference::output::Head;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -23,7 +24,7 @@ use super::values::Whole;
 use crate::openapi::{ANY, Errors, Limit, Note, Route, Shape, note};
 
 /// The fields of OpenAI and vLLM, and two that choose a prompt. Others do not change the vectors.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Fields {
     model: Option<String>,
     input: Option<PromptIn>,
@@ -38,6 +39,7 @@ struct Fields {
     truncation_side: Option<String>,
     embed_dtype: Option<String>,
     endianness: Option<String>,
+    #[schemars(skip)]
     messages: Option<serde::de::IgnoredAny>,
 }
 
@@ -174,7 +176,7 @@ pub fn documented(write_error: fn(&Error) -> Response<Body>) -> Route {
     let summary = "Turns texts into vectors";
     Route::get("/v1/embeddings", summary, Errors::Run, write_error)
         .reads(
-            &Shape::read_by::<Fields>().without(&["messages"]),
+            &Shape::read_by::<Fields>(),
             NOTES,
             json!({"model": "all-minilm-l6-v2", "input": ["a cat", "a kitten"]}),
         )

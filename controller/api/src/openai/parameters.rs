@@ -13,6 +13,7 @@ use izar_common::chat::{TOP_LOGPROBS, Token, ToolChoice};
 use izar_gateway::body;
 use izar_inference::error::Error;
 use izar_inference::input::{self, Options, Truncation, Variable, within};
+use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
 
@@ -30,7 +31,7 @@ const BIASES: usize = 1024;
 
 /// The fields of a body as the client wrote them. `M` reads `messages` and `P` reads `prompt`; each
 /// dialect has only one of them.
-#[derive(Debug, serde::Deserialize)]
+#[derive(Debug, serde::Deserialize, JsonSchema)]
 pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     pub messages: Option<M>,
     pub prompt: Option<P>,
@@ -105,7 +106,7 @@ pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     file_search: Option<FileSearch>,
 }
 
-#[derive(Debug, Default, serde::Deserialize)]
+#[derive(Debug, Default, serde::Deserialize, JsonSchema)]
 struct StreamOptions {
     include_usage: Option<bool>,
 }

@@ -16,6 +16,7 @@ use izar_inference::error::Error;
 use izar_inference::input::Prompt;
 use izar_inference::models::Wanted;
 use izar_inference::output::Head;
+use schemars::JsonSchema;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize as FromJson, Serialize};
 use serde_json::json;
@@ -26,16 +27,9 @@ use crate::openapi::{ANY, Errors, Limit, Note, Route, Shape, note};
 
 /// The most documents of a request, as Cohere recommends.
 const DOCUMENTS: usize = 1000;
-/// Fields of other servers that are only read to refuse them.
-const REFUSED: &[&str] = &[
-    "max_chunks_per_doc",
-    "truncation_side",
-    "use_activation",
-    "raw_scores",
-    "top_k",
-];
 
-#[derive(Debug, FromJson)]
+/// The schema skips the fields of other servers that are only read to refuse them.
+#[derive(Debug, FromJson, JsonSchema)]
 struct Fields {
     model: Option<String>,
     query: Option<TextIn>,
@@ -46,16 +40,22 @@ struct Fields {
     truncate_prompt_tokens: Option<Whole>,
     max_tokens_per_doc: Option<usize>,
     max_tokens_per_query: Option<usize>,
+    #[schemars(skip)]
     truncation_side: Option<String>,
+    #[schemars(skip)]
     use_activation: Option<bool>,
+    #[schemars(skip)]
     raw_scores: Option<bool>,
+    #[schemars(skip)]
     top_k: Option<de::IgnoredAny>,
+    #[schemars(skip)]
     max_chunks_per_doc: Option<de::IgnoredAny>,
     rank_fields: Option<Vec<String>>,
 }
 
 /// A text, or an object with the text.
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(schema_with = "crate::openapi::object_or::<String>")]
 struct TextIn(Option<String>);
 
 impl<'de> Deserialize<'de> for TextIn {
@@ -161,7 +161,7 @@ pub fn documented(path: &'static str, write_error: fn(&Error) -> Response<Body>)
     let documents = ["Cats sleep all day.", "Paris is in France."];
     Route::get(path, summary, Errors::Run, write_error)
         .reads(
-            &Shape::read_by::<Fields>().without(REFUSED),
+            &Shape::read_by::<Fields>(),
             NOTES,
             json!({"model": "all-minilm-l6-v2", "query": "What is the capital of France?", "documents": documents}),
         )

@@ -30,7 +30,7 @@ pub struct Responses;
 impl Responses {
     /// The fields that it reads, for `/openapi.json`.
     pub fn body() -> Shape {
-        Shape::read_by::<request::Body>().without(request::REFUSED)
+        Shape::read_by::<request::Body>()
     }
 }
 

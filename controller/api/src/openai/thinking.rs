@@ -8,6 +8,7 @@ use std::fmt;
 
 use izar_inference::error::Error;
 use izar_inference::input::{Budget, Reasoning, Variable};
+use schemars::JsonSchema;
 use serde::Deserialize as FromJson;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
@@ -22,7 +23,8 @@ const KWARGS_BYTES: usize = 8 << 10;
 pub const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
 
 /// The value of `thinking`: true, false, or an object as in DeepSeek's API.
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(schema_with = "crate::openapi::object_or::<bool>")]
 pub struct Switch {
     on: Option<bool>,
     budget: Option<Whole>,
@@ -76,7 +78,7 @@ impl<'de> Deserialize<'de> for Switch {
 }
 
 /// `reasoning`, as in OpenRouter's API.
-#[derive(Debug, Default, FromJson)]
+#[derive(Debug, Default, FromJson, JsonSchema)]
 pub struct ReasoningIn {
     effort: Option<String>,
     enabled: Option<bool>,

@@ -16,6 +16,7 @@ use izar_inference::input::{Options, Prompt};
 use izar_inference::memory::ENCODING_BYTES;
 use izar_inference::models::{self, Served};
 use izar_inference::{admit, compute};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -24,10 +25,11 @@ use super::completions::Item;
 use super::embeddings::model;
 use crate::openapi::{Errors, Route, Shape, note};
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Tokenize {
     model: Option<String>,
     prompt: Option<String>,
+    #[schemars(with = "serde_json::Value")]
     messages: Option<serde::de::IgnoredAny>,
     add_special_tokens: Option<bool>,
     return_token_strs: Option<bool>,
@@ -54,7 +56,7 @@ struct Tokenized {
     token_strs: Option<Vec<String>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Detokenize {
     model: Option<String>,
     tokens: Option<Vec<Item>>,

@@ -6,6 +6,7 @@ use izar_common::chat::{Tool, ToolChoice};
 use izar_inference::error::Error;
 use izar_inference::input::Options;
 use izar_inference::omitted::Omitted;
+use schemars::JsonSchema;
 use serde::Deserialize as FromJson;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
@@ -15,7 +16,8 @@ use serde_json::{Map, Value};
 use crate::tools::Tools;
 
 /// The value of `tool_choice`: a word or an object.
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(schema_with = "crate::openapi::object_or::<String>")]
 pub enum Choice {
     Mode(String),
     Object(ChoiceObject),

@@ -6,10 +6,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 /// The value of `logprobs`. Chats send true or false, completions the number of alternatives.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, JsonSchema)]
+#[schemars(untagged)]
 pub enum Logprobs {
     Enabled(bool),
     Count(i128),
@@ -44,7 +46,7 @@ impl<'de> Deserialize<'de> for Logprobs {
 
 /// A whole number. JSON does not distinguish 24 from 24.0, and some clients write all numbers with
 /// a decimal point.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, JsonSchema)]
 pub struct Whole(pub i128);
 
 /// Converts a number without a fraction that fits into 64 bits.
@@ -77,7 +79,7 @@ impl<'de> Deserialize<'de> for Whole {
 }
 
 /// Biases by token id. An empty array means none, as in llama.cpp.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, JsonSchema)]
 pub struct Biases(pub BTreeMap<String, f64>);
 
 impl<'de> Deserialize<'de> for Biases {
@@ -103,7 +105,8 @@ impl<'de> Deserialize<'de> for Biases {
 }
 
 /// One stop string or several.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, JsonSchema)]
+#[schemars(with = "crate::content::Content<String>")]
 pub struct Stop(pub Vec<String>);
 
 impl<'de> Deserialize<'de> for Stop {

@@ -1,10 +1,8 @@
 //! Writes the schema of a request or an answer: its shape, and what notes say about its fields.
 
-use serde_json::Value;
-use utoipa::openapi::schema::{
-    AdditionalProperties, ArrayBuilder, ObjectBuilder, OneOfBuilder, SchemaType,
-};
-use utoipa::openapi::{RefOr, Schema, Type};
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
 
 use super::shape::Shape;
 
@@ -63,155 +61,155 @@ impl Note {
 }
 
 /// Writes the schema of a shape.
-pub fn schema(shape: &Shape, notes: &[Note]) -> RefOr<Schema> {
+pub fn schema(shape: &Shape, notes: &[Note]) -> Value {
     at("", shape, notes)
 }
 
-fn at(path: &str, shape: &Shape, notes: &[Note]) -> RefOr<Schema> {
+fn at(path: &str, shape: &Shape, notes: &[Note]) -> Value {
     let note = notes.iter().find(|note| note.field == path);
-    let limits = note.map_or(&[][..], |note| note.limits);
-    let text = note.map(|note| note.text).filter(|text| !text.is_empty());
     // The elements of an array that is empty in every example can be anything.
-    if shape.any || shape.is_unknown() {
-        let any = ObjectBuilder::new().schema_type(SchemaType::AnyValue);
-        return any.description(text).into();
-    }
-
-    // Null is another type of the first alternative, because generated clients handle that best.
-    let is_null = shape.null && !note.is_some_and(|note| note.required);
-    let mut null = is_null.then_some(Type::Null);
-    let mut types = |types: &[Type]| {
-        let all: Vec<Type> = types.iter().cloned().chain(null.take()).collect();
-        match <[Type; 1]>::try_from(all) {
-            Ok([only]) => SchemaType::Type(only),
-            Err(several) => SchemaType::Array(several),
+    let mut schema = if shape.any || shape.is_unknown() {
+        json!({})
+    } else {
+        match &alternatives(path, shape, note, notes)[..] {
+            [only] => only.clone(),
+            several => json!({"oneOf": several}),
         }
     };
+    if let Some(note) = note.filter(|note| !note.text.is_empty()) {
+        schema["description"] = note.text.into();
+    }
+    schema
+}
+
+/// A schema for the simple types of a shape, and one for each of its types that has parts.
+fn alternatives(path: &str, shape: &Shape, note: Option<&Note>, notes: &[Note]) -> Vec<Value> {
+    let limits = note.map_or(&[][..], |note| note.limits);
+    // Null is another type of the first alternative, because generated clients handle that best.
+    let is_null = shape.null && !note.is_some_and(|note| note.required);
+    let mut null = is_null.then_some("null");
+    let mut types = |types: &[&'static str]| {
+        let all: Vec<_> = types.iter().copied().chain(null.take()).collect();
+        match all[..] {
+            [only] => json!(only),
+            _ => json!(all),
+        }
+    };
+
     let mut alternatives = Vec::new();
     let simple = simple(shape);
     if !simple.is_empty()
         || (shape.array.is_none() && shape.object.is_none() && shape.map.is_none())
     {
-        alternatives.push(value(types(&simple), shape, limits));
+        alternatives.push(value(types(&simple), is_null, shape, limits));
     }
     if let Some(element) = &shape.array {
         let items = at(&format!("{path}[]"), element, notes);
-        alternatives.push(array(types(&[Type::Array]), items, limits));
+        alternatives.push(array(types(&["array"]), items, limits));
     }
     let mut map = shape.map.clone();
     if let (Some(fields), true) = (&shape.object, limits.contains(&Limit::Keys)) {
         let value = fields.values().cloned().reduce(Shape::or);
         map = value.map(Box::new);
     } else if let Some(fields) = &shape.object {
-        let mut object = ObjectBuilder::new().schema_type(types(&[Type::Object]));
-        for (name, field) in fields {
-            let dot = if path.is_empty() { "" } else { "." };
-            let path = format!("{path}{dot}{name}");
-            let is_required = |note: &Note| note.required && note.field == path;
-            if !field.optional || notes.iter().any(is_required) {
-                object = object.required(name);
-            }
-            object = object.property(name, at(&path, field, notes));
-        }
-        alternatives.push(object.into());
+        alternatives.push(object(types(&["object"]), path, fields, notes));
     }
     if let Some(values) = &map {
         let values = at(&format!("{path}.*"), values, notes);
-        let map = ObjectBuilder::new().schema_type(types(&[Type::Object]));
-        let map = map.additional_properties(Some(AdditionalProperties::RefOr(values)));
-        alternatives.push(map.into());
+        alternatives.push(json!({"type": types(&["object"]), "additionalProperties": values}));
     }
-    match <[RefOr<Schema>; 1]>::try_from(alternatives) {
-        Ok([only]) => described(only, text),
-        Err(several) => {
-            let one_of = several
-                .into_iter()
-                .fold(OneOfBuilder::new(), OneOfBuilder::item);
-            one_of.description(text).into()
-        }
-    }
+    alternatives
 }
 
 /// The types of a shape that have no parts.
-fn simple(shape: &Shape) -> Vec<Type> {
+fn simple(shape: &Shape) -> Vec<&'static str> {
     let types = [
-        (shape.boolean, Type::Boolean),
+        (shape.boolean, "boolean"),
         // A number can also be whole.
-        (shape.integer && !shape.number, Type::Integer),
-        (shape.number, Type::Number),
-        (shape.string, Type::String),
+        (shape.integer && !shape.number, "integer"),
+        (shape.number, "number"),
+        (shape.string, "string"),
     ];
     let accepted = types.into_iter().filter(|(accepted, _)| *accepted);
     accepted.map(|(_, kind)| kind).collect()
 }
 
-fn value(types: SchemaType, shape: &Shape, limits: &[Limit]) -> RefOr<Schema> {
-    let has_null = matches!(&types, SchemaType::Array(types) if types.contains(&Type::Null));
-    let mut value = ObjectBuilder::new().schema_type(types);
-    let mut texts = &shape.texts[..];
+fn value(types: Value, is_null: bool, shape: &Shape, limits: &[Limit]) -> Value {
+    let mut value = json!({"type": types});
+    let mut texts = shape.texts.clone();
     for limit in limits {
-        value = match *limit {
-            Limit::Range(least, most) => value.minimum(number(least)).maximum(number(most)),
+        match *limit {
+            Limit::Range(least, most) => {
+                set_bound(&mut value, "minimum", least);
+                set_bound(&mut value, "maximum", most);
+            }
             Limit::Above(least, most) => {
-                value.exclusive_minimum(number(least)).maximum(number(most))
+                set_bound(&mut value, "exclusiveMinimum", least);
+                set_bound(&mut value, "maximum", most);
             }
-            Limit::Length(least, most) => value
-                .min_length(Some(least))
-                .max_length(Some(most).filter(|most| *most != ANY)),
-            Limit::Texts(these) => {
-                texts = these;
-                value
+            Limit::Length(least, most) => {
+                value["minLength"] = least.into();
+                if most != ANY {
+                    value["maxLength"] = most.into();
+                }
             }
-            Limit::Count(..) | Limit::Keys => value,
-        };
+            Limit::Texts(these) => texts = these.iter().copied().map(Value::from).collect(),
+            Limit::Count(..) | Limit::Keys => {}
+        }
     }
     if !texts.is_empty() {
-        let texts = texts.iter().map(|text| Value::from(*text));
-        value = value.enum_values(Some(texts.chain(has_null.then_some(Value::Null))));
+        texts.extend(is_null.then_some(Value::Null));
+        value["enum"] = texts.into();
     }
-    value.into()
+    value
 }
 
-fn array(types: SchemaType, items: RefOr<Schema>, limits: &[Limit]) -> RefOr<Schema> {
-    let mut array = ArrayBuilder::new().schema_type(types).items(items);
+fn array(types: Value, items: Value, limits: &[Limit]) -> Value {
+    let mut array = json!({"type": types, "items": items});
     for limit in limits {
         if let Limit::Count(least, most) = *limit {
-            array = array
-                .min_items(Some(least))
-                .max_items(Some(most).filter(|most| *most != ANY));
+            array["minItems"] = least.into();
+            if most != ANY {
+                array["maxItems"] = most.into();
+            }
         }
     }
-    array.into()
+    array
 }
 
-/// A limit, if there is one.
-fn number(limit: f64) -> Option<f64> {
-    Some(limit).filter(|limit| limit.is_finite())
+fn object(types: Value, path: &str, fields: &BTreeMap<String, Shape>, notes: &[Note]) -> Value {
+    let mut object = json!({"type": types});
+    let mut required = Vec::new();
+    for (name, field) in fields {
+        let dot = if path.is_empty() { "" } else { "." };
+        let path = format!("{path}{dot}{name}");
+        let is_required = |note: &Note| note.required && note.field == path;
+        if !field.optional || notes.iter().any(is_required) {
+            required.push(name);
+        }
+        object["properties"][name] = at(&path, field, notes);
+    }
+    if !required.is_empty() {
+        object["required"] = json!(required);
+    }
+    object
 }
 
-fn described(schema: RefOr<Schema>, text: Option<&str>) -> RefOr<Schema> {
-    let text = text.map(str::to_owned);
-    match schema {
-        RefOr::T(Schema::Object(mut object)) => {
-            object.description = text;
-            object.into()
-        }
-        RefOr::T(Schema::Array(mut array)) => {
-            array.description = text;
-            array.into()
-        }
-        other => other,
+/// Writes a whole number without a fraction, and leaves out an infinite one.
+fn set_bound(schema: &mut Value, keyword: &str, bound: f64) {
+    if bound.fract() == 0.0 {
+        schema[keyword] = (bound as i64).into();
+    } else if bound.is_finite() {
+        schema[keyword] = bound.into();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn check(shape: Shape, notes: &[Note], expected: Value) {
-        let schema = serde_json::to_value(schema(&shape, notes)).unwrap();
-        assert_eq!(schema, expected);
+        assert_eq!(schema(&shape, notes), expected);
     }
 
     #[test]

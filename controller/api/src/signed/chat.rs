@@ -20,6 +20,7 @@ use izar_inference::input::{Options, Prompt, Request, Store, check_stops, within
 use izar_inference::items::FILE_PREFIX;
 use izar_inference::output::{Answer, Ending, Events, Head};
 use izar_text::reply::Kind;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{error_json, error_response, ok};
@@ -29,9 +30,9 @@ use crate::images;
 /// The dialect of `POST /api/v1/chat/complete`.
 pub struct Chat;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Fields {
+pub struct Fields {
     #[serde(alias = "model")]
     model_id: String,
     prompt: Option<String>,
@@ -40,6 +41,7 @@ struct Fields {
     temperature: Option<f64>,
     top_p: Option<f64>,
     max_tokens: Option<u64>,
+    #[schemars(with = "Option<Vec<String>>")]
     stop: Option<Content<String>>,
     seed: Option<u64>,
     stream: Option<bool>,
@@ -47,7 +49,7 @@ struct Fields {
     store: Option<bool>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct MessageIn {
     role: String,

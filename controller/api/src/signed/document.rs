@@ -1,19 +1,20 @@
 //! The signed API in `/openapi.json`.
-//!
-//! `Shape::read_by` cannot probe a field with an alias, so bodies come from examples, which a test
-//! compares with the fields that are read.
 
 use izar_common::chat::INPUTS;
 use izar_state::reports::ContextPage;
+use schemars::JsonSchema;
 use serde_json::{Value, json};
 
-use super::{CONTEXT, CONTEXTS, Chat, EMBEDDINGS, MODELS, USAGE, error_response};
+use super::{
+    CONTEXT, CONTEXTS, Chat, EMBEDDINGS, EmbeddingFields, MODELS, USAGE, chat, error_response,
+};
 use crate::openapi::{Errors, Limit, Note, Route, Shape, note};
 
 const MODEL: Note = note(
     "model_id",
     "A deployment or an alias. The field may also be called `model`.",
-);
+)
+.required();
 
 const CHAT: &[Note] = &[
     MODEL,
@@ -25,11 +26,10 @@ const CHAT: &[Note] = &[
         "images",
         "What the user shows before `prompt`: data URLs, or ids of uploaded files.",
     ),
-    note("messages[].role", "Who says it.").within(&[Limit::Texts(&[
-        "system",
-        "user",
-        "assistant",
-    ])]),
+    note("messages[].role", "Who says it.")
+        .within(&[Limit::Texts(&["system", "user", "assistant"])])
+        .required(),
+    note("messages[].content", "").required(),
     note("temperature", "0 always takes the likeliest token.").within(&[Limit::Range(0.0, 2.0)]),
     note(
         "top_p",
@@ -46,7 +46,9 @@ const CHAT: &[Note] = &[
 
 const VECTORS: &[Note] = &[
     MODEL,
-    note("input", "One text or several.").within(&[Limit::Count(1, INPUTS)]),
+    note("input", "One text or several.")
+        .within(&[Limit::Count(1, INPUTS)])
+        .required(),
 ];
 
 const DAYS: &[Note] = &[
@@ -96,11 +98,15 @@ pub fn documented() -> Vec<Route> {
         error_response,
     );
     vec![
-        reads(chat.signed(), CHAT, &chat_bodies()),
-        reads(
-            get(EMBEDDINGS, "Makes a vector of each text", &[vectors]),
+        chat.signed().reads(
+            &body::<chat::Fields>(),
+            CHAT,
+            json!({"model_id": "smollm2-135m", "prompt": "Hello!", "max_tokens": 50}),
+        ),
+        get(EMBEDDINGS, "Makes a vector of each text", &[vectors]).reads(
+            &body::<EmbeddingFields>(),
             VECTORS,
-            &embedding_bodies(),
+            json!({"model_id": "embedder", "input": "Hello!"}),
         ),
         get(
             MODELS,
@@ -129,48 +135,7 @@ pub fn documented() -> Vec<Route> {
     ]
 }
 
-fn reads(route: Route, notes: &[Note], [short, long]: &[Value; 2]) -> Route {
-    route.reads(&Shape::of(short).or(Shape::of(long)), notes, short.clone())
-}
-
-/// The example, and a body with all other fields.
-fn chat_bodies() -> [Value; 2] {
-    [
-        json!({"model_id": "smollm2-135m", "prompt": "Hello!", "max_tokens": 50}),
-        json!({
-            "model_id": "", "messages": [{"role": "", "content": ""}, {"role": "", "content": "", "images": [""]}],
-            "images": [""], "temperature": 0.5, "top_p": 0.5,
-            "stop": [""], "seed": 1, "stream": true, "context_id": "", "store": true,
-        }),
-    ]
-}
-
-fn embedding_bodies() -> [Value; 2] {
-    [
-        json!({"model_id": "embedder", "input": "Hello!"}),
-        json!({"model_id": "", "input": [""], "dimensions": 1, "truncate_prompt_tokens": 1}),
-    ]
-}
-
-#[cfg(test)]
-mod tests {
-    use izar_gateway::dialect::Dialect;
-
-    use super::*;
-
-    #[test]
-    fn the_bodies_have_every_field_that_is_read() {
-        let unknown = br#"{"unknown": 0}"#;
-        for (refusal, bodies) in [
-            (Chat.parse(unknown).err(), chat_bodies()),
-            (crate::signed::embeddings(unknown).err(), embedding_bodies()),
-        ] {
-            let refusal = refusal.unwrap().to_string();
-            let (_, fields) = refusal.split_once("expected one of").unwrap();
-            for field in fields.split('`').skip(1).step_by(2) {
-                let is_described = bodies.iter().any(|body| body.get(field).is_some());
-                assert!(is_described || field == "model", "{field}");
-            }
-        }
-    }
+/// This API's clients are told to leave a field out, not to send null.
+fn body<T: JsonSchema>() -> Shape {
+    Shape::read_by::<T>().without_null()
 }

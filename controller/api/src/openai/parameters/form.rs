@@ -3,6 +3,7 @@
 
 use izar_common::chat::Grammar;
 use izar_inference::error::Error;
+use schemars::JsonSchema;
 use serde_json::value::RawValue;
 
 use crate::schema;
@@ -26,23 +27,23 @@ pub struct Fields {
     pub ebnf: Option<String>,
 }
 
-#[derive(Debug, serde::Deserialize)]
+#[derive(Debug, serde::Deserialize, JsonSchema)]
 pub struct ResponseFormat {
     r#type: Option<String>,
-    json_schema: Option<JsonSchema>,
+    json_schema: Option<NamedSchema>,
     /// Where llama.cpp and others expect the schema.
     schema: Option<Box<RawValue>>,
 }
 
-#[derive(Debug, serde::Deserialize)]
-struct JsonSchema {
+#[derive(Debug, serde::Deserialize, JsonSchema)]
+struct NamedSchema {
     name: Option<String>,
     /// Not parsed here: a parsed schema needs many times its size, so its length is checked first.
     schema: Option<Box<RawValue>>,
 }
 
 /// vLLM's newer form of its `guided_` fields.
-#[derive(Debug, Default, serde::Deserialize)]
+#[derive(Debug, Default, serde::Deserialize, JsonSchema)]
 pub struct StructuredOutputs {
     json: Option<Box<RawValue>>,
     json_object: Option<bool>,
@@ -156,9 +157,9 @@ fn response_format(format: Option<ResponseFormat>) -> Result<Option<Grammar>, Er
 }
 
 /// A schema as OpenAI's API expects it.
-fn named_schema(given: Option<JsonSchema>) -> Result<Grammar, Error> {
+fn named_schema(given: Option<NamedSchema>) -> Result<Grammar, Error> {
     let field = "response_format.json_schema";
-    let Some(JsonSchema { name, schema }) = given else {
+    let Some(NamedSchema { name, schema }) = given else {
         return Err(Error::invalid(field, format!("`{field}` is required")));
     };
     let good = |c: u8| c.is_ascii_alphanumeric() || c == b'_' || c == b'-';

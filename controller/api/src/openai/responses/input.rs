@@ -6,6 +6,7 @@ use izar_inference::error::Error;
 use izar_inference::input::{Options, Reference};
 use izar_inference::transcript::{Transcript, UnknownCall};
 use izar_text::reply::Kind;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::tools;
@@ -16,7 +17,7 @@ use crate::images::{self, Location};
 const REFERENCES: usize = 1024;
 
 /// An item of the conversation. Which fields it has depends on its type.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 pub struct Item {
     r#type: Option<String>,
     id: Option<String>,
@@ -34,7 +35,7 @@ pub struct Item {
     output: Option<Content<Part>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Part {
     r#type: Option<String>,
     text: Option<String>,

@@ -8,6 +8,7 @@ use std::fmt;
 use izar_common::chat::{Conversation, Grammar, TOP_LOGPROBS, Tool, ToolChoice};
 use izar_inference::error::Error;
 use izar_inference::input::{self, Options, Prompt, Request, Retrieval, within};
+use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -29,28 +30,8 @@ const LOGPROBS: &str = "message.output_text.logprobs";
 /// The most pairs in `metadata`, as in OpenAI's API.
 const METADATA: usize = 16;
 
-/// Fields that are only read to refuse them.
-pub const REFUSED: &[&str] = &[
-    "conversation",
-    "prompt",
-    "context_management",
-    "messages",
-    "max_tokens",
-    "max_completion_tokens",
-    "response_format",
-    "reasoning_effort",
-    "chat_template_kwargs",
-    "n",
-    "stop",
-    "seed",
-    "top_k",
-    "min_p",
-    "repetition_penalty",
-    "logit_bias",
-];
-
 /// The body as clients write it.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 pub struct Body {
     model: Option<String>,
     input: Option<Content<Item>>,
@@ -74,27 +55,44 @@ pub struct Body {
     store: Option<bool>,
     background: Option<bool>,
     previous_response_id: Option<String>,
-    // The same fields as in `REFUSED`.
+    // These are only read to refuse them.
+    #[schemars(skip)]
     conversation: Option<IgnoredAny>,
+    #[schemars(skip)]
     prompt: Option<IgnoredAny>,
+    #[schemars(skip)]
     context_management: Option<Vec<IgnoredAny>>,
+    #[schemars(skip)]
     messages: Option<IgnoredAny>,
+    #[schemars(skip)]
     max_tokens: Option<IgnoredAny>,
+    #[schemars(skip)]
     max_completion_tokens: Option<IgnoredAny>,
+    #[schemars(skip)]
     response_format: Option<IgnoredAny>,
+    #[schemars(skip)]
     reasoning_effort: Option<IgnoredAny>,
+    #[schemars(skip)]
     chat_template_kwargs: Option<IgnoredAny>,
+    #[schemars(skip)]
     n: Option<IgnoredAny>,
+    #[schemars(skip)]
     stop: Option<IgnoredAny>,
+    #[schemars(skip)]
     seed: Option<IgnoredAny>,
+    #[schemars(skip)]
     top_k: Option<IgnoredAny>,
+    #[schemars(skip)]
     min_p: Option<IgnoredAny>,
+    #[schemars(skip)]
     repetition_penalty: Option<IgnoredAny>,
+    #[schemars(skip)]
     logit_bias: Option<IgnoredAny>,
 }
 
 /// `auto`, `none` or `required`, or an object that names tools.
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(schema_with = "crate::openapi::object_or::<String>")]
 enum Choice {
     Word(String),
     Tools(ChosenTools),
@@ -132,13 +130,13 @@ impl ChosenTool {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Text {
     format: Option<Format>,
     verbosity: Option<String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 struct Format {
     r#type: Option<String>,
     name: Option<String>,
@@ -147,7 +145,7 @@ struct Format {
     strict: Option<bool>,
 }
 
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Debug, Default, Deserialize, Serialize, JsonSchema)]
 struct Reasoning {
     effort: Option<String>,
     summary: Option<String>,

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 
 use izar_inference::error::Error;
 use izar_inference::omitted::Omitted;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -25,7 +26,7 @@ const INPUT: &str = "input";
 pub type ToolIn = Definition<Vec<Definition<Box<RawValue>>>>;
 
 /// Responses list the tools of their requests in the same form. `M` reads a namespace's members.
-#[derive(Debug, Deserialize, Serialize)]
+#[derive(Debug, Deserialize, Serialize, JsonSchema)]
 pub struct Definition<M> {
     pub r#type: Option<String>,
     name: Option<String>,
@@ -49,7 +50,7 @@ pub struct Definition<M> {
     pub ranking_options: Option<Ranking>,
 }
 
-#[derive(Debug, Deserialize, Serialize)]
+#[derive(Debug, Deserialize, Serialize, JsonSchema)]
 struct InputFormat {
     r#type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -10,6 +10,7 @@ use izar_inference::input::{Retrieval, within};
 use izar_inference::output::Source;
 use izar_services::knowledge;
 use izar_state::policy::Operation;
+use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -30,7 +31,7 @@ const LISTED: usize = 10;
 const PROMPTED: usize = 5;
 
 /// The fields of the tool `file_search`. A chat has them in its field of that name.
-#[derive(Debug, Clone, Default, Deserialize, Serialize)]
+#[derive(Debug, Clone, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FileSearch {
     pub vector_store_ids: Vec<String>,
@@ -39,7 +40,7 @@ pub struct FileSearch {
     pub ranking_options: Option<Ranking>,
 }
 
-#[derive(Debug, Clone, Default, Deserialize, Serialize)]
+#[derive(Debug, Clone, Default, Deserialize, Serialize, JsonSchema)]
 pub struct Ranking {
     #[serde(skip_serializing_if = "Option::is_none")]
     score_threshold: Option<f64>,
@@ -50,7 +51,7 @@ pub struct Ranking {
     reranker: Option<String>,
 }
 
-#[derive(Debug, Clone, Deserialize, Serialize)]
+#[derive(Debug, Clone, Deserialize, Serialize, JsonSchema)]
 struct Weights {
     embedding_weight: f32,
     text_weight: f32,
