@@ -26,8 +26,8 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::duration::fractional_seconds;
-use crate::ready::Ready;
 use crate::show;
+use izar_dev::ready::Ready;
 
 /// With more generator threads than this, the result says more about the machine than about the
 /// server.

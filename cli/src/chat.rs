@@ -19,8 +19,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::common::variable;
-use crate::ready::Ready;
-use crate::{Common, running, show};
+use crate::{Common, show};
+use izar_dev::ready::Ready;
+use izar_dev::running;
 
 /// Largest answer that is not a stream, such as an error or the list of models.
 const ANSWER_LIMIT: usize = 1 << 20;

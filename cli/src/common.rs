@@ -6,7 +6,7 @@ use clap::{Arg, ArgMatches, Args, Command, ValueHint};
 use izar_client::admin::{self, Admin, Remote};
 use izar_cluster::outbound::system_ca;
 
-use crate::running;
+use izar_dev::running;
 
 const HEADING: &str = "Global options";
 

@@ -1,18 +1,10 @@
-//! What the commands that download models share: the flags for a hub, and progress.
+//! What the commands that download models share: the flags for a hub.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
-use izar_common::blob::Progress;
 use izar_hub::{Hub, Outline, Purpose, Reference, Settings};
-
-use crate::show;
-
-/// Progress is a line at each percent, within these intervals. Lines also suit a log.
-const SHORTEST_GAP: Duration = Duration::from_secs(2);
-const LONGEST_GAP: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 pub struct HubOptions {
@@ -51,37 +43,5 @@ impl HubOptions {
         let model = model.clone();
         let fetch = move || Outline::fetch(&settings, &model, &purpose).context(model);
         tokio::task::spawn_blocking(fetch).await?
-    }
-}
-
-/// Returns a function that prints the progress of a download.
-pub fn progress(model: &Reference) -> impl FnMut(Progress) + Send + use<> {
-    let model = model.clone();
-    let mut last_line: Option<(Instant, u64)> = None;
-    move |Progress { done, total }| {
-        let percent = |bytes: u64| bytes.saturating_mul(100) / total.max(1);
-        let amount = format!(
-            "{} of {} ({}%)",
-            show::bytes(done),
-            show::bytes(total),
-            percent(done)
-        );
-        match last_line {
-            None if done == 0 => eprintln!("downloading {model}, {}", show::bytes(total)),
-            None => eprintln!("resuming {model} at {amount}"),
-            Some((then, before)) => {
-                let gap = if percent(done) > percent(before) {
-                    SHORTEST_GAP
-                } else {
-                    LONGEST_GAP
-                };
-                if then.elapsed() < gap && done < total {
-                    return;
-                }
-                let rate = (done - before) as f64 / then.elapsed().as_secs_f64();
-                eprintln!("downloaded {amount}, {}/s", show::bytes(rate as u64));
-            }
-        }
-        last_line = Some((Instant::now(), done));
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! It takes the admin API's requests, answers and limits from `izar-admin-types`. It uses the
 //! controller's other crates only for work that it does itself: backups, restores, migrations, audit
-//! exports, files that it reads before an upload, sizing, settings, the system's CAs, hub downloads,
-//! benchmarks and `izar dev`. It never uses `izar-admin`, `izar-api` or `izar-controller`.
+//! exports, files that it reads before an upload, sizing, settings, the system's CAs, hub downloads
+//! and benchmarks. It never uses `izar-admin`, `izar-api` or `izar-controller`.
 #![forbid(unsafe_code)]
 
 mod acts;
@@ -22,7 +22,6 @@ mod chat;
 mod clock;
 mod common;
 mod controllers;
-mod dev;
 mod doctor;
 mod drain;
 mod duration;
@@ -43,10 +42,7 @@ mod names;
 mod objects;
 mod pki;
 mod policy;
-mod programs;
-mod ready;
 mod restore;
-mod running;
 mod sites;
 mod status;
 mod tenants;
@@ -183,7 +179,7 @@ enum Command {
     #[command(subcommand)]
     Bench(bench::Command),
     /// Run a whole cluster on this machine until Ctrl-C
-    Dev(dev::Options),
+    Dev(izar_dev::Options),
     /// Print the script that completes commands in a shell
     Completions {
         /// The shell; in bash, try `source <(izar completions bash)`
@@ -298,7 +294,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::Chat(options) => chat::run(options, &common).await,
             Command::Knowledge(options) => knowledge::run(options, &common).await,
             Command::Tune(options) => tune::run(options, &common).await,
-            Command::Dev(options) => dev::run(options, common.json).await,
+            Command::Dev(options) => izar_dev::run(options, common.json).await,
             Command::Completions { shell } => {
                 manual::completions(self::command(), shell, common.json)
             }

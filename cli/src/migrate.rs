@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use izar_backup::Header;
 use izar_common::clock::wall_ms;
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
 use izar_config::Config;
-use izar_consensus::backup::Header;
-use izar_consensus::migrate;
 use izar_consensus::raft::{Memory, memory};
 use serde::Serialize;
 
@@ -66,7 +65,7 @@ fn convert(command: &Migrate, config: &Config) -> anyhow::Result<Report> {
         memory(options)? != Memory::None,
         "it has no data of a controller"
     );
-    if !migrate::is_needed(options)? {
+    if !izar_migration::is_needed(options)? {
         return Ok(Report::Unchanged);
     }
     let key = command.key.load()?;
@@ -79,7 +78,7 @@ fn convert(command: &Migrate, config: &Config) -> anyhow::Result<Report> {
         );
     }
     if let Some(folder) = &command.to {
-        let file = migrate::export(options, &key, folder, wall_ms())?;
+        let file = izar_migration::export(options, &key, folder, wall_ms())?;
         let (header, _) = Header::read(&mut File::open(&file)?)?;
         return Ok(Report::Exported {
             file,
@@ -87,7 +86,7 @@ fn convert(command: &Migrate, config: &Config) -> anyhow::Result<Report> {
             entry: header.applied,
         });
     }
-    let restored = migrate::install(options, &key, command.from.as_deref(), wall_ms())?;
+    let restored = izar_migration::install(options, &key, command.from.as_deref(), wall_ms())?;
     Ok(
         restored.map_or(Report::Completed, |restored| Report::Migrated {
             keys: restored.keys,
@@ -104,7 +103,7 @@ impl Report {
             "The old files are in {}.\n\
              Audit records now expire after {retention_days} days; to keep older ones, raise audit.retention_days before the start.\n\
              Start the controllers when all of them are migrated.\n",
-            dir.join(migrate::ORIGINAL).display()
+            dir.join(izar_migration::ORIGINAL).display()
         );
         match self {
             Self::Unchanged => format!(

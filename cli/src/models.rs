@@ -16,7 +16,8 @@ use izar_client::admin::{Admin, escape};
 use izar_text::Defaults;
 use serde_json::{Value, json};
 
-use crate::{Common, programs, show};
+use crate::{Common, show};
+use izar_client::programs;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

@@ -11,13 +11,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use izar_backup::chain::{Beside, Chain};
+use izar_backup::contents::{Contents, Maker};
+use izar_backup::coverage::Coverage;
+use izar_backup::restore::{Choices, Restored, restore as restore_member};
+use izar_backup::{erasures, label};
 use izar_common::clock::wall_ms;
 use izar_config::Config;
-use izar_consensus::backup::chain::{Beside, Chain};
-use izar_consensus::backup::contents::{Contents, Maker};
-use izar_consensus::backup::coverage::Coverage;
-use izar_consensus::backup::restore::{Choices, Restored, restore as restore_member};
-use izar_consensus::backup::{drill, erasures, label};
+use izar_consensus::drill;
 use izar_consensus::raft::rebuild::{Reach, remains};
 use izar_store::place::{self, Place};
 use serde::Serialize;
@@ -156,7 +157,7 @@ pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
     let options = config.raft_options();
     let shown = options.data_dir.display().to_string();
     ensure!(options.data_dir.is_dir(), "{shown} is not a directory");
-    izar_consensus::migrate::require_done(&options, &command.key.config)?;
+    izar_migration::require_done(&options, &command.key.config)?;
     let remains = remains(&options).with_context(|| {
         format!("read {shown} (stop the controller first, or use another member's data directory)")
     })?;

@@ -6,11 +6,11 @@ use anyhow::{Context, ensure};
 use clap::Subcommand;
 use izar_admin_types::storage::{Imported, ImportedItems};
 use izar_admin_types::{self as view, Project, Tenant};
+use izar_backup::tenant;
 use izar_client::admin::escape;
 use izar_common::chat::Class;
 use izar_common::clock::wall_ms;
 use izar_common::id::TenantId;
-use izar_consensus::backup::tenant;
 use izar_store::place::Place;
 use serde_json::{Value, json};
 

@@ -86,7 +86,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         .as_ref()
         .map(UnixListener::try_clone)
         .transpose()?;
-    izar_consensus::migrate::require_done(&config.raft_options(), &arguments.config)?;
+    izar_migration::require_done(&config.raft_options(), &arguments.config)?;
     izar_common::logging::init(config.log.level.as_deref());
     let threads = std::thread::available_parallelism()
         .map_or(1, |cores| (cores.get() / 2).clamp(1, RUNTIME_THREADS));

@@ -268,7 +268,7 @@ fn each_library_has_one_home() {
         (
             "redb",
             &[
-                "controller/consensus/src/migrate/directory",
+                "controller/migration/src/directory",
                 "controller/consensus/src/raft/log",
                 "controller/tables/src/disk",
                 "controller/disk/src",

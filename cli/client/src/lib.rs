@@ -1,5 +1,5 @@
 //! Talks to a running cluster: to its admin API (`admin`), to its API (`http`, `sse`), and to any
-//! OpenAI-compatible server under load (`generator`).
+//! OpenAI-compatible server under load (`generator`). `programs` finds the daemons on this machine.
 //!
 //! Uses only `izar-common` and `izar-terminal`. It knows no commands.
 #![forbid(unsafe_code)]
@@ -7,4 +7,5 @@
 pub mod admin;
 pub mod generator;
 pub mod http;
+pub mod programs;
 pub mod sse;

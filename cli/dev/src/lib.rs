@@ -1,7 +1,476 @@
-//! The parts of `izar dev` that know no cluster: free ports, a faulty link between two sites, and the default
-//! model for llama.cpp. Uses only the crates in `common`.
+//! `izar dev`: runs a whole cluster on this machine until Ctrl-C, with separate processes and real
+//! certificates.
+//!
+//! It prepares a folder, downloads the model, starts the daemons and deploys the model. After that,
+//! it restarts daemons that die and keeps the ready file up to date. At the end, it stops every
+//! process, including workers. Other commands find its cluster through `running` and `ready`.
+//!
+//! It treats the daemons as an operator does: through their programs, settings files and the admin API.
+//! Of the controller's crates, it uses only `izar-admin-types` and the clients of hubs and buckets.
 #![forbid(unsafe_code)]
 
-pub mod faults;
-pub mod gguf;
-pub mod ports;
+mod bring_up;
+mod children;
+mod engine;
+mod extras;
+mod faults;
+mod gguf;
+mod layout;
+mod model;
+mod objects;
+mod ports;
+mod published;
+pub mod ready;
+mod roster;
+pub mod running;
+
+use std::path::PathBuf;
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use izar_common::wire::agent::{Device, EngineOptions, Quant};
+use izar_terminal::show;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+use crate::ready::Ready;
+use children::Children;
+use layout::Layout;
+pub use model::{Model, SMOLLM2};
+
+/// With more agents than this on one machine, tests would measure the machine, not Izar.
+const MAX_AGENTS: usize = 16;
+
+/// Port of the first controller if it is free and `--api-port` names no other.
+const DEFAULT_PORT: u16 = 8443;
+
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Number of controllers at each site: 1, 3 or 5
+    #[arg(long, default_value_t = 1)]
+    controllers: usize,
+    /// Number of agents at each site
+    #[arg(long, default_value_t = 1)]
+    agents: usize,
+    /// Number of sites: 1, or 2 named a and b (see docs/sites.md)
+    #[arg(long, default_value_t = 1)]
+    sites: usize,
+    /// Model to serve: smollm2-135m, echo (returns fixed words, needs no download), the path of
+    /// a .gguf file or a model folder, or OWNER/NAME[:QUANTIZATION] on Hugging Face or $HF_ENDPOINT
+    #[arg(long, default_value = model::SMOLLM2)]
+    model: String,
+    /// Echo model: milliseconds until the first token
+    #[arg(long, default_value_t = 5.0)]
+    echo_first_ms: f64,
+    /// Echo model: milliseconds between tokens
+    #[arg(long, default_value_t = 0.0)]
+    echo_next_ms: f64,
+    /// Also serve small embedding and reranking models once the main one is ready; not with echo
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
+    embeddings: bool,
+    /// Also serve Whisper base, which transcribes speech (a download of 290 MB)
+    #[arg(long)]
+    speech: bool,
+    /// Also serve SmolVLM-256M, which reads images (a download of 520 MB)
+    #[arg(long)]
+    vision: bool,
+    /// Number of replicas [default: one for each agent]
+    #[arg(long)]
+    replicas: Option<u32>,
+    /// Maximum number of requests that one replica processes concurrently [default: 32, or 256
+    /// for echo]
+    #[arg(long)]
+    max_batch: Option<u32>,
+    /// Maximum number of prompt and answer tokens combined; 0 means the model's own limit [default:
+    /// 0]
+    #[arg(long)]
+    max_context: Option<u32>,
+    /// Weight format in memory: f32, f16, int16, int8, int4, int4-experts, or on a GPU native (as in the
+    /// checkpoint) [default: as for `izar models deploy`]
+    #[arg(long)]
+    quant: Option<Quant>,
+    /// Device that runs the model: cpu, cuda:0, or wgpu; the last two need an izar-agent that is built
+    /// with the feature cuda or wgpu
+    #[arg(long, default_value = "cpu")]
+    device: Device,
+    /// Serve the model with this external engine, whose program is on the PATH
+    #[arg(long, value_parser = ["llama.cpp", "vllm", "sglang"], conflicts_with = "quant")]
+    engine: Option<String>,
+    /// Keep uploaded files and model files in s3://BUCKET/PREFIX, with the same AWS_* variables as
+    /// `izar backup`
+    #[arg(long, value_name = "URL")]
+    objects: Option<String>,
+    /// Folder for the cluster's data, which is kept and used again next time [default: a temporary
+    /// folder]
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// JSON file that describes the running cluster to other programs: endpoint, CA, key and
+    /// processes [default: DIR/ready.json]
+    #[arg(long)]
+    ready_file: Option<PathBuf>,
+    /// Also serve the API over plain HTTP on loopback
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
+    plaintext: bool,
+    /// HTTPS port of the first controller; the others use the next ones, and 0 takes any free port
+    /// [default: 8443 if free, else any]
+    #[arg(long)]
+    api_port: Option<u16>,
+    /// Log level of the daemons, which log to DIR/logs: error, warn, info, debug or trace
+    #[arg(long, default_value = "info")]
+    log_level: String,
+}
+
+impl Options {
+    fn check(&self) -> anyhow::Result<()> {
+        ensure!(
+            matches!(self.sites, 1 | 2),
+            "--sites {}: use 1 or 2",
+            self.sites
+        );
+        ensure!(
+            matches!(self.controllers, 1 | 3 | 5),
+            "--controllers {}: use 1, 3 or 5 (one more than an odd number tolerates no more failures)",
+            self.controllers
+        );
+        ensure!(
+            (1..=MAX_AGENTS).contains(&self.agents),
+            "--agents {}: use 1 to {MAX_AGENTS}",
+            self.agents
+        );
+        ensure!(self.replicas != Some(0), "--replicas 0: use at least 1");
+        let engine = EngineOptions {
+            device: self.device,
+            quant: self.quant.unwrap_or(EngineOptions::default().quant),
+            ..EngineOptions::default()
+        };
+        // The controller would refuse this too, but only after the download and the import.
+        engine.check().map_err(anyhow::Error::msg)?;
+        if let Some(name) = &self.engine {
+            ensure!(
+                self.model != "echo",
+                "--engine: the echo model has no weights"
+            );
+            engine::check(name)?;
+        }
+        let levels = ["error", "warn", "info", "debug", "trace"];
+        ensure!(
+            levels.contains(&self.log_level.as_str()),
+            "--log-level {}: use {}",
+            self.log_level,
+            levels.join(", ")
+        );
+        for (flag, ms) in [
+            ("--echo-first-ms", self.echo_first_ms),
+            ("--echo-next-ms", self.echo_next_ms),
+        ] {
+            ensure!(
+                (0.0..=60_000.0).contains(&ms),
+                "{flag} {ms}: use 0 to 60000 milliseconds"
+            );
+        }
+        Ok(())
+    }
+
+    fn ready_file(&self, layout: &Layout) -> PathBuf {
+        self.ready_file
+            .clone()
+            .unwrap_or_else(|| layout.dir.join("ready.json"))
+    }
+
+    fn model(&self) -> anyhow::Result<Model> {
+        let us = |ms: f64| (ms * 1000.0).round() as u64;
+        Model::parse(&self.model, us(self.echo_first_ms), us(self.echo_next_ms))
+    }
+
+    fn plan(&self) -> layout::Wanted {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        layout::Wanted {
+            controllers: self.controllers,
+            sites: self.sites,
+            agents: self.agents,
+            plaintext: self.plaintext,
+            api_port: self.api_port,
+            default_port: DEFAULT_PORT,
+            threads_per_agent: (cores / (self.sites * self.agents)).max(1),
+            log_level: self.log_level.clone(),
+            objects: self.objects.clone(),
+            engines: self
+                .engine
+                .as_deref()
+                .map(engine::settings)
+                .unwrap_or_default(),
+        }
+    }
+}
+
+pub async fn run(options: Options, json: bool) -> anyhow::Result<()> {
+    options.check()?;
+    let model = options.model()?;
+    // From here on, Ctrl-C stops the whole cluster, not only this process.
+    let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
+    let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
+    let mut hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
+    let stop_signal = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+    };
+    tokio::pin!(stop_signal);
+
+    let (folder, _temporary) = folder(options.dir.as_deref())?;
+    let model = tokio::select! {
+        model = model.fetch(options.engine.is_some()) => model?,
+        () = &mut stop_signal => return Ok(()),
+    };
+    let layout = Layout::prepare(&folder, &options.plan())?;
+    let children = Children::start(layout.specs()?, link(&layout).await?)?;
+    let result = tokio::select! {
+        result = serve(&options, &layout, &model, &children, json) => result,
+        () = &mut stop_signal => Ok(()),
+    };
+    eprintln!("izar dev: stopping");
+    running::forget(&options.ready_file(&layout));
+    children.stop().await;
+    if let Some(file) = &options.ready_file {
+        // Its processes no longer exist.
+        let _ = std::fs::remove_file(file);
+    }
+    result
+}
+
+/// Links the sites, if there are two. Returns the faults that the user asks for.
+async fn link(layout: &Layout) -> anyhow::Result<watch::Receiver<faults::Faults>> {
+    let (publish, faults) = watch::channel(faults::Faults::default());
+    if layout.sites.len() > 1 {
+        tokio::spawn(faults::follow(layout.dir.join("faults.json"), publish));
+    }
+    for link in layout
+        .controllers
+        .iter()
+        .filter_map(|controller| controller.link)
+    {
+        let relay = faults::Relay {
+            from: link.partner,
+            faults: faults.clone(),
+        };
+        relay
+            .start(link.relay, link.listen)
+            .await
+            .context("start the relay between the sites")?;
+    }
+    Ok(faults)
+}
+
+/// Starts serving, prints how to use the cluster, and keeps the ready file up to date. Returns only
+/// on an error.
+async fn serve(
+    options: &Options,
+    layout: &Layout,
+    model: &Model,
+    children: &Children,
+    json: bool,
+) -> anyhow::Result<()> {
+    let wanted = bring_up::Wanted {
+        model,
+        replicas: options.replicas.unwrap_or(options.agents as u32),
+        max_batch: options.max_batch.or(model.default_batch()),
+        max_context: options.max_context,
+        quant: options.quant,
+        device: options.device,
+        engine: options.engine.as_deref(),
+    };
+    let keys = bring_up::run(layout, &wanted, children, options.dir.is_some()).await?;
+    let file = options.ready_file(layout);
+    let first = layout
+        .controllers
+        .first()
+        .context("the cluster has no controller")?;
+    let site = |first: &layout::Controller| crate::ready::Site {
+        id: first.site.to_owned(),
+        endpoint: first.endpoint(),
+        plaintext_endpoint: first.plaintext_endpoint(),
+    };
+    let ready = Ready {
+        endpoint: first.endpoint(),
+        plaintext_endpoint: first.plaintext_endpoint(),
+        ca: layout.ca(),
+        key: keys.bearer.key,
+        access_key: keys.pair.view.access_key.unwrap_or_default(),
+        secret_key: keys.pair.key,
+        model: model.name().to_owned(),
+        dir: layout.dir.clone(),
+        sites: layout.first_controllers().map(site).collect(),
+        processes: Vec::new(),
+    };
+    let written = |ready: &Ready| {
+        if let Err(error) = running::note(&file) {
+            eprintln!("izar: other commands cannot find this cluster by themselves: {error:#}");
+        }
+        if json {
+            return show::json_line(ready);
+        }
+        print(ready, layout);
+        Ok(())
+    };
+    let embeddings = async {
+        if options.embeddings && !matches!(model, Model::Echo { .. }) {
+            extras::serve(layout, &extras::ENCODERS, json).await;
+        }
+        if options.speech {
+            extras::serve(layout, &extras::SPEECH, json).await;
+        }
+        if options.vision {
+            extras::serve(layout, &extras::VISION, json).await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        failed = roster::follow(layout, children, ready, &file, written) => failed,
+        never = embeddings => never,
+    }
+}
+
+/// Prints how to use the cluster.
+fn print(ready: &Ready, layout: &Layout) {
+    let others: Vec<String> = layout
+        .controllers
+        .iter()
+        .skip(1)
+        .map(|c| c.endpoint())
+        .collect();
+    let more = if others.is_empty() {
+        String::new()
+    } else {
+        format!("  (also {})", others.join(", "))
+    };
+    println!(
+        "{} is ready: {}, {}, folder {}\n",
+        ready.model,
+        count(layout.controllers.len(), "controller"),
+        count(layout.agents.len(), "agent"),
+        layout.dir.display()
+    );
+    println!("endpoint  {}{more}", ready.endpoint);
+    if let Some(plain) = &ready.plaintext_endpoint {
+        println!("plain     {plain}");
+    }
+    for first in layout
+        .first_controllers()
+        .filter(|first| first.link.is_some())
+    {
+        println!(
+            "site {}    {}  --socket {}",
+            first.site,
+            first.endpoint(),
+            first.socket.display()
+        );
+    }
+    // Browsers do not know the cluster's CA.
+    let console = ready.plaintext_endpoint.as_ref().unwrap_or(&ready.endpoint);
+    println!("console   {console}/console");
+    println!("ca        {}", ready.ca.display());
+    println!("key       {}", ready.key);
+    println!("key pair  {} {}\n", ready.access_key, ready.secret_key);
+    println!("{}\n", curl(ready));
+    println!("In another terminal, try `izar chat`, `izar top` or `izar models list`.");
+    println!("Ctrl-C stops everything.");
+}
+
+/// "1 agent", "2 agents".
+fn count(number: usize, what: &str) -> String {
+    let plural = if number == 1 { "" } else { "s" };
+    format!("{number} {what}{plural}")
+}
+
+/// A command that streams an answer.
+fn curl(ready: &Ready) -> String {
+    let body = format!(
+        r#"{{"model": "{}", "messages": [{{"role": "user", "content": "What is the capital of France?"}}], "temperature": 0, "max_tokens": 64, "stream": true}}"#,
+        ready.model
+    );
+    format!(
+        "curl --cacert {} -N -H 'Authorization: Bearer {}' -H 'Content-Type: application/json' -d '{body}' {}/v1/chat/completions",
+        quote(&ready.ca.display().to_string()),
+        ready.key,
+        ready.endpoint
+    )
+}
+
+/// Quotes text for a shell, if necessary.
+fn quote(text: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-:".contains(c);
+    if text.chars().all(plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+/// The cluster's folder. A temporary one is removed when the second value is dropped.
+fn folder(
+    wanted: Option<&std::path::Path>,
+) -> anyhow::Result<(PathBuf, Option<tempfile::TempDir>)> {
+    use std::os::unix::fs::DirBuilderExt;
+    let Some(dir) = wanted else {
+        let temporary = tempfile::Builder::new()
+            .prefix("izar-dev-")
+            .tempdir()
+            .context("create a temporary folder")?;
+        return Ok((temporary.path().to_owned(), Some(temporary)));
+    };
+    let made = std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir);
+    made.with_context(|| format!("--dir: create {}", dir.display()))?;
+    let dir = dir
+        .canonicalize()
+        .with_context(|| format!("--dir: find {}", dir.display()))?;
+    if !dir.is_dir() {
+        bail!("--dir: {} is not a folder", dir.display());
+    }
+    Ok((dir, None))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        options: Options,
+    }
+
+    fn check(arguments: &[&str], expected: Result<(), &str>) {
+        let options = Line::parse_from(["dev"].iter().chain(arguments)).options;
+        match (options.check(), expected) {
+            (Ok(()), Ok(())) => {}
+            (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
+            (got, _) => panic!("{arguments:?}: {got:?}"),
+        }
+    }
+
+    #[test]
+    fn arguments_are_checked_before_anything_starts() {
+        check(&[], Ok(()));
+        check(&["--controllers", "3", "--agents", "2"], Ok(()));
+        check(&["--sites", "3"], Err("--sites 3: use 1 or 2"));
+        check(&["--controllers", "2"], Err("use 1, 3 or 5"));
+        check(&["--agents", "0"], Err("--agents 0"));
+        check(&["--replicas", "0"], Err("--replicas 0"));
+        check(&["--echo-first-ms", "nan"], Err("--echo-first-ms"));
+        check(&["--quant", "native", "--device", "cuda:0"], Ok(()));
+        check(&["--quant", "native"], Err("needs the kernels of a card"));
+        check(&["--log-level", "loud"], Err("--log-level loud"));
+    }
+
+    #[test]
+    fn the_printed_command_can_be_pasted() {
+        assert_eq!(quote("/tmp/izar-dev-1/ca.pem"), "/tmp/izar-dev-1/ca.pem");
+        assert_eq!(quote("/tmp/it's here"), r"'/tmp/it'\''s here'");
+    }
+}

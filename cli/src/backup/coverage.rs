@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use anyhow::ensure;
 use izar_admin_types::storage::{Coverage, Sent};
+use izar_backup::Header;
 use izar_client::admin::Admin;
-use izar_consensus::backup::Header;
 use izar_store::place::Place;
 
 /// Asks the controller about a backup that it has just sent.

@@ -1,7 +1,7 @@
 //! Asks a controller which of the backups in a place are from its site's history.
 
+use izar_backup::lineage::Lineage;
 use izar_client::admin::Admin;
-use izar_consensus::backup::lineage::Lineage;
 use izar_store::place::Stored;
 
 const ROUTE: &str = "/v1/backup/history";

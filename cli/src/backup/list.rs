@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use izar_consensus::backup::lineage::Lineage;
+use izar_backup::lineage::Lineage;
 use izar_store::place::{Place, Stored};
 use izar_store::survey::Survey;
 use serde::Serialize;

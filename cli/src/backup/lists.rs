@@ -6,12 +6,12 @@
 
 use std::collections::BTreeSet;
 
+use izar_backup::Header;
+use izar_backup::chain::Beside;
+use izar_backup::erasures::{self, List};
+use izar_backup::label::{self, Name};
+use izar_backup::lineage::Descent;
 use izar_common::seal::MasterKey;
-use izar_consensus::backup::Header;
-use izar_consensus::backup::chain::Beside;
-use izar_consensus::backup::erasures::{self, List};
-use izar_consensus::backup::label::{self, Name};
-use izar_consensus::backup::lineage::Descent;
 use izar_store::place::Place;
 
 /// The lists next to a backup.

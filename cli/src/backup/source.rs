@@ -3,8 +3,8 @@
 use std::io::Read;
 
 use anyhow::{Context, ensure};
-use izar_consensus::backup::chain::Beside;
-use izar_consensus::backup::tenant;
+use izar_backup::chain::Beside;
+use izar_backup::tenant;
 use izar_store::place;
 
 use super::progress::{Counted, Progress};

@@ -1,11 +1,11 @@
 //! `izar backup verify`: reads a backup and the files next to it, and says what they hold and lack.
 
 use anyhow::Context;
+use izar_backup::chain::{Beside, Chain};
+use izar_backup::coverage::Coverage;
+use izar_backup::load::{NeededModel, verify};
+use izar_backup::{Header, erasures, segment};
 use izar_common::id::Hash;
-use izar_consensus::backup::chain::{Beside, Chain};
-use izar_consensus::backup::coverage::Coverage;
-use izar_consensus::backup::load::{NeededModel, verify};
-use izar_consensus::backup::{Header, erasures, segment};
 use serde::Serialize;
 
 use super::{KeySource, coverage, lists, source};

@@ -8,8 +8,8 @@ use std::process::Command;
 use anyhow::Context;
 use clap::Args;
 
-use crate::dev::{Model, SMOLLM2};
-use crate::programs;
+use izar_client::programs;
+use izar_dev::{Model, SMOLLM2};
 
 /// The arguments of `izar-agent bench engine`.
 #[derive(Debug, Args)]

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{Finding, credential, machine, secrecy, unit};
-use crate::programs;
+use izar_client::programs;
 
 /// How long `izar-agent` may take. It asks the GPU library, which can hang if a GPU is broken.
 const ASKED_LIMIT: Duration = Duration::from_secs(20);

@@ -1,15 +1,15 @@
 //! `izar models import`: has the controller check, store and register a model's files.
 
 use std::cell::Cell;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::Args;
 use izar_admin_types::ModelView;
 use izar_client::admin::{Admin, IMPORT_TIMEOUT};
 use izar_common::blob::Progress;
-use izar_hub::Reference;
+use izar_hub::locate;
 use serde_json::{Value, json};
 
 use crate::{Common, show};
@@ -85,30 +85,6 @@ pub async fn register(admin: &Admin, order: &Value, verb: &str, json: bool) -> a
     show::print(json, &model?, |m| {
         format!("{} is registered as revision {}\n", m.name, m.revision)
     })
-}
-
-/// A model's path for the controller, which has another working directory and may not see the links
-/// that lead there.
-pub fn locate(path: &Path) -> anyhow::Result<PathBuf> {
-    let context = || format!("find {}", path.display());
-    if !path.exists()
-        && let Some(model) = Reference::unless_file(&path.to_string_lossy())
-    {
-        bail!(
-            "there is no file or folder {model}; if it is on a hub, run `izar models pull {model}`"
-        );
-    }
-    // In Hugging Face's cache, the link has the name that leads to the other parts, and to the hash.
-    if let Ok(blob) = path.read_link()
-        && blob
-            .parent()
-            .is_some_and(|folder| folder.ends_with("../../blobs"))
-        && let Some(name) = path.file_name()
-    {
-        let folder = path.with_file_name(".").canonicalize();
-        return Ok(folder.with_context(context)?.join(name));
-    }
-    path.canonicalize().with_context(context)
 }
 
 /// Prints a line whenever an import has done another percent.

@@ -18,8 +18,9 @@ use tokio::task::spawn_blocking;
 
 use super::import::register;
 use super::plan;
-use crate::hub::{HubOptions, progress};
+use crate::hub::HubOptions;
 use crate::{Common, show};
+use izar_terminal::progress;
 
 #[derive(Debug, Args)]
 pub struct Pull {
@@ -133,7 +134,7 @@ async fn download<D: Destination + Send + 'static>(
     outline: Outline,
     mut destination: D,
 ) -> anyhow::Result<D> {
-    let report = progress(model);
+    let report = progress::download(model.to_string());
     spawn_blocking(move || {
         outline
             .download(&mut destination, report)

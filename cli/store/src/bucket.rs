@@ -10,7 +10,7 @@ use std::io::{self, Read};
 use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
-use izar_consensus::backup::{ENDING, HEADER_LIMIT, Header};
+use izar_backup::{ENDING, HEADER_LIMIT, Header};
 pub use izar_s3::SCHEME;
 use izar_s3::{Access, Client, split};
 use object_store::path::Path;

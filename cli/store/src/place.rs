@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use hyper::body::Bytes;
-use izar_consensus::backup::{ENDING, Header, chain};
+use izar_backup::{ENDING, Header, chain};
 use serde::Serialize;
 use tokio::runtime::Handle;
 

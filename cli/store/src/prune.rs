@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use izar_consensus::backup::label::{self, Name};
-use izar_consensus::backup::lineage::Descent;
-use izar_consensus::backup::{Header, segment};
+use izar_backup::label::{self, Name};
+use izar_backup::lineage::Descent;
+use izar_backup::{Header, segment};
 
 use super::place::{Place, Stored};
 use super::survey::Survey;
@@ -177,8 +177,8 @@ fn full_backup(newest: &Stored, all: &[Stored]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use izar_consensus::backup::lineage::{Lineage, Recorded};
-    use izar_consensus::backup::{History, HistoryId};
+    use izar_backup::lineage::{Lineage, Recorded};
+    use izar_backup::{History, HistoryId};
 
     use super::*;
 
@@ -317,7 +317,7 @@ mod tests {
         // Three chains: 1 to 3, 4 to 6, and 7 to 9.
         let link = |applied: u64| {
             let mut link = stored("east", applied);
-            let base = izar_consensus::backup::Base {
+            let base = izar_backup::Base {
                 name: format!("east{}", applied - 1),
                 nonce: "0".into(),
             };

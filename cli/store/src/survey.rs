@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use izar_consensus::backup::Header;
-use izar_consensus::backup::lineage::{Descent, Lineage};
+use izar_backup::Header;
+use izar_backup::lineage::{Descent, Lineage};
 
 use crate::place::Stored;
 

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod printable;
+pub mod progress;
 pub mod redact;
 pub mod sheet;
 pub mod show;

@@ -7,7 +7,7 @@ use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
 use izar_common::wire::external::Offer;
 pub use izar_scheduler::fleet::AgentView;
-pub use izar_scheduler::planner::MEMORY_SHARE;
+pub use izar_scheduler::sizing::MEMORY_SHARE;
 use izar_state::Config;
 pub use izar_state::Standing;
 use izar_state::repairs::OpenRepair;

@@ -1,7 +1,7 @@
 //! Backups, the cache and tenants' stored data.
 
+pub use izar_backup::coverage::{Coverage, Sent};
 use izar_common::id::TenantId;
-pub use izar_consensus::backup::coverage::{Coverage, Sent};
 pub use izar_consensus::scrub::Damage;
 pub use izar_state::last_backup::LastBackup;
 use serde::{Deserialize, Serialize};

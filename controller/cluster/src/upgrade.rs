@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use izar_backup::erasures;
 use izar_common::id::NodeId;
-use izar_consensus::backup::erasures;
 use izar_consensus::raft::{self, Raft, Unavailable};
 use izar_scheduler::fleet::Fleet;
 use izar_state::command::Command;

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use izar_consensus::backup::drill;
+use izar_consensus::drill;
 
 use crate::Config;
 

@@ -1,14 +1,14 @@
-//! Keeps the state the same on all controllers of a site, and durable: Raft, the sealed texts, backups,
-//! migration, and the return of a member that lost its disk.
+//! Keeps the state the same on all controllers of a site, and durable: Raft, the sealed texts, and the
+//! return of a member that lost its disk.
 //!
-//! Uses `izar-state` and `izar-disk`. It knows no agents and no requests.
+//! Uses `izar-state` and `izar-disk`. It knows no agents, no requests and no backups: its caller says how
+//! a copy of the state is encoded (`rejoin::Codec`).
 #![forbid(unsafe_code)]
 
-pub mod backup;
-mod format0;
+pub mod drill;
 pub mod members;
 pub mod mend;
-pub mod migrate;
+pub mod pieces;
 pub mod raft;
 pub mod rejoin;
 pub mod scrub;

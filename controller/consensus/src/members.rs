@@ -75,7 +75,7 @@ pub async fn note_removal(options: &Options) -> std::io::Result<()> {
 }
 
 /// Fails if this controller has stopped for good.
-pub fn refuse_removed(options: &Options) -> anyhow::Result<()> {
+pub(crate) fn refuse_removed(options: &Options) -> anyhow::Result<()> {
     let is_removed = options.data_dir.join(REMOVED_FILE).exists();
     ensure!(!is_removed, roster::removal(options));
     Ok(())

@@ -15,9 +15,9 @@ use izar_common::tasks;
 use izar_state::text::TextId;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backup::archive::{Item, Reader};
+use crate::pieces::Given;
 use crate::raft::{Member, Raft};
-use crate::rejoin;
+use crate::rejoin::{self, Codec};
 use crate::texts::Texts;
 
 /// The pause between two searches. It doubles while texts stay missing.
@@ -33,7 +33,7 @@ const BATCH_BYTES: usize = 16 << 20;
 const MISSING_AT_ONCE: u64 = 250_000;
 
 /// Missing texts and their tenants.
-pub type Missing = BTreeMap<TextId, TenantId>;
+type Missing = BTreeMap<TextId, TenantId>;
 
 /// What mending needs.
 #[derive(Clone)]
@@ -41,13 +41,14 @@ pub struct Mender {
     pub raft: Raft,
     pub endpoint: Arc<Endpoint>,
     pub key: Arc<MasterKey>,
+    pub codec: Codec,
 }
 
 /// The texts that each member was last asked for, and when, by its number.
 type Asked = BTreeMap<u64, (Missing, Instant)>;
 
 /// How many texts each tenant lacks on this controller, unless they may be in unusable storage.
-pub fn missing_counts(raft: &Raft) -> BTreeMap<TenantId, u64> {
+pub(crate) fn missing_counts(raft: &Raft) -> BTreeMap<TenantId, u64> {
     let config = raft.config().borrow().clone();
     let has_storage = |tenant: &TenantId| {
         let tenant = config.tenants.get(tenant);
@@ -147,8 +148,9 @@ impl Mender {
 
         let texts = self.raft.texts().clone();
         let key = self.key.clone();
+        let codec = self.codec;
         rejoin::read_state(&self.endpoint, member, applied, move |copy| {
-            select(Reader::open(copy, &key)?, &wanted, &texts)
+            select(copy, &key, codec, &wanted, &texts)
         })
         .await
     }
@@ -156,17 +158,17 @@ impl Mender {
 
 /// Stores the wanted texts of a copy in batches, and counts them. Blocks.
 fn select(
-    mut copy: Reader<impl std::io::Read>,
+    copy: Given,
+    key: &MasterKey,
+    codec: Codec,
     wanted: &Missing,
     texts: &Texts,
 ) -> anyhow::Result<u64> {
     let mut batch = Vec::new();
     let mut bytes = 0;
     let mut count = 0;
-    while let Some(item) = copy.item()? {
-        if let Item::Text(text) = item
-            && wanted.get(&text.id) == Some(&text.tenant)
-        {
+    (codec.read_texts)(copy, key, &mut |text| {
+        if wanted.get(&text.id) == Some(&text.tenant) {
             count += 1;
             bytes += text.sealed.len();
             batch.push(text);
@@ -175,7 +177,8 @@ fn select(
             texts.replace(std::mem::take(&mut batch))?;
             bytes = 0;
         }
-    }
+        Ok(())
+    })?;
     texts.replace(batch)?;
     Ok(count)
 }

@@ -70,7 +70,7 @@ pub use fingerprints::Fingerprints;
 pub use health::Hindrance;
 use inbox::Inbox;
 pub use log::Position;
-pub(crate) use log::{Kept, read as read_log};
+pub use log::{Kept, read as read_log};
 pub use marker::{Memory, memory};
 use net::Net;
 pub use old_copy::OldCopy;
@@ -113,7 +113,7 @@ impl Options {
     ///
     /// A drill gets an absolute path in its data directory, which replaces any storage that it is joined to.
     pub fn storage_folder(&self, state: &State) -> String {
-        if crate::backup::drill::is_marked(&self.data_dir) {
+        if crate::drill::is_marked(&self.data_dir) {
             let own = std::path::absolute(self.data_dir.join("storage"));
             return own.expect("the directory exists").display().to_string();
         }
@@ -295,12 +295,12 @@ impl Raft {
     }
 
     /// The term of a recent entry. Blocks on the disk.
-    pub fn term_of(&self, index: u64) -> anyhow::Result<u64> {
+    pub(crate) fn term_of(&self, index: u64) -> anyhow::Result<u64> {
         self.durable.terms.of(index)
     }
 
     /// Keeps the log for a member that is copying the state. Repeat it while the copy runs.
-    pub fn hold_log_for(&self, node: &NodeId) {
+    pub(crate) fn hold_log_for(&self, node: &NodeId) {
         if let Some(id) = self.net.id_of(node) {
             self.inbox.rejoining(id);
         }
@@ -420,7 +420,7 @@ impl Raft {
     }
 
     /// Follows the list of members.
-    pub fn watch_members(&self) -> watch::Receiver<Arc<Membership>> {
+    pub(crate) fn watch_members(&self) -> watch::Receiver<Arc<Membership>> {
         self.net.lists.subscribe()
     }
 
@@ -480,7 +480,7 @@ impl Raft {
         connected.clone()
     }
     /// Whether a node is another member of this group.
-    pub fn is_peer(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_peer(&self, node: &NodeId) -> bool {
         self.net.id_of(node).is_some()
     }
     /// This process, as the state identifies it.

@@ -26,6 +26,7 @@
 //! 4.3) in Raft's terms. The member's log begins after the received state, so nothing is replayed.
 //! Until then it has not started, so it neither votes nor acknowledges.
 
+mod codec;
 mod decide;
 mod giver;
 mod transfer;
@@ -44,16 +45,14 @@ use izar_common::seal::MasterKey;
 use izar_common::tasks;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{RejoinAnswer, RejoinRequest};
-use izar_disk::Segments;
-use izar_state::State;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use crate::backup::restore;
-use crate::backup::take::Given;
 use crate::members::{self, news::Search};
+use crate::pieces::Given;
 use crate::raft::terms::life_of;
 use crate::raft::{self, Member, Memory, Position, rebuild};
+pub use codec::{Codec, Frozen};
 use decide::{Answer, Next, Standing, Untaken, decide, has_all};
 pub use giver::Giver;
 pub use transfer::Sending;
@@ -86,6 +85,7 @@ pub async fn remember(
     options: &raft::Options,
     endpoint: &Arc<Endpoint>,
     key: &Arc<MasterKey>,
+    codec: Codec,
 ) -> anyhow::Result<()> {
     // Check first that the directory belongs to this node, before any other member is asked.
     raft::claim_data_dir(options)?;
@@ -97,12 +97,12 @@ pub async fn remember(
     if memory == Memory::Behind {
         let promised = rebuild::promised(options)?.term;
         return tokio::select! {
-            refilled = refill(options, endpoint, key) => refilled,
+            refilled = refill(options, endpoint, key, codec) => refilled,
             never = answer_before_beginning(endpoint, promised) => match never {},
         };
     }
     tokio::select! {
-        joined = join(options, memory, endpoint, key) => joined,
+        joined = join(options, memory, endpoint, key, codec) => joined,
         never = answer_before_beginning(endpoint, 0) => match never {},
     }
 }
@@ -130,6 +130,7 @@ async fn refill(
     options: &raft::Options,
     endpoint: &Arc<Endpoint>,
     key: &Arc<MasterKey>,
+    codec: Codec,
 ) -> anyhow::Result<()> {
     let mut reported = String::new();
     let mut search = Search::new(options)?;
@@ -164,7 +165,7 @@ async fn refill(
         });
         let (mut reason, mut answered) = ("no other member answers".to_owned(), Vec::new());
         for (member, _) in begun {
-            match take_state(options, endpoint, key, member).await? {
+            match take_state(options, endpoint, key, codec, member).await? {
                 Ok(applied) => {
                     log::info!(from:% = member.node, applied; "this member was away for too long and takes the state of another one");
                     break;
@@ -200,6 +201,7 @@ async fn take_state(
     options: &raft::Options,
     endpoint: &Endpoint,
     key: &Arc<MasterKey>,
+    codec: Codec,
     from: &Member,
 ) -> anyhow::Result<Result<u64, Untaken>> {
     let refused = |why: String| Ok(Err(Untaken::Refused(why)));
@@ -227,18 +229,17 @@ async fn take_state(
         return Ok(Err(Untaken::NoMore));
     }
     let (aside, key) = (rebuild::aside(options), key.clone());
-    let finish = move |aside: &raft::Options, state: &State, segments: &Segments| {
+    let install = move |given| {
+        let (state, segments) = (codec.install)(given, &key, &aside)?;
         ensure!(
             state.applied() == applied,
             "it is of entry {}, not of {applied}",
             state.applied()
         );
-        rebuild::finish_refill(aside, state, term, promise, segments)
+        rebuild::finish_refill(&aside, &state, term, promise, &segments)?;
+        Ok(applied)
     };
-    let made = copy(options, endpoint, rx, &from.node, move |given| {
-        restore::join(given, &key, &aside, finish)
-    })
-    .await?;
+    let made = copy(options, endpoint, rx, &from.node, install).await?;
     Ok(made.map_err(Untaken::Refused))
 }
 
@@ -265,6 +266,7 @@ async fn join(
     mut memory: Memory,
     endpoint: &Arc<Endpoint>,
     key: &Arc<MasterKey>,
+    codec: Codec,
 ) -> anyhow::Result<()> {
     let mut search = Search::new(options)?;
     let (mut last, mut reported) = (String::new(), String::new());
@@ -296,7 +298,7 @@ async fn join(
                     .iter()
                     .find(|member| member.node == leader)
                     .expect("it has answered");
-                match take(options, endpoint, key, member, newest).await? {
+                match take(options, endpoint, key, codec, member, newest).await? {
                     Ok(applied) => {
                         log::warn!(leader:%, applied; "this member had lost its data and received the group's state");
                         return Ok(());
@@ -389,6 +391,7 @@ async fn take(
     options: &raft::Options,
     endpoint: &Endpoint,
     key: &Arc<MasterKey>,
+    codec: Codec,
     leader: &Member,
     newest: u64,
 ) -> anyhow::Result<Result<u64, String>> {
@@ -404,13 +407,12 @@ async fn take(
         Err(reason) => return Ok(Err(reason)),
     };
     let (own, key) = (options.clone(), key.clone());
-    let finish = move |options: &raft::Options, state: &State, segments: &Segments| {
-        rebuild::finish_joining(options, state, term, segments)
+    let install = move |given| {
+        let (state, segments) = (codec.install)(given, &key, &own)?;
+        rebuild::finish_joining(&own, &state, term, &segments)?;
+        Ok(state.applied())
     };
-    copy(options, endpoint, rx, &leader.node, move |given| {
-        restore::join(given, &key, &own, finish)
-    })
-    .await
+    copy(options, endpoint, rx, &leader.node, install).await
 }
 
 /// Sends a request to a member. Returns the answer and the stream on which the state follows, or

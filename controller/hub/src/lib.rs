@@ -11,6 +11,7 @@
 mod connection;
 mod download;
 mod folder;
+mod local;
 mod names;
 mod outline;
 mod repository;
@@ -20,6 +21,7 @@ pub mod sums;
 
 pub use download::{Destination, PIECE_BYTES};
 pub use folder::Folder;
+pub use local::locate;
 pub use names::{FilePath, Reference};
 pub use outline::{Outline, Purpose};
 pub use select::{FILE_LIMIT, gguf_in, is_configuration, is_for_engines};

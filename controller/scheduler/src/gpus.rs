@@ -15,8 +15,6 @@ use izar_state::gpus::GpuRecord;
 
 use crate::fleet::Fleet;
 
-pub mod repairs;
-
 /// Commands in one round. The next round finds the rest.
 const NOTES: usize = 256;
 

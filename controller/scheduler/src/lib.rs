@@ -1,6 +1,7 @@
 //! Decides which worker runs where (`planner`), which request is next (`queue`), which worker gets it
-//! (`routing`), and what to do about faulty GPUs (`gpus`), from the state and the agents' reports (`fleet`).
-//! `sizing` chooses a deployment's precision, split and cache, and `idle` when it is unloaded.
+//! (`routing`), and what to do about faulty GPUs (`gpus`, `repairs`), from the state and the agents'
+//! reports (`fleet`). `sizing` chooses a deployment's precision, split and cache, and `idle` when it is
+//! unloaded.
 //!
 //! Uses `izar-state` and `izar-sizing`. Pure: no I/O and no threads; the time and seeds are arguments.
 #![forbid(unsafe_code)]
@@ -14,6 +15,7 @@ pub mod paces;
 pub mod planner;
 pub mod prefixes;
 pub mod queue;
+pub mod repairs;
 pub mod room;
 pub mod routing;
 pub mod sizing;

@@ -55,10 +55,6 @@ pub const RETIRE_MS: u64 = 1_000;
 /// not take that long: the requests move there, and a draining agent has its own time limit.
 pub const RETIRE_LIMIT_MS: u64 = 900_000;
 
-/// Percentage of an agent's memory that its workers may use. The rest is for the system and the
-/// agent itself.
-pub const MEMORY_SHARE: u64 = 90;
-
 /// After this many restarts, a worker leaves cards that look healthy, if its twins work on theirs.
 const RESTARTS_ON_A_CARD: u32 = 3;
 

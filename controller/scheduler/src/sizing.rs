@@ -17,6 +17,10 @@ pub const MAX_SPLIT: u32 = 16;
 /// A model does not count as fitting if less context remains, unless the operator has asked for less.
 pub const LEAST_CONTEXT: u64 = 4096;
 
+/// Percentage of an agent's memory that its workers may use. The rest is for the system and the
+/// agent itself.
+pub const MEMORY_SHARE: u64 = 90;
+
 /// The options that may be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Open {

@@ -10,7 +10,7 @@ use izar_common::{blob, quic};
 use izar_config::Config;
 use izar_consensus::mend::Mender;
 use izar_consensus::raft::{self, Raft, reports};
-use izar_consensus::{members, migrate, rejoin, scrub};
+use izar_consensus::{members, rejoin, scrub};
 use izar_state::command::Command;
 use tokio::sync::watch;
 
@@ -38,7 +38,9 @@ impl Member {
         endpoint: Arc<quic::Endpoint>,
     ) -> anyhow::Result<Self> {
         let options = config.raft_options();
-        if let Err(refusal) = rejoin::remember(&options, &endpoint, &keys.master).await {
+        if let Err(refusal) =
+            rejoin::remember(&options, &endpoint, &keys.master, izar_backup::copy::CODEC).await
+        {
             reports::report_failed_start(&options, &endpoint, keys.names()).await;
             return Err(refusal);
         }
@@ -81,7 +83,7 @@ impl Member {
         background.restarting(
             "pepper",
             (raft.clone(), self.keys.pepper.clone()),
-            |(raft, pepper)| migrate::name_pepper(raft, pepper),
+            |(raft, pepper)| izar_migration::name_pepper(raft, pepper),
         );
         background.restarting("member-changes", raft.clone(), members::complete_changes);
         background.restarting(
@@ -101,6 +103,7 @@ impl Member {
     /// Starts the loops that find and mend damaged data.
     pub fn watch_data(&self, config: &Config, background: &Background, problems: &Problems) {
         let mender = Mender {
+            codec: izar_backup::copy::CODEC,
             raft: self.raft.clone(),
             endpoint: self.endpoint.clone(),
             key: self.keys.master.clone(),

@@ -37,6 +37,7 @@ pub fn serve(parts: Parts<'_>, operations: &Operations<'_>, background: &Backgro
         inference: requests.inference.clone(),
         monitor: operations.monitor.clone(),
         giver: Giver {
+            codec: izar_backup::copy::CODEC,
             sending: operations.sending.clone(),
             raft: member.raft.clone(),
             store: member.models.clone(),

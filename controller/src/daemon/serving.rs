@@ -4,9 +4,9 @@
 use std::os::unix::net::UnixListener;
 
 use izar_admin::control::{self, Control};
+use izar_backup::{erasures, receipt};
 use izar_common::tasks;
 use izar_config::Config;
-use izar_consensus::backup::{erasures, receipt};
 use izar_consensus::raft::Raft;
 use izar_services::knowledge::Knowledge;
 

@@ -8,7 +8,7 @@ use super::{check, in_home, names, sources};
 
 /// A crate may use those before it in its own list, and those of `COMMON`.
 const COMMON: &str = "common spread vision formats sizing text";
-const CONTROLLER: &str = "filter tables state disk scheduler consensus hub s3 cluster documents search inference services gateway admin-types admin config api controller";
+const CONTROLLER: &str = "filter tables state disk scheduler consensus backup migration hub s3 cluster documents search inference services gateway admin-types admin config api controller";
 const AGENT: &str = "cpu kernels models engine external agent";
 
 /// The modules of `cli/src` that work on files or without a cluster, with the controller's own code.
@@ -51,11 +51,11 @@ fn crates_do_not_know_what_they_are_separated_from() {
 
 #[test]
 fn only_offline_commands_bypass_the_admin_types() {
-    let crates = "izar_state izar_cluster izar_consensus izar_scheduler izar_inference";
+    let crates = "izar_state izar_cluster izar_consensus izar_backup izar_migration izar_scheduler izar_inference";
     // Any command may find the system's CAs, or name the file of a tenant's backup.
     let local = [
         "use izar_cluster::outbound::system_ca;",
-        "use izar_consensus::backup::tenant;",
+        "use izar_backup::tenant;",
     ];
     check("import this through izar_admin_types", |source, line| {
         source.path.strip_prefix("cli/src/").is_some_and(|path| {

@@ -14,7 +14,7 @@ use izar_cluster::audit::texts::Texts;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, HoldId, TenantId, TurnId};
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::backup::take;
+use izar_consensus::pieces;
 use izar_consensus::store::Reader;
 use izar_state::audit::{Event, LegalHold, Order, Position, Record};
 use izar_state::calendar;
@@ -133,7 +133,7 @@ pub(super) async fn export(
         control.trail(stale).await?,
         state.read(|state| state.site().clone()),
     );
-    Ok(backup::streamed(take::give(move |out| {
+    Ok(backup::streamed(pieces::give(move |out| {
         Ok(export::send(
             &disk,
             &site,

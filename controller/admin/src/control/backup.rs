@@ -18,11 +18,12 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
 use izar_admin_types::storage::{Kept, Names};
+use izar_backup::contents::Tenants;
+use izar_backup::coverage::Sent;
+use izar_backup::take::{Chaining, Taking};
+use izar_backup::{Header, segment};
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::backup::contents::Tenants;
-use izar_consensus::backup::coverage::Sent;
-use izar_consensus::backup::take::{self, Chaining, Taking};
-use izar_consensus::backup::{Header, segment};
+use izar_consensus::pieces;
 use izar_consensus::store::Sealed;
 use izar_state::command::Command;
 use izar_state::histories::{HistoryId, Order};
@@ -205,7 +206,7 @@ pub async fn one_segment(
         control.parts.raft.on_disk().sealed().path(&sealed.hash),
         control.parts.master_key.clone(),
     );
-    Ok(streamed(take::give(move |out| {
+    Ok(streamed(pieces::give(move |out| {
         segment::write(&sealed, &path, &key, out).map(drop)
     })))
 }

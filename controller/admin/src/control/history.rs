@@ -4,10 +4,10 @@
 
 use axum::Json;
 use axum::extract::State as Extract;
+use izar_backup::lineage::{Lineage, Recorded};
 use izar_cluster::audit::search::{self, Query, Start};
 use izar_common::wire::level;
-use izar_consensus::backup::drill;
-use izar_consensus::backup::lineage::{Lineage, Recorded};
+use izar_consensus::drill;
 use izar_state::State;
 use izar_state::audit::{Event, Record};
 use izar_state::command::{Command, Reply};

@@ -10,8 +10,8 @@ use izar_common::events;
 use izar_common::health::gpu::RepairOutcome;
 use izar_common::id::NodeId;
 use izar_common::tasks;
-use izar_scheduler::gpus::{self, repairs};
 use izar_scheduler::planner::{self, Times};
+use izar_scheduler::{gpus, repairs};
 use izar_state::command::{Command, Rejection, Reply};
 
 use super::Inner;

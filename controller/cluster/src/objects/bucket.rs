@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
-use izar_consensus::backup::drill;
+use izar_consensus::drill;
 use izar_s3::{Client, Error};
 use izar_state::objects::SpaceId;
 use tokio::sync::{Notify, Semaphore};

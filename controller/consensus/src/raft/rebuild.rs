@@ -281,7 +281,7 @@ pub fn finish(
 /// Writes state and log of a member that received the group's state at an entry of `term`. It
 /// counts as having voted for itself in that term, so that it does not vote twice in a term in
 /// which it may already have voted.
-pub fn finish_joining(
+pub(crate) fn finish_joining(
     options: &Options,
     state: &State,
     term: u64,
@@ -317,7 +317,7 @@ pub fn finish_joining(
 
 /// The directory in which a member that is behind collects another one's state. Its own data stays
 /// until the copy is complete.
-pub fn aside(options: &Options) -> Options {
+pub(crate) fn aside(options: &Options) -> Options {
     Options {
         data_dir: options.data_dir.join("refill"),
         ..options.clone()
@@ -338,26 +338,26 @@ pub fn set_behind(options: &Options) -> anyhow::Result<()> {
 }
 
 /// The promises of a member that is behind, and the life that it belongs to.
-pub fn promised(options: &Options) -> anyhow::Result<Promise> {
+pub(crate) fn promised(options: &Options) -> anyhow::Result<Promise> {
     log::promise(&options.data_dir.join(LOG_FILE))
 }
 
 /// Whether the state at `decided` would bring a member that is behind forward, without losing
 /// anything that it may have acknowledged.
-pub fn lacks(options: &Options, decided: Position) -> anyhow::Result<bool> {
+pub(crate) fn lacks(options: &Options, decided: Position) -> anyhow::Result<bool> {
     log::lacks(&options.data_dir.join(LOG_FILE), decided)
 }
 
 /// Lets a member that is behind continue with its own state, log and promises, because no member
 /// has more.
-pub fn keep_own(options: &Options) -> anyhow::Result<()> {
+pub(crate) fn keep_own(options: &Options) -> anyhow::Result<()> {
     marker::set_ready(options)?;
     clear_aside(options)
 }
 
 /// Writes the new state and log of a member that is behind next to its own ones. `term` is that of
 /// the last entry in the state.
-pub fn finish_refill(
+pub(crate) fn finish_refill(
     aside: &Options,
     state: &State,
     term: u64,
@@ -389,7 +389,7 @@ pub fn finish_refill(
 
 /// Replaces the data of a member that is behind with the state that it collected; returns whether
 /// that was complete. If a crash interrupts this at any step, the next start completes it.
-pub fn refill(options: &Options) -> anyhow::Result<bool> {
+pub(crate) fn refill(options: &Options) -> anyhow::Result<bool> {
     let (dir, from) = (&options.data_dir, aside(options));
     if marker::memory(&from)? != Memory::Begun {
         return Ok(false);

@@ -4,6 +4,6 @@
 pub const TERMS: u64 = 1 << 32;
 
 /// Returns the life that a term belongs to; 0 for the first one, which begins with term 0.
-pub fn life_of(term: u64) -> u64 {
+pub(crate) fn life_of(term: u64) -> u64 {
     term / TERMS
 }

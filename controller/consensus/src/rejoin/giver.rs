@@ -14,8 +14,9 @@ use izar_state::command::{Command, Reply};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::codec::{Codec, Frozen};
 use super::transfer::{self, Sending};
-use crate::backup::take::Taking;
+use crate::pieces;
 use crate::raft::Raft;
 
 /// How long a request may take to arrive.
@@ -28,6 +29,7 @@ pub struct Giver {
     pub store: blob::Store,
     pub key: Arc<MasterKey>,
     pub cluster: ClusterId,
+    pub codec: Codec,
     /// Only one transfer runs at a time, because each reads the whole state from disk.
     pub one: Arc<Semaphore>,
     pub sending: Sending,
@@ -72,9 +74,9 @@ impl Giver {
                 .await?;
             }
             RejoinRequest::Snapshot => match self.snapshot(peer).await {
-                Ok((term, taking, place)) => {
+                Ok((term, frozen, place)) => {
                     tx.send(&RejoinAnswer::Snapshot { term }).await?;
-                    self.give(peer, taking, place, &mut tx).await?;
+                    self.give(peer, frozen, place, &mut tx).await?;
                     log::info!(peer:%; "sent the state to a member that had lost its data");
                 }
                 Err(reason) => {
@@ -85,13 +87,13 @@ impl Giver {
                 }
             },
             RejoinRequest::State => match self.state().await {
-                Ok((term, taking, place)) => {
+                Ok((term, frozen, place)) => {
                     tx.send(&RejoinAnswer::State {
-                        applied: taking.applied(),
+                        applied: frozen.cut.applied,
                         term,
                     })
                     .await?;
-                    self.give(peer, taking, place, &mut tx).await?;
+                    self.give(peer, frozen, place, &mut tx).await?;
                     log::info!(peer:%; "sent the state to a member that was away for too long, or lacks texts");
                 }
                 Err(reason) => {
@@ -110,12 +112,19 @@ impl Giver {
     async fn give(
         &self,
         peer: &NodeId,
-        taking: Taking,
+        frozen: Frozen,
         place: impl Send + 'static,
         tx: &mut Sender,
     ) -> anyhow::Result<()> {
         let store = self.store.clone();
-        let pieces = taking.start(store, move |_, _| drop(place));
+        let cluster = self.cluster.clone();
+        let key = self.key.clone();
+        let write = self.codec.write;
+        let pieces = pieces::give(move |out| {
+            let written = write(frozen, &cluster, &key, &store, out);
+            drop(place);
+            written
+        });
         let report = |bytes| {
             self.sending.send_replace(Some((peer.clone(), bytes)));
         };
@@ -130,31 +139,23 @@ impl Giver {
 
     /// Reads the state on disk, and the term of its last entry. This needs no quorum, because all
     /// of it was committed.
-    async fn state(&self) -> anyhow::Result<(u64, Taking, impl Send + use<>)> {
+    async fn state(&self) -> anyhow::Result<(u64, Frozen, impl Send + use<>)> {
         let place = self
             .one
             .clone()
             .try_acquire_owned()
             .context("it is being sent to another member")?;
-        let taking = Taking::of(
-            &self.raft,
-            self.raft.on_disk(),
-            &self.cluster,
-            &self.key,
-            false,
-        )
-        .await?;
-        let taking = taking.with_trail_listed();
-        let (raft, applied) = (self.raft.clone(), taking.applied());
+        let frozen = Frozen::of(&self.raft, self.raft.on_disk()).await?;
+        let (raft, applied) = (self.raft.clone(), frozen.cut.applied);
         let term = spawn_blocking(move || raft.term_of(applied))
             .await
             .context("read the log")??;
-        Ok((term, taking, place))
+        Ok((term, frozen, place))
     }
 
     /// Commits an entry and reads the state at that entry or a later one. All entries since then
     /// are of the returned term.
-    async fn snapshot(&self, peer: &NodeId) -> anyhow::Result<(u64, Taking, impl Send + use<>)> {
+    async fn snapshot(&self, peer: &NodeId) -> anyhow::Result<(u64, Frozen, impl Send + use<>)> {
         let place = self
             .one
             .clone()
@@ -168,14 +169,12 @@ impl Giver {
             .await?;
         ensure!(reply == Reply::Done, "the entry was refused: {reply:?}");
         let disk = self.raft.durable().await?;
-        let taking = Taking::of(&self.raft, disk, &self.cluster, &self.key, false)
-            .await?
-            .with_trail_listed();
+        let frozen = Frozen::of(&self.raft, disk).await?;
         // If this member has led in the same term all the time, the entries are of that term.
         ensure!(
             *self.raft.leadership().borrow() == lead,
             "it no longer leads"
         );
-        Ok((lead.term, taking, place))
+        Ok((lead.term, frozen, place))
     }
 }

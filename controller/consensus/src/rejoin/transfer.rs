@@ -17,7 +17,7 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{interval, timeout};
 
-use crate::backup::take::Given;
+use crate::pieces::Given;
 
 /// The longest pause of either end. A lost connection is noticed much sooner.
 const STALL: Duration = Duration::from_secs(300);

@@ -14,7 +14,7 @@ use izar_common::wire::external::Kind;
 use izar_common::wire::level;
 use izar_state::{Deployment, Placement, Standing};
 
-use super::{Draft, MEMORY_SHARE, WORKERS_PER_AGENT, is_twin};
+use super::{Draft, WORKERS_PER_AGENT, is_twin};
 use crate::cards::{self, Card, DRIVER_BYTES, Lack};
 use crate::fleet::AgentView;
 use crate::{gpus, sizing};
@@ -401,7 +401,7 @@ impl Draft<'_> {
             .agents
             .get(agent)
             .and_then(|view| view.report.as_ref());
-        let memory = report.map_or(0, |report| report.memory_bytes / 100 * MEMORY_SHARE);
+        let memory = report.map_or(0, |report| report.memory_bytes / 100 * sizing::MEMORY_SHARE);
         let taken = placed
             .iter()
             .map(|place| self.host_bytes(&place.deployment, &place.revision, &place.engine));

@@ -6,9 +6,9 @@ use std::str::FromStr;
 use izar_common::health::gpu::GPUS;
 use serde::{Deserialize, Serialize};
 
+use super::MEMORY_SHARE;
 use crate::cards::{self, DRIVER_BYTES};
 use crate::fleet::Fleet;
-use crate::planner::MEMORY_SHARE;
 
 /// No card has more; a larger number was meant in another unit.
 const MAX_CARD_GB: u64 = 1024;

@@ -1,0 +1,537 @@
+//! The folder of a cluster: its nodes, ports, certificates and configuration files.
+//!
+//! ```text
+//! cluster.json       nodes and ports, for the next run with the same --dir
+//! pki/ api/          the private CA and the nodes' certificates; the API's certificate
+//! pepper master.key  secrets that all controllers share
+//! metrics-token      the token for the controllers' `/metrics`
+//! c1/ a1/ …          configuration, data and admin socket of each daemon (with two sites: a-c1/ …)
+//! logs/              <id>.log of each daemon
+//! ```
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use izar_common::id::{ClusterId, Hash, Identity, NodeId, Role, SiteId};
+use izar_common::tls::pki;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::children::Spec;
+use crate::ports::{Kind, Ports};
+use crate::ready;
+use crate::ready::write_private;
+use izar_client::programs;
+
+const CLUSTER: &str = "dev";
+/// The site names for a cluster with one site, and with two.
+const SITES: [&[&str]; 2] = [&["local"], &["a", "b"]];
+
+/// The file with the token for the controllers' `/metrics`.
+const METRICS_TOKEN: &str = "metrics-token";
+
+/// Longest path of a Unix socket on Linux.
+const SOCKET_LIMIT: usize = 107;
+
+/// The cluster to prepare.
+#[derive(Debug, Clone)]
+pub struct Wanted {
+    pub sites: usize,
+    /// At each site, like `agents`.
+    pub controllers: usize,
+    pub agents: usize,
+    pub plaintext: bool,
+    pub api_port: Option<u16>,
+    pub default_port: u16,
+    pub threads_per_agent: usize,
+    pub log_level: String,
+    /// The tables of external engines, as TOML.
+    pub engines: String,
+    /// The URL of the object store.
+    pub objects: Option<String>,
+}
+
+/// A prepared folder. It is locked, so that only one `izar dev` uses it.
+#[derive(Debug)]
+pub struct Layout {
+    pub dir: PathBuf,
+    pub controllers: Vec<Controller>,
+    /// The site and the name of each agent.
+    pub agents: Vec<(&'static str, String)>,
+    pub sites: &'static [&'static str],
+    /// The lock and the reserved ports are released when the layout is dropped.
+    _lock: File,
+    _ports: Ports,
+}
+
+/// A controller and its addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Controller {
+    pub id: String,
+    pub site: &'static str,
+    pub link: Option<Link>,
+    pub quic: u16,
+    pub api: u16,
+    pub plaintext: Option<u16>,
+    pub socket: PathBuf,
+}
+
+/// The ports through which the other site reaches a controller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Link {
+    pub partner: &'static str,
+    pub relay: u16,
+    pub listen: u16,
+}
+
+impl Wanted {
+    /// The site and the name of each node, with `count` at each site.
+    fn nodes(&self, letter: char, count: usize) -> Vec<(&'static str, String)> {
+        let name = |site, number| match self.sites {
+            1 => format!("{letter}{number}"),
+            _ => format!("{site}-{letter}{number}"),
+        };
+        let of_site = |&site| (1..=count).map(move |number| (site, name(site, number)));
+        SITES[self.sites - 1].iter().flat_map(of_site).collect()
+    }
+}
+
+impl Controller {
+    pub fn endpoint(&self) -> String {
+        format!("https://127.0.0.1:{}", self.api)
+    }
+    pub fn plaintext_endpoint(&self) -> Option<String> {
+        self.plaintext
+            .map(|port| format!("http://127.0.0.1:{port}"))
+    }
+}
+
+/// `cluster.json`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Saved {
+    controllers: Vec<SavedController>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct SavedController {
+    quic: u16,
+    api: u16,
+    plaintext: Option<u16>,
+}
+
+impl Layout {
+    /// Creates what is missing in the folder, and rewrites all configuration files.
+    pub fn prepare(dir: &Path, wanted: &Wanted) -> anyhow::Result<Self> {
+        let lock = lock(dir)?;
+        let saved = read_saved(&dir.join("cluster.json"))?;
+        if let Some(saved) = &saved {
+            ensure!(
+                saved.controllers.len() == wanted.sites * wanted.controllers,
+                "{} holds a cluster of {} controllers; use the same number, or another --dir",
+                dir.display(),
+                saved.controllers.len(),
+            );
+        }
+        let mut ports = Ports::default();
+        let controllers = choose_ports(&mut ports, dir, wanted, saved.as_ref())?;
+        let longest = controllers
+            .iter()
+            .map(|c| c.socket.as_os_str().len())
+            .max()
+            .unwrap_or(0);
+        ensure!(
+            longest <= SOCKET_LIMIT,
+            "--dir: {} is too long, because it will hold Unix sockets; use a shorter path",
+            dir.display()
+        );
+
+        let layout = Self {
+            dir: dir.to_owned(),
+            controllers,
+            agents: wanted.nodes('a', wanted.agents),
+            sites: SITES[wanted.sites - 1],
+            _lock: lock,
+            _ports: ports,
+        };
+        layout.certificates().context("create certificates")?;
+        layout.secrets()?;
+        layout.configurations(wanted)?;
+        layout.save()?;
+        Ok(layout)
+    }
+
+    pub fn controllers_of(&self, site: &str) -> impl Iterator<Item = &Controller> {
+        self.controllers
+            .iter()
+            .filter(move |controller| controller.site == site)
+    }
+
+    /// The first controller of each site.
+    pub fn first_controllers(&self) -> impl Iterator<Item = &Controller> {
+        self.sites
+            .iter()
+            .filter_map(|site| self.controllers_of(site).next())
+    }
+
+    pub fn ca(&self) -> PathBuf {
+        self.dir.join("pki/ca.pem")
+    }
+
+    pub fn log(&self, id: &str) -> PathBuf {
+        self.dir.join(format!("logs/{id}.log"))
+    }
+
+    /// The file with the API key for the next run.
+    pub fn key_file(&self) -> PathBuf {
+        self.dir.join("key.json")
+    }
+
+    /// The daemons to start, controllers first.
+    pub fn specs(&self) -> anyhow::Result<Vec<Spec>> {
+        let (controller, agent) = (
+            programs::beside("izar-controller")?,
+            programs::beside("izar-agent")?,
+        );
+        let spec = |site, id: &str, role, program: &Path, config: &str| Spec {
+            site,
+            id: id.to_owned(),
+            role,
+            program: program.to_owned(),
+            config: self.dir.join(id).join(config),
+            log: self.log(id),
+        };
+        let controllers = self.controllers.iter().map(|c| {
+            spec(
+                c.site,
+                &c.id,
+                ready::Role::Controller,
+                &controller,
+                "controller.toml",
+            )
+        });
+        let agents = self
+            .agents
+            .iter()
+            .map(|(site, id)| spec(site, id, ready::Role::Agent, &agent, "agent.toml"));
+        Ok(controllers.chain(agents).collect())
+    }
+
+    fn certificates(&self) -> anyhow::Result<()> {
+        let (pki, api) = (self.dir.join("pki"), self.dir.join("api"));
+        let cluster = ClusterId::new(CLUSTER)?;
+        if !pki.join("ca.pem").exists() {
+            pki::init(&pki, &cluster)?;
+        }
+        let hosts = [
+            "127.0.0.1".to_owned(),
+            "localhost".to_owned(),
+            "::1".to_owned(),
+        ];
+        let nodes = self
+            .controllers
+            .iter()
+            .map(|c| (c.site, c.id.as_str(), Role::Controller));
+        for (site, id, role) in nodes.chain(
+            self.agents
+                .iter()
+                .map(|(site, id)| (*site, id.as_str(), Role::Agent)),
+        ) {
+            if !pki.join(format!("{id}.pem")).exists() {
+                let identity = Identity {
+                    cluster: cluster.clone(),
+                    site: SiteId::new(site)?,
+                    role,
+                    node: NodeId::new(id)?,
+                };
+                pki::issue(&pki, &identity, &hosts, &pki)?;
+            }
+        }
+        if !api.join("api.pem").exists() {
+            std::fs::create_dir_all(&api).with_context(|| format!("create {}", api.display()))?;
+            pki::issue_server(&pki, "api", &hosts, &api)?;
+        }
+        Ok(())
+    }
+
+    fn metrics_token_sha256(&self) -> anyhow::Result<Hash> {
+        let path = self.dir.join(METRICS_TOKEN);
+        let token = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
+        Ok(izar_common::blob::hash(&token))
+    }
+
+    fn secrets(&self) -> anyhow::Result<()> {
+        for name in ["pepper", "master.key", METRICS_TOKEN] {
+            let path = self.dir.join(name);
+            if !path.exists() {
+                let secret = Hash(rand::random()).to_string();
+                write_private(&path, secret.as_bytes())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn configurations(&self, wanted: &Wanted) -> anyhow::Result<()> {
+        let logs = self.dir.join("logs");
+        std::fs::create_dir_all(&logs).with_context(|| format!("create {}", logs.display()))?;
+        let metrics = self.metrics_token_sha256()?;
+        for controller in &self.controllers {
+            let mut text = self.controller_toml(controller, wanted, metrics);
+            if let Some(url) = &wanted.objects {
+                text +=
+                    &super::objects::table(url, controller.site, &self.dir).context("--objects")?;
+            }
+            self.write_config(&controller.id, "controller.toml", &text)?;
+        }
+        for (site, agent) in &self.agents {
+            self.write_config(agent, "agent.toml", &self.agent_toml(site, agent, wanted))?;
+        }
+        Ok(())
+    }
+
+    fn write_config(&self, id: &str, name: &str, text: &str) -> anyhow::Result<()> {
+        let folder = self.dir.join(id);
+        std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+        let path = folder.join(name);
+        std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))
+    }
+
+    fn controller_toml(&self, controller: &Controller, wanted: &Wanted, metrics: Hash) -> String {
+        let mut text = self.node_toml(controller.site, &controller.id);
+        text += &format!("[quic]\nlisten = \"127.0.0.1:{}\"\n\n", controller.quic);
+        for (i, member) in self.controllers_of(controller.site).enumerate() {
+            text += &format!(
+                "[[members]]\nid = {}\nnode = \"{}\"\naddress = \"127.0.0.1:{}\"\n\n",
+                i + 1,
+                member.id,
+                member.quic
+            );
+        }
+        if let Some(Link {
+            partner, listen, ..
+        }) = controller.link
+        {
+            let relay = |other: &Controller| Some(format!("127.0.0.1:{}", other.link?.relay));
+            let relays: Vec<_> = self.controllers_of(partner).filter_map(relay).collect();
+            text += &format!("[partner]\nsite = \"{partner}\"\nlisten = \"127.0.0.1:{listen}\"\n");
+            // Slow enough to watch the small model cross the link.
+            text += &format!("controllers = {relays:?}\ndrills = true\nmodel_mbit = 50\n\n");
+        }
+        let file = |name: &str| toml_string(&self.dir.join(name));
+        text += &format!("[api]\nlisten = \"127.0.0.1:{}\"\n", controller.api);
+        text += &format!(
+            "cert = {}\nkey = {}\n",
+            file("api/api.pem"),
+            file("api/api.key")
+        );
+        text += &format!("metrics_token_sha256 = \"{metrics}\"\n");
+        if let Some(port) = controller.plaintext {
+            text += &format!("plaintext_listen = \"127.0.0.1:{port}\"\n");
+        }
+        let origins: Vec<String> = self
+            .controllers_of(controller.site)
+            .flat_map(|one| [Some(one.endpoint()), one.plaintext_endpoint()])
+            .flatten()
+            .collect();
+        text += &format!("\n[console]\ncontrollers = {origins:?}\n");
+        text += &format!("\n[admin]\nsocket = {}\n", toml_string(&controller.socket));
+        text += &format!(
+            "\n[secrets]\npepper = {}\nmaster_key = {}\n",
+            file("pepper"),
+            file("master.key")
+        );
+        text + &format!("\n[log]\nlevel = \"{}\"\n", wanted.log_level)
+    }
+
+    fn agent_toml(&self, site: &str, id: &str, wanted: &Wanted) -> String {
+        let addresses: Vec<String> = self
+            .controllers_of(site)
+            .map(|c| format!("\"127.0.0.1:{}\"", c.quic))
+            .collect();
+        format!("controllers = [{}]\n", addresses.join(", "))
+            + &self.node_toml(site, id)
+            + &format!(
+                "[engine]\nthreads = {}\n\n[log]\nlevel = \"{}\"\n",
+                wanted.threads_per_agent, wanted.log_level
+            )
+            + &wanted.engines
+    }
+
+    /// The part that both daemons' configurations have in common.
+    fn node_toml(&self, site: &str, id: &str) -> String {
+        let file = |name: &str| toml_string(&self.dir.join(name));
+        format!(
+            "cluster = \"{CLUSTER}\"\nsite = \"{site}\"\nnode = \"{id}\"\ndata_dir = {}\n\n\
+             [tls]\nca = {}\ncert = {}\nkey = {}\n\n",
+            file(&format!("{id}/data")),
+            file("pki/ca.pem"),
+            file(&format!("pki/{id}.pem")),
+            file(&format!("pki/{id}.key")),
+        )
+    }
+
+    fn save(&self) -> anyhow::Result<()> {
+        let controllers: Vec<_> = self
+            .controllers
+            .iter()
+            .map(|c| json!({ "quic": c.quic, "api": c.api, "plaintext": c.plaintext }))
+            .collect();
+        let text = serde_json::to_vec_pretty(&json!({ "controllers": controllers }))?;
+        write_private(&self.dir.join("cluster.json"), &text)
+    }
+}
+
+fn lock(dir: &Path) -> anyhow::Result<File> {
+    let path = dir.join("lock");
+    let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(std::fs::TryLockError::WouldBlock) => {
+            bail!("another izar dev is using {}", dir.display())
+        }
+        Err(std::fs::TryLockError::Error(error)) => {
+            Err(error).with_context(|| format!("lock {}", path.display()))
+        }
+    }
+}
+
+fn read_saved(path: &Path) -> anyhow::Result<Option<Saved>> {
+    match std::fs::read(path) {
+        Ok(text) => serde_json::from_slice(&text)
+            .map(Some)
+            .with_context(|| format!("parse {}", path.display())),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
+    }
+}
+
+fn choose_ports(
+    ports: &mut Ports,
+    dir: &Path,
+    wanted: &Wanted,
+    saved: Option<&Saved>,
+) -> anyhow::Result<Vec<Controller>> {
+    let mut controllers = Vec::new();
+    for (i, (site, id)) in wanted
+        .nodes('c', wanted.controllers)
+        .into_iter()
+        .enumerate()
+    {
+        let earlier = saved.and_then(|s| s.controllers.get(i)).copied();
+        let api = match wanted.api_port {
+            Some(0) => ports.any(Kind::Tcp)?,
+            Some(first) => {
+                let port = first
+                    .checked_add(i as u16)
+                    .context("--api-port: there are not enough ports after it")?;
+                ports.exactly(Kind::Tcp, port)?
+            }
+            // The first controller uses the well-known port, if possible.
+            None => ports.again(
+                Kind::Tcp,
+                earlier
+                    .map(|e| e.api)
+                    .or((i == 0).then_some(wanted.default_port)),
+            )?,
+        };
+        let plaintext = if wanted.plaintext {
+            Some(ports.again(Kind::Tcp, earlier.and_then(|e| e.plaintext))?)
+        } else {
+            None
+        };
+        let quic = ports.again(Kind::Udp, earlier.map(|e| e.quic))?;
+        let link = match SITES[wanted.sites - 1].iter().find(|other| **other != site) {
+            Some(partner) => Some(Link {
+                partner,
+                relay: ports.any(Kind::Udp)?,
+                listen: ports.any(Kind::Udp)?,
+            }),
+            None => None,
+        };
+        let socket = dir.join(&id).join("admin.sock");
+        controllers.push(Controller {
+            id,
+            site,
+            link,
+            quic,
+            api,
+            plaintext,
+            socket,
+        });
+    }
+    Ok(controllers)
+}
+
+/// A path as a TOML string, which has the same escapes as JSON.
+fn toml_string(path: &Path) -> String {
+    serde_json::Value::from(path.to_string_lossy().into_owned()).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wanted(controllers: usize) -> Wanted {
+        Wanted {
+            sites: 1,
+            controllers,
+            agents: 2,
+            plaintext: true,
+            api_port: Some(0),
+            default_port: 8443,
+            threads_per_agent: 1,
+            log_level: "info".into(),
+            engines: String::new(),
+            objects: None,
+        }
+    }
+
+    #[test]
+    fn a_folder_keeps_its_cluster_and_serves_one_run_at_a_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = Layout::prepare(dir.path(), &wanted(3)).unwrap();
+        let error = Layout::prepare(dir.path(), &wanted(3))
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("another izar dev"), "{error}");
+        let ports: Vec<u16> = first.controllers.iter().map(|c| c.quic).collect();
+        let ca = std::fs::read(first.ca()).unwrap();
+        drop(first);
+        let error = Layout::prepare(dir.path(), &wanted(1))
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("cluster of 3 controllers"), "{error}");
+        let again = Layout::prepare(dir.path(), &wanted(3)).unwrap();
+        assert_eq!(
+            again.controllers.iter().map(|c| c.quic).collect::<Vec<_>>(),
+            ports
+        );
+        assert_eq!(std::fs::read(again.ca()).unwrap(), ca);
+    }
+
+    #[test]
+    fn the_controller_accepts_the_written_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::prepare(dir.path(), &wanted(3)).unwrap();
+        for controller in &layout.controllers {
+            let path = dir.path().join(&controller.id).join("controller.toml");
+            let config = izar_config::Config::load(&path).unwrap();
+            assert_eq!(config.members.len(), 3);
+            assert_eq!(config.admin.socket, controller.socket);
+            assert_eq!(config.api.listen.port(), controller.api);
+        }
+    }
+
+    #[test]
+    fn a_path_that_is_too_long_for_sockets_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let long = dir.path().join("x".repeat(100));
+        std::fs::create_dir(&long).unwrap();
+        assert!(
+            Layout::prepare(&long, &wanted(1))
+                .unwrap_err()
+                .to_string()
+                .contains("shorter path")
+        );
+    }
+}

@@ -1,0 +1,36 @@
+//! The types of the release before 0.1.0, and their conversion, for old backups and for `izar-migration`.
+
+pub(crate) mod convert;
+pub mod site;
+pub mod trail;
+pub mod types;
+
+use anyhow::ensure;
+use izar_common::id::Hash;
+use izar_common::wire::{self, Wire};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// Stands for the only pepper of format 0, which had no name. A migration does not need that secret.
+pub const UNNAMED_PEPPER: Hash = Hash([0; 32]);
+
+/// Any value as a frame of a given type.
+#[derive(Serialize, Deserialize)]
+pub struct Frame<const TYPE: u16, T>(pub T);
+
+impl<const TYPE: u16, T: Serialize + DeserializeOwned> Wire for Frame<TYPE, T> {
+    const TYPE: u16 = TYPE;
+    /// The limit of rows and of batches, in both formats.
+    const LIMIT: usize = 8 << 20;
+}
+
+/// Decodes bytes that must be exactly one frame.
+pub fn decode<const TYPE: u16, T: Serialize + DeserializeOwned>(bytes: &[u8]) -> anyhow::Result<T> {
+    let (Frame(value), length) = wire::decode::<Frame<TYPE, T>>(bytes)?;
+    ensure!(length == bytes.len(), "other bytes follow the frame");
+    Ok(value)
+}
+
+pub fn encode<const TYPE: u16>(value: impl Serialize + DeserializeOwned) -> Vec<u8> {
+    wire::to_bytes(&Frame::<TYPE, _>(value)).into()
+}

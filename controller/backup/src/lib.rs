@@ -1,0 +1,227 @@
+//! Backups: the replicated state and the audit trail at one index, in one sealed file.
+//!
+//! ```text
+//! "izar.bak" | length u32 | header, JSON | sealed stream (common/seal/stream) of items (archive)
+//! ```
+//! The header is readable without a key, so that backups can be listed without one, but a changed
+//! header makes the rest unreadable. The file is sealed with a key derived from the cluster's
+//! master key. It contains neither the master key nor the pepper, certificates or configuration.
+//! The weights of models are included only on request: they are named by their content, and the
+//! state says which are needed. Sealed audit segments may be stored next to the backup (`segment`),
+//! each of them once. A restored cluster is a new life of the old one (`state/rebirth`). An
+//! incremental backup inherits from an earlier one what has not changed (`groups`, `chain`).
+//!
+//! This crate owns the format, taking, verifying and restoring. It uses `izar-consensus`, `izar-disk` and
+//! `izar-state`. It sees only streams: where backups are kept is up to the command line (`izar-store`).
+#![forbid(unsafe_code)]
+
+use std::io::{self, Read};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use izar_common::id::{ClusterId, NodeId, SiteId};
+pub use izar_state::histories::{History, HistoryId};
+use serde::{Deserialize, Serialize};
+
+pub mod archive;
+pub mod chain;
+pub mod contents;
+pub mod copy;
+pub mod coverage;
+pub mod erasures;
+pub mod format0;
+mod groups;
+mod inventory;
+pub mod label;
+pub mod lineage;
+mod list;
+pub mod load;
+mod models;
+pub mod receipt;
+pub mod restore;
+pub mod segment;
+pub mod take;
+pub mod tenant;
+
+const MAGIC: &[u8; 8] = b"izar.bak";
+/// The file format that version 0.1.0 reads too.
+const PLAIN_FORMAT: u32 = 1;
+/// The newest file format. It has groups, so it can be a part of a chain.
+pub const FORMAT: u32 = 2;
+/// The longest silence of a writer that is busy. Receivers wait for at least 30 s.
+const HEARTBEAT: Duration = Duration::from_secs(2);
+/// Derives the key of the stream from the master key for this purpose.
+const PURPOSE: &str = "backup";
+/// Longest header that is accepted; a real one has about 500 bytes.
+pub const HEADER_LIMIT: usize = 4 << 10;
+/// The extension of a backup's file name.
+pub const ENDING: &str = ".izarbak";
+
+/// What a backup says about itself without a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    pub format: u32,
+    pub cluster: ClusterId,
+    pub site: SiteId,
+    /// The controller that made it.
+    pub node: NodeId,
+    /// The life of the cluster that it belongs to.
+    pub incarnation: u64,
+    /// Index of the last entry in it.
+    pub applied: u64,
+    /// Term of that entry, in an export of `izar migrate`; otherwise 0.
+    #[serde(default, skip_serializing_if = "none")]
+    pub term: u64,
+    pub taken_ms: u64,
+    /// The program version that made it.
+    pub version: String,
+    /// The master key that opens it (`MasterKey::fingerprint`).
+    pub master_key: String,
+    /// Whether it includes the weights of models.
+    pub models: bool,
+    /// Whether the state had conversations. Restoring it then needs the list of `erasures`.
+    #[serde(default)]
+    pub conversations: bool,
+    /// Number of damaged model files that were left out. `Summary` also counts those found later.
+    #[serde(default, skip_serializing_if = "none")]
+    pub damaged_files: u64,
+    /// Number of the oldest audit segment that is stored next to it; 0 if none is.
+    #[serde(default, skip_serializing_if = "none")]
+    pub trail_from: u64,
+    /// Makes every header unique.
+    pub nonce: String,
+    /// Set if it is incremental.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<Base>,
+    /// The history that it belongs to; `None` before feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
+}
+
+/// The backup from which an incremental one inherits.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Base {
+    /// The name of its file, in the same folder.
+    pub name: String,
+    pub nonce: String,
+}
+
+impl Base {
+    /// Refuses another backup under its name.
+    fn check(&self, found: &Header) -> anyhow::Result<()> {
+        ensure!(
+            found.nonce == self.nonce,
+            "the file {} is not its base, but another backup",
+            self.name
+        );
+        Ok(())
+    }
+}
+
+fn none(count: &u64) -> bool {
+    *count == 0
+}
+
+/// The only field that every newer format is sure to have.
+#[derive(Deserialize)]
+struct Version {
+    format: u32,
+}
+
+impl Header {
+    /// Reads the beginning of a backup. Returns the header and its bytes, which the seal also
+    /// covers.
+    pub fn read(input: &mut impl Read) -> anyhow::Result<(Self, Vec<u8>)> {
+        let mut begin = [0; 12];
+        let is_none = |error: io::Error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => anyhow::anyhow!("it is not a backup: it is too short"),
+            _ => error.into(),
+        };
+        input.read_exact(&mut begin).map_err(is_none)?;
+        let (magic, length) = begin.split_at(MAGIC.len());
+        ensure!(magic == MAGIC, "it is not a backup of izar");
+        let length = u32::from_be_bytes(length.try_into().expect("four bytes")) as usize;
+        ensure!(
+            length <= HEADER_LIMIT,
+            "its header is damaged: take a full backup"
+        );
+        let mut bytes = vec![0; length];
+        input.read_exact(&mut bytes).map_err(is_none)?;
+        let damaged = "its header is damaged: take a full backup";
+        let Version { format } = serde_json::from_slice(&bytes).context(damaged)?;
+        ensure!(
+            format <= FORMAT,
+            "it has format {format}, but this version knows only up to {FORMAT}: install a newer izar"
+        );
+        Ok((serde_json::from_slice(&bytes).context(damaged)?, bytes))
+    }
+
+    /// Reads the header from the first bytes of a backup; `None` if there are not enough bytes yet.
+    pub fn of_prefix(bytes: &[u8]) -> anyhow::Result<Option<Self>> {
+        let whole = bytes.get(8..12).map(|length| {
+            let length = u32::from_be_bytes(length.try_into().expect("four bytes")) as usize;
+            bytes.len() >= 12 + length.min(HEADER_LIMIT)
+        });
+        if whole == Some(true) || bytes.len() >= 12 + HEADER_LIMIT {
+            return Ok(Some(Self::read(&mut &bytes[..])?.0));
+        }
+        Ok(None)
+    }
+
+    /// The name of a backup's file. Within a cluster and site, names sort by time.
+    pub fn file_name(&self) -> String {
+        let Self {
+            cluster,
+            site,
+            node,
+            applied,
+            taken_ms,
+            ..
+        } = self;
+        format!(
+            "{cluster}-{site}-{}-{applied}-{node}{ENDING}",
+            time_in_name(*taken_ms)
+        )
+    }
+
+    /// Its life and its last entry, which order the backups of one history.
+    pub fn position(&self) -> (u64, u64) {
+        (self.incarnation, self.applied)
+    }
+
+    pub fn history_id(&self) -> Option<HistoryId> {
+        self.history.as_ref().map(|history| history.id)
+    }
+
+    /// Whether both name the same cluster and site.
+    pub fn is_namesake(&self, other: &Self) -> bool {
+        (&self.cluster, &self.site) == (&other.cluster, &other.site)
+    }
+
+    /// Refuses a backup of another cluster or site.
+    pub fn belongs_to(&self, cluster: &ClusterId, site: &SiteId) -> anyhow::Result<()> {
+        if self.cluster != *cluster || self.site != *site {
+            bail!(
+                "it is a backup of cluster {}, site {}, but the configuration is for cluster {cluster}, site {site}",
+                self.cluster,
+                self.site
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Returns for example `20261124T120000Z`.
+fn time_in_name(ms: u64) -> String {
+    let (year, month, day) = izar_common::clock::civil((ms / 86_400_000) as i64);
+    let second = ms / 1000 % 86_400;
+    format!(
+        "{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z",
+        second / 3600,
+        second / 60 % 60,
+        second % 60
+    )
+}
+
+#[cfg(test)]
+mod tests;

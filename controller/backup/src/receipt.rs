@@ -1,0 +1,71 @@
+//! Who restored a member, and when.
+//!
+//! The record `cluster_rebuilt` cannot say that, because it must be the same on all members. So a restore
+//! leaves a receipt in the data directory, and the controller records it as an act when it starts.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use izar_common::clock::wall_ms;
+use izar_state::acts::Call;
+use izar_state::calendar::format_time;
+use izar_state::command::{Command, Effect};
+use nix::unistd::{Uid, User};
+use serde::{Deserialize, Serialize};
+
+use super::Header;
+use super::erasures::{insist, read_if_present};
+use izar_consensus::raft::Raft;
+
+pub(super) const FILE: &str = "restored.json";
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Receipt {
+    actor: String,
+    backup: String,
+    restored_ms: u64,
+}
+
+impl Receipt {
+    /// The receipt of a restore that this process does now.
+    pub fn new(backup: &Header) -> Self {
+        let uid = Uid::current();
+        let user = User::from_uid(uid).ok().flatten();
+        let mut actor = format!(
+            "unix:{} ({uid})",
+            user.map_or_else(|| uid.to_string(), |user| user.name)
+        );
+        if let Ok(person) = std::env::var("SUDO_USER") {
+            actor += &format!(", sudo by {person:.64}");
+        }
+        Self {
+            actor,
+            backup: backup.file_name(),
+            restored_ms: wall_ms(),
+        }
+    }
+}
+
+/// Records the receipt in a data directory, if there is one. Waits for a quorum as long as it takes.
+pub async fn record(raft: Raft, data_dir: PathBuf) -> anyhow::Result<()> {
+    let path = data_dir.join(FILE);
+    let Some(json) = read_if_present(&path)? else {
+        return Ok(());
+    };
+    let receipt: Receipt =
+        serde_json::from_slice(&json).with_context(|| format!("read {}", path.display()))?;
+    let call = Call {
+        actor: receipt.actor,
+        request: "izar restore".into(),
+    };
+    let effect = Effect::Local {
+        before: String::new(),
+        after: format!(
+            "restored {} at {}",
+            receipt.backup,
+            format_time(receipt.restored_ms)
+        ),
+    };
+    insist(&raft, Command::Administer { call, effect }).await;
+    std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))
+}

@@ -1,0 +1,69 @@
+//! Migrates the data directories of the release before 0.1.0 ("format 0").
+//!
+//! That release also wrote `"format": 1`, so only the content tells the two apart: all its rows have one
+//! frame type, which no later row has.
+//!
+//! A backup is converted while it is read (`izar_backup::format0`). A data directory first becomes a
+//! backup (`export`), which then replaces it (`install`). The logs of stopped members may end
+//! differently, so all members install the same export, and begin a new life of the cluster as after a
+//! restore.
+//!
+//! The result depends only on the input and the master key, never on a clock or on the member.
+//!
+//! Uses `izar-backup` and the crates below it. Only the daemon and the command line use this crate.
+#![forbid(unsafe_code)]
+
+mod directory;
+mod export;
+mod install;
+mod provisional;
+mod replay;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use izar_common::seal::Pepper;
+use izar_state::Credential;
+use izar_state::command::Command;
+
+pub use directory::{is_needed, require_done};
+pub use export::export;
+pub use install::{ORIGINAL, install};
+use izar_backup::format0::UNNAMED_PEPPER;
+use izar_consensus::raft::Raft;
+
+/// Pause before a key's pepper is proposed again.
+const PROPOSE_AGAIN: Duration = Duration::from_millis(500);
+
+/// Records which pepper the migrated keys have, so that they survive a later change of the pepper.
+/// Cancellation-safe.
+pub async fn name_pepper(raft: Raft, pepper: Arc<Pepper>) {
+    let previous = pepper.others().last().filter(|_| pepper.has_previous());
+    let name = previous.unwrap_or(&pepper).name();
+    let config = raft.config();
+    let ids: Vec<_> = config.borrow().keys.keys().cloned().collect();
+
+    for id in ids {
+        // Another controller may name it first.
+        let unnamed_hash = || match config.borrow().keys.get(&id)?.credential {
+            Credential::Bearer {
+                secret_hash,
+                pepper: UNNAMED_PEPPER,
+            } => Some(secret_hash),
+            _ => None,
+        };
+        while let Some(secret_hash) = unnamed_hash() {
+            let command = Command::RehashKey {
+                key: id.clone(),
+                secret_hash,
+                pepper: name,
+            };
+            if raft.propose(command).await.is_ok() {
+                break;
+            }
+            tokio::time::sleep(PROPOSE_AGAIN).await;
+        }
+    }
+}
