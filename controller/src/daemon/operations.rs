@@ -96,7 +96,7 @@ impl<'a> Operations<'a> {
         }
     }
 
-    pub fn alerts(&self, receivers: Vec<Arc<alerts::Receiver>>) -> Alerts {
+    pub fn alerts(&self, receivers: Vec<Arc<alerts::Receiver>>) -> Arc<Alerts> {
         let config = self.parts.config;
         let parts = alerts::Parts {
             raft: self.parts.member.raft.clone(),
@@ -110,7 +110,7 @@ impl<'a> Operations<'a> {
     }
 
     /// The admin API.
-    pub fn control(&self, alerts: Alerts, api: izar_admin_types::Api) -> Control {
+    pub fn control(&self, alerts: Arc<Alerts>, api: izar_admin_types::Api) -> Arc<Control> {
         let Parts {
             config,
             member,
@@ -144,7 +144,7 @@ impl<'a> Operations<'a> {
     }
 
     /// Adds the metrics, and starts the loops that watch a controller that serves.
-    pub fn watch(self, alerts: Alerts, background: &Background) {
+    pub fn watch(self, alerts: Arc<Alerts>, background: &Background) {
         let Parts {
             config,
             cluster,

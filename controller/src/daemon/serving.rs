@@ -2,6 +2,7 @@
 //! before all others, so that turns can still be closed.
 
 use std::os::unix::net::UnixListener;
+use std::sync::Arc;
 
 use izar_admin::control::{self, Control};
 use izar_backup::{erasures, receipt};
@@ -16,7 +17,7 @@ use super::requests::Requests;
 /// Serves the admin socket: the `inherited` one, or a new one.
 pub fn start_admin(
     config: &Config,
-    control: Control,
+    control: Arc<Control>,
     inherited: Option<UnixListener>,
     serving: &Background,
 ) -> anyhow::Result<()> {
