@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use hyper::Method;
 use izar_client::http::Endpoint;
 use izar_client::sse::Scanner;
@@ -246,12 +246,9 @@ async fn first_model(endpoint: &Endpoint, key: &str, has_images: bool) -> anyhow
         .send(Method::GET, "/v1/models", Some(key), Vec::new())
         .await?;
     let status = response.status();
-    let body = Limited::new(response.into_body(), ANSWER_LIMIT)
-        .collect()
-        .await;
-    let body = body
-        .map_err(|e| anyhow::anyhow!("read the list of models: {e}"))?
-        .to_bytes();
+    let body = izar_http::read(response.into_body(), ANSWER_LIMIT)
+        .await
+        .map_err(|e| anyhow::anyhow!("read the list of models: {e}"))?;
     if !status.is_success() {
         bail!(error_text(status.as_u16(), &body));
     }
@@ -388,12 +385,9 @@ impl Chat {
             .await?;
         let status = response.status();
         if !status.is_success() {
-            let body = Limited::new(response.into_body(), ANSWER_LIMIT)
-                .collect()
-                .await;
-            let body = body
-                .map_err(|e| anyhow::anyhow!("read the error: {e}"))?
-                .to_bytes();
+            let body = izar_http::read(response.into_body(), ANSWER_LIMIT)
+                .await
+                .map_err(|e| anyhow::anyhow!("read the error: {e}"))?;
             let text = error_text(status.as_u16(), &body);
             return if status.is_server_error() {
                 Err(anyhow::anyhow!(text))

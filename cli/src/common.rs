@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Args, Command, ValueHint};
-use izar_client::admin::{self, Admin, Remote};
+use izar_client::admin::{self, Admin};
 use izar_cluster::outbound::system_ca;
 
 use izar_dev::running;
@@ -90,11 +90,8 @@ impl Common {
                 .ca
                 .clone()
                 .or_else(|| variable("IZAR_CA").map(PathBuf::from));
-            return Admin::Remote(Remote {
-                address,
-                key: self.key.clone().or_else(|| variable("IZAR_KEY")),
-                ca: ca.unwrap_or_else(system_ca),
-            });
+            let key = self.key.clone().or_else(|| variable("IZAR_KEY"));
+            return Admin::remote(address, key, ca.unwrap_or_else(system_ca));
         }
         let socket = self
             .socket

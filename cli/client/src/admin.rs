@@ -1,24 +1,22 @@
 //! A client of the admin API, on its socket or over HTTPS: one JSON answer for each request.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Frame;
 use hyper::body::{Bytes, Incoming};
 use hyper::http::{HeaderValue, request};
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
+use izar_http::{Body, Client, Connector, Error, Route};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
 
-use crate::http::{Endpoint, Io};
+use crate::http::Endpoint;
 
 /// The admin socket of a controller that systemd started.
 pub const DEFAULT_SOCKET: &str = "/run/izar/admin.sock";
@@ -31,12 +29,6 @@ pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Largest answer. 10,000 turns take about 4 MiB.
 const ANSWER_LIMIT: usize = 64 << 20;
-
-/// The task that drives a connection until it ends.
-type Driver = tokio::task::JoinHandle<hyper::Result<()>>;
-
-/// The body of a request.
-type Outgoing = UnsyncBoxBody<Bytes, std::io::Error>;
 
 /// The message of an answer with status 404.
 #[derive(Debug)]
@@ -58,15 +50,25 @@ pub enum Admin {
 /// A controller's API address. It is checked at the first call, because some commands make none.
 #[derive(Clone)]
 pub struct Remote {
-    pub address: Option<String>,
+    address: Option<String>,
     /// An API key with roles, or an OIDC token.
-    pub key: Option<String>,
-    pub ca: PathBuf,
+    key: Option<String>,
+    ca: PathBuf,
+    checked: Arc<OnceLock<(Endpoint, Client)>>,
 }
 
 impl Admin {
     pub fn new(socket: PathBuf) -> Self {
         Self::Socket(socket)
+    }
+
+    pub fn remote(address: Option<String>, key: Option<String>, ca: PathBuf) -> Self {
+        Self::Remote(Remote {
+            address,
+            key,
+            ca,
+            checked: Arc::default(),
+        })
     }
 
     /// `None` if the controller may be on another machine.
@@ -78,8 +80,7 @@ impl Admin {
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        self.call(Method::GET, path, Outgoing::default(), TIMEOUT)
-            .await
+        self.call(Method::GET, path, Body::default(), TIMEOUT).await
     }
 
     /// Like `get`; `None` if the controller is too old to have this route.
@@ -91,7 +92,7 @@ impl Admin {
     }
 
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        self.call(Method::DELETE, path, Outgoing::default(), TIMEOUT)
+        self.call(Method::DELETE, path, Body::default(), TIMEOUT)
             .await
     }
 
@@ -109,7 +110,8 @@ impl Admin {
         body: &impl Serialize,
     ) -> anyhow::Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.call(Method::PUT, path, whole(body), TIMEOUT).await
+        self.call(Method::PUT, path, izar_http::body(body), TIMEOUT)
+            .await
     }
 
     /// Like `post`, with a timeout for long requests.
@@ -120,12 +122,13 @@ impl Admin {
         limit: Duration,
     ) -> anyhow::Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.call(Method::POST, path, whole(body), limit).await
+        self.call(Method::POST, path, izar_http::body(body), limit)
+            .await
     }
 
     /// Sends bytes with PUT, and waits until a slow disk has taken them.
     pub async fn put_bytes(&self, path: &str, bytes: Vec<u8>) -> anyhow::Result<()> {
-        self.call(Method::PUT, path, whole(bytes), IMPORT_TIMEOUT)
+        self.call(Method::PUT, path, izar_http::body(bytes), IMPORT_TIMEOUT)
             .await
     }
 
@@ -142,7 +145,7 @@ impl Admin {
         self.call(
             Method::PUT,
             path,
-            StreamBody::new(pieces).boxed_unsync(),
+            Body::new(StreamBody::new(pieces)),
             Duration::MAX,
         )
         .await
@@ -152,7 +155,7 @@ impl Admin {
     pub async fn metrics(&self) -> anyhow::Result<String> {
         let answer = tokio::time::timeout(
             TIMEOUT,
-            self.exchange(Method::GET, "/metrics", Outgoing::default()),
+            self.exchange(Method::GET, "/metrics", Body::default()),
         )
         .await;
         let (status, bytes) = answer.context("the controller did not answer within 30 s")??;
@@ -166,15 +169,12 @@ impl Admin {
         &self,
         method: Method,
         path: &str,
-        body: Outgoing,
+        body: Body,
         limit: Duration,
     ) -> anyhow::Result<T> {
         let listing = method == Method::GET;
         let unknown_route = format!("there is no {method} /");
-        let exchange = self.exchange(method, path, body);
-        let (status, bytes) = tokio::time::timeout(limit, exchange)
-            .await
-            .map_err(|_| anyhow!("the controller did not answer within {} s", limit.as_secs()))??;
+        let (status, bytes) = within(limit, self.exchange(method, path, body)).await?;
         if status == StatusCode::NOT_FOUND {
             let mut message = refusal(status.as_u16(), &bytes);
             if message.starts_with(&unknown_route) {
@@ -199,26 +199,10 @@ impl Admin {
 
     /// Starts a download. The timeout applies to the beginning of the answer, not to its body.
     pub async fn open(&self, path: &str) -> anyhow::Result<Incoming> {
-        let (response, driver) =
-            tokio::time::timeout(TIMEOUT, self.send(Method::GET, path, Outgoing::default()))
-                .await
-                .map_err(|_| {
-                    anyhow!(
-                        "the controller did not answer within {} s",
-                        TIMEOUT.as_secs()
-                    )
-                })??;
-        // The task ends with the body.
-        drop(driver);
+        let response = within(TIMEOUT, self.send(Method::GET, path, Body::default())).await?;
         let status = response.status();
         if !status.is_success() {
-            let body = Limited::new(response.into_body(), ANSWER_LIMIT)
-                .collect()
-                .await;
-            let body = body
-                .map_err(|e| anyhow!("read the controller's answer: {e}"))?
-                .to_bytes();
-            bail!("{}", refusal(status.as_u16(), &body));
+            bail!("{}", refusal(status.as_u16(), &read(response).await?));
         }
         Ok(response.into_body())
     }
@@ -227,65 +211,63 @@ impl Admin {
         &self,
         method: Method,
         path: &str,
-        body: Outgoing,
+        body: Body,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
-        let (response, driver) = self.send(method, path, body).await?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_LIMIT)
-            .collect()
-            .await;
-        driver.abort();
-        Ok((
-            status,
-            body.map_err(|e| anyhow!("read the controller's answer: {e}"))?
-                .to_bytes(),
-        ))
+        let response = self.send(method, path, body).await?;
+        Ok((response.status(), read(response).await?))
     }
 
-    /// Sends a request; the task drives the connection.
     async fn send(
         &self,
         method: Method,
         path: &str,
-        body: Outgoing,
-    ) -> anyhow::Result<(Response<Incoming>, Driver)> {
+        body: Body,
+    ) -> anyhow::Result<Response<Incoming>> {
         // Proxies and older controllers record URLs.
         ensure!(
             !izar_common::key_text::has_secret(path.as_bytes()),
             "an argument is the secret of an API key, so nothing was sent; use the key's id, which this shows: izar keys identify -"
         );
-        let (stream, request): (Box<dyn Io>, _) = match self {
-            Self::Remote(remote) => remote.connect(path).await?,
-            Self::Socket(socket) => {
-                let stream = UnixStream::connect(socket).await.with_context(|| {
-                    format!("connect to the admin socket {} (is a controller or `izar dev` running? --socket selects another, and --address another machine)", socket.display())
-                })?;
-                (Box::new(stream), Request::get(path).header("host", "izar"))
-            }
+        let (client, request) = match self {
+            Self::Remote(remote) => remote.prepare(path)?,
+            // The socket has few places, and checks the caller's groups once for each connection.
+            Self::Socket(socket) => (
+                Client::unpooled(Connector::new(Route::Socket(socket.clone()), None)),
+                Request::get(format!("http://izar{path}")),
+            ),
         };
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .context("start HTTP")?;
-        let driver = tokio::spawn(connection);
         let request = request
             .method(method)
             .header("content-type", "application/json")
             .body(body)
             .context("build the request")?;
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(|error| match error.is_parse() {
-                true => anyhow!("the controller's answer is not HTTP; if the address begins with http://, use https://"),
-                false => anyhow!(error).context("send the request to the controller"),
-            })?;
-        Ok((response, driver))
+        let response = client.send(request).await;
+        response.map_err(|error| self.explain(error))
+    }
+
+    fn explain(&self, error: Error) -> anyhow::Error {
+        match (&error, self) {
+            (Error::Exchange { is_not_http, .. }, _) if *is_not_http => anyhow!(
+                "the controller's answer is not HTTP; if the address begins with http://, use https://"
+            ),
+            (Error::Exchange { .. }, _) => {
+                anyhow!(error).context("send the request to the controller")
+            }
+            (_, Self::Socket(socket)) => anyhow!(error).context(format!(
+                "connect to the admin socket {} (is a controller or `izar dev` running? --socket selects another, and --address another machine)",
+                socket.display()
+            )),
+            (_, Self::Remote(_)) => anyhow!(
+                "{:#}; check --address or IZAR_ADDRESS, and that --ca or IZAR_CA is the cluster's ca.pem",
+                anyhow!(error)
+            ),
+        }
     }
 }
 
 impl Remote {
-    /// Returns a connection, and the head of a request for a path of the admin socket.
-    async fn connect(&self, path: &str) -> anyhow::Result<(Box<dyn Io>, request::Builder)> {
+    /// Returns the client, and the head of a request for a path of the admin socket.
+    fn prepare(&self, path: &str) -> anyhow::Result<(Client, request::Builder)> {
         let address = self
             .address
             .as_ref()
@@ -295,24 +277,35 @@ impl Remote {
         })?;
         let bearer = HeaderValue::try_from(format!("Bearer {}", key.trim()))
             .context("the key must be one line of text")?;
-        let endpoint = Endpoint::new(address, Some(&self.ca))?.for_uploads();
-        ensure!(
-            endpoint.is_private(),
-            "{address} would send the key unencrypted; use https://"
-        );
-
-        let stream = endpoint.connect().await.map_err(|error| {
-            anyhow!("{error:#}; check --address or IZAR_ADDRESS, and that --ca or IZAR_CA is the cluster's ca.pem")
-        })?;
-        let request = Request::get(format!("/admin{path}")).header("host", endpoint.authority());
-        Ok((stream, request.header("authorization", bearer)))
+        let (endpoint, client) = match self.checked.get() {
+            Some(checked) => checked,
+            None => {
+                let endpoint = Endpoint::new(address, Some(&self.ca))?.for_uploads();
+                ensure!(
+                    endpoint.is_private(),
+                    "{address} would send the key unencrypted; use https://"
+                );
+                let client = Client::pooled(endpoint.connector.clone());
+                self.checked.get_or_init(|| (endpoint, client))
+            }
+        };
+        let request = endpoint.request(&format!("/admin{path}"));
+        Ok((client.clone(), request.header("authorization", bearer)))
     }
 }
 
-fn whole(body: Vec<u8>) -> Outgoing {
-    Full::from(body)
-        .map_err(|never| match never {})
-        .boxed_unsync()
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    tokio::time::timeout(limit, call)
+        .await
+        .map_err(|_| anyhow!("the controller did not answer within {} s", limit.as_secs()))?
+}
+
+async fn read(response: Response<Incoming>) -> anyhow::Result<Bytes> {
+    let body = izar_http::read(response.into_body(), ANSWER_LIMIT).await;
+    body.map_err(|error| anyhow!("read the controller's answer: {error}"))
 }
 
 /// The message of an error answer.

@@ -1,23 +1,18 @@
-//! An API client for `chat`, `dev` and `bench`: connections over TLS or plain TCP, and single
-//! requests through hyper.
+//! An API client for `chat`, `dev` and `bench`.
+//!
+//! Each request has its own connection. An answer may take any time, so only the handshake shows that a
+//! controller hangs, and that the next one should be tried.
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
+use hyper::body::Incoming;
+use hyper::http::request;
 use hyper::{Method, Request, Response};
-use hyper_util::rt::TokioIo;
-use izar_common::tls::{self, MinVersion};
-use nix::sys::socket::{setsockopt, sockopt};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::ClientConfig;
-use tokio_rustls::rustls::pki_types::ServerName;
+use izar_common::tls::MinVersion;
+use izar_http::{Client, Connector, Error, Io, Route, Server, Tls};
 
 /// Limit for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,99 +23,57 @@ const SILENCE: Duration = Duration::from_secs(3);
 const UPLOAD_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const UPLOAD_SILENCE: Duration = Duration::from_secs(180);
 
-/// A byte stream: TCP, or TLS over it.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
-
 /// The address of an API.
 #[derive(Clone)]
 pub struct Endpoint {
-    host: String,
-    port: u16,
-    tls: Option<(TlsConnector, ServerName<'static>)>,
-    connect_timeout: Duration,
-    silence: Duration,
+    server: Server,
+    pub(crate) connector: Connector,
 }
 
 impl Endpoint {
     /// Parses `https://host:port`, which needs the CA's file, or `http://host:port`. A trailing
     /// `/v1` is ignored.
     pub fn new(url: &str, ca: Option<&Path>) -> anyhow::Result<Self> {
-        let (secure, host, port) = parse(url)?;
-        let tls = match (secure, ca) {
-            (false, _) => None,
-            (true, Some(ca)) => Some((
-                connector(ca)?,
-                ServerName::try_from(host.clone()).context("the host's name")?,
-            )),
-            (true, None) => bail!("{url}: https needs the CA's file (--ca)"),
-        };
-        Ok(Self {
-            host,
-            port,
+        let server = parse(url)?;
+        let mut tls = None;
+        if server.is_encrypted {
+            let ca = ca.with_context(|| format!("{url}: https needs the CA's file (--ca)"))?;
+            tls = Some(Tls::new(ca, MinVersion::Tls13)?);
+            server.name().context("the host's name")?;
+        }
+        let connector = Connector {
+            route: Route::Server(server.clone()),
             tls,
-            connect_timeout: CONNECT_TIMEOUT,
-            silence: SILENCE,
-        })
+            timeout: CONNECT_TIMEOUT,
+            silence: Some(SILENCE),
+        };
+        Ok(Self { server, connector })
     }
 
     /// Waits for a busy server, instead of failing fast so that another one can be tried.
     pub fn for_uploads(&self) -> Self {
-        Self {
-            connect_timeout: UPLOAD_CONNECT_TIMEOUT,
-            silence: UPLOAD_SILENCE,
-            ..self.clone()
-        }
+        let mut endpoint = self.clone();
+        endpoint.connector.timeout = UPLOAD_CONNECT_TIMEOUT;
+        endpoint.connector.silence = Some(UPLOAD_SILENCE);
+        endpoint
     }
 
     /// Whether nobody on the network can read what is sent.
     pub fn is_private(&self) -> bool {
-        self.tls.is_some()
-            || self.host == "localhost"
-            || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        let host = &self.server.host;
+        self.server.is_encrypted
+            || host == "localhost"
+            || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 
     /// The value of the `host` header.
     pub fn authority(&self) -> String {
-        if self.host.contains(':') {
-            format!("[{}]:{}", self.host, self.port)
-        } else {
-            format!("{}:{}", self.host, self.port)
-        }
+        self.server.to_string()
     }
 
+    /// Opens a bare connection.
     pub async fn connect(&self) -> anyhow::Result<Box<dyn Io>> {
-        tokio::time::timeout(self.connect_timeout, self.dial())
-            .await
-            .map_err(|_| {
-                anyhow!(
-                    "{} did not answer within {} s",
-                    self.authority(),
-                    self.connect_timeout.as_secs()
-                )
-            })?
-    }
-
-    async fn dial(&self) -> anyhow::Result<Box<dyn Io>> {
-        let name = || format!("connect to {}", self.authority());
-        // Such names are this machine (RFC 6761), but not every resolver knows that.
-        let host = if self.host.ends_with(".localhost") {
-            "localhost"
-        } else {
-            &self.host
-        };
-        let tcp = TcpStream::connect((host, self.port))
-            .await
-            .with_context(name)?;
-        tcp.set_nodelay(true).context("disable Nagle's algorithm")?;
-        watch_silence(&tcp, self.silence).context("enable TCP keep-alives")?;
-        Ok(match &self.tls {
-            None => Box::new(tcp),
-            Some((connector, name)) => {
-                let stream = connector.connect(name.clone(), tcp).await;
-                Box::new(stream.with_context(|| format!("TLS with {}", self.authority()))?)
-            }
-        })
+        Ok(self.connector.connect(&self.server).await?)
     }
 
     /// Sends one request on its own connection, which closes after the answer.
@@ -160,15 +113,7 @@ impl Endpoint {
         key: Option<&str>,
         body: Vec<u8>,
     ) -> anyhow::Result<Response<Incoming>> {
-        let stream = TokioIo::new(self.connect().await?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
-            .await
-            .context("start HTTP")?;
-        tokio::spawn(connection);
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("host", self.authority());
+        let mut request = self.request(path).method(method);
         if let Some(key) = key {
             request = request.header("authorization", format!("Bearer {key}"));
         }
@@ -176,31 +121,29 @@ impl Endpoint {
             request = request.header(*name, *value);
         }
         let request = request
-            .body(Full::new(Bytes::from(body)))
+            .body(izar_http::body(body))
             .context("build the request")?;
-        sender
-            .send_request(request)
-            .await
-            .with_context(|| format!("send a request to {}", self.authority()))
+        let client = Client::unpooled(self.connector.clone());
+        client.send(request).await.map_err(|error| match error {
+            Error::Exchange { .. } => {
+                anyhow!(error).context(format!("send a request to {}", self.server))
+            }
+            _ => anyhow!(error),
+        })
+    }
+
+    /// Begins a request for a path on this server.
+    pub(crate) fn request(&self, path: &str) -> request::Builder {
+        let scheme = if self.server.is_encrypted {
+            "https"
+        } else {
+            "http"
+        };
+        Request::get(format!("{scheme}://{}{path}", self.server)).header("host", self.authority())
     }
 }
 
-fn watch_silence(tcp: &TcpStream, limit: Duration) -> nix::Result<()> {
-    setsockopt(tcp, sockopt::KeepAlive, &true)?;
-    setsockopt(tcp, sockopt::TcpKeepIdle, &1)?;
-    setsockopt(tcp, sockopt::TcpKeepInterval, &1)?;
-    setsockopt(tcp, sockopt::TcpUserTimeout, &(limit.as_millis() as u32))
-}
-
-fn connector(ca: &Path) -> anyhow::Result<TlsConnector> {
-    let mut config = ClientConfig::clone(&*tls::service_client(ca, MinVersion::Tls13)?);
-    // These clients only support HTTP/1.1.
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(TlsConnector::from(Arc::new(config)))
-}
-
-/// Splits a URL into (TLS?, host, port).
-fn parse(url: &str) -> anyhow::Result<(bool, String, u16)> {
+fn parse(url: &str) -> anyhow::Result<Server> {
     let (secure, rest) = if let Some(rest) = url.strip_prefix("https://") {
         (true, rest)
     } else if let Some(rest) = url.strip_prefix("http://") {
@@ -227,7 +170,11 @@ fn parse(url: &str) -> anyhow::Result<(bool, String, u16)> {
         !host.is_empty(),
         "`{url}` is not an endpoint: the host is missing"
     );
-    Ok((secure, host.to_owned(), port))
+    Ok(Server {
+        host: host.to_owned(),
+        port,
+        is_encrypted: secure,
+    })
 }
 
 fn number(url: &str, port: &str) -> anyhow::Result<u16> {
@@ -247,8 +194,9 @@ mod tests {
             ("http://[::1]:80/v1", (false, "::1", 80)),
             ("http://host", (false, "host", 80)),
         ] {
-            let (secure, host, port) = parse(url).unwrap();
-            assert_eq!((secure, host.as_str(), port), expected, "{url}");
+            let server = parse(url).unwrap();
+            let parts = (server.is_encrypted, server.host.as_str(), server.port);
+            assert_eq!(parts, expected, "{url}");
         }
     }
 

@@ -1,22 +1,30 @@
-//! The HTTP client for services that operators configure: an OIDC provider, webhooks, a trace collector.
+//! The rules for calling services that operators configure: an OIDC provider, webhooks, a trace collector.
 //!
-//! Calls block, so callers use a thread for them. Each call has a time limit.
+//! Calls block, so callers use a thread for them. Each call has a time limit. Calls are seconds or
+//! hours apart, so each has its own connection.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use ureq::config::ConfigBuilder;
-use ureq::http::Uri;
-use ureq::tls::{PemItem, RootCerts, TlsConfig};
-use ureq::typestate::AgentScope;
+use hyper::{Request, Response, Uri};
+use izar_http::blocking::{self, Reader, Timeout};
+use izar_http::{Body, Cas, Connector, Proxy, Route, Tls};
+use url::Url;
 
 /// The longest answer that is read.
 const ANSWER_BYTES: u64 = 1 << 20;
+/// The most redirects that a GET follows.
+const REDIRECTS: usize = 10;
 
 /// A client that trusts the CAs in one file.
 #[derive(Debug, Clone)]
-pub struct Client(ureq::Agent);
+pub struct Client {
+    http: izar_http::Client,
+    is_https_only: bool,
+    timeout: Duration,
+}
 
 /// The answer to a POST.
 #[derive(Debug)]
@@ -36,30 +44,19 @@ pub fn system_ca() -> PathBuf {
 }
 
 impl Client {
-    /// A client for HTTPS only.
+    /// A client for HTTPS only. It uses the proxy that the environment names.
     pub fn new(ca: &Path, timeout: Duration) -> anyhow::Result<Self> {
-        let mut roots = Vec::new();
         let pem = std::fs::read(ca).with_context(|| format!("read {}", ca.display()))?;
-        for item in ureq::tls::parse_pem(&pem) {
-            if let PemItem::Certificate(certificate) = item? {
-                roots.push(certificate);
-            }
-        }
-        ensure!(
-            !roots.is_empty(),
-            "{} contains no certificate",
-            ca.display()
-        );
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .unversioned_rustls_crypto_provider(izar_common::tls::provider());
-        let config = settings(timeout).tls_config(tls.build()).https_only(true);
-        Ok(Self(config.build().into()))
+        let mut cas = Cas::default();
+        cas.add(&pem)?;
+        ensure!(!cas.is_empty(), "{} contains no certificate", ca.display());
+        let route = Proxy::from_environment().map_or(Route::Direct, Route::Proxy);
+        Ok(Self::with(route, Some(Tls::for_web(cas)?), timeout))
     }
 
     /// A client for plain HTTP to a neighbour, so it uses no proxy.
     pub fn plain(timeout: Duration) -> Self {
-        Self(settings(timeout).proxy(None).build().into())
+        Self::with(Route::Direct, None, timeout)
     }
 
     /// A client for one URL, which may use plain HTTP if it is on this machine. Errors do not repeat the
@@ -75,32 +72,67 @@ impl Client {
 
     /// Returns the body of a successful answer.
     pub fn get(&self, url: &str) -> anyhow::Result<Vec<u8>> {
-        read(self.0.get(url).call()?.into_body())
+        let deadline = Instant::now() + self.timeout;
+        let mut url = url.to_owned();
+        for _ in 0..=REDIRECTS {
+            let response = self.send(Request::get(&url).body(Body::default())?, deadline)?;
+            let status = response.status();
+            if status.is_success() {
+                return read(response.into_body());
+            }
+            let location = response.headers().get("location");
+            let location = location
+                .filter(|_| status.is_redirection())
+                .with_context(|| format!("http status: {}", status.as_u16()))?;
+            url = Url::parse(&url)?.join(location.to_str()?)?.into();
+        }
+        anyhow::bail!("too many redirects")
     }
 
     /// Returns the answer, whatever its status. Redirects are not followed, because they would drop the body.
     pub fn post(&self, url: &str, headers: &[(&str, &str)], body: &[u8]) -> anyhow::Result<Answer> {
-        let config = self.0.post(url).config();
-        let mut request = config.http_status_as_error(false).max_redirects(0).build();
+        let mut request = Request::post(url);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let response = request.send(body)?;
+        let request = request.body(izar_http::body(body.to_vec()))?;
+        let response = self.send(request, Instant::now() + self.timeout)?;
         Ok(Answer {
             status: response.status().as_u16(),
             body: read(response.into_body())?,
         })
     }
+
+    fn with(route: Route, tls: Option<Tls>, timeout: Duration) -> Self {
+        Self {
+            is_https_only: tls.is_some(),
+            http: izar_http::Client::unpooled(Connector {
+                timeout,
+                ..Connector::new(route, tls)
+            }),
+            timeout,
+        }
+    }
+
+    fn send(&self, request: Request<Body>, deadline: Instant) -> anyhow::Result<Response<Reader>> {
+        let uri = request.uri();
+        // Only an address that a provider has published can fail here, so it is no secret.
+        ensure!(
+            !self.is_https_only || uri.scheme_str() == Some("https"),
+            "configured for https only: {uri}"
+        );
+        blocking::send(&self.http, request, Timeout::Deadline(deadline))
+    }
 }
 
-fn settings(timeout: Duration) -> ConfigBuilder<AgentScope> {
-    ureq::Agent::config_builder()
-        .max_idle_connections(0)
-        .timeout_global(Some(timeout))
-}
-
-fn read(mut body: ureq::Body) -> anyhow::Result<Vec<u8>> {
-    Ok(body.with_config().limit(ANSWER_BYTES).read_to_vec()?)
+fn read(body: Reader) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    body.take(ANSWER_BYTES + 1).read_to_end(&mut bytes)?;
+    ensure!(
+        bytes.len() as u64 <= ANSWER_BYTES,
+        "the response body is larger than request limit: {ANSWER_BYTES}"
+    );
+    Ok(bytes)
 }
 
 /// Reads a password, a token or a URL from its file.
@@ -123,5 +155,39 @@ mod tests {
             let error = client(url).unwrap_err().to_string();
             assert!(error.contains("https://"), "{url}: {error}");
         }
+    }
+
+    #[test]
+    fn only_a_get_follows_redirects_and_answers_are_limited() {
+        use std::io::{BufRead, BufReader, Write};
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let base = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().map(Result::unwrap) {
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+                let (status, bytes) = match head[0].split(' ').nth(1).unwrap() {
+                    "/moved" => ("302 Found\r\nlocation: full", 0),
+                    "/circle" => ("302 Found\r\nlocation: /circle", 0),
+                    "/full" => ("200 OK", ANSWER_BYTES),
+                    "/large" => ("200 OK", ANSWER_BYTES + 1),
+                    _ => ("404 Not Found", 0),
+                };
+                let body = "x".repeat(bytes as usize);
+                let _ = write!(stream, "HTTP/1.0 {status}\r\n\r\n{body}");
+            }
+        });
+
+        let mut client = Client::plain(Duration::from_secs(30));
+        let moved = format!("{base}/moved");
+        assert_eq!(client.get(&moved).unwrap().len() as u64, ANSWER_BYTES);
+        assert_eq!(client.post(&moved, &[], b"").unwrap().status, 302);
+        for (path, expected) in [("circle", "too many"), ("large", "limit"), ("none", "404")] {
+            let error = client.get(&format!("{base}/{path}")).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+        client.is_https_only = true;
+        assert!(client.get(&moved).is_err());
     }
 }

@@ -1,23 +1,22 @@
 //! HTTP to a hub: the token, the proxy, CAs, redirects, ranges, retries, and what each refusal means.
 //!
-//! Redirects are followed here, because ureq would pass the token on to other ports of a host, and
-//! drop ModelScope's cookie. Errors name only the origin of a URL, whose query may be a credential.
+//! After a redirect, the token goes only to the hub's own origin, not even to another port of its host.
+//! Errors name only the origin of a URL, whose query may be a credential.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use ureq::http::Response;
-use ureq::tls::{PemItem, RootCerts, TlsConfig};
-use ureq::{Agent, Body, Proxy, ProxyProtocol};
+use hyper::{Request, Response};
+use izar_http::blocking::{self, Reader, Timeout};
+use izar_http::{Body, Cas, Client, Connector, Proxy, Route, Tls};
 use url::Url;
 
 use crate::settings::{Hub, Settings};
 
 /// A renamed repository behind a mirror and a CDN takes three.
 const REDIRECTS: usize = 10;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A caching mirror may be silent while it fetches a file itself.
 const SILENCE: Duration = Duration::from_secs(300);
 /// How often a step is tried that makes no progress. The pauses double.
@@ -30,7 +29,7 @@ const PAGE_BYTES: u64 = 16 << 20;
 
 /// A client of one hub.
 pub struct Connection {
-    agent: Agent,
+    client: Client,
     endpoint: Url,
     pub hub: Hub,
     token: Option<String>,
@@ -75,26 +74,15 @@ impl Connection {
         );
         let proxy = match &settings.proxy {
             Some(address) => Some(Proxy::new(address).context("--proxy: use http://HOST:PORT")?),
-            None => Proxy::try_from_env(),
+            None => Proxy::from_environment(),
         };
         ensure!(
-            proxy.iter().all(|proxy| matches!(
-                proxy.protocol(),
-                ProxyProtocol::Http | ProxyProtocol::Https
-            )),
+            proxy.iter().all(|proxy| !proxy.is_socks),
             "SOCKS proxies are not supported; unset ALL_PROXY, or use --proxy http://HOST:PORT"
         );
-        let config = Agent::config_builder()
-            .tls_config(tls(&settings.cas)?)
-            .https_only(is_encrypted)
-            .proxy(proxy)
-            .user_agent(concat!("izar/", env!("CARGO_PKG_VERSION")))
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .timeout_connect(Some(CONNECT_TIMEOUT))
-            .timeout_per_read(Some(SILENCE));
+        let route = proxy.map_or(Route::Direct, Route::Proxy);
         Ok(Self {
-            agent: config.build().into(),
+            client: Client::pooled(Connector::new(route, Some(tls(&settings.cas)?))),
             endpoint,
             hub,
             token: settings.token.as_ref().map(|token| token.trim().to_owned()),
@@ -120,7 +108,7 @@ impl Connection {
             let response = self.get(url, 0)?;
             let next = next_query(header(&response, "link"));
             let mut text = Vec::new();
-            let mut body = response.into_body().into_reader().take(PAGE_BYTES);
+            let mut body = response.into_body().take(PAGE_BYTES);
             body.read_to_end(&mut text).map_err(Transient::broken)?;
             let json = serde_json::from_slice(&text).with_context(|| {
                 format!(
@@ -143,18 +131,20 @@ impl Connection {
         let unwanted = start
             .and_then(|start| offset.checked_sub(start))
             .context("the hub sent another part of the file than was asked for")?;
-        let mut body = response.into_body().into_reader();
+        let mut body = response.into_body();
         io::copy(&mut (&mut body).take(unwanted), &mut io::sink()).map_err(Transient::broken)?;
         Ok(body)
     }
 
-    fn get(&self, url: &Url, offset: u64) -> anyhow::Result<Response<Body>> {
+    fn get(&self, url: &Url, offset: u64) -> anyhow::Result<Response<Reader>> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS {
-            let mut request = self
-                .agent
-                .get(url.as_str())
-                .header("accept-encoding", "identity");
+            ensure!(
+                url.scheme() == "https" || self.endpoint.scheme() != "https",
+                "the hub redirects to {}, which is not encrypted; try another mirror",
+                origin(&url)
+            );
+            let mut request = Request::get(url.as_str()).header("accept-encoding", "identity");
             if offset > 0 {
                 request = request.header("range", format!("bytes={offset}-"));
             }
@@ -167,7 +157,9 @@ impl Connection {
                 }
             }
             let response = request
-                .call()
+                .body(Body::default())
+                .map_err(|error| anyhow!("http: {error}"))
+                .and_then(|request| blocking::send(&self.client, request, Timeout::Stall(SILENCE)))
                 .map_err(|error| self.unreachable(&url, &error))?;
             if response.status().is_success() {
                 return Ok(response);
@@ -185,14 +177,8 @@ impl Connection {
         )
     }
 
-    fn unreachable(&self, url: &Url, error: &ureq::Error) -> anyhow::Error {
+    fn unreachable(&self, url: &Url, error: &anyhow::Error) -> anyhow::Error {
         let origin = origin(url);
-        if matches!(error, ureq::Error::RequireHttpsOnly(_)) {
-            return anyhow!(
-                "the hub redirects to {origin}, which is not encrypted; try another mirror"
-            );
-        }
-        // ureq reports a failed handshake as an I/O error.
         if error.to_string().contains("certificate") {
             return anyhow!(
                 "{origin} is not trusted ({error}); name its CA with --ca or SSL_CERT_FILE"
@@ -207,7 +193,7 @@ impl Connection {
         })
     }
 
-    fn refusal(&self, url: &Url, response: &Response<Body>) -> anyhow::Error {
+    fn refusal(&self, url: &Url, response: &Response<Reader>) -> anyhow::Error {
         let answer = format!("{} answered {}", origin(url), response.status());
         let variable = self.hub.token_variable();
         let token = match self.token {
@@ -260,20 +246,14 @@ pub fn retry<T>(mut step: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T
     step()
 }
 
-fn tls(cas: &[PathBuf]) -> anyhow::Result<TlsConfig> {
-    let mut roots = Vec::new();
-    for file in cas {
+fn tls(files: &[PathBuf]) -> anyhow::Result<Tls> {
+    let mut cas = Cas::default();
+    for file in files {
         let context = || format!("read the CAs in {}", file.display());
-        for item in ureq::tls::parse_pem(&std::fs::read(file).with_context(context)?) {
-            if let PemItem::Certificate(certificate) = item.with_context(context)? {
-                roots.push(certificate);
-            }
-        }
+        let pem = std::fs::read(file).with_context(context)?;
+        cas.add(&pem).with_context(context)?;
     }
-    Ok(TlsConfig::builder()
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .unversioned_rustls_crypto_provider(izar_common::tls::provider())
-        .build())
+    Tls::for_web(cas)
 }
 
 /// Takes only the query of a `Link`, because a mirror may leave the hub's own address in it.
@@ -284,7 +264,7 @@ fn next_query(links: &str) -> Option<String> {
     Some(link.split_once('>')?.0.split_once('?')?.1.to_owned())
 }
 
-fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
+fn header<'a>(response: &'a Response<Reader>, name: &str) -> &'a str {
     let value = response.headers().get(name);
     value
         .and_then(|value| str::from_utf8(value.as_bytes()).ok())

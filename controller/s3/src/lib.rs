@@ -1,7 +1,7 @@
 //! The client for S3-compatible stores, for backups and for a controller's objects.
 //!
-//! Uses only `izar-common`. The caller always gives the access key, and the transport connects to one
-//! endpoint, so no metadata service is ever asked.
+//! Uses only `izar-common` and `izar-http`. The caller always gives the access key, and the transport
+//! connects to one endpoint, so no metadata service is ever asked.
 #![forbid(unsafe_code)]
 
 mod access;

@@ -1,5 +1,4 @@
-//! Sends requests to a store: HTTP/1.1 with the same TLS library as everywhere else, a new
-//! connection for each request, and a timeout for each wait.
+//! Sends requests to a store over pooled connections, with a timeout for each wait.
 //!
 //! The `object_store` library would otherwise bring its own HTTP client and a second TLS provider.
 //! The library signs requests and reads answers. This module only transports them, and tells the
@@ -7,30 +6,21 @@
 
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody};
+use hyper::Uri;
 use hyper::body::Incoming;
-use hyper::header::{HOST, HeaderValue};
-use hyper::{Request, Uri};
-use hyper_util::rt::TokioIo;
-use izar_common::tasks;
-use izar_common::tls::{self, MinVersion};
+use izar_common::tls::MinVersion;
+use izar_http::{Body, Client, Connector, Error, Route, Server, Tls};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
 };
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
 
-/// Includes the TLS handshake. A resolver takes 5 s to try its second name server.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// For the store to process a request. Each MiB of its body adds a second.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
 /// Longest pause in the middle of an answer.
@@ -46,23 +36,10 @@ fn failed(kind: HttpErrorKind, message: String) -> HttpError {
 }
 
 /// Sends requests to one endpoint.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Transport {
-    /// Without the brackets of an IPv6 address.
-    host: String,
-    port: u16,
-    authority: String,
-    tls: Option<(TlsConnector, ServerName<'static>)>,
-}
-
-/// TCP, or TLS over it.
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
-
-impl std::fmt::Debug for Transport {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Transport({})", self.authority)
-    }
+    client: Client,
+    server: Server,
 }
 
 impl HttpConnector for Transport {
@@ -89,98 +66,45 @@ impl Transport {
         let invalid = || format!("`{url}` is not an endpoint; use https://HOST:PORT");
         let uri: Uri = url.trim_end_matches('/').parse().with_context(invalid)?;
         let bracketed = uri.host().with_context(invalid)?;
-        let host = bracketed.trim_matches(['[', ']']).to_owned();
-        let server = ServerName::try_from(host.clone()).with_context(invalid)?;
-        let (usual_port, tls) = match uri.scheme_str() {
-            Some("http") => (80, None),
-            Some("https") => {
-                let ca = ca.context("https needs the CA's file")?;
-                let mut config = Arc::unwrap_or_clone(tls::service_client(ca, min_tls)?);
-                config.alpn_protocols = vec![b"http/1.1".to_vec()];
-                (443, Some((TlsConnector::from(Arc::new(config)), server)))
-            }
+        let server = Server::of(&uri);
+        server.name().with_context(invalid)?;
+        let tls = match uri.scheme_str() {
+            Some("http") => None,
+            Some("https") => Some(Tls::new(ca.context("https needs the CA's file")?, min_tls)?),
             _ => bail!(invalid()),
         };
-        let port = uri.port_u16().unwrap_or(usual_port);
-        let authority = format!("{bracketed}:{port}");
         let (_, written) = url
             .trim_end_matches('/')
             .split_once("://")
             .with_context(invalid)?;
-        ensure!(written == bracketed || written == authority, invalid());
-        Ok(Self {
-            host,
-            port,
-            authority,
-            tls,
-        })
-    }
-
-    async fn dial(&self) -> anyhow::Result<Box<dyn Io>> {
-        // Such names are this machine (RFC 6761), but not every resolver knows that.
-        let host = if self.host.ends_with(".localhost") {
-            "localhost"
-        } else {
-            &self.host
-        };
-        let tcp = TcpStream::connect((host, self.port))
-            .await
-            .with_context(|| format!("connect to {}", self.authority))?;
-        tcp.set_nodelay(true).context("disable Nagle's algorithm")?;
-        let Some((connector, server)) = &self.tls else {
-            return Ok(Box::new(tcp));
-        };
-        let stream = connector.connect(server.clone(), tcp).await;
-        Ok(Box::new(
-            stream.with_context(|| format!("TLS with {}", self.authority))?,
-        ))
+        ensure!(
+            written == bracketed || written == server.to_string(),
+            invalid()
+        );
+        let client = Client::pooled(Connector::new(Route::Server(server.clone()), tls));
+        Ok(Self { client, server })
     }
 
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let name = &self.authority;
+        let name = &self.server;
         let limit =
             ANSWER_TIMEOUT + Duration::from_secs(request.body().content_length() as u64 >> 20);
-        let unreachable =
-            |error: anyhow::Error| failed(HttpErrorKind::Connect, format!("{error:#}"));
-        let dialed = timeout(CONNECT_TIMEOUT, self.dial())
+        let silent = |kind, limit| failed(kind, format!("{name} did not answer within {limit:?}"));
+        let request = request.map(|body| Body::new(body.map_err(std::io::Error::other)));
+        let response = timeout(limit, self.client.send(request))
             .await
-            .with_context(|| format!("{name} did not answer within {CONNECT_TIMEOUT:?}"));
-        let stream = TokioIo::new(dialed.flatten().map_err(unreachable)?);
-        let broke_off = |error: hyper::Error| {
-            failed(
-                HttpErrorKind::Interrupted,
-                format!("the connection to {name} failed: {error}"),
-            )
-        };
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
-            .await
-            .map_err(broke_off)?;
-        // The task ends after the body of the answer.
-        tokio::spawn(tasks::job("s3-connection", connection));
-        let (mut parts, body) = request.into_parts();
-        // The signature covers this header.
-        parts.headers.insert(HOST, host(&parts.uri)?);
-        parts.uri = parts
-            .uri
-            .path_and_query()
-            .map_or_else(Uri::default, |path| path.clone().into());
-        let answer = timeout(limit, sender.send_request(Request::from_parts(parts, body))).await;
-        let silent = || {
-            failed(
-                HttpErrorKind::Timeout,
-                format!("{name} did not answer within {limit:?}"),
-            )
-        };
-        let (parts, body) = answer
-            .map_err(|_| silent())?
-            .map_err(broke_off)?
-            .into_parts();
+            .map_err(|_| silent(HttpErrorKind::Timeout, limit))?
+            .map_err(|error| match error {
+                Error::Exchange { .. } => failed(
+                    HttpErrorKind::Interrupted,
+                    format!("the connection to {name} failed: {error}"),
+                ),
+                Error::ConnectTimeout { limit, .. } => silent(HttpErrorKind::Connect, limit),
+                _ => failed(HttpErrorKind::Connect, format!("{:#}", anyhow!(error))),
+            })?;
         // The library polls an empty body again after its end.
-        let pieces = stream::unfold(body, next).fuse();
-        Ok(HttpResponse::from_parts(
-            parts,
-            HttpResponseBody::new(StreamBody::new(pieces)),
-        ))
+        let pieces = |body| StreamBody::new(stream::unfold(body, next).fuse());
+        Ok(response.map(pieces).map(HttpResponseBody::new))
     }
 }
 
@@ -202,38 +126,43 @@ async fn next(mut body: Incoming) -> Option<(Result<Frame, HttpError>, Incoming)
     Some((frame, body))
 }
 
-/// The value of the `host` header, as it was signed: without the port if that is the default.
-fn host(uri: &Uri) -> Result<HeaderValue, HttpError> {
-    let usual = match uri.scheme_str() {
-        Some("http") => 80,
-        _ => 443,
-    };
-    let host = uri.host().unwrap_or_default();
-    let text = match uri.port_u16() {
-        Some(port) if port != usual => format!("{host}:{port}"),
-        _ => host.to_owned(),
-    };
-    HeaderValue::from_str(&text).map_err(|_| {
-        failed(
-            HttpErrorKind::Unknown,
-            format!("`{text}` is not a valid host"),
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Read, Write};
+
     use super::*;
 
-    #[test]
-    fn the_host_header_matches_the_signature() {
-        for (uri, expected) in [
-            ("https://s3.example:443/b/k?uploads", "s3.example"),
-            ("http://127.0.0.1:80/b", "127.0.0.1"),
-            ("http://127.0.0.1:9000/b", "127.0.0.1:9000"),
-            ("https://[::1]:80/b", "[::1]:80"),
-        ] {
-            assert_eq!(host(&uri.parse().unwrap()).unwrap(), expected);
+    /// Stores refuse chunked uploads.
+    #[tokio::test]
+    async fn uploads_state_their_length_and_share_a_connection() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (sender, uploads) = std::sync::mpsc::sync_channel(10);
+        std::thread::spawn(move || {
+            for stream in listener.incoming() {
+                let mut stream = BufReader::new(stream.unwrap());
+                let sender = sender.clone();
+                std::thread::spawn(move || {
+                    for earlier in 0.. {
+                        let lines = (&mut stream).lines().map_while(Result::ok);
+                        let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+                        if !head.iter().any(|line| line == "content-length: 3") {
+                            return;
+                        }
+                        stream.read_exact(&mut [0; 3]).unwrap();
+                        sender.send(earlier).unwrap();
+                        write!(stream.get_mut(), "HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+                    }
+                });
+            }
+        });
+
+        let transport = Transport::new(&url, None, MinVersion::Tls13).unwrap();
+        for _ in 0..10 {
+            let request = hyper::Request::put(&url).body(b"abc".to_vec().into());
+            let response = transport.exchange(request.unwrap()).await.unwrap();
+            assert!(response.into_body().bytes().await.unwrap().is_empty());
         }
+        assert!(uploads.try_iter().any(|earlier| earlier > 0));
     }
 }

@@ -7,7 +7,7 @@ use izar_tests::binaries::repository;
 use super::{check, in_home, names, sources};
 
 /// A crate may use those before it in its own list, and those of `COMMON`.
-const COMMON: &str = "common spread vision formats sizing text";
+const COMMON: &str = "common http spread vision formats sizing text";
 const CONTROLLER: &str = "filter tables state disk scheduler consensus backup migration hub s3 cluster documents search inference services gateway admin-types admin config api controller";
 const AGENT: &str = "cpu kernels models engine external agent";
 

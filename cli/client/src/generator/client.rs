@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use izar_http::Io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::pair::{self, Pair};
 use super::parser::{Parser, PromptTokens};
-use crate::http::{Endpoint, Io};
+use crate::http::Endpoint;
 
 /// Most bytes read at once: the size of a TLS record.
 const READ_BYTES: usize = 16 << 10;

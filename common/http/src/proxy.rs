@@ -1,0 +1,102 @@
+//! HTTP proxies: which one the environment names, which hosts it serves, and the tunnel through it.
+//!
+//! One proxy serves every scheme, always with `CONNECT`. hyper-util's matcher reads the variables in
+//! another order and has no wildcards, so it would reroute the traffic of existing installations.
+
+use anyhow::{Context, bail, ensure};
+use hyper::{Request, Uri};
+use hyper_util::rt::TokioIo;
+use percent_encoding::percent_decode_str;
+
+use crate::{Body, Io, Server, USER_AGENT, basic, credentials};
+
+/// The first of these with a valid address counts.
+const VARIABLES: &str = "ALL_PROXY all_proxy HTTPS_PROXY https_proxy HTTP_PROXY http_proxy";
+
+/// A proxy. It is not `Debug`, because it may contain a password.
+#[derive(Clone)]
+pub struct Proxy {
+    /// SOCKS is not supported: such a proxy serves no host.
+    pub is_socks: bool,
+    pub(crate) server: Server,
+    authorization: Option<String>,
+    /// The value of `NO_PROXY`, in lower case.
+    exceptions: String,
+}
+
+impl Proxy {
+    /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT]`. `NO_PROXY` does not apply.
+    pub fn new(address: &str) -> anyhow::Result<Self> {
+        const INVALID: &str = "invalid proxy url";
+        let uri = address.parse::<Uri>().ok();
+        let uri = uri.filter(|uri| uri.host().is_some()).context(INVALID)?;
+        let is_socks = match &*uri.scheme_str().unwrap_or("http").to_ascii_lowercase() {
+            "http" | "https" => false,
+            "socks" | "socks4" | "socks4a" | "socks5" | "socks5h" => true,
+            _ => bail!(INVALID),
+        };
+        let decoded = credentials(&uri).map(|text| Vec::from_iter(percent_decode_str(&text)));
+        Ok(Self {
+            is_socks,
+            server: Server::of(&uri),
+            authorization: decoded.map(basic),
+            exceptions: String::new(),
+        })
+    }
+
+    /// The proxy that `HTTPS_PROXY` or a similar variable names.
+    pub fn from_environment() -> Option<Self> {
+        Self::read(|name| std::env::var(name).ok())
+    }
+
+    pub(crate) fn read(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let mut addresses = VARIABLES.split(' ').filter_map(&variable);
+        let mut proxy = addresses.find_map(|address| Self::new(&address).ok())?;
+        let exceptions = variable("NO_PROXY").or_else(|| variable("no_proxy"));
+        proxy.exceptions = exceptions.unwrap_or_default().to_ascii_lowercase();
+        Some(proxy)
+    }
+
+    pub(crate) fn serves(&self, server: &Server) -> bool {
+        let host = server.url_host().to_ascii_lowercase();
+        let matches = |pattern: &str| {
+            if pattern.starts_with(['*', '.']) {
+                host.ends_with(pattern.trim_start_matches('*'))
+            } else if pattern.ends_with(['*', '.']) {
+                host.starts_with(pattern.trim_end_matches('*'))
+            } else {
+                host == pattern
+            }
+        };
+        !self.is_socks && !self.exceptions.split(',').any(matches)
+    }
+
+    /// Turns a connection to the proxy into one to `server`.
+    pub(crate) async fn tunnel(
+        &self,
+        stream: Box<dyn Io>,
+        server: &Server,
+    ) -> anyhow::Result<Box<dyn Io>> {
+        let mut request = Request::connect(server.to_string())
+            .header("host", server.to_string())
+            .header("user-agent", USER_AGENT)
+            .header("proxy-connection", "Keep-Alive");
+        if let Some(authorization) = &self.authorization {
+            request = request.header("proxy-authorization", authorization);
+        }
+        let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
+            .title_case_headers(true)
+            .handshake(TokioIo::new(stream))
+            .await?;
+
+        let upgrade = async {
+            let response = sender.send_request(request.body(Body::default())?).await?;
+            let status = response.status().as_u16();
+            ensure!(status == 200, "proxy server responded {status}");
+            Ok(hyper::upgrade::on(response).await?)
+        };
+        let drive = async { Ok(connection.with_upgrades().await?) };
+        let (tunnel, ()) = tokio::try_join!(upgrade, drive)?;
+        Ok(Box::new(TokioIo::new(tunnel)))
+    }
+}
