@@ -16,7 +16,7 @@ use crate::cpu::memory::{room, spare};
 #[cfg(feature = "gpu")]
 use crate::cuda;
 use crate::host::{largest, sigmoid, softmax};
-use crate::{Input, Linear, Mlp, Ops, values};
+use crate::{Backend, Input, Linear, Mlp, Ops, values};
 
 /// The experts of a layer.
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl Experts {
     #[cfg(feature = "gpu")]
     pub fn forward_on_card(&self, ops: &Ops, x: Input, tokens: &cuda::Buffer) -> Tensor<2> {
         let Routed::Card(experts) = &self.routed else {
-            unreachable!("a model has experts of its own path")
+            unreachable!("a model has experts of its own backend")
         };
         let shared = match &self.shared {
             Some(shared) => shared.forward(ops, x.clone()),
@@ -157,33 +157,35 @@ impl Routed {
         experts: impl ExactSizeIterator<Item = Result<Mlp, E>>,
         refuse: impl Fn(&dyn Display) -> E,
     ) -> Result<Self, E> {
-        #[cfg(feature = "gpu")]
-        if let Some(card) = ops.card() {
-            let mut limit = None;
-            let mut stacks = [(); 2].map(|()| cuda::Stack::new(experts.len()));
-            for expert in experts {
-                let expert = expert?;
-                limit = expert.limit;
-                for (stack, linear) in stacks.iter_mut().zip([expert.gate_up, expert.down]) {
-                    let pushed = stack.push(linear.on_card());
-                    pushed.map_err(|why| refuse(&why))?;
+        match &ops.backend {
+            Backend::Reference | Backend::Cpu(_) => Ok(Self::Host(Blocks {
+                experts: experts.collect::<Result<_, _>>()?,
+                ..blocks
+            })),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => {
+                let mut limit = None;
+                let mut stacks = [(); 2].map(|()| cuda::Stack::new(experts.len()));
+                for expert in experts {
+                    let expert = expert?;
+                    limit = expert.limit;
+                    for (stack, linear) in stacks.iter_mut().zip([expert.gate_up, expert.down]) {
+                        let pushed = stack.push(linear.on_card());
+                        pushed.map_err(|why| refuse(&why))?;
+                    }
                 }
+                let [gate_up, down] = stacks.map(cuda::Stack::finish);
+                let experts = cuda::Experts::new(
+                    card,
+                    &blocks.rule,
+                    (blocks.bias.as_deref(), blocks.table.as_deref()),
+                    gate_up.zip(down).map(Into::into),
+                    blocks.first,
+                    limit,
+                );
+                Ok(Self::Card(experts.into()))
             }
-            let [gate_up, down] = stacks.map(cuda::Stack::finish);
-            let experts = cuda::Experts::new(
-                card,
-                &blocks.rule,
-                (blocks.bias.as_deref(), blocks.table.as_deref()),
-                gate_up.zip(down).map(Into::into),
-                blocks.first,
-                limit,
-            );
-            return Ok(Self::Card(experts.into()));
         }
-        Ok(Self::Host(Blocks {
-            experts: experts.collect::<Result<_, _>>()?,
-            ..blocks
-        }))
     }
 }
 

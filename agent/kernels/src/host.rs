@@ -1,4 +1,4 @@
-//! Small operations on one token's numbers in host memory, shared by both paths.
+//! Small operations on one token's numbers in host memory, shared by the backends.
 //!
 //! They use no fused multiply-adds and keep the order of sums, so they need no version for each
 //! instruction set.

@@ -1,16 +1,17 @@
 //! The operations that models are built from.
 //!
-//! [`Ops`] offers three paths. The kernels in `cpu` and `cuda` are our own, as extensions of Burn's
-//! backends. `reference` uses plain Burn operations and runs on any device; tests compare the
+//! [`Ops`] has one of three backends (`backend`). The kernels in `cpu` and `cuda` are our own, and work on
+//! Burn's tensors. `reference` uses plain Burn operations and runs on any device; tests compare the
 //! kernels with it. A model consists of [`Linear`] layers and one [`Cache`] per layer, and passes
-//! Burn tensors from one operation to the next. It never needs to know which path it uses.
+//! Burn tensors from one operation to the next. Layers and caches belong to the backend that made them.
 //!
-//! This crate owns the choice between the paths, and the cards: their kernels, their drivers, and the
+//! This crate owns the choice of the backend, and the cards: their kernels, their drivers, and the
 //! deadlines while one is set up (`startup`). It uses `izar-cpu`, `izar-common` and `izar-formats`, and
 //! knows no model family, no job and no text.
 #![deny(unsafe_code)]
 
 mod all_reduce;
+mod backend;
 pub mod choices;
 pub mod cuda;
 mod draw;
@@ -37,10 +38,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use burn::tensor::{Device, Tensor, s};
-use izar_common::wire::agent;
 use izar_formats::model::quantized::Quantized;
 
 pub use all_reduce::{AllReduce, Block};
+use backend::Backend;
+pub use backend::Path;
 pub use cpu::attention::{Grouped, Latent, Span, TOKENS};
 use cpu::isa::Isa;
 use cpu::pack::Packed;
@@ -55,18 +57,6 @@ pub use recall::Recall;
 pub use reference::{tensor, values};
 pub use steps::Steps;
 
-/// Returns from the function with `result` if `ops` has a card.
-macro_rules! on_card {
-    ($ops:expr, $card:ident => $result:expr) => {
-        #[cfg(feature = "gpu")]
-        if let Some($card) = $ops.card() {
-            return $result;
-        }
-    };
-}
-
-pub(crate) use on_card;
-
 /// The version of the CPU's kernels, part of the numerics id. Increase it with every change that affects
 /// results, even in the last bit.
 pub const KERNELS: u32 = 4;
@@ -74,97 +64,58 @@ pub const KERNELS: u32 = 4;
 /// The same for cards, so that a change to their kernels leaves the id of CPUs as it is.
 pub const CARD_KERNELS: u32 = 5;
 
-/// The implementation of the operations.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Path {
-    /// Burn's own operations, f32.
-    Reference,
-    /// Our own kernels. Those for cards ignore the instruction set.
-    Kernels(Isa),
-}
-
 /// The operations on one device.
 #[derive(Debug, Clone)]
 pub struct Ops {
-    /// With a `card`, this is the reference, which computes what has no kernel there.
-    path: Path,
+    backend: Backend,
     device: Device,
-    #[cfg(feature = "gpu")]
-    card: Option<cuda::Card>,
 }
 
 impl Ops {
-    /// Computes on the CPU, with either path.
-    pub fn cpu(path: Path) -> Self {
-        Self {
-            path,
-            device: Device::flex(),
-            #[cfg(feature = "gpu")]
-            card: None,
-        }
-    }
-    /// Computes on any device. Only a card can have `tensor_cores`.
-    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-    pub fn open(
-        device: agent::Device,
-        path: Path,
-        tensor_cores: bool,
-    ) -> Result<Self, cuda::Error> {
-        if device == agent::Device::Cpu {
-            return Ok(Self::cpu(path));
-        }
-        Ok(Self {
-            path: Path::Reference,
-            device: cuda::open(device)?,
-            #[cfg(feature = "gpu")]
-            card: (path != Path::Reference)
-                .then(|| cuda::Card::open(device, tensor_cores))
-                .transpose()?,
-        })
-    }
-    /// The card, if its kernels are used.
-    #[cfg(feature = "gpu")]
-    pub fn card(&self) -> Option<&cuda::Card> {
-        self.card.as_ref()
-    }
-    /// Whether the kernels of a card are used.
-    pub fn has_card(&self) -> bool {
-        on_card!(self, _card => true);
-        false
-    }
-    pub fn device(&self) -> &Device {
-        &self.device
-    }
-
     pub fn tensor<const D: usize>(&self, values: Vec<f32>, shape: [usize; D]) -> Tensor<D> {
-        on_card!(self, card => card.tensor(values, shape));
-        tensor(values, shape, &self.device)
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => tensor(values, shape, &self.device),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.tensor(values, shape),
+        }
     }
 
     /// The rows that a step with this many tokens should have. A card checks each new size of a product.
     pub fn padded(&self, rows: usize) -> usize {
-        on_card!(self, _card => cuda::bucket(rows));
-        rows
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => rows,
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => cuda::bucket(rows),
+        }
     }
 
     /// Returns the rows of `x` with these indexes. A card adds rows until they fill a bucket.
     pub fn select(&self, x: Tensor<2>, rows: &[usize]) -> Tensor<2> {
-        on_card!(self, card => card.select(x, rows));
-        x.select(0, reference::indices(rows.iter().copied(), &self.device))
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => {
+                x.select(0, reference::indices(rows.iter().copied(), &self.device))
+            }
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.select(x, rows),
+        }
     }
 
     /// Waits for a result that nobody will read. A card reports a failed kernel only through the
     /// tensors that depend on it, so without this a cache could stay unwritten unnoticed.
     pub fn finish(&self, result: Tensor<2>) {
-        on_card!(self, card => card.check(result));
-        drop(result);
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => drop(result),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.check(result),
+        }
     }
 
     /// Returns to a card's driver what was only needed for loading.
     pub fn release_memory(&self) {
-        #[cfg(feature = "gpu")]
-        if let Some(card) = self.card() {
-            card.release_memory();
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => {}
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.release_memory(),
         }
     }
 
@@ -178,98 +129,89 @@ impl Ops {
         bias: Option<Vec<f32>>,
         terms: usize,
     ) -> Linear {
-        on_card!(self, card => Linear::Card(cuda::Matrix::new(card, format, [outputs, inputs], row, bias).into()));
-        self.packed(Packed::new(format, outputs, inputs, row), bias, terms)
-    }
-
-    /// Creates a linear layer that keeps the weights of a result of [`Quantized::cut`].
-    pub fn keep(&self, matrix: &Quantized, bias: Option<Vec<f32>>, terms: usize) -> Linear {
-        on_card!(self, card => Linear::Card(cuda::Matrix::keep(card, matrix, bias).into()));
-        self.packed(Packed::keep(matrix), bias, terms)
-    }
-
-    fn packed(&self, packed: Packed, bias: Option<Vec<f32>>, terms: usize) -> Linear {
-        match self.path {
-            Path::Kernels(isa) => Linear::Kernels {
-                isa,
-                layer: Arc::new(cpu::Layer {
-                    weights: packed,
-                    bias,
-                    terms,
-                }),
-            },
-            Path::Reference => {
-                let shape = if self.device == Device::flex() {
-                    reference::Stacks::of_threads(rayon::current_num_threads())
-                } else {
-                    reference::Stacks::one()
-                };
-                let linear = reference::Linear::new(
-                    &packed.unpacked(),
-                    packed.outputs(),
-                    packed.inputs(),
-                    shape,
-                    &self.device,
-                );
-                let linear = match bias {
-                    Some(bias) => linear.with_bias(bias, &self.device),
-                    None => linear,
-                };
-                // Embeddings are looked up in the packed weights, which take the least memory.
-                Linear::Reference {
-                    linear: Box::new(linear),
-                    rows: Arc::new(packed),
-                }
+        match &self.backend {
+            Backend::Reference => Linear::reference(
+                Packed::new(format, outputs, inputs, row),
+                bias,
+                &self.device,
+            ),
+            Backend::Cpu(isa) => {
+                Linear::cpu(*isa, Packed::new(format, outputs, inputs, row), bias, terms)
+            }
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => {
+                Linear::Card(cuda::Matrix::new(card, format, [outputs, inputs], row, bias).into())
             }
         }
     }
 
+    /// Creates a linear layer that keeps the weights of a result of [`Quantized::cut`].
+    pub fn keep(&self, matrix: &Quantized, bias: Option<Vec<f32>>, terms: usize) -> Linear {
+        match &self.backend {
+            Backend::Reference => Linear::reference(Packed::keep(matrix), bias, &self.device),
+            Backend::Cpu(isa) => Linear::cpu(*isa, Packed::keep(matrix), bias, terms),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => Linear::Card(cuda::Matrix::keep(card, matrix, bias).into()),
+        }
+    }
+
     /// Scales each row of `x`, `[rows, width]`, to a root mean square of 1, then multiplies it by
-    /// `weight`, `[width]`.
+    /// `weight`, `[width]`. A card has no kernel for this alone: see [`Ops::normed`].
     pub fn rms_norm(&self, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Tensor<2> {
-        match self.path {
-            Path::Kernels(isa) => cpu::rms_norm(isa, x, weight, epsilon),
-            Path::Reference => reference::rms_norm(x, weight, epsilon),
+        match &self.backend {
+            Backend::Reference => reference::rms_norm(x, weight, epsilon),
+            Backend::Cpu(isa) => cpu::rms_norm(*isa, x, weight, epsilon),
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => reference::rms_norm(x, weight, epsilon),
         }
     }
 
     /// Like [`Ops::rms_norm`], for the input of linear layers. A card leaves the work to them.
     pub fn normed(&self, x: Tensor<2>, weight: &Tensor<1>, epsilon: f32) -> Input {
-        on_card!(self, _card => Input { rows: x, norm: Some((weight.clone(), epsilon)) });
-        self.rms_norm(x, weight, epsilon).into()
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => self.rms_norm(x, weight, epsilon).into(),
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => Input {
+                rows: x,
+                norm: Some((weight.clone(), epsilon)),
+            },
+        }
     }
 
     /// Computes the gated activation `silu(gate) * up`. `gate_up` is `[rows, 2 * width]`, gates
     /// first.
     pub fn swiglu(&self, gate_up: Tensor<2>) -> Tensor<2> {
-        on_card!(self, card => card.swiglu(gate_up));
-        match self.path {
-            Path::Kernels(isa) => cpu::swiglu(isa, gate_up),
-            Path::Reference => reference::swiglu(gate_up),
+        match &self.backend {
+            Backend::Reference => reference::swiglu(gate_up),
+            Backend::Cpu(isa) => cpu::swiglu(*isa, gate_up),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.swiglu(gate_up),
         }
     }
 
     /// Shifts and scales each row of `x`, `[rows, width]`, to a mean of 0 and a variance of 1, then
     /// applies the weight and the bias of `norm`.
     pub fn layer_norm(&self, x: Tensor<2>, norm: &LayerNorm) -> Tensor<2> {
-        on_card!(self, card => card.layer_norm(x, norm));
         let LayerNorm {
             weight,
             bias,
             epsilon,
         } = norm;
-        match self.path {
-            Path::Kernels(isa) => cpu::layer_norm(isa, x, weight, bias, *epsilon),
-            Path::Reference => reference::layer_norm(x, weight, bias, *epsilon),
+        match &self.backend {
+            Backend::Reference => reference::layer_norm(x, weight, bias, *epsilon),
+            Backend::Cpu(isa) => cpu::layer_norm(*isa, x, weight, bias, *epsilon),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.layer_norm(x, norm),
         }
     }
 
     /// Computes the activation x Φ(x), with the normal distribution's Φ.
     pub fn gelu(&self, x: Tensor<2>) -> Tensor<2> {
-        on_card!(self, card => card.gelu(x));
-        match self.path {
-            Path::Kernels(isa) => cpu::gelu(isa, x),
-            Path::Reference => reference::gelu(x),
+        match &self.backend {
+            Backend::Reference => reference::gelu(x),
+            Backend::Cpu(isa) => cpu::gelu(*isa, x),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.gelu(x),
         }
     }
 
@@ -278,10 +220,11 @@ impl Ops {
     /// `qkv` is `[rows, 3 * heads * dim]`, and `lengths` are the rows of each input. Returns `[rows,
     /// heads * dim]`.
     pub fn encode(&self, shape: Grouped, qkv: Tensor<2>, lengths: &Arc<Vec<usize>>) -> Tensor<2> {
-        on_card!(self, card => card.encode(shape, qkv, lengths));
-        match self.path {
-            Path::Kernels(isa) => cpu::encode(isa, shape, qkv, lengths),
-            Path::Reference => reference::encode(shape, qkv, lengths),
+        match &self.backend {
+            Backend::Reference => reference::encode(shape, qkv, lengths),
+            Backend::Cpu(isa) => cpu::encode(*isa, shape, qkv, lengths),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.encode(shape, qkv, lengths),
         }
     }
 
@@ -308,32 +251,30 @@ impl Ops {
         let cos: Vec<f32> = angles.iter().map(|a| a.cos() * magnitude).collect();
         let sin: Vec<f32> = angles.iter().map(|a| a.sin() * magnitude).collect();
         let shape = [angles.len() / pairs.max(1), 1, pairs];
-        let rotation = match self.path {
-            Path::Reference if !self.has_card() => {
-                let (cos, sin) = (
-                    self.tensor(cos.clone(), shape),
-                    self.tensor(sin.clone(), shape),
-                );
-                Some(reference::Rotation::new(cos, sin))
+        let prepared = match &self.backend {
+            Backend::Reference => {
+                let cos = self.tensor(cos.clone(), shape);
+                let sin = self.tensor(sin.clone(), shape);
+                Prepared::Reference(reference::Rotation::new(cos, sin))
             }
-            _ => None,
+            Backend::Cpu(_) => Prepared::Host,
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => Prepared::Host,
         };
         Plan {
             step: Arc::new(cpu::Step { spans, cos, sin }),
-            rotation,
-            #[cfg(feature = "gpu")]
-            card: None,
+            prepared,
         }
     }
 
     /// Rotates pairs along the last axis of `x`, `[rows, heads, dim]`, by each row's position. With
     /// `neighbours`, the pairs are (0, 1), (2, 3), …; otherwise (i, i + dim / 2).
     pub fn rotate(&self, x: Tensor<3>, plan: &Plan, neighbours: bool) -> Tensor<3> {
-        on_card!(self, card => card.rotate(x, plan.on_card(), neighbours));
-        match (&plan.rotation, self.path) {
-            (Some(rotation), _) => rotation.apply(x, neighbours),
-            (None, Path::Kernels(isa)) => cpu::rotate(isa, x, &plan.step, neighbours),
-            (None, Path::Reference) => unreachable!("a plan of the reference path has a rotation"),
+        match &self.backend {
+            Backend::Reference => plan.rotation().apply(x, neighbours),
+            Backend::Cpu(isa) => cpu::rotate(*isa, x, &plan.step, neighbours),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.rotate(x, plan.on_card(), neighbours),
         }
     }
 
@@ -345,7 +286,19 @@ impl Ops {
         parts: LatentParts<'_>,
         plan: &Plan,
     ) -> (Tensor<3>, Tensor<2>) {
-        on_card!(self, card => card.join_latent(shape, parts, plan.on_card()));
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => self.join_latent_unfused(shape, parts, plan),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.join_latent(shape, parts, plan.on_card()),
+        }
+    }
+
+    fn join_latent_unfused(
+        &self,
+        shape: Latent,
+        parts: LatentParts<'_>,
+        plan: &Plan,
+    ) -> (Tensor<3>, Tensor<2>) {
         let ([rows, _, query_width], rank) = (parts.queries.dims(), shape.rank);
         let rotated = shape.width - rank;
         let latent = self.rms_norm(
@@ -368,21 +321,17 @@ impl Ops {
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn block_limit(&self, format: CacheFormat, width: usize) -> u64 {
         let size = format.bytes();
-        on_card!(self, card => card.buffer_limit(size as u64) / (TOKENS * width * size) as u64);
-        u32::MAX.into()
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => u32::MAX.into(),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.buffer_limit(size as u64) / (TOKENS * width * size) as u64,
+        }
     }
 
     /// Creates the empty cache of a layer with grouped-query attention.
     pub fn grouped_cache(&self, shape: Grouped, format: CacheFormat, blocks: usize) -> Cache {
-        on_card!(self, card => {
-            let width = 2 * shape.kv_heads * shape.dim;
-            Cache::Card(cuda::Cache::new(card, format, blocks, TOKENS, width))
-        });
-        match self.path {
-            Path::Kernels(_) => {
-                Cache::Kernels(cpu::Cache::grouped(shape, format, blocks, &self.device))
-            }
-            Path::Reference => {
+        match &self.backend {
+            Backend::Reference => {
                 let heads = [shape.kv_heads, shape.dim];
                 Cache::Reference(reference::Cache::new(
                     format,
@@ -392,22 +341,35 @@ impl Ops {
                     &self.device,
                 ))
             }
+            Backend::Cpu(isa) => Cache::Cpu(
+                *isa,
+                cpu::Cache::grouped(shape, format, blocks, &self.device),
+            ),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => {
+                let width = 2 * shape.kv_heads * shape.dim;
+                Cache::Card(cuda::Cache::new(card, format, blocks, TOKENS, width))
+            }
         }
     }
     /// Creates the empty cache of a layer with latent attention.
     pub fn latent_cache(&self, shape: Latent, format: CacheFormat, blocks: usize) -> Cache {
-        on_card!(self, card => Cache::Card(cuda::Cache::new(card, format, blocks, TOKENS, shape.width)));
-        match self.path {
-            Path::Kernels(_) => {
-                Cache::Kernels(cpu::Cache::latent(shape, format, blocks, &self.device))
-            }
-            Path::Reference => Cache::Reference(reference::Cache::new(
+        match &self.backend {
+            Backend::Reference => Cache::Reference(reference::Cache::new(
                 format,
                 blocks,
                 [1, shape.width],
                 None,
                 &self.device,
             )),
+            Backend::Cpu(isa) => Cache::Cpu(
+                *isa,
+                cpu::Cache::latent(shape, format, blocks, &self.device),
+            ),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => {
+                Cache::Card(cuda::Cache::new(card, format, blocks, TOKENS, shape.width))
+            }
         }
     }
 
@@ -425,22 +387,13 @@ impl Ops {
         cache: &mut Cache,
         plan: &Plan,
     ) -> Tensor<2> {
-        match (cache, self.path) {
-            (Cache::Kernels(cache), Path::Kernels(isa)) => {
-                cpu::grouped(isa, shape, norms, qkv, cache, &plan.step)
+        match cache {
+            Cache::Reference(cache) => {
+                reference::grouped(shape, norms, qkv, cache, &plan.step.spans, plan.rotation())
             }
+            Cache::Cpu(isa, cache) => cpu::grouped(*isa, shape, norms, qkv, cache, &plan.step),
             #[cfg(feature = "gpu")]
-            (Cache::Card(cache), _) => cache.attend_grouped(shape, norms, qkv, plan.on_card()),
-            (Cache::Reference(cache), _) => {
-                let rotation = plan
-                    .rotation
-                    .as_ref()
-                    .expect("a plan of the reference path has a rotation");
-                reference::grouped(shape, norms, qkv, cache, &plan.step.spans, rotation)
-            }
-            (Cache::Kernels(_), Path::Reference) => {
-                unreachable!("a model has caches of its own path")
-            }
+            Cache::Card(cache) => cache.attend_grouped(shape, norms, qkv, plan.on_card()),
         }
     }
 
@@ -455,24 +408,23 @@ impl Ops {
         sinks: Option<&[f32]>,
         out: &mut [f32],
     ) {
-        match self.path {
-            Path::Kernels(isa) => cpu::sparse::attend(isa, shape, queries, keys, sinks, out),
-            Path::Reference => out.copy_from_slice(&reference::attend_chosen(
-                shape,
-                queries,
-                keys,
-                sinks,
-                &self.device,
-            )),
+        let with_burn = || reference::attend_chosen(shape, queries, keys, sinks, &self.device);
+        match &self.backend {
+            Backend::Reference => out.copy_from_slice(&with_burn()),
+            Backend::Cpu(isa) => cpu::sparse::attend(*isa, shape, queries, keys, sinks, out),
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => out.copy_from_slice(&with_burn()),
         }
     }
 
     /// An indexer's score of each key for one token: `Σ weight · relu(query · key)` over its heads. `queries` is
     /// `[heads, dim]`, `weights` is `[heads]`, and `keys` is `[count, dim]`.
     pub fn index_scores(&self, queries: &[f32], weights: &[f32], keys: &[f32]) -> Vec<f32> {
-        match self.path {
-            Path::Kernels(isa) => cpu::sparse::index_scores(isa, queries, weights, keys),
-            Path::Reference => reference::index_scores(queries, weights, keys, &self.device),
+        match &self.backend {
+            Backend::Reference => reference::index_scores(queries, weights, keys, &self.device),
+            Backend::Cpu(isa) => cpu::sparse::index_scores(*isa, queries, weights, keys),
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => reference::index_scores(queries, weights, keys, &self.device),
         }
     }
 
@@ -487,21 +439,16 @@ impl Ops {
         cache: &mut Cache,
         plan: &Plan,
     ) -> Tensor<3> {
-        match (cache, self.path) {
-            (Cache::Kernels(cache), Path::Kernels(isa)) => {
-                cpu::latent(isa, shape, queries, new, cache, &plan.step)
+        match cache {
+            Cache::Reference(cache) => {
+                reference::latent(shape, queries, new, cache, &plan.step.spans)
             }
+            Cache::Cpu(isa, cache) => cpu::latent(*isa, shape, queries, new, cache, &plan.step),
             #[cfg(feature = "gpu")]
-            (Cache::Card(cache), _) => {
+            Cache::Card(cache) => {
                 let keys = &plan.on_card().keys;
                 cache.put(new, keys);
                 cache.attend_latent(shape, queries, keys)
-            }
-            (Cache::Reference(cache), _) => {
-                reference::latent(shape, queries, new, cache, &plan.step.spans)
-            }
-            (Cache::Kernels(_), Path::Reference) => {
-                unreachable!("a model has caches of its own path")
             }
         }
     }
@@ -534,10 +481,18 @@ pub struct LatentParts<'a> {
 #[derive(Debug, Clone)]
 pub struct Plan {
     step: Arc<cpu::Step>,
-    /// Only on the reference path.
-    rotation: Option<reference::Rotation>,
+    prepared: Prepared,
+}
+
+/// What a backend has made of a step's positions and angles.
+#[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant, reason = "a step has only one")]
+enum Prepared {
+    /// Nothing: the CPU's kernels read them in place, and a card gets its copy in [`Steps::run`].
+    Host,
+    Reference(reference::Rotation),
     #[cfg(feature = "gpu")]
-    card: Option<cuda::Plan>,
+    Card(cuda::Plan),
 }
 
 impl Plan {
@@ -547,7 +502,17 @@ impl Plan {
     /// The step's copy on the card, which [`cuda::Steps`] has made.
     #[cfg(feature = "gpu")]
     pub fn on_card(&self) -> &cuda::Plan {
-        self.card.as_ref().expect("the step is on the card")
+        let Prepared::Card(plan) = &self.prepared else {
+            unreachable!("the step is on the card")
+        };
+        plan
+    }
+
+    fn rotation(&self) -> &reference::Rotation {
+        let Prepared::Reference(rotation) = &self.prepared else {
+            unreachable!("a model has plans of its own backend")
+        };
+        rotation
     }
 }
 
@@ -563,7 +528,7 @@ pub fn span(rows: Range<usize>, start: usize, blocks: Vec<u32>) -> Span {
 /// The keys and values of a layer, in blocks.
 #[derive(Debug)]
 pub enum Cache {
-    Kernels(cpu::Cache),
+    Cpu(Isa, cpu::Cache),
     Reference(reference::Cache),
     #[cfg(feature = "gpu")]
     Card(cuda::Cache),
@@ -573,7 +538,7 @@ impl Cache {
     /// Resets blocks to zero.
     pub fn clear(&mut self, blocks: &[u32]) {
         match self {
-            Self::Kernels(cache) => cache.clear(blocks),
+            Self::Cpu(_, cache) => cache.clear(blocks),
             Self::Reference(cache) => cache.clear(blocks),
             #[cfg(feature = "gpu")]
             Self::Card(cache) => cache.clear(blocks),
@@ -582,7 +547,7 @@ impl Cache {
     /// Copies whole blocks, given as `(from, to)`.
     pub fn copy(&mut self, blocks: &[(u32, u32)]) {
         match self {
-            Self::Kernels(cache) => cache.copy(blocks),
+            Self::Cpu(_, cache) => cache.copy(blocks),
             Self::Reference(cache) => cache.copy(blocks),
             #[cfg(feature = "gpu")]
             Self::Card(cache) => cache.copy(blocks),

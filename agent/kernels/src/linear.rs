@@ -1,10 +1,10 @@
-//! Linear layers on every path. A card computes the norm before a layer and the gate or the residual
+//! Linear layers on every backend. A card computes the norm before a layer and the gate or the residual
 //! after it in the layer's own kernel, so these are part of the interface.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use burn::tensor::{Tensor, s};
+use burn::tensor::{Device, Tensor, s};
 use izar_common::chat::Token;
 
 use super::cpu::isa::Isa;
@@ -16,7 +16,7 @@ use super::{Ops, Plan, cpu, reference, values};
 /// A linear layer, `y = x W + b`.
 #[derive(Debug, Clone)]
 pub enum Linear {
-    Kernels {
+    Cpu {
         isa: Isa,
         layer: Arc<cpu::Layer>,
     },
@@ -67,6 +67,39 @@ impl Ops {
 }
 
 impl Linear {
+    pub(super) fn reference(packed: Packed, bias: Option<Vec<f32>>, device: &Device) -> Self {
+        let shape = if *device == Device::flex() {
+            reference::Stacks::of_threads(rayon::current_num_threads())
+        } else {
+            reference::Stacks::one()
+        };
+        let linear = reference::Linear::new(
+            &packed.unpacked(),
+            packed.outputs(),
+            packed.inputs(),
+            shape,
+            device,
+        );
+        let linear = match bias {
+            Some(bias) => linear.with_bias(bias, device),
+            None => linear,
+        };
+        // Embeddings are looked up in the packed weights, which take the least memory.
+        Self::Reference {
+            linear: Box::new(linear),
+            rows: Arc::new(packed),
+        }
+    }
+
+    pub(super) fn cpu(isa: Isa, weights: Packed, bias: Option<Vec<f32>>, terms: usize) -> Self {
+        let layer = Arc::new(cpu::Layer {
+            weights,
+            bias,
+            terms,
+        });
+        Self::Cpu { isa, layer }
+    }
+
     /// Joins the outputs of layers with the same inputs, at least one.
     pub fn join(mut layers: Vec<Self>) -> Self {
         match layers.len() {
@@ -79,7 +112,7 @@ impl Linear {
     pub fn forward(&self, x: impl Into<Input>) -> Tensor<2> {
         let x = x.into();
         match self {
-            Self::Kernels { isa, layer } => cpu::linear(*isa, x.rows, None, layer),
+            Self::Cpu { isa, layer } => cpu::linear(*isa, x.rows, None, layer),
             Self::Reference { linear, .. } => linear.forward(x.rows),
             #[cfg(feature = "gpu")]
             Self::Card(matrix) => matrix.forward(x, Epilogue::None),
@@ -94,7 +127,7 @@ impl Linear {
     pub fn apply(&self, ops: &Ops, x: &[f32]) -> Vec<f32> {
         let inputs = match self {
             _ if x.is_empty() => return Vec::new(),
-            Self::Kernels { isa, layer } => return layer.product(*isa, x, None),
+            Self::Cpu { isa, layer } => return layer.product(*isa, x, None),
             _ => self.inputs(),
         };
         let y = self.forward(ops.rows(x.to_vec(), inputs));
@@ -107,7 +140,7 @@ impl Linear {
     /// Applies the layer and adds the result to `residual`, `[rows, outputs]`.
     pub fn forward_onto(&self, x: Tensor<2>, residual: Tensor<2>) -> Tensor<2> {
         match self {
-            Self::Kernels { isa, layer } => cpu::linear(*isa, x, Some(residual), layer),
+            Self::Cpu { isa, layer } => cpu::linear(*isa, x, Some(residual), layer),
             Self::Reference { linear, .. } => linear.forward(x) + residual,
             #[cfg(feature = "gpu")]
             Self::Card(matrix) => matrix.forward(x.into(), Epilogue::Residual(residual)),
@@ -139,7 +172,7 @@ impl Linear {
     /// Looks up rows of the weights, as embeddings. Returns `[indices, inputs]`.
     pub fn embed(&self, ops: &Ops, indices: impl ExactSizeIterator<Item = usize>) -> Tensor<2> {
         let weights = match self {
-            Self::Kernels { layer, .. } => &layer.weights,
+            Self::Cpu { layer, .. } => &layer.weights,
             Self::Reference { rows, .. } => rows,
             Self::Joined(_) => unreachable!("a table is one matrix"),
             #[cfg(feature = "gpu")]
@@ -199,14 +232,14 @@ impl Linear {
     pub fn on_card(&self) -> &cuda::Matrix {
         match self {
             Self::Card(matrix) => matrix,
-            _ => unreachable!("a model has layers of its own path"),
+            _ => unreachable!("a model has layers of its own backend"),
         }
     }
 
     /// The memory of the weights, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Kernels { layer, .. } => layer.weights.bytes(),
+            Self::Cpu { layer, .. } => layer.weights.bytes(),
             Self::Reference { linear, .. } => linear.bytes(),
             #[cfg(feature = "gpu")]
             Self::Card(matrix) => matrix.bytes(),
@@ -216,7 +249,7 @@ impl Linear {
 
     fn inputs(&self) -> usize {
         match self {
-            Self::Kernels { layer, .. } => layer.weights.inputs(),
+            Self::Cpu { layer, .. } => layer.weights.inputs(),
             Self::Reference { rows, .. } => rows.inputs(),
             #[cfg(feature = "gpu")]
             Self::Card(matrix) => matrix.inputs(),
@@ -297,7 +330,7 @@ impl Mlp {
 
 fn per_head(heads: &[Linear], x: Tensor<3>, inputs: usize) -> Tensor<3> {
     let packed = heads.iter().map(|head| match head {
-        Linear::Kernels { isa, layer } => Some((*isa, &**layer)),
+        Linear::Cpu { isa, layer } => Some((*isa, &**layer)),
         _ => None,
     });
     if let Some(packed) = packed.collect::<Option<Vec<_>>>() {

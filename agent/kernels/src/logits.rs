@@ -7,7 +7,7 @@ use izar_common::chat::Token;
 
 #[cfg(feature = "gpu")]
 use crate::cuda::Card;
-use crate::{Draw, Ops, on_card};
+use crate::{Backend, Draw, Ops};
 
 /// Logits `[rows, vocabulary]`, with one row for each requested token, in the batch's order. Use them
 /// before the model's next step.
@@ -39,13 +39,16 @@ impl Logits {
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn of(ops: &Ops, logits: Tensor<2>, rows: usize) -> Self {
         let vocabulary = logits.dims()[1];
-        on_card!(ops, card => Self {
-            values: OnceLock::new(),
-            rows,
-            vocabulary,
-            card: Some((card.clone(), logits)),
-        });
-        Self::new(crate::values(logits), vocabulary)
+        match &ops.backend {
+            Backend::Reference | Backend::Cpu(_) => Self::new(crate::values(logits), vocabulary),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => Self {
+                values: OnceLock::new(),
+                rows,
+                vocabulary,
+                card: Some((card.clone(), logits)),
+            },
+        }
     }
 
     /// Returns the rows. A card's are copied at the first call, which waits for the step.

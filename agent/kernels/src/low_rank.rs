@@ -9,7 +9,7 @@ use izar_formats::adapter::SCALE;
 use crate::cpu::isa::Isa;
 use crate::cpu::pool;
 use crate::cpu::small::{View, add_product, dots};
-use crate::{Input, Ops, on_card, values};
+use crate::{Backend, Input, Ops, values};
 
 /// The most rows in one task.
 const ROWS: usize = 8;
@@ -51,7 +51,14 @@ impl Ops {
     /// Adds `SCALE · B A x` to the rows of `y` that `runs` name, in ascending order. Nothing else may refer
     /// to `y`.
     pub fn add_low_rank(&self, x: Input, y: Tensor<2>, runs: &[Run<'_>]) -> Tensor<2> {
-        on_card!(self, card => card.add_low_rank(x, y, runs));
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => self.add_low_rank_on_host(x, y, runs),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => card.add_low_rank(x, y, runs),
+        }
+    }
+
+    fn add_low_rank_on_host(&self, x: Input, y: Tensor<2>, runs: &[Run<'_>]) -> Tensor<2> {
         let inputs = x.rows.dims()[1];
         let shape @ [_, outputs] = y.dims();
         let (x, mut y) = (values(x.rows), values(y));

@@ -8,7 +8,7 @@ use crate::cpu::memory::{room, spare};
 use crate::cpu::rows::{GELU_CUBIC, GELU_LINEAR};
 #[cfg(feature = "gpu")]
 use crate::cuda;
-use crate::{Grouped, Ops, Path, cpu, on_card, reference, values};
+use crate::{Backend, Grouped, Ops, cpu, reference, values};
 
 /// The keys and values of one view in one layer.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct Patches {
 
 #[derive(Debug)]
 enum Stored {
-    Kernels(Isa, cpu::attention::Patches),
+    Cpu(Isa, cpu::attention::Patches),
     /// Each is `[rows, 2 * heads * dim]`.
     Reference(Vec<Tensor<2>>),
     #[cfg(feature = "gpu")]
@@ -35,23 +35,28 @@ pub struct Angles(Turns);
 #[derive(Debug)]
 enum Turns {
     /// Cosines and sines, each `[rows, dim / 2]`.
-    Kernels(Vec<f32>, Vec<f32>),
+    Cpu(Vec<f32>, Vec<f32>),
+    /// Also on a card, which has no kernel for this rotation.
     Reference(Box<reference::Rotation>),
 }
 
 impl Ops {
-    /// The approximation of [`Ops::gelu`] that uses tanh.
+    /// The approximation of [`Ops::gelu`] that uses tanh. A card has no kernel for it.
     pub fn gelu_tanh(&self, x: Tensor<2>) -> Tensor<2> {
-        match self.path {
-            Path::Kernels(isa) => {
-                let (shape, mut x) = (x.dims(), values(x));
-                cpu::rows::gelu_tanh(isa, &mut x);
+        let with_burn = |x: Tensor<2>| {
+            let factor = (x.clone() * x.clone()).mul_scalar(GELU_CUBIC);
+            x.clone() * activation::sigmoid(x * factor.add_scalar(GELU_LINEAR))
+        };
+        match &self.backend {
+            Backend::Reference => with_burn(x),
+            Backend::Cpu(isa) => {
+                let shape = x.dims();
+                let mut x = values(x);
+                cpu::rows::gelu_tanh(*isa, &mut x);
                 self.tensor(x, shape)
             }
-            Path::Reference => {
-                let factor = (x.clone() * x.clone()).mul_scalar(GELU_CUBIC);
-                x.clone() * activation::sigmoid(x * factor.add_scalar(GELU_LINEAR))
-            }
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => with_burn(x),
         }
     }
 }
@@ -59,23 +64,24 @@ impl Ops {
 impl Patches {
     /// Has room for `rows`, including any padding. Each head has its own keys.
     pub fn new(ops: &Ops, shape: Grouped, rows: usize) -> Self {
-        let with = |stored| Self {
+        let stored = match &ops.backend {
+            Backend::Reference => Stored::Reference(Vec::new()),
+            Backend::Cpu(isa) => Stored::Cpu(*isa, cpu::attention::Patches::new(shape, rows)),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => Stored::Card(cuda::Cache::unpaged(card, shape, rows).into()),
+        };
+        Self {
             shape,
             stored,
             count: 0,
-        };
-        on_card!(ops, card => with(Stored::Card(cuda::Cache::unpaged(card, shape, rows).into())));
-        with(match ops.path {
-            Path::Kernels(isa) => Stored::Kernels(isa, cpu::attention::Patches::new(shape, rows)),
-            Path::Reference => Stored::Reference(Vec::new()),
-        })
+        }
     }
 
     /// Adds the keys and values of a piece, `[rows, 3 * heads * dim]`, and returns it. It has `count`
     /// patches; only the last piece may have [padding](Ops::padded) after them.
     pub fn extend(&mut self, ops: &Ops, qkv: Tensor<2>, count: usize) -> Tensor<2> {
         let qkv = match &mut self.stored {
-            Stored::Kernels(_, patches) => {
+            Stored::Cpu(_, patches) => {
                 let (shape, qkv) = (qkv.dims(), values(qkv));
                 patches.extend(&qkv[..count * shape[1]]);
                 ops.tensor(qkv, shape)
@@ -100,7 +106,7 @@ impl Patches {
         let (heads, dim) = (self.shape.heads, self.shape.dim);
         let (rows, width) = (qkv.dims()[0], heads * dim);
         match &self.stored {
-            Stored::Kernels(isa, patches) => {
+            Stored::Cpu(isa, patches) => {
                 let (qkv, mut out) = (values(qkv), room(rows * width));
                 patches.attend(*isa, &qkv, &mut out);
                 spare(qkv);
@@ -131,13 +137,16 @@ impl Angles {
     pub fn new(ops: &Ops, radians: &[f32], dim: usize) -> Self {
         let cos = radians.iter().map(|angle| angle.cos()).collect();
         let sin = radians.iter().map(|angle| angle.sin()).collect();
-        Self(match ops.path {
-            Path::Kernels(_) => Turns::Kernels(cos, sin),
-            Path::Reference => {
-                let shape = [2 * radians.len() / dim, 1, dim / 2];
-                let (cos, sin) = (ops.tensor(cos, shape), ops.tensor(sin, shape));
-                Turns::Reference(reference::Rotation::new(cos, sin).into())
-            }
+        let with_burn = |cos, sin| {
+            let shape = [2 * radians.len() / dim, 1, dim / 2];
+            let rotation = reference::Rotation::new(ops.tensor(cos, shape), ops.tensor(sin, shape));
+            Turns::Reference(rotation.into())
+        };
+        Self(match &ops.backend {
+            Backend::Reference => with_burn(cos, sin),
+            Backend::Cpu(_) => Turns::Cpu(cos, sin),
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => with_burn(cos, sin),
         })
     }
 
@@ -146,7 +155,7 @@ impl Angles {
         let ([rows, width], dim) = (qkv.dims(), shape.dim);
         let rotated = 2 * shape.heads * dim;
         match &self.0 {
-            Turns::Kernels(cos, sin) => {
+            Turns::Cpu(cos, sin) => {
                 let mut qkv = values(qkv);
                 let turns = cos.chunks_exact(dim / 2).zip(sin.chunks_exact(dim / 2));
                 for (row, (cos, sin)) in qkv.chunks_exact_mut(width).zip(turns) {

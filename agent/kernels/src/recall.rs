@@ -5,7 +5,7 @@ use burn::tensor::Tensor;
 use crate::cpu::isa::Isa;
 #[cfg(feature = "gpu")]
 use crate::cuda;
-use crate::{Grouped, Ops, cpu, on_card, values};
+use crate::{Backend, Grouped, Ops, cpu, values};
 
 /// The keys and values of a layer.
 #[derive(Debug)]
@@ -26,14 +26,16 @@ impl Recall {
     /// Has room for `positions`. Each head has its own keys, and a multiple of 16 channels.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn new(ops: &Ops, shape: Grouped, positions: usize) -> Self {
-        on_card!(ops, card => Self {
-            shape,
-            stored: Stored::Card(cuda::Cache::unpaged(card, shape, positions).into(), 0),
-        });
-        Self {
-            shape,
-            stored: Stored::Host(cpu::attention::Recall::new(shape.heads, shape.dim)),
-        }
+        let stored = match &ops.backend {
+            Backend::Reference | Backend::Cpu(_) => {
+                Stored::Host(cpu::attention::Recall::new(shape.heads, shape.dim))
+            }
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => {
+                Stored::Card(cuda::Cache::unpaged(card, shape, positions).into(), 0)
+            }
+        };
+        Self { shape, stored }
     }
 
     /// Adds positions: `[positions, 2 * heads * dim]` with keys, then values, or one row that ends with those.

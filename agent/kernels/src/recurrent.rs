@@ -1,4 +1,4 @@
-//! The gated delta rule on every path: attention that keeps a state of fixed size instead of keys.
+//! The gated delta rule on every backend: attention that keeps a state of fixed size instead of keys.
 //!
 //! A short causal convolution makes queries, keys and values. Each head then has a matrix `S`, and
 //! for each token computes `S = decay S`, `S += strength k (v - kᵀ S)`, and the output `qᵀ S`, which is
@@ -16,12 +16,12 @@ use crate::cpu::recurrent::recur;
 pub use crate::cpu::recurrent::{Projected, Route, Shape, Weights};
 #[cfg(feature = "gpu")]
 use crate::cuda;
-use crate::{Ops, Path, on_card, values};
+use crate::{Backend, Ops, values};
 
 /// The rule of one layer, with its slots.
 #[derive(Debug)]
 pub enum Recurrence {
-    Kernels {
+    Cpu {
         isa: Isa,
         shape: Shape,
         weights: Weights,
@@ -42,22 +42,25 @@ pub struct Routes {
 
 impl Recurrence {
     pub fn new(ops: &Ops, shape: Shape, weights: Weights, slots: usize) -> Self {
-        on_card!(ops, card => Self::Card(cuda::Recurrence::new(card, shape, &weights, slots).into()));
-        match ops.path {
-            Path::Kernels(isa) => Self::Kernels {
-                isa,
+        match &ops.backend {
+            Backend::Reference => Self::Reference(reference::Recurrence::new(shape, weights)),
+            Backend::Cpu(isa) => Self::Cpu {
+                isa: *isa,
                 shape,
                 weights,
                 slots: zeros(slots * shape.slot()),
             },
-            Path::Reference => Self::Reference(reference::Recurrence::new(shape, weights)),
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => {
+                Self::Card(cuda::Recurrence::new(card, shape, &weights, slots).into())
+            }
         }
     }
 
     /// Copies slots, given as `(from, to)`, one after the other.
     pub fn copy(&mut self, moves: &[(u32, u32)]) {
         match self {
-            Self::Kernels { shape, slots, .. } => {
+            Self::Cpu { shape, slots, .. } => {
                 let start = |slot: u32| slot as usize * shape.slot();
                 for &(from, to) in moves {
                     slots.copy_within(start(from)..start(from + 1), start(to));
@@ -77,7 +80,7 @@ impl Recurrence {
         routes: &Routes,
     ) -> Tensor<2> {
         match self {
-            Self::Kernels {
+            Self::Cpu {
                 isa,
                 shape,
                 weights,

@@ -9,7 +9,7 @@ pub mod card;
 use izar_common::wire::agent::Device;
 use izar_formats::model::config::{HyperConnections, LayerSpec};
 
-use super::{CacheFormat, Format, Grouped, Ops, cuda, on_card};
+use super::{Backend, CacheFormat, Format, Grouped, Ops, cuda};
 
 /// What decides which kernels one card runs for a model.
 #[derive(Debug, Clone)]
@@ -31,8 +31,11 @@ impl Ops {
     /// Checks the kernels of `device`, which these operations run on. Only a card can fail.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn self_test(&self, device: Device, shapes: &Shapes) -> Result<(), cuda::Error> {
-        on_card!(self, _card => shapes.check(device, self).collect());
-        Ok(())
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => Ok(()),
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => shapes.check(device, self).collect(),
+        }
     }
 
     /// The same for an encoder with this attention, in steps of up to `rows` rows.
@@ -43,16 +46,20 @@ impl Ops {
         shape: Grouped,
         rows: usize,
     ) -> Result<(), cuda::Error> {
-        on_card!(self, _card => card::encoder::check(device, self, shape, rows));
-        Ok(())
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => Ok(()),
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => card::encoder::check(device, self, shape, rows),
+        }
     }
 
     /// Checks every kind of kernel, without a model. It goes on after a failure.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn survey(&self, device: Device, cache: CacheFormat, on_failure: impl FnMut(cuda::Error)) {
-        #[cfg(feature = "gpu")]
-        if self.has_card() {
-            card::survey::run(device, self, cache, on_failure);
+        match &self.backend {
+            Backend::Reference | Backend::Cpu(_) => {}
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => card::survey::run(device, self, cache, on_failure),
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::cpu::pool;
 #[cfg(feature = "gpu")]
 use crate::cuda;
 use crate::host::largest;
-use crate::{CacheFormat, Input, Latent, LayerNorm, Linear, Ops, Plan, TOKENS, on_card, values};
+use crate::{Backend, CacheFormat, Input, Latent, LayerNorm, Linear, Ops, Plan, TOKENS, values};
 pub use windowed::Visible;
 
 /// Keys that are scored at once, so that they stay in the processor's cache.
@@ -77,13 +77,17 @@ pub enum Choice {
 }
 
 impl Numbers {
-    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     fn new(ops: &Ops, format: CacheFormat, blocks: usize, block: usize, width: usize) -> Self {
-        on_card!(ops, card => Self::Card(cuda::Cache::new(card, format, blocks, block, width).into()));
-        match format {
-            CacheFormat::F16 => Self::F16(zeros(blocks * block * width)),
-            CacheFormat::F32 => Self::F32(zeros(blocks * block * width)),
-            CacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
+        match &ops.backend {
+            Backend::Reference | Backend::Cpu(_) => match format {
+                CacheFormat::F16 => Self::F16(zeros(blocks * block * width)),
+                CacheFormat::F32 => Self::F32(zeros(blocks * block * width)),
+                CacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
+            },
+            #[cfg(feature = "gpu")]
+            Backend::Card(card) => {
+                Self::Card(cuda::Cache::new(card, format, blocks, block, width).into())
+            }
         }
     }
 }
@@ -138,7 +142,7 @@ impl Entries {
     pub fn on_card(&self) -> &cuda::Cache {
         match &self.numbers {
             Numbers::Card(cache) => cache,
-            _ => unreachable!("a model has caches of its own path"),
+            _ => unreachable!("a model has caches of its own backend"),
         }
     }
 
@@ -266,6 +270,15 @@ impl SparseLatent {
 }
 
 impl Chooser {
+    /// Stores the index keys, and returns the positions that each row attends to.
+    fn choose(&mut self, ops: &Ops, inputs: [Input; 2], plan: &Plan) -> Choice {
+        match &ops.backend {
+            Backend::Reference | Backend::Cpu(_) => self.choose_on_host(ops, inputs, plan),
+            #[cfg(feature = "gpu")]
+            Backend::Card(_) => self.choose_on_card(ops, inputs, plan),
+        }
+    }
+
     #[cfg(feature = "gpu")]
     fn choose_on_card(&self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Choice {
         let config::Indexer { heads, dim, top_k } = self.indexer.shape;
@@ -281,9 +294,7 @@ impl Chooser {
         Choice::Card(keys.card().choose(scores, all, top_k))
     }
 
-    /// Stores the index keys, and returns the positions that each row attends to.
-    fn choose(&mut self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Choice {
-        on_card!(ops, _card => self.choose_on_card(ops, [x, low_rank], plan));
+    fn choose_on_host(&mut self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Choice {
         let config::Indexer { heads, dim, top_k } = self.indexer.shape;
         let (places, rotary) = (places(plan), self.rotary);
         // Unlike the attention itself, the indexer rotates its first channels.

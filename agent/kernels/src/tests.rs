@@ -1,4 +1,4 @@
-//! The paths against each other: every operation of the kernels gives what the reference gives.
+//! The backends against each other: every operation of the kernels gives what the reference gives.
 
 use super::cpu::tests::{isas, numbers};
 use super::*;
@@ -21,7 +21,7 @@ pub fn near(a: &[f32], b: &[f32], tolerance: f32) {
     }
 }
 
-/// Runs one computation on every path and compares the results.
+/// Runs one computation on every backend and compares the results.
 fn check(tolerance: f32, run: impl Fn(&Ops) -> Vec<f32>) {
     let expected = run(&Ops::cpu(Path::Reference));
     paths()

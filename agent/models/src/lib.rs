@@ -193,6 +193,7 @@ pub struct Options {
     pub graph_sum_bytes: u64,
     /// The precision of activations for integer weights, if kernels are used.
     pub activations: Activations,
+    /// Chooses the backend, together with `device`.
     pub path: izar_kernels::Path,
     /// The format of keys and values.
     pub cache: CacheFormat,

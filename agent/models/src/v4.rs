@@ -7,6 +7,22 @@
 //! On a CPU, activations are plain vectors; `card` computes with the same weights on a card. Checked
 //! against `tests/golden`, with a tolerance of 1e-4 of the largest logit. The caches are not rounded to
 //! the FP8 and FP4 used in training.
+//!
+//! # Why there are two forward passes
+//!
+//! They share the weights, their loading, the rows of a step, the entries and the logic of drafts. The
+//! rest differs in more than its kernels:
+//!
+//! - The host keeps windows as shared rows in f32, and commits them after the step, so it can stop at any
+//!   layer. A card writes pages in place, in the cache's format, through tables that are planned beforehand.
+//! - The host compresses only the groups that end, and skips the indexer while all entries fit. A card
+//!   replays graphs, so it must launch the same kernels at every position.
+//! - The host drops a prompt's early rows after the attention of each late layer. A card must upload its
+//!   tables again to do so. It drops them at most twice, and keeps one row to see whether a kernel failed.
+//! - The host normalizes a block's input as it folds the streams. A card does so inside the next product.
+//!
+//! Only the order of the blocks is the same, and a trait to share it would be longer than either loop.
+//! So a change to the model belongs in both passes; `tests/gpu/run sparse` compares them.
 
 mod attention;
 #[cfg(feature = "gpu")]

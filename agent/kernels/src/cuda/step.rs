@@ -115,8 +115,8 @@ impl Steps {
                 pairs: step.cos.len() / tokens.len(),
             };
             compute(&crate::Plan {
-                card: Some(plan),
-                ..host.clone()
+                step: step.clone(),
+                prepared: crate::Prepared::Card(plan),
             })
         })
     }

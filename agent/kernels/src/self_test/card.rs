@@ -46,10 +46,7 @@ impl Shapes {
         ops: &'a Ops,
     ) -> impl Iterator<Item = Result<(), cuda::Error>> {
         self.plan().into_iter().map(move |(what, layer, run)| {
-            let ops = &Ops {
-                card: ops.card().map(Card::without_tensor_cores),
-                ..ops.clone()
-            };
+            let ops = &ops.without_tensor_cores();
             let check = Check {
                 shapes: self,
                 layer,

@@ -1,7 +1,8 @@
 //! The decoder on a card. The host only plans a step (`plan`), and never waits within it.
 //!
 //! Windows and the tokens of unfinished groups stay on the card, in `pages`. A step writes only slots of
-//! its own tokens, so it can be rehearsed for a graph like that of any other model.
+//! its own tokens, so it can be rehearsed for a graph like that of any other model. [`super`] says why this
+//! is a pass of its own.
 
 mod attention;
 mod mtp;

@@ -10,10 +10,7 @@ fn compare(tolerance: f32, run: impl Fn(&Ops) -> Vec<f32>) {
     let card = ops.card().unwrap();
     let got = run(&ops);
     assert_eq!(card.uses_tensor_cores(), card.name != Device::Wgpu);
-    let portable = Ops {
-        card: Some(card.without_tensor_cores()),
-        ..ops.clone()
-    };
+    let portable = ops.without_tensor_cores();
     crate::cuda::check::compare(&got, &run(&portable), tolerance).unwrap();
 }
 
