@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use izar_admin_types::audit::proof::Proofs;
 use izar_admin_types::audit::{
-    Entry, Event, Holds, LegalHold, PAGE_LIMIT, Page, Position, Proofs, Texts, cef,
+    Entry, Event, Holds, LegalHold, PAGE_LIMIT, Page, Position, Texts, cef,
 };
 use izar_client::admin::escape;
 use izar_common::blob;

@@ -13,7 +13,7 @@ use http_body_util::BodyExt;
 use hyper::Method;
 use izar_client::http::Endpoint;
 use izar_client::sse::Scanner;
-use izar_cluster::outbound::system_ca;
+use izar_config::system_ca;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Args, Command, ValueHint};
 use izar_client::admin::{self, Admin};
-use izar_cluster::outbound::system_ca;
+use izar_config::system_ca;
 
 use izar_dev::running;
 

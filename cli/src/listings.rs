@@ -4,7 +4,8 @@
 mod drain;
 
 use clap::Subcommand;
-use izar_admin_types::{self as view, EventKind, Standing, WithOldNames};
+use izar_admin_types::trace::EventKind;
+use izar_admin_types::{self as view, Standing, WithOldNames};
 use izar_client::admin::{Admin, escape};
 use izar_common::clock::wall_ms;
 use serde_json::{Value, json};

@@ -10,7 +10,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::Hash;
 use izar_common::seal::MasterKey;
 use izar_config::Config;
-use izar_consensus::raft::{Memory, memory};
+use izar_consensus::raft::{Memory, Options, memory};
 use serde::Serialize;
 
 use crate::backup::KeySource;
@@ -60,7 +60,7 @@ pub fn run(command: &Migrate, common: &Common) -> anyhow::Result<()> {
 }
 
 fn convert(command: &Migrate, config: &Config) -> anyhow::Result<Report> {
-    let options = &config.raft_options();
+    let options = &Options::new(config);
     ensure!(
         memory(options)? != Memory::None,
         "it has no data of a controller"

@@ -11,9 +11,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Subcommand;
-use izar_admin_types::{Deployments, MEMORY_SHARE, ModelView, Models};
+use izar_admin_types::{Deployments, ModelView, Models, Sampling};
 use izar_client::admin::{Admin, escape};
-use izar_text::Defaults;
 use serde_json::{Value, json};
 
 use crate::{Common, show};
@@ -258,7 +257,7 @@ fn human_deployments(deployments: &Deployments) -> String {
             };
             rows.push(vec![format!("  {}", w.worker), revision, place, detail]);
         }
-        if d.sampling != Defaults::default() {
+        if d.sampling != Sampling::default() {
             let sampling = serde_json::to_string(&d.sampling).expect("numbers are JSON");
             let sampling = sampling
                 .replace(['{', '}', '"'], "")
@@ -317,11 +316,7 @@ async fn inspect(admin: &Admin, path: PathBuf, json: bool) -> anyhow::Result<()>
     // Without a cluster, the summary does not say where the model fits.
     let fleet: Value = admin.get("/v1/agents?stale=true").await.unwrap_or_default();
     for agent in fleet["agents"].as_array().into_iter().flatten() {
-        command.args(
-            agent["memory_bytes"]
-                .as_u64()
-                .map(|bytes| format!("--agent-memory={}", bytes / 100 * MEMORY_SHARE)),
-        );
+        command.args(agent["memory_bytes"].as_u64().map(plan::agent_memory_flag));
     }
     if json {
         command.arg("--json");

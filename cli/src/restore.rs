@@ -11,14 +11,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use izar_admin_types::storage::Coverage;
 use izar_backup::chain::{Beside, Chain};
 use izar_backup::contents::{Contents, Maker};
-use izar_backup::coverage::Coverage;
 use izar_backup::restore::{Choices, Restored, restore as restore_member};
 use izar_backup::{erasures, label};
 use izar_common::clock::wall_ms;
-use izar_config::Config;
-use izar_consensus::drill;
+use izar_config::{Config, drill};
+use izar_consensus::raft::Options;
 use izar_consensus::raft::rebuild::{Reach, remains};
 use izar_store::place::{self, Place};
 use serde::Serialize;
@@ -74,7 +74,7 @@ pub async fn restore(command: Restore, common: &Common) -> anyhow::Result<()> {
     if command.drill {
         config.isolate();
     }
-    let options = config.raft_options();
+    let options = Options::new(&config);
     let key = command.key.load()?;
     let file = command.file.clone();
     let node = options.node.clone();
@@ -154,7 +154,7 @@ struct Recovered {
 pub async fn recover(command: Recover, common: &Common) -> anyhow::Result<()> {
     let config = Config::load_for(&command.key.config, command.data_dir)?;
     ensure!(command.to.is_none() || !config.is_drill(), drill::REFUSAL);
-    let options = config.raft_options();
+    let options = Options::new(&config);
     let shown = options.data_dir.display().to_string();
     ensure!(options.data_dir.is_dir(), "{shown} is not a directory");
     izar_migration::require_done(&options, &command.key.config)?;

@@ -10,6 +10,7 @@ use clap::Parser;
 use izar_cluster::kms::pkcs11;
 use izar_common::{secrecy, service};
 use izar_config::Config;
+use izar_consensus::raft::Options;
 use izar_controller::daemon::{self, Daemon};
 use izar_documents::reader;
 use tokio::signal::unix::{SignalKind, signal};
@@ -86,7 +87,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         .as_ref()
         .map(UnixListener::try_clone)
         .transpose()?;
-    izar_migration::require_done(&config.raft_options(), &arguments.config)?;
+    izar_migration::require_done(&Options::new(&config), &arguments.config)?;
     izar_common::logging::init(config.log.level.as_deref());
     let threads = std::thread::available_parallelism()
         .map_or(1, |cores| (cores.get() / 2).clamp(1, RUNTIME_THREADS));

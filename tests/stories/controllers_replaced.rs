@@ -229,9 +229,8 @@ fn a_controller_that_was_down_for_longer_than_the_log_covers_takes_another_ones_
     (1..=3).for_each(|i| site.kill(&format!("c{i}")));
     let digests: BTreeSet<String> = (1..=3)
         .map(|i| {
-            let options = Config::load(&site.config(&format!("c{i}")))
-                .unwrap()
-                .raft_options();
+            let config = Config::load(&site.config(&format!("c{i}"))).unwrap();
+            let options = izar_consensus::raft::Options::new(&config);
             remains(&options).unwrap().state.digest().hash.to_string()
         })
         .collect();

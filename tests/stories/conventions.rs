@@ -273,7 +273,6 @@ fn each_library_has_one_home() {
             &[
                 "controller/migration/src/directory",
                 "controller/consensus/src/raft/log",
-                "controller/tables/src/disk",
                 "controller/disk/src",
                 "tests/stories/stored_on_disk",
                 "controller/consensus/src/texts/index",
@@ -445,8 +444,7 @@ fn replicated_state_is_deterministic() {
     check(
         "state reads a clock, draws at random or counts in floats",
         |source, line| {
-            // `disk` times its readers, which changes no result.
-            let exempt = ["tests", "sites/tests", "disk"];
+            let exempt = ["tests", "sites/tests"];
             let module = ["state", "filter", "tables"]
                 .iter()
                 .find_map(|name| source.path.strip_prefix(&format!("controller/{name}/src/")));

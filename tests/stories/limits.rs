@@ -1,8 +1,8 @@
 //! `docs/limits.md` states the default of every limit. `tests/python/test_limits.py` exceeds each.
 
-mod capacity;
+use izar_config::limits::Limits;
 
-use izar_inference::limits::Limits;
+mod capacity;
 
 #[test]
 fn the_page_of_limits_states_every_default() {

@@ -6,7 +6,8 @@
 //! process, including workers. Other commands find its cluster through `running` and `ready`.
 //!
 //! It treats the daemons as an operator does: through their programs, settings files and the admin API.
-//! Of the controller's crates, it uses only `izar-admin-types` and the clients of hubs and buckets.
+//! Of the controller's crates, it uses only `izar-admin-types`, `izar-config` and the clients of hubs and
+//! buckets.
 #![forbid(unsafe_code)]
 
 mod bring_up;

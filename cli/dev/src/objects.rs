@@ -11,7 +11,7 @@ use crate::ready::write_private;
 
 /// Writes the secret into `dir`, and returns the `[objects]` table. Each site gets a prefix of its own.
 pub fn table(url: &str, site: &str, dir: &Path) -> anyhow::Result<String> {
-    izar_s3::split(url)?;
+    izar_config::objects::split(url)?;
     let access = Access::from_environment()?;
     ensure!(
         access.token.is_none(),

@@ -1,8 +1,8 @@
 //! `izar backup verify`: reads a backup and the files next to it, and says what they hold and lack.
 
 use anyhow::Context;
+use izar_admin_types::storage::Coverage;
 use izar_backup::chain::{Beside, Chain};
-use izar_backup::coverage::Coverage;
 use izar_backup::load::{NeededModel, verify};
 use izar_backup::{Header, erasures, segment};
 use izar_common::id::Hash;

@@ -425,7 +425,7 @@ fn judge_agents(agents: &[AgentDetail], gpus: &Gpus, now_ms: u64) -> Vec<Finding
 
 #[cfg(test)]
 mod tests {
-    use izar_admin_types::{AgentView, KeyView};
+    use izar_admin_types::KeyView;
     use izar_common::health::Machine;
 
     use super::super::Verdict;
@@ -577,6 +577,14 @@ mod tests {
         );
     }
 
+    fn connected_agent() -> AgentDetail {
+        let agent = serde_json::json!({
+            "agent": "a1", "connected": true, "last_report_ms": 0, "labels": {},
+            "planned": 0, "jobs": 0, "workers": [],
+        });
+        serde_json::from_value(agent).unwrap()
+    }
+
     #[test]
     fn a_draining_agent_is_a_warning() {
         let none = Gpus {
@@ -585,11 +593,7 @@ mod tests {
             remembered: vec![],
             repairs: vec![],
         };
-        let view = AgentView {
-            connected: true,
-            ..AgentView::default()
-        };
-        let mut agent = izar_admin_types::agent(&"a1".parse().unwrap(), &view, &Default::default());
+        let mut agent = connected_agent();
         agent.standing = Some(Standing::Draining { within_ms: 1 });
         let finding = judge_agents(&[agent], &none, 0).remove(0);
         assert_eq!(
@@ -615,12 +619,10 @@ mod tests {
                 disk_free_bytes: 0,
                 disk_bytes: 0,
             };
-            let view = AgentView {
-                connected: true,
+            let agent = AgentDetail {
                 machine: Some(machine),
-                ..AgentView::default()
+                ..connected_agent()
             };
-            let agent = izar_admin_types::agent(&"a1".parse().unwrap(), &view, &Default::default());
             judge_agents(&[agent], &none, 0).remove(0)
         };
         assert_eq!(judged(30).verdict, Verdict::Ok);

@@ -10,6 +10,7 @@ use izar_client::admin::escape;
 use izar_common::wire::agent::Quant;
 use izar_formats::model::weights::Source;
 use izar_hub::Reference;
+use izar_scheduler::sizing::MEMORY_SHARE;
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Layout, Report, Server};
 use izar_sizing::Footprint;
@@ -199,4 +200,9 @@ fn human_server(server: &Server) -> String {
         None => String::new(),
     };
     format!("{title}\n{table}{verdict}{more}\n\n")
+}
+
+/// The flag that describes an agent with this much memory in all.
+pub(super) fn agent_memory_flag(bytes: u64) -> String {
+    format!("--agent-memory={}", bytes / 100 * MEMORY_SHARE)
 }

@@ -11,8 +11,8 @@ use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
 use izar_backup::{ENDING, HEADER_LIMIT, Header};
-pub use izar_s3::SCHEME;
-use izar_s3::{Access, Client, split};
+use izar_config::objects::split;
+use izar_s3::{Access, Client};
 use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use tokio::sync::mpsc;
@@ -42,7 +42,7 @@ impl Bucket {
     pub fn parse(url: &str) -> anyhow::Result<Self> {
         split(url)?;
         let mut access = Access::from_environment()?;
-        let system_ca = Some(izar_cluster::outbound::system_ca()).filter(|ca| ca.exists());
+        let system_ca = Some(izar_config::system_ca()).filter(|ca| ca.exists());
         access.ca = access.ca.or(system_ca);
         let client = Client::new(url, access, RETRIES)?;
         Ok(Self { client })

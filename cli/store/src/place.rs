@@ -9,10 +9,11 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, ensure};
 use hyper::body::Bytes;
 use izar_backup::{ENDING, Header, chain};
+use izar_config::objects::SCHEME;
 use serde::Serialize;
 use tokio::runtime::Handle;
 
-use super::bucket::{self, Bucket, SCHEME};
+use super::bucket::{self, Bucket};
 
 /// The temporary name of an unfinished backup in a folder: a prefix, the number of random letters
 /// and digits, and a suffix.

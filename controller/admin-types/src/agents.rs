@@ -2,13 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use izar_common::health::{Generation, Machine, WorkerReport, WorkerState};
+use izar_common::health::{Generation, Machine, WorkerReport};
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
 use izar_common::wire::external::Offer;
-pub use izar_scheduler::fleet::AgentView;
-pub use izar_scheduler::sizing::MEMORY_SHARE;
-use izar_state::Config;
 pub use izar_state::Standing;
 use izar_state::repairs::OpenRepair;
 use serde::{Deserialize, Serialize};
@@ -62,36 +59,6 @@ pub struct AgentSummary {
     pub ready: usize,
 }
 
-/// Everything about one agent.
-pub fn agent(id: &NodeId, view: &AgentView, config: &Config) -> AgentDetail {
-    let report = view.report.as_ref();
-    AgentDetail {
-        cloned: view.is_cloned(),
-        agent: id.clone(),
-        connected: view.connected,
-        last_report_ms: view.last_report_ms,
-        pid: report.map(|r| r.pid),
-        version: report.map(|r| r.version.clone()),
-        cores: report.map(|r| r.cores),
-        memory_bytes: report.map(|r| r.memory_bytes),
-        gpus: report.map(|r| r.gpus),
-        labels: report.map(|r| r.labels.clone()).unwrap_or_default(),
-        machine: view.machine,
-        standing: config.standings.get(id).copied(),
-        repair: config.repair_of(id).cloned(),
-        planned: config.plan.agents().filter(|agent| *agent == id).count(),
-        generation: report.map(|r| r.generation),
-        jobs: view.jobs(),
-        engines: view.offers.engines.clone(),
-        fall_backs: view.fall_backs.clone(),
-        workers: view
-            .workers()
-            .iter()
-            .map(|worker| with_slowness(view, worker))
-            .collect(),
-    }
-}
-
 /// The state of an agent in one word.
 pub fn agent_state(
     connected: bool,
@@ -104,86 +71,5 @@ pub fn agent_state(
         (true, None) => "connected",
         (true, Some(Standing::Cordoned)) => "cordoned",
         (true, Some(Standing::Draining { .. })) => "draining",
-    }
-}
-
-/// An agent's report about a worker. Adds a note if this controller considers the worker slow.
-fn with_slowness(view: &AgentView, worker: &WorkerReport) -> WorkerReport {
-    let mut worker = worker.clone();
-    if let Some(reason) = view
-        .slow
-        .get(&worker.worker)
-        .filter(|_| worker.detail.is_empty())
-    {
-        worker.detail = format!("slow: {reason}");
-    }
-    worker
-}
-
-/// A summary of an agent. Workers of a disconnected agent do not count as ready.
-pub fn agent_summary(id: &NodeId, view: &AgentView) -> AgentSummary {
-    let ready = view
-        .workers()
-        .iter()
-        .filter(|w| w.state == WorkerState::Ready)
-        .count();
-    AgentSummary {
-        agent: id.clone(),
-        connected: view.connected,
-        workers: view.workers().len(),
-        ready: if view.connected { ready } else { 0 },
-    }
-}
-
-#[cfg(test)]
-pub(super) mod tests {
-    use izar_common::health::{Load, Report};
-    use izar_common::id::{Hash, NumericsId, WorkerId};
-
-    use super::*;
-
-    pub const REVISION: Hash = Hash([1; 32]);
-
-    pub fn report(worker: &str, state: WorkerState, revision: Hash) -> WorkerReport {
-        WorkerReport {
-            worker: WorkerId::new(worker).unwrap(),
-            deployment: "echo".parse().unwrap(),
-            revision,
-            state,
-            pid: Some(7),
-            load: Load::default(),
-            max_batch: 32,
-            restarts: 1,
-            numerics: Some(NumericsId(0x17)),
-            detail: String::new(),
-            share: 100,
-        }
-    }
-
-    pub fn agent_with(connected: bool, workers: Vec<WorkerReport>) -> AgentView {
-        let report = Report {
-            generation: Generation::default(),
-            pid: 5,
-            version: "0.1.0".into(),
-            cores: 2,
-            memory_bytes: 1,
-            gpus: 0,
-            labels: Default::default(),
-            workers,
-            health: Default::default(),
-        };
-        AgentView {
-            connected,
-            last_report_ms: 1,
-            report: Some(report.into()),
-            ..AgentView::default()
-        }
-    }
-
-    #[test]
-    fn nothing_is_ready_on_a_disconnected_agent() {
-        let view = agent_with(false, vec![report("echo.0", WorkerState::Ready, REVISION)]);
-        let summary = agent_summary(&NodeId::new("a1").unwrap(), &view);
-        assert_eq!((summary.workers, summary.ready), (1, 0));
     }
 }

@@ -1,6 +1,6 @@
 //! Alerts, their rules and silences.
 
-pub use izar_cluster::problems::Alarm;
+pub use izar_config::alerts::rules::Threshold;
 pub use izar_state::alerts::{Name, Silence};
 use serde::{Deserialize, Serialize};
 
@@ -18,16 +18,6 @@ impl Severity {
             Self::Warning => "warning",
         }
     }
-}
-
-/// What a rule compares its value with.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Threshold {
-    None,
-    Seconds(f64),
-    /// From 0 to 1.
-    Ratio(f64),
 }
 
 /// `GET /v1/alerts`.
@@ -93,4 +83,39 @@ pub struct RuleView {
 pub struct Tested {
     pub receiver: String,
     pub error: Option<String>,
+}
+
+/// A condition that a controller finds in itself. Each has an alert rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Alarm {
+    Task,
+    Damage,
+    Kms,
+    DateUnconfirmed,
+    WrongClock,
+    NotReady,
+    OldCopy,
+    WrongSecret,
+    NoRoom,
+    PartnerLife,
+    ForeignBackups,
+}
+
+impl Alarm {
+    /// Its name in metrics and JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Task => "task",
+            Self::Damage => "damage",
+            Self::Kms => "kms",
+            Self::DateUnconfirmed => "date_unconfirmed",
+            Self::WrongClock => "wrong_clock",
+            Self::NotReady => "not_ready",
+            Self::OldCopy => "old_copy",
+            Self::WrongSecret => "wrong_secret",
+            Self::NoRoom => "no_room",
+            Self::PartnerLife => "partner_life",
+            Self::ForeignBackups => "foreign_backups",
+        }
+    }
 }

@@ -1,12 +1,15 @@
 //! The audit trail's records, searches and proofs, administrators' acts, and legal holds.
 
-pub use izar_cluster::audit::cef;
-pub use izar_cluster::audit::proof::Proofs;
-pub use izar_cluster::audit::search::{Entry, Page};
-pub use izar_cluster::audit::texts::Texts;
+pub mod cef;
+pub mod proof;
+
+use std::net::IpAddr;
+
+use izar_common::id::TurnId;
 use izar_state::acts::Act;
 pub use izar_state::audit::{Event, LegalHold, Position, Record};
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
 /// A page of acts.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -31,4 +34,49 @@ pub const PAGE_LIMIT: u32 = 1_000;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Holds {
     pub holds: Vec<LegalHold>,
+}
+
+/// Matching records, in the order in which they were found.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Page {
+    pub records: Vec<Entry>,
+    /// Whether the page is full, so that more may follow after its last record.
+    pub is_full: bool,
+    /// The end of the trail when it was searched.
+    pub end: Position,
+}
+
+/// A record, with the fields that people look at first.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Entry {
+    pub position: Position,
+    pub at_ms: u64,
+    pub site: String,
+    pub seq: u64,
+    pub event: String,
+    pub request: Option<TurnId>,
+    pub project: Option<String>,
+    pub key: Option<String>,
+    pub address: Option<IpAddr>,
+    pub status: Option<u16>,
+    pub summary: String,
+    /// Exactly as it is stored and signed.
+    pub record: Box<RawValue>,
+}
+
+/// What was asked and answered in a turn.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Texts {
+    /// The request's body.
+    pub request: String,
+    /// The choices as JSON. A turn that was resumed or moved to the other site can have several.
+    pub answers: Vec<String>,
+}
+
+impl Page {
+    /// Where the next page begins, if there may be one.
+    pub fn next(&self) -> Option<Position> {
+        let last = self.records.last().filter(|_| self.is_full);
+        last.map(|last| last.position)
+    }
 }

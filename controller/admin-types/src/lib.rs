@@ -1,11 +1,11 @@
-//! The JSON answers of the admin socket, which `izar` and scripts read, and how they are made from
-//! the state and the agents' reports. Pure.
+//! The JSON answers of the admin API, which `izar` and scripts read. Pure.
 //!
-//! Field names do not change, but new fields may be added. Times are Unix milliseconds.
+//! Field names do not change, but new fields may be added. Times are Unix milliseconds. Controllers also
+//! send some of these types to each other.
 //!
-//! `izar-admin` writes the answers, and the command line reads them. This crate uses the crates whose
-//! types the requests and answers contain. It re-exports the types and limits that a client needs, so
-//! that the client does not depend on where they are defined.
+//! The crates that produce a report use its type from here, and `izar-admin` builds the other answers.
+//! Uses only `izar-common`, `izar-config` and `izar-state`. A stored type that is also public JSON, such
+//! as a policy or an audit record, is defined once, there, and re-exported for clients.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -26,15 +26,13 @@ pub mod reader;
 mod requests;
 pub mod sites;
 pub mod storage;
+pub mod trace;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use izar_cluster::peers::Peer;
 use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId};
 use izar_common::seal::{Pepper, Under};
-use izar_consensus::raft::Leadership;
-pub use izar_consensus::raft::terms::TERMS;
-pub use izar_inference::cache_use::CacheUse;
+use izar_common::wire::peer::Presence;
 use izar_state::Key;
 use izar_state::acts::Role;
 use izar_state::keys::Credential;
@@ -42,21 +40,18 @@ pub use izar_state::keys::access_key;
 use izar_state::last_backup::LastBackup;
 use izar_state::level::Program;
 pub use izar_state::policy::Policy;
-pub use izar_state::rebirth::ENTRIES;
+pub use izar_state::rebirth::{ENTRIES, TERMS};
 pub use izar_state::reports::{ContextLine, ContextPage, UsageLine};
 pub use izar_state::{KeyStatus, Project, Tenant};
 use serde::{Deserialize, Serialize};
 
-pub use agents::{
-    AgentDetail, AgentSummary, AgentView, Agents, MEMORY_SHARE, Standing, agent, agent_state,
-    agent_summary,
-};
+pub use agents::{AgentDetail, AgentSummary, Agents, Standing, agent_state};
 pub use deployments::{
     Begun, Change, Deployed, DeploymentView, Deployments, ModelView, Models, ReplicaState,
-    ReplicaView, Split, deployment, draft_name, model, replica,
+    ReplicaView, Sampling, Split,
 };
 pub use old_names::WithOldNames;
-pub use requests::{EventKind, Explained, REMEMBERED, Requests, Story, TurnView, Turns};
+pub use requests::{Explained, REMEMBERED, Requests, Running, Stage, Story, TurnView, Turns};
 
 /// `GET /v1/status`. Also works without a quorum; then `leader` is null.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -112,6 +107,15 @@ pub struct Status {
     pub alarms: BTreeMap<String, String>,
 }
 
+/// How this controller's answer cache was used since its start.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct CacheUse {
+    pub hits: u64,
+    pub misses: u64,
+    /// `None` if Redis is not configured.
+    pub redis_up: Option<bool>,
+}
+
 /// How far another member has got with copying the state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SendingState {
@@ -123,6 +127,18 @@ pub struct SendingState {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Peers {
     pub peers: Vec<Peer>,
+}
+
+/// Another controller. Fields are `None` if it did not answer, or is too old for this question.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Peer {
+    pub node: NodeId,
+    pub version: Option<String>,
+    /// Whether it serves clients, is draining (`drains`), or is stopping (`stops`).
+    #[serde(default)]
+    pub presence: Option<Presence>,
+    /// How far its clock is ahead of this controller. Negative if it is behind.
+    pub ahead_ms: Option<i64>,
 }
 
 /// `POST /v1/drain` and `POST /v1/undrain`.
@@ -266,15 +282,6 @@ impl KeyView {
     }
 }
 
-/// A node's role in its Raft group.
-pub fn role(leadership: &Leadership) -> &'static str {
-    match (&leadership.leader, leadership.here) {
-        (_, true) => "leader",
-        (Some(_), false) => "follower",
-        (None, false) => "alone",
-    }
-}
-
 /// `GET /v1/level`. What it says about other controllers can be a few seconds old.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Level {
@@ -288,24 +295,4 @@ pub struct Level {
     pub held_by: BTreeSet<NodeId>,
     /// The controllers and agents that must be upgraded, or must connect, before it rises.
     pub waits_for: BTreeSet<NodeId>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_without_a_leader_is_alone() {
-        let node = NodeId::new("c1").unwrap();
-        let of = |leader, here| {
-            role(&Leadership {
-                leader,
-                here,
-                ..Leadership::default()
-            })
-        };
-        assert_eq!(of(Some(node.clone()), true), "leader");
-        assert_eq!(of(Some(node), false), "follower");
-        assert_eq!(of(None, false), "alone");
-    }
 }

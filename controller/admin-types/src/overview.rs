@@ -1,6 +1,5 @@
 //! What the console and `izar top` show.
 
-use izar_cluster::sites::report::Report;
 use izar_common::health::gpu;
 use izar_common::id::{ClusterId, DeploymentId, NodeId, ProjectId, SiteId, TenantId, WorkerId};
 use izar_state::Standing;
@@ -8,6 +7,7 @@ use izar_state::alerts::Silence;
 use serde::{Deserialize, Serialize};
 
 use crate::alerts::AlertView;
+use crate::sites::Report;
 use crate::{ReplicaState, TurnView};
 
 /// The site as one controller sees it. Times are Unix milliseconds.

@@ -2,19 +2,53 @@
 
 use izar_common::chat::{Finish, Usage};
 use izar_common::clock::Hlc;
-use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId};
-use izar_inference::running::Running;
-pub use izar_inference::trace::EventKind;
-use izar_inference::trace::Trace;
+use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId, WorkerId};
 use izar_state::filter::Hit;
 pub use izar_state::turns::REMEMBERED;
 use izar_state::turns::{Details, Outcome, Turn};
 use serde::{Deserialize, Serialize};
 
+use crate::trace::Trace;
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Requests {
     /// Oldest first
     pub requests: Vec<Running>,
+}
+
+/// A running turn, as `izar requests list` shows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Running {
+    pub turn: TurnId,
+    pub key: KeyId,
+    pub deployment: DeploymentId,
+    pub stream: bool,
+    pub agent: Option<NodeId>,
+    pub worker: Option<WorkerId>,
+    pub state: Stage,
+    pub prompt_tokens: u32,
+    /// Tokens of the answer so far.
+    pub tokens: u32,
+    /// How often one of its choices moved to another worker.
+    pub moves: u32,
+    /// Unix time in milliseconds.
+    pub started_ms: u64,
+}
+
+/// The stage that a turn has reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[repr(u8)]
+pub enum Stage {
+    /// It is being recorded, and its jobs are being placed.
+    Opening,
+    /// Its jobs are placed, but no token has arrived.
+    Waiting,
+    Answering,
+    /// It has ended, and the end is being recorded.
+    Closing,
+    /// It waits in a queue and is not recorded yet.
+    Queued,
 }
 
 /// `GET /v1/requests/{id}`: the record of a request, and what each controller knows about it.

@@ -1,11 +1,12 @@
 //! The two sites, and pages of their audit trails.
 
-pub use izar_cluster::sites::LONGEST_DRILL_S;
-pub use izar_cluster::sites::report::{Comparison, Report};
-use izar_common::id::SiteId;
+use izar_common::id::{KeyId, SiteId};
 use izar_state::audit;
 pub use izar_state::sites::feed::Backlog;
 use serde::{Deserialize, Serialize};
+
+/// The longest drill, in seconds.
+pub const LONGEST_DRILL_S: u64 = 60;
 
 /// `GET /v1/sites`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -14,6 +15,38 @@ pub struct Overview {
     pub partner: Option<Report>,
     /// The status of one of the partner's controllers, with its agents and deployments.
     pub partner_status: Option<crate::Status>,
+}
+
+/// This site's view of its partner.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Report {
+    pub site: SiteId,
+    /// A controller with a quorum answers, and the two sites have recognized each other.
+    pub connected: bool,
+    pub declared_lost: bool,
+    /// This site refuses requests until it has all the partner's rows.
+    pub catching_up: bool,
+    /// Turns wait for the partner if their project asks for that.
+    pub synchronous: bool,
+    /// What the partner lacks.
+    pub outgoing: Backlog,
+    /// What this site lacks; `None` without any contact since this controller started.
+    pub incoming: Option<Backlog>,
+    pub pending_revocations: Vec<KeyId>,
+    pub pending_erasures: usize,
+    pub conflicts: u64,
+    pub repairs: u64,
+    /// How far the partner's clock is ahead; negative if it is behind.
+    pub clock_ahead_ms: i64,
+    pub problems: Vec<String>,
+}
+
+/// The result of comparing digests, in buckets.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Comparison {
+    pub differing: usize,
+    /// Not compared, because rows are in flight.
+    pub unsettled: usize,
 }
 
 /// `GET /v1/sites/audit`: the audit records in one segment, with their checksums verified.

@@ -1,8 +1,9 @@
 //! Backups, the cache and tenants' stored data.
 
-pub use izar_backup::coverage::{Coverage, Sent};
+use std::path::PathBuf;
+
 use izar_common::id::TenantId;
-pub use izar_consensus::scrub::Damage;
+use izar_common::scrub::Report;
 pub use izar_state::last_backup::LastBackup;
 use serde::{Deserialize, Serialize};
 
@@ -98,4 +99,47 @@ pub struct Progress {
     pub objects_deleted: Option<bool>,
     /// The other site has received it, and all of the above holds there too. True without another site.
     pub confirmed_by_partner: bool,
+}
+
+/// `GET /v1/damage`: what is damaged or missing on a node now.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Damage {
+    pub scrub: Report,
+    /// Files that are kept although they are damaged.
+    pub files: Vec<PathBuf>,
+    pub missing_texts: usize,
+    pub missing_segments: usize,
+}
+
+/// What the controller knows about a backup that it has sent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Sent {
+    #[serde(flatten)]
+    pub coverage: Coverage,
+    /// The files of audit segments that must be next to it.
+    pub segments: Vec<String>,
+    /// Why it is a full backup although a base was named.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_because: Option<String>,
+}
+
+/// What is not in a backup, in phrases for operators.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Coverage {
+    /// What it is meant to hold. Any of this makes it incomplete.
+    pub missing: Vec<String>,
+    /// What it leaves out by design.
+    pub omitted: Vec<String>,
+}
+
+impl Coverage {
+    /// The phrase for what stays in the object store.
+    pub const OBJECTS: &str =
+        "the content of uploaded files in the object store; izar tenants backup includes it";
+
+    /// Whether the site has objects in an object store, which a backup leaves out.
+    pub fn omits_objects(&self) -> bool {
+        self.omitted.iter().any(|what| what == Self::OBJECTS)
+    }
 }

@@ -8,7 +8,6 @@ mod judge;
 mod mail;
 mod notification;
 pub mod rules;
-pub mod settings;
 pub mod view;
 mod webhook;
 
@@ -23,6 +22,7 @@ use izar_cluster::sites::Sites;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::tasks::spawn_blocking;
+use izar_config::alerts::Settings;
 use izar_consensus::raft::Raft;
 use izar_state::alerts::{self as stored, Alert, Order};
 use izar_state::command::Command;
@@ -31,7 +31,6 @@ use crate::monitor::{Monitor, Snapshot, TICK};
 use judge::{Judge, Verdict};
 use notification::{ALERT_LIMIT, Notification};
 use rules::{Facts, NO_LEADER};
-pub use settings::Settings;
 
 /// The longest time for one notification. Mail takes many round trips.
 const LONGEST_SEND: Duration = Duration::from_secs(120);
@@ -93,7 +92,7 @@ pub fn receivers(settings: &Settings) -> anyhow::Result<Vec<Arc<Receiver>>> {
 
 impl Alerts {
     pub fn new(settings: Settings, receivers: Vec<Arc<Receiver>>, parts: Parts) -> Arc<Self> {
-        let judge = Judge::new(settings.rules(), settings.keep_firing_s, wall_ms());
+        let judge = Judge::new(rules::enabled(&settings), settings.keep_firing_s, wall_ms());
         Arc::new(Self {
             parts,
             settings,

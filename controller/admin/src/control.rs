@@ -75,6 +75,7 @@ use izar_common::id::ClusterId;
 use izar_common::seal::{MasterKey, Pepper};
 use izar_common::tasks::spawn_blocking;
 use izar_common::{blob, quic, tasks};
+use izar_config::admin::Groups;
 use izar_consensus::raft::Raft;
 use izar_inference::Inference;
 use izar_state::calendar::Calendar;
@@ -128,7 +129,7 @@ pub struct Parts {
     /// The addresses of the API.
     pub api: view::Api,
     /// The Unix groups that have each role; `None`: every user of the socket has all roles.
-    pub roles: Option<roles::Groups>,
+    pub roles: Option<Groups>,
 }
 
 /// The admin API of a controller.

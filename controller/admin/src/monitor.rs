@@ -13,10 +13,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future;
+use izar_admin_types::master_key::KeyReport;
 use izar_cluster::agents::Agents;
 use izar_cluster::problems::{Alarms, Problems};
 use izar_cluster::rotation::Rotation;
-use izar_cluster::rotation::rules::KeyReport;
 use izar_cluster::upgrade::{Obstacles, Upgrade};
 use izar_common::clock::wall_ms;
 use izar_common::health::Machine;

@@ -10,12 +10,12 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use http_body_util::BodyExt;
+use izar_admin_types::trace::{EventKind, Trace};
 use izar_cluster::traces::{self, Span, TRACEPARENT, Traces};
 use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::key_text::redact;
 use izar_gateway::front::{REQUEST_ID, Streamed, context};
 use izar_inference::Inference;
-use izar_inference::trace::{EventKind, Trace};
 
 /// Completes a span when the response is over, or the client has left.
 struct Ending {

@@ -7,6 +7,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
+use izar_admin_types::storage::Sent;
 use izar_common::blob;
 use izar_common::id::{ClusterId, Hash, NodeId, SiteId, TenantId};
 use izar_common::seal::MasterKey;
@@ -14,7 +15,7 @@ use izar_disk::{Cut, Held, Sealed, Segment, Snapshot};
 use izar_state::{State, audit};
 
 use super::archive::{Summary, Writer};
-use super::coverage::{Coverage, Sent, TextCounts};
+use super::coverage::{self, TextCounts};
 use super::groups::{Groups, TextSource};
 use super::inventory::Inventory;
 use super::models::ModelFiles;
@@ -226,7 +227,7 @@ impl Contents {
 
         let has_file = |hash: &Hash| files.contains(hash);
         let sent = Sent {
-            coverage: Coverage::of(&self.state, header, &summary, &absent, has_file),
+            coverage: coverage::of(&self.state, header, &summary, &absent, has_file),
             segments: self
                 .listed()
                 .map(|sealed| segment::name_beside(header, &self.state, sealed))

@@ -4,36 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use izar_admin_types::storage::Coverage;
 use izar_common::id::{Hash, TenantId};
 use izar_state::State;
-use serde::{Deserialize, Serialize};
 
 use super::Header;
 use super::archive::Summary;
-
-const OBJECTS: &str =
-    "the content of uploaded files in the object store; izar tenants backup includes it";
-
-/// What is not in a backup, in phrases for operators.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Coverage {
-    /// What it is meant to hold. Any of this makes it incomplete.
-    pub missing: Vec<String>,
-    /// What it leaves out by design.
-    pub omitted: Vec<String>,
-}
-
-/// What the controller knows about a backup that it has sent.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Sent {
-    #[serde(flatten)]
-    pub coverage: Coverage,
-    /// The files of audit segments that must be next to it.
-    pub segments: Vec<String>,
-    /// Why it is a full backup although a base was named.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub full_because: Option<String>,
-}
 
 /// A number of texts for each tenant.
 #[derive(Debug, Default)]
@@ -50,78 +26,71 @@ impl TextCounts {
     }
 }
 
-impl Coverage {
-    /// The coverage of a backup without the `absent` texts, and with these model files.
-    pub fn of(
-        state: &State,
-        header: &Header,
-        summary: &Summary,
-        absent: &TextCounts,
-        has_file: impl Fn(&Hash) -> bool,
-    ) -> Self {
-        let config = state.config_snapshot();
-        let mut missing = Vec::new();
-        let mut omitted = Vec::new();
+/// The coverage of a backup without the `absent` texts, and with these model files.
+pub fn of(
+    state: &State,
+    header: &Header,
+    summary: &Summary,
+    absent: &TextCounts,
+    has_file: impl Fn(&Hash) -> bool,
+) -> Coverage {
+    let config = state.config_snapshot();
+    let mut missing = Vec::new();
+    let mut omitted = Vec::new();
 
-        for (tenant, count) in absent.iter() {
-            let texts = format!("{count} of the stored texts of tenant {tenant}");
-            match config
-                .tenants
-                .get(tenant)
-                .and_then(|tenant| tenant.storage.as_ref())
-            {
-                Some(_) => omitted.push(format!("{texts}, which has its own storage")),
-                None => missing.push(texts),
-            }
+    for (tenant, count) in absent.iter() {
+        let texts = format!("{count} of the stored texts of tenant {tenant}");
+        match config
+            .tenants
+            .get(tenant)
+            .and_then(|tenant| tenant.storage.as_ref())
+        {
+            Some(_) => omitted.push(format!("{texts}, which has its own storage")),
+            None => missing.push(texts),
         }
-
-        if !state.spaces().is_empty() {
-            omitted.push(OBJECTS.to_owned());
-        }
-
-        for (revision, manifest) in state.manifests() {
-            let name = &manifest.name;
-            if !has_file(&manifest.text.hash) {
-                missing.push(format!(
-                    "the tokenizer of model {name} ({})",
-                    manifest.text.hash
-                ));
-            }
-            let absent: Vec<_> = manifest
-                .files
-                .iter()
-                .filter(|file| !has_file(&file.hash))
-                .collect();
-            if absent.is_empty() {
-                continue;
-            }
-            // Weights only come from the other site once they are deployed here.
-            let is_elsewhere = state.partner().is_some()
-                && header.damaged_files.max(summary.damaged_files) == 0
-                && absent.len() == manifest.files.len()
-                && config
-                    .deployments
-                    .values()
-                    .all(|deployment| !deployment.uses(*revision));
-            if !header.models {
-                omitted.push(format!("the weights of model {name}"));
-            } else if is_elsewhere {
-                omitted.push(format!(
-                    "the weights of model {name}, which is not deployed at this site"
-                ));
-            } else {
-                missing.extend(
-                    absent
-                        .iter()
-                        .map(|file| format!("{} of model {name} ({})", file.name, file.hash)),
-                );
-            }
-        }
-        Self { missing, omitted }
     }
 
-    /// Whether the site has objects in an object store, which a backup leaves out.
-    pub fn omits_objects(&self) -> bool {
-        self.omitted.iter().any(|what| what == OBJECTS)
+    if !state.spaces().is_empty() {
+        omitted.push(Coverage::OBJECTS.to_owned());
     }
+
+    for (revision, manifest) in state.manifests() {
+        let name = &manifest.name;
+        if !has_file(&manifest.text.hash) {
+            missing.push(format!(
+                "the tokenizer of model {name} ({})",
+                manifest.text.hash
+            ));
+        }
+        let absent: Vec<_> = manifest
+            .files
+            .iter()
+            .filter(|file| !has_file(&file.hash))
+            .collect();
+        if absent.is_empty() {
+            continue;
+        }
+        // Weights only come from the other site once they are deployed here.
+        let is_elsewhere = state.partner().is_some()
+            && header.damaged_files.max(summary.damaged_files) == 0
+            && absent.len() == manifest.files.len()
+            && config
+                .deployments
+                .values()
+                .all(|deployment| !deployment.uses(*revision));
+        if !header.models {
+            omitted.push(format!("the weights of model {name}"));
+        } else if is_elsewhere {
+            omitted.push(format!(
+                "the weights of model {name}, which is not deployed at this site"
+            ));
+        } else {
+            missing.extend(
+                absent
+                    .iter()
+                    .map(|file| format!("{} of model {name} ({})", file.name, file.hash)),
+            );
+        }
+    }
+    Coverage { missing, omitted }
 }

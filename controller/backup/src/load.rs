@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use anyhow::{Context, ensure};
+use izar_admin_types::storage::Coverage;
 use izar_common::blob::Hasher;
 use izar_common::id::Hash;
 use izar_common::wire::{self, Wire};
@@ -20,7 +21,7 @@ use super::Header;
 use super::archive::{Item, Summary};
 use super::chain::Chain;
 use super::contents::{after, follow};
-use super::coverage::{Coverage, TextCounts};
+use super::coverage::{self, TextCounts};
 
 /// A backup that was read completely and is intact.
 #[derive(Debug)]
@@ -150,7 +151,7 @@ pub fn load<R: Read>(
         ..
     } = load;
     Ok(Loaded {
-        coverage: Coverage::of(&state, &header, &summary, &absent, |hash| {
+        coverage: coverage::of(&state, &header, &summary, &absent, |hash| {
             files.contains(hash)
         }),
         header,

@@ -12,9 +12,11 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use izar_admin_types::storage::Coverage;
 use izar_common::blob;
 use izar_common::id::{Hash, ProjectId};
 use izar_common::seal::MasterKey;
+use izar_config::drill;
 use izar_disk::Segments;
 use izar_state::Config;
 use izar_state::rebirth::LAST_LIFE;
@@ -23,12 +25,10 @@ use serde::{Deserialize, Serialize};
 
 use super::archive::Item;
 use super::chain::{Beside, Chain};
-use super::coverage::Coverage;
 use super::erasures::{self, List};
 use super::load::{Loaded, NeededModel, load};
 use super::receipt::{self, Receipt};
 use super::segment;
-use izar_consensus::drill;
 use izar_consensus::raft::{self, rebuild};
 use izar_consensus::texts;
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use izar_admin_types::storage::Sent;
 use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::ClusterId;
@@ -18,7 +19,6 @@ use tokio::sync::mpsc;
 
 use super::archive::Summary;
 use super::contents::{Contents, Maker, Tenants};
-use super::coverage::Sent;
 use super::inventory::Inventory;
 use super::{FORMAT, Header};
 use izar_consensus::raft::Raft;

@@ -5,7 +5,6 @@
 
 mod brief;
 mod calls;
-pub mod cef;
 pub mod export;
 pub mod fetch;
 pub mod index;
@@ -27,10 +26,10 @@ use izar_common::id::TenantId;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_common::tasks::spawn_blocking;
+use izar_config::audit::Settings;
 use izar_consensus::raft::{Raft, Unavailable};
 use izar_state::audit::{Call, Checkpoint, Order};
 use izar_state::command::Command;
-use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::kms::Keyring;
@@ -45,30 +44,6 @@ const SIGN_RECORDS: u64 = 10_000;
 /// The default reserve, and the largest share of a small disk that it takes.
 const RESERVE_MIB: u64 = 256;
 const RESERVE_PART: u64 = 20;
-
-/// The `[audit]` table of the configuration.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Settings {
-    /// How many days to keep records. They are deleted within eight more days. Default 200, at
-    /// least 90. Must be the same on all controllers.
-    pub retention_days: u64,
-    /// With less free space than this, the controller records no new requests. Default: 256, or a
-    /// twentieth of a smaller disk.
-    pub reserve_mib: Option<u64>,
-    /// Where records are sent as they are written. Default: nowhere.
-    pub syslog: Option<syslog::Settings>,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            retention_days: 200,
-            reserve_mib: None,
-            syslog: None,
-        }
-    }
-}
 
 /// A handle to the audit trail. Cheap to clone.
 #[derive(Clone)]

@@ -10,7 +10,6 @@ mod health;
 pub mod pkcs11;
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -19,6 +18,7 @@ use anyhow::{Context, ensure};
 use izar_common::id::TenantId;
 use izar_common::seal::{DataKey, MasterKey, WrappedKey};
 use izar_common::wire::{self, Wire};
+use izar_config::kms::{Mechanism, Settings};
 use izar_state::sites::decisions::Carried;
 use izar_state::text::TextId;
 use izar_state::{State, Tenant};
@@ -43,34 +43,6 @@ pub const LABEL_BYTES: usize = 100;
 /// The first byte of a text that begins with its wrapped key. Others begin with a small version number.
 const ENVELOPE: u8 = 0x80;
 pub(crate) const WRAPPED_BY_MASTER: &[u8] = b"data key";
-
-/// The `[kms]` table of the configuration.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// The vendor's PKCS#11 library.
-    pub module: PathBuf,
-    /// The label of the token.
-    pub token: String,
-    /// The file with the user's PIN.
-    pub pin_file: PathBuf,
-    /// The label of the AES key that wraps the keys of models.
-    pub key: String,
-    /// How new keys are wrapped. Older ones are unwrapped as they were wrapped. Default: `aes-gcm`.
-    #[serde(default)]
-    pub mechanism: Mechanism,
-}
-
-/// How the KMS wraps a key.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Mechanism {
-    /// `CKM_AES_GCM`.
-    #[default]
-    AesGcm,
-    /// `CKM_AES_KEY_WRAP_PAD`, which has no nonce. Needs feature level 2.
-    AesKeyWrapPad,
-}
 
 /// Why a key or a text is not available.
 #[derive(Debug, Clone, thiserror::Error)]

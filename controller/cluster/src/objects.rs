@@ -5,11 +5,11 @@
 //! every controller watches whether the store works (`health`). Without `[objects]`, nothing happens.
 
 mod bucket;
+mod client;
 mod files;
 mod health;
 mod models;
 mod reader;
-mod settings;
 mod tasks;
 
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use tokio::sync::OnceCell;
 use crate::audit::Audit;
 use crate::kms::{self, Keyring};
 pub use bucket::Bucket;
+pub use client::client;
 use health::Health;
-pub use settings::Settings;
 
 /// Parts of at most 1 MiB that may wait on the controllers' disks for their move to the store.
 const WAITING_PARTS: u64 = 1024;

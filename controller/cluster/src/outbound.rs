@@ -4,7 +4,7 @@
 //! hours apart, so each has its own connection.
 
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -31,16 +31,6 @@ pub struct Client {
 pub struct Answer {
     pub status: u16,
     pub body: Vec<u8>,
-}
-
-/// The system's bundle of CAs, the default of every `ca` setting. Without one, errors name Debian's.
-pub fn system_ca() -> PathBuf {
-    const DEBIAN: &str = "/etc/ssl/certs/ca-certificates.crt";
-    const RED_HAT: &str = "/etc/pki/tls/certs/ca-bundle.crt";
-    let found = [DEBIAN, RED_HAT]
-        .into_iter()
-        .find(|path| Path::new(path).exists());
-    found.unwrap_or(DEBIAN).into()
 }
 
 impl Client {

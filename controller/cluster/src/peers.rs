@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use futures_util::{FutureExt, future};
+use izar_admin_types::Peer;
 use izar_common::clock::wall_ms;
 use izar_common::id::{NodeId, Role};
 use izar_common::quic::{self, Connection, Profile, Sender};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{About, Presence};
 use izar_consensus::raft::Raft;
-use serde::{Deserialize, Serialize};
 
 /// Longest wait for another controller, because an operator is waiting, too.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -76,18 +76,6 @@ pub async fn serve(presence: Presence, mut tx: Sender) -> anyhow::Result<()> {
     .await?;
     quic::finish(&mut tx);
     Ok(())
-}
-
-/// Another controller. Fields are `None` if it did not answer, or is too old for this question.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Peer {
-    pub node: NodeId,
-    pub version: Option<String>,
-    /// Whether it serves clients, is draining (`drains`), or is stopping (`stops`).
-    #[serde(default)]
-    pub presence: Option<Presence>,
-    /// How far its clock is ahead of this controller. Negative if it is behind.
-    pub ahead_ms: Option<i64>,
 }
 
 #[cfg(test)]

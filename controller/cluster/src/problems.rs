@@ -6,21 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// A condition that a controller finds in itself. Each has an alert rule.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Alarm {
-    Task,
-    Damage,
-    Kms,
-    DateUnconfirmed,
-    WrongClock,
-    NotReady,
-    OldCopy,
-    WrongSecret,
-    NoRoom,
-    PartnerLife,
-    ForeignBackups,
-}
+use izar_admin_types::alerts::Alarm;
 
 /// The alarms that are raised, with their causes. By name, because another version may know more.
 pub type Alarms = BTreeMap<String, String>;
@@ -39,25 +25,6 @@ type Source = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 
 /// Causes that are listed for each source. A failed disk has one for every file.
 const CAUSES: usize = 8;
-
-impl Alarm {
-    /// Its name in metrics and JSON.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Task => "task",
-            Self::Damage => "damage",
-            Self::Kms => "kms",
-            Self::DateUnconfirmed => "date_unconfirmed",
-            Self::WrongClock => "wrong_clock",
-            Self::NotReady => "not_ready",
-            Self::OldCopy => "old_copy",
-            Self::WrongSecret => "wrong_secret",
-            Self::NoRoom => "no_room",
-            Self::PartnerLife => "partner_life",
-            Self::ForeignBackups => "foreign_backups",
-        }
-    }
-}
 
 impl Problems {
     /// Notes how the last call to a service went. Only changes are logged.

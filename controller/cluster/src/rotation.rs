@@ -17,10 +17,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::BoxFuture;
+use izar_admin_types::master_key::{Holder, KeyReport, Replacement};
 use izar_common::id::NodeId;
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::{Tagged, level};
+use izar_config::secrets::Held;
 use izar_consensus::raft::Raft;
 use izar_state::State;
 use izar_state::command::{Command, Reply};
@@ -31,7 +33,6 @@ use crate::kms::Keyring;
 use crate::problems::Problems;
 use crate::sites::Sites;
 use crate::sites::protocol::Question;
-use rules::{Held, Holder, KeyReport, Replacement};
 
 /// The pause before something that failed or had to wait is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -122,7 +123,7 @@ impl Rotation {
                 _ => obstacle = Some(format!("site {partner} does not answer; see izar sites")),
             }
         }
-        Replacement::new(&self.report(), controllers, obstacle)
+        rules::replacement(&self.report(), controllers, obstacle)
     }
 
     /// Does the background work for ever. Cancellation-safe.
@@ -158,7 +159,7 @@ impl Rotation {
                 if keys.round > 0 && keys == self.keys() {
                     problems.note(
                         "master key",
-                        held.check(&keys).err().map(|it| it.to_string()),
+                        rules::check(held, &keys).err().map(|it| it.to_string()),
                     );
                     if keys.target.as_ref() == Some(&held.current) {
                         self.reseal(keys.round).await;
@@ -197,7 +198,7 @@ impl Rotation {
         }
         let status = self.status().await;
         let site = raft.state().read(|state| state.site().clone());
-        let update = status.update(&site, &keys);
+        let update = rules::update(&status, &site, &keys);
 
         if keys.target.as_ref() == Some(&held.current) {
             raft.read_index().await?;

@@ -14,49 +14,26 @@ mod serve;
 mod trail;
 mod wait;
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use futures_util::future;
 use izar_common::controllers::Known;
-use izar_common::id::{NodeId, SiteId};
+use izar_common::id::NodeId;
 use izar_common::manifest::File;
 use izar_common::seal::{MasterKey, Pepper};
 use izar_common::tls::NodeTls;
 use izar_common::{blob, quic, tasks};
+use izar_config::partner::Settings;
 use izar_consensus::raft::Raft;
 use izar_state::command::{Command, Rejection, Reply};
 use izar_state::sites::Order;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::objects::Objects;
 use contacts::Contacts;
-pub use drill::LONGEST_S as LONGEST_DRILL_S;
 use protocol::{Answer, Failure, Question, Request};
-
-/// The `[partner]` table of a controller's configuration.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// The name of the other site.
-    pub site: SiteId,
-    /// The UDP socket for its controllers.
-    pub listen: SocketAddr,
-    /// `partner.listen` of each of its controllers, as seen from here.
-    pub controllers: Vec<SocketAddr>,
-    /// The rate at which model files are sent to it, in Mbit/s. Default 400, from 1 to 100,000.
-    #[serde(default = "Settings::model_mbit")]
-    pub model_mbit: u64,
-    /// Seconds between two comparisons of the sites' rows. Default 60, from 1 to 3600.
-    #[serde(default = "Settings::compare_s")]
-    pub compare_s: u64,
-    /// Whether `izar sites drill` at the other site may stop or disconnect this one. Default false.
-    #[serde(default)]
-    pub drills: bool,
-}
 
 /// A handle to the link. Cheap to clone.
 #[derive(Clone)]
@@ -92,49 +69,6 @@ struct Link {
     /// Where the partner's controllers are.
     controllers: Known,
     informant: OnceLock<Informant>,
-}
-
-impl Settings {
-    fn model_mbit() -> u64 {
-        400
-    }
-
-    fn compare_s() -> u64 {
-        60
-    }
-
-    /// Checks the settings of a controller at site `own`, whose QUIC socket is `quic`.
-    pub fn check(&self, own: &SiteId, quic: SocketAddr) -> anyhow::Result<()> {
-        let Self {
-            site,
-            listen,
-            controllers,
-            model_mbit,
-            compare_s,
-            ..
-        } = self;
-        ensure!(
-            site != own,
-            "partner.site: both sites are named {own}; each needs its own name"
-        );
-        ensure!(
-            listen.port() != quic.port() || listen.ip() != quic.ip(),
-            "partner.listen: {listen} is also quic.listen; use another port"
-        );
-        ensure!(
-            !controllers.is_empty(),
-            "partner.controllers: list the addresses of the controllers at {site}"
-        );
-        ensure!(
-            (1..=100_000).contains(model_mbit),
-            "partner.model_mbit: {model_mbit} is not in 1..=100000"
-        );
-        ensure!(
-            (1..=3600).contains(compare_s),
-            "partner.compare_s: {compare_s} is not in 1..=3600"
-        );
-        Ok(())
-    }
 }
 
 impl Sites {

@@ -3,14 +3,14 @@
 //! The SDK batches spans on its own thread, in a bounded queue that drops spans when it is full. So a
 //! collector that is slow or down never delays a request. Spans contain no prompts, answers or keys.
 
-use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use izar_common::tasks::spawn_blocking;
+use izar_config::traces::Settings;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{
     Span as _, SpanKind, Status, TraceContextExt, Tracer as _, TracerProvider,
@@ -21,32 +21,14 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
-use serde::Deserialize;
 
-use crate::outbound::{self, Client};
+use crate::outbound::Client;
 use crate::problems::Problems;
 
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The longest wait for the collector, also when the controller stops.
 const TIMEOUT: Duration = Duration::from_secs(3);
-
-/// `[traces]` in the configuration.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// Where the collector takes OTLP over HTTP, such as `http://localhost:4318/v1/traces`.
-    pub url: String,
-    /// The share of requests without a `traceparent` that are traced, from 0 to 1. Default 1.
-    #[serde(default = "all")]
-    pub sample_ratio: f64,
-    /// Certificates of the CAs that may vouch for the collector. Default: Debian's bundle.
-    #[serde(default = "outbound::system_ca")]
-    pub ca: PathBuf,
-    /// Allows `http://` for a collector on another host. Default: false.
-    #[serde(default)]
-    pub allow_http: bool,
-}
 
 /// Starts spans; by default, none are exported. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -65,25 +47,15 @@ struct Collector {
     problems: Problems,
 }
 
-fn all() -> f64 {
-    1.0
-}
-
-impl Settings {
-    /// Checks the settings, and reads the CA's file.
-    pub fn client(&self) -> anyhow::Result<Client> {
-        let ratio = self.sample_ratio;
-        ensure!(
-            (0.0..=1.0).contains(&ratio),
-            "sample_ratio: {ratio} is not between 0 and 1"
-        );
-        let uri: hyper::Uri = self.url.parse().context("the URL is not valid")?;
-        let secure = || Client::for_url(&self.url, &self.ca, TIMEOUT);
-        match uri.scheme_str() {
-            Some("http") if self.allow_http => Ok(Client::plain(TIMEOUT)),
-            Some("http") => secure().context("allow_http is not set"),
-            _ => secure(),
-        }
+/// Checks the settings, and reads the CA's file.
+pub fn client(settings: &Settings) -> anyhow::Result<Client> {
+    settings.check()?;
+    let uri: hyper::Uri = settings.url.parse().context("the URL is not valid")?;
+    let secure = || Client::for_url(&settings.url, &settings.ca, TIMEOUT);
+    match uri.scheme_str() {
+        Some("http") if settings.allow_http => Ok(Client::plain(TIMEOUT)),
+        Some("http") => secure().context("allow_http is not set"),
+        _ => secure(),
     }
 }
 
@@ -94,7 +66,7 @@ impl Traces {
         identity: &izar_common::id::Identity,
         problems: Problems,
     ) -> anyhow::Result<Self> {
-        let client = settings.client()?;
+        let client = client(settings)?;
         let exporter = SpanExporter::builder()
             .with_http()
             .with_http_client(Collector { client, problems })

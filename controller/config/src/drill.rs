@@ -1,68 +1,28 @@
-//! Cuts a copy for a drill off from everything that the real site shares with it.
+//! Marks a data directory as a copy for a drill, which must write to none of the real site's neighbours.
+//!
+//! The mark is a file, not a setting, so that the copy can run with the production configuration. It is
+//! durable before the directory becomes usable, and nothing removes it.
 
-use std::net::Ipv4Addr;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
 
-use izar_consensus::drill;
+const FILE: &str = "drill";
+const CONTENT: &[u8] = b"izar restore --drill made this copy. Do not remove this file.\n";
 
-use crate::Config;
+/// Why a copy refuses a command.
+pub const REFUSAL: &str = "this controller is a copy for a drill, so it writes no backups and changes no \
+    objects; use the real site, or restore again without --drill";
 
-impl Config {
-    /// Whether `izar restore --drill` made the data directory.
-    pub fn is_drill(&self) -> bool {
-        drill::is_marked(&self.data_dir)
-    }
+/// Whether a data directory belongs to a drill.
+pub fn is_marked(data_dir: &Path) -> bool {
+    data_dir.join(FILE).exists()
+}
 
-    /// Removes every setting through which a copy could write to a neighbour of the real site.
-    ///
-    /// There is no wildcard, so a new table does not compile until it is listed here.
-    pub fn isolate(&mut self) {
-        let Self {
-            node,
-            models_dir,
-            quic,
-            members,
-            partner,
-            audit,
-            objects,
-            cache,
-            console,
-            alerts,
-            traces,
-            // The KMS and the identity provider store nothing for a controller.
-            kms: _,
-            admin: _,
-            cluster: _,
-            site: _,
-            data_dir: _,
-            tls: _,
-            api: _,
-            secrets: _,
-            limits: _,
-            raft: _,
-            log: _,
-            scrub: _,
-        } = self;
-
-        // The real site's agents would follow the copy, because its life has a higher number.
-        if !quic.listen.ip().is_loopback() {
-            quic.listen.set_ip(Ipv4Addr::LOCALHOST.into());
-        }
-        members.retain(|member| member.node == *node);
-        for member in members {
-            member.address = quic.listen;
-        }
-        // The copy would sweep newer models from a shared folder.
-        *models_dir = None;
-        *partner = None;
-        *traces = None;
-        audit.syslog = None;
-        cache.redis = None;
-        cache.redis_password_file = None;
-        console.controllers.clear();
-        alerts.mail.clear();
-        alerts.webhooks.clear();
-        if let Some(objects) = objects {
-            objects.is_read_only = true;
-        }
-    }
+/// Marks a data directory, durably.
+pub fn mark(data_dir: &Path) -> io::Result<()> {
+    let mut file = File::create_new(data_dir.join(FILE))?;
+    file.write_all(CONTENT)?;
+    file.sync_all()?;
+    File::open(data_dir)?.sync_all()
 }

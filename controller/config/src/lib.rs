@@ -3,29 +3,44 @@
 //!
 //! Only names, addresses and key files have no default.
 //!
-//! Uses the crates whose settings it holds. The daemon and the offline commands of `izar` read it.
+//! Each section has a module with its keys, defaults and checks. The crates that act on a section use this
+//! one, and so do the offline commands of `izar`. It uses only `izar-common`, and connects to nothing.
 #![forbid(unsafe_code)]
 
-mod drill;
+pub mod admin;
+pub mod alerts;
+pub mod api;
+pub mod audit;
+pub mod cache;
+pub mod console;
+pub mod drill;
+mod isolate;
+pub mod kms;
+pub mod limits;
+pub mod log;
+pub mod members;
+pub mod objects;
+pub mod partner;
+pub mod quic;
+pub mod raft;
+pub mod secrets;
+pub mod traces;
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use izar_admin::alerts;
-use izar_admin::control::{console, oidc, roles};
-use izar_cluster::rotation::rules::Held;
-use izar_cluster::{audit, kms, objects, sites, traces};
-use izar_common::id::{ClusterId, Hash, Identity, NodeId, Role, SiteId};
-use izar_common::seal::{self, MasterKey, Pepper};
+use anyhow::Context;
+use izar_common::id::{ClusterId, Identity, NodeId, Role, SiteId};
 use izar_common::{config, tls};
-use izar_consensus::raft;
-use izar_gateway::access::Access;
-use izar_inference::cache;
-use izar_inference::limits::Limits;
-use izar_state::level::Program;
 use serde::Deserialize;
+
+use crate::admin::Admin;
+use crate::api::Api;
+use crate::limits::Limits;
+use crate::log::Log;
+use crate::members::Member;
+use crate::quic::Quic;
+use crate::raft::RaftTimes;
+use crate::secrets::Secrets;
 
 /// All settings of a controller.
 #[derive(Debug, Clone, Deserialize)]
@@ -51,7 +66,7 @@ pub struct Config {
     pub members: Vec<Member>,
     /// The other site. Default: none.
     #[serde(default)]
-    pub partner: Option<sites::Settings>,
+    pub partner: Option<partner::Settings>,
     pub api: Api,
     pub admin: Admin,
     #[serde(default)]
@@ -83,179 +98,6 @@ pub struct Config {
     /// Where spans are sent. Default: nowhere.
     #[serde(default)]
     pub traces: Option<traces::Settings>,
-}
-
-/// The UDP socket for controllers and agents.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Quic {
-    /// Address and port, such as `0.0.0.0:7400`.
-    pub listen: SocketAddr,
-}
-
-/// A controller that votes in the Raft group.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Member {
-    /// Its number in the Raft group, from 1. Never reuse a number.
-    pub id: u64,
-    /// Its name.
-    pub node: NodeId,
-    /// Address of its QUIC socket, as seen from the other nodes.
-    pub address: SocketAddr,
-}
-
-/// The API for users.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Api {
-    /// HTTPS, TLS 1.3 only. Port 0 picks a free one (see `endpoints.json` in the data directory).
-    pub listen: SocketAddr,
-    /// Certificate chain for clients. It may come from another CA than the cluster's.
-    pub cert: PathBuf,
-    /// Key of that certificate. Default: the systemd credential `api.key`.
-    #[serde(default = "Api::credential")]
-    pub key: PathBuf,
-    /// Plain HTTP for programs on this machine. Must be a loopback address. Default: none.
-    #[serde(default)]
-    pub plaintext_listen: Option<SocketAddr>,
-    /// Origins of web pages that may call the API from a browser, such as
-    /// `https://app.example.org`, or `*` for any. Default: none.
-    #[serde(default)]
-    pub allowed_origins: Vec<String>,
-    /// SHA-256 of the bearer token for `/metrics`, in hexadecimal digits. (The configuration
-    /// contains no secrets.) Default: `/metrics` is disabled, and only `izar metrics` shows the
-    /// metrics.
-    #[serde(default)]
-    pub metrics_token_sha256: Option<Hash>,
-}
-
-impl Api {
-    fn credential() -> PathBuf {
-        "credential:api.key".into()
-    }
-}
-
-/// The admin API.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Admin {
-    /// Path of the Unix socket. If systemd passes a socket, that one is used instead, and its unit
-    /// decides who may use it.
-    pub socket: PathBuf,
-    /// Group whose members may use the socket, in addition to root and the daemon's own user.
-    /// Default: none.
-    #[serde(default)]
-    pub group: Option<String>,
-    /// The Unix groups that have each role. Default: every user of the socket has all roles.
-    #[serde(default)]
-    pub roles: Option<roles::Groups>,
-    /// The provider whose tokens grant access to `/admin/v1` on the API's address. Default: none.
-    #[serde(default)]
-    pub oidc: Option<oidc::Settings>,
-}
-
-/// Files with 64 hexadecimal digits and mode 0600, the same on all controllers of all sites. They
-/// are never replicated.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Secrets {
-    /// The key for hashing API keys. Default: the systemd credential `pepper`.
-    pub pepper: PathBuf,
-    /// The next pepper, while it is being changed (docs/systemd.md). Accepted, but not used for new
-    /// keys. Default: none.
-    pub next_pepper: Option<PathBuf>,
-    /// The previous pepper, which is still accepted. Keys move to the current one when they are
-    /// used. Default: none.
-    pub previous_pepper: Option<PathBuf>,
-    /// The key that encrypts backups and the data keys of tenants. Default: the systemd credential
-    /// `master-key`.
-    pub master_key: PathBuf,
-    /// The new master key, while it is being replaced (docs/master-key.md). Accepted, but not used
-    /// for new data. Default: none.
-    pub next_master_key: Option<PathBuf>,
-    /// The old master key, until stored data has moved to the current one. Default: none.
-    pub previous_master_key: Option<PathBuf>,
-}
-
-impl Default for Secrets {
-    fn default() -> Self {
-        let (pepper, master_key) = ("credential:pepper".into(), "credential:master-key".into());
-        Self {
-            pepper,
-            next_pepper: None,
-            previous_pepper: None,
-            master_key,
-            next_master_key: None,
-            previous_master_key: None,
-        }
-    }
-}
-
-impl Secrets {
-    /// Reads the master key, which accepts the next and the previous one, and names all three.
-    pub fn load_master_key(&self) -> anyhow::Result<(MasterKey, Held)> {
-        let load = |path: &Option<PathBuf>| path.as_ref().map(MasterKey::load).transpose();
-        let current = MasterKey::load(&self.master_key)?;
-        let next = load(&self.next_master_key)?;
-        let previous = load(&self.previous_master_key)?;
-        let held = Held {
-            current: current.fingerprint(),
-            next: next.as_ref().map(MasterKey::fingerprint),
-            previous: previous.as_ref().map(MasterKey::fingerprint),
-        };
-        anyhow::ensure!(
-            held.next
-                .iter()
-                .chain(&held.previous)
-                .all(|key| *key != held.current),
-            "secrets.next_master_key and secrets.previous_master_key must differ from secrets.master_key"
-        );
-        Ok((current.accepting(next.into_iter().chain(previous)), held))
-    }
-
-    /// Reads the current, next and previous pepper.
-    pub fn load_pepper(&self) -> Result<Pepper, seal::Error> {
-        let load = |path: &Option<PathBuf>| path.as_ref().map(Pepper::load).transpose();
-        Ok(Pepper::load(&self.pepper)?
-            .accepting(load(&self.next_pepper)?, load(&self.previous_pepper)?))
-    }
-}
-
-/// Timing and log size of Raft.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct RaftTimes {
-    /// Length of a tick in milliseconds. Default 20, from 5 to 1000.
-    pub tick_ms: u64,
-    /// Ticks without a heartbeat until an election starts, plus about an eighth of that for each member
-    /// with a lower id. After a late heartbeat it is 2.5 times as long, for 3000 ticks.
-    /// Default 25, at least 3 x `heartbeat_ticks`.
-    pub election_ticks: usize,
-    /// Ticks between heartbeats. Default 2.
-    pub heartbeat_ticks: usize,
-    /// Size of the log in MiB. A controller that was disconnected for longer than the log reaches
-    /// back takes the whole state from another one. Default 1024, at least 1.
-    pub log_mib: u64,
-}
-
-impl Default for RaftTimes {
-    fn default() -> Self {
-        Self {
-            tick_ms: 20,
-            election_ticks: 25,
-            heartbeat_ticks: 2,
-            log_mib: raft::LOG_BYTES >> 20,
-        }
-    }
-}
-
-/// Log settings.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Log {
-    /// `error`, `warn`, `info` (default), `debug` or `trace`.
-    pub level: Option<String>,
 }
 
 impl Config {
@@ -336,43 +178,10 @@ impl Config {
 
     fn check(&self) -> anyhow::Result<()> {
         self.cache.check()?;
-
-        for (i, a) in self.members.iter().enumerate() {
-            ensure!(a.id > 0, "members: {} has id 0, but ids start at 1", a.node);
-            for b in &self.members[..i] {
-                ensure!(
-                    a.id != b.id,
-                    "members: {} and {} have the same id {}",
-                    b.node,
-                    a.node,
-                    a.id
-                );
-                ensure!(a.node != b.node, "members: {} is listed twice", a.node);
-                ensure!(
-                    a.address != b.address,
-                    "members: {} and {} have the same address",
-                    b.node,
-                    a.node
-                );
-            }
-        }
-        ensure!(
-            self.members.iter().any(|m| m.node == self.node),
-            "members: this controller, {}, is missing",
-            self.node
-        );
-        if let Some(plain) = self.api.plaintext_listen {
-            ensure!(
-                plain.ip().is_loopback(),
-                "api.plaintext_listen: {plain} is not a loopback address"
-            );
-        }
+        members::check(&self.members, &self.node)?;
+        self.api.check_listeners()?;
         if let Some(oidc) = &self.admin.oidc {
-            ensure!(
-                oidc.origin().is_some(),
-                "admin.oidc.issuer: {} must begin with https://",
-                oidc.issuer
-            );
+            oidc.check()?;
         }
         if let Some(partner) = &self.partner {
             partner.check(&self.site, self.quic.listen)?;
@@ -380,71 +189,25 @@ impl Config {
         if let Some(objects) = &self.objects {
             objects.check()?;
         }
-        self.access()?;
+        self.api.check_origins()?;
+        self.console.check().context("console.controllers")?;
         self.alerts.check()?;
         self.limits
             .check()
             .map_err(anyhow::Error::msg)
             .context("limits")?;
-        let t = &self.raft;
-        ensure!(
-            (5..=1000).contains(&t.tick_ms),
-            "raft.tick_ms: {} is not in 5..=1000",
-            t.tick_ms
-        );
-        ensure!(
-            (1..=1 << 20).contains(&t.log_mib),
-            "raft.log_mib: {} is not in 1..=1048576",
-            t.log_mib
-        );
-        let days = self.audit.retention_days;
-        ensure!(
-            (90..=36_500).contains(&days),
-            "audit.retention_days: {days} is not in 90..=36500"
-        );
-        if t.heartbeat_ticks == 0 || t.election_ticks < 3 * t.heartbeat_ticks {
-            bail!(
-                "raft.election_ticks: {} is less than 3 x heartbeat_ticks ({})",
-                t.election_ticks,
-                t.heartbeat_ticks
-            );
-        }
-        Ok(())
+        self.raft.check_ranges()?;
+        self.audit.check()?;
+        self.raft.check_election()
     }
+}
 
-    /// Who may call the API from a browser, and who may read the metrics.
-    pub fn access(&self) -> anyhow::Result<Access> {
-        Access::new(&self.api.allowed_origins, self.api.metrics_token_sha256)
-            .map_err(anyhow::Error::msg)
-            .context("api.allowed_origins")?
-            .with_consoles(&self.console.controllers)
-            .map_err(anyhow::Error::msg)
-            .context("console.controllers")
-    }
-
-    /// The settings for the Raft driver.
-    pub fn raft_options(&self) -> raft::Options {
-        raft::Options {
-            data_dir: self.data_dir.clone(),
-            cluster: self.cluster.clone(),
-            site: self.site.clone(),
-            node: self.node.clone(),
-            members: self
-                .members
-                .iter()
-                .map(|m| raft::Member {
-                    id: m.id,
-                    node: m.node.clone(),
-                    address: m.address,
-                })
-                .collect(),
-            tick: Duration::from_millis(self.raft.tick_ms),
-            election_ticks: self.raft.election_ticks,
-            heartbeat_ticks: self.raft.heartbeat_ticks,
-            program: Program::own(),
-            log_bytes: self.raft.log_mib << 20,
-            audit_ms: self.audit.retention_days * 86_400_000,
-            partner: self.partner.as_ref().map(|partner| partner.site.clone()),
-        }
-    }
+/// The system's bundle of CAs, the default of every `ca` setting. Without one, errors name Debian's.
+pub fn system_ca() -> PathBuf {
+    const DEBIAN: &str = "/etc/ssl/certs/ca-certificates.crt";
+    const RED_HAT: &str = "/etc/pki/tls/certs/ca-bundle.crt";
+    let found = [DEBIAN, RED_HAT]
+        .into_iter()
+        .find(|path| Path::new(path).exists());
+    found.unwrap_or(DEBIAN).into()
 }

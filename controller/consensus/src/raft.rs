@@ -65,7 +65,6 @@ use izar_state::{Config, State};
 
 use crate::texts::{self, Texts};
 pub use behalf::on_behalf_of;
-pub use compaction::BYTES as LOG_BYTES;
 pub use fingerprints::Fingerprints;
 pub use health::Hindrance;
 use inbox::Inbox;
@@ -108,12 +107,38 @@ pub struct Options {
 }
 
 impl Options {
+    /// The options that a controller's configuration sets.
+    pub fn new(config: &izar_config::Config) -> Self {
+        Self {
+            data_dir: config.data_dir.clone(),
+            cluster: config.cluster.clone(),
+            site: config.site.clone(),
+            node: config.node.clone(),
+            members: config
+                .members
+                .iter()
+                .map(|m| Member {
+                    id: m.id,
+                    node: m.node.clone(),
+                    address: m.address,
+                })
+                .collect(),
+            tick: Duration::from_millis(config.raft.tick_ms),
+            election_ticks: config.raft.election_ticks,
+            heartbeat_ticks: config.raft.heartbeat_ticks,
+            program: Program::own(),
+            log_bytes: config.raft.log_mib << 20,
+            audit_ms: config.audit.retention_days * 86_400_000,
+            partner: config.partner.as_ref().map(|partner| partner.site.clone()),
+        }
+    }
+
     /// The name of this controller's folder in a tenant's storage. With the life in it, no restore erases
     /// texts that are newer than its backup.
     ///
     /// A drill gets an absolute path in its data directory, which replaces any storage that it is joined to.
     pub fn storage_folder(&self, state: &State) -> String {
-        if crate::drill::is_marked(&self.data_dir) {
+        if izar_config::drill::is_marked(&self.data_dir) {
             let own = std::path::absolute(self.data_dir.join("storage"));
             return own.expect("the directory exists").display().to_string();
         }

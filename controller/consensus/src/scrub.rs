@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use izar_admin_types::storage::Damage;
 use izar_common::blob;
 use izar_common::scrub::{Report, Settings};
 use izar_common::tasks::spawn_blocking;
 use izar_disk::{Reader, Segment};
 use izar_state::audit;
-use serde::{Deserialize, Serialize};
 
 use crate::raft::Raft;
 use crate::{mend, texts};
@@ -20,17 +20,6 @@ use crate::{mend, texts};
 const TEXTS_AT_ONCE: usize = 64;
 /// The same for rows and their index entries.
 const ROWS_AT_ONCE: usize = 2000;
-
-/// `GET /v1/damage`: what is damaged or missing on a node now.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Damage {
-    pub scrub: Report,
-    /// Files that are kept although they are damaged.
-    pub files: Vec<PathBuf>,
-    pub missing_texts: usize,
-    pub missing_segments: usize,
-}
 
 /// Scrubs everything but the model files once, and returns the errors. Cancellation-safe.
 pub async fn pass(raft: Raft, settings: Settings) -> Vec<String> {

@@ -11,9 +11,9 @@ use anyhow::Context;
 use izar_common::{blob, wire};
 use izar_state::audit::{Place, Position, Progress};
 use izar_state::rows;
-use izar_tables::disk::Source;
 use redb::{ReadableDatabase, ReadableTable};
 
+use super::commit::Source;
 use super::trail::{first_place, segment_path};
 use super::{HEAD, Head, Held, META, ROWS, Reading, SEALED, Sealed, Segment, Snapshot};
 

@@ -23,15 +23,16 @@ use izar_state::audit::Frames;
 use izar_state::rows::Row;
 use izar_state::{Change, State};
 use izar_tables::Index;
-use izar_tables::disk::{ROWS, Source};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 
+use commit::{ROWS, Source};
 use reindex::Stamp;
 use sum::Sum;
 use trail::Trail;
 
 mod begin;
+mod commit;
 mod cut;
 pub mod database;
 mod reindex;

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use izar_common::service;
 use izar_state::State;
-use izar_tables::disk::{DERIVED, ROWS, Source, verified, with_checksum};
 use izar_tables::{Index, Key, Span, VERSION};
 use redb::{Database, ReadableDatabase, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
+use super::commit::{DERIVED, ROWS, Source, verified, with_checksum};
 use super::sum::Sum;
 use super::{Snapshot, database};
 

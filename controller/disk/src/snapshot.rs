@@ -13,10 +13,10 @@ use izar_state::items::Part;
 use izar_state::rows::{self, Row};
 use izar_state::text::TextId;
 use izar_state::{Digest, State};
-use izar_tables::disk::{Direction, Disk, Source};
-use izar_tables::{Key, Span};
+use izar_tables::{Direction, Key, Span};
 use redb::{ReadTransaction, ReadableDatabase};
 
+use super::commit::{Disk, Source};
 use super::reindex::Stamp;
 use super::sum::Sum;
 use super::{HEAD, Head, META};

@@ -59,7 +59,7 @@ pub enum Error {
 }
 
 /// What a reader process can do on this server, and what it is kept from doing.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy)]
 pub struct Status {
     pub confinement: Confinement,
     pub libreoffice: bool,

@@ -27,28 +27,20 @@ pub struct Access {
 }
 
 impl Access {
-    /// Checks the settings of a configuration. An error names the invalid origin.
-    pub fn new(origins: &[String], metrics_token: Option<Hash>) -> Result<Self, String> {
+    /// Takes origins that the configuration has checked. Consoles may also call the API, for their chat.
+    pub fn new(
+        origins: &[String],
+        consoles: &[String],
+        metrics_token: Option<Hash>,
+    ) -> Result<Self, header::InvalidHeaderValue> {
+        let parse = |origins: &[String]| -> Result<Vec<HeaderValue>, _> {
+            origins.iter().map(|origin| origin.parse()).collect()
+        };
         Ok(Self {
-            origins: origins
-                .iter()
-                .map(|origin| parse(origin))
-                .collect::<Result<_, _>>()?,
+            origins: parse(&[origins, consoles].concat())?,
             metrics_token,
-            consoles: Vec::new(),
+            consoles: parse(consoles)?,
         })
-    }
-
-    /// Lets the console at these origins use this controller, for administration and for its chat.
-    pub fn with_consoles(mut self, origins: &[String]) -> Result<Self, String> {
-        for origin in origins {
-            if origin == "*" {
-                return Err("list each controller instead of `*`".into());
-            }
-            self.consoles.push(parse(origin)?);
-        }
-        self.origins.extend(self.consoles.clone());
-        Ok(self)
     }
 
     /// The layer that allows the console to move here from another controller.
@@ -107,56 +99,27 @@ impl Access {
     }
 }
 
-fn parse(origin: &str) -> Result<HeaderValue, String> {
-    let host = origin
-        .strip_prefix("https://")
-        .or_else(|| origin.strip_prefix("http://"));
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._:[]".contains(c);
-    let is_valid =
-        origin == "*" || host.is_some_and(|host| !host.is_empty() && host.chars().all(is_plain));
-    let value = HeaderValue::from_str(origin).ok().filter(|_| is_valid);
-    value.ok_or_else(|| {
-        format!("`{origin}` is not a valid origin; write it as browsers do, like `https://app.example.org`")
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn origins_must_be_written_as_browsers_send_them() {
-        let check = |origin: &str| Access::new(&[origin.to_owned()], None);
-        for good in [
-            "*",
-            "https://app.example.org",
-            "http://localhost:5173",
-            "https://[::1]:8443",
-        ] {
-            assert!(
-                check(good).is_ok_and(|access| access.cors().is_some()),
-                "{good}"
-            );
-        }
-        for bad in [
-            "app.example.org",
-            "https://",
-            "https://app.example.org/",
-            "https://*.example.org",
-            "null",
-            "",
-        ] {
-            assert!(
-                check(bad).unwrap_err().contains("is not a valid origin"),
-                "{bad}"
-            );
-        }
+    fn browsers_need_an_allowed_origin_or_a_console() {
+        let one = ["https://[::1]:8443".to_owned()];
+        assert!(Access::new(&one, &[], None).unwrap().cors().is_some());
+        assert!(Access::new(&[], &one, None).unwrap().cors().is_some());
+        assert!(
+            Access::new(&["*".to_owned()], &[], None)
+                .unwrap()
+                .cors()
+                .is_some()
+        );
         assert!(Access::default().cors().is_none());
     }
 
     #[test]
     fn metrics_need_their_own_token() {
-        let access = Access::new(&[], Some(blob::hash(b"token"))).unwrap();
+        let access = Access::new(&[], &[], Some(blob::hash(b"token"))).unwrap();
         let with =
             |key: &str| HeaderMap::from_iter([(header::AUTHORIZATION, key.parse().unwrap())]);
         assert_eq!(access.check_metrics(&with("Bearer token")), Ok(()));

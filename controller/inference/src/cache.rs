@@ -11,16 +11,16 @@ mod remote;
 mod tape;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use bytes::Bytes;
 use izar_common::chat::{Class, Finish, Token};
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, NumericsId};
 use izar_common::seal::{MasterKey, Pepper};
+use izar_config::cache::Settings;
 use moka::policy::EvictionPolicy;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -34,23 +34,6 @@ use tape::Tape;
 const ENTRY_BYTES: usize = 1 << 20;
 /// Roughly what the name of an entry and its bookkeeping take in memory.
 const OVERHEAD_BYTES: usize = 256;
-/// The longest time that an entry can be kept: 30 days.
-const LONGEST_S: u64 = 30 * 86_400;
-
-/// The table `[cache]`. Each project decides whether it uses the cache.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Settings {
-    /// Memory for answers, in MiB. Default 64; with 0, only Redis keeps them.
-    pub memory_mib: u32,
-    /// How long an answer is reused, in seconds. Default 3600, from 1 to 30 days.
-    pub max_age_s: u64,
-    /// A Redis or Valkey server that the controllers share, as `redis://[USER@]HOST[:PORT][/DB]`.
-    /// Default: none.
-    pub redis: Option<String>,
-    /// A file with its password. Default: none.
-    pub redis_password_file: Option<PathBuf>,
-}
 
 /// A handle to the cache. Cheap to clone.
 #[derive(Clone)]
@@ -93,31 +76,6 @@ struct Entry {
     /// An entry that is copied from Redis into memory must not live longer.
     expires_ms: u64,
     tape: Tape,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            memory_mib: 64,
-            max_age_s: 3600,
-            redis: None,
-            redis_password_file: None,
-        }
-    }
-}
-
-impl Settings {
-    pub fn check(&self) -> anyhow::Result<()> {
-        ensure!(
-            (1..=LONGEST_S).contains(&self.max_age_s),
-            "cache.max_age_s: use 1 to {LONGEST_S}"
-        );
-        match &self.redis {
-            Some(url) => remote::address(url).map(drop).context("cache.redis"),
-            None if self.redis_password_file.is_none() => Ok(()),
-            None => anyhow::bail!("cache.redis_password_file: set cache.redis as well"),
-        }
-    }
 }
 
 impl Key {

@@ -1,27 +1,17 @@
 //! Reports how the answer cache is used.
 
+use izar_admin_types::CacheUse;
 use izar_cluster::metrics::{Kind, Metrics};
-use serde::{Deserialize, Serialize};
 
 use crate::cache::Cache;
 
-/// How this controller's answer cache was used since its start.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct CacheUse {
-    pub hits: u64,
-    pub misses: u64,
-    /// `None` if Redis is not configured.
-    pub redis_up: Option<bool>,
-}
-
-impl CacheUse {
-    pub fn of(metrics: &Metrics, cache: &Cache) -> Self {
-        let count = |result| metrics.cache_lookups.with(&[result]).get();
-        Self {
-            hits: count("hit"),
-            misses: count("miss"),
-            redis_up: cache.is_redis_up(),
-        }
+/// Counts the lookups since the start.
+pub fn report(metrics: &Metrics, cache: &Cache) -> CacheUse {
+    let count = |result| metrics.cache_lookups.with(&[result]).get();
+    CacheUse {
+        hits: count("hit"),
+        misses: count("miss"),
+        redis_up: cache.is_redis_up(),
     }
 }
 

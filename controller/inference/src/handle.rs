@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use izar_admin_types::trace::Trace;
+use izar_admin_types::{CacheUse, Running};
 use izar_cluster::agents::Agents;
 use izar_cluster::audit::Audit;
 use izar_cluster::catalog::Catalog;
@@ -18,6 +20,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, TurnId};
 use izar_common::seal::Pepper;
 use izar_common::tasks;
+use izar_config::limits::Limits;
 use izar_consensus::raft::{Leadership, Raft};
 use izar_state::calendar::Calendar;
 use izar_state::{Config, Key};
@@ -26,16 +29,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::cache::Cache;
-use crate::cache_use::{self, CacheUse};
+use crate::cache_use;
 use crate::error::Error;
-use crate::limits::Limits;
 use crate::memory::Memory;
 use crate::permits::Permits;
 use crate::provisional::Provisional;
 use crate::queues::Queues;
 use crate::ready::{self, Readiness};
-use crate::running::{self, Running};
-use crate::{auth, decoded, screening, shares, trace};
+use crate::running;
+use crate::{auth, decoded, screening, shares};
 
 /// How long a controller that has just started waits for a leader and for replicas before it
 /// accepts requests. Agents reconnect within a second and report at once.
@@ -197,12 +199,12 @@ impl Inference {
     }
 
     /// Returns what happened to a request here, if it is running or ended recently.
-    pub fn explain(&self, turn: TurnId) -> Option<trace::Trace> {
+    pub fn explain(&self, turn: TurnId) -> Option<Trace> {
         self.requests.explain(turn)
     }
 
     pub fn cache_use(&self) -> CacheUse {
-        CacheUse::of(&self.metrics, &self.cache)
+        cache_use::report(&self.metrics, &self.cache)
     }
 
     /// Whether this controller can answer requests, and what is missing if not.

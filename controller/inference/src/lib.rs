@@ -3,7 +3,7 @@
 //! handle and a [`request_context::RequestContext`].
 //!
 //! Uses `izar-cluster` and what is below it. It uses no HTTP library, and sees no connection or header.
-//! `error` has the status and the codes of each error, and `limits` also has the listener's limits.
+//! `error` has the status and the codes of each error.
 #![forbid(unsafe_code)]
 
 pub mod adapters;
@@ -26,7 +26,6 @@ mod handle;
 pub mod input;
 pub mod internal;
 pub mod items;
-pub mod limits;
 pub mod mandate;
 pub mod memory;
 pub mod models;

@@ -9,48 +9,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use izar_admin_types::trace::{Decision, EventKind, Trace};
+use izar_admin_types::{Running, Stage};
 use izar_common::clock::wall_ms;
 use izar_common::draft::Drafted;
 use izar_common::id::{DeploymentId, KeyId, NodeId, TurnId, WorkerId};
-use izar_scheduler::routing::Decision;
-use serde::{Deserialize, Serialize};
 
-use crate::trace::{self, EventKind, Events, Recent, Trace};
-
-/// The stage that a turn has reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[repr(u8)]
-pub enum Stage {
-    /// It is being recorded, and its jobs are being placed.
-    Opening,
-    /// Its jobs are placed, but no token has arrived.
-    Waiting,
-    Answering,
-    /// It has ended, and the end is being recorded.
-    Closing,
-    /// It waits in a queue and is not recorded yet.
-    Queued,
-}
-
-/// A running turn, as `izar requests list` shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Running {
-    pub turn: TurnId,
-    pub key: KeyId,
-    pub deployment: DeploymentId,
-    pub stream: bool,
-    pub agent: Option<NodeId>,
-    pub worker: Option<WorkerId>,
-    pub state: Stage,
-    pub prompt_tokens: u32,
-    /// Tokens of the answer so far.
-    pub tokens: u32,
-    /// How often one of its choices moved to another worker.
-    pub moves: u32,
-    /// Unix time in milliseconds.
-    pub started_ms: u64,
-}
+use crate::trace::{self, Events, Recent};
 
 /// The properties of a turn that do not change while it runs.
 #[derive(Debug, Clone)]

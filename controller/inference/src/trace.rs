@@ -7,92 +7,16 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use izar_common::chat::Class;
+use izar_admin_types::trace::{EVENTS, Event, EventKind, Trace};
 use izar_common::draft::Drafted;
-use izar_common::id::{KeyId, NodeId, TurnId, WorkerId};
-use izar_scheduler::routing::Decision;
-use serde::{Deserialize, Serialize};
+use izar_common::id::{KeyId, TurnId};
 
 /// How many finished or refused requests can still be explained: half a minute under full load,
 /// days in a quiet office. The oldest is dropped first.
 pub const ENDED: usize = 10_000;
 
-/// How many events of a request are kept. Further ones are only counted.
-pub const EVENTS: usize = 64;
-
 /// How much of a reason is kept, in bytes. Our own reasons are single sentences.
 const REASON_BYTES: usize = 400;
-
-/// Everything that happened to one request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trace {
-    pub turn: TurnId,
-    pub key: KeyId,
-    /// The deployment, or the name that the client sent if the request was refused early.
-    pub model: String,
-    /// Unix time in milliseconds.
-    pub started_ms: u64,
-    pub running: bool,
-    pub events: Vec<Event>,
-    /// How many events there were beyond [`EVENTS`].
-    pub more: u32,
-    /// What was left out of the request. It is no event, because older controllers refuse unknown ones.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub omitted: Vec<String>,
-    /// The tokens that were proposed for its answers, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub drafted: Option<Drafted>,
-}
-
-/// Something that happened to a request, in milliseconds after it started on this controller.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
-    pub at_ms: u64,
-    #[serde(flatten)]
-    pub what: EventKind,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "what", rename_all = "snake_case")]
-pub enum EventKind {
-    /// The client resumed its stream, or repeated its request.
-    Resumed,
-    /// It waited in a queue. `ahead`: how many requests of its class or of more urgent ones were
-    /// waiting when it arrived.
-    Waited {
-        class: Class,
-        ahead: u32,
-        waited_ms: u64,
-    },
-    Placed {
-        choice: u32,
-        agent: NodeId,
-        worker: WorkerId,
-        why: Box<Decision>,
-    },
-    /// An agent still had the answer, or was still computing it, and the choice is read from there.
-    Attached {
-        choice: u32,
-        agent: NodeId,
-        worker: WorkerId,
-    },
-    FirstToken,
-    /// The worker of a choice failed. Another one continues after the last token that arrived.
-    Lost {
-        choice: u32,
-        worker: WorkerId,
-        reason: String,
-    },
-    Refused {
-        code: String,
-        reason: String,
-    },
-    Ended {
-        /// As in `izar turns list`.
-        outcome: String,
-        tokens: u32,
-    },
-}
 
 /// The events of a running request.
 #[derive(Debug, Default)]

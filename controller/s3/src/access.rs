@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::tls::MinVersion;
+use izar_config::objects::on_this_machine;
 
 /// The address of the store, and the credentials for it.
 pub struct Access {
@@ -93,17 +94,6 @@ impl Access {
     }
 }
 
-/// Whether a URL has a loopback address.
-pub fn on_this_machine(url: &str) -> bool {
-    let host = url
-        .parse::<hyper::Uri>()
-        .ok()
-        .and_then(|uri| uri.host().map(str::to_owned))
-        .unwrap_or_default();
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
-}
-
 /// The address of a bucket that is a virtual host of its store.
 pub(crate) fn virtual_host(endpoint: &str, bucket: &str, names: &Names) -> anyhow::Result<String> {
     let uri: hyper::Uri = endpoint.parse().context(names.endpoint)?;
@@ -124,22 +114,6 @@ pub(crate) fn virtual_host(endpoint: &str, bucket: &str, names: &Names) -> anyho
         .trim_end_matches('/')
         .replacen("://", &format!("://{bucket}."), 1))
 }
-
-/// Splits `s3://bucket/prefix`.
-pub fn split(url: &str) -> anyhow::Result<(&str, &str)> {
-    let rest = url
-        .strip_prefix(SCHEME)
-        .with_context(|| format!("`{url}` does not begin with {SCHEME}"))?;
-    let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-    ensure!(
-        !bucket.is_empty(),
-        "`{url}` has no bucket name; use s3://BUCKET/PREFIX"
-    );
-    Ok((bucket, prefix.trim_matches('/')))
-}
-
-/// The beginning of a bucket's URL.
-pub const SCHEME: &str = "s3://";
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,7 @@
 //! The client for S3-compatible stores, for backups and for a controller's objects.
 //!
-//! Uses only `izar-common` and `izar-http`. The caller always gives the access key, and the transport
-//! connects to one endpoint, so no metadata service is ever asked.
+//! Uses `izar-common`, `izar-config` and `izar-http`. The caller always gives the access key, and the
+//! transport connects to one endpoint, so no metadata service is ever asked.
 #![forbid(unsafe_code)]
 
 mod access;
@@ -16,11 +16,12 @@ use anyhow::Context;
 use futures_util::{StreamExt, TryStreamExt};
 use hyper::body::Bytes;
 use izar_common::tls::MinVersion;
+use izar_config::objects::split;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
 
-pub use access::{Access, Names, SCHEME, on_this_machine, split};
+pub use access::{Access, Names};
 pub use error::Error;
 use transport::Transport;
 

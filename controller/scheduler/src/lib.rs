@@ -3,7 +3,8 @@
 //! reports (`fleet`). `sizing` chooses a deployment's precision, split and cache, and `idle` when it is
 //! unloaded.
 //!
-//! Uses `izar-state` and `izar-sizing`. Pure: no I/O and no threads; the time and seeds are arguments.
+//! Uses `izar-state`, `izar-sizing` and `izar-admin-types`.
+//! Pure: no I/O and no threads; the time and seeds are arguments.
 #![forbid(unsafe_code)]
 
 pub mod cards;

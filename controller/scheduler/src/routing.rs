@@ -12,12 +12,12 @@
 
 use std::fmt;
 
+use izar_admin_types::trace::{Candidate, Decision};
 use izar_common::chat::Class;
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::prefix::{BLOCK, Name};
 use izar_state::{Config, Deployment};
-use serde::{Deserialize, Serialize};
 
 use crate::fleet::{AgentView, Fleet};
 use crate::prefixes::Prefixes;
@@ -110,82 +110,16 @@ pub struct Place {
     pub why: Decision,
 }
 
-/// Why this worker was chosen.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
-    /// Tokens that were already known: the prompt, and the delivered part of the answer.
-    pub tokens: u32,
-    pub chosen: Candidate,
-    /// The best of the other workers, if another one could have taken the job.
-    pub other: Option<Candidate>,
-    /// Number of workers that could have taken the job.
-    pub candidates: u32,
+/// Workers of a lower tier always come first: exact ones, and among them those that are likely
+/// to work.
+fn tier(candidate: &Candidate) -> (bool, bool) {
+    (candidate.inexact, candidate.doubtful)
 }
 
-/// The properties of a worker that matter for a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Candidate {
-    pub worker: WorkerId,
-    /// Known tokens that are in its cache.
-    pub cached_tokens: u32,
-    /// Jobs that it has, and how many of them can run at once.
-    pub jobs: u32,
-    pub max_batch: u32,
-    /// Cost of the job on this worker, in prompt tokens.
-    pub cost: u64,
-    /// Whether its tokens may differ from those that an uninterrupted answer would have had.
-    pub inexact: bool,
-    /// Whether it failed this job before, its agent is late or gets no new work, or it is retiring.
-    pub doubtful: bool,
-}
-
-impl fmt::Display for Decision {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}, best of {}",
-            self.chosen.words(self.tokens),
-            self.candidates
-        )?;
-        self.other.as_ref().map_or(Ok(()), |other| {
-            write!(f, "; then {}", other.words(self.tokens))
-        })
-    }
-}
-
-impl Candidate {
-    /// Workers of a lower tier always come first: exact ones, and among them those that are likely
-    /// to work.
-    fn tier(&self) -> (bool, bool) {
-        (self.inexact, self.doubtful)
-    }
-    /// Compares the jobs per place, without dividing.
-    fn less_loaded(&self, other: &Self) -> bool {
-        u64::from(self.jobs) * u64::from(other.max_batch)
-            < u64::from(other.jobs) * u64::from(self.max_batch)
-    }
-    fn words(&self, tokens: u32) -> String {
-        let Self {
-            worker,
-            cached_tokens,
-            jobs,
-            max_batch,
-            ..
-        } = self;
-        let inexact = if self.inexact {
-            ", with other numerics"
-        } else {
-            ""
-        };
-        let doubtful = if self.doubtful {
-            ", late, leaving or after a failure"
-        } else {
-            ""
-        };
-        format!(
-            "{worker} ({cached_tokens} of {tokens} tokens cached, {jobs} jobs for {max_batch} places{inexact}{doubtful})"
-        )
-    }
+/// Compares the jobs per place, without dividing.
+fn less_loaded(candidate: &Candidate, other: &Candidate) -> bool {
+    u64::from(candidate.jobs) * u64::from(other.max_batch)
+        < u64::from(other.jobs) * u64::from(candidate.max_batch)
 }
 
 /// Why no worker can take a job.
@@ -267,7 +201,7 @@ pub fn place(
     }
     let Some(best) = candidates
         .iter()
-        .map(|(candidate, ..)| (candidate.tier(), candidate.cost))
+        .map(|(candidate, ..)| (tier(candidate), candidate.cost))
         .min()
     else {
         return Err(match full {
@@ -278,13 +212,13 @@ pub fn place(
             },
         });
     };
-    let (tier, most) = (best.0, best.1 + SLACK_TOKENS);
+    let (best_tier, most) = (best.0, best.1 + SLACK_TOKENS);
     let equals: Vec<usize> = (0..candidates.len())
-        .filter(|i| candidates[*i].0.tier() == tier && candidates[*i].0.cost <= most)
+        .filter(|i| tier(&candidates[*i].0) == best_tier && candidates[*i].0.cost <= most)
         .collect();
     let (first, second) = draw_two(required.rotation, equals.len());
     let (first, second) = (equals[first], equals[second]);
-    let chosen = if candidates[second].0.less_loaded(&candidates[first].0) {
+    let chosen = if less_loaded(&candidates[second].0, &candidates[first].0) {
         second
     } else {
         first
@@ -294,7 +228,7 @@ pub fn place(
     let other = candidates
         .into_iter()
         .map(|(candidate, ..)| candidate)
-        .min_by_key(|candidate| (candidate.tier(), candidate.cost));
+        .min_by_key(|candidate| (tier(candidate), candidate.cost));
     let (agent, worker) = (agent.clone(), chosen.worker.clone());
     Ok(Place {
         agent,

@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
+use izar_admin_types::alerts::Alarm;
 use izar_cluster::agents::Agents;
 use izar_cluster::audit::Audit;
 use izar_cluster::catalog::{self, Catalog};
 use izar_cluster::kms::Keyring;
 use izar_cluster::leave::Leaving;
 use izar_cluster::objects::{Bucket, Objects};
-use izar_cluster::problems::{Alarm, Problems};
+use izar_cluster::problems::Problems;
 use izar_cluster::sites::{self, Sites};
 use izar_cluster::upgrade::Upgrade;
 use izar_common::tls::NodeTls;

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use izar_admin::alerts;
 use izar_admin::control::oidc::Oidc;
 use izar_cluster::objects::Bucket;
-use izar_cluster::rotation::rules::Held;
+use izar_cluster::{objects, traces};
 use izar_common::id::Role;
 use izar_common::seal::{MasterKey, Pepper};
 use izar_common::tls;
 use izar_config::Config;
+use izar_config::secrets::Held;
 use izar_consensus::raft::reports;
 
 /// Everything that is read from those files.
@@ -74,7 +75,7 @@ pub fn unusable(config: &Config) -> Vec<String> {
             config
                 .objects
                 .iter()
-                .try_for_each(|objects| objects.client().map(drop)),
+                .try_for_each(|settings| objects::client(settings).map(drop)),
         ),
         ("receivers", alerts::receivers(&config.alerts).map(drop)),
         (
@@ -82,7 +83,7 @@ pub fn unusable(config: &Config) -> Vec<String> {
             config
                 .traces
                 .iter()
-                .try_for_each(|traces| traces.client().map(drop)),
+                .try_for_each(|settings| traces::client(settings).map(drop)),
         ),
         (
             "secrets.pepper",

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use izar_admin_types::storage;
 use izar_common::{blob, incidents};
 use izar_consensus::raft::Raft;
 use izar_consensus::scrub;
@@ -57,7 +58,7 @@ impl Damage {
     }
 }
 
-fn describe(damage: scrub::Damage, is_fetch_stuck: bool) -> Vec<String> {
+fn describe(damage: storage::Damage, is_fetch_stuck: bool) -> Vec<String> {
     let mut findings = damage.scrub.errors;
     findings.extend(
         damage

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use izar_cluster::problems::{Alarm, Problems};
+use izar_admin_types::alerts::Alarm;
+use izar_cluster::problems::Problems;
 use izar_consensus::raft::reports::Secrets;
 use izar_consensus::raft::{HAND_OVER, Hindrance};
 use izar_inference::Inference;

@@ -6,9 +6,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use izar_admin::monitor::Snapshot;
+use izar_admin_types::alerts::Alarm;
 use izar_cluster::agents::Agents;
 use izar_cluster::metrics::{Kind, Metrics};
-use izar_cluster::problems::{Alarm, Problems};
+use izar_cluster::problems::Problems;
 use izar_common::disk;
 use izar_common::health::Machine;
 use izar_common::tls::Certificates;

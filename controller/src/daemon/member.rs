@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_admin_types::alerts::Alarm;
 use izar_cluster::audit;
-use izar_cluster::problems::{Alarm, Problems};
+use izar_cluster::problems::Problems;
+use izar_cluster::rotation::rules;
 use izar_common::clock::Clock;
 use izar_common::{blob, quic};
 use izar_config::Config;
 use izar_consensus::mend::Mender;
-use izar_consensus::raft::{self, Raft, reports};
+use izar_consensus::raft::{self, Options, Raft, reports};
 use izar_consensus::{members, rejoin, scrub};
 use izar_state::command::Command;
 use tokio::sync::watch;
@@ -37,7 +39,7 @@ impl Member {
         keys: Keys,
         endpoint: Arc<quic::Endpoint>,
     ) -> anyhow::Result<Self> {
-        let options = config.raft_options();
+        let options = Options::new(config);
         if let Err(refusal) =
             rejoin::remember(&options, &endpoint, &keys.master, izar_backup::copy::CODEC).await
         {
@@ -52,9 +54,9 @@ impl Member {
         let clock = Arc::new(Clock::default());
         let (raft, driver) = Raft::start(options.clone(), endpoint.clone(), clock)?;
         // A controller without data can have any keys.
-        let checked = raft
-            .state()
-            .read(|state| (state.applied() > 0).then(|| keys.held.check(state.master_keys())));
+        let checked = raft.state().read(|state| {
+            (state.applied() > 0).then(|| rules::check(&keys.held, state.master_keys()))
+        });
         if let Some(Err(refusal)) = checked {
             driver.shutdown().await;
             reports::report_failed_start(&options, &endpoint, keys.names()).await;

@@ -7,8 +7,9 @@ use std::sync::atomic::AtomicU64;
 use izar_admin::alerts::{self, Alerts};
 use izar_admin::control::{self, Control};
 use izar_admin::monitor::{self, Monitor};
+use izar_admin_types::alerts::Alarm;
 use izar_cluster::dates::Dates;
-use izar_cluster::problems::{Alarm, Problems};
+use izar_cluster::problems::Problems;
 use izar_cluster::rotation::{self, Rotation};
 use izar_common::tls::Certificates;
 use izar_common::{disk, incidents};
@@ -159,7 +160,7 @@ impl<'a> Operations<'a> {
         measured::agents(metrics, &cluster.agents);
         measured::fall_backs(metrics, cluster.agents.clone());
         cluster.sites.measure(metrics);
-        cluster.objects.measure(metrics);
+        cluster.objects.clone().measure(metrics);
         measured::clock(metrics, self.clock_ahead_ms);
 
         background.restarting("monitor", self.monitor, Monitor::run);

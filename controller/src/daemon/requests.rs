@@ -8,6 +8,7 @@ use izar_cluster::problems::Problems;
 use izar_cluster::traces::Traces;
 use izar_config::Config;
 use izar_gateway::Gateway;
+use izar_gateway::access::Access;
 use izar_inference::Inference;
 use izar_inference::cache::Cache;
 use izar_inference::provisional::Provisional;
@@ -93,7 +94,11 @@ impl Requests {
                 member.keys.master.clone(),
                 izar_api::DIALECTS,
             ),
-            access: config.access()?,
+            access: Access::new(
+                &config.api.allowed_origins,
+                &config.console.controllers,
+                config.api.metrics_token_sha256,
+            )?,
             traces: traces.clone(),
         })
     }

@@ -19,6 +19,8 @@ const STARTS: u64 = 1 << 20;
 /// committed, up to that index (`raft/rebuild`). One backup can begin several lives, so their
 /// indices depend on the number of the life and not only on the backup.
 pub const ENTRIES: u64 = 1 << 40;
+/// Elections within one life: one every 200 ms for 27 years.
+pub const TERMS: u64 = 1 << 32;
 /// The highest number of a life, so that indices, starts and terms stay far from overflowing.
 pub const LAST_LIFE: u64 = 1 << 23;
 

@@ -83,8 +83,8 @@ pub struct Key(pub Vec<u8>);
 /// The keys from `start` up to, but without, `end`. They are all rows, or all index entries.
 #[derive(Debug, Clone)]
 pub struct Span {
-    pub(super) start: Vec<u8>,
-    pub(super) end: Vec<u8>,
+    pub start: Vec<u8>,
+    pub end: Vec<u8>,
 }
 
 /// A row or an entry of an index.
@@ -189,11 +189,11 @@ impl Span {
         self.before(Key(key.successor()))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.start >= self.end
     }
 
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
+    pub fn contains(&self, key: &[u8]) -> bool {
         &self.start[..] <= key && key < &self.end[..]
     }
 }

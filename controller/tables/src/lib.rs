@@ -10,7 +10,7 @@
 //! Reads do not return errors. No caller could continue without its row, so damage panics, and the
 //! store then refuses to write, which ends the process.
 //!
-//! Uses only `izar-common`.
+//! Uses only `izar-common`. It sees the database only as a [`Commit`].
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -20,10 +20,10 @@ use bytes::Bytes;
 use izar_common::id::TenantId;
 use izar_common::wire::{self, Wire};
 
-use disk::Disk;
+pub use commit::{Commit, Direction, Entries};
 pub use key::{Entry, Index, Key, Span, is_derived};
 
-pub mod disk;
+mod commit;
 mod key;
 mod scan;
 pub mod sums;
@@ -47,7 +47,7 @@ pub trait Journal<T> {
 /// The map. A clone copies only the overlay, which the keeper's queue bounds.
 #[derive(Debug, Clone, Default)]
 pub struct Bulk {
-    disk: Option<Arc<Disk>>,
+    disk: Option<Arc<dyn Commit>>,
     overlay: BTreeMap<Bytes, Recent>,
     /// The keys whose position is [`UNFINISHED`].
     unfinished: Vec<Bytes>,
@@ -84,8 +84,7 @@ impl Bulk {
         if let Some(recent) = self.overlay.get(&key.0[..]) {
             return recent.value.clone();
         }
-        let disk = self.disk.as_ref()?;
-        disk.or_stop(disk.get(key))
+        self.disk.as_ref()?.value(key)
     }
 
     pub fn has(&self, key: &Key) -> bool {
@@ -146,7 +145,7 @@ impl Bulk {
     }
 
     /// Reads from a newer commit, which has all changes through `applied`.
-    pub fn advance(&mut self, disk: Arc<Disk>, applied: u64) {
+    pub fn advance(&mut self, disk: Arc<dyn Commit>, applied: u64) {
         self.disk = Some(disk);
         self.overlay.retain(|_, recent| recent.position > applied);
     }

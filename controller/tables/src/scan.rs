@@ -5,14 +5,13 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::disk::{self, Direction};
-use super::{Bulk, Entry, Recent, Span};
+use super::{Bulk, Direction, Entries, Entry, Recent, Span};
 
 pub(super) struct Scan<'a> {
     bulk: &'a Bulk,
     span: Span,
     /// By [`Direction`]. Each is opened when it is first read.
-    ends: [Option<Box<End<'a>>>; 2],
+    ends: [Option<End<'a>>; 2],
     /// The key that each end returned last. The other end stops there.
     reached: [Option<Bytes>; 2],
 }
@@ -20,7 +19,7 @@ pub(super) struct Scan<'a> {
 struct End<'a> {
     overlay: btree_map::Range<'a, Bytes, Recent>,
     next_recent: Option<(&'a Bytes, &'a Recent)>,
-    disk: Option<disk::Scan<'a>>,
+    disk: Option<Entries<'a>>,
     next_stored: Option<Entry>,
 }
 
@@ -39,7 +38,7 @@ impl<'a> Scan<'a> {
             return None;
         }
         let side = direction as usize;
-        let open = || Box::new(End::new(self.bulk, &self.span, direction));
+        let open = || End::new(self.bulk, &self.span, direction);
         let entry = self.ends[side].get_or_insert_with(open).read(direction)?;
         let limit = self.reached[1 - side].as_ref();
         if limit.is_some_and(|limit| !direction.precedes(&entry.key, limit)) {
@@ -74,7 +73,7 @@ impl<'a> End<'a> {
         Self {
             overlay: bulk.overlay.range::<[u8], _>(bounds),
             next_recent: None,
-            disk: disk.map(|disk| disk.scan(span.clone(), direction)),
+            disk: disk.map(|disk| disk.entries(span.clone(), direction)),
             next_stored: None,
         }
     }
@@ -82,7 +81,7 @@ impl<'a> End<'a> {
     fn read(&mut self, direction: Direction) -> Option<Entry> {
         loop {
             if self.next_stored.is_none() {
-                self.next_stored = self.disk.as_mut().and_then(disk::Scan::next_or_stop);
+                self.next_stored = self.disk.as_mut().and_then(Iterator::next);
             }
             self.next_recent = self.next_recent.or_else(|| match direction {
                 Direction::Up => self.overlay.next(),

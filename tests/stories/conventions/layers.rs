@@ -8,7 +8,7 @@ use super::{check, in_home, names, sources};
 
 /// A crate may use those before it in its own list, and those of `COMMON`.
 const COMMON: &str = "common http spread vision formats sizing text";
-const CONTROLLER: &str = "filter tables state disk scheduler consensus backup migration hub s3 cluster documents search inference services gateway admin-types admin config api controller";
+const CONTROLLER: &str = "config filter tables state admin-types disk scheduler consensus backup migration hub s3 cluster documents search inference services gateway admin api controller";
 const AGENT: &str = "cpu kernels models engine external agent";
 
 /// The modules of `cli/src` that work on files or without a cluster, with the controller's own code.
@@ -52,11 +52,8 @@ fn crates_do_not_know_what_they_are_separated_from() {
 #[test]
 fn only_offline_commands_bypass_the_admin_types() {
     let crates = "izar_state izar_cluster izar_consensus izar_backup izar_migration izar_scheduler izar_inference";
-    // Any command may find the system's CAs, or name the file of a tenant's backup.
-    let local = [
-        "use izar_cluster::outbound::system_ca;",
-        "use izar_backup::tenant;",
-    ];
+    // Any command may name the file of a tenant's backup.
+    let local = ["use izar_backup::tenant;"];
     check("import this through izar_admin_types", |source, line| {
         source.path.strip_prefix("cli/src/").is_some_and(|path| {
             crates.split(' ').any(|name| names(line, name))

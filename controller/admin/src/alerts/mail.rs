@@ -6,8 +6,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use izar_cluster::outbound::{self, secret};
+use izar_cluster::outbound::secret;
 use izar_common::tls::MinVersion;
+use izar_config::alerts::mail::Settings;
 use lettre::Message;
 use lettre::address::Envelope;
 use lettre::message::Mailbox;
@@ -17,38 +18,9 @@ use lettre::transport::smtp::client::{
     Certificate, CertificateStore, SmtpConnection, TlsParameters, TlsVersion,
 };
 use lettre::transport::smtp::extension::ClientId;
-use serde::Deserialize;
 
 use super::notification::Notification;
 use super::{TIMEOUT, lock};
-
-/// `[alerts.mail.NAME]` in the configuration.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// The SMTP server, by the name in its certificate.
-    pub host: String,
-    /// Default: 587, or 465 with `implicit_tls`.
-    pub port: Option<u16>,
-    /// Whether the connection starts with TLS, instead of STARTTLS. Default: only on port 465.
-    pub implicit_tls: Option<bool>,
-    /// Certificates of the CAs that may vouch for the server. Default: Debian's bundle.
-    #[serde(default = "outbound::system_ca")]
-    pub ca: PathBuf,
-    /// The oldest version of TLS: "1.2" or "1.3". Default: "1.3".
-    #[serde(default)]
-    pub min_tls: MinVersion,
-    /// The name in `EHLO`. Default: this host's name, followed by the domain of `from` if it has no dot.
-    pub hello_name: Option<String>,
-    /// Default: no authentication.
-    pub user: Option<String>,
-    /// A file with the password of `user`.
-    pub password_file: Option<PathBuf>,
-    /// The sender, such as `Izar <izar@example.org>`.
-    pub from: String,
-    /// The recipients.
-    pub to: Vec<String>,
-}
 
 /// The port of SMTP over TLS, and that of submission with STARTTLS (RFC 8314).
 const TLS_PORT: u16 = 465;

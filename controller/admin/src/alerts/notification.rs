@@ -5,12 +5,12 @@ use std::fmt::Write;
 use izar_admin_types::alerts::Severity;
 use izar_common::blob;
 use izar_common::id::{ClusterId, SiteId};
+use izar_config::alerts::Language;
 use izar_state::alerts::Alert;
 use izar_state::calendar;
 use serde_json::{Value, json};
 
 use super::rules::{RULES, Rule};
-use super::settings::Language;
 
 /// Alerts in one notification. More follow in the next one.
 pub const ALERT_LIMIT: usize = 500;

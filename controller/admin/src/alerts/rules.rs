@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 
 use izar_admin_types::alerts::{Alarm, Severity, Threshold};
-use izar_cluster::sites::report::Report;
+use izar_admin_types::sites::Report;
 use izar_common::health::gpu::{State, View};
 use izar_common::health::{Machine, WorkerState};
 use izar_common::id::{NodeId, SiteId};
 use izar_common::wire::agent::Troubles;
+use izar_config::alerts::Settings;
 use izar_scheduler::fleet::AgentView;
 use izar_scheduler::planner;
 use izar_state::Config;
@@ -89,6 +90,20 @@ impl Rule {
         }
         findings
     }
+}
+
+/// The rules that are enabled, with their changes.
+pub fn enabled(settings: &Settings) -> Vec<Rule> {
+    let changed = |rule: &Rule| {
+        let change = settings.rules.get(rule.name).cloned().unwrap_or_default();
+        let mut rule = rule.clone();
+        rule.for_s = change.for_s.unwrap_or(rule.for_s);
+        if let Threshold::Seconds(limit) | Threshold::Ratio(limit) = &mut rule.threshold {
+            *limit = change.threshold.unwrap_or(*limit);
+        }
+        change.enabled.unwrap_or(true).then_some(rule)
+    };
+    RULES.iter().filter_map(changed).collect()
 }
 
 /// The agent that an alert is about, if its subject is an agent or a GPU.

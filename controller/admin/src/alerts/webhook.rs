@@ -2,44 +2,16 @@
 //!
 //! The JSON is signed as the Standard Webhooks specification says, so receivers can use its libraries.
 
-use std::path::PathBuf;
-
 use anyhow::{Context, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use izar_cluster::outbound::{self, Answer, Client, secret};
+use izar_cluster::outbound::{Answer, Client, secret};
 use izar_common::signature::hmac_sha256;
-use serde::Deserialize;
+use izar_config::alerts::webhook::{Format, Settings};
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
 use super::notification::Notification;
-
-/// `[alerts.webhooks.NAME]` in the configuration.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// `json` (default), `dingtalk`, `wecom` or `feishu`.
-    #[serde(default)]
-    pub format: Format,
-    /// A file with the URL, which often contains a token.
-    pub url_file: PathBuf,
-    /// A file with the signing secret. Required for `json`, optional for `dingtalk` and `feishu`.
-    pub secret_file: Option<PathBuf>,
-    /// Certificates of the CAs that may vouch for the server. Default: Debian's bundle.
-    #[serde(default = "outbound::system_ca")]
-    pub ca: PathBuf,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Format {
-    #[default]
-    Json,
-    Dingtalk,
-    Wecom,
-    Feishu,
-}
 
 /// A webhook receiver.
 pub struct Webhook {

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::{self as view, AgentDetail};
+use izar_admin_types::AgentDetail;
 use izar_common::id::NodeId;
 use izar_state::Standing;
 use izar_state::command::Command;
@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::Shared;
 use super::error::Error;
 use super::orders::read;
+use crate::describe;
 
 /// Longest time that answers on a draining agent may take to finish: a day.
 const MAX_DRAIN_MS: u64 = 86_400_000;
@@ -59,7 +60,7 @@ pub async fn set_standing(
         control.parts.agents.fleet(),
     );
     let view = fleet.agents.get(&agent).cloned().unwrap_or_default();
-    Ok(Json(view::agent(&agent, &view, &config)))
+    Ok(Json(describe::agent(&agent, &view, &config)))
 }
 
 /// Stops the workers of a draining agent, without waiting for their replacements.

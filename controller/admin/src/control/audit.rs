@@ -6,11 +6,10 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use axum::response::Response;
-use izar_admin_types::audit::{Holds, PAGE_LIMIT};
-use izar_cluster::audit::export;
-use izar_cluster::audit::proof::{Proof, Proofs};
-use izar_cluster::audit::search::{self, Entry, Page, Query, Start};
-use izar_cluster::audit::texts::Texts;
+use izar_admin_types::audit::proof::Proofs;
+use izar_admin_types::audit::{Entry, Holds, PAGE_LIMIT, Page, Texts};
+use izar_cluster::audit::search::{self, Query, Start};
+use izar_cluster::audit::{export, proof};
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, HoldId, TenantId, TurnId};
 use izar_common::tasks::spawn_blocking;
@@ -158,7 +157,7 @@ pub(super) async fn prove(
         let indexes = audit.indexes();
         let each = entries
             .iter()
-            .map(|entry| Proof::new(&disk, &indexes, entry));
+            .map(|entry| proof::prove(&disk, &indexes, entry));
         let proofs = Proofs::new(
             each.collect::<Result<_, _>>()?,
             audit.key(),

@@ -8,19 +8,9 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Redirect;
 use axum::routing::get;
 use bytes::Bytes;
-use serde::Deserialize;
+use izar_config::admin::oidc;
+use izar_config::console::Settings;
 use serde_json::json;
-
-use super::oidc;
-
-/// `[console]` in the configuration.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Settings {
-    /// The origins at which browsers reach the site's controllers, such as `https://c1.example.org:8443`.
-    /// If its controller fails, an open page moves to another one. Default: none.
-    pub controllers: Vec<String>,
-}
 
 macro_rules! files {
     ($($name:literal),*) => {

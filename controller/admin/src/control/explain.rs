@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use futures_util::future;
+use izar_admin_types::trace::Trace;
 use izar_admin_types::{Explained, Story, TurnView};
 use izar_cluster::sites::protocol::Question;
 use izar_common::id::{NodeId, Role, TurnId};
@@ -16,7 +17,6 @@ use izar_common::quic::{self, Profile, Receiver, Sender};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{ExplainAnswer, ExplainRequest};
 use izar_inference::Inference;
-use izar_inference::trace::Trace;
 
 use super::error::Error;
 use super::{Control, Shared};

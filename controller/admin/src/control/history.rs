@@ -7,7 +7,7 @@ use axum::extract::State as Extract;
 use izar_backup::lineage::{Lineage, Recorded};
 use izar_cluster::audit::search::{self, Query, Start};
 use izar_common::wire::level;
-use izar_consensus::drill;
+use izar_config::drill;
 use izar_state::State;
 use izar_state::audit::{Event, Record};
 use izar_state::command::{Command, Reply};

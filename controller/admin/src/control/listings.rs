@@ -22,6 +22,7 @@ use serde::Deserialize;
 
 use super::error::Error;
 use super::{Control, Shared};
+use crate::describe;
 
 /// Most turns in a listing: all closed turns that the state remembers.
 const TURN_LIMIT: usize = izar_state::turns::REMEMBERED;
@@ -92,7 +93,7 @@ impl Control {
         let leadership = parts.raft.leadership().borrow().clone();
         let (config, fleet) = (parts.raft.config().borrow().clone(), parts.agents.fleet());
         let summary = |d| {
-            let seen = view::deployment(d, &config, &fleet);
+            let seen = describe::deployment(d, &config, &fleet);
             DeploymentSummary {
                 name: seen.name,
                 revision: seen.revision,
@@ -117,7 +118,7 @@ impl Control {
         view::Status {
             node: parts.raft.origin().node.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            role: view::role(&leadership).to_owned(),
+            role: describe::role(&leadership).to_owned(),
             leader: leadership.leader,
             term: leadership.term,
             applied: parts.raft.state().applied(),
@@ -130,7 +131,7 @@ impl Control {
             agents: fleet
                 .agents
                 .iter()
-                .map(|(id, agent)| view::agent_summary(id, agent))
+                .map(|(id, agent)| describe::agent_summary(id, agent))
                 .collect(),
             deployments: config.deployments.values().map(summary).collect(),
             running: parts.inference.running().len(),
@@ -183,7 +184,7 @@ pub async fn models(
     let mut models: Vec<view::ModelView> = config
         .models
         .values()
-        .map(|m| view::model(m, &config, |hash| store.available(hash)))
+        .map(|m| describe::model(m, &config, |hash| store.available(hash)))
         .collect();
     models.sort_by(|a, b| (&a.name, a.registered_ms).cmp(&(&b.name, b.registered_ms)));
     Ok(Json(view::Models { models }))
@@ -199,7 +200,7 @@ pub async fn deployments(
         .deployments
         .values()
         .chain(config.elsewhere.values())
-        .map(|d| view::deployment(d, &config, &fleet))
+        .map(|d| describe::deployment(d, &config, &fleet))
         .collect();
     Ok(Json(view::Deployments { deployments }))
 }
@@ -214,7 +215,7 @@ pub async fn agents(Extract(control): Shared) -> Json<view::WithOldNames<view::A
         agents: fleet
             .agents
             .iter()
-            .map(|(id, agent)| view::agent(id, agent, &config))
+            .map(|(id, agent)| describe::agent(id, agent, &config))
             .collect(),
     }))
 }

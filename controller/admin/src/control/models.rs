@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::{self as view, ModelView};
+use izar_admin_types::ModelView;
 use izar_cluster::import::{self, pulls};
 use izar_common::blob::Progress;
 use izar_common::id::Hash;
@@ -21,6 +21,7 @@ use serde::Deserialize;
 use super::error::Error;
 use super::orders::{CALL, check_name, read};
 use super::{Control, Shared};
+use crate::describe;
 
 /// Longest time for a token of the echo model. More is probably a typo.
 const MAX_ECHO_US: u64 = 60_000_000;
@@ -158,7 +159,7 @@ pub(super) async fn register(
     log::info!(model = model.manifest.name, revision:% = model.revision; "model registered");
     let config = control.parts.raft.config().borrow().clone();
     let model = config.models.get(&model.revision).unwrap_or(&model);
-    Ok(Json(view::model(model, &config, |hash| {
+    Ok(Json(describe::model(model, &config, |hash| {
         control.parts.store.available(hash)
     })))
 }
@@ -253,7 +254,7 @@ pub async fn remove_model(
 ) -> Result<Json<ModelView>, Error> {
     let config = control.current().await?;
     let model = find_one(&wanted, &config)?;
-    let view = view::model(model, &config, |hash| control.parts.store.available(hash));
+    let view = describe::model(model, &config, |hash| control.parts.store.available(hash));
     control.order(Command::RemoveModel(model.revision)).await?;
     log::info!(model = model.manifest.name, revision:% = model.revision; "model removed");
     Ok(Json(view))

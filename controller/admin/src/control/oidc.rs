@@ -7,61 +7,27 @@ mod membership;
 mod provider;
 mod verifier;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use izar_admin_types::access::Administrator;
+use izar_config::admin::oidc::Settings;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation};
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::error::Error;
-use super::roles::{Groups, Hint};
+use super::roles::{Hint, roles_of};
 use membership::Membership;
 use provider::Provider;
 
 /// How far the provider's clock may be from ours.
 const LEEWAY_S: u64 = 30;
 
-/// `[admin.oidc]` in the configuration.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// The provider's URL, exactly as in the `iss` of its tokens. Must begin with `https://`.
-    pub issuer: String,
-    /// What `aud` must contain, usually Izar's client id.
-    pub audience: String,
-    /// Certificates of the CAs that may vouch for the provider. Default: Debian's bundle.
-    #[serde(default = "izar_cluster::outbound::system_ca")]
-    pub ca: PathBuf,
-    /// The claim that lists a person's groups: a name, or a JSON pointer such as
-    /// `/realm_access/roles`. Default: `groups`.
-    #[serde(default = "groups")]
-    pub groups_claim: String,
-    /// The provider's groups that have each role.
-    pub roles: Groups,
-}
-
 /// Checks tokens.
 pub struct Oidc {
     settings: Settings,
     provider: Provider,
-}
-
-fn groups() -> String {
-    "groups".to_owned()
-}
-
-impl Settings {
-    /// The provider's scheme, host and port; `None` unless the issuer is an HTTPS URL.
-    pub fn origin(&self) -> Option<String> {
-        let uri: axum::http::Uri = self.issuer.parse().ok()?;
-        let authority = uri
-            .authority()
-            .filter(|_| uri.scheme_str() == Some("https"))?;
-        Some(format!("https://{authority}"))
-    }
 }
 
 impl Oidc {
@@ -102,7 +68,7 @@ impl Oidc {
             .unwrap_or(subject);
         let caller = Administrator {
             name: format!("oidc:{name:.100} ({subject:.255})").replace(char::is_control, " "),
-            roles: self.settings.roles.roles(|group| membership.has(group)),
+            roles: roles_of(&self.settings.roles, |group| membership.has(group)),
         };
         Ok((caller, Hint(membership.describe())))
     }

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use izar_admin_types::access::Administrator;
+use izar_config::admin::Groups;
 use nix::unistd::{Gid, Group, Uid, User};
 use tokio::net::UnixListener;
 
-use super::roles::{Groups, Role};
+use super::roles::{Role, roles_of};
 
 /// The bound socket and the group that may use it.
 #[derive(Debug)]
@@ -187,7 +188,7 @@ impl Caller {
         let name = self.user().map_or("unknown".to_owned(), |user| user.name);
         Administrator {
             name: format!("unix:{name} ({})", self.uid),
-            roles: groups.map_or(Role::ALL.into(), |groups| groups.roles(is_member)),
+            roles: groups.map_or(Role::ALL.into(), |groups| roles_of(groups, is_member)),
         }
     }
 

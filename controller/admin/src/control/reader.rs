@@ -1,7 +1,8 @@
 //! Shows how this controller confines the process that reads uploads.
 
 use axum::Json;
-use izar_documents::reader::{self, Status};
+use izar_admin_types::reader::{Confinement, Status};
+use izar_documents::reader;
 use tokio::sync::Mutex;
 
 use super::error::Error;
@@ -12,8 +13,12 @@ static PROBE: Mutex<()> = Mutex::const_new(());
 /// `GET /v1/reader`.
 pub async fn show() -> Result<Json<Status>, Error> {
     let _turn = PROBE.lock().await;
-    let status = reader::status().await;
-    status
-        .map(Json)
-        .map_err(|error| Error::Internal(error.to_string()))
+    let status = reader::status()
+        .await
+        .map_err(|error| Error::Internal(error.to_string()))?;
+    let reader::Confinement { seccomp, landlock } = status.confinement;
+    Ok(Json(Status {
+        confinement: Confinement { seccomp, landlock },
+        libreoffice: status.libreoffice,
+    }))
 }

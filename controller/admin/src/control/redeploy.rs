@@ -4,7 +4,7 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::{self as view, Change, Deployed};
+use izar_admin_types::{Change, Deployed};
 use izar_common::id::DeploymentId;
 use izar_inference::sampling;
 use izar_state::command::{Command, Effect, Rejection, Reply};
@@ -16,6 +16,7 @@ use serde_json::{Map, Value, json};
 use super::error::Error;
 use super::orders::{in_range, read};
 use super::{Control, Shared};
+use crate::describe;
 
 /// How often a change is attempted if others change the same deployment at the same time.
 const ATTEMPTS: usize = 5;
@@ -71,7 +72,7 @@ impl Control {
         };
         log::info!(deployment:% = deployment.id, revision:% = deployment.revision, replicas = deployment.replicas; "deployment changed");
         let config = self.parts.raft.config().borrow().clone();
-        let view = view::deployment(&deployment, &config, &self.parts.agents.fleet());
+        let view = describe::deployment(&deployment, &config, &self.parts.agents.fleet());
         let changes = was
             .as_ref()
             .map_or_else(Vec::new, |was| between(was, &deployment, &config));
@@ -163,7 +164,7 @@ fn settings(deployment: &Deployment, config: &Config) -> Map<String, Value> {
     );
     flat.insert(
         "draft".into(),
-        view::draft_name(&deployment.engine, config)
+        describe::draft_name(&deployment.engine, config)
             .unwrap_or("none".into())
             .into(),
     );

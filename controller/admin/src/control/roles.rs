@@ -13,43 +13,28 @@ use axum::response::Response;
 use axum::{Extension, Json};
 use izar_admin_types::access::Administrator;
 use izar_common::key_text::{has_secret, redact};
+use izar_config::admin::Groups;
 use izar_consensus::raft::on_behalf_of;
 use izar_state::acts::Call;
 pub use izar_state::acts::Role;
 use izar_state::command::Effect;
-use serde::Deserialize;
 
 use super::Control;
 use super::error::Error;
 use super::orders::{Acting, CALL};
 
-/// The group whose members have each role.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Groups {
-    /// The group that manages models, agents and backups.
-    pub system: String,
-    /// The group that manages tenants, projects and keys.
-    pub security: String,
-    /// The group that reads the audit trail and approves keys.
-    pub audit: String,
-}
-
 /// Why a caller may lack a role. It is added to a refusal, but not to its audit record.
 #[derive(Debug, Clone)]
 pub(super) struct Hint(pub String);
 
-impl Groups {
-    /// The roles of a person.
-    pub fn roles(&self, is_member: impl Fn(&str) -> bool) -> BTreeSet<Role> {
-        let groups = Role::ALL
-            .into_iter()
-            .zip([&self.system, &self.security, &self.audit]);
-        groups
-            .filter(|(_, group)| is_member(group))
-            .map(|(role, _)| role)
-            .collect()
-    }
+/// The roles of a person.
+pub(super) fn roles_of(groups: &Groups, is_member: impl Fn(&str) -> bool) -> BTreeSet<Role> {
+    Role::ALL
+        .into_iter()
+        .zip([&groups.system, &groups.security, &groups.audit])
+        .filter(|(_, group)| is_member(group))
+        .map(|(role, _)| role)
+        .collect()
 }
 
 /// Lets a call through if its caller has the `needed` role; `None` means any role. What its handler

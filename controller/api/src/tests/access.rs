@@ -1,6 +1,6 @@
 //! What other origins and callers without a key can see.
 
-use izar_inference::limits::Limits;
+use izar_config::limits::Limits;
 use serde_json::json;
 
 use super::world::{KEY, ORIGIN, World, chat_body};

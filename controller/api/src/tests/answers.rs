@@ -1,7 +1,7 @@
 //! Answers without incidents: whole, streamed, with several choices or prompts.
 
 use izar_common::chat::Usage;
-use izar_inference::limits::Limits;
+use izar_config::limits::Limits;
 use izar_state::command::{Command, Reply};
 use izar_state::turns::Turn;
 use serde_json::json;

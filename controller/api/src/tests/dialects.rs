@@ -2,9 +2,9 @@
 
 use bytes::BytesMut;
 use izar_common::chat::{Finish, Usage};
+use izar_config::limits::Limits;
 use izar_gateway::dialect::Dialect;
 use izar_inference::generation::Piece;
-use izar_inference::limits::Limits;
 use izar_inference::output::{Ending, EventIds, Head};
 use izar_text::reply::Kind;
 use serde_json::{Value, json};

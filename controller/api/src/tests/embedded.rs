@@ -1,6 +1,6 @@
 //! Requests whose answers are made of vectors, and those about tokens.
 
-use izar_inference::limits::Limits;
+use izar_config::limits::Limits;
 use izar_state::turns::Outcome;
 use serde_json::{Value, json};
 

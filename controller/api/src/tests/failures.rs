@@ -1,7 +1,7 @@
 //! Workers that fail, clients that disconnect, and controllers that drain or stop.
 
 use izar_common::chat::Usage;
-use izar_inference::limits::Limits;
+use izar_config::limits::Limits;
 use izar_state::turns::Outcome;
 use serde_json::json;
 use tokio::io::AsyncReadExt;

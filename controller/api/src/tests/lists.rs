@@ -1,6 +1,6 @@
 //! Filtered lists of files whose tags are not made yet.
 
-use izar_inference::limits::Limits;
+use izar_config::limits::Limits;
 use izar_services::file_tags;
 use izar_state::command::Command;
 use izar_state::level::Program;

@@ -1,7 +1,7 @@
 //! Requests that arrive while all workers are busy: they wait, leave, or are refused.
 
-use izar_inference::limits::Limits;
-use izar_inference::running::Stage;
+use izar_admin_types::Stage;
+use izar_config::limits::Limits;
 use izar_state::command::{Command, Reply};
 use izar_state::{Credential, Deployment, Key};
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! Requests that are refused or have to wait, and the limits of a key.
 
-use izar_inference::limits::Limits;
-use izar_inference::running::Stage;
+use izar_admin_types::Stage;
+use izar_config::limits::Limits;
 use izar_state::command::Command;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;

@@ -1,7 +1,7 @@
 //! Requests that are repeated with an `Idempotency-Key`.
 
 use izar_common::chat::Usage;
-use izar_inference::limits::Limits;
+use izar_config::limits::Limits;
 use izar_state::command::Command;
 use izar_state::turns::Outcome;
 use serde_json::json;

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use izar_common::id::NumericsId;
+use izar_config::limits::Limits;
 use izar_inference::cursor::Cursor;
-use izar_inference::limits::Limits;
 use izar_state::turns::Outcome;
 use serde_json::json;
 

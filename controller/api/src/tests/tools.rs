@@ -1,6 +1,6 @@
 //! Answers that call tools.
 
-use izar_inference::limits::Limits;
+use izar_config::limits::Limits;
 use serde_json::{Value, json};
 
 use super::world::{KEY, World};

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use izar_admin_types::Stage;
 use izar_cluster::agents::Agents;
 use izar_cluster::catalog::Catalog;
 use izar_cluster::metrics::Metrics;
@@ -29,13 +30,12 @@ use izar_common::wire::agent::{
     Assignment, Down, EngineOptions, Recall, Recalled, Resume, Resumed, Submit, Up,
 };
 use izar_common::wire::handshake::Open;
+use izar_config::limits::Limits;
 use izar_consensus::raft::{self, Driver, Raft};
 use izar_gateway::Gateway;
 use izar_gateway::access::Access;
 use izar_inference::Inference;
-use izar_inference::limits::Limits;
 use izar_inference::provisional::Provisional;
-use izar_inference::running::Stage;
 use izar_services::knowledge::Knowledge;
 use izar_state::command::{Command, Reply};
 use izar_state::level::Program;
@@ -160,6 +160,7 @@ impl World {
         let provisional = Provisional::open(dir.path()).unwrap();
         let access = Access::new(
             &[ORIGIN.to_owned()],
+            &[],
             Some(blob::hash(METRICS_TOKEN.as_bytes())),
         )
         .unwrap();

@@ -1,5 +1,6 @@
 //! Chains of incremental backups, from a store whose stored turns change at random.
 
+use izar_admin_types::storage::Sent;
 use izar_common::id::{ContextId, TurnId};
 use izar_state::command::Command;
 use izar_state::contexts::{Exchange, Link};
@@ -12,7 +13,6 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::archive::Item;
 use crate::contents::Tenants;
-use crate::coverage::Sent;
 use crate::take::Chaining;
 use izar_consensus::texts;
 

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use izar_admin_types::trace::Decision;
 use izar_common::chat::JobEvent;
 use izar_common::id::{NodeId, NumericsId, WorkerId};
 use izar_common::image::Image;
@@ -12,7 +13,6 @@ use izar_common::quic::{self, Receiver, Sender};
 use izar_common::wire;
 use izar_common::wire::agent::Submit;
 use izar_common::wire::pixels::{self, Lacking};
-use izar_scheduler::routing::Decision;
 
 use super::roster::Roster;
 

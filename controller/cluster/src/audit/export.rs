@@ -11,6 +11,8 @@ use std::io::{BufRead, BufWriter, Write};
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use izar_admin_types::audit::cef;
+use izar_admin_types::audit::proof::Signer;
 use izar_common::blob::Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
@@ -22,9 +24,7 @@ use izar_state::sites::Life;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::cef;
-use super::search::Entry;
-use super::signers::Signer;
+use super::search;
 
 pub const MANIFEST: &str = "manifest.json";
 const BUFFER_BYTES: usize = 1 << 20;
@@ -340,7 +340,7 @@ impl Files {
         self.leaves.write_all(&merkle::leaf(json).0)?;
         if let Some(file) = &mut self.cef {
             let mut frames = Frames::default();
-            let entry = Entry::new(
+            let entry = search::entry(
                 Position::default(),
                 &frames.push(&serde_json::from_slice(json)?),
             )?;

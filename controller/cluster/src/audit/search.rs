@@ -1,19 +1,17 @@
 //! Finds records of both sites by time, key, administrator, project, status, event or request id.
 //! Blocks on the disk.
 
-use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::str::FromStr;
 
 use anyhow::Context;
+use izar_admin_types::audit::{Entry, Page};
 use izar_common::id::TurnId;
 use izar_consensus::store::Reader;
 use izar_state::audit::{self, Event, Frame, Position, Record};
 use izar_state::filter::Hit;
 use izar_state::turns::Outcome;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::brief::Brief;
 use super::index::Indexes;
@@ -50,34 +48,6 @@ pub enum Start {
     After(Position),
 }
 
-/// Matching records, in the order in which they were found.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Page {
-    pub records: Vec<Entry>,
-    /// Whether the page is full, so that more may follow after its last record.
-    pub is_full: bool,
-    /// The end of the trail when it was searched.
-    pub end: Position,
-}
-
-/// A record, with the fields that people look at first.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Entry {
-    pub position: Position,
-    pub at_ms: u64,
-    pub site: String,
-    pub seq: u64,
-    pub event: String,
-    pub request: Option<TurnId>,
-    pub project: Option<String>,
-    pub key: Option<String>,
-    pub address: Option<IpAddr>,
-    pub status: Option<u16>,
-    pub summary: String,
-    /// Exactly as it is stored and signed.
-    pub record: Box<RawValue>,
-}
-
 /// Returns up to `limit` matches.
 pub fn page(
     disk: &Reader,
@@ -88,7 +58,7 @@ pub fn page(
 ) -> anyhow::Result<Page> {
     let (mut page, mut bytes) = (Page::default(), 0);
     page.end = scan(disk, indexes, query, start, |position, frame| {
-        page.records.push(Entry::new(position, frame)?);
+        page.records.push(entry(position, frame)?);
         bytes += frame.bytes.len();
         page.is_full = page.records.len() >= limit || bytes >= PAGE_BYTES;
         Ok(match page.is_full {
@@ -138,14 +108,6 @@ pub(super) fn scan(
         }
     }
     Ok(trail.end())
-}
-
-impl Page {
-    /// Where the next page begins, if there may be one.
-    pub fn next(&self) -> Option<Position> {
-        let last = self.records.last().filter(|_| self.is_full);
-        last.map(|last| last.position)
-    }
 }
 
 impl Start {
@@ -213,30 +175,29 @@ impl FromStr for Status {
     }
 }
 
-impl Entry {
-    pub(super) fn new(position: Position, frame: &Frame<'_>) -> anyhow::Result<Self> {
-        let (brief, Record { seq, what, .. }) = (Brief::of(frame)?, frame.record()?);
-        let address = match &what {
-            Event::TurnOpened { opening } => opening.details.address,
-            Event::Called(call) => Some(call.address),
-            Event::Administered { act } => act.address,
-            _ => None,
-        };
-        Ok(Self {
-            position,
-            at_ms: brief.ms,
-            site: brief.site.to_owned(),
-            seq,
-            event: brief.event.to_owned(),
-            request: brief.request,
-            project: brief.project.map(str::to_owned),
-            key: brief.key.map(str::to_owned),
-            address,
-            status: brief.status,
-            summary: format!("{:.200}", summary(&what)).replace(char::is_control, " "),
-            record: serde_json::from_slice(frame.payload())?,
-        })
-    }
+/// Describes a stored record.
+pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Entry> {
+    let (brief, Record { seq, what, .. }) = (Brief::of(frame)?, frame.record()?);
+    let address = match &what {
+        Event::TurnOpened { opening } => opening.details.address,
+        Event::Called(call) => Some(call.address),
+        Event::Administered { act } => act.address,
+        _ => None,
+    };
+    Ok(Entry {
+        position,
+        at_ms: brief.ms,
+        site: brief.site.to_owned(),
+        seq,
+        event: brief.event.to_owned(),
+        request: brief.request,
+        project: brief.project.map(str::to_owned),
+        key: brief.key.map(str::to_owned),
+        address,
+        status: brief.status,
+        summary: format!("{:.200}", summary(&what)).replace(char::is_control, " "),
+        record: serde_json::from_slice(frame.payload())?,
+    })
 }
 
 fn summary(event: &Event) -> String {

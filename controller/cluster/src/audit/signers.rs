@@ -4,38 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use izar_common::id::{Hash, SiteId, TenantId};
+use izar_admin_types::audit::proof::Signer;
+use izar_common::id::{Hash, TenantId};
 use izar_common::seal::DataKey;
 use izar_common::seal::audit::AuditKey;
-use izar_state::audit::Checkpoint;
 use izar_state::sites::decisions::Carried;
-use serde::{Deserialize, Serialize};
 
 use super::Audit;
 use crate::kms::carried_context;
-
-/// A key that may have signed checkpoints.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Signer {
-    pub public_key: Hash,
-    /// A replaced key signs nothing after these records. A site only knows the number in its own trail.
-    pub until: BTreeMap<SiteId, u64>,
-}
-
-impl Signer {
-    /// The trusted key, followed by those that it vouches for.
-    pub fn all(public_key: Hash, others: &[Self]) -> Vec<Self> {
-        let until = BTreeMap::new();
-        [&[Self { public_key, until }][..], others].concat()
-    }
-
-    pub fn has_signed(&self, site: &SiteId, checkpoint: &Checkpoint) -> bool {
-        self.until
-            .get(site)
-            .is_none_or(|last| checkpoint.last <= *last)
-            && checkpoint.is_signed(site, self.public_key)
-    }
-}
 
 impl Audit {
     /// The keys besides [`Audit::key`] that may have signed checkpoints.

@@ -4,24 +4,23 @@
 //! Syslog has no acknowledgements. A position counts as delivered once the connection has stayed open for
 //! a while after it, and after a failure everything since then is sent again.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
+use izar_admin_types::audit::{Entry, cef};
 use izar_common::tasks::spawn_blocking;
 use izar_common::tls;
+use izar_config::audit::syslog::{Format, Framing, Settings};
 use izar_consensus::raft::Raft;
 use izar_state::audit::Order;
 use izar_state::calendar;
 use izar_state::command::Command;
-use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::cef;
 use super::index::Indexes;
-use super::search::{self, Entry, Query, Start};
+use super::search::{self, Query, Start};
 use crate::problems::Problems;
 
 /// The pause when there is nothing new, and after a failure.
@@ -36,46 +35,6 @@ const RECORDS_AT_ONCE: usize = 10_000;
 const WRITE_BYTES: usize = 16 << 10;
 /// Facility 13 (log audit), severity 6 (informational).
 const PRIORITY: u8 = 13 * 8 + 6;
-
-/// The `syslog` field of the `[audit]` table.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// The server's name or address.
-    pub host: String,
-    /// Its TCP port.
-    pub port: u16,
-    /// The CAs that may have issued the server's certificate. Default: plain TCP without TLS.
-    pub ca: Option<PathBuf>,
-    /// `json` (default) or `cef`.
-    #[serde(default)]
-    pub format: Format,
-    /// `octet-counting` (default) or `newline`.
-    #[serde(default)]
-    pub framing: Framing,
-    /// The oldest version of TLS, if `ca` is set: "1.2" or "1.3". Default: "1.3".
-    #[serde(default)]
-    pub min_tls: tls::MinVersion,
-}
-
-/// How the server finds the end of a message.
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Framing {
-    /// Its length comes first.
-    #[default]
-    OctetCounting,
-    /// A line feed follows it.
-    Newline,
-}
-
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Format {
-    #[default]
-    Json,
-    Cef,
-}
 
 /// Runs for ever. Cancellation-safe.
 pub(super) async fn forward(
@@ -190,17 +149,15 @@ impl Forwarder<'_> {
             "<{PRIORITY}>1 {time} {node} izar - {} - {body}",
             entry.event
         );
-        self.settings.framing.frame(&message)
+        frame(self.settings.framing, &message)
     }
 }
 
-impl Framing {
-    fn frame(self, message: &str) -> String {
-        match self {
-            Self::OctetCounting => format!("{} {message}", message.len()),
-            // These are CEF's escapes. A record in JSON has no line break.
-            Self::Newline => message.replace('\n', r"\n").replace('\r', r"\r") + "\n",
-        }
+fn frame(framing: Framing, message: &str) -> String {
+    match framing {
+        Framing::OctetCounting => format!("{} {message}", message.len()),
+        // These are CEF's escapes. A record in JSON has no line break.
+        Framing::Newline => message.replace('\n', r"\n").replace('\r', r"\r") + "\n",
     }
 }
 
@@ -210,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_line_break_in_a_record_starts_no_message() {
-        assert_eq!(Framing::Newline.frame("病\r\nb"), "病\\r\\nb\n");
-        assert_eq!(Framing::OctetCounting.frame("病\r\nb"), "6 病\r\nb");
+        assert_eq!(frame(Framing::Newline, "病\r\nb"), "病\\r\\nb\n");
+        assert_eq!(frame(Framing::OctetCounting, "病\r\nb"), "6 病\r\nb");
     }
 }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use izar_admin_types::audit::proof::Signer;
+use izar_admin_types::audit::{Entry, cef};
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
 use izar_common::seal::MasterKey;
@@ -16,10 +18,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::index::Indexes;
-use super::proof::Proof;
-use super::search::{self, Entry, Query, Start};
-use super::signers::Signer;
-use super::{cef, export, verify};
+use super::proof::prove;
+use super::search::{self, Query, Start};
+use super::{export, verify};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -340,11 +341,11 @@ fn records_can_be_verified_and_proved_after_older_ones_have_expired() {
     let (disk, indexes) = (site.store.reader(), Indexes::new(site.dir.path()));
     let all = site.search(&Query::default(), Start::After(Position::default()));
     assert!(
-        Proof::new(&disk, &indexes, &all[0]).is_err(),
+        prove(&disk, &indexes, &all[0]).is_err(),
         "its checkpoint also signs an expired record"
     );
     for entry in all[61..].iter().step_by(100) {
-        let mut proof = Proof::new(&disk, &indexes, entry).unwrap();
+        let mut proof = prove(&disk, &indexes, entry).unwrap();
         assert_eq!(proof.verify(site.key.public(), &[]).unwrap().seq, entry.seq);
         proof.record.push(' ');
         assert!(proof.verify(site.key.public(), &[]).is_err());

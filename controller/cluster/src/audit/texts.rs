@@ -4,26 +4,17 @@
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use izar_admin_types::audit::Texts;
 use izar_common::id::{Hash, ProjectId, TenantId, TurnId};
 use izar_common::seal::{DataKey, MasterKey};
 use izar_state::audit::{Order, Text, TextKey};
 use izar_state::command::{Command, Reply};
-use serde::{Deserialize, Serialize};
 
 use super::Audit;
 use crate::kms;
 
 /// Plain bytes in a record. In Base64, they must fit into an envelope for the other site.
 const PART_BYTES: usize = 512 << 10;
-
-/// What was asked and answered in a turn.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Texts {
-    /// The request's body.
-    pub request: String,
-    /// The choices as JSON. A turn that was resumed or moved to the other site can have several.
-    pub answers: Vec<String>,
-}
 
 /// The turn that a text belongs to.
 #[derive(Debug, Clone, Copy)]

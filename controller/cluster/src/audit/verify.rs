@@ -10,6 +10,7 @@ use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use izar_admin_types::audit::proof::Signer;
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_state::audit::{Event, Heading, RECORD_LIMIT, Record};
@@ -17,7 +18,6 @@ use izar_state::merkle::{self, Tree};
 use serde::Serialize;
 
 use super::export::{Beginning, MANIFEST, Signed, Trail};
-use super::signers::Signer;
 
 /// Faults that are listed for one trail. Checking stops after them.
 const FAULTS: usize = 100;

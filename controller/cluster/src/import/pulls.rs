@@ -12,21 +12,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use izar_admin_types::Begun;
 use izar_common::blob::{self, Progress, Staged, Store};
 use izar_common::id::Hash;
 use izar_hub::{FILE_LIMIT, File, FilePath, sums};
-use serde::{Deserialize, Serialize};
 
 /// A pull that has received nothing for this long is removed when another begins.
 const ABANDONED_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// A pull that can receive bytes.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Begun {
-    pub id: Hash,
-    /// How many bytes of each file are here.
-    pub received: Vec<u64>,
-}
 
 /// Begins or resumes a pull, if the disk has room for it. Encrypting needs room for a copy.
 pub fn begin(store: &Store, files: &[File], encrypt: bool) -> anyhow::Result<Begun> {

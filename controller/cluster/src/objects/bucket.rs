@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
-use izar_consensus::drill;
+use izar_config::drill;
+use izar_config::objects::Settings;
 use izar_s3::{Client, Error};
 use izar_state::objects::SpaceId;
 use tokio::sync::{Notify, Semaphore};
-
-use super::Settings;
 
 /// Requests at the same time. Each has its own connection; others wait, within their time limit.
 const REQUESTS: usize = 64;
@@ -38,7 +37,7 @@ impl Bucket {
     /// Does not connect to the store.
     pub fn new(settings: Settings) -> anyhow::Result<Self> {
         Ok(Self {
-            client: settings.client()?,
+            client: super::client(&settings)?,
             settings,
             failed: Notify::new(),
             running: Semaphore::new(REQUESTS),

@@ -8,11 +8,11 @@
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
+use izar_admin_types::master_key::{Pass, Resealing};
 use izar_state::State;
 use izar_state::text::{Text, TextId};
 use serde::{Deserialize, Serialize};
 
-use super::rules::{Pass, Resealing};
 use super::{Parts, RETRY_AFTER, Rotation};
 
 const FILE: &str = "resealing.json";

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use izar_admin_types::sites::LONGEST_DRILL_S;
 use izar_common::clock::wall_ms;
 use izar_state::sites::{Drill, Fault, Order};
 use tokio::time::sleep;
@@ -10,8 +11,6 @@ use tokio::time::sleep;
 use super::protocol::{Failure, Request};
 use super::{Link, Sites, order};
 
-/// The longest drill, in seconds.
-pub const LONGEST_S: u64 = 60;
 /// Time for every controller to store the plan before the fault begins.
 const NOTICE_MS: u64 = 1_000;
 /// How often a controller checks whether a drill has begun or ended.
@@ -39,7 +38,7 @@ impl Link {
             ));
         }
         let from_ms = wall_ms() + NOTICE_MS;
-        let until_ms = from_ms + seconds.min(LONGEST_S) * 1000;
+        let until_ms = from_ms + seconds.min(LONGEST_DRILL_S) * 1000;
         order(
             &self.raft,
             Order::Drill(Drill {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use izar_admin_types::sites::Comparison;
 use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::texts::Texts;
@@ -34,9 +35,9 @@ const EXPIRING_MS: u64 = 600_000;
 
 impl Sites {
     /// Compares the sites' rows now.
-    pub async fn compare(&self) -> Result<report::Comparison, Failure> {
+    pub async fn compare(&self) -> Result<Comparison, Failure> {
         let [ours, theirs] = self.link()?.digests().await?;
-        Ok(report::Comparison {
+        Ok(Comparison {
             differing: ours.differences(&theirs).len(),
             unsettled: ours.unsettled() + theirs.unsettled(),
         })

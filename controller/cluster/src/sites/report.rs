@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use izar_admin_types::sites::Report;
 use izar_common::clock::wall_ms;
-use izar_common::id::{KeyId, SiteId};
 use izar_state::State;
 use izar_state::calendar::Calendar;
 use izar_state::sites::feed::{Backlog, Name};
 use izar_state::usage::{Account, Day};
-use serde::{Deserialize, Serialize};
 
 use super::contacts::Contact;
 use super::{Link, Sites};
@@ -22,38 +21,6 @@ const CLOCK_MS: u64 = 500;
 const RECENT_MS: u64 = 2 * 86_400_000;
 /// The most dangling references that are listed.
 const LISTED: usize = 100;
-
-/// This site's view of its partner.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Report {
-    pub site: SiteId,
-    /// A controller with a quorum answers, and the two sites have recognized each other.
-    pub connected: bool,
-    pub declared_lost: bool,
-    /// This site refuses requests until it has all the partner's rows.
-    pub catching_up: bool,
-    /// Turns wait for the partner if their project asks for that.
-    pub synchronous: bool,
-    /// What the partner lacks.
-    pub outgoing: Backlog,
-    /// What this site lacks; `None` without any contact since this controller started.
-    pub incoming: Option<Backlog>,
-    pub pending_revocations: Vec<KeyId>,
-    pub pending_erasures: usize,
-    pub conflicts: u64,
-    pub repairs: u64,
-    /// How far the partner's clock is ahead; negative if it is behind.
-    pub clock_ahead_ms: i64,
-    pub problems: Vec<String>,
-}
-
-/// The result of comparing digests, in buckets.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Comparison {
-    pub differing: usize,
-    /// Not compared, because rows are in flight.
-    pub unsettled: usize,
-}
 
 impl Sites {
     /// `None` without a partner.

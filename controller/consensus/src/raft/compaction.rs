@@ -13,9 +13,6 @@ const STEP: u64 = 10_000;
 /// Entries that are kept for a member that is away. Applying more would take longer than copying
 /// the state.
 const ENTRIES: u64 = 1 << 20;
-/// Bytes of entries that are kept for a member that is away, unless the configuration sets another
-/// limit.
-pub const BYTES: u64 = 1 << 30;
 
 /// The contents of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +63,8 @@ pub fn through(held: Held, applied: u64, voters: &[Voter], longest: u64) -> Opti
 
 #[cfg(test)]
 mod tests {
+    use izar_config::raft::LOG_BYTES;
+
     use super::*;
     use proptest::prelude::*;
 
@@ -92,9 +91,9 @@ mod tests {
     #[test]
     fn entries_that_every_member_has_are_dropped_except_for_a_reserve() {
         let all = voters(&[50_000, 40_000, 50_000]);
-        assert_eq!(through(held(50_000), 50_000, &all, BYTES), Some(30_000));
+        assert_eq!(through(held(50_000), 50_000, &all, LOG_BYTES), Some(30_000));
         assert_eq!(
-            through(held(50_000), 35_000, &all, BYTES),
+            through(held(50_000), 35_000, &all, LOG_BYTES),
             Some(25_000),
             "entries that are not applied yet are needed here"
         );
@@ -103,7 +102,7 @@ mod tests {
                 held(50_000),
                 50_000,
                 &voters(&[50_000, 15_000, 50_000]),
-                BYTES
+                LOG_BYTES
             ),
             None,
             "too little"
@@ -114,14 +113,14 @@ mod tests {
     fn entries_that_are_being_dropped_are_not_dropped_twice() {
         let mut all = voters(&[900_000, 7, 900_000]);
         all[1].away = true;
-        let through_half = through(held(900_000), 900_000, &all, BYTES / 2).unwrap();
+        let through_half = through(held(900_000), 900_000, &all, LOG_BYTES / 2).unwrap();
         let held = |last| Held {
             dropping: through_half,
             ..held(last)
         };
-        assert_eq!(through(held(905_000), 905_000, &all, BYTES / 2), None);
+        assert_eq!(through(held(905_000), 905_000, &all, LOG_BYTES / 2), None);
         assert_eq!(
-            through(held(920_000), 920_000, &all, BYTES / 2),
+            through(held(920_000), 920_000, &all, LOG_BYTES / 2),
             Some(through_half + 20_000)
         );
     }
@@ -130,19 +129,19 @@ mod tests {
     fn a_member_that_is_away_holds_the_log_back_up_to_its_limit() {
         let mut all = voters(&[900_000, 7, 890_000]);
         all[1].away = true;
-        assert_eq!(through(held(900_000), 900_000, &all, BYTES), None);
+        assert_eq!(through(held(900_000), 900_000, &all, LOG_BYTES), None);
         assert_eq!(
-            through(held(900_000), 900_000, &all, BYTES / 2),
+            through(held(900_000), 900_000, &all, LOG_BYTES / 2),
             Some(900_000 - (1 << 19))
         );
         all[1].away = false;
         assert_eq!(
-            through(held(900_000), 900_000, &all, BYTES / 2),
+            through(held(900_000), 900_000, &all, LOG_BYTES / 2),
             None,
             "it catches up"
         );
         assert_eq!(
-            through(held(900_000), 900_000, &all, BYTES / 4),
+            through(held(900_000), 900_000, &all, LOG_BYTES / 4),
             Some(900_000 - (1 << 19)),
             "it never does"
         );

@@ -14,13 +14,12 @@ use anyhow::{Context, ensure};
 use izar_common::id::{Hash, NodeId};
 use izar_disk::{self as store, Segment, Segments, Store};
 use izar_state::State;
-use izar_state::rebirth::Rebirth;
+use izar_state::rebirth::{Rebirth, TERMS};
 
 use super::applier::batch_of;
 use super::log::{self, Position, Promise};
 use super::marker::{self, Memory};
 use super::{AUDIT_DIR, LOG_FILE, Options, STATE_FILE, TEXTS_DIR};
-use crate::raft::terms::TERMS;
 use crate::texts::{self, Texts};
 
 /// The data of a stopped member, with its whole log applied.

@@ -1,7 +1,6 @@
 //! Gives each life of a cluster its own range of Raft's terms.
 
-/// Elections within one life: one every 200 ms for 27 years.
-pub const TERMS: u64 = 1 << 32;
+use izar_state::rebirth::TERMS;
 
 /// Returns the life that a term belongs to; 0 for the first one, which begins with term 0.
 pub(crate) fn life_of(term: u64) -> u64 {

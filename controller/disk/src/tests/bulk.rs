@@ -10,10 +10,10 @@ use izar_state::contexts::Exchange;
 use izar_state::fixture::{apply, name};
 use izar_state::sites::feed::Feed;
 use izar_state::sites::{Life, Order};
-use izar_tables::disk::{DERIVED, ROWS, with_checksum};
 use izar_tables::{Entry, Key, Span};
 use rand::prelude::*;
 
+use crate::commit::{DERIVED, ROWS, with_checksum};
 use crate::{Opened, Store, Write};
 use workload::*;
 

@@ -235,7 +235,8 @@ impl Endpoint {
             .open(&caller.tenant, &caller.key.id);
         let usual = &gateway.inference.limits;
         let larger = match (self.holds, self.operation) {
-            (Holds::Upload, Some(operation)) => Some(usual.of_uploads(operation)),
+            (Holds::Upload, Some(Operation::Tuning)) => Some(usual.of_adapters()),
+            (Holds::Upload, Some(_)) => Some(usual.of_uploads()),
             (Holds::Images, _) => Some(usual.of_images()),
             _ => None,
         };

@@ -11,6 +11,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt};
+use izar_admin_types::Stage;
+use izar_admin_types::trace::EventKind;
 use izar_cluster::agents::{AgentLost, JobStream, NoPlace, Seat};
 use izar_cluster::metrics::{Counter, Histogram};
 use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
@@ -37,8 +39,7 @@ use crate::evidence::Answered;
 use crate::generation::{ATTEMPTS, End, Generation, Guard, Settings};
 use crate::output::Ending;
 use crate::reuse::Reuse;
-use crate::running::{Listed, Stage};
-use crate::trace::EventKind;
+use crate::running::Listed;
 
 /// Pause before a failed job is sent to another worker. The second value applies from the second
 /// failure in a row: it may take a moment to notice that an agent is dead.

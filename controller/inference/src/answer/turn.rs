@@ -6,6 +6,8 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use futures_util::future;
+use izar_admin_types::Stage;
+use izar_admin_types::trace::EventKind;
 use izar_cluster::agents::{JobStream, NoPlace};
 use izar_common::chat::Usage;
 use izar_common::clock::wall_ms;
@@ -25,8 +27,8 @@ use crate::admit::{Admitted, Claim};
 use crate::error::Error;
 use crate::outlet::Outlet;
 use crate::queues::{Pass, Wait};
-use crate::running::{self, Details, Listed, Stage};
-use crate::trace::{self, EventKind};
+use crate::running::{self, Details, Listed};
+use crate::trace;
 use crate::{Inference, evidence};
 
 /// Pause before another attempt to place a job that no worker had room for. It is long enough for

@@ -5,6 +5,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use izar_admin_types::Stage;
 use izar_common::chat::Class;
 use izar_common::id::TenantId;
 use izar_scheduler::queue::estimate::Size;
@@ -21,7 +22,7 @@ use crate::error::Error;
 use crate::queues::{Entered, Pass, Refused};
 use crate::request_context::Urgency;
 use crate::reuse::Reuse;
-use crate::running::{Listed, Stage};
+use crate::running::Listed;
 
 /// After this much silence, a streaming client gets a keep-alive, because some proxies close
 /// connections after 30 s. From then on, an error can only be an event of the stream.

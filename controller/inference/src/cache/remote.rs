@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::anyhow;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use izar_common::id::Hash;
+use redis::IntoConnectionInfo;
 use redis::aio::MultiplexedConnection;
-use redis::{ConnectionInfo, IntoConnectionInfo};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
@@ -45,20 +45,10 @@ pub(super) struct Remote {
     has_refusal: AtomicBool,
 }
 
-/// Reads the server's URL. Errors do not repeat it, because it may contain a password.
-pub(super) fn address(url: &str) -> anyhow::Result<ConnectionInfo> {
-    let address = url.into_connection_info();
-    let address = address.map_err(|_| anyhow!("use redis://[USER@]HOST[:PORT][/DB]"))?;
-    ensure!(
-        address.redis_settings().password().is_none(),
-        "move the password into a file, and set redis_password_file"
-    );
-    Ok(address)
-}
-
 impl Remote {
+    /// The configuration has checked `url`.
     pub fn new(url: &str, password_file: Option<&Path>) -> anyhow::Result<Self> {
-        let mut address = address(url)?;
+        let mut address = url.into_connection_info()?;
         if let Some(file) = password_file {
             let password = izar_cluster::outbound::secret(file)?;
             let settings = address.redis_settings().clone().set_password(password);
@@ -234,4 +224,53 @@ async fn answered<T>(reply: impl Future<Output = redis::RedisResult<T>>) -> anyh
 
 fn key(name: impl std::fmt::Display) -> String {
     format!("izar:answer:{name}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_accepts_the_addresses_that_the_client_does() {
+        let schemes = "redis rediss valkey valkeys unix redis+unix valkey+unix http";
+        let hosts = [
+            "",
+            "h",
+            "localhost",
+            "h:1",
+            "h:x",
+            "0.0.0.0",
+            "[::]",
+            "[::1]",
+            "u@h",
+            "u:p@h",
+            "%ff@h",
+        ];
+        let endings = [
+            "",
+            "/",
+            "/3",
+            "/x",
+            "/?db=x",
+            "/?db=x&db=1",
+            "/?pass=p",
+            "/?protocol=3",
+            "/?protocol=4",
+        ];
+        for scheme in schemes.split(' ') {
+            for host in hosts {
+                for ending in endings {
+                    let url = format!("{scheme}://{host}{ending}");
+                    let address = url.as_str().into_connection_info();
+                    let is_usable =
+                        address.is_ok_and(|it| it.redis_settings().password().is_none());
+                    let settings = izar_config::cache::Settings {
+                        redis: Some(url.clone()),
+                        ..Default::default()
+                    };
+                    assert_eq!(settings.check().is_ok(), is_usable, "{url}");
+                }
+            }
+        }
+    }
 }

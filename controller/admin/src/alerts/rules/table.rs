@@ -1,13 +1,43 @@
-//! Every rule with its defaults and its texts.
+//! Every rule with its check and its texts. Its defaults are settings, in `izar_config::alerts::rules`.
+
+use std::sync::LazyLock;
+
+use izar_config::alerts::rules::defaults;
 
 use super::*;
 
-pub static RULES: &[Rule] = &[
-    Rule {
+/// Every rule, with its defaults.
+pub static RULES: LazyLock<Vec<Rule>> =
+    LazyLock::new(|| DEFINITIONS.iter().map(Definition::with_defaults).collect());
+
+/// The fields of a [`Rule`] that no setting changes.
+struct Definition {
+    name: &'static str,
+    severity: Severity,
+    title: [&'static str; 2],
+    advice: [&'static str; 2],
+    check: fn(&Facts<'_>, f64, &mut Findings),
+}
+
+impl Definition {
+    fn with_defaults(&self) -> Rule {
+        let (for_s, threshold) = defaults(self.name).expect("izar-config lists every rule");
+        Rule {
+            name: self.name,
+            severity: self.severity,
+            for_s,
+            threshold,
+            title: self.title,
+            advice: self.advice,
+            check: self.check,
+        }
+    }
+}
+
+static DEFINITIONS: &[Definition] = &[
+    Definition {
         name: "IzarFirstTokenSlow",
         severity: Severity::Warning,
-        for_s: 300,
-        threshold: Threshold::Seconds(0.5),
         title: ["Time to first token is high", "首 token 延迟过高"],
         advice: [
             "Check the queues with `izar top`. Add replicas, or limit the length of prompts.",
@@ -15,11 +45,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: slow_first_token,
     },
-    Rule {
+    Definition {
         name: "IzarErrorRateHigh",
         severity: Severity::Critical,
-        for_s: 60,
-        threshold: Threshold::Ratio(0.02),
         title: ["The error rate is high", "请求错误率过高"],
         advice: [
             "Run `izar doctor`, and `izar explain` with the id of a failed request.",
@@ -27,11 +55,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: high_error_rate,
     },
-    Rule {
+    Definition {
         name: "IzarGpuBusy",
         severity: Severity::Warning,
-        for_s: 300,
-        threshold: Threshold::Ratio(0.9),
         title: ["A GPU is nearly saturated", "GPU 利用率过高"],
         advice: [
             "Find the heaviest project with `izar usage`. Add replicas, or lower its quota.",
@@ -39,11 +65,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: busy_gpu,
     },
-    Rule {
+    Definition {
         name: "IzarQueueRefuses",
         severity: Severity::Warning,
-        for_s: 300,
-        threshold: Threshold::None,
         title: ["Queues are refusing requests", "队列正在拒绝请求"],
         advice: [
             "Add replicas with `izar models scale`, or reduce the load.",
@@ -51,11 +75,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: refusing_queue,
     },
-    Rule {
+    Definition {
         name: NO_LEADER,
         severity: Severity::Critical,
-        for_s: 30,
-        threshold: Threshold::None,
         title: ["A controller sees no leader", "控制器找不到 Leader"],
         advice: [
             "Run `izar status` on each controller. Start those that are down, or repair the network.",
@@ -63,11 +85,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: no_leader,
     },
-    Rule {
+    Definition {
         name: "IzarControllerDown",
         severity: Severity::Warning,
-        for_s: 60,
-        threshold: Threshold::None,
         title: ["A controller is not responding", "控制器失联"],
         advice: [
             "Check its server and its log, and start it again.",
@@ -75,11 +95,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: silent_controller,
     },
-    Rule {
+    Definition {
         name: "IzarAgentDown",
         severity: Severity::Warning,
-        for_s: 60,
-        threshold: Threshold::None,
         title: ["An agent is disconnected", "节点代理失联"],
         advice: [
             "Check its server and its log. If it is gone for good, run `izar agents remove` on each controller.",
@@ -87,11 +105,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: disconnected_agent,
     },
-    Rule {
+    Definition {
         name: "IzarAgentCloned",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: ["Two agents have the same name", "两个节点代理同名"],
         advice: [
             "The controller's log has their addresses. Stop one, and give it its own certificate.",
@@ -99,11 +115,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: cloned_agent,
     },
-    Rule {
+    Definition {
         name: "IzarWorkersFail",
         severity: Severity::Critical,
-        for_s: 300,
-        threshold: Threshold::None,
         title: ["Workers keep failing", "worker 反复启动失败"],
         advice: [
             "Run `izar agents list` to see why.",
@@ -111,11 +125,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: failing_workers,
     },
-    Rule {
+    Definition {
         name: "IzarReplicasMissing",
         severity: Severity::Warning,
-        for_s: 900,
-        threshold: Threshold::None,
         title: ["A deployment has too few replicas", "模型副本数量不足"],
         advice: [
             "Run `izar models list` to see why.",
@@ -123,11 +135,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: missing_replicas,
     },
-    Rule {
+    Definition {
         name: "IzarWorkerSlow",
         severity: Severity::Warning,
-        for_s: 300,
-        threshold: Threshold::None,
         title: [
             "A worker is much slower than its peers",
             "worker 明显慢于其他模型副本",
@@ -138,11 +148,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: slow_worker,
     },
-    Rule {
+    Definition {
         name: "IzarGpuQuarantined",
         severity: Severity::Warning,
-        for_s: 0,
-        threshold: Threshold::None,
         title: ["A GPU is quarantined", "GPU 已被隔离"],
         advice: [
             "Run `izar gpus`, repair or replace the GPU, and then release it.",
@@ -150,11 +158,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| gpu_in(State::Quarantined, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarGpuCordoned",
         severity: Severity::Warning,
-        for_s: 900,
-        threshold: Threshold::None,
         title: ["A GPU is out of service", "GPU 已停止调度"],
         advice: [
             "Run `izar gpus` to see which repair it needs.",
@@ -162,11 +168,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| gpu_in(State::Cordoned, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarGpuDegraded",
         severity: Severity::Warning,
-        for_s: 3600,
-        threshold: Threshold::None,
         title: ["A GPU is degraded", "GPU 已降级"],
         advice: [
             "Run `izar gpus`, and check its cooling and power supply.",
@@ -174,11 +178,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| gpu_in(State::Degraded, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarGpuServerFault",
         severity: Severity::Critical,
-        for_s: 120,
-        threshold: Threshold::None,
         title: ["A server's GPUs are faulty", "服务器的 GPU 出现故障"],
         advice: [
             "Run `izar gpus`, and check the driver with nvidia-smi.",
@@ -186,11 +188,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: faulty_server,
     },
-    Rule {
+    Definition {
         name: "IzarBackupOld",
         severity: Severity::Critical,
-        for_s: 7200,
-        threshold: Threshold::Seconds(7200.0),
         title: ["There is no recent backup", "近期没有备份"],
         advice: [
             "Run `izar backup` and read its error, or schedule backups.",
@@ -198,11 +198,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: old_backup,
     },
-    Rule {
+    Definition {
         name: "IzarCertificateExpires",
         severity: Severity::Warning,
-        for_s: 0,
-        threshold: Threshold::Seconds(1_209_600.0),
         title: [
             "A controller's certificate expires soon",
             "控制器证书即将过期",
@@ -213,11 +211,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, limit, found| of_controllers(expiring, facts, limit, found),
     },
-    Rule {
+    Definition {
         name: "IzarAgentCertificateExpires",
         severity: Severity::Warning,
-        for_s: 0,
-        threshold: Threshold::Seconds(1_209_600.0),
         title: [
             "An agent's certificate expires soon",
             "节点代理证书即将过期",
@@ -228,11 +224,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, limit, found| of_agents(expiring, facts, limit, found),
     },
-    Rule {
+    Definition {
         name: "IzarDiskNearlyFull",
         severity: Severity::Critical,
-        for_s: 300,
-        threshold: Threshold::Ratio(0.05),
         title: ["A controller's disk is nearly full", "控制器磁盘空间不足"],
         advice: [
             "Free some space, for example with `izar models remove`.",
@@ -240,11 +234,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, limit, found| of_controllers(nearly_full, facts, limit, found),
     },
-    Rule {
+    Definition {
         name: "IzarAgentDiskNearlyFull",
         severity: Severity::Warning,
-        for_s: 300,
-        threshold: Threshold::Ratio(0.05),
         title: ["An agent's disk is nearly full", "节点代理磁盘空间不足"],
         advice: [
             "Free some space, for example with `izar models remove`.",
@@ -252,11 +244,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, limit, found| of_agents(nearly_full, facts, limit, found),
     },
-    Rule {
+    Definition {
         name: "IzarControllersDiffer",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: [
             "The controllers have different data",
             "控制器之间数据不一致",
@@ -267,11 +257,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: controllers_differ,
     },
-    Rule {
+    Definition {
         name: "IzarObjectStoreFails",
         severity: Severity::Critical,
-        for_s: 60,
-        threshold: Threshold::None,
         title: ["The object store fails", "对象存储不可用"],
         advice: [
             "Run `izar objects` on that controller, and repair the store or make room in it.",
@@ -279,11 +267,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: object_store_fails,
     },
-    Rule {
+    Definition {
         name: "IzarClocksApart",
         severity: Severity::Warning,
-        for_s: 300,
-        threshold: Threshold::Seconds(0.5),
         title: ["The controllers' clocks differ", "控制器之间时钟不一致"],
         advice: [
             "Check time synchronization on each controller.",
@@ -291,11 +277,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: clocks_apart,
     },
-    Rule {
+    Definition {
         name: "IzarPartnerUnreachable",
         severity: Severity::Critical,
-        for_s: 60,
-        threshold: Threshold::None,
         title: ["The other site is unreachable", "另一站点失联"],
         advice: [
             "Run `izar sites`, and check the link and that site's controllers.",
@@ -305,11 +289,9 @@ pub static RULES: &[Rule] = &[
             of_partner(facts, found, |site| !site.connected && !site.declared_lost)
         },
     },
-    Rule {
+    Definition {
         name: "IzarPartnerLags",
         severity: Severity::Warning,
-        for_s: 120,
-        threshold: Threshold::Seconds(10.0),
         title: ["The other site is falling behind", "另一站点复制滞后"],
         advice: [
             "Run `izar sites`, and check the link's bandwidth and that site's disks.",
@@ -319,11 +301,9 @@ pub static RULES: &[Rule] = &[
             of_partner(facts, found, |site| site.connected && lag_s(site) > limit)
         },
     },
-    Rule {
+    Definition {
         name: "IzarPartnerMissesWithdrawals",
         severity: Severity::Critical,
-        for_s: 60,
-        threshold: Threshold::Seconds(10.0),
         title: [
             "Revocations or erasures have not reached the other site",
             "吊销或擦除尚未同步到另一站点",
@@ -339,11 +319,9 @@ pub static RULES: &[Rule] = &[
             })
         },
     },
-    Rule {
+    Definition {
         name: "IzarPartnerAwaited",
         severity: Severity::Critical,
-        for_s: 300,
-        threshold: Threshold::None,
         title: [
             "This site is waiting for the other site's data",
             "本站点正在等待另一站点的数据",
@@ -354,11 +332,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| of_partner(facts, found, |site| site.catching_up),
     },
-    Rule {
+    Definition {
         name: "IzarPartnerClockDiffers",
         severity: Severity::Warning,
-        for_s: 300,
-        threshold: Threshold::Seconds(0.5),
         title: ["The sites' clocks differ", "两个站点时钟不一致"],
         advice: [
             "Check time synchronization at both sites.",
@@ -370,11 +346,9 @@ pub static RULES: &[Rule] = &[
             })
         },
     },
-    Rule {
+    Definition {
         name: "IzarTaskFails",
         severity: Severity::Warning,
-        for_s: 0,
-        threshold: Threshold::None,
         title: ["A controller's task has failed", "控制器的后台任务异常退出"],
         advice: [
             "This is a bug. Read the controller's log, and report it with `izar support-bundle`.",
@@ -382,11 +356,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| controller_alarm(Alarm::Task, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarAgentTaskFails",
         severity: Severity::Warning,
-        for_s: 0,
-        threshold: Threshold::None,
         title: ["An agent's task has failed", "节点代理的后台任务异常退出"],
         advice: [
             "This is a bug. Read the agent's log, and report it with `izar support-bundle`.",
@@ -394,11 +366,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| troubled_agent(|troubles| &troubles.panics, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarDataDamaged",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: ["A controller has found damaged data", "控制器发现数据损坏"],
         advice: [
             "Check its disk, and run `izar doctor` there to see what is not mended yet.",
@@ -406,11 +376,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| controller_alarm(Alarm::Damage, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarAgentDataDamaged",
         severity: Severity::Warning,
-        for_s: 0,
-        threshold: Threshold::None,
         title: [
             "An agent has found damaged model files",
             "节点代理发现模型文件损坏",
@@ -421,11 +389,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| troubled_agent(|troubles| &troubles.damage, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarKmsFails",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: ["A key in the KMS cannot be used", "KMS 中的密钥不可用"],
         advice: [
             "Run `izar doctor` on that controller, and check the HSM, the PIN and the key's label.",
@@ -433,11 +399,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| controller_alarm(Alarm::Kms, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarDateUnconfirmed",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: ["The date is not confirmed", "日期尚未确认"],
         advice: [
             "Run `izar clock`. Correct the clocks, or run `izar clock confirm TIME` if they are right.",
@@ -445,11 +409,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| site_alarm(Alarm::DateUnconfirmed, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarControllerClockWrong",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: ["A controller's clock is wrong", "控制器的时钟有误"],
         advice: [
             "Correct its clock. Until then, stored data ages by the majority's clocks.",
@@ -457,11 +419,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| controller_alarm(Alarm::WrongClock, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarControllerNotReady",
         severity: Severity::Warning,
-        for_s: 60,
-        threshold: Threshold::None,
         title: ["A controller cannot serve requests", "控制器无法处理请求"],
         advice: [
             "Run `izar doctor` there, and check its disk, load and network.",
@@ -469,11 +429,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| controller_alarm(Alarm::NotReady, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarControllerRolledBack",
         severity: Severity::Warning,
-        for_s: 0,
-        threshold: Threshold::None,
         title: [
             "A controller started with an old copy of its data",
             "控制器使用旧的数据目录启动",
@@ -484,11 +442,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| controller_alarm(Alarm::OldCopy, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarControllerSecretWrong",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: [
             "A controller has the wrong pepper or master key",
             "控制器的 pepper 或主密钥不正确",
@@ -499,11 +455,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| site_alarm(Alarm::WrongSecret, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarStorageRefused",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: [
             "There is no room for new stored data",
             "磁盘空间不足，无法存储新数据",
@@ -514,11 +468,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| site_alarm(Alarm::NoRoom, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarPartnerLifeUnconfirmed",
         severity: Severity::Critical,
-        for_s: 0,
-        threshold: Threshold::None,
         title: [
             "A second copy of the other site has appeared",
             "另一站点出现了第二份副本",
@@ -529,11 +481,9 @@ pub static RULES: &[Rule] = &[
         ],
         check: |facts, _, found| site_alarm(Alarm::PartnerLife, facts, found),
     },
-    Rule {
+    Definition {
         name: "IzarBackupsForeign",
         severity: Severity::Warning,
-        for_s: 0,
-        threshold: Threshold::None,
         title: [
             "Another installation's backups are beside this site's",
             "备份位置中有另一套安装的备份",

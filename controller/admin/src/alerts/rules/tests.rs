@@ -243,7 +243,7 @@ fn planned_absences_and_stray_errors_raise_no_alert() {
 #[test]
 fn each_rule_has_a_twin_for_prometheus() {
     let file = include_str!("../../../../../ansible/roles/monitoring/files/alerts.yml");
-    for rule in RULES {
+    for rule in RULES.iter() {
         let mut twins = file.split("- alert: ");
         let twin = twins.find(|twin| twin.starts_with(&format!("{}\n", rule.name)));
         let twin = twin.unwrap_or_else(|| panic!("{} is missing", rule.name));
@@ -263,4 +263,22 @@ fn each_rule_has_a_twin_for_prometheus() {
         }
         assert_eq!(twin.contains("for: "), rule.for_s > 0, "{twin}");
     }
+}
+
+#[test]
+fn rules_can_be_changed_and_disabled() {
+    let text = "[rules]\nIzarFirstTokenSlow = { threshold = 2 }\nIzarGpuBusy = { enabled = false }";
+    let rules = enabled(&izar_common::config::parse("test.toml".as_ref(), text).unwrap());
+    assert_eq!(
+        (rules[0].threshold, rules[0].for_s),
+        (Threshold::Seconds(2.0), 300)
+    );
+    assert_eq!(rules.len(), RULES.len() - 1);
+}
+
+#[test]
+fn the_configuration_knows_exactly_these_rules() {
+    let configurable = izar_config::alerts::rules::DEFAULTS.iter();
+    let names = RULES.iter().map(|rule| rule.name);
+    assert!(names.eq(configurable.map(|(name, ..)| *name)));
 }

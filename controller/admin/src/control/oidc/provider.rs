@@ -10,11 +10,11 @@ use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use izar_cluster::outbound::Client;
 use izar_common::tasks::spawn_blocking;
+use izar_config::admin::oidc::Settings;
 use jsonwebtoken::DecodingKey;
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
 
-use super::Settings;
 use crate::control::error::Error;
 
 /// How long a key that the provider has withdrawn is still accepted.

@@ -17,6 +17,7 @@ use izar_state::usage::Spent;
 use izar_state::{Config, Deployment, State};
 
 use super::Filter;
+use crate::describe;
 use crate::monitor::{Reading, Snapshot};
 
 /// The longest explanation in a row. The planner's names every agent.
@@ -29,7 +30,7 @@ pub(super) fn replicas<'a>(config: &'a Config, fleet: &Fleet) -> Replicas<'a> {
     let mut all = Replicas::new();
     for (worker, place) in &config.plan.workers {
         if let Some(wanted) = config.deployments.get(&place.deployment) {
-            let replica = view::replica(worker, place, wanted, fleet);
+            let replica = describe::replica(worker, place, wanted, fleet);
             all.entry(&place.deployment).or_default().push(replica);
         }
     }

@@ -31,7 +31,7 @@ fn bench(voters: &[u64]) -> Bench {
         0,
         None,
         TIMES,
-        compaction::BYTES,
+        izar_config::raft::LOG_BYTES,
     )
     .unwrap();
     Bench {

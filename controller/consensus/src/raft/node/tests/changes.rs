@@ -76,7 +76,7 @@ impl Bench {
 
     fn restart(&mut self, founders: &[u64], list: Option<&Membership>) {
         let log = Log::new(&self.disk, founders.to_vec());
-        self.node = Node::new(1, log, 0, list, TIMES, compaction::BYTES).unwrap();
+        self.node = Node::new(1, log, 0, list, TIMES, izar_config::raft::LOG_BYTES).unwrap();
     }
 }
 

@@ -1,14 +1,16 @@
 //! `[alerts]` in the controller's configuration. It should be the same on all controllers of a site.
 
+pub mod mail;
+pub mod rules;
+pub mod webhook;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use anyhow::{Context, bail, ensure};
-use izar_admin_types::alerts::Threshold;
+use anyhow::{Context, ensure};
 use serde::Deserialize;
 
-use super::rules::{RULES, Rule};
-use super::{mail, webhook};
+use rules::Change;
 
 /// Each receiver has a task, and its name is stored with every alert.
 const RECEIVER_LIMIT: usize = 16;
@@ -41,18 +43,6 @@ pub enum Language {
     English,
     #[serde(rename = "zh-CN")]
     Chinese,
-}
-
-/// What is different from a rule's defaults.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Change {
-    /// Whether the rule is evaluated.
-    pub enabled: Option<bool>,
-    /// Seconds for which its condition must hold before it fires.
-    pub for_s: Option<u64>,
-    /// In seconds, or a ratio from 0 to 1.
-    pub threshold: Option<f64>,
 }
 
 impl Default for Settings {
@@ -92,20 +82,6 @@ impl Settings {
         Ok(())
     }
 
-    /// The rules that are enabled, with their changes.
-    pub fn rules(&self) -> Vec<Rule> {
-        let changed = |rule: &Rule| {
-            let change = self.rules.get(rule.name).cloned().unwrap_or_default();
-            let mut rule = rule.clone();
-            rule.for_s = change.for_s.unwrap_or(rule.for_s);
-            if let Threshold::Seconds(limit) | Threshold::Ratio(limit) = &mut rule.threshold {
-                *limit = change.threshold.unwrap_or(*limit);
-            }
-            change.enabled.unwrap_or(true).then_some(rule)
-        };
-        RULES.iter().filter_map(changed).collect()
-    }
-
     /// Every path in the settings.
     pub fn files(&mut self) -> Vec<&mut PathBuf> {
         let mut files = Vec::new();
@@ -118,32 +94,6 @@ impl Settings {
             files.extend(&mut webhook.secret_file);
         }
         files
-    }
-}
-
-impl Change {
-    fn check(&self, name: &str) -> anyhow::Result<()> {
-        let rule = RULES.iter().find(|rule| rule.name == name);
-        let rule = rule.context("there is no such rule; see izar alerts rules")?;
-        ensure!(
-            self.for_s.is_none_or(|seconds| seconds <= LONGEST_S),
-            "for_s must be at most {LONGEST_S}"
-        );
-        let Some(threshold) = self.threshold else {
-            return Ok(());
-        };
-        match rule.threshold {
-            Threshold::None => bail!("this rule has no threshold"),
-            Threshold::Seconds(_) => ensure!(
-                (0.0..f64::INFINITY).contains(&threshold),
-                "threshold is in seconds, and must be 0 or more"
-            ),
-            Threshold::Ratio(default) => ensure!(
-                (0.0..1.0).contains(&threshold),
-                "threshold is a ratio below 1, such as {default}"
-            ),
-        }
-        Ok(())
     }
 }
 
@@ -168,16 +118,5 @@ mod tests {
             let error = format!("{:#}", parse(rules).unwrap_err());
             assert!(error.contains(expected), "{error}");
         }
-    }
-
-    #[test]
-    fn rules_can_be_changed_and_disabled() {
-        let text = "IzarFirstTokenSlow = { threshold = 2 }\nIzarGpuBusy = { enabled = false }";
-        let rules = parse(text).unwrap().rules();
-        assert_eq!(
-            (rules[0].threshold, rules[0].for_s),
-            (Threshold::Seconds(2.0), 300)
-        );
-        assert_eq!(rules.len(), RULES.len() - 1);
     }
 }

@@ -16,11 +16,10 @@ use std::time::Instant;
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use izar_common::wire;
+use izar_tables::{Commit, Direction, Entries, Entry, Key, Span, is_derived};
 use redb::{
     AccessGuard, Cursor, Database, ReadOnlyTable, ReadTransaction, ReadableTable, TableDefinition,
 };
-
-use super::{Entry, Key, Span, is_derived};
 
 pub const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 /// All indexes. Version 0.1.0 ignores this table.
@@ -52,12 +51,6 @@ pub struct Disk {
     /// in a gap that is known.
     gaps: Mutex<BTreeMap<Bytes, Bytes>>,
     source: Arc<Source>,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub enum Direction {
-    Up,
-    Down,
 }
 
 /// The entries of a span. It ends after an error.
@@ -95,15 +88,6 @@ impl Source {
         let mut readers = self.readers.lock().expect("no panic while it is held");
         readers.retain(|(_, disk)| disk.strong_count() > 0);
         readers
-    }
-}
-
-impl Direction {
-    pub(super) fn precedes(self, one: &[u8], other: &[u8]) -> bool {
-        match self {
-            Self::Up => one < other,
-            Self::Down => one > other,
-        }
     }
 }
 
@@ -146,7 +130,7 @@ impl Disk {
     }
 
     /// Panics on an error, and makes the store refuse all further writes.
-    pub(super) fn or_stop<T>(&self, read: Result<T>) -> T {
+    fn or_stop<T>(&self, read: Result<T>) -> T {
         read.unwrap_or_else(|error| {
             let failure = self.source.failure.get_or_init(|| format!("{error:#}"));
             panic!("{failure}")
@@ -192,6 +176,16 @@ impl Disk {
     }
 }
 
+impl Commit for Disk {
+    fn value(&self, key: &Key) -> Option<Bytes> {
+        self.or_stop(self.get(key))
+    }
+
+    fn entries(&self, span: Span, direction: Direction) -> Entries<'_> {
+        Box::new(self.scan(span, direction).map(|read| self.or_stop(read)))
+    }
+}
+
 impl fmt::Debug for Disk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.source.path.display())
@@ -199,10 +193,6 @@ impl fmt::Debug for Disk {
 }
 
 impl Scan<'_> {
-    pub(super) fn next_or_stop(&mut self) -> Option<Entry> {
-        self.next().map(|read| self.disk.or_stop(read))
-    }
-
     fn read(&mut self) -> Result<Option<Entry>> {
         let Some((cursor, last)) = &mut self.cursor else {
             return self.seek();

@@ -1,8 +1,7 @@
-//! Every limit of the API: sizes, times and numbers that a client cannot exceed.
+//! `[limits]`: every limit of the API: sizes, times and numbers that a client cannot exceed.
 
 use std::time::Duration;
 
-use izar_state::policy::Operation;
 use serde::{Deserialize, Serialize};
 
 /// The `[limits]` of a controller's configuration. Nothing may be 0.
@@ -179,16 +178,21 @@ impl Limits {
     }
 
     /// The limits for a body that has a file.
-    pub fn of_uploads(&self, operation: Operation) -> Self {
+    pub fn of_uploads(&self) -> Self {
+        Self {
+            body_bytes: self.upload_bytes,
+            body_ms: self.body_ms.max(600_000),
+            ..self.clone()
+        }
+    }
+
+    /// The limits for a body whose file may be an adapter.
+    pub fn of_adapters(&self) -> Self {
         // A key gets a third of the budget, and a body counts three times. So a tenth just fits.
         let adapter_bytes = (self.memory_bytes / 10).min(izar_common::tune::BYTE_LIMIT);
         Self {
-            body_bytes: match operation {
-                Operation::Tuning => self.upload_bytes.max(adapter_bytes),
-                _ => self.upload_bytes,
-            },
-            body_ms: self.body_ms.max(600_000),
-            ..self.clone()
+            body_bytes: self.upload_bytes.max(adapter_bytes),
+            ..self.of_uploads()
         }
     }
 

@@ -3,7 +3,7 @@
 //! A line has the fields of a search and a summary; only the JSON is complete. Source: ArcSight's
 //! "Implementing Common Event Format", version 25.
 
-use super::search::Entry;
+use super::Entry;
 
 /// Writes a record as one line.
 pub fn line(entry: &Entry) -> String {

@@ -1,0 +1,150 @@
+//! What happened to a request on one controller, and why it went to its worker, for `izar explain`.
+
+use std::fmt;
+
+use izar_common::chat::Class;
+use izar_common::draft::Drafted;
+use izar_common::id::{KeyId, NodeId, TurnId, WorkerId};
+use serde::{Deserialize, Serialize};
+
+/// How many events of a request are kept. Further ones are only counted.
+pub const EVENTS: usize = 64;
+
+/// Everything that happened to one request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trace {
+    pub turn: TurnId,
+    pub key: KeyId,
+    /// The deployment, or the name that the client sent if the request was refused early.
+    pub model: String,
+    /// Unix time in milliseconds.
+    pub started_ms: u64,
+    pub running: bool,
+    pub events: Vec<Event>,
+    /// How many events there were beyond [`EVENTS`].
+    pub more: u32,
+    /// What was left out of the request. It is no event, because older controllers refuse unknown ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
+    /// The tokens that were proposed for its answers, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drafted: Option<Drafted>,
+}
+
+/// Something that happened to a request, in milliseconds after it started on this controller.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    pub at_ms: u64,
+    #[serde(flatten)]
+    pub what: EventKind,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "what", rename_all = "snake_case")]
+pub enum EventKind {
+    /// The client resumed its stream, or repeated its request.
+    Resumed,
+    /// It waited in a queue. `ahead`: how many requests of its class or of more urgent ones were
+    /// waiting when it arrived.
+    Waited {
+        class: Class,
+        ahead: u32,
+        waited_ms: u64,
+    },
+    Placed {
+        choice: u32,
+        agent: NodeId,
+        worker: WorkerId,
+        why: Box<Decision>,
+    },
+    /// An agent still had the answer, or was still computing it, and the choice is read from there.
+    Attached {
+        choice: u32,
+        agent: NodeId,
+        worker: WorkerId,
+    },
+    FirstToken,
+    /// The worker of a choice failed. Another one continues after the last token that arrived.
+    Lost {
+        choice: u32,
+        worker: WorkerId,
+        reason: String,
+    },
+    Refused {
+        code: String,
+        reason: String,
+    },
+    Ended {
+        /// As in `izar turns list`.
+        outcome: String,
+        tokens: u32,
+    },
+}
+
+/// Why this worker was chosen.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// Tokens that were already known: the prompt, and the delivered part of the answer.
+    pub tokens: u32,
+    pub chosen: Candidate,
+    /// The best of the other workers, if another one could have taken the job.
+    pub other: Option<Candidate>,
+    /// Number of workers that could have taken the job.
+    pub candidates: u32,
+}
+
+/// The properties of a worker that matter for a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidate {
+    pub worker: WorkerId,
+    /// Known tokens that are in its cache.
+    pub cached_tokens: u32,
+    /// Jobs that it has, and how many of them can run at once.
+    pub jobs: u32,
+    pub max_batch: u32,
+    /// Cost of the job on this worker, in prompt tokens.
+    pub cost: u64,
+    /// Whether its tokens may differ from those that an uninterrupted answer would have had.
+    pub inexact: bool,
+    /// Whether it failed this job before, its agent is late or gets no new work, or it is retiring.
+    pub doubtful: bool,
+}
+
+impl fmt::Display for Decision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}, best of {}",
+            self.chosen.words(self.tokens),
+            self.candidates
+        )?;
+        self.other.as_ref().map_or(Ok(()), |other| {
+            write!(f, "; then {}", other.words(self.tokens))
+        })
+    }
+}
+
+impl Candidate {
+    fn words(&self, tokens: u32) -> String {
+        let Self {
+            worker,
+            cached_tokens,
+            jobs,
+            max_batch,
+            ..
+        } = self;
+        let inexact = if self.inexact {
+            ", with other numerics"
+        } else {
+            ""
+        };
+        let doubtful = if self.doubtful {
+            ", late, leaving or after a failure"
+        } else {
+            ""
+        };
+        format!(
+            "{worker} ({cached_tokens} of {tokens} tokens cached, {jobs} jobs for {max_batch} places{inexact}{doubtful})"
+        )
+    }
+}

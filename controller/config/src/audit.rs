@@ -1,0 +1,41 @@
+//! `[audit]`: how long records are kept, and where they are forwarded.
+
+pub mod syslog;
+
+use anyhow::ensure;
+use serde::Deserialize;
+
+/// The `[audit]` table of the configuration.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Settings {
+    /// How many days to keep records. They are deleted within eight more days. Default 200, at
+    /// least 90. Must be the same on all controllers.
+    pub retention_days: u64,
+    /// With less free space than this, the controller records no new requests. Default: 256, or a
+    /// twentieth of a smaller disk.
+    pub reserve_mib: Option<u64>,
+    /// Where records are sent as they are written. Default: nowhere.
+    pub syslog: Option<syslog::Settings>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            retention_days: 200,
+            reserve_mib: None,
+            syslog: None,
+        }
+    }
+}
+
+impl Settings {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        let days = self.retention_days;
+        ensure!(
+            (90..=36_500).contains(&days),
+            "audit.retention_days: {days} is not in 90..=36500"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,46 @@
+//! `[audit.syslog]`: the server that receives audit records.
+
+use std::path::PathBuf;
+
+use izar_common::tls;
+use serde::Deserialize;
+
+/// The `syslog` field of the `[audit]` table.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Settings {
+    /// The server's name or address.
+    pub host: String,
+    /// Its TCP port.
+    pub port: u16,
+    /// The CAs that may have issued the server's certificate. Default: plain TCP without TLS.
+    pub ca: Option<PathBuf>,
+    /// `json` (default) or `cef`.
+    #[serde(default)]
+    pub format: Format,
+    /// `octet-counting` (default) or `newline`.
+    #[serde(default)]
+    pub framing: Framing,
+    /// The oldest version of TLS, if `ca` is set: "1.2" or "1.3". Default: "1.3".
+    #[serde(default)]
+    pub min_tls: tls::MinVersion,
+}
+
+/// How the server finds the end of a message.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Framing {
+    /// Its length comes first.
+    #[default]
+    OctetCounting,
+    /// A line feed follows it.
+    Newline,
+}
+
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Format {
+    #[default]
+    Json,
+    Cef,
+}

@@ -1,0 +1,11 @@
+//! `[log]`: how much the controller logs.
+
+use serde::Deserialize;
+
+/// Log settings.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Log {
+    /// `error`, `warn`, `info` (default), `debug` or `trace`.
+    pub level: Option<String>,
+}

@@ -1,0 +1,71 @@
+//! `[partner]`: the link to the other site.
+
+use std::net::SocketAddr;
+
+use anyhow::ensure;
+use izar_common::id::SiteId;
+use serde::Deserialize;
+
+/// The `[partner]` table of a controller's configuration.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Settings {
+    /// The name of the other site.
+    pub site: SiteId,
+    /// The UDP socket for its controllers.
+    pub listen: SocketAddr,
+    /// `partner.listen` of each of its controllers, as seen from here.
+    pub controllers: Vec<SocketAddr>,
+    /// The rate at which model files are sent to it, in Mbit/s. Default 400, from 1 to 100,000.
+    #[serde(default = "Settings::model_mbit")]
+    pub model_mbit: u64,
+    /// Seconds between two comparisons of the sites' rows. Default 60, from 1 to 3600.
+    #[serde(default = "Settings::compare_s")]
+    pub compare_s: u64,
+    /// Whether `izar sites drill` at the other site may stop or disconnect this one. Default false.
+    #[serde(default)]
+    pub drills: bool,
+}
+
+impl Settings {
+    fn model_mbit() -> u64 {
+        400
+    }
+
+    fn compare_s() -> u64 {
+        60
+    }
+
+    /// Checks the settings of a controller at site `own`, whose QUIC socket is `quic`.
+    pub fn check(&self, own: &SiteId, quic: SocketAddr) -> anyhow::Result<()> {
+        let Self {
+            site,
+            listen,
+            controllers,
+            model_mbit,
+            compare_s,
+            ..
+        } = self;
+        ensure!(
+            site != own,
+            "partner.site: both sites are named {own}; each needs its own name"
+        );
+        ensure!(
+            listen.port() != quic.port() || listen.ip() != quic.ip(),
+            "partner.listen: {listen} is also quic.listen; use another port"
+        );
+        ensure!(
+            !controllers.is_empty(),
+            "partner.controllers: list the addresses of the controllers at {site}"
+        );
+        ensure!(
+            (1..=100_000).contains(model_mbit),
+            "partner.model_mbit: {model_mbit} is not in 1..=100000"
+        );
+        ensure!(
+            (1..=3600).contains(compare_s),
+            "partner.compare_s: {compare_s} is not in 1..=3600"
+        );
+        Ok(())
+    }
+}
