@@ -17,7 +17,7 @@ use izar_cluster::traces::Traces;
 use izar_common::{quic, service, tasks, tls};
 use izar_config::Config;
 use izar_consensus::{members, raft};
-use izar_inference::Inference;
+use izar_inference::health::Health;
 
 use background::Background;
 use cluster::Cluster;
@@ -58,7 +58,7 @@ pub struct Daemon {
     problems: Problems,
     member: Member,
     cluster: Cluster,
-    inference: Inference,
+    health: Arc<Health>,
     certificates: Arc<tls::Certificates>,
     traces: Traces,
 }
@@ -106,7 +106,7 @@ impl Daemon {
             Cluster::start(&config, &member, &node_tls, bucket, &background, &problems).await?;
         member.watch_data(&config, &background, &problems);
         let requests = Requests::start(&config, &member, &cluster, &background, &problems)?;
-        let server = requests.server(&config, &member, &traces)?;
+        let server = requests.server(&config, &traces)?;
         let https_settings = api_tls.server()?;
         let certificates = Arc::new(tls::Certificates::new(node_tls, Some(api_tls)));
         let parts = operations::Parts {
@@ -131,7 +131,7 @@ impl Daemon {
         let console = console::routes(&config.console, config.admin.oidc.as_ref());
         let admin_routes = control.over_https(oidc.clone()).merge(console);
         let https = Some((listeners.https, https_settings));
-        let api = server.serve(https, listeners.plain, admin_routes, serving.end.clone());
+        let api = server.listen(https, listeners.plain, admin_routes, serving.end.clone());
         serving::start_admin(&config, control, admin, &serving)?;
         serving::start_api(&config, &member.raft, &requests, api, &serving)?;
 
@@ -149,7 +149,7 @@ impl Daemon {
             problems,
             member,
             cluster,
-            inference: requests.inference,
+            health: requests.handles.health,
             certificates,
             traces,
         })
@@ -200,7 +200,7 @@ impl Daemon {
         log::info!("controller is stopping");
         drop(self.supervised);
         self.cluster.leaving.stop();
-        self.inference.drain(true);
+        self.health.drain(true);
         if let Some(leader) = self.cluster.leaving.hand_over().await {
             log::debug!(leader:%; "handed over leadership");
         }

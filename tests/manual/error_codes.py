@@ -12,7 +12,7 @@ def in_page(page: Path) -> set[Code]:
 
 
 def in_source(root: Path) -> set[Code]:
-    return of_requests(root / "controller/inference/src/error.rs") | of_objects(root / "controller/api/src/openai")
+    return of_requests(root / "controller/inference/src/error.rs") | of_objects(root / "controller")
 
 
 def of_requests(file: Path) -> set[Code]:
@@ -26,12 +26,15 @@ def of_requests(file: Path) -> set[Code]:
     return codes
 
 
-def of_objects(folder: Path) -> set[Code]:
-    source = "".join(without_tests(file) for file in folder.rglob("*.rs") if file.stem != "tests")
+def of_objects(controller: Path) -> set[Code]:
+    routes = controller / "api/src/openai"
+    batches = controller / "services/src/batches"
+    files = [*routes.rglob("*.rs"), *batches.rglob("*.rs")]
+    source = "".join(without_tests(file) for file in files if file.stem != "tests")
     codes = re.findall(r'\bcode"?: "(\w+)"', source)
 
     # These files pass a code as the first argument of their own functions.
-    helpers = without_tests(folder / "batches/reader.rs") + without_tests(folder / "jobs.rs")
+    helpers = without_tests(batches / "reader.rs") + without_tests(routes / "jobs.rs")
     codes += re.findall(r'\b(?:fault|give_up|wrong|failed)\(\s*"(\w+)"', helpers)
 
     # An unanswered line is named after the status with which its batch stopped.

@@ -66,8 +66,11 @@ use hyper_util::service::TowerToHyperService;
 use izar_admin_types::{self as view, access};
 use izar_cluster::agents::Agents;
 use izar_cluster::audit::Audit;
+use izar_cluster::catalog::Catalog;
 use izar_cluster::kms::Keyring;
 use izar_cluster::leave::Leaving;
+use izar_cluster::metrics::Metrics;
+use izar_cluster::objects::Objects;
 use izar_cluster::rotation::Rotation;
 use izar_cluster::sites::Sites;
 use izar_cluster::upgrade::Upgrade;
@@ -77,7 +80,9 @@ use izar_common::tasks::spawn_blocking;
 use izar_common::{blob, quic, tasks};
 use izar_config::admin::Groups;
 use izar_consensus::raft::Raft;
-use izar_inference::Inference;
+use izar_inference::health::Health;
+use izar_inference::keys::Keys;
+use izar_inference::turns::Turns;
 use izar_state::calendar::Calendar;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -107,7 +112,14 @@ pub struct Parts {
     pub dates: izar_cluster::dates::Dates,
     pub sites: Sites,
     pub agents: Agents,
-    pub inference: Inference,
+    pub health: Arc<Health>,
+    pub keys: Arc<Keys>,
+    pub turns: Arc<Turns>,
+    pub catalog: Catalog,
+    pub objects: Arc<Objects>,
+    pub metrics: Arc<Metrics>,
+    /// The log index of the latest erasure of which nothing is left in this controller's search indexes.
+    pub indexes_purged: Arc<AtomicU64>,
     pub audit: Audit,
     pub keyring: Keyring,
     pub rotation: Rotation,

@@ -15,6 +15,8 @@ use std::time::Duration;
 use futures_util::future;
 use izar_admin_types::master_key::KeyReport;
 use izar_cluster::agents::Agents;
+use izar_cluster::metrics::Metrics;
+use izar_cluster::objects::Objects;
 use izar_cluster::problems::{Alarms, Problems};
 use izar_cluster::rotation::Rotation;
 use izar_cluster::upgrade::{Obstacles, Upgrade};
@@ -26,7 +28,7 @@ use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::ReadingAnswer;
 use izar_common::{disk, tls};
 use izar_consensus::raft::{Fingerprints, Raft};
-use izar_inference::Inference;
+use izar_inference::health::Health;
 use izar_scheduler::fleet::Fleet;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -81,7 +83,11 @@ pub struct Snapshot {
 pub struct Parts {
     pub raft: Raft,
     pub agents: Agents,
-    pub inference: Inference,
+    pub health: Arc<Health>,
+    pub objects: Arc<Objects>,
+    pub metrics: Arc<Metrics>,
+    /// The log index of the latest erasure of which nothing is left in this controller's search indexes.
+    pub indexes_purged: Arc<AtomicU64>,
     pub certificates: Arc<tls::Certificates>,
     pub disk: Arc<disk::Seen>,
     pub clock_ahead_ms: Arc<AtomicU64>,
@@ -174,19 +180,19 @@ impl Monitor {
         Reading {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             incarnation: parts.raft.origin().incarnation,
-            draining: *parts.inference.draining().borrow(),
-            traffic: Traffic::of(&parts.inference.metrics),
-            running: parts.inference.metrics.running_requests.get().max(0) as u64,
-            queued: parts.inference.queued(),
+            draining: *parts.health.draining().borrow(),
+            traffic: Traffic::of(&parts.metrics),
+            running: parts.metrics.running_requests.get().max(0) as u64,
+            queued: parts.health.queued(),
             machine: expiries.map(|(_, expires)| expires).min().map(machine),
             clock_ahead_ms: parts.clock_ahead_ms.load(Relaxed),
             problems: parts.problems.list(),
             alarms: self.alarms(),
-            object_store: parts.inference.objects.problem(),
+            object_store: parts.objects.problem(),
             obstacles: parts.upgrade.obstacles(),
             fingerprints: parts.raft.fingerprints(),
             master_key: Some(parts.rotation.report()),
-            indexes_purged: Some(parts.inference.indexes_purged.load(Relaxed)),
+            indexes_purged: Some(parts.indexes_purged.load(Relaxed)),
         }
     }
 }

@@ -17,8 +17,9 @@ mod signed;
 mod spans;
 mod tools;
 
+pub use openai::batch_endpoints;
 pub use routes::DIALECTS;
-pub use server::Server;
+pub use server::{Closing, Listening, Parts, Server};
 
 #[cfg(test)]
 mod tests;

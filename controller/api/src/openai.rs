@@ -6,6 +6,8 @@
 //! read and write requests whose answers are made of vectors. `files`, `stores`, `jobs` and `batches`
 //! are the routes of stored `objects`, and `audio` is that of transcriptions.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path};
@@ -16,13 +18,16 @@ use izar_common::id::NumericsId;
 use izar_gateway::Gateway;
 use izar_gateway::request::vectors::{self, Parse};
 use izar_gateway::request::{Endpoint, Taken, query};
+use izar_inference::Handles;
 use izar_inference::error::Error;
 use izar_inference::output::Ending;
-use izar_inference::quota;
+use izar_inference::quota::Quotas;
 use izar_state::policy::Operation;
 use serde::Serialize;
 
-pub use batches::run as run_batches;
+use crate::Parts;
+
+pub use batches::endpoints as batch_endpoints;
 pub use chat::Chat;
 pub use completions::Completions;
 pub use document::routes as documented;
@@ -99,29 +104,29 @@ pub fn route(path: &str) -> Option<&'static str> {
 }
 
 /// The routes that do not answer with text.
-pub fn routes() -> Router<Gateway> {
-    let mut router = responses::routes::all();
-    for add in [
-        files::routes,
-        stores::routes,
-        jobs::routes,
-        audio::routes,
-        batches::routes,
-    ] {
-        router = add(router);
-    }
+pub fn routes(handles: &Handles, parts: &Parts) -> Router<Gateway> {
+    let tokens = Arc::new(tokens::Handles {
+        inference: handles.inference.clone(),
+        models: handles.models.clone(),
+        budget: handles.budget.clone(),
+    });
+    let models = Arc::new(models::Handles {
+        models: handles.models.clone(),
+        health: handles.health.clone(),
+    });
+    let mut router = audio::routes(stored_routes(handles, parts), &parts.transcriber);
     for (route, parse) in VECTORS {
         let answer = move |gateway, taken| vectors::answer(gateway, taken, parse);
         router = router.route(
             route,
-            post(Endpoint::new(&Chat, Operation::Embeddings, answer).opens_turn()),
+            post(Endpoint::on_gateway(&Chat, Operation::Embeddings, answer).opens_turn()),
         );
     }
     router
         .route(
             "/tokenize",
             post(
-                Endpoint::new(&Chat, Operation::Models, tokens::tokenize)
+                Endpoint::new(&Chat, Operation::Models, &tokens, tokens::tokenize)
                     .available()
                     .for_images()
                     .counted(),
@@ -130,49 +135,95 @@ pub fn routes() -> Router<Gateway> {
         .route(
             "/detokenize",
             post(
-                Endpoint::new(&Chat, Operation::Models, tokens::detokenize)
+                Endpoint::new(&Chat, Operation::Models, &tokens, tokens::detokenize)
                     .available()
                     .counted(),
             ),
         )
         .route(
             "/v1/key",
-            get(Endpoint::new(&Chat, None, key::show).available().counted()),
+            get(Endpoint::new(&Chat, None, &handles.quotas, key::show)
+                .available()
+                .counted()),
         )
         .route(
             "/v1/usage",
-            get(Endpoint::new(&Chat, Operation::Usage, usage).counted()),
+            get(Endpoint::new(&Chat, Operation::Usage, &handles.quotas, usage).counted()),
         )
         .route(
             "/v1/models",
-            get(Endpoint::new(&Chat, Operation::Models, list_models)
-                .available()
-                .counted()),
+            get(
+                Endpoint::new(&Chat, Operation::Models, &models, list_models)
+                    .available()
+                    .counted(),
+            ),
         )
         // A model's name may contain slashes, either plain or encoded as `%2F`.
         .route(
             "/v1/models/{*id}",
-            get(Endpoint::new(&Chat, Operation::Models, show_model)
+            get(Endpoint::new(&Chat, Operation::Models, &models, show_model)
                 .available()
                 .counted()),
         )
 }
 
-async fn usage(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
-    let lines = quota::usage(&gateway.inference, &taken.caller, query(&taken.head.uri)?)?;
+/// The routes of what a project stores.
+fn stored_routes(handles: &Handles, parts: &Parts) -> Router<Gateway> {
+    let responses = Arc::new(responses::routes::Handles {
+        gateway: parts.gateway.clone(),
+        contexts: handles.contexts.clone(),
+        quotas: handles.quotas.clone(),
+    });
+    let files = Arc::new(files::Handles {
+        items: handles.items.clone(),
+        budget: handles.budget.clone(),
+        tags: parts.tags.clone(),
+        batches: parts.batches.clone(),
+    });
+    let stores = Arc::new(stores::Handles {
+        items: handles.items.clone(),
+        budget: handles.budget.clone(),
+        tags: parts.tags.clone(),
+        knowledge: parts.knowledge.clone(),
+    });
+    let jobs = Arc::new(jobs::Handles {
+        items: handles.items.clone(),
+        budget: handles.budget.clone(),
+        models: handles.models.clone(),
+        tags: parts.tags.clone(),
+        tuning: parts.tuning.clone(),
+    });
+    let batches = Arc::new(batches::Handles {
+        items: handles.items.clone(),
+        tags: parts.tags.clone(),
+        batches: parts.batches.clone(),
+    });
+
+    let router = responses::routes::all(responses);
+    let router = files::routes(router, files);
+    let router = stores::routes(router, stores);
+    let router = jobs::routes(router, jobs);
+    batches::routes(router, batches)
+}
+
+async fn usage(quotas: Arc<Quotas>, taken: Taken) -> Result<Response<Body>, Error> {
+    let lines = quotas.usage(&taken.caller, query(&taken.head.uri)?)?;
     let list = serde_json::json!({"object": "list", "data": lines});
     Ok(json(list.to_string().into_bytes()))
 }
 
-async fn list_models(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
-    Ok(json(models::list(&gateway, &taken.caller)))
+async fn list_models(handles: Arc<models::Handles>, taken: Taken) -> Result<Response<Body>, Error> {
+    Ok(json(models::list(&handles, &taken.caller)))
 }
 
-async fn show_model(gateway: Gateway, mut taken: Taken) -> Result<Response<Body>, Error> {
+async fn show_model(
+    handles: Arc<models::Handles>,
+    mut taken: Taken,
+) -> Result<Response<Body>, Error> {
     // A name that is not UTF-8 is as unknown as an empty one.
     let name = Path::<String>::from_request_parts(&mut taken.head, &()).await;
     let name = name.map(|Path(name)| name).unwrap_or_default();
-    models::one(&gateway, &taken.caller, &name).map(json)
+    models::one(&handles, &taken.caller, &name).map(json)
 }
 
 fn json(body: Vec<u8>) -> Response<Body> {

@@ -1,6 +1,6 @@
 //! Every dialect and every route of the API.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -9,18 +9,20 @@ use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, head
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use bytes::Bytes;
-use izar_cluster::traces::Traces;
+use izar_cluster::metrics::Metrics;
 use izar_gateway::access::Access;
 use izar_gateway::dialect::Dialect;
 use izar_gateway::request::{self, Endpoint};
 use izar_gateway::response::typed;
 use izar_gateway::{Gateway, front, headers};
 use izar_inference::error::Error;
+use izar_inference::health::Health;
+use izar_inference::keys::Keys;
 use izar_inference::request_context::Label;
-use izar_inference::{auth, authority};
+use izar_inference::{Handles, auth};
 use izar_state::policy::Operation;
 
-use crate::{anthropic, openai, openapi, signed, spans};
+use crate::{Parts, anthropic, openai, openapi, signed, spans};
 
 /// How long `/readyz` tries to catch up before it checks a key. A controller that lags must still be
 /// able to say so.
@@ -35,13 +37,29 @@ pub static DIALECTS: &[&dyn Dialect] = &[
     &signed::Chat,
 ];
 
-pub fn router(gateway: &Gateway, access: &Access, traces: &Traces) -> Router {
+/// Gives each group of routes the handles that it needs.
+pub fn router(handles: &Handles, parts: &Parts) -> Router {
+    let Parts {
+        gateway,
+        access,
+        traces,
+        ..
+    } = parts;
+    let signed = Arc::new(signed::Handles {
+        contexts: handles.contexts.clone(),
+        items: handles.items.clone(),
+        models: handles.models.clone(),
+        quotas: handles.quotas.clone(),
+        budget: handles.budget.clone(),
+    });
+    let readyz = get(readyz).with_state((handles.keys.clone(), handles.health.clone()));
+    let metrics = get(metrics).layer(Extension((access.clone(), parts.metrics.clone())));
     let mut router = Router::new()
         .route("/healthz", get(health))
         // The path that vLLM uses. Some load generators check it first.
         .route("/health", get(health))
-        .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics).layer(Extension(access.clone())))
+        .route("/readyz", readyz)
+        .route("/metrics", metrics)
         .route("/openapi.json", get(document))
         .route("/v1/streams/{id}", get(request::resume))
         .route(
@@ -50,6 +68,7 @@ pub fn router(gateway: &Gateway, access: &Access, traces: &Traces) -> Router {
                 Endpoint::new(
                     &anthropic::Messages,
                     Operation::Chat,
+                    &handles.inference,
                     anthropic::count::count,
                 )
                 .for_images()
@@ -57,13 +76,13 @@ pub fn router(gateway: &Gateway, access: &Access, traces: &Traces) -> Router {
                 .counted(),
             ),
         )
-        .merge(openai::routes())
-        .merge(signed::routes());
+        .merge(openai::routes(handles, parts))
+        .merge(signed::routes(signed));
     for dialect in DIALECTS.iter().copied() {
         router = router.route(dialect.route(), post(Endpoint::of(dialect)));
     }
     let spans = axum::middleware::from_fn_with_state(
-        (gateway.inference.clone(), traces.clone()),
+        (handles.turns.clone(), traces.clone()),
         spans::follow,
     );
     let router = complete(router.with_state(gateway.clone())).layer(spans);
@@ -162,23 +181,19 @@ async fn health() -> &'static str {
 
 /// Without an API key, only the status is returned, which is enough for load balancers. With a key,
 /// the body lists the deployments and what is missing.
-async fn readyz(State(gateway): State<Gateway>, request: Request) -> Response<Body> {
+async fn readyz(
+    State((keys, health)): State<(Arc<Keys>, Arc<Health>)>,
+    request: Request,
+) -> Response<Body> {
     let mut is_unconfirmed = false;
     if headers::bearer(request.headers()).is_ok() {
-        let was_starting = authority::is_starting(&gateway.inference);
-        let caught_up =
-            tokio::time::timeout(READYZ_CATCH_UP, authority::catch_up(&gateway.inference)).await;
+        let was_starting = keys.is_starting();
+        let caught_up = tokio::time::timeout(READYZ_CATCH_UP, keys.catch_up()).await;
         is_unconfirmed = was_starting && !matches!(caught_up, Ok(Ok(_)));
     }
-    let readiness = gateway.inference.readiness();
+    let readiness = health.readiness();
     let ctx = front::context(request.extensions());
-    let caller = headers::bearer(request.headers()).and_then(|secret| {
-        auth::authenticate(
-            secret,
-            &gateway.inference.pepper,
-            &gateway.inference.config(),
-        )
-    });
+    let caller = headers::bearer(request.headers()).and_then(|secret| keys.authenticate(secret));
     // The body names every deployment.
     let sees_all = |caller: auth::Caller| {
         caller.check_in(Operation::Models, &ctx).is_ok()
@@ -206,7 +221,7 @@ async fn readyz(State(gateway): State<Gateway>, request: Request) -> Response<Bo
 
 async fn metrics(
     State(gateway): State<Gateway>,
-    Extension(access): Extension<Access>,
+    Extension((access, metrics)): Extension<(Access, Arc<Metrics>)>,
     headers: HeaderMap,
 ) -> Response<Body> {
     if let Err(error) = access.check_metrics(&headers) {
@@ -214,7 +229,7 @@ async fn metrics(
     }
     typed(
         "text/plain; version=0.0.4; charset=utf-8",
-        gateway.inference.metrics.render().into_bytes(),
+        metrics.render().into_bytes(),
     )
 }
 

@@ -4,6 +4,8 @@
 //! `chat` is its dialect. The other routes are here. Each of them must use up its request's nonce,
 //! either by opening a turn or through [`plain`].
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Response, header};
@@ -13,22 +15,22 @@ use izar_common::chat::INPUTS;
 use izar_common::id::ContextId;
 use izar_documents::image::check_start;
 use izar_gateway::request::vectors::{self, Asked};
-use izar_gateway::request::{Endpoint, Taken, count_request, query};
+use izar_gateway::request::{Endpoint, Taken, query};
 use izar_gateway::response::{status_code, typed};
 use izar_gateway::{Gateway, body};
 use izar_inference::admit::images::{attachments, item_id};
 use izar_inference::admit::inputs::{Cut, Inputs};
 use izar_inference::aside::at_length;
-use izar_inference::compute::compute;
-use izar_inference::contexts::{self, Past};
+use izar_inference::budget::Budget;
+use izar_inference::contexts::{Contexts, Past};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
+use izar_inference::items::Items;
 use izar_inference::memory::{BODY_COPIES, Charge};
-use izar_inference::models::{self, Wanted};
+use izar_inference::models::{self, Models, Wanted};
 use izar_inference::output::Head;
-use izar_inference::{items, quota};
+use izar_inference::quota::Quotas;
 use izar_state::policy::Operation;
-use izar_state::reports;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -49,6 +51,15 @@ const USAGE: &str = "/api/v1/usage";
 const CONTEXTS: &str = "/api/v1/contexts";
 const CONTEXT: &str = "/api/v1/contexts/{id}";
 
+/// What these routes may use.
+pub struct Handles {
+    pub contexts: Arc<Contexts>,
+    pub items: Arc<Items>,
+    pub models: Arc<Models>,
+    pub quotas: Arc<Quotas>,
+    pub budget: Arc<Budget>,
+}
+
 #[derive(Serialize)]
 struct Envelope<'a, T> {
     code: u32,
@@ -66,41 +77,56 @@ pub fn route(path: &str) -> Option<&'static str> {
 }
 
 /// The routes that do not answer with text.
-pub fn routes() -> Router<Gateway> {
+pub fn routes(handles: Arc<Handles>) -> Router<Gateway> {
     let embed = |gateway, taken| vectors::answer(gateway, taken, embeddings);
     Router::new()
         .route(
             EMBEDDINGS,
-            post(Endpoint::new(&Chat, Operation::Embeddings, embed).opens_turn()),
+            post(Endpoint::on_gateway(&Chat, Operation::Embeddings, embed).opens_turn()),
         )
-        .route(MODELS, get(plain(Operation::Models, list_models)))
-        .route(USAGE, get(plain(Operation::Usage, usage)))
-        .route(CONTEXTS, get(plain(Operation::Chat, list_contexts)))
+        .route(MODELS, get(plain(&handles, Operation::Models, list_models)))
+        .route(USAGE, get(plain(&handles, Operation::Usage, usage)))
+        .route(
+            CONTEXTS,
+            get(plain(&handles, Operation::Chat, list_contexts)),
+        )
         .route(
             CONTEXT,
-            get(plain(Operation::Chat, export_context))
-                .delete(plain(Operation::Chat, delete_context)),
+            get(plain(&handles, Operation::Chat, export_context)).delete(plain(
+                &handles,
+                Operation::Chat,
+                delete_context,
+            )),
         )
 }
 
 /// A route that opens no turn. `data` returns that part of its answer.
-fn plain<F>(operation: Operation, data: fn(Gateway, Taken) -> F) -> Endpoint
+fn plain<F>(
+    handles: &Arc<Handles>,
+    operation: Operation,
+    data: fn(Arc<Handles>, Taken) -> F,
+) -> Endpoint
 where
     F: Future<Output = Result<Value, Error>> + Send + 'static,
 {
-    Endpoint::new(&Chat, operation, move |gateway, mut taken| async move {
-        count_request(&gateway, &mut taken.caller).await?;
-        Ok(typed("application/json", ok(data(gateway, taken).await?)))
-    })
+    Endpoint::new(
+        &Chat,
+        operation,
+        handles,
+        move |handles, mut taken| async move {
+            handles.quotas.count_request(&mut taken.caller).await?;
+            Ok(typed("application/json", ok(data(handles, taken).await?)))
+        },
+    )
 }
 
-async fn list_models(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
-    let config = gateway.inference.config();
+async fn list_models(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
+    let config = handles.models.config();
     let mut listed = Vec::new();
     for (name, deployment) in models::listed(&config, &taken.caller) {
         if let Some(model) = config.models.get(&deployment.revision) {
             let length = models::context(model, deployment);
-            let reads = models::modalities(&gateway.inference, deployment);
+            let reads = handles.models.modalities(deployment);
             listed.push(
                 json!({"model_id": name, "context_length": length, "input_modalities": reads}),
             );
@@ -109,12 +135,14 @@ async fn list_models(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
     Ok(json!({"models": listed}))
 }
 
-async fn usage(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
-    let lines = quota::usage(&gateway.inference, &taken.caller, query(&taken.head.uri)?)?;
+async fn usage(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
+    let lines = handles
+        .quotas
+        .usage(&taken.caller, query(&taken.head.uri)?)?;
     Ok(json!({"usage": lines}))
 }
 
-async fn list_contexts(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
+async fn list_contexts(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
     #[derive(Deserialize)]
     struct Page {
         after: Option<String>,
@@ -122,32 +150,23 @@ async fn list_contexts(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
     let Page { after } = query(&taken.head.uri)?;
     let after = after.map(|id| id.parse()).transpose();
     let after = after.map_err(|_| Error::invalid("after", "`after` must be a context id"))?;
-    let stored = gateway
-        .inference
-        .raft
-        .state()
-        .read(izar_state::State::detached);
-    let project = taken.caller.project.id.clone();
-    let list = move || reports::contexts(&stored, &project, after);
-    let page = compute(&gateway.inference, &taken.caller.key.id, None, list).await?;
-    let page = page.ok_or(Error::Stopping)?;
+    let page = handles.contexts.list(&taken.caller, after).await?;
     Ok(json!(page))
 }
 
-async fn export_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
+async fn export_context(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
     #[derive(Deserialize)]
     struct Wanted {
         image: Option<usize>,
     }
     let (id, Wanted { image }) = (context_id(&taken)?, query(&taken.head.uri)?);
-    let chain = contexts::chain(&gateway.inference, &taken.caller, id)?;
-    let mut memory = gateway
-        .inference
-        .memory
+    let chain = handles.contexts.chain(&taken.caller, id)?;
+    let mut memory = handles
+        .budget
         .open(&taken.caller.tenant, &taken.caller.key.id);
-    let pasts = contexts::read(&gateway.inference, &chain, &mut memory).await?;
+    let pasts = handles.contexts.read(&chain, &mut memory).await?;
     if let Some(number) = image {
-        let image = export_image(&gateway, &taken, &pasts, number, memory).await?;
+        let image = export_image(&handles, &taken, &pasts, number, memory).await?;
         return Ok(json!({"context_id": id.to_string(), "image": image}));
     }
 
@@ -169,7 +188,7 @@ async fn export_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> 
 
 /// One image of a context, as a data URL. All together might not fit into memory.
 async fn export_image(
-    gateway: &Gateway,
+    handles: &Handles,
     taken: &Taken,
     pasts: &[Past],
     number: usize,
@@ -185,17 +204,17 @@ async fn export_image(
             "`image` must be a number from the `images` of a message",
         )
     })?;
-    let item = items::find(&gateway.inference, &taken.caller.project.id, id, |_| true)?;
+    let item = handles.items.find(&taken.caller.project.id, id, |_| true)?;
     memory.reserve(BODY_COPIES * item.bytes as usize)?;
-    let file = items::content(&gateway.inference, &item).await?;
+    let file = handles.items.content(&item).await?;
     let media_type = check_start(&file).unwrap_or("application/octet-stream");
     let data = at_length(file.len(), || BASE64_STANDARD.encode(&file));
     Ok(format!("data:{media_type};base64,{data}"))
 }
 
-async fn delete_context(gateway: Gateway, taken: Taken) -> Result<Value, Error> {
+async fn delete_context(handles: Arc<Handles>, taken: Taken) -> Result<Value, Error> {
     let id = context_id(&taken)?;
-    contexts::erase(&gateway.inference, &taken.caller, id.0).await?;
+    handles.contexts.erase(&taken.caller, id.0).await?;
     Ok(json!({"context_id": id.to_string(), "deleted": true}))
 }
 

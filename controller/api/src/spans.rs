@@ -3,6 +3,7 @@
 //! The phases are taken afterwards from the events that `izar explain` shows, so the path of a token
 //! knows nothing about tracing.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
@@ -15,12 +16,12 @@ use izar_cluster::traces::{self, Span, TRACEPARENT, Traces};
 use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::key_text::redact;
 use izar_gateway::front::{REQUEST_ID, Streamed, context};
-use izar_inference::Inference;
+use izar_inference::turns::Turns;
 
 /// Completes a span when the response is over, or the client has left.
 struct Ending {
     span: Span,
-    inference: Inference,
+    turns: Arc<Turns>,
     turn: TurnId,
 }
 
@@ -35,7 +36,7 @@ struct Phase {
 }
 
 pub(super) async fn follow(
-    State((inference, traces)): State<(Inference, Traces)>,
+    State((turns, traces)): State<(Arc<Turns>, Traces)>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -53,11 +54,7 @@ pub(super) async fn follow(
         span.set("http.request.method", method.to_string());
         span.set("http.route", route);
         let turn = ctx.turn;
-        Ending {
-            span,
-            inference,
-            turn,
-        }
+        Ending { span, turns, turn }
     });
     let mut response = next.run(request).await;
     response.headers_mut().extend(traceparent);
@@ -96,7 +93,7 @@ impl Drop for Ending {
     fn drop(&mut self) {
         let span = &self.span;
         span.set("izar.request.id", self.turn.to_string());
-        let Some(trace) = self.inference.explain(self.turn) else {
+        let Some(trace) = self.turns.explain(self.turn) else {
             return;
         };
         span.set("izar.key.id", trace.key.to_string());

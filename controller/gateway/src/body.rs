@@ -10,7 +10,7 @@ use izar_common::id::TenantId;
 use izar_config::limits::Limits;
 use izar_inference::aside::at_length;
 use izar_inference::error::Error;
-use izar_inference::memory::{BODY_COPIES, Charge};
+use izar_inference::memory::{BODY_COPIES, Charge, charged};
 use izar_inference::shares::Pool;
 use serde::de::DeserializeOwned;
 use serde_ignored::Path;
@@ -46,51 +46,6 @@ pub async fn read(
     }
     let bytes = collect(body, limits, &mut charge, pace).await?;
     Ok(charged(bytes, charge))
-}
-
-/// Whether JSON has at most `limit` bytes apart from its images. Only that rest can take far more memory
-/// than its size when it is parsed.
-pub fn is_within(json: &[u8], limit: usize) -> bool {
-    json.len() <= limit || text_bytes(json) <= limit
-}
-
-/// The size of JSON without its images: data URLs in base64, and strings that are named `data`.
-fn text_bytes(json: &[u8]) -> usize {
-    let image_bytes = || {
-        let (mut bytes, mut before) = (0, ["", ""]);
-        for piece in str::from_utf8(json).unwrap_or_default().split('"') {
-            let head = piece
-                .strip_prefix("data:")
-                .and_then(|url| url.split_once(','));
-            let is_url = head.is_some_and(|(head, _)| head.to_ascii_lowercase().contains("base64"));
-            if is_url || (before[0] == "data" && before[1].trim() == ":") {
-                bytes += piece.len();
-            }
-            before = [before[1], piece];
-        }
-        bytes
-    };
-    json.len() - at_length(json.len(), image_bytes)
-}
-
-/// Keeps memory charged for as long as any of these bytes are kept.
-pub fn charged(bytes: Bytes, charge: Charge) -> Bytes {
-    Bytes::from_owner(Charged {
-        bytes,
-        _charge: charge,
-    })
-}
-
-/// The bytes of a body together with the charge that pays for them.
-struct Charged {
-    bytes: Bytes,
-    _charge: Charge,
-}
-
-impl AsRef<[u8]> for Charged {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 /// How long a body may have taken when this many bytes have arrived.
@@ -266,22 +221,6 @@ mod tests {
             parse::<Sheet>(br#"{"rows":[{"height":7}]}"#).unwrap().rows[0].height,
             7
         );
-    }
-
-    #[test]
-    fn only_images_do_not_count_against_the_limit() {
-        let long = "A".repeat(100);
-        for (json, is_image) in [
-            (r#"{"url":"data:image/png;base64,@"}"#, true),
-            (r#"{"data" : "@", "a": "\""}"#, true),
-            (r#"{"content": "@"}"#, false),
-            (r#"{"data": ["@"]}"#, false),
-            (r#"["data", "@"]"#, false),
-            (r#"{"a": "\"data:", "b": [@]}"#, false),
-        ] {
-            let body = json.replace('@', &long);
-            assert_eq!(is_within(body.as_bytes(), 50), is_image, "{json}");
-        }
     }
 
     #[tokio::test]

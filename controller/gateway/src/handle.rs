@@ -5,12 +5,24 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Response;
+use izar_cluster::audit::Audit;
+use izar_cluster::metrics::Metrics;
 use izar_common::id::KeyId;
-use izar_common::seal::MasterKey;
-use izar_inference::Inference;
+use izar_common::seal::{MasterKey, Pepper};
+use izar_config::limits::Limits;
+use izar_inference::budget::Budget;
+use izar_inference::contexts::Contexts;
 use izar_inference::error::Error;
+use izar_inference::keys::Keys;
+use izar_inference::models::Models;
 use izar_inference::permits::Permits;
+use izar_inference::quota::Quotas;
+use izar_inference::turns::Turns;
+use izar_inference::{Handles, Inference};
+use izar_services::background::Backgrounds;
 use izar_services::knowledge::Knowledge;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::dialect::Dialect;
 use crate::response::count_refusal;
@@ -19,10 +31,35 @@ use crate::response::count_refusal;
 #[derive(Clone)]
 pub struct Gateway(Arc<Shared>);
 
-/// What is behind a [`Gateway`].
-pub struct Shared {
-    pub inference: Inference,
+/// What the gateway needs besides the handles of the inference API.
+pub struct Parts {
     pub knowledge: Knowledge,
+    pub backgrounds: Arc<Backgrounds>,
+    pub audit: Audit,
+    pub metrics: Arc<Metrics>,
+    pub pepper: Arc<Pepper>,
+    pub master_key: Arc<MasterKey>,
+    /// The first also writes the errors that belong to none.
+    pub dialects: &'static [&'static dyn Dialect],
+}
+
+/// What the path of a request needs. Routes cannot reach it: they get handles of their own.
+pub struct Shared {
+    pub(crate) inference: Arc<Inference>,
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) models: Arc<Models>,
+    pub(crate) turns: Arc<Turns>,
+    pub(crate) contexts: Arc<Contexts>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) limits: Arc<Limits>,
+    pub(crate) tasks: TaskTracker,
+    pub(crate) kill: CancellationToken,
+    pub(crate) knowledge: Knowledge,
+    pub(crate) backgrounds: Arc<Backgrounds>,
+    pub(crate) audit: Audit,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) pepper: Arc<Pepper>,
     /// Opens the secrets of key pairs.
     pub(crate) master_key: Arc<MasterKey>,
     /// Encrypts the requests that agents keep.
@@ -41,32 +78,39 @@ impl Deref for Gateway {
 }
 
 impl Gateway {
-    /// The first of the `dialects` also writes the errors that belong to none.
-    pub fn new(
-        inference: Inference,
-        knowledge: Knowledge,
-        master_key: Arc<MasterKey>,
-        dialects: &'static [&'static dyn Dialect],
-    ) -> Self {
+    pub fn new(handles: &Handles, parts: Parts) -> Self {
         Self(Arc::new(Shared {
-            capsules: inference.pepper.capsule_key(),
+            capsules: parts.pepper.capsule_key(),
             intake: Permits::new(usize::MAX),
-            inference,
-            knowledge,
-            master_key,
-            dialects,
+            inference: handles.inference.clone(),
+            keys: handles.keys.clone(),
+            quotas: handles.quotas.clone(),
+            models: handles.models.clone(),
+            turns: handles.turns.clone(),
+            contexts: handles.contexts.clone(),
+            budget: handles.budget.clone(),
+            limits: handles.limits.clone(),
+            tasks: handles.tasks.clone(),
+            kill: handles.kill.clone(),
+            knowledge: parts.knowledge,
+            backgrounds: parts.backgrounds,
+            audit: parts.audit,
+            metrics: parts.metrics,
+            pepper: parts.pepper,
+            master_key: parts.master_key,
+            dialects: parts.dialects,
         }))
     }
 
     /// Finds the dialect of a stored or sealed request.
-    pub fn dialect_at(&self, route: &str) -> Option<&'static dyn Dialect> {
+    pub(crate) fn dialect_at(&self, route: &str) -> Option<&'static dyn Dialect> {
         let mut dialects = self.dialects.iter().copied();
         dialects.find(|dialect| dialect.route() == route)
     }
 
     /// Answers a request outside of any dialect with an error.
     pub fn refuse(&self, error: &Error) -> Response<Body> {
-        count_refusal(&self.inference.metrics, error);
+        count_refusal(&self.metrics, error);
         self.dialects[0].error(error, error.row().repeatable)
     }
 }

@@ -1,14 +1,12 @@
 //! Reads and writes the headers that every dialect shares.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
-use izar_inference::Inference;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
 use izar_inference::omitted::Omitted;
-use izar_inference::quota::today;
+use izar_inference::quota::Quotas;
 use izar_inference::reuse::Reuse;
 use izar_state::calendar::Today;
-use izar_state::usage::Account;
 
 /// Names what was left out of a request.
 pub const OMITTED: &str = "x-izar-omitted";
@@ -58,13 +56,9 @@ pub fn allows_cache(headers: &HeaderMap) -> bool {
 }
 
 /// Adds the daily quotas to a response: the key's or the project's, whichever has less left.
-pub fn write_quotas(inference: &Inference, caller: &Caller, headers: &mut HeaderMap) {
-    let (Today { day, .. }, left_s) = today(inference, caller);
-    let accounts = Account::both(&caller.key.id, &caller.project.id, &caller.tenant);
-    let spent = inference
-        .raft
-        .state()
-        .read(|state| accounts.map(|account| state.spent(&account, day)));
+pub fn write_quotas(quotas: &Quotas, caller: &Caller, headers: &mut HeaderMap) {
+    let (Today { day, .. }, left_s) = quotas.today(caller);
+    let spent = quotas.spent(caller, day);
     let policies = caller.policies();
     let calls = [0, 1].map(|i| (policies[i].calls_per_day, spent[i].calls));
     let tokens = [0, 1].map(|i| (policies[i].tokens_per_day, spent[i].tokens()));

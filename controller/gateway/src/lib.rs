@@ -23,4 +23,4 @@ mod surrogate;
 mod urgency;
 mod visit;
 
-pub use handle::Gateway;
+pub use handle::{Gateway, Parts};

@@ -16,17 +16,16 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, KeyId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_inference::admit::images::{attachments, item_id};
-use izar_inference::admit::{Admitted, Claim, Query, admit};
+use izar_inference::admit::{Admitted, Claim, Query};
 use izar_inference::aside::at_length;
 use izar_inference::auth::{Caller, Grant};
 use izar_inference::cursor::Cursor;
 use izar_inference::error::Error;
-use izar_inference::evidence::Asked;
 use izar_inference::input::{Prompt, Request};
+use izar_inference::memory;
 use izar_inference::output::{EventIds, Grounds, Head};
 use izar_inference::permits::Permit;
 use izar_inference::request_context::RequestContext;
-use izar_inference::{answer, authority, memory};
 use izar_services::knowledge;
 use izar_state::turns::{Once, Turn};
 use tokio::time::Instant;
@@ -36,9 +35,8 @@ use crate::dialect::{Dialect, Proof};
 use crate::front::{REQUEST_ID, Streamed, client_address, context};
 use crate::response::{EventBody, event_stream, json};
 use crate::visit::Visit;
-use crate::{Gateway, body, headers, idempotency};
-pub use endpoint::{Endpoint, Taken, count_request};
-pub use identify::named_key;
+use crate::{Gateway, headers, idempotency};
+pub use endpoint::{Endpoint, Taken};
 
 pub mod background;
 mod endpoint;
@@ -86,11 +84,11 @@ pub async fn resume(
     let mut visit = Visit::new(&parts.method, &parts.uri, ctx);
     let resumed = resume_kept(&gateway, ctx, &id, &parts.headers, &mut visit).await;
     let mut response = resumed.unwrap_or_else(|error| {
-        let error = gateway.inference.doubt_wrong_key(error);
+        let error = gateway.keys.doubt_wrong_key(error);
         visit.fail(&error);
         gateway.refuse(&error)
     });
-    visit.end(&gateway.inference, &mut response);
+    visit.end(&gateway.turns, &gateway.audit, &mut response);
     response
 }
 
@@ -127,10 +125,9 @@ async fn receive(
             ));
         }
         // Its turn opens only after it is answered.
-        received.caller =
-            Box::pin(authority::confirm(&gateway.inference, &received.caller)).await?;
+        received.caller = Box::pin(gateway.keys.confirm(&received.caller)).await?;
         let (once, stream) = (once(gateway, headers, &received)?, request.options.stream);
-        count_request(gateway, &mut received.caller).await?;
+        gateway.quotas.count_request(&mut received.caller).await?;
         let caller = received.caller.clone();
         let (turn, omitted) =
             Box::pin(background::submit(gateway, received, request, once)).await?;
@@ -143,7 +140,7 @@ async fn receive(
     }
     let claim = match last_event(headers)? {
         Some(cursor) => {
-            count_request(gateway, &mut received.caller).await?;
+            gateway.quotas.count_request(&mut received.caller).await?;
             Claim::Resume(cursor)
         }
         None => match once(gateway, headers, &received)? {
@@ -163,7 +160,7 @@ async fn wait_for_intake(
     caller: &Caller,
     ctx: &RequestContext,
 ) -> Result<Permit<KeyId>, Error> {
-    let (limit, patience) = (caller.key.max_concurrent, gateway.inference.limits.body());
+    let (limit, patience) = (caller.key.max_concurrent, gateway.limits.body());
     let patience = ctx
         .urgency
         .deadline
@@ -185,16 +182,13 @@ fn once(
 ) -> Result<Option<Once>, Error> {
     let (key, route) = (&received.caller.key.id, received.dialect.route());
     let read = |pepper| idempotency::read(headers, pepper, key, route, &received.body);
-    let is_known = |once: &Once| {
-        let state = gateway.inference.raft.state();
-        state.read(|state| state.named_turn(&once.name).is_some())
-    };
-    for pepper in gateway.inference.pepper.others() {
+    let is_known = |once: &Once| gateway.turns.named(once).is_some();
+    for pepper in gateway.pepper.others() {
         if let Some(once) = read(pepper)?.filter(is_known) {
             return Ok(Some(once));
         }
     }
-    read(&gateway.inference.pepper)
+    read(&gateway.pepper)
 }
 
 /// Responds with the answer of the first request with this Idempotency-Key, whichever controller
@@ -208,15 +202,13 @@ async fn respond_once(
 ) -> Result<Response<Body>, Error> {
     let (mut round, mut request, mut permit) = (1, request, Some(permit));
     loop {
-        let state = gateway.inference.raft.state();
-        let first = state.read(|state| state.named_turn(&once.name).cloned());
-        let claim = match first {
+        let claim = match gateway.turns.named(&once) {
             None => Claim::Begin { once: Some(once) },
             Some(first) if first.opening.once == Some(once) => Claim::Repeat(Box::new(first)),
             Some(_) => return Err(Error::OtherRequest),
         };
         if claim.turn().is_some() {
-            count_request(gateway, &mut received.caller).await?;
+            gateway.quotas.count_request(&mut received.caller).await?;
         }
         match respond(gateway, received.clone(), request, claim, permit.take()).await {
             Err(Error::Repeats { .. }) if round < ROUNDS => {
@@ -239,8 +231,8 @@ async fn resume_kept(
         Proof::Bearer(headers::bearer(headers)?),
         client_address(&ctx),
     );
-    let caller = identify::caller(&gateway.inference, &proof, address, visit).await?;
-    let mut caller = authority::confirm(&gateway.inference, &caller).await?;
+    let caller = identify::caller(&gateway.keys, &proof, address, visit).await?;
+    let mut caller = gateway.keys.confirm(&caller).await?;
     caller.check_validity(address, wall_ms())?;
 
     let in_path: Cursor = id.parse().map_err(|_| Error::UnknownStream)?;
@@ -256,17 +248,13 @@ async fn resume_kept(
     };
     let event_ids = event_ids(headers, true)?;
     let permit = wait_for_intake(gateway, &caller, &ctx).await?;
-    let mut charge = gateway
-        .inference
-        .memory
-        .open(&caller.tenant, &caller.key.id);
+    let mut charge = gateway.budget.open(&caller.tenant, &caller.key.id);
     charge.grow(memory::BODY_COPIES * CAPSULE_BYTES)?;
-    let sealed = gateway.inference.agents.recall(cursor.turn).await;
+    let sealed = gateway.turns.recall(cursor.turn).await;
     let open = |sealed: Vec<u8>| {
         let open = |key: &MasterKey| capsule::open(key, cursor.turn, &caller.key.id, &sealed);
         open(&gateway.capsules).or_else(|| {
             gateway
-                .inference
                 .pepper
                 .others()
                 .find_map(|pepper| open(&pepper.capsule_key()))
@@ -285,7 +273,7 @@ async fn resume_kept(
         secret: None,
     };
     caller.allow(grant, wall_ms())?;
-    count_request(gateway, &mut caller).await?;
+    gateway.quotas.count_request(&mut caller).await?;
     let request = parse(dialect, &body)?;
     let received = Received {
         dialect,
@@ -316,16 +304,16 @@ async fn respond(
     let (admitted, head) = prepare(gateway, received, request, claim).await?;
     drop(permit);
 
-    let reuse = admitted.reuse.clone();
-    let omitted = admitted.omitted.clone();
-    let mut response = if admitted.stream {
+    let reuse = admitted.delivery.reuse.clone();
+    let omitted = admitted.delivery.omitted.clone();
+    let mut response = if admitted.delivery.stream {
         let events = dialect.events(&head);
-        let body = answer::stream(&gateway.inference, admitted, events).await?;
+        let body = gateway.inference.stream(admitted, events).await?;
         let mut response = event_stream(Body::new(EventBody(body)));
         response.extensions_mut().insert(Streamed);
         response
     } else {
-        let answer = answer::whole(&gateway.inference, admitted).await?;
+        let answer = gateway.inference.answer(admitted).await?;
         json(dialect.answer(&head, &answer))
     };
     let headers = response.headers_mut();
@@ -378,7 +366,7 @@ async fn prepare(
     };
     let sources = sources(gateway, &claim, &request, grounds.as_deref())?;
     let query = Query {
-        asked: Asked::new(&gateway.inference, &caller, &body),
+        asked: gateway.inference.asked(&caller, &body),
         ctx,
         caller,
         model: request.model,
@@ -387,42 +375,39 @@ async fn prepare(
         options: request.options,
         claim,
     };
-    let mut admitted = admit(&gateway.inference, query)
+    let mut admitted = gateway
+        .inference
+        .admit(query)
         .await
-        .inspect_err(|error| {
-            let at_ms = ctx.at.elapsed().as_millis() as u64;
-            let (code, reason) = (error.row().code, error.to_string());
-            gateway
-                .inference
-                .requests
-                .refused(turn, &key, &model, at_ms, code, &reason);
-        })?;
+        .inspect_err(|error| gateway.turns.note_refusal(&ctx, &key, &model, error))?;
     if stream && !background {
         let route = dialect.route();
         admitted.keep(capsule::seal(&gateway.capsules, turn, &key, route, &body));
     }
 
-    admitted.memory.grow(repeated.len())?;
-    admitted.sources.extend(sources);
+    admitted.held.memory.grow(repeated.len())?;
+    admitted.record.sources.extend(sources);
     let head = Head {
         turn,
         background,
         context: admitted
+            .record
             .pending
             .as_ref()
             .map(|pending| pending.link.context),
         created: turn.ms() / 1000,
         model: admitted.served.name().clone(),
-        prompt_tokens: admitted.prompt.len() as u32,
+        prompt_tokens: admitted.work.prompt.len() as u32,
         include_usage,
         event_ids,
-        temperature: admitted.sampling.temperature,
-        top_p: admitted.sampling.top_p,
+        temperature: admitted.work.sampling.temperature,
+        top_p: admitted.work.sampling.top_p,
         reasoning,
         repeated,
         grounds,
     };
     if let Some(pending) = admitted
+        .record
         .pending
         .as_mut()
         .filter(|pending| pending.link.branches)
@@ -458,12 +443,8 @@ fn sources(
             .filter(|id| !shown.contains(id))
             .eq(sources.difference(&shown))
     };
-    let is_changed = gateway.inference.raft.state().read(|state| {
-        claim
-            .turn()
-            .and_then(|id| state.turn(&id))
-            .is_some_and(differs)
-    });
+    let earlier = claim.turn().and_then(|id| gateway.turns.find(id));
+    let is_changed = earlier.as_ref().is_some_and(differs);
     match claim {
         Claim::Resume(_) if is_changed => Err(Error::UnknownStream),
         _ if is_changed => Err(Error::AnswerLost {

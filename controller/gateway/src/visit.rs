@@ -2,11 +2,12 @@
 
 use axum::body::Body;
 use axum::http::{Method, Response, Uri};
+use izar_cluster::audit::Audit;
 use izar_common::id::{KeyId, ProjectId, TenantId};
 use izar_common::key_text::redact;
-use izar_inference::Inference;
 use izar_inference::error::Error;
 use izar_inference::request_context::RequestContext;
+use izar_inference::turns::Turns;
 use izar_state::Key;
 use izar_state::audit::Call;
 
@@ -46,18 +47,14 @@ impl Visit {
 
     /// Records the call, unless it has opened a turn. If that turn is only noted on this controller's disk
     /// so far, the response says so.
-    pub fn end(self, inference: &Inference, response: &mut Response<Body>) {
+    pub fn end(self, turns: &Turns, audit: &Audit, response: &mut Response<Body>) {
         let RequestContext { turn, label, .. } = self.ctx;
-        if inference.provisional.holds(turn) {
+        if turns.is_provisional(turn) {
             let deferred = "deferred".try_into().expect("it is plain ASCII");
             response.headers_mut().insert("x-izar-audit", deferred);
             return;
         }
-        if inference
-            .raft
-            .state()
-            .read(|state| state.turn(&turn).is_some())
-        {
+        if turns.is_recorded(turn) {
             return;
         }
         // A path that was not understood can hold anything, and that of a stream lets others read it.
@@ -67,7 +64,7 @@ impl Visit {
         };
         let earlier = response.headers().get(REQUEST_ID);
         let (project, key) = self.caller.unzip();
-        inference.audit.note(
+        audit.note(
             self.tenant,
             Call {
                 turn: earlier

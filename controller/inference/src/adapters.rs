@@ -1,26 +1,35 @@
 //! Gives orders about adapters to one worker, which keeps them in memory between the orders.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use izar_cluster::agents::{AgentLost, Seat};
+use izar_cluster::agents::{AgentLost, Agents, Seat};
 use izar_common::chat::{Class, Job, JobEvent, Sampling, Task};
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, ItemId, TurnId, WorkerId};
 use izar_common::tune::{Content, Order, Reply};
+use izar_consensus::raft::Raft;
 use izar_state::items::{Item, PART_BYTES};
 
 use crate::error::Error;
+use crate::items::{self, Items};
 use crate::models::Served;
-use crate::{Inference, items};
 
 /// While requests arrive, each step of saving is followed by a pause of this many times its length,
 /// up to the limit. A request then meets at most one step, and those that it delayed can catch up.
 const PAUSE_RATIO: u32 = 9;
 const PAUSE_LIMIT: Duration = Duration::from_millis(200);
 
+/// What a [`Visit`] needs to move adapters between workers and storage.
+pub struct Adapters {
+    pub(crate) raft: Raft,
+    pub(crate) agents: Agents,
+    pub(crate) items: Arc<Items>,
+}
+
 /// A series of orders to the same worker.
 pub struct Visit<'a> {
-    inference: &'a Inference,
+    adapters: &'a Adapters,
     served: &'a Served,
     /// `None` until the scheduler has chosen the worker.
     pub seat: Option<Seat>,
@@ -29,9 +38,9 @@ pub struct Visit<'a> {
 }
 
 impl<'a> Visit<'a> {
-    pub fn new(inference: &'a Inference, served: &'a Served, seat: Option<Seat>) -> Self {
+    pub fn new(adapters: &'a Adapters, served: &'a Served, seat: Option<Seat>) -> Self {
         Self {
-            inference,
+            adapters,
             served,
             seat,
             avoid: Vec::new(),
@@ -55,7 +64,7 @@ impl<'a> Visit<'a> {
             class: Class::Batch,
             capsule: Vec::new(),
         };
-        let agents = &self.inference.agents;
+        let agents = &self.adapters.agents;
         if self.seat.is_none() && agents.needs_waking(&job.deployment) {
             agents
                 .wake(&job.deployment, None)
@@ -92,7 +101,7 @@ impl<'a> Visit<'a> {
         item: &Item,
     ) -> Result<(), Error> {
         for index in 1..item.parts {
-            let bytes = items::part(self.inference, item, index).await?;
+            let bytes = self.adapters.items.part(item, index).await?;
             let offset = usize::from(index - 1) * PART_BYTES;
             if self
                 .put(name, content, offset, item.bytes as usize, bytes)
@@ -141,13 +150,13 @@ impl<'a> Visit<'a> {
     ) -> Result<(), Error> {
         let (total, mut part) = self.get(run, 0).await?;
         let wanted = total / if content == Content::Adapter { 3 } else { 1 };
-        let mut writer = items::Writer::begin(self.inference, item, label, wanted).await?;
+        let mut writer = items::Writer::begin(&self.adapters.items, item, label, wanted).await?;
         for offset in (0..wanted).step_by(PART_BYTES) {
             if offset > 0 {
-                (_, part) = give_way(self.inference, self.get(run, offset)).await?;
+                (_, part) = give_way(self.adapters, self.get(run, offset)).await?;
             }
             let bytes = part.get(..PART_BYTES.min(wanted - offset));
-            give_way(self.inference, writer.write(bytes.ok_or_else(unexpected)?)).await?;
+            give_way(self.adapters, writer.write(bytes.ok_or_else(unexpected)?)).await?;
         }
         Ok(())
     }
@@ -164,8 +173,8 @@ impl<'a> Visit<'a> {
 }
 
 /// Takes a step that no client waits for, and then leaves the agent's connection and the log to requests.
-async fn give_way<T>(inference: &Inference, step: impl Future<Output = T>) -> T {
-    let applied = || *inference.raft.applied().borrow();
+async fn give_way<T>(adapters: &Adapters, step: impl Future<Output = T>) -> T {
+    let applied = || *adapters.raft.applied().borrow();
     let (began, before) = (Instant::now(), applied());
     let done = step.await;
     let took = began.elapsed();

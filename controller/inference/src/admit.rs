@@ -1,11 +1,12 @@
 //! Decides whether a request may run: every check that needs no worker and leaves no record.
 //!
-//! [`admit`] is a list of steps. Each one refuses the request with an error that names the field,
-//! or adds its part to the [`Admitted`] request. To add a limit or a permission for single
+//! [`Inference::admit`] is a list of steps. Each one refuses the request with an error that names
+//! the field, or adds its part to the [`Admitted`] request. To add a limit or a permission for single
 //! requests, add a step there. Everything that a request has to wait for comes later, in
 //! `answer::wait`.
 
 mod adapt;
+mod admitted;
 mod grammars;
 pub mod history;
 pub mod images;
@@ -14,34 +15,26 @@ mod screen;
 mod tokenize;
 mod words;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use izar_common::chat::{Grammar, Sampling, Task, Token};
-use izar_common::id::{DeploymentId, Hash, ItemId, KeyId, NumericsId, TurnId};
+use izar_common::id::{Hash, NumericsId, TurnId};
 use izar_common::seal::Pepper;
-use izar_state::filter::{Category, Verdict};
-use izar_state::sites::Replication;
 use izar_state::turns::{Once, Outcome, Turn};
-use izar_text::reply::Reader;
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::auth::Caller;
-use crate::contexts::Pending;
 use crate::cursor::{self, Cursor, Seal};
 use crate::error::Error;
 use crate::evidence::Asked;
 use crate::generation::Echo;
 use crate::input::{Options, Prompt, Reasoning, Request};
-use crate::memory::{self, Charge};
+use crate::memory;
 use crate::models::{self, Served, Wanted};
-use crate::omitted::Omitted;
-use crate::permits::Permit;
-use crate::queues::{Pass, Wait};
 use crate::request_context::RequestContext;
 use crate::reuse::{self, Identity, Reuse};
 use crate::screening::Screening;
 use crate::{Inference, variables};
+pub use admitted::{Admitted, Delivery, Held, Record, Work};
 pub use tokenize::prompt_bytes;
 use tokenize::{tokenize, truncate};
 
@@ -99,406 +92,223 @@ impl Claim {
     }
 }
 
-/// A request that has passed all checks and may run as soon as there is room.
-///
-/// It is large and passes through several futures, so it stays in a box.
-pub struct Admitted {
-    pub ctx: RequestContext,
-    pub caller: Caller,
-    pub served: Served,
-    /// What workers do with the prompt.
-    pub task: Task,
-    pub prompt: Vec<Token>,
-    /// The items whose passages or images are in the prompt.
-    pub sources: BTreeSet<ItemId>,
-    /// The keyed digests of the images in the request.
-    pub image_digests: Vec<Hash>,
-    /// What was left out of the request.
-    pub omitted: Omitted,
-    /// The answer continues the text of the prompt.
-    pub continues: bool,
-    /// The prompt, if the client wants it repeated before the answer.
-    pub echo: Option<Echo>,
-    /// Separates thinking and tool calls from the text of the answer.
-    pub reader: Option<Reader>,
-    /// The client does not want to read what the model thinks.
-    pub hides_reasoning: bool,
-    /// The answer may have only one tool call.
-    pub single_call: bool,
-    pub sampling: Sampling,
-    pub choices: u32,
-    pub stops: Vec<String>,
-    /// The client reads the answer while it is computed.
-    pub stream: bool,
-    /// One of the key's concurrent requests. Given back just before the answer ends, so that a
-    /// client that sends its next request at once finds it free.
-    pub permit: Option<Permit<KeyId>>,
-    /// Where the client is in the stream: at its beginning, or where another controller left it.
-    pub cursor: Cursor,
-    /// Its permission from the deployment's queue.
-    pub pass: Option<Pass>,
-    /// How long it waited for that.
-    pub wait: Option<Wait>,
-    pub claim: Claim,
-    /// The sealed request, which agents keep.
-    pub capsule: Vec<u8>,
-    /// One of the controller's open requests. Held until the end is recorded, so that closings that
-    /// wait for a quorum are limited as well.
-    pub place: Option<OwnedSemaphorePermit>,
-    /// Memory for its tokens and everything that belongs to them.
-    pub memory: Charge,
-    /// Set if the turn is added to a stored conversation.
-    pub pending: Option<Pending>,
-    /// Set if its project has a word list.
-    pub screening: Option<Screening>,
-    /// Set if it uses the answer cache.
-    pub reuse: Option<Reuse>,
-    /// Its seed, if the cache has chosen one.
-    pub cache_seed: Option<u64>,
-    /// Its body, for the audit trail.
-    pub asked: Asked,
-}
+impl Inference {
+    /// Checks a request, step by step.
+    pub async fn admit(&self, mut query: Query) -> Result<Box<Admitted>, Error> {
+        let served = self.models.find(&query.caller, &query.model)?;
+        if !served.text.has_answers() {
+            return Err(models::unsuited(
+                &self.models.config(),
+                &query.caller,
+                &query.model,
+                Wanted::Text,
+            ));
+        }
+        let mut memory = self.budget.open(&query.caller.tenant, &query.caller.key.id);
+        if !query.options.references.is_empty() {
+            Box::pin(references::resolve(self, &mut query, &mut memory)).await?;
+        }
+        let screening = screen::screen(self, &served, &mut query).await?;
+        let images = images::Reader {
+            inference: self,
+            served: &served,
+            caller: &query.caller,
+        };
+        let seen = images
+            .read(&mut query.prompt, &mut query.options, &mut memory)
+            .await?;
+        let pending = history::recall(self, &served, &mut query, &mut memory).await?;
 
-impl Admitted {
-    /// A request for something other than text, whose prompt is still empty.
-    pub fn plain(
-        ctx: RequestContext,
-        caller: Caller,
-        served: Served,
-        task: Task,
-        asked: Asked,
-        memory: Charge,
-    ) -> Box<Self> {
-        Box::new(Self {
-            cursor: Cursor::begin(ctx.turn, Seal::default(), 1),
+        let Query {
+            ctx,
+            caller,
+            mut prompt,
+            prompt_field,
+            mut options,
+            claim,
+            asked,
+            ..
+        } = query;
+        let key = &caller.key.id;
+        let is_chat = matches!(prompt, Prompt::Chat(_));
+        let continues = match &prompt {
+            Prompt::Chat(chat) => chat.continues,
+            Prompt::Text(_) | Prompt::Tokens(_) => true,
+        };
+        let written = match &prompt {
+            // What is left of a truncated prompt is known only as tokens.
+            Prompt::Text(text) if options.echo && options.truncation.is_none() => {
+                Some(text.clone())
+            }
+            _ => None,
+        };
+        memory.grow(written.as_ref().map_or(0, String::len))?;
+        fit_to_model(&served, &mut prompt, &mut options)?;
+        // Models that never learned to call tools repeat a call until their limit ends it.
+        options.parallel_calls &= served.text.learned_tools();
+        let images = match &prompt {
+            Prompt::Chat(chat) => chat.images.clone(),
+            Prompt::Text(_) | Prompt::Tokens(_) => Vec::new(),
+        };
+        let given = Arc::new(prompt);
+        let longest = match options.truncation {
+            Some(_) => usize::MAX,
+            None => served.context as usize,
+        };
+        let prompt = tokenize(self, &served, &given, prompt_field, longest, key, &memory).await?;
+        let whole = prompt.len();
+        let prompt = truncate(prompt, options.truncation, served.context);
+        if prompt.len() < whole && !images.is_empty() {
+            let detail = "it would cut a prompt that has images";
+            return Err(Error::unsupported("truncate_prompt_tokens", detail));
+        }
+
+        let max_tokens = max_tokens(served.context, prompt.len(), options.max_tokens)?;
+        let max_tokens = max_tokens.min(served.max_answer_tokens.unwrap_or(u32::MAX));
+        memory.grow(answer_bytes(prompt.len(), max_tokens, &options))?;
+
+        let biased = options.logit_bias.last().map(|(token, _)| *token);
+        check_token(&served, "logit_bias", biased)?;
+        for (field, tokens) in [
+            ("stop_token_ids", &options.stop_tokens),
+            ("allowed_token_ids", &options.allowed_tokens),
+        ] {
+            check_token(&served, field, tokens.last().copied())?;
+        }
+        let bad_words = words::sequences(&served.text, &options.bad_words)?;
+        let reader = match !is_chat || options.reasoning == Reasoning::Inline {
+            true => None,
+            false => grammars::reader(&served, &given, &prompt, &options),
+        };
+        let answer = grammars::Answer {
+            inference: self,
+            served: &served,
+            key,
+            given: &given,
+            prompt: &prompt,
+            max_tokens,
+        };
+        let grammar = answer.grammar(&mut options).await?;
+        let mut sampling = Sampling {
+            bad_words,
+            ..sampling(&served, &options, grammar, max_tokens)
+        };
+        check_engine(&served, &sampling)?;
+        let filter = screening.as_ref().map(|screening| screening.version);
+        let is_stopped = screening.as_ref().and_then(Screening::stop).is_some();
+        let uses_cache = ctx.may_reuse
+            && !is_stopped
+            && reuse::applies(caller.project.cache, &options, &sampling);
+        let reuse = uses_cache.then(|| {
+            let identity = Identity {
+                tenant: &caller.tenant,
+                revision: served.weights(),
+                engine: &served.engine,
+                filter,
+                prompt: &prompt,
+                sampling: &sampling,
+                seed: options.seed.filter(|_| sampling.temperature > 0.0),
+                stops: &options.stops,
+                echo: options.echo,
+                continues,
+                is_parsed: reader.is_some(),
+                hides_reasoning: options.reasoning == Reasoning::Hidden,
+                single_call: !options.parallel_calls,
+            };
+            Reuse::new(&self.pepper, &identity)
+        });
+        let cache_seed =
+            cache_seed(self, &claim, reuse.as_ref()).filter(|_| options.seed.is_none());
+        // The last is derived from the turn, so that a repeated request draws the same tokens.
+        sampling.seed = options.seed.or(cache_seed).unwrap_or(ctx.turn.seed());
+
+        let sealed = cursor::Request {
+            turn: ctx.turn,
+            key,
+            revision: served.weights(),
+            prompt: &prompt,
+            sampling: &sampling,
+            stops: &options.stops,
+            echo: options.echo,
+            choices: options.choices,
+            inline_reasoning: options.reasoning == Reasoning::Inline,
+            hides_reasoning: options.reasoning == Reasoning::Hidden,
+            single_call: !options.parallel_calls,
+            filter,
+        };
+        let cursor = position(&self.pepper, &sealed, options.stream, &claim)?;
+        check_repeated(&claim, &served, filter, prompt.len(), max_tokens)?;
+
+        let echo = options.echo.then(|| Echo {
+            tokens: prompt.clone(),
+            text: written,
+        });
+        let work = Work {
+            task: Task::answer(served.adapter_id(), images),
+            prompt,
+            sampling,
+            choices: options.choices,
+            capsule: Vec::new(),
+        };
+        let delivery = Delivery {
+            stream: options.stream,
+            cursor,
+            stops: options.stops,
+            continues,
+            echo,
+            reader,
+            hides_reasoning: options.reasoning == Reasoning::Hidden,
+            single_call: !options.parallel_calls,
+            screening,
+            reuse: reuse.filter(|_| claim.turn().is_none()),
+            omitted: options.omitted,
+        };
+        let record = Record {
+            asked,
+            sources: seen.uploads,
+            image_digests: seen.digests,
+            cache_seed,
+            pending,
+        };
+        Ok(Box::new(Admitted {
             ctx,
             caller,
             served,
-            task,
-            prompt: Vec::new(),
-            sources: BTreeSet::new(),
-            image_digests: Vec::new(),
-            reader: None,
-            omitted: Omitted::default(),
-            hides_reasoning: false,
-            single_call: false,
-            continues: false,
-            echo: None,
-            sampling: Sampling {
-                max_tokens: 0,
-                ..Sampling::default()
-            },
-            choices: 1,
-            stops: Vec::new(),
-            stream: false,
-            permit: None,
-            pass: None,
-            wait: None,
-            claim: Claim::Begin { once: None },
-            capsule: Vec::new(),
-            place: None,
-            pending: None,
-            screening: None,
-            reuse: None,
-            cache_seed: None,
-            asked,
-            memory,
-        })
+            claim,
+            work,
+            held: Held::new(memory),
+            delivery,
+            record,
+        }))
     }
 
-    pub fn deployment(&self) -> &DeploymentId {
-        &self.served.deployment
-    }
-
-    /// How many vectors the client wants; 0 if it wants text.
-    pub fn inputs(&self) -> usize {
-        match &self.task {
-            Task::Embed(inputs) => inputs.lengths.len(),
-            _ => 0,
-        }
-    }
-
-    /// Whether the turn waits for the other site.
-    pub fn replication(&self) -> Replication {
-        let stored = self.pending.as_ref().map(|_| self.caller.stored_turns);
-        self.caller
-            .project
-            .replicated
-            .max(stored.unwrap_or_default())
-    }
-
-    /// The error of a request whose prompt is blocked.
-    pub fn blocked(&self) -> Option<Error> {
-        let stop = self.stop().filter(|stop| stop.verdict == Verdict::Block)?;
-        let category = stop.name.clone();
-        Some(Error::Blocked { category })
-    }
-
-    /// The category of the word list that has blocked or refused the prompt, if any.
-    pub fn stop(&self) -> Option<&Category> {
-        self.screening.as_ref()?.stop()
-    }
-
-    /// Whether this request begins its turn.
-    pub fn is_new(&self) -> bool {
-        matches!(self.claim, Claim::Begin { .. })
-    }
-
-    /// Makes a [plain](Self::plain) request repeat the turn whose id it has.
-    pub fn repeat(&mut self, first: Turn) -> Result<(), Error> {
-        self.claim = Claim::Repeat(Box::new(first));
-        self.cursor.numerics = self.claim.numerics();
-        check_repeated(&self.claim, &self.served, None, self.prompt.len(), 0)
-    }
-
-    /// Whether the answer must be exactly the same as an earlier one.
-    pub fn is_exact(&self) -> bool {
-        let Claim::Repeat(first) = &self.claim else {
-            return false;
+    /// Counts the tokens of a request's prompt, which may be longer than the context.
+    pub async fn count(&self, caller: &Caller, request: Request) -> Result<usize, Error> {
+        let Request {
+            model,
+            mut prompts,
+            prompt_field,
+            mut options,
+        } = request;
+        let mut served = self.models.find(caller, &model)?;
+        served.context = u32::MAX;
+        let mut prompt = prompts.remove(0);
+        let key = &caller.key.id;
+        let mut memory = self.budget.open(&caller.tenant, key);
+        let images = images::Reader {
+            inference: self,
+            served: &served,
+            caller,
         };
-        matches!(first.closed, Some((_, Outcome::Finished { .. })))
+        images.read(&mut prompt, &mut options, &mut memory).await?;
+        fit_to_model(&served, &mut prompt, &mut options)?;
+        // Models that never learned to call tools repeat a call until their limit ends it.
+        options.parallel_calls &= served.text.learned_tools();
+        let prompt = Arc::new(prompt);
+        let longest = served.context as usize;
+        let tokens = tokenize(self, &served, &prompt, prompt_field, longest, key, &memory).await?;
+        Ok(tokens.len())
     }
-
-    /// Lets agents keep the sealed request beside the answer, if there is memory for two copies:
-    /// one here, one in the job that is sent.
-    pub fn keep(&mut self, capsule: Vec<u8>) {
-        if self.memory.grow(2 * capsule.len()).is_ok() {
-            self.capsule = capsule;
-        }
-    }
-}
-
-/// Checks a request, step by step.
-pub async fn admit(inference: &Inference, mut query: Query) -> Result<Box<Admitted>, Error> {
-    let served = models::find(inference, &query.caller, &query.model)?;
-    if !served.text.has_answers() {
-        return Err(models::unsuited(
-            &inference.config(),
-            &query.caller,
-            &query.model,
-            Wanted::Text,
-        ));
-    }
-    let mut memory = inference
-        .memory
-        .open(&query.caller.tenant, &query.caller.key.id);
-    if !query.options.references.is_empty() {
-        Box::pin(references::resolve(inference, &mut query, &mut memory)).await?;
-    }
-    let screening = screen::screen(inference, &served, &mut query).await?;
-    let images = images::Reader {
-        inference,
-        served: &served,
-        caller: &query.caller,
-    };
-    let seen = images
-        .read(&mut query.prompt, &mut query.options, &mut memory)
-        .await?;
-    let pending = history::recall(inference, &served, &mut query, &mut memory).await?;
-
-    let Query {
-        ctx,
-        caller,
-        mut prompt,
-        prompt_field,
-        mut options,
-        claim,
-        asked,
-        ..
-    } = query;
-    let key = &caller.key.id;
-    let is_chat = matches!(prompt, Prompt::Chat(_));
-    let continues = match &prompt {
-        Prompt::Chat(chat) => chat.continues,
-        Prompt::Text(_) | Prompt::Tokens(_) => true,
-    };
-    let written = match &prompt {
-        // What is left of a truncated prompt is known only as tokens.
-        Prompt::Text(text) if options.echo && options.truncation.is_none() => Some(text.clone()),
-        _ => None,
-    };
-    memory.grow(written.as_ref().map_or(0, String::len))?;
-    fit_to_model(&served, &mut prompt, &mut options)?;
-    // Models that never learned to call tools repeat a call until their limit ends it.
-    options.parallel_calls &= served.text.learned_tools();
-    let images = match &prompt {
-        Prompt::Chat(chat) => chat.images.clone(),
-        Prompt::Text(_) | Prompt::Tokens(_) => Vec::new(),
-    };
-    let given = Arc::new(prompt);
-    let longest = match options.truncation {
-        Some(_) => usize::MAX,
-        None => served.context as usize,
-    };
-    let prompt = tokenize(
-        inference,
-        &served,
-        &given,
-        prompt_field,
-        longest,
-        key,
-        &memory,
-    )
-    .await?;
-    let whole = prompt.len();
-    let prompt = truncate(prompt, options.truncation, served.context);
-    if prompt.len() < whole && !images.is_empty() {
-        let detail = "it would cut a prompt that has images";
-        return Err(Error::unsupported("truncate_prompt_tokens", detail));
-    }
-
-    let max_tokens = max_tokens(served.context, prompt.len(), options.max_tokens)?;
-    let max_tokens = max_tokens.min(served.max_answer_tokens.unwrap_or(u32::MAX));
-    memory.grow(answer_bytes(prompt.len(), max_tokens, &options))?;
-
-    let biased = options.logit_bias.last().map(|(token, _)| *token);
-    check_token(&served, "logit_bias", biased)?;
-    for (field, tokens) in [
-        ("stop_token_ids", &options.stop_tokens),
-        ("allowed_token_ids", &options.allowed_tokens),
-    ] {
-        check_token(&served, field, tokens.last().copied())?;
-    }
-    let bad_words = words::sequences(&served.text, &options.bad_words)?;
-    let reader = match !is_chat || options.reasoning == Reasoning::Inline {
-        true => None,
-        false => grammars::reader(&served, &given, &prompt, &options),
-    };
-    let answer = grammars::Answer {
-        inference,
-        served: &served,
-        key,
-        given: &given,
-        prompt: &prompt,
-        max_tokens,
-    };
-    let grammar = answer.grammar(&mut options).await?;
-    let mut sampling = Sampling {
-        bad_words,
-        ..sampling(&served, &options, grammar, max_tokens)
-    };
-    check_engine(&served, &sampling)?;
-    let filter = screening.as_ref().map(|screening| screening.version);
-    let is_stopped = screening.as_ref().and_then(Screening::stop).is_some();
-    let uses_cache =
-        ctx.may_reuse && !is_stopped && reuse::applies(caller.project.cache, &options, &sampling);
-    let reuse = uses_cache.then(|| {
-        let identity = Identity {
-            tenant: &caller.tenant,
-            revision: served.weights(),
-            engine: &served.engine,
-            filter,
-            prompt: &prompt,
-            sampling: &sampling,
-            seed: options.seed.filter(|_| sampling.temperature > 0.0),
-            stops: &options.stops,
-            echo: options.echo,
-            continues,
-            is_parsed: reader.is_some(),
-            hides_reasoning: options.reasoning == Reasoning::Hidden,
-            single_call: !options.parallel_calls,
-        };
-        Reuse::new(&inference.pepper, &identity)
-    });
-    let cache_seed =
-        cache_seed(inference, &claim, reuse.as_ref()).filter(|_| options.seed.is_none());
-    // The last is derived from the turn, so that a repeated request draws the same tokens.
-    sampling.seed = options.seed.or(cache_seed).unwrap_or(ctx.turn.seed());
-
-    let sealed = cursor::Request {
-        turn: ctx.turn,
-        key,
-        revision: served.weights(),
-        prompt: &prompt,
-        sampling: &sampling,
-        stops: &options.stops,
-        echo: options.echo,
-        choices: options.choices,
-        inline_reasoning: options.reasoning == Reasoning::Inline,
-        hides_reasoning: options.reasoning == Reasoning::Hidden,
-        single_call: !options.parallel_calls,
-        filter,
-    };
-    let cursor = position(&inference.pepper, &sealed, options.stream, &claim)?;
-    check_repeated(&claim, &served, filter, prompt.len(), max_tokens)?;
-
-    let echo = options.echo.then(|| Echo {
-        tokens: prompt.clone(),
-        text: written,
-    });
-    Ok(Box::new(Admitted {
-        ctx,
-        caller,
-        task: Task::answer(served.adapter_id(), images),
-        served,
-        prompt,
-        sources: seen.uploads,
-        image_digests: seen.digests,
-        reader,
-        omitted: options.omitted,
-        hides_reasoning: options.reasoning == Reasoning::Hidden,
-        single_call: !options.parallel_calls,
-        continues,
-        echo,
-        sampling,
-        choices: options.choices,
-        stops: options.stops,
-        stream: options.stream,
-        screening,
-        reuse: reuse.filter(|_| claim.turn().is_none()),
-        cache_seed,
-        asked,
-        permit: None,
-        cursor,
-        pass: None,
-        wait: None,
-        claim,
-        capsule: Vec::new(),
-        place: None,
-        pending,
-        memory,
-    }))
-}
-
-/// Counts the tokens of a request's prompt, which may be longer than the context.
-pub async fn count(
-    inference: &Inference,
-    caller: &Caller,
-    request: Request,
-) -> Result<usize, Error> {
-    let Request {
-        model,
-        mut prompts,
-        prompt_field,
-        mut options,
-    } = request;
-    let mut served = models::find(inference, caller, &model)?;
-    served.context = u32::MAX;
-    let mut prompt = prompts.remove(0);
-    let key = &caller.key.id;
-    let mut memory = inference.memory.open(&caller.tenant, key);
-    let images = images::Reader {
-        inference,
-        served: &served,
-        caller,
-    };
-    images.read(&mut prompt, &mut options, &mut memory).await?;
-    fit_to_model(&served, &mut prompt, &mut options)?;
-    // Models that never learned to call tools repeat a call until their limit ends it.
-    options.parallel_calls &= served.text.learned_tools();
-    let prompt = Arc::new(prompt);
-    let longest = served.context as usize;
-    let tokens = tokenize(
-        inference,
-        &served,
-        &prompt,
-        prompt_field,
-        longest,
-        key,
-        &memory,
-    )
-    .await?;
-    Ok(tokens.len())
 }
 
 /// Gives a prompt the form that its model needs, and sets the variables of the chat template.

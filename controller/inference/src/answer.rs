@@ -14,6 +14,8 @@ mod repeat;
 mod turn;
 mod wait;
 
+use std::sync::Arc;
+
 use izar_common::tasks;
 use tokio::sync::oneshot;
 
@@ -23,39 +25,42 @@ use crate::error::Error;
 use crate::outlet::{OutletBody, outlet};
 use crate::output::{Answer, Events, OTHER_EVENTS};
 use client::Client;
-pub use record::check_begin;
 use turn::Turn;
 
-/// Runs a request and returns its whole answer.
-pub async fn whole(inference: &Inference, request: Box<Admitted>) -> Result<Answer, Error> {
-    let (sender, answer) = oneshot::channel();
-    let client = Client::whole(sender, request.choices);
-    inference.tasks.spawn(tasks::job(
-        "turn",
-        Turn::run(inference.clone(), request, client),
-    ));
-    answer.await.map_err(|_| tasks::Panicked)?
-}
+impl Inference {
+    /// Runs a request and returns its whole answer.
+    pub async fn answer(self: &Arc<Self>, request: Box<Admitted>) -> Result<Answer, Error> {
+        let (sender, answer) = oneshot::channel();
+        let client = Client::whole(sender, request.work.choices);
+        self.tasks
+            .spawn(tasks::job("turn", Turn::run(self.clone(), request, client)));
+        answer.await.map_err(|_| tasks::Panicked)?
+    }
 
-/// Runs a request and returns the body of its streamed answer, once that has begun.
-pub async fn stream(
-    inference: &Inference,
-    request: Box<Admitted>,
-    events: Box<dyn Events>,
-) -> Result<OutletBody, Error> {
-    let (head, begun) = oneshot::channel();
-    // The whole answer fits into the buffer, so a slow client never slows down a worker.
-    let events_of_choice = request.sampling.max_tokens as usize + OTHER_EVENTS;
-    let (outlet, body) = outlet(
-        request.choices as usize * events_of_choice,
-        request.memory.another(),
-    );
-    let silence = inference.limits.stream_silence();
-    let client = Client::stream(head, outlet, events, request.cursor.clone(), silence);
-    inference.tasks.spawn(tasks::job(
-        "turn",
-        Turn::run(inference.clone(), request, client),
-    ));
-    begun.await.map_err(|_| tasks::Panicked)??;
-    Ok(body)
+    /// Runs a request and returns the body of its streamed answer, once that has begun.
+    pub async fn stream(
+        self: &Arc<Self>,
+        request: Box<Admitted>,
+        events: Box<dyn Events>,
+    ) -> Result<OutletBody, Error> {
+        let (head, begun) = oneshot::channel();
+        // The whole answer fits into the buffer, so a slow client never slows down a worker.
+        let events_of_choice = request.work.sampling.max_tokens as usize + OTHER_EVENTS;
+        let (outlet, body) = outlet(
+            request.work.choices as usize * events_of_choice,
+            request.held.memory.another(),
+        );
+        let silence = self.limits.stream_silence();
+        let client = Client::stream(
+            head,
+            outlet,
+            events,
+            request.delivery.cursor.clone(),
+            silence,
+        );
+        self.tasks
+            .spawn(tasks::job("turn", Turn::run(self.clone(), request, client)));
+        begun.await.map_err(|_| tasks::Panicked)??;
+        Ok(body)
+    }
 }

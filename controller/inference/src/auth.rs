@@ -36,7 +36,7 @@ pub struct Caller {
     pub(crate) config_index: u64,
 }
 
-/// What was checked when a request arrived, so that `authority` can check it again.
+/// What was checked when a request arrived, so that `keys` can check it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
     /// `None`: any valid key may call.

@@ -4,22 +4,26 @@
 
 mod images;
 
+use std::sync::Arc;
+
 use izar_common::chat::{Message, Role, ToolCall, Usage};
 use izar_common::clock::wall_ms;
-use izar_common::id::{ContextId, TurnId};
+use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
+use izar_consensus::raft::Raft;
 use izar_state::command::{Command, Reply};
 use izar_state::contexts::{Exchange, Link};
 use izar_state::text::TextId;
+use izar_state::{State, reports};
 use izar_text::reply::Kind;
 use serde::{Deserialize, Serialize};
 
-use crate::Inference;
 use crate::auth::Caller;
+use crate::budget::Budget;
 use crate::error::Error;
 use crate::generation::Piece;
 use crate::memory::Charge;
 use crate::output::{Choice, Ending, Head, call_id};
-pub use crate::texts::{open, open_as, seal};
+use crate::texts::Texts;
 
 /// A turn that is added to a context if it finishes.
 #[derive(Debug)]
@@ -120,91 +124,124 @@ impl Stored {
     }
 }
 
-/// Finds a context of the caller's project, as far as this controller has applied the log.
-pub fn chain(
-    inference: &Inference,
-    caller: &Caller,
-    id: ContextId,
-) -> Result<Vec<Exchange>, Error> {
-    inference.raft.state().read(
-        |state| match state.context(&caller.project.id, id, wall_ms()) {
-            Some(chain) => Ok(chain),
-            None => Err(state.missing_context(&caller.project.id, id).into()),
-        },
-    )
+/// Finds, reads and erases stored conversations.
+pub struct Contexts {
+    pub(crate) raft: Raft,
+    pub(crate) texts: Arc<Texts>,
+    pub(crate) budget: Arc<Budget>,
 }
 
-/// Finds the tree that contains a turn of the caller's project.
-pub fn tree(inference: &Inference, caller: &Caller, turn: TurnId) -> Result<Vec<Exchange>, Error> {
-    let project = &caller.project.id;
-    inference
-        .raft
-        .state()
-        .read(|state| match state.tree(project, turn, wall_ms()) {
-            Some(tree) => Ok(tree),
-            None if state
-                .unfinished_backgrounds()
-                .contains(&(project.clone(), turn)) =>
-            {
-                Err(Error::ContextBusy)
-            }
-            None => Err(state.missing_context(project, ContextId(turn)).into()),
+impl Contexts {
+    /// Finds a context of the caller's project, as far as this controller has applied the log.
+    pub fn chain(&self, caller: &Caller, id: ContextId) -> Result<Vec<Exchange>, Error> {
+        self.raft.state().read(
+            |state| match state.context(&caller.project.id, id, wall_ms()) {
+                Some(chain) => Ok(chain),
+                None => Err(state.missing_context(&caller.project.id, id).into()),
+            },
+        )
+    }
+
+    /// Finds the tree that contains a turn of the caller's project.
+    pub fn tree(&self, caller: &Caller, turn: TurnId) -> Result<Vec<Exchange>, Error> {
+        let project = &caller.project.id;
+        self.raft
+            .state()
+            .read(|state| match state.tree(project, turn, wall_ms()) {
+                Some(tree) => Ok(tree),
+                None if state
+                    .unfinished_backgrounds()
+                    .contains(&(project.clone(), turn)) =>
+                {
+                    Err(Error::ContextBusy)
+                }
+                None => Err(state.missing_context(project, ContextId(turn)).into()),
+            })
+    }
+
+    /// Reads the texts of exchanges from disk. `memory` is charged for them.
+    pub async fn read(
+        &self,
+        exchanges: &[Exchange],
+        memory: &mut Charge,
+    ) -> Result<Vec<Past>, Error> {
+        let Some(Exchange {
+            tenant,
+            project,
+            link,
+            turn,
+            ..
+        }) = exchanges.last()
+        else {
+            return Ok(Vec::new());
+        };
+        memory.grow(
+            exchanges
+                .iter()
+                .map(|exchange| exchange.bytes as usize)
+                .sum(),
+        )?;
+        let turns = || exchanges.iter().map(|exchange| exchange.turn);
+        let stored: Vec<Stored> = self
+            .texts
+            .open(tenant, turns().map(TextId::exchange).collect())
+            .await
+            .map_err(|error| {
+                let has_turn =
+                    |chain: Vec<Exchange>| chain.iter().any(|exchange| exchange.turn == *turn);
+                let still_exists = self.raft.state().read(|state| {
+                    state
+                        .context(project, link.context, 0)
+                        .is_some_and(has_turn)
+                });
+                if still_exists {
+                    error
+                } else {
+                    Error::UnknownContext
+                }
+            })?;
+        Ok(turns()
+            .zip(stored)
+            .map(|(turn, stored)| stored.into_past(turn))
+            .collect())
+    }
+
+    /// Erases a turn of the caller's project, and all that follow from it.
+    pub async fn erase(&self, caller: &Caller, turn: TurnId) -> Result<(), Error> {
+        let command = Command::Erase {
+            project: caller.project.id.clone(),
+            turn: Some(turn),
+        };
+        match self.raft.propose(command).await? {
+            Reply::Done => Ok(()),
+            Reply::Rejected(rejection) => Err(rejection.into()),
+        }
+    }
+
+    /// Reads the text of one exchange.
+    pub async fn exchange(&self, tenant: &TenantId, turn: TurnId) -> Result<Stored, Error> {
+        let texts = self.texts.open(tenant, vec![TextId::exchange(turn)]);
+        Ok(texts.await?.remove(0))
+    }
+
+    /// Lists a page of the contexts of the caller's project, on a thread of its key.
+    pub async fn list(
+        &self,
+        caller: &Caller,
+        after: Option<ContextId>,
+    ) -> Result<reports::ContextPage, Error> {
+        let stored = self.raft.state().read(State::detached);
+        let project = caller.project.id.clone();
+        let list = move || reports::contexts(&stored, &project, after);
+        let page = self.budget.compute(&caller.key.id, None, list).await?;
+        page.ok_or(Error::Stopping)
+    }
+
+    /// Whether a turn is a stored or a background response of a project.
+    pub fn is_response(&self, project: &ProjectId, turn: TurnId) -> bool {
+        self.raft.state().read(|state| {
+            state.tree(project, turn, wall_ms()).is_some()
+                || state.background(project, turn).is_some()
         })
-}
-
-/// Reads the texts of exchanges from disk. `memory` is charged for them.
-pub async fn read(
-    inference: &Inference,
-    exchanges: &[Exchange],
-    memory: &mut Charge,
-) -> Result<Vec<Past>, Error> {
-    let Some(Exchange {
-        tenant,
-        project,
-        link,
-        turn,
-        ..
-    }) = exchanges.last()
-    else {
-        return Ok(Vec::new());
-    };
-    memory.grow(
-        exchanges
-            .iter()
-            .map(|exchange| exchange.bytes as usize)
-            .sum(),
-    )?;
-    let turns = || exchanges.iter().map(|exchange| exchange.turn);
-    let stored: Vec<Stored> = open(inference, tenant, turns().map(TextId::exchange).collect())
-        .await
-        .map_err(|error| {
-            let has_turn =
-                |chain: Vec<Exchange>| chain.iter().any(|exchange| exchange.turn == *turn);
-            let still_exists = inference.raft.state().read(|state| {
-                state
-                    .context(project, link.context, 0)
-                    .is_some_and(has_turn)
-            });
-            if still_exists {
-                error
-            } else {
-                Error::UnknownContext
-            }
-        })?;
-    Ok(turns()
-        .zip(stored)
-        .map(|(turn, stored)| stored.into_past(turn))
-        .collect())
-}
-
-/// Erases a turn of the caller's project, and all that follow from it.
-pub async fn erase(inference: &Inference, caller: &Caller, turn: TurnId) -> Result<(), Error> {
-    let command = Command::Erase {
-        project: caller.project.id.clone(),
-        turn: Some(turn),
-    };
-    match inference.raft.propose(command).await? {
-        Reply::Done => Ok(()),
-        Reply::Rejected(rejection) => Err(rejection.into()),
     }
 }

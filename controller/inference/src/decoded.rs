@@ -69,7 +69,7 @@ pub async fn image<F: AsRef<[u8]>>(
     let mut known = cache.get(&name);
     let mut _place = None;
     if known.is_none() {
-        _place = Some(inference.shares.images.enter(tenant).await?);
+        _place = Some(inference.budget.shares.images.enter(tenant).await?);
         // Requests that came together often have the same image.
         known = cache.get(&name);
     }

@@ -33,13 +33,11 @@ pub struct Answered {
     text: Option<Box<Choice>>,
 }
 
-impl Asked {
-    pub fn new(inference: &Inference, caller: &Caller, body: &Bytes) -> Self {
-        Self {
-            digest: inference
-                .audit
-                .key()
-                .digest(&caller.tenant, blob::hash(body)),
+impl Inference {
+    /// What the audit trail may keep of a request's body.
+    pub fn asked(&self, caller: &Caller, body: &Bytes) -> Asked {
+        Asked {
+            digest: self.audit.key().digest(&caller.tenant, blob::hash(body)),
             text: caller.project.audit_texts.then(|| body.clone()),
         }
     }
@@ -63,7 +61,7 @@ impl Answered {
         }
     }
 
-    pub fn digest(&self, inference: &Inference, caller: &Caller) -> Hash {
+    pub(crate) fn digest(&self, inference: &Inference, caller: &Caller) -> Hash {
         let sha256 = self.hasher.clone().finish();
         inference.audit.key().digest(&caller.tenant, sha256)
     }
@@ -80,13 +78,13 @@ impl Answered {
 }
 
 /// The keyed digest of an image's file, as an upload of it would have.
-pub fn file_digest(inference: &Inference, tenant: &TenantId, file: &[u8]) -> Hash {
+pub(crate) fn file_digest(inference: &Inference, tenant: &TenantId, file: &[u8]) -> Hash {
     let sha256 = at_length(file.len(), || blob::hash(file));
     inference.audit.key().digest(tenant, sha256)
 }
 
 /// Returns once a request's body, or its answer, is in the trail.
-pub async fn record_text(
+pub(crate) async fn record_text(
     inference: &Inference,
     caller: &Caller,
     turn: TurnId,
@@ -100,7 +98,7 @@ pub async fn record_text(
     };
     // A body with images is as large as an upload, and takes its turn like one.
     let _place = match text.len() > inference.limits.body_bytes {
-        true => Some(inference.shares.parts.enter(&caller.tenant).await?),
+        true => Some(inference.budget.shares.parts.enter(&caller.tenant).await?),
         false => None,
     };
     // Auditors can read these texts, and must not get a key from them.

@@ -1,21 +1,29 @@
 //! The items of a project (`state/items`): sealed before they are replicated, opened when they are read.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use izar_cluster::audit::Audit;
+use izar_cluster::kms::Keyring;
+use izar_cluster::objects::Objects;
 use izar_common::clock::wall_ms;
-use izar_common::id::{ItemId, ProjectId, TenantId};
+use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId, TenantId};
 use izar_common::image::{Attachment, Source};
 use izar_common::tasks;
-use izar_state::State;
+use izar_consensus::raft::Raft;
 use izar_state::command::{Command, Reply};
-use izar_state::items::{Item, Kind, Order, PART_BYTES, Part};
+use izar_state::items::{Class, Item, Kind, Order, PART_BYTES, Part, Window};
 use izar_state::text::TextId;
+use izar_state::{Config, State};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
 
 use crate::auth::Caller;
+use crate::budget::Budget;
 use crate::error::Error;
-use crate::{Inference, texts};
+use crate::texts::Texts;
 
 /// What the id of an uploaded file begins with.
 pub const FILE_PREFIX: &str = "file-";
@@ -54,55 +62,186 @@ pub fn item_id(attachment: &Attachment) -> Option<ItemId> {
     }
 }
 
-/// Describes a new item of the caller's project.
-pub fn new(inference: &Inference, caller: &Caller, kind: Kind, owners: Vec<ItemId>) -> Item {
-    Item {
-        tenant: caller.tenant.clone(),
-        project: caller.project.id.clone(),
-        id: new_id(inference, &caller.project.id),
-        kind,
-        owners,
-        key: caller.key.id.clone(),
-        site: inference.raft.state().read(|state| state.site().clone()),
-        parts: 0,
-        bytes: 0,
-    }
+/// Stores, finds, reads and erases items.
+pub struct Items {
+    pub(crate) raft: Raft,
+    pub(crate) config: watch::Receiver<Arc<Config>>,
+    pub(crate) keyring: Keyring,
+    pub(crate) audit: Audit,
+    pub(crate) objects: Arc<Objects>,
+    pub(crate) texts: Arc<Texts>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) tasks: TaskTracker,
 }
 
-/// Describes a new item that belongs to another one.
-pub fn child(inference: &Inference, parent: &Item, kind: Kind) -> Item {
-    Item {
-        id: new_id(inference, &parent.project),
-        kind,
-        owners: parent.lineage(),
-        site: inference.raft.state().read(|state| state.site().clone()),
-        ..parent.clone()
+impl Items {
+    /// Describes a new item of the caller's project.
+    pub fn describe(&self, caller: &Caller, kind: Kind, owners: Vec<ItemId>) -> Item {
+        Item {
+            tenant: caller.tenant.clone(),
+            project: caller.project.id.clone(),
+            id: self.new_id(&caller.project.id),
+            kind,
+            owners,
+            key: caller.key.id.clone(),
+            site: self.raft.state().read(|state| state.site().clone()),
+            parts: 0,
+            bytes: 0,
+        }
     }
-}
 
-fn new_id(inference: &Inference, project: &ProjectId) -> ItemId {
-    let state = inference.raft.state();
-    ItemId::random(wall_ms().max(state.read(|state| state.earliest_item_ms(project))))
-}
-
-/// Stores a new item, whole or not at all. Cancellation-safe.
-pub async fn put(
-    inference: &Inference,
-    item: Item,
-    label: &impl Serialize,
-    content: &[u8],
-) -> Result<Item, Error> {
-    let mut writer = Writer::begin(inference, item, label, content.len()).await?;
-    for part in content.chunks(PART_BYTES) {
-        writer.write(part).await?;
+    /// Describes a new item that belongs to another one.
+    pub fn child(&self, parent: &Item, kind: Kind) -> Item {
+        Item {
+            id: self.new_id(&parent.project),
+            kind,
+            owners: parent.lineage(),
+            site: self.raft.state().read(|state| state.site().clone()),
+            ..parent.clone()
+        }
     }
-    Ok(writer.item.clone())
+
+    /// Stores a new item, whole or not at all. Cancellation-safe.
+    pub async fn put(
+        &self,
+        item: Item,
+        label: &impl Serialize,
+        content: &[u8],
+    ) -> Result<Item, Error> {
+        let mut writer = Writer::begin(self, item, label, content.len()).await?;
+        for part in content.chunks(PART_BYTES) {
+            writer.write(part).await?;
+        }
+        Ok(writer.item.clone())
+    }
+
+    /// Erases an item, all that it owns, and the stored responses that used any of it.
+    pub async fn remove(&self, caller: &Caller, item: ItemId) -> Result<(), Error> {
+        let (key, project) = (caller.key.id.clone(), caller.project.id.clone());
+        order(&self.raft, Order::Remove { key, project, item }).await
+    }
+
+    /// Finds an item, as far as this controller has applied the log.
+    pub fn find(
+        &self,
+        project: &ProjectId,
+        id: ItemId,
+        is_wanted: impl Fn(&Kind) -> bool,
+    ) -> Result<Item, Error> {
+        let found = self.raft.state().read(|state| state.item(project, id));
+        found
+            .filter(|item| is_wanted(&item.kind))
+            .ok_or_else(|| unknown(id))
+    }
+
+    /// The items of one kind that an item owns, oldest first.
+    pub fn owned(&self, owner: &Item, kind: &Kind) -> Vec<Item> {
+        let of_kind = |state: &State| {
+            state
+                .owned(owner, kind.class())
+                .filter(|item| item.kind == *kind)
+                .collect()
+        };
+        self.raft.state().read(of_kind)
+    }
+
+    /// See [`State::ending`].
+    pub fn ending(&self, item: &Item) -> Option<Item> {
+        self.raft.state().read(|state| state.ending(item))
+    }
+
+    pub async fn label<T: DeserializeOwned + Send + 'static>(
+        &self,
+        item: &Item,
+    ) -> Result<T, Error> {
+        let opened = self
+            .texts
+            .open(&item.tenant, vec![TextId::part(item.id, 0)])
+            .await;
+        opened
+            .map(|mut labels| labels.remove(0))
+            .map_err(|error| self.explain(item, error))
+    }
+
+    pub async fn content(&self, item: &Item) -> Result<Vec<u8>, Error> {
+        let mut content = Vec::with_capacity(item.bytes as usize);
+        for index in 1..item.parts {
+            content.extend(self.part(item, index).await?);
+        }
+        Ok(content)
+    }
+
+    /// Reads a part of the content. The first has the index 1.
+    pub async fn part(&self, item: &Item, index: u16) -> Result<Vec<u8>, Error> {
+        let opened = self
+            .texts
+            .open_as(&item.tenant, vec![TextId::part(item.id, index)], Some)
+            .await;
+        let text = opened.map_err(|error| self.explain(item, error))?.remove(0);
+        let content = Box::pin(self.objects.content(item, index, text)).await;
+        content.map_err(|error| self.explain(item, error.into()))
+    }
+
+    /// The ids that one of the state's indexes has in a window.
+    pub fn page(
+        &self,
+        window: &Window,
+        index: impl FnOnce(&State, &Window) -> Vec<ItemId>,
+    ) -> Vec<ItemId> {
+        self.raft.state().read(|state| index(state, window))
+    }
+
+    /// The name of an adapter that was trained on a file, if there is one.
+    pub fn adapter_trained_on(&self, file: &Item) -> Option<DeploymentId> {
+        self.raft.state().read(|state| {
+            state
+                .owned(file, Class::Adapter)
+                .find_map(|owned| match &owned.kind {
+                    Kind::Adapter { name, .. } => Some(name.clone()),
+                    _ => None,
+                })
+        })
+    }
+
+    /// The keyed digest by which a tenant's content with this SHA-256 is known.
+    pub fn digest(&self, tenant: &TenantId, sha256: Hash) -> Hash {
+        self.audit.key().digest(tenant, sha256)
+    }
+
+    /// Whether the object store fails as a whole.
+    pub fn is_store_failing(&self) -> bool {
+        self.objects.problem().is_some()
+    }
+
+    fn new_id(&self, project: &ProjectId) -> ItemId {
+        let state = self.raft.state();
+        ItemId::random(wall_ms().max(state.read(|state| state.earliest_item_ms(project))))
+    }
+
+    /// The item may have been removed since it was found.
+    fn explain(&self, item: &Item, error: Error) -> Error {
+        self.find(&item.project, item.id, |_| true)
+            .err()
+            .unwrap_or(error)
+    }
+
+    fn others_are_active(&self, tenant: &TenantId) -> bool {
+        let since_ms = wall_ms().saturating_sub(1000);
+        self.raft.state().read(|state| {
+            let mut newest = state.turns().rev().take(RECENT_TURNS);
+            newest.any(|turn| turn.opening.tenant != *tenant && turn.opening.turn.ms() >= since_ms)
+        })
+    }
+
+    fn config(&self) -> Arc<Config> {
+        self.config.borrow().clone()
+    }
 }
 
 /// Stores an item part by part. If it is dropped before the last one, the others are removed; without a
 /// quorum, they expire later.
 pub struct Writer<'a> {
-    inference: &'a Inference,
+    items: &'a Items,
     item: Item,
     written: u16,
 }
@@ -110,19 +249,19 @@ pub struct Writer<'a> {
 impl<'a> Writer<'a> {
     /// Stores the label of an item whose content has `bytes`.
     pub async fn begin(
-        inference: &'a Inference,
+        items: &'a Items,
         mut item: Item,
         label: &impl Serialize,
         bytes: usize,
     ) -> Result<Self, Error> {
-        if inference.objects.takes(&item) {
-            inference.objects.check_writable()?;
+        if items.objects.takes(&item) {
+            items.objects.check_writable()?;
         }
         let label = serde_json::to_vec(label).expect("strings and numbers are JSON");
         item.bytes = bytes as u64;
         item.parts = u16::try_from(1 + bytes.div_ceil(PART_BYTES)).expect("no content has 64 GiB");
         let mut writer = Self {
-            inference,
+            items,
             item,
             written: 0,
         };
@@ -132,24 +271,24 @@ impl<'a> Writer<'a> {
 
     /// Stores the next [`PART_BYTES`] of the content, or its rest.
     pub async fn write(&mut self, plain: &[u8]) -> Result<(), Error> {
-        let (inference, item) = (self.inference, &self.item);
-        if self.written > 0 && inference.objects.takes(item) {
-            Box::pin(inference.objects.put(item, self.written, plain)).await?;
+        let (items, item) = (self.items, &self.item);
+        if self.written > 0 && items.objects.takes(item) {
+            Box::pin(items.objects.put(item, self.written, plain)).await?;
             self.written += 1;
             return Ok(());
         }
         let place = match plain.len() > SMALL_PART_BYTES {
-            true => Some(inference.shares.parts.enter(&item.tenant).await?),
+            true => Some(items.budget.shares.parts.enter(&item.tenant).await?),
             false => None,
         };
-        let config = inference.config();
+        let config = items.config();
         let tenant = config.tenants.get(&item.tenant).ok_or(Error::WrongKey)?;
         let room = match item.kind.needs_no_room() {
             true => None,
-            false => Some(Box::pin(inference.raft.reserve(Some(&item.tenant), plain.len())).await?),
+            false => Some(Box::pin(items.raft.reserve(Some(&item.tenant), plain.len())).await?),
         };
         let id = TextId::part(item.id, self.written);
-        let sealed = Box::pin(inference.keyring.seal(tenant, &id.0, plain)).await?;
+        let sealed = Box::pin(items.keyring.seal(tenant, &id.0, plain)).await?;
         let part = Part {
             item: item.clone(),
             index: self.written,
@@ -157,13 +296,10 @@ impl<'a> Writer<'a> {
             at_ms: 0,
         };
         let began = Instant::now();
-        order(inference, Order::Put(part, sealed)).await?;
+        order(&items.raft, Order::Put(part, sealed)).await?;
         drop(room);
         self.written += 1;
-        if place.is_some()
-            && self.written < item.parts
-            && others_are_active(inference, &item.tenant)
-        {
+        if place.is_some() && self.written < item.parts && items.others_are_active(&item.tenant) {
             tokio::time::sleep((PAUSE_FACTOR * began.elapsed()).min(LONGEST_PAUSE)).await;
         }
         Ok(())
@@ -173,106 +309,22 @@ impl<'a> Writer<'a> {
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
         if self.written < self.item.parts {
-            let inference = self.inference.clone();
+            let raft = self.items.raft.clone();
             let abandon = Order::Abandon(self.item.project.clone(), self.item.id);
-            self.inference
+            self.items
                 .tasks
                 .spawn(tasks::job("abandoned-upload", async move {
-                    order(&inference, abandon).await
+                    order(&raft, abandon).await
                 }));
         }
     }
 }
 
-fn others_are_active(inference: &Inference, tenant: &TenantId) -> bool {
-    let since_ms = wall_ms().saturating_sub(1000);
-    inference.raft.state().read(|state| {
-        let mut newest = state.turns().rev().take(RECENT_TURNS);
-        newest.any(|turn| turn.opening.tenant != *tenant && turn.opening.turn.ms() >= since_ms)
-    })
-}
-
-/// Erases an item, all that it owns, and the stored responses that used any of it.
-pub async fn remove(inference: &Inference, caller: &Caller, item: ItemId) -> Result<(), Error> {
-    let (key, project) = (caller.key.id.clone(), caller.project.id.clone());
-    order(inference, Order::Remove { key, project, item }).await
-}
-
-async fn order(inference: &Inference, order: Order) -> Result<(), Error> {
-    match inference.raft.propose(Command::Items(order)).await? {
+async fn order(raft: &Raft, order: Order) -> Result<(), Error> {
+    match raft.propose(Command::Items(order)).await? {
         Reply::Done => Ok(()),
         Reply::Rejected(rejection) => Err(rejection.into()),
     }
-}
-
-/// Finds an item, as far as this controller has applied the log.
-pub fn find(
-    inference: &Inference,
-    project: &ProjectId,
-    id: ItemId,
-    is_wanted: impl Fn(&Kind) -> bool,
-) -> Result<Item, Error> {
-    let found = inference.raft.state().read(|state| state.item(project, id));
-    found
-        .filter(|item| is_wanted(&item.kind))
-        .ok_or_else(|| unknown(id))
-}
-
-/// The items of one kind that an item owns, oldest first.
-pub fn owned(inference: &Inference, owner: &Item, kind: &Kind) -> Vec<Item> {
-    let of_kind = |state: &State| {
-        state
-            .owned(owner, kind.class())
-            .filter(|item| item.kind == *kind)
-            .collect()
-    };
-    inference.raft.state().read(of_kind)
-}
-
-/// See [`State::ending`].
-pub fn ending(inference: &Inference, item: &Item) -> Option<Item> {
-    inference.raft.state().read(|state| state.ending(item))
-}
-
-pub async fn label<T: DeserializeOwned + Send + 'static>(
-    inference: &Inference,
-    item: &Item,
-) -> Result<T, Error> {
-    let opened = texts::open(inference, &item.tenant, vec![TextId::part(item.id, 0)]).await;
-    opened
-        .map(|mut labels| labels.remove(0))
-        .map_err(|error| explain(inference, item, error))
-}
-
-pub async fn content(inference: &Inference, item: &Item) -> Result<Vec<u8>, Error> {
-    let mut content = Vec::with_capacity(item.bytes as usize);
-    for index in 1..item.parts {
-        content.extend(part(inference, item, index).await?);
-    }
-    Ok(content)
-}
-
-/// Reads a part of the content. The first has the index 1.
-pub async fn part(inference: &Inference, item: &Item, index: u16) -> Result<Vec<u8>, Error> {
-    let opened = texts::open_as(
-        inference,
-        &item.tenant,
-        vec![TextId::part(item.id, index)],
-        Some,
-    )
-    .await;
-    let text = opened
-        .map_err(|error| explain(inference, item, error))?
-        .remove(0);
-    let content = Box::pin(inference.objects.content(item, index, text)).await;
-    content.map_err(|error| explain(inference, item, error.into()))
-}
-
-/// The item may have been removed since it was found.
-fn explain(inference: &Inference, item: &Item, error: Error) -> Error {
-    find(inference, &item.project, item.id, |_| true)
-        .err()
-        .unwrap_or(error)
 }
 
 fn unknown(id: ItemId) -> Error {

@@ -2,6 +2,10 @@
 //! recorded. Dialects, batches, knowledge bases, speech and tuning all call it, with an [`Inference`]
 //! handle and a [`request_context::RequestContext`].
 //!
+//! What requests share with routes and services has a narrow handle of its own, such as [`keys::Keys`],
+//! [`items::Items`] or [`models::Models`]. [`Handles`] lists them. To give a route something new, add a verb
+//! to the handle of that subject.
+//!
 //! Uses `izar-cluster` and what is below it. It uses no HTTP library, and sees no connection or header.
 //! `error` has the status and the codes of each error.
 #![forbid(unsafe_code)]
@@ -12,10 +16,10 @@ pub mod answer;
 pub mod aside;
 pub mod attached;
 pub mod auth;
-pub mod authority;
+pub mod body_size;
+pub mod budget;
 pub mod cache;
 pub mod cache_use;
-pub mod compute;
 pub mod contexts;
 pub mod cursor;
 mod decoded;
@@ -23,9 +27,11 @@ pub mod error;
 pub mod evidence;
 pub mod generation;
 mod handle;
+pub mod health;
 pub mod input;
 pub mod internal;
 pub mod items;
+pub mod keys;
 pub mod mandate;
 pub mod memory;
 pub mod models;
@@ -42,11 +48,13 @@ pub mod reuse;
 pub mod running;
 pub mod sampling;
 pub mod screening;
-mod secrets;
 pub mod shares;
-mod texts;
+pub mod texts;
 pub mod trace;
 pub mod transcript;
+pub mod turns;
 mod variables;
+mod wiring;
 
-pub use handle::{Inference, Parts};
+pub use handle::Inference;
+pub use wiring::{Handles, Parts};

@@ -8,7 +8,8 @@ use izar_state::policy::Operation;
 
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::{Inference, models};
+use crate::keys::Keys;
+use crate::models;
 
 /// How soon an expiry is noticed. A change to the key or its project is noticed at once.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -22,8 +23,8 @@ pub struct Mandate {
 
 impl Mandate {
     /// The caller, unless the key is revoked, has expired, or has lost the operation or the model.
-    pub fn caller(&self, inference: &Inference) -> Result<Caller, Error> {
-        let config = inference.config();
+    pub fn caller(&self, keys: &Keys) -> Result<Caller, Error> {
+        let config = keys.config();
         let caller = Caller::of(&self.key, &config)?;
         caller.check_unattended(self.operation, wall_ms())?;
         models::check_scope(&config, &caller, self.model.as_str())?;
@@ -33,21 +34,21 @@ impl Mandate {
     /// Runs `work`, and drops it when the key no longer allows it.
     pub async fn run<T>(
         &self,
-        inference: &Inference,
+        keys: &Keys,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         tokio::select! {
             biased;
-            error = self.withdrawn(inference) => Err(error),
+            error = self.withdrawn(keys) => Err(error),
             result = work => result,
         }
     }
 
-    async fn withdrawn(&self, inference: &Inference) -> Error {
-        let mut config = inference.config.clone();
+    async fn withdrawn(&self, keys: &Keys) -> Error {
+        let mut config = keys.config.clone();
         loop {
             // A site that is catching up knows nothing new about the key.
-            if let Err(error) = self.caller(inference)
+            if let Err(error) = self.caller(keys)
                 && !error.row().repeatable
             {
                 return error;

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
 use izar_common::clock::wall_ms;
 use izar_common::events;
 use izar_common::id::{KeyId, TenantId};
@@ -249,6 +250,26 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         self.clear();
+    }
+}
+
+/// Keeps memory charged for as long as any of these bytes are kept.
+pub fn charged(bytes: Bytes, charge: Charge) -> Bytes {
+    Bytes::from_owner(Charged {
+        bytes,
+        _charge: charge,
+    })
+}
+
+/// The bytes of a body together with the charge that pays for them.
+struct Charged {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 

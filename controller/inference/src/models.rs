@@ -1,19 +1,24 @@
 //! Looks a model up by its name: the deployment, revision, context length and tokenizer that a
 //! request needs.
 
+use std::ops::Bound;
 use std::sync::Arc;
 
+use izar_cluster::agents::Agents;
+use izar_cluster::catalog::Catalog;
 use izar_common::blob;
-use izar_common::id::{DeploymentId, Hash, ItemId};
+use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId};
 use izar_common::manifest::Manifest;
 use izar_common::wire::agent::EngineOptions;
+use izar_consensus::raft::Raft;
 use izar_state::items::{self, Item};
 use izar_state::{Config, Deployment, Model};
 use izar_text::{Defaults, Text};
+use tokio::sync::watch;
 
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::{Inference, sampling};
+use crate::sampling;
 
 /// The most models that an error suggests.
 const SUGGESTED: usize = 5;
@@ -69,20 +74,103 @@ pub fn adapter_name(id: ItemId, suffix: Option<&str>) -> DeploymentId {
     DeploymentId::new(&name).expect("it is short, and has only allowed characters")
 }
 
-/// Finds an adapter of the caller's project.
-pub fn adapter(inference: &Inference, caller: &Caller, wanted: &str) -> Option<Item> {
-    let id = wanted
-        .strip_prefix("ft-")?
-        .rsplit('-')
-        .next()?
-        .parse()
-        .ok()?;
-    let item = inference
-        .raft
-        .state()
-        .read(|state| state.item(&caller.project.id, id))?;
-    matches!(&item.kind, items::Kind::Adapter { name, .. } if name.as_str() == wanted)
-        .then_some(item)
+/// Finds deployments and adapters.
+pub struct Models {
+    pub(crate) raft: Raft,
+    pub(crate) config: watch::Receiver<Arc<Config>>,
+    pub(crate) agents: Agents,
+    pub(crate) catalog: Catalog,
+}
+
+impl Models {
+    /// Finds an adapter of the caller's project.
+    pub fn adapter(&self, caller: &Caller, wanted: &str) -> Option<Item> {
+        let id = wanted
+            .strip_prefix("ft-")?
+            .rsplit('-')
+            .next()?
+            .parse()
+            .ok()?;
+        let item = self
+            .raft
+            .state()
+            .read(|state| state.item(&caller.project.id, id))?;
+        matches!(&item.kind, items::Kind::Adapter { name, .. } if name.as_str() == wanted)
+            .then_some(item)
+    }
+
+    /// Finds the model that a name stands for. During a rollout, that is the old revision until workers
+    /// of the new one are ready.
+    pub fn find(&self, caller: &Caller, name: &str) -> Result<Served, Error> {
+        let config = &*self.config();
+        let adapter = self.adapter(caller, name).map(Arc::new);
+        let name = match adapter.as_ref().map(|item| &item.kind) {
+            Some(items::Kind::Adapter { base, .. }) => base.as_str(),
+            _ => name,
+        };
+        check_scope(config, caller, name)?;
+        let deployment = look_up(config, name).ok_or_else(|| unknown(config, caller, name))?;
+        let revision = match config.rolling.contains(&deployment.id) {
+            true => self.agents.revision(config, deployment),
+            false => deployment.revision,
+        };
+        let model = config
+            .models
+            .get(&revision)
+            .ok_or_else(|| unknown(config, caller, name))?;
+        let text = self
+            .catalog
+            .text(&revision)
+            .ok_or_else(|| Error::NoReplica {
+                reason: format!("this controller has not received the tokenizer of {name} yet"),
+            })?;
+        let options = config.options_of(&deployment.id);
+        Ok(Served {
+            deployment: deployment.id.clone(),
+            revision,
+            engine: deployment.engine.clone(),
+            context: context(model, deployment),
+            max_answer_tokens: options.max_answer_tokens,
+            exact_prompt: options.exact_prompt == Some(true),
+            vocabulary: model.manifest.vocabulary,
+            defaults: sampling::over(&deployment.sampling, text.defaults()),
+            text,
+            adapter,
+        })
+    }
+
+    /// What a deployment reads, for lists of models.
+    pub fn modalities(&self, deployment: &Deployment) -> &'static [&'static str] {
+        let config = self.config();
+        let model = config.models.get(&deployment.revision);
+        let text = self.catalog.text(&deployment.revision);
+        if model.is_some_and(|model| model.manifest.is_speech()) {
+            &["audio"]
+        } else if text.is_some_and(|text| text.vision().is_some()) {
+            &["text", "image"]
+        } else {
+            &["text"]
+        }
+    }
+
+    /// The adapters of a project. They are read one at a time, so that the state's lock is held briefly
+    /// however many there are.
+    pub fn adapters(&self, project: &ProjectId) -> impl Iterator<Item = Item> {
+        let state = self.raft.state();
+        let mut after = Bound::Unbounded;
+        std::iter::from_fn(move || {
+            let rest = (after, Bound::Unbounded);
+            let item =
+                state.read(|state| state.items(project, items::Class::Adapter, rest).next())?;
+            after = Bound::Excluded(item.id);
+            Some(item)
+        })
+    }
+
+    /// What is deployed now, for the functions of this module.
+    pub fn config(&self) -> Arc<Config> {
+        self.config.borrow().clone()
+    }
 }
 
 /// The context length of a deployment: the model's own, or less if the operator has limited it.
@@ -91,60 +179,6 @@ pub fn context(model: &Model, deployment: &Deployment) -> u32 {
         0 => model.manifest.context,
         limit => limit.min(model.manifest.context),
     }
-}
-
-/// What a deployment reads, for lists of models.
-pub fn modalities(inference: &Inference, deployment: &Deployment) -> &'static [&'static str] {
-    let config = inference.config();
-    let model = config.models.get(&deployment.revision);
-    let text = inference.catalog.text(&deployment.revision);
-    if model.is_some_and(|model| model.manifest.is_speech()) {
-        &["audio"]
-    } else if text.is_some_and(|text| text.vision().is_some()) {
-        &["text", "image"]
-    } else {
-        &["text"]
-    }
-}
-
-/// Finds the model that a name stands for. During a rollout, that is the old revision until workers
-/// of the new one are ready.
-pub fn find(inference: &Inference, caller: &Caller, name: &str) -> Result<Served, Error> {
-    let config = &*inference.config();
-    let adapter = adapter(inference, caller, name).map(Arc::new);
-    let name = match adapter.as_ref().map(|item| &item.kind) {
-        Some(items::Kind::Adapter { base, .. }) => base.as_str(),
-        _ => name,
-    };
-    check_scope(config, caller, name)?;
-    let deployment = look_up(config, name).ok_or_else(|| unknown(config, caller, name))?;
-    let revision = match config.rolling.contains(&deployment.id) {
-        true => inference.agents.revision(config, deployment),
-        false => deployment.revision,
-    };
-    let model = config
-        .models
-        .get(&revision)
-        .ok_or_else(|| unknown(config, caller, name))?;
-    let text = inference
-        .catalog
-        .text(&revision)
-        .ok_or_else(|| Error::NoReplica {
-            reason: format!("this controller has not received the tokenizer of {name} yet"),
-        })?;
-    let options = config.options_of(&deployment.id);
-    Ok(Served {
-        deployment: deployment.id.clone(),
-        revision,
-        engine: deployment.engine.clone(),
-        context: context(model, deployment),
-        max_answer_tokens: options.max_answer_tokens,
-        exact_prompt: options.exact_prompt == Some(true),
-        vocabulary: model.manifest.vocabulary,
-        defaults: sampling::over(&deployment.sampling, text.defaults()),
-        text,
-        adapter,
-    })
 }
 
 /// Checks that the caller may use a model, under any of its names.

@@ -1,44 +1,82 @@
 //! What clients see of their quotas: errors and usage. `state::quota` enforces them.
 
-use izar_state::calendar::Today;
-use izar_state::command::Rejection;
+use izar_consensus::raft::Raft;
+use izar_state::calendar::{Calendar, Today};
+use izar_state::command::{Command, Rejection, Reply};
 use izar_state::quota::Exceeded;
 use izar_state::reports::{self, Period, UsageLine};
+use izar_state::usage::{Account, Day, Spent};
 
-use crate::Inference;
 use crate::auth::Caller;
 use crate::error::Error;
 
-/// The caller's current day, and the seconds until it ends.
-pub fn today(inference: &Inference, caller: &Caller) -> (Today, u32) {
-    let now_ms = inference.raft.clock().now().ms();
-    let today = inference.calendar.today(&caller.time_zone, now_ms);
-    let left_s = today.span_ms.end.saturating_sub(now_ms).div_ceil(1000);
-    (today, left_s as u32)
+/// Counts requests, and reports what callers have used.
+pub struct Quotas {
+    pub(crate) raft: Raft,
+    pub(crate) calendar: Calendar,
 }
 
-/// The error for a rejected request. Only here is it known when the caller's day ends.
-pub fn refusal(inference: &Inference, caller: &Caller, rejection: Rejection) -> Error {
-    match rejection {
-        Rejection::Quota(daily @ (Exceeded::Calls { .. } | Exceeded::Tokens { .. })) => {
-            Error::QuotaSpent {
-                reason: daily.to_string(),
-                retry_after_s: today(inference, caller).1,
-            }
-        }
-        other => other.into(),
+impl Quotas {
+    /// The caller's current day, and the seconds until it ends.
+    pub fn today(&self, caller: &Caller) -> (Today, u32) {
+        let now_ms = self.raft.clock().now().ms();
+        let today = self.calendar.today(&caller.time_zone, now_ms);
+        let left_s = today.span_ms.end.saturating_sub(now_ms).div_ceil(1000);
+        (today, left_s as u32)
     }
-}
 
-/// The usage of the caller's project on the days that it asks for.
-pub fn usage(
-    inference: &Inference,
-    caller: &Caller,
-    period: Period,
-) -> Result<Vec<UsageLine>, Error> {
-    let state = inference.raft.state();
-    let days = state.read(|state| reports::days(state, &period));
-    let days = days.map_err(|error| Error::invalid(error.0, error.to_string()))?;
-    let lines = |day| state.read(|state| reports::usage(state, Some(&caller.project.id), day));
-    Ok(days.into_iter().flat_map(lines).collect())
+    /// The error for a rejected request. Only here is it known when the caller's day ends.
+    pub(crate) fn refusal(&self, caller: &Caller, rejection: Rejection) -> Error {
+        match rejection {
+            Rejection::Quota(daily @ (Exceeded::Calls { .. } | Exceeded::Tokens { .. })) => {
+                Error::QuotaSpent {
+                    reason: daily.to_string(),
+                    retry_after_s: self.today(caller).1,
+                }
+            }
+            other => other.into(),
+        }
+    }
+
+    /// The usage of the caller's project on the days that it asks for.
+    pub fn usage(&self, caller: &Caller, period: Period) -> Result<Vec<UsageLine>, Error> {
+        let state = self.raft.state();
+        let days = state.read(|state| reports::days(state, &period));
+        let days = days.map_err(|error| Error::invalid(error.0, error.to_string()))?;
+        let lines = |day| state.read(|state| reports::usage(state, Some(&caller.project.id), day));
+        Ok(days.into_iter().flat_map(lines).collect())
+    }
+
+    /// What the caller's key and its project have used on a day.
+    pub fn spent(&self, caller: &Caller, day: Day) -> [Spent; 2] {
+        let accounts = Account::both(&caller.key.id, &caller.project.id, &caller.tenant);
+        self.raft
+            .state()
+            .read(|state| accounts.map(|account| state.spent(&account, day)))
+    }
+
+    /// Counts a request that opens no turn against rate limits, and uses up its nonce. After a signed
+    /// request, this controller has applied everything that was acknowledged before it.
+    pub async fn count_request(&self, caller: &mut Caller) -> Result<(), Error> {
+        let has_rate = caller
+            .policies()
+            .iter()
+            .any(|policy| policy.requests_per_second.is_some());
+        if caller.nonce.is_none() && !has_rate {
+            return Ok(());
+        }
+        let raft = &self.raft;
+        let now = raft.clock().now();
+        let request = izar_state::quota::Request {
+            key: caller.key.id.clone(),
+            nonce: caller.nonce.take(),
+            rate_ms: raft.clock().moving_ms(),
+        };
+        raft.state()
+            .read(|state| state.check_request(&request, now))?;
+        match raft.propose(Command::CountRequest(request)).await? {
+            Reply::Done => Ok(()),
+            Reply::Rejected(rejection) => Err(rejection.into()),
+        }
+    }
 }

@@ -4,15 +4,18 @@
 //! sent by the other site, or tagged under an earlier master key.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use izar_cluster::audit::Audit;
 use izar_common::blob;
 use izar_common::id::{Hash, ItemId, ProjectId, TenantId};
 use izar_common::wire::{Tagged, level};
+use izar_consensus::raft::Raft;
 use izar_documents::attribute;
-use izar_inference::Inference;
+use izar_inference::Handles;
 use izar_inference::error::Error;
-use izar_inference::items::{self, File};
+use izar_inference::items::{File, Items};
 use izar_state::State;
 use izar_state::command::Command;
 use izar_state::items::tags::Tags;
@@ -31,14 +34,120 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How long it leaves a project alone in which a label cannot be read, such as while its KMS is down.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// Identifies the key that [`digest`] uses.
-pub fn key(inference: &Inference) -> u64 {
-    inference.audit.key().public().short()
+/// Computes tags, and adds the missing ones.
+pub struct FileTags {
+    raft: Raft,
+    audit: Audit,
+    items: Arc<Items>,
 }
 
-/// The tag for a name, a purpose or an attribute with this SHA-256.
-pub fn digest(inference: &Inference, tenant: &TenantId, sha256: Hash) -> u64 {
-    inference.audit.key().digest(tenant, sha256).short()
+impl FileTags {
+    pub fn new(handles: &Handles, raft: Raft, audit: Audit) -> Arc<Self> {
+        Arc::new(Self {
+            raft,
+            audit,
+            items: handles.items.clone(),
+        })
+    }
+
+    /// Identifies the key that [`Self::digest`] uses.
+    pub fn key(&self) -> u64 {
+        self.audit.key().public().short()
+    }
+
+    /// The tag for a name, a purpose or an attribute with this SHA-256.
+    pub fn digest(&self, tenant: &TenantId, sha256: Hash) -> u64 {
+        self.audit.key().digest(tenant, sha256).short()
+    }
+
+    /// Whether the leader is going to tag files in this part of a list. Before an upgrade is final, it is not.
+    pub fn are_pending(&self, project: &ProjectId, window: &Window) -> bool {
+        let key = self.key();
+        self.raft.state().read(|state| {
+            state.usable_level() >= level::SECOND
+                && !state.untagged_page(project, key, window).is_empty()
+        })
+    }
+
+    /// Works whenever this controller leads, until it is dropped.
+    pub(crate) async fn run(&self) {
+        let state = self.raft.state();
+        let mut failed: BTreeMap<ProjectId, Instant> = BTreeMap::new();
+        loop {
+            sleep(INTERVAL).await;
+            if !self.raft.leadership().borrow().here
+                || state.read(State::usable_level) < level::SECOND
+            {
+                continue;
+            }
+            failed.retain(|_, at| at.elapsed() < RETRY_AFTER);
+            for project in state.read(|state| state.untagged_projects(self.key())) {
+                if !failed.contains_key(&project)
+                    && let Err(error) = self.tag_project(&project).await
+                {
+                    log::debug!(project:%, error:%; "cannot tag a project's files yet");
+                    failed.insert(project, Instant::now());
+                }
+            }
+        }
+    }
+
+    /// Goes from new files to old ones, so that it ends even while more arrive.
+    async fn tag_project(&self, project: &ProjectId) -> Result<(), Error> {
+        let state = self.raft.state();
+        let mut window = Window {
+            is_descending: true,
+            ..Window::default()
+        };
+        let mut outcome = Ok(());
+        loop {
+            let page = state.read(|state| state.untagged_page(project, self.key(), &window));
+            if !window.advance(&page) {
+                return outcome;
+            }
+            let mut all = Vec::new();
+            let untagged =
+                |file| state.read(|state| state.untagged_items(project, self.key(), file));
+            for item in page.into_iter().flat_map(untagged) {
+                match self.tags(project, item).await {
+                    Ok(tags) => all.push(Tagged(tags)),
+                    Err(Error::UnknownItem { .. }) => {}
+                    // One lost label must not hold up the others.
+                    Err(error @ Error::MissingText) => outcome = Err(error),
+                    Err(error) => return Err(error),
+                }
+            }
+            if all.is_empty() {
+                return outcome;
+            }
+            for batch in all.chunks(BATCH) {
+                let command = Command::Items(Order::Tag(batch.to_vec()));
+                self.raft.propose(command).await?;
+            }
+        }
+    }
+
+    async fn tags(&self, project: &ProjectId, id: ItemId) -> Result<Tags, Error> {
+        let item = self.items.find(project, id, |_| true)?;
+        let tag = |sha256| self.digest(&item.tenant, sha256);
+        let mut tags = Tags {
+            project: project.clone(),
+            item: id,
+            key: self.key(),
+            purpose: 0,
+            name: 0,
+            attributes: Vec::new(),
+        };
+        if item.kind == Kind::Document {
+            let label: Document = self.items.label(&item).await?;
+            tags.attributes = attribute_hashes(&label.attributes).map(tag).collect();
+        } else {
+            let label: File = self.items.label(&item).await?;
+            tags.purpose = tag(blob::hash(label.purpose.as_bytes()));
+            tags.name = tag(blob::hash(label.name.as_bytes()));
+        }
+        Ok(tags)
+    }
 }
 
 /// The hashes by which a document with these attributes is found.
@@ -46,91 +155,4 @@ pub fn attribute_hashes(attributes: &Map<String, Value>) -> impl Iterator<Item =
     attributes
         .iter()
         .map(|(key, value)| attribute::hash(key, value))
-}
-
-/// Whether the leader is going to tag files in this part of a list. Before an upgrade is final, it is not.
-pub fn are_pending(inference: &Inference, project: &ProjectId, window: &Window) -> bool {
-    let key = key(inference);
-    inference.raft.state().read(|state| {
-        state.usable_level() >= level::SECOND
-            && !state.untagged_page(project, key, window).is_empty()
-    })
-}
-
-/// Works whenever this controller leads, until it is dropped.
-pub(crate) async fn run(inference: &Inference) {
-    let state = inference.raft.state();
-    let mut failed: BTreeMap<ProjectId, Instant> = BTreeMap::new();
-    loop {
-        sleep(INTERVAL).await;
-        if !inference.leadership.borrow().here || state.read(State::usable_level) < level::SECOND {
-            continue;
-        }
-        failed.retain(|_, at| at.elapsed() < RETRY_AFTER);
-        for project in state.read(|state| state.untagged_projects(key(inference))) {
-            if !failed.contains_key(&project)
-                && let Err(error) = tag_project(inference, &project).await
-            {
-                log::debug!(project:%, error:%; "cannot tag a project's files yet");
-                failed.insert(project, Instant::now());
-            }
-        }
-    }
-}
-
-/// Goes from new files to old ones, so that it ends even while more arrive.
-async fn tag_project(inference: &Inference, project: &ProjectId) -> Result<(), Error> {
-    let state = inference.raft.state();
-    let mut window = Window {
-        is_descending: true,
-        ..Window::default()
-    };
-    let mut outcome = Ok(());
-    loop {
-        let page = state.read(|state| state.untagged_page(project, key(inference), &window));
-        if !window.advance(&page) {
-            return outcome;
-        }
-        let mut all = Vec::new();
-        let untagged =
-            |file| state.read(|state| state.untagged_items(project, key(inference), file));
-        for item in page.into_iter().flat_map(untagged) {
-            match tags(inference, project, item).await {
-                Ok(tags) => all.push(Tagged(tags)),
-                Err(Error::UnknownItem { .. }) => {}
-                // One lost label must not hold up the others.
-                Err(error @ Error::MissingText) => outcome = Err(error),
-                Err(error) => return Err(error),
-            }
-        }
-        if all.is_empty() {
-            return outcome;
-        }
-        for batch in all.chunks(BATCH) {
-            let command = Command::Items(Order::Tag(batch.to_vec()));
-            inference.raft.propose(command).await?;
-        }
-    }
-}
-
-async fn tags(inference: &Inference, project: &ProjectId, id: ItemId) -> Result<Tags, Error> {
-    let item = items::find(inference, project, id, |_| true)?;
-    let tag = |sha256| digest(inference, &item.tenant, sha256);
-    let mut tags = Tags {
-        project: project.clone(),
-        item: id,
-        key: key(inference),
-        purpose: 0,
-        name: 0,
-        attributes: Vec::new(),
-    };
-    if item.kind == Kind::Document {
-        let label: Document = items::label(inference, &item).await?;
-        tags.attributes = attribute_hashes(&label.attributes).map(tag).collect();
-    } else {
-        let label: File = items::label(inference, &item).await?;
-        tags.purpose = tag(blob::hash(label.purpose.as_bytes()));
-        tags.name = tag(blob::hash(label.name.as_bytes()));
-    }
-    Ok(tags)
 }

@@ -24,7 +24,7 @@ use izar_inference::input::Retrieval;
 use izar_inference::models::{self, Served, Wanted};
 use izar_inference::output::Source;
 use izar_inference::request_context::RequestContext;
-use izar_inference::{Inference, internal, items};
+use izar_state::items::stores::Totals;
 use izar_state::items::{Item, Kind};
 use izar_state::policy::Operation;
 use serde::{Deserialize, Serialize};
@@ -80,18 +80,18 @@ pub struct Omissions {
 
 /// Finds an embedding model by its name, or else the first one that the caller may use.
 pub fn embedder(
-    inference: &Inference,
+    knowledge: &Knowledge,
     caller: &Caller,
     name: Option<&str>,
 ) -> Result<Served, Error> {
     let name = match name {
         Some(name) => name.to_owned(),
-        None => models::first_embedder(&inference.config(), caller)?,
+        None => models::first_embedder(&knowledge.models.config(), caller)?,
     };
-    let served = models::find(inference, caller, &name)?;
+    let served = knowledge.models.find(caller, &name)?;
     if served.text.dimensions().is_none() || served.text.is_cross_encoder() {
         return Err(models::unsuited(
-            &inference.config(),
+            &knowledge.models.config(),
             caller,
             &name,
             Wanted::Embeddings,
@@ -108,20 +108,19 @@ pub async fn search(
     wanted: &Retrieval,
     query: &str,
 ) -> Result<Vec<Source>, Error> {
-    let inference = &knowledge.inference;
     caller.check_in(Operation::Search, ctx)?;
     let query = query[..query.floor_char_boundary(QUERY_BYTES)].trim();
     let Some(name) = &wanted.reranker else {
         return retrieve(knowledge, caller, ctx, wanted, query).await;
     };
-    let model = ranking::reranker(inference, caller, name)?;
+    let model = ranking::reranker(knowledge, caller, name)?;
     let candidates = Retrieval {
         limit: wanted.limit.max(ranking::RERANKED),
         threshold: 0.0,
         ..wanted.clone()
     };
     let found = retrieve(knowledge, caller, ctx, &candidates, query).await?;
-    let mut found = Box::pin(ranking::rerank(inference, caller, ctx, model, query, found)).await?;
+    let mut found = Box::pin(ranking::rerank(knowledge, caller, ctx, model, query, found)).await?;
     found.retain(|source| source.score >= wanted.threshold);
     found.truncate(wanted.limit);
     Ok(found)
@@ -135,30 +134,34 @@ async fn retrieve(
     wanted: &Retrieval,
     query: &str,
 ) -> Result<Vec<Source>, Error> {
-    let inference = &knowledge.inference;
-    let mut memory = inference.memory.open(&caller.tenant, &caller.key.id);
+    let mut memory = knowledge.budget.open(&caller.tenant, &caller.key.id);
     let read = |json| filter::read(json, &mut memory).map(Arc::new);
     let filter = wanted.filter.as_deref().map(read).transpose()?;
     if query.is_empty() {
         return Err(Error::invalid("query", "there is no text to search for"));
     }
     // A document that another controller has just removed must not be found.
-    if let Err(unavailable) = inference.raft.read_index().await
+    if let Err(unavailable) = knowledge.raft.read_index().await
         && !caller.project.available
     {
         return Err(unavailable.into());
     }
-    izar_inference::authority::recheck(inference, caller)?.check_in(Operation::Search, ctx)?;
+    knowledge
+        .keys
+        .recheck(caller)?
+        .check_in(Operation::Search, ctx)?;
 
     let mut found = Vec::new();
     for id in &wanted.stores {
-        let item = items::find(inference, &caller.project.id, *id, |kind| {
-            *kind == Kind::Store
-        })?;
-        let store: Store = items::label(inference, &item).await?;
-        let model = store.embedder(inference, caller)?;
+        let item = knowledge
+            .items
+            .find(&caller.project.id, *id, |kind| *kind == Kind::Store)?;
+        let store: Store = knowledge.items.label(&item).await?;
+        let model = store.embedder(knowledge, caller)?;
         let texts = vec![format!("{}{query}", store.query_prefix)];
-        let embed = internal::embed(inference, caller, ctx, store.model.as_str(), texts);
+        let embed = knowledge
+            .inference
+            .embed(caller, ctx, store.model.as_str(), texts);
         let lookup = lookup::Lookup {
             knowledge,
             key: &caller.key.id,
@@ -180,6 +183,22 @@ async fn retrieve(
     Ok(found)
 }
 
+/// How many documents a store has in each status, and their size.
+pub fn totals(knowledge: &Knowledge, store: &Item) -> Totals {
+    knowledge
+        .raft
+        .state()
+        .read(|state| state.store_totals(store))
+}
+
+/// The documents of a file in a store. There are two if both sites have added it at the same time.
+pub fn documents_of(knowledge: &Knowledge, store: &Item, file: ItemId) -> Vec<Item> {
+    knowledge
+        .raft
+        .state()
+        .read(|state| state.originals(store, file))
+}
+
 /// The file of a document.
 pub fn file_of(document: &Item) -> ItemId {
     document.owners[1]
@@ -194,8 +213,8 @@ impl Store {
     }
 
     /// Finds its model, and checks that it is still the same.
-    fn embedder(&self, inference: &Inference, caller: &Caller) -> Result<Served, Error> {
-        let served = models::find(inference, caller, self.model.as_str())?;
+    fn embedder(&self, knowledge: &Knowledge, caller: &Caller) -> Result<Served, Error> {
+        let served = knowledge.models.find(caller, self.model.as_str())?;
         if served.revision != self.revision {
             let Self {
                 model, revision, ..

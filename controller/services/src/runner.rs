@@ -8,16 +8,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::tasks;
+use izar_consensus::raft::Raft;
 use izar_inference::error::{Error, fallible};
-use izar_inference::items::{self, Failure};
-use izar_inference::{Inference, internal};
+use izar_inference::health::Health;
+use izar_inference::internal;
+use izar_inference::items::{Failure, Items};
 use izar_state::items::{Class, Item, Kind};
 use izar_state::{Shared, State};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::file_tags::FileTags;
+use crate::knowledge::{self, Knowledge};
+use crate::tuning::Tuning;
 use crate::tuning::slots::{SLOTS, Slots};
-use crate::{file_tags, knowledge, tuning};
 
 /// How many documents the site works on at once, unless more tenants have one.
 const DOCUMENTS: usize = 4;
@@ -31,26 +35,38 @@ const LOOK_ANYWAY: Duration = Duration::from_secs(10);
 /// How long work is repeated while it keeps failing for a passing reason.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
-/// Works whenever this controller leads, until it is dropped.
-pub async fn run(inference: Inference) {
-    inference.settle().await;
-    tokio::select! {
-        () = run_backlog(inference.clone()) => {}
-        () = file_tags::run(&inference) => {}
+/// Works through the unfinished documents and jobs, and tags files.
+pub struct Runner {
+    pub raft: Raft,
+    pub health: Arc<Health>,
+    pub items: Arc<Items>,
+    pub tags: Arc<FileTags>,
+    pub knowledge: Knowledge,
+    pub tuning: Arc<Tuning>,
+}
+
+impl Runner {
+    /// Works whenever this controller leads, until it is dropped.
+    pub async fn run(self: Arc<Self>) {
+        self.health.settle().await;
+        tokio::select! {
+            () = run_backlog(self.clone()) => {}
+            () = self.tags.run() => {}
+        }
     }
 }
 
-async fn run_backlog(inference: Inference) {
-    let (mut applied, mut running) = (inference.raft.applied(), BTreeMap::new());
+async fn run_backlog(runner: Arc<Runner>) {
+    let (mut applied, mut running) = (runner.raft.applied(), BTreeMap::new());
     let (mut seen, mut looked) = (None, Instant::now());
     let slots = Arc::new(Slots::default());
     loop {
-        let leads = inference.leadership.borrow().here;
-        let now = Some((leads, inference.raft.state().read(State::items_version)));
+        let leads = runner.raft.leadership().borrow().here;
+        let now = Some((leads, runner.raft.state().read(State::items_version)));
         if seen != now || looked.elapsed() >= LOOK_ANYWAY {
             (seen, looked) = (now, Instant::now());
             let due = if leads {
-                due(inference.raft.state())
+                due(runner.raft.state())
             } else {
                 Vec::new()
             };
@@ -60,8 +76,8 @@ async fn run_backlog(inference: Inference) {
                 let start = || {
                     AbortOnDropHandle::new(tokio::spawn(tasks::restarting(
                         "item-retries",
-                        (inference.clone(), slots.clone(), item.clone()),
-                        |(inference, slots, item)| complete(inference, slots, item),
+                        (runner.clone(), slots.clone(), item.clone()),
+                        |(runner, slots, item)| complete(runner, slots, item),
                     )))
                 };
                 running.entry(item.id).or_insert_with(start);
@@ -97,11 +113,11 @@ fn due(state: &Shared) -> Vec<Item> {
 }
 
 /// Works until the item has a result or a failure. `run` then drops the task.
-async fn complete(inference: Inference, slots: Arc<Slots>, item: Item) {
+async fn complete(runner: Arc<Runner>, slots: Arc<Slots>, item: Item) {
     let mut failing_since = Instant::now();
     loop {
         let began = Instant::now();
-        let Err(error) = attempt(&inference, &slots, &item).await else {
+        let Err(error) = attempt(&runner, &slots, &item).await else {
             return;
         };
         // A job that ran for minutes has saved its progress.
@@ -109,7 +125,7 @@ async fn complete(inference: Inference, slots: Arc<Slots>, item: Item) {
             failing_since = Instant::now();
         }
         // Work waits for as long as the object store fails. A single lost object is no such failure.
-        if matches!(error, Error::ObjectStore { .. }) && inference.objects.problem().is_some() {
+        if matches!(error, Error::ObjectStore { .. }) && runner.items.is_store_failing() {
             failing_since = Instant::now();
         }
         if !error.row().repeatable || failing_since.elapsed() > PATIENCE {
@@ -122,8 +138,8 @@ async fn complete(inference: Inference, slots: Arc<Slots>, item: Item) {
                 }
                 _ => Failure::Server(error.to_string()),
             };
-            let ending = items::child(&inference, &item, Kind::Failure);
-            if items::put(&inference, ending, &failure, &[]).await.is_ok() {
+            let ending = runner.items.child(&item, Kind::Failure);
+            if runner.items.put(ending, &failure, &[]).await.is_ok() {
                 return;
             }
         }
@@ -131,9 +147,9 @@ async fn complete(inference: Inference, slots: Arc<Slots>, item: Item) {
     }
 }
 
-async fn attempt(inference: &Inference, slots: &Slots, item: &Item) -> Result<(), Error> {
+async fn attempt(runner: &Runner, slots: &Slots, item: &Item) -> Result<(), Error> {
     match item.kind {
-        Kind::Document => fallible("document", knowledge::ingest(inference, item)).await,
-        _ => fallible("tuning", tuning::train(inference, slots, item)).await,
+        Kind::Document => fallible("document", knowledge::ingest(&runner.knowledge, item)).await,
+        _ => fallible("tuning", runner.tuning.train(slots, item)).await,
     }
 }

@@ -5,10 +5,13 @@
 //! segment ends. Source: Radford et al. 2022, section 4.5.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
+use izar_cluster::agents::Agents;
 use izar_common::chat::{Task, Token};
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
@@ -16,12 +19,13 @@ use izar_documents::{audio, reader};
 use izar_formats::model::whisper::{PIECE_SAMPLES, POSITIONS, SAMPLE_RATE};
 use izar_inference::admit::Admitted;
 use izar_inference::auth::Caller;
+use izar_inference::budget::Budget;
 use izar_inference::error::Error;
 use izar_inference::evidence::Asked;
 use izar_inference::memory::{self, Charge};
-use izar_inference::models::{self, Served, Wanted};
+use izar_inference::models::{self, Models, Served, Wanted};
 use izar_inference::request_context::RequestContext;
-use izar_inference::{Inference, answer, internal};
+use izar_inference::{Handles, Inference, internal};
 use izar_text::Speech;
 
 /// The samples between two timestamps.
@@ -36,10 +40,18 @@ const LEAST_SAMPLES: usize = SAMPLE_RATE / 10;
 /// How long a piece after the first is repeated.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// What all transcriptions share.
+pub struct Transcriber {
+    agents: Agents,
+    inference: Arc<Inference>,
+    models: Arc<Models>,
+    budget: Arc<Budget>,
+}
+
 /// What a client wants transcribed.
 pub struct Recording<'a> {
     pub model: &'a str,
-    pub file: &'a [u8],
+    pub file: &'a Bytes,
     /// A code such as `en`. `None`: the model decides from the first piece.
     pub language: Option<&'a str>,
     /// Words that may occur, such as the names of drugs.
@@ -49,7 +61,7 @@ pub struct Recording<'a> {
 
 /// A transcription that is under way.
 pub struct Transcription {
-    inference: Inference,
+    transcriber: Arc<Transcriber>,
     caller: Caller,
     ctx: RequestContext,
     asked: Asked,
@@ -90,31 +102,51 @@ pub struct Confidence {
 /// A segment in a piece: the samples at which it begins and ends, and its text.
 type Part<'a> = (usize, usize, &'a [Token]);
 
+impl Transcriber {
+    pub fn new(handles: &Handles, agents: Agents) -> Arc<Self> {
+        Arc::new(Self {
+            agents,
+            inference: handles.inference.clone(),
+            models: handles.models.clone(),
+            budget: handles.budget.clone(),
+        })
+    }
+}
+
 impl Transcription {
     /// Checks a request, and decodes its recording.
     pub async fn new(
-        inference: Inference,
+        transcriber: Arc<Transcriber>,
         caller: Caller,
         ctx: RequestContext,
         recording: Recording<'_>,
-        asked: Asked,
     ) -> Result<Self, Error> {
-        let served = models::find(&inference, &caller, recording.model)?;
+        // Recordings are too large for the audit trail.
+        let asked = Asked {
+            text: None,
+            ..transcriber.inference.asked(&caller, recording.file)
+        };
+        let served = transcriber.models.find(&caller, recording.model)?;
         let Some(speech) = served.text.speech() else {
             return Err(models::unsuited(
-                &inference.config(),
+                &transcriber.models.config(),
                 &caller,
                 recording.model,
                 Wanted::Transcripts,
             ));
         };
         let prompt = prompt(&served, speech, &recording)?;
-        let mut memory = inference.memory.open(&caller.tenant, &caller.key.id);
-        let _process = inference.shares.readers.enter(&caller.tenant).await?;
+        let mut memory = transcriber.budget.open(&caller.tenant, &caller.key.id);
+        let _process = transcriber
+            .budget
+            .shares
+            .readers
+            .enter(&caller.tenant)
+            .await?;
         let reserve = |bytes| memory.reserve(bytes).map_err(Error::from);
         let sound = reader::recording(recording.file, reserve).await?;
         Ok(Self {
-            inference,
+            transcriber,
             caller,
             ctx,
             asked,
@@ -202,12 +234,15 @@ impl Transcription {
             self.asked.clone(),
             memory,
         );
-        admitted.prompt = self.prompt.clone();
-        admitted.sampling.temperature = 0.0;
-        admitted.sampling.max_tokens = self.served.context - self.prompt.len() as u32;
-        admitted.sampling.logprobs =
+        admitted.work.prompt = self.prompt.clone();
+        admitted.work.sampling.temperature = 0.0;
+        admitted.work.sampling.max_tokens = self.served.context - self.prompt.len() as u32;
+        admitted.work.sampling.logprobs =
             (self.wants_confidence && self.agents_report_confidence()).then_some(1);
-        let choice = answer::whole(&self.inference, admitted)
+        let choice = self
+            .transcriber
+            .inference
+            .answer(admitted)
             .await?
             .choices
             .remove(0);
@@ -224,7 +259,7 @@ impl Transcription {
     /// An older agent fails a job that asks for it. One that is not connected may be back before the job
     /// is placed.
     fn agents_report_confidence(&self) -> bool {
-        let fleet = self.inference.agents.fleet();
+        let fleet = self.transcriber.agents.fleet();
         fleet
             .agents
             .values()

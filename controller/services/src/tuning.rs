@@ -8,21 +8,25 @@ pub mod dataset;
 pub mod plan;
 pub mod slots;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, ItemId, NodeId};
 use izar_common::tune::{Content, Order, Reply, Step};
+use izar_consensus::raft::Raft;
 use izar_formats::adapter::Adapter;
-use izar_inference::adapters::{Visit, unexpected};
+use izar_inference::Handles;
+use izar_inference::adapters::{Adapters, Visit, unexpected};
 use izar_inference::aside::aside;
 use izar_inference::auth::Caller;
-use izar_inference::compute::compute;
+use izar_inference::budget::Budget;
 use izar_inference::error::Error;
+use izar_inference::items::Items;
+use izar_inference::keys::Keys;
 use izar_inference::mandate::Mandate;
 use izar_inference::memory::Charge;
-use izar_inference::models::{self, Served, Wanted};
-use izar_inference::{Inference, items};
+use izar_inference::models::{self, Models, Served, Wanted};
 use izar_state::items::{Item, Kind, PART_BYTES, Training};
 use izar_state::policy::Operation;
 use serde::{Deserialize, Serialize};
@@ -83,85 +87,178 @@ pub struct Log {
     pub saved: usize,
 }
 
-/// Finds a model that an adapter can be added to.
-pub fn base(inference: &Inference, caller: &Caller, name: &str) -> Result<Served, Error> {
-    let served = models::find(inference, caller, name)?;
-    if served.adapter.is_some() {
-        return Err(Error::invalid(
-            "model",
-            "an adapter cannot be tuned further; use its base model",
-        ));
-    }
-    if !served.text.has_answers() {
-        return Err(models::unsuited(
-            &inference.config(),
-            caller,
-            name,
-            Wanted::Text,
-        ));
-    }
-    if served.text.eos().is_empty() {
-        let message =
-            format!("the model `{name}` cannot be tuned: it has no token that ends an answer");
-        return Err(Error::invalid("model", message));
-    }
-    Ok(served)
+/// Checks and runs tuning jobs, and imports adapters.
+pub struct Tuning {
+    raft: Raft,
+    adapters: Arc<Adapters>,
+    items: Arc<Items>,
+    keys: Arc<Keys>,
+    models: Arc<Models>,
+    budget: Arc<Budget>,
 }
 
-/// Checks that the caller's tenant may queue another job.
-pub fn check_queue(inference: &Inference, caller: &Caller) -> Result<(), Error> {
-    let jobs = inference.raft.state().read(|state| {
-        state
-            .backlog(Kind::Job.class(), &caller.tenant, JOB_LIMIT)
-            .len()
-    });
-    if jobs < JOB_LIMIT {
-        return Ok(());
+impl Tuning {
+    pub fn new(handles: &Handles, raft: Raft) -> Arc<Self> {
+        Arc::new(Self {
+            raft,
+            adapters: handles.adapters.clone(),
+            items: handles.items.clone(),
+            keys: handles.keys.clone(),
+            models: handles.models.clone(),
+            budget: handles.budget.clone(),
+        })
     }
-    Err(Error::QueueFull {
-        reason: format!("the tenant is at its limit of {JOB_LIMIT} unfinished tuning jobs"),
-        retry_after_s: 60,
-    })
-}
 
-/// Checks an adapter that was trained elsewhere on a worker of its base model, and stores it.
-pub async fn import(
-    inference: &Inference,
-    caller: &Caller,
-    model: &str,
-    suffix: Option<&str>,
-    file: Vec<u8>,
-) -> Result<Item, Error> {
-    let served = base(inference, caller, model)?;
-    let mut memory = inference.memory.open(&caller.tenant, &caller.key.id);
-    memory.reserve(file.len())?;
-    let read = compute(inference, &caller.key.id, None, move || {
-        Adapter::read(file, |bytes| memory.reserve(bytes).map_err(Error::from))
-            .map(|weights| (weights.to_bytes(), weights, memory))
-    });
-    let (content, mut weights, memory) = read.await?.ok_or_else(unexpected)??;
-
-    let mut item = items::new(inference, caller, Kind::Job, Vec::new());
-    item.kind = adapter(item.id, suffix, &served, None);
-    let mut visit = Visit::new(inference, &served, None);
-    for (at, part) in content.chunks(PART_BYTES).enumerate() {
-        // From now on, it is refused if the deployment gets other weights.
-        weights.base = visit
-            .put(
-                item.id,
-                Content::Adapter,
-                at * PART_BYTES,
-                content.len(),
-                part.to_vec(),
-            )
-            .await?;
+    /// Finds a model that an adapter can be added to.
+    pub fn base(&self, caller: &Caller, name: &str) -> Result<Served, Error> {
+        let served = self.models.find(caller, name)?;
+        if served.adapter.is_some() {
+            return Err(Error::invalid(
+                "model",
+                "an adapter cannot be tuned further; use its base model",
+            ));
+        }
+        if !served.text.has_answers() {
+            return Err(models::unsuited(
+                &self.models.config(),
+                caller,
+                name,
+                Wanted::Text,
+            ));
+        }
+        if served.text.eos().is_empty() {
+            let message =
+                format!("the model `{name}` cannot be tuned: it has no token that ends an answer");
+            return Err(Error::invalid("model", message));
+        }
+        Ok(served)
     }
-    drop(content);
-    let written = compute(inference, &caller.key.id, None, move || {
-        (weights.to_bytes(), memory)
-    });
-    let (content, _memory) = written.await?.ok_or_else(unexpected)?;
-    items::put(inference, item, &Log::default(), &content).await
+
+    /// Checks that the caller's tenant may queue another job.
+    pub fn check_queue(&self, caller: &Caller) -> Result<(), Error> {
+        let jobs = self.raft.state().read(|state| {
+            state
+                .backlog(Kind::Job.class(), &caller.tenant, JOB_LIMIT)
+                .len()
+        });
+        if jobs < JOB_LIMIT {
+            return Ok(());
+        }
+        Err(Error::QueueFull {
+            reason: format!("the tenant is at its limit of {JOB_LIMIT} unfinished tuning jobs"),
+            retry_after_s: 60,
+        })
+    }
+
+    /// Checks an adapter that was trained elsewhere on a worker of its base model, and stores it.
+    pub async fn import(
+        &self,
+        caller: &Caller,
+        model: &str,
+        suffix: Option<&str>,
+        file: Vec<u8>,
+    ) -> Result<Item, Error> {
+        let served = self.base(caller, model)?;
+        let mut memory = self.budget.open(&caller.tenant, &caller.key.id);
+        memory.reserve(file.len())?;
+        let read = self.budget.compute(&caller.key.id, None, move || {
+            Adapter::read(file, |bytes| memory.reserve(bytes).map_err(Error::from))
+                .map(|weights| (weights.to_bytes(), weights, memory))
+        });
+        let (content, mut weights, memory) = read.await?.ok_or_else(unexpected)??;
+
+        let mut item = self.items.describe(caller, Kind::Job, Vec::new());
+        item.kind = adapter(item.id, suffix, &served, None);
+        let mut visit = Visit::new(&self.adapters, &served, None);
+        for (at, part) in content.chunks(PART_BYTES).enumerate() {
+            // From now on, it is refused if the deployment gets other weights.
+            weights.base = visit
+                .put(
+                    item.id,
+                    Content::Adapter,
+                    at * PART_BYTES,
+                    content.len(),
+                    part.to_vec(),
+                )
+                .await?;
+        }
+        drop(content);
+        let written = self
+            .budget
+            .compute(&caller.key.id, None, move || (weights.to_bytes(), memory));
+        let (content, _memory) = written.await?.ok_or_else(unexpected)?;
+        self.items.put(item, &Log::default(), &content).await
+    }
+
+    /// Trains until the job has its adapter.
+    pub async fn train(&self, slots: &Slots, item: &Item) -> Result<(), Error> {
+        let job: Job = self.items.label(item).await?;
+        let mandate = Mandate {
+            key: item.key.clone(),
+            operation: Operation::Tuning,
+            model: job.model.clone(),
+        };
+        let turns = async {
+            let mut interval = CHECKPOINT_AFTER[0];
+            loop {
+                let _slot = slots.take().await;
+                let began = Instant::now();
+                let served = self.base(&mandate.caller(&self.keys)?, job.model.as_str())?;
+                let (plan, training, _memory) = self.prepare(item, &job, &served).await?;
+                let mut runner = Runner {
+                    tuning: self,
+                    slots,
+                    item,
+                    job: &job,
+                    served: &served,
+                    plan,
+                    training,
+                    visit: Visit::new(&self.adapters, &served, None),
+                    // A large file must not spend most of its turns on being encoded again.
+                    keeps_slot_until: began + 2 * began.elapsed(),
+                    interval: &mut interval,
+                    furthest: 0,
+                    fruitless: 0,
+                };
+                if runner.persist().await? == End::Trained {
+                    return Ok(());
+                }
+            }
+        };
+        mandate.run(&self.keys, Box::pin(turns)).await
+    }
+
+    /// Encodes the training file. The charge pays for the plan.
+    async fn prepare(
+        &self,
+        item: &Item,
+        job: &Job,
+        served: &Served,
+    ) -> Result<(Plan, Training, Charge), Error> {
+        let file = self.items.find(&item.project, item.owners[0], |_| true)?;
+        let Kind::File { digest } = file.kind else {
+            return Err(unexpected());
+        };
+        let mut memory = self.budget.open(&item.tenant, &item.key);
+        memory.reserve(file.bytes as usize)?;
+        let content = self.items.content(&file).await?;
+
+        let (job, served) = (job.clone(), served.clone());
+        let encode = move || {
+            let plan = Plan::new(dataset::encode(&content, &served, &mut memory)?, &job)?;
+            memory.shrink(file.bytes as usize);
+            let (examples, tokens) = plan.size();
+            let training = Training {
+                revision: served.revision,
+                digest,
+                examples,
+                tokens,
+            };
+            Ok((plan, training, memory))
+        };
+        let threads = &self.budget.shares.bulk;
+        threads.run_in_background(&item.tenant, encode).await
+    }
 }
 
 fn adapter(id: ItemId, suffix: Option<&str>, base: &Served, training: Option<Training>) -> Kind {
@@ -172,79 +269,9 @@ fn adapter(id: ItemId, suffix: Option<&str>, base: &Served, training: Option<Tra
     }
 }
 
-/// Trains until the job has its adapter.
-pub async fn train(inference: &Inference, slots: &Slots, item: &Item) -> Result<(), Error> {
-    let job: Job = items::label(inference, item).await?;
-    let mandate = Mandate {
-        key: item.key.clone(),
-        operation: Operation::Tuning,
-        model: job.model.clone(),
-    };
-    let turns = async {
-        let mut interval = CHECKPOINT_AFTER[0];
-        loop {
-            let _slot = slots.take().await;
-            let began = Instant::now();
-            let served = base(inference, &mandate.caller(inference)?, job.model.as_str())?;
-            let (plan, training, _memory) = prepare(inference, item, &job, &served).await?;
-            let mut runner = Runner {
-                inference,
-                slots,
-                item,
-                job: &job,
-                served: &served,
-                plan,
-                training,
-                visit: Visit::new(inference, &served, None),
-                // A large file must not spend most of its turns on being encoded again.
-                keeps_slot_until: began + 2 * began.elapsed(),
-                interval: &mut interval,
-                furthest: 0,
-                fruitless: 0,
-            };
-            if runner.persist().await? == End::Trained {
-                return Ok(());
-            }
-        }
-    };
-    mandate.run(inference, Box::pin(turns)).await
-}
-
-/// Encodes the training file. The charge pays for the plan.
-async fn prepare(
-    inference: &Inference,
-    item: &Item,
-    job: &Job,
-    served: &Served,
-) -> Result<(Plan, Training, Charge), Error> {
-    let file = items::find(inference, &item.project, item.owners[0], |_| true)?;
-    let Kind::File { digest } = file.kind else {
-        return Err(unexpected());
-    };
-    let mut memory = inference.memory.open(&item.tenant, &item.key);
-    memory.reserve(file.bytes as usize)?;
-    let content = items::content(inference, &file).await?;
-
-    let (job, served) = (job.clone(), served.clone());
-    let encode = move || {
-        let plan = Plan::new(dataset::encode(&content, &served, &mut memory)?, &job)?;
-        memory.shrink(file.bytes as usize);
-        let (examples, tokens) = plan.size();
-        let training = Training {
-            revision: served.revision,
-            digest,
-            examples,
-            tokens,
-        };
-        Ok((plan, training, memory))
-    };
-    let threads = &inference.shares.bulk;
-    threads.run_in_background(&item.tenant, encode).await
-}
-
 /// A job while it has a slot.
 struct Runner<'a> {
-    inference: &'a Inference,
+    tuning: &'a Tuning,
     slots: &'a Slots,
     item: &'a Item,
     job: &'a Job,
@@ -298,8 +325,8 @@ impl Runner<'_> {
             total: self.plan.steps(),
             ..Log::default()
         };
-        if let Some(checkpoint) = items::owned(self.inference, self.item, &Kind::Checkpoint).pop() {
-            log = items::label(self.inference, &checkpoint).await?;
+        if let Some(checkpoint) = self.tuning.items.owned(self.item, &Kind::Checkpoint).pop() {
+            log = self.tuning.items.label(&checkpoint).await?;
             self.visit
                 .supply(run, Content::Checkpoint, &checkpoint)
                 .await?;
@@ -330,7 +357,10 @@ impl Runner<'_> {
             }
             // A long log is written less often.
             if is_due || reported.elapsed() >= REPORT_EVERY * (1 + done as u32 / 1000) {
-                items::put(self.inference, self.child(Kind::Progress), &log, &[]).await?;
+                self.tuning
+                    .items
+                    .put(self.child(Kind::Progress), &log, &[])
+                    .await?;
                 reported = Instant::now();
             }
             if is_due && saved >= self.keeps_slot_until && self.slots.are_scarce() {
@@ -364,7 +394,7 @@ impl Runner<'_> {
     }
 
     fn child(&self, kind: Kind) -> Item {
-        items::child(self.inference, self.item, kind)
+        self.tuning.items.child(self.item, kind)
     }
 }
 

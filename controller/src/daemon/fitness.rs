@@ -1,12 +1,14 @@
 //! Connects the checks of whether this controller can serve and store with the alarms and with its peers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use izar_admin_types::alerts::Alarm;
 use izar_cluster::problems::Problems;
 use izar_consensus::raft::reports::Secrets;
-use izar_consensus::raft::{HAND_OVER, Hindrance};
-use izar_inference::Inference;
+use izar_consensus::raft::{HAND_OVER, Hindrance, Raft};
+use izar_inference::health::Health;
+use izar_inference::keys::Keys;
 
 /// The time between two checks, unless the configuration changes.
 const EVERY: Duration = Duration::from_secs(2);
@@ -16,51 +18,59 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Repeats the checks that no request causes.
 #[derive(Clone)]
 pub struct Fitness {
-    inference: Inference,
+    raft: Raft,
+    keys: Arc<Keys>,
     master_key: String,
 }
 
 impl Fitness {
     /// Checks the secrets for the first time, and registers the alarms.
-    pub fn new(inference: Inference, secrets: Secrets, problems: &Problems) -> Self {
+    pub fn new(
+        raft: Raft,
+        keys: Arc<Keys>,
+        health: Arc<Health>,
+        secrets: Secrets,
+        problems: &Problems,
+    ) -> Self {
         let master_key = secrets.master_key.clone();
-        inference.check_secrets(&master_key);
-        inference.raft.report_secrets(secrets);
+        keys.check_secrets(&master_key);
+        raft.report_secrets(secrets);
 
-        let raft = inference.raft.clone();
-        problems.watch(Alarm::OldCopy, move || raft.old_copy().trouble());
-        let own = inference.clone();
+        let own = raft.clone();
+        problems.watch(Alarm::OldCopy, move || own.old_copy().trouble());
+        let own = raft.clone();
         problems.watch(Alarm::NotReady, move || {
-            let is_starting = own.raft.hindrance() == Some(Hindrance::Starting);
-            own.hindrance().filter(|_| !is_starting)
+            let is_starting = own.hindrance() == Some(Hindrance::Starting);
+            health.hindrance().filter(|_| !is_starting)
         });
-        let raft = inference.raft.clone();
+        let own = raft.clone();
         problems.watch(Alarm::NoRoom, move || {
-            raft.full_disks().into_iter().map(|disk| disk.to_string())
+            own.full_disks().into_iter().map(|disk| disk.to_string())
         });
-        let own = inference.clone();
+        let node = raft.origin().node.clone();
+        let own = keys.clone();
         problems.watch(Alarm::WrongSecret, move || {
             // The alert is about the site, so the cause must name the controller.
-            let node = &own.raft.origin().node;
             own.wrong_secret()
                 .map(|reason| format!("{node}: {reason}"))
                 .into_iter()
                 .chain(own.peers_with_wrong_secrets())
         });
         Self {
-            inference,
+            raft,
+            keys,
             master_key,
         }
     }
 
     /// Cancellation-safe.
     pub async fn run(self) {
-        let raft = &self.inference.raft;
+        let raft = &self.raft;
         let mut config = raft.config();
         let mut was_full = false;
         loop {
-            self.inference.check_secrets(&self.master_key);
-            if self.inference.check_shared_pepper().is_err() {
+            self.keys.check_secrets(&self.master_key);
+            if self.keys.check_shared_pepper().is_err() {
                 // The other site would accept nothing from this leader.
                 let others: Vec<_> = raft.peers().into_iter().map(|peer| peer.node).collect();
                 raft.hand_over(HAND_OVER, &others).await;

@@ -13,7 +13,7 @@ use izar_common::wire::handshake::Open;
 use izar_common::{blob, quic, tasks};
 use izar_consensus::rejoin::Giver;
 use izar_consensus::{members, raft};
-use izar_inference::Inference;
+use izar_inference::turns::Turns;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -34,7 +34,7 @@ pub fn serve(parts: Parts<'_>, operations: &Operations<'_>, background: &Backgro
         driver: member.driver.clone(),
         store: member.models.clone(),
         trail: member.raft.on_disk().sealed().clone(),
-        inference: requests.inference.clone(),
+        turns: requests.handles.turns.clone(),
         monitor: operations.monitor.clone(),
         giver: Giver {
             codec: izar_backup::copy::CODEC,
@@ -96,7 +96,7 @@ struct Peers {
     store: blob::Store,
     /// Sealed audit segments.
     trail: blob::Store,
-    inference: Inference,
+    turns: Arc<Turns>,
     monitor: Monitor,
     giver: Giver,
     leaving: Leaving,
@@ -122,7 +122,7 @@ impl Peers {
                     let (peers, peer) = (self.clone(), connection.peer().clone());
                     tasks.spawn(tasks::job("peer-request", async move {
                         let served = match open {
-                            Open::Explain => control::explain::serve(&peers.inference, sender, receiver).await,
+                            Open::Explain => control::explain::serve(&peers.turns, sender, receiver).await,
                             Open::Rejoin => peers.giver.serve(&peer, sender, receiver).await,
                             Open::Members => members::news::serve(&peers.giver.raft, &peers.giver.key, sender, receiver).await,
                             Open::Report => peers.giver.raft.serve_report(&peer.node, sender, receiver).await,

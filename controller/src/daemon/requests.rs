@@ -9,10 +9,15 @@ use izar_cluster::traces::Traces;
 use izar_config::Config;
 use izar_gateway::Gateway;
 use izar_gateway::access::Access;
-use izar_inference::Inference;
+use izar_inference::Handles;
 use izar_inference::cache::Cache;
 use izar_inference::provisional::Provisional;
+use izar_services::background::Backgrounds;
+use izar_services::batches::Batches;
+use izar_services::file_tags::FileTags;
 use izar_services::knowledge::Knowledge;
+use izar_services::speech::Transcriber;
+use izar_services::tuning::Tuning;
 
 use super::background::Background;
 use super::cluster::Cluster;
@@ -22,8 +27,14 @@ use super::member::Member;
 /// The parts that requests pass through.
 pub struct Requests {
     pub metrics: Arc<Metrics>,
-    pub inference: Inference,
+    pub handles: Handles,
+    pub tags: Arc<FileTags>,
     pub knowledge: Knowledge,
+    pub tuning: Arc<Tuning>,
+    pub backgrounds: Arc<Backgrounds>,
+    pub batches: Arc<Batches>,
+    pub gateway: Gateway,
+    transcriber: Arc<Transcriber>,
 }
 
 impl Requests {
@@ -66,40 +77,78 @@ impl Requests {
             keyring: cluster.keyring.clone(),
             provisional,
         };
-        let inference = Inference::new(parts, config.limits.clone());
-        let fitness = Fitness::new(inference.clone(), member.keys.names(), problems);
+        let handles = Handles::new(parts, config.limits.clone());
+        let fitness = Fitness::new(
+            raft.clone(),
+            handles.keys.clone(),
+            handles.health.clone(),
+            member.keys.names(),
+            problems,
+        );
         background.restarting("fitness", fitness, Fitness::run);
+        Ok(Self::with_services(
+            config, member, cluster, handles, metrics,
+        ))
+    }
 
+    fn with_services(
+        config: &Config,
+        member: &Member,
+        cluster: &Cluster,
+        handles: Handles,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let raft = &member.raft;
         let storage_folder = raft
             .state()
             .read(|state| member.options.storage_folder(state));
-        let knowledge = Knowledge::new(inference.clone(), &config.data_dir, &storage_folder);
-        Ok(Self {
+        let knowledge = Knowledge::new(
+            &handles,
+            raft.clone(),
+            cluster.keyring.clone(),
+            &config.data_dir,
+            &storage_folder,
+        );
+        let backgrounds = Backgrounds::new(&handles, raft.clone());
+        let parts = izar_gateway::Parts {
+            knowledge: knowledge.clone(),
+            backgrounds: backgrounds.clone(),
+            audit: cluster.audit.clone(),
+            metrics: metrics.clone(),
+            pepper: member.keys.pepper.clone(),
+            master_key: member.keys.master.clone(),
+            dialects: izar_api::DIALECTS,
+        };
+        let gateway = Gateway::new(&handles, parts);
+        Self {
+            tags: FileTags::new(&handles, raft.clone(), cluster.audit.clone()),
+            tuning: Tuning::new(&handles, raft.clone()),
+            transcriber: Transcriber::new(&handles, cluster.agents.clone()),
+            batches: Batches::new(&handles, raft.clone(), izar_api::batch_endpoints(&gateway)),
             metrics,
-            inference,
+            handles,
             knowledge,
-        })
+            backgrounds,
+            gateway,
+        }
     }
 
-    pub fn server(
-        &self,
-        config: &Config,
-        member: &Member,
-        traces: &Traces,
-    ) -> anyhow::Result<izar_api::Server> {
-        Ok(izar_api::Server {
-            gateway: Gateway::new(
-                self.inference.clone(),
-                self.knowledge.clone(),
-                member.keys.master.clone(),
-                izar_api::DIALECTS,
-            ),
+    pub fn server(&self, config: &Config, traces: &Traces) -> anyhow::Result<izar_api::Server> {
+        let parts = izar_api::Parts {
             access: Access::new(
                 &config.api.allowed_origins,
                 &config.console.controllers,
                 config.api.metrics_token_sha256,
             )?,
             traces: traces.clone(),
-        })
+            gateway: self.gateway.clone(),
+            metrics: self.metrics.clone(),
+            tags: self.tags.clone(),
+            knowledge: self.knowledge.clone(),
+            tuning: self.tuning.clone(),
+            transcriber: self.transcriber.clone(),
+            batches: self.batches.clone(),
+        };
+        Ok(izar_api::Server::new(&self.handles, parts))
     }
 }

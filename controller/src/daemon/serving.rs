@@ -5,11 +5,16 @@ use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
 use izar_admin::control::{self, Control};
+use izar_api::Listening;
 use izar_backup::{erasures, receipt};
 use izar_common::tasks;
 use izar_config::Config;
 use izar_consensus::raft::Raft;
+use izar_gateway::request::background::admitter;
 use izar_services::knowledge::Knowledge;
+use izar_services::runner::Runner;
+use izar_services::{background, batches};
+use tokio_util::sync::CancellationToken;
 
 use super::background::Background;
 use super::requests::Requests;
@@ -35,7 +40,7 @@ pub fn start_api(
     config: &Config,
     raft: &Raft,
     requests: &Requests,
-    api: impl Future<Output = ()> + Send + 'static,
+    api: impl Future<Output = Listening> + Send + 'static,
     serving: &Background,
 ) -> anyhow::Result<()> {
     let shutdown = &serving.end;
@@ -51,13 +56,18 @@ pub fn start_api(
     let erased = shutdown
         .clone()
         .run_until_cancelled_owned(erasures::repeat(raft.clone(), &config.data_dir)?);
+    let api = serve(api, requests, shutdown.clone());
+    let runner = Arc::new(Runner {
+        raft: raft.clone(),
+        health: requests.handles.health.clone(),
+        items: requests.handles.items.clone(),
+        tags: requests.tags.clone(),
+        knowledge: requests.knowledge.clone(),
+        tuning: requests.tuning.clone(),
+    });
     let jobs = shutdown
         .clone()
-        .run_until_cancelled_owned(tasks::restarting(
-            "items",
-            requests.inference.clone(),
-            izar_services::runner::run,
-        ));
+        .run_until_cancelled_owned(tasks::restarting("items", runner, Runner::run));
     let indexes = shutdown
         .clone()
         .run_until_cancelled_owned(tasks::restarting(
@@ -71,4 +81,32 @@ pub fn start_api(
         }
     }));
     Ok(())
+}
+
+/// Serves clients until `shutdown`. Batches and background responses act like clients: they begin once the
+/// API listens, go on while it drains, and have ended before it waits for the last turns.
+fn serve<F: Future<Output = Listening>>(
+    api: F,
+    requests: &Requests,
+    shutdown: CancellationToken,
+) -> impl Future<Output = ()> + use<F> {
+    let responses = (
+        requests.backgrounds.clone(),
+        admitter(requests.gateway.clone()),
+    );
+    let batches = requests.batches.clone();
+    async move {
+        let listening = api.await;
+        let runners = Background::default();
+        runners.restarting("background-responses", responses, |(backgrounds, admit)| {
+            background::run(backgrounds, admit)
+        });
+        runners.restarting("batches", batches, batches::run);
+
+        shutdown.cancelled().await;
+        let closing = listening.drain().await;
+        runners.end.cancel();
+        runners.ended().await;
+        closing.finish().await;
+    }
 }

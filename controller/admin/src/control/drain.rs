@@ -22,7 +22,7 @@ struct Order {
 
 impl Control {
     fn service(&self) -> &'static str {
-        if *self.parts.inference.draining().borrow() {
+        if *self.parts.health.draining().borrow() {
             "draining"
         } else {
             "serving"
@@ -33,9 +33,9 @@ impl Control {
         let raft = &self.parts.raft;
         Drain {
             node: raft.origin().node.clone(),
-            draining: *self.parts.inference.draining().borrow(),
+            draining: *self.parts.health.draining().borrow(),
             leader: raft.leadership().borrow().leader.clone(),
-            running: self.parts.inference.running().len(),
+            running: self.parts.turns.running().len(),
         }
     }
 }
@@ -48,8 +48,8 @@ pub async fn drain(Extract(control): Shared, body: Bytes) -> Result<Json<Drain>,
         orders::parse(&body)?
     };
     let before = control.service();
-    let (leaving, inference) = (&control.parts.leaving, control.parts.inference.clone());
-    let begun = move || inference.drain(true);
+    let (leaving, health) = (&control.parts.leaving, control.parts.health.clone());
+    let begun = move || health.drain(true);
     leaving
         .drain(force, begun)
         .await
@@ -64,7 +64,7 @@ pub async fn undrain(Extract(control): Shared) -> Json<Drain> {
     control
         .parts
         .leaving
-        .stay(|| control.parts.inference.drain(false))
+        .stay(|| control.parts.health.drain(false))
         .await;
     control.note_local(before, control.service()).await;
     Json(control.drain_view())

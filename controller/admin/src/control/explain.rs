@@ -16,7 +16,7 @@ use izar_common::id::{NodeId, Role, TurnId};
 use izar_common::quic::{self, Profile, Receiver, Sender};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{ExplainAnswer, ExplainRequest};
-use izar_inference::Inference;
+use izar_inference::turns::Turns;
 
 use super::error::Error;
 use super::{Control, Shared};
@@ -55,7 +55,7 @@ pub async fn explain(
             .inquire::<Option<Trace>>(Question::Explain(turn))
     );
     let unreachable_site = control.partner().ok().filter(|_| far.is_empty());
-    let here = parts.inference.explain(turn).map(|trace| Story {
+    let here = parts.turns.explain(turn).map(|trace| Story {
         node: parts.raft.origin().node.clone(),
         trace,
     });
@@ -138,9 +138,9 @@ async fn ask(
 }
 
 /// Answers another controller.
-pub async fn serve(inference: &Inference, mut tx: Sender, mut rx: Receiver) -> anyhow::Result<()> {
+pub async fn serve(turns: &Turns, mut tx: Sender, mut rx: Receiver) -> anyhow::Result<()> {
     let ExplainRequest { turn } = tokio::time::timeout(PEER_LIMIT, rx.expect()).await??;
-    let trace = inference
+    let trace = turns
         .explain(turn)
         .map(|trace| serde_json::to_string(&trace))
         .transpose()?;

@@ -16,9 +16,6 @@ use futures_util::{StreamExt, stream};
 use izar_admin_types::access::Administrator;
 use izar_common::clock::wall_ms;
 use izar_common::key_text::BEARER_PREFIX;
-use izar_gateway::dialect::Proof;
-use izar_gateway::request::named_key;
-use izar_inference::authority;
 use izar_state::authority::Authority;
 use izar_state::{Key, KeyStatus};
 
@@ -36,8 +33,7 @@ pub(super) async fn authenticate(
     let (mut head, body) = request.into_parts();
     let visit = Visit::begin(&mut head);
     let caller = identify(&control, oidc, &mut head, visit.address).await;
-    let key = bearer(&head.headers)
-        .and_then(|secret| named_key(&control.parts.inference, &Proof::Bearer(secret)));
+    let key = bearer(&head.headers).and_then(|secret| control.parts.keys.named(secret));
 
     let is_stranger = !caller.as_ref().is_ok_and(|caller| !caller.roles.is_empty());
     let response = match caller {
@@ -137,20 +133,20 @@ async fn by_key(
     address: IpAddr,
     is_diagnosis: bool,
 ) -> Result<Key, Error> {
-    let inference = &control.parts.inference;
-    let status = named_key(inference, &Proof::Bearer(secret)).map(|key| key.status);
+    let keys = &control.parts.keys;
+    let status = keys.named(secret).map(|key| key.status);
     let is_decided = match status {
         Some(KeyStatus::Revoked) => true,
-        Some(KeyStatus::Active) if is_diagnosis && authority::has_met_leader(inference) => {
-            authority::catch_up(inference).await.is_ok()
+        Some(KeyStatus::Active) if is_diagnosis && keys.has_met_leader() => {
+            keys.catch_up().await.is_ok()
         }
-        _ => inference.raft.read_index().await.is_ok(),
+        _ => control.parts.raft.read_index().await.is_ok(),
     };
     if !is_decided {
         return Err(Error::Unconfirmed);
     }
 
-    let key = inference.find_key(secret, address).map_err(refusal)?;
+    let key = keys.find_key(secret, address).map_err(refusal)?;
     if key.roles.is_empty() {
         return Err(Error::Role(
             "this API key has no administrator role; create one that has, with: izar keys create --roles system".into(),

@@ -75,7 +75,7 @@ pub async fn create_key(
     } else {
         control
             .parts
-            .inference
+            .keys
             .check_shared_pepper()
             .map_err(Error::Conflict)?;
         let (secret, pepper) = (new_secret(BEARER_PREFIX), &control.parts.pepper);

@@ -64,7 +64,7 @@ async fn find(control: &Control, pasted: &str) -> Result<KeyView, Error> {
             .any(|secret| blob::hash(&secret) == wanted),
     };
     let pair = blocking(move || Ok(config.keys.values().find(has_secret).cloned())).await?;
-    match (pair, control.parts.inference.wrong_secret()) {
+    match (pair, control.parts.keys.wrong_secret()) {
         (Some(key), _) => Ok(KeyView::new(&key, pepper)),
         (None, Some(reason)) => Err(Error::Conflict(format!(
             "the key may still work, so repeat this at another controller: {reason}"

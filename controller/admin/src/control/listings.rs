@@ -134,8 +134,8 @@ impl Control {
                 .map(|(id, agent)| describe::agent_summary(id, agent))
                 .collect(),
             deployments: config.deployments.values().map(summary).collect(),
-            running: parts.inference.running().len(),
-            draining: *parts.inference.draining().borrow(),
+            running: parts.turns.running().len(),
+            draining: *parts.health.draining().borrow(),
             away: parts.raft.away().into_iter().map(away).collect(),
             latest_ms: parts
                 .dates
@@ -146,7 +146,7 @@ impl Control {
                 .read(|state| state.last_backup().cloned()),
             sending_state: sending.map(|(to, bytes)| view::SendingState { to, bytes }),
             refused,
-            cache: parts.inference.cache_use(),
+            cache: parts.health.cache_use(),
             alarms: parts.monitor.alarms(),
         }
     }
@@ -252,7 +252,7 @@ pub async fn projects(
 
 pub async fn requests(Extract(control): Shared) -> Json<view::Requests> {
     Json(view::Requests {
-        requests: control.parts.inference.running(),
+        requests: control.parts.turns.running(),
     })
 }
 

@@ -96,7 +96,7 @@ pub(super) async fn register(
     }
     let source = check_source(&order)?;
     if matches!(source, Source::Files { .. }) && control.parts.store.moves_files() {
-        control.parts.inference.objects.check_writable()?;
+        control.parts.objects.check_writable()?;
     }
     let key = match order.encrypt {
         true => Some(control.parts.keyring.model_key().await?),

@@ -19,7 +19,7 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// `GET /v1/objects`. Needs no quorum.
 pub(super) async fn show(Extract(control): Shared) -> Json<ObjectStore> {
-    let objects = &control.parts.inference.objects;
+    let objects = &control.parts.objects;
     let (active, problem) = (objects.is_active(), objects.problem());
     let read_only = control.is_drill();
     Json(control.parts.raft.state().read(|state| {
@@ -51,14 +51,14 @@ pub(super) async fn adopt(
 ) -> Result<Json<ObjectStore>, Error> {
     let Json(Adoption { lost }) = body.map_err(|error| Error::Invalid(error.body_text()))?;
     control.refuse_in_drill()?;
-    let order = control.parts.inference.objects.adoption(lost).await?;
+    let order = control.parts.objects.adoption(lost).await?;
     control.order(Command::Objects(order)).await?;
     Ok(show(Extract(control)).await)
 }
 
 /// Slows a tenant's restore to the pace of the store.
 pub(super) async fn wait_for_room(control: &Control) -> Result<(), Error> {
-    let objects = &control.parts.inference.objects;
+    let objects = &control.parts.objects;
     let began = Instant::now();
     while objects.is_behind() {
         objects.check_writable()?;

@@ -183,7 +183,7 @@ fn auditing() -> Routes {
 }
 
 async fn metrics(Extract(control): Shared) -> String {
-    control.parts.inference.metrics.render()
+    control.parts.metrics.render()
 }
 
 async fn unknown(method: Method, uri: Uri) -> Error {

@@ -125,7 +125,7 @@ pub(super) fn inform(control: &Weak<Control>, question: Question) -> Value {
             Question::Status => json!(control.status()),
             Question::Erasures => json!(control.erasure_progress()),
             Question::MasterKey => json!(control.parts.rotation.site()),
-            Question::Explain(turn) => json!(control.parts.inference.explain(turn)),
+            Question::Explain(turn) => json!(control.parts.turns.explain(turn)),
         })
 }
 

@@ -85,7 +85,7 @@ impl Control {
             .iter()
             .filter(|(node, _)| **node != self.parts.raft.origin().node)
             .filter_map(|(_, reading)| reading.as_ref().map_or(Some(0), |it| it.indexes_purged))
-            .fold(self.parts.inference.indexes_purged.load(Relaxed), u64::min);
+            .fold(self.parts.indexes_purged.load(Relaxed), u64::min);
         self.parts.raft.state().read(|state| Progress {
             storage_usable: !self.parts.raft.texts().may_hold_erased(),
             log_purged: !state.log_has_erased()
@@ -121,7 +121,7 @@ pub(super) async fn backup(
     control.note_local("idle", "backup started").await;
     Ok(streamed(give(move |out| {
         let _place = place;
-        let objects = &control.parts.inference.objects;
+        let objects = &control.parts.objects;
         let runtime = tokio::runtime::Handle::current();
         tenant::write(
             &control.parts.raft,

@@ -1,6 +1,7 @@
 //! `POST /v1/audio/transcriptions`: a recording goes in, its text comes out.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -12,8 +13,7 @@ use izar_gateway::front::Streamed;
 use izar_gateway::request::{Endpoint, Taken};
 use izar_gateway::response::{event_stream, typed};
 use izar_inference::error::Error;
-use izar_inference::evidence::Asked;
-use izar_services::speech::{Recording, Segment, Transcription};
+use izar_services::speech::{Recording, Segment, Transcriber, Transcription};
 use izar_state::policy::Operation;
 use serde_json::{Value, json};
 
@@ -24,11 +24,11 @@ pub const ROUTE: &str = "/v1/audio/transcriptions";
 
 const FORMATS: [&str; 5] = ["json", "text", "verbose_json", "srt", "vtt"];
 
-pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
+pub fn routes(router: Router<Gateway>, transcriber: &Arc<Transcriber>) -> Router<Gateway> {
     router.route(
         ROUTE,
         post(
-            Endpoint::new(&Chat, Operation::Audio, transcribe)
+            Endpoint::new(&Chat, Operation::Audio, transcriber, transcribe)
                 .for_uploads()
                 .available(),
         ),
@@ -36,7 +36,7 @@ pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
 }
 
 /// The key's permit for preparing a request is kept to the end, because the recording stays in memory.
-async fn transcribe(gateway: Gateway, taken: Taken) -> Answered {
+async fn transcribe(transcriber: Arc<Transcriber>, taken: Taken) -> Answered {
     let form = Form::read(&taken.head.headers, taken.body.clone()).await?;
     let format = form.get("response_format").unwrap_or("json");
     check(&form, format)?;
@@ -47,19 +47,8 @@ async fn transcribe(gateway: Gateway, taken: Taken) -> Answered {
         hint: form.get("prompt").unwrap_or_default(),
         wants_confidence: format == "verbose_json",
     };
-    // Recordings are too large for the audit trail.
-    let asked = Asked {
-        text: None,
-        ..Asked::new(&gateway.inference, &taken.caller, &form.file)
-    };
-    let mut transcription = Transcription::new(
-        gateway.inference.clone(),
-        taken.caller,
-        taken.ctx,
-        recording,
-        asked,
-    )
-    .await?;
+    let mut transcription =
+        Transcription::new(transcriber, taken.caller, taken.ctx, recording).await?;
     drop(taken.body);
 
     // The first piece comes before the response, so that a refusal gets its status.

@@ -1,40 +1,30 @@
 //! `/v1/batches`: files of requests that are answered when workers have room.
 //!
-//! Any controller stores a batch (`stored`), and the leader runs it (`runner`). It reads the file (`input`,
-//! `reader`), has each `line` answered, and saves the `results`, which finally become the `output`.
+//! `izar_services::batches` stores and runs them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
+use izar_gateway::dialect::Dialect;
 use izar_gateway::front::client_address;
 use izar_gateway::request::Taken;
+use izar_gateway::request::unattended::{Text, Vectors};
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
-use izar_inference::items::{self, File};
-use izar_state::State;
-use izar_state::command::Rejection;
-use izar_state::items::batches::UNFINISHED_LIMIT;
-use izar_state::items::{Class, Item, Kind};
+use izar_inference::items::{File, Items};
+use izar_services::batches::{Batches, Endpoints, Route, Status, Stop};
+use izar_services::file_tags::FileTags;
+use izar_state::items::{Class, Item};
 use izar_state::policy::Operation;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::objects::{self, Answered, BATCH_JOB, FILE, Page, Routes, answer};
-pub use runner::run;
-use stored::{End, Order, Progress, Saved, Stop};
-
-mod buffered;
-mod input;
-mod job;
-mod line;
-mod output;
-mod reader;
-mod results;
-mod runner;
-mod stored;
+use super::{Chat, Completions, Responses, VECTORS, error};
 
 pub const ROUTE: &str = "/v1/batches";
 
@@ -56,29 +46,47 @@ struct Creation {
     output_expires_after: Option<IgnoredAny>,
 }
 
-pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
-    Routes(router, Operation::Files)
+/// What these routes may use.
+pub struct Handles {
+    pub items: Arc<Items>,
+    pub tags: Arc<FileTags>,
+    pub batches: Arc<Batches>,
+}
+
+pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
+    Routes::new(router, Operation::Files, handles)
         .add(MethodFilter::POST, ROUTE, create)
         .add(MethodFilter::GET, ROUTE, list)
         .add(MethodFilter::GET, "/v1/batches/{id}", show)
         .add(MethodFilter::DELETE, "/v1/batches/{id}", delete)
         .add(MethodFilter::POST, "/v1/batches/{id}/cancel", cancel)
-        .0
+        .router
 }
 
-/// Refuses batches while a controller of either site may not know them.
-pub fn check_level(gateway: &Gateway) -> Result<(), Error> {
-    let needed = Kind::BatchJob.level();
-    let level = gateway.inference.raft.state().read(State::usable_level);
-    if level < needed {
-        let reason = Rejection::Level { needed, level }.to_string();
-        return Err(Error::unsupported("batch", &reason));
+/// The routes that a batch may name, and the form of its errors.
+pub fn endpoints(gateway: &Gateway) -> Endpoints {
+    let dialects: [&'static dyn Dialect; 3] = [&Chat, &Completions, &Responses];
+    let mut routes: Vec<Box<dyn Route>> = Vec::new();
+    for dialect in dialects {
+        let gateway = gateway.clone();
+        routes.push(Box::new(Text { gateway, dialect }));
     }
-    Ok(())
+    for (path, parse) in VECTORS {
+        let gateway = gateway.clone();
+        routes.push(Box::new(Vectors {
+            gateway,
+            path,
+            parse,
+        }));
+    }
+    Endpoints {
+        routes,
+        write_error: error::json,
+    }
 }
 
-async fn create(gateway: Gateway, taken: Taken) -> Answered {
-    check_level(&gateway)?;
+async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
+    handles.batches.check_level()?;
     if taken.body.len() > CREATION_BYTES {
         return Err(Error::LargeBody {
             limit: CREATION_BYTES,
@@ -98,78 +106,49 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
     if let Some(pairs) = &creation.metadata {
         objects::check_pairs("metadata", pairs.iter().map(|(key, value)| (key, &**value)))?;
     }
-    let file = objects::find(&gateway, &taken, FILE, &creation.input_file_id)?;
-    if items::label::<File>(&gateway.inference, &file)
-        .await?
-        .purpose
-        != INPUT
-    {
+    let file = objects::find(&handles.items, &taken, FILE, &creation.input_file_id)?;
+    if handles.items.label::<File>(&file).await?.purpose != INPUT {
         return Err(Error::invalid(
             "input_file_id",
             "upload the input file with the purpose batch",
         ));
     }
 
-    let item = items::new(
-        &gateway.inference,
-        &taken.caller,
-        Kind::BatchJob,
-        Vec::new(),
-    );
-    let order = Order {
-        input: file.id,
-        endpoint: creation.endpoint,
-        metadata: creation.metadata,
-        address: client_address(&taken.ctx),
-        expires_ms: gateway
-            .inference
-            .raft
-            .state()
-            .read(|state| state.start_ms(item.id.0.ms()))
-            .saturating_add(gateway.inference.limits.batch_window_ms),
-        line_bytes: gateway.inference.limits.body_bytes,
-        image_line_bytes: gateway.inference.limits.image_body_bytes,
-    };
-    job::check_access(&taken.caller, &order)?;
-    match items::put(&gateway.inference, item, &order, &[]).await {
-        Ok(item) => answer(&object(&gateway, &item).await?),
-        // The state is full of this project's batches.
-        Err(Error::Overloaded) => Err(Error::QueueFull {
-            reason: format!(
-                "this project is at its limit of {UNFINISHED_LIMIT} unfinished batches"
-            ),
-            retry_after_s: 10,
-        }),
-        Err(error) => Err(error),
-    }
+    let address = client_address(&taken.ctx);
+    let item = handles
+        .batches
+        .create(
+            &taken.caller,
+            address,
+            file.id,
+            creation.endpoint,
+            creation.metadata,
+        )
+        .await?;
+    answer(&object(&handles, &item).await?)
 }
 
-async fn list(gateway: Gateway, taken: Taken) -> Answered {
-    let (gateway, mut page) = (&gateway, Page::of(&taken)?);
+async fn list(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let (handles, mut page) = (&handles, Page::of(&taken)?);
     // As in OpenAI's API. A batch with its metadata and errors can have 50 KB.
     page.limit = page.limit.map(|limit| limit.min(100));
     let all = objects::all(&taken, Class::BatchJob);
-    let write = |item: Item| async move { object(gateway, &item).await.map(Some) };
-    page.list(gateway, &taken, BATCH_JOB, all, write).await
+    let write = |item: Item| async move { object(handles, &item).await.map(Some) };
+    page.list(&handles.items, &handles.tags, &taken, BATCH_JOB, all, write)
+        .await
 }
 
-async fn show(gateway: Gateway, taken: Taken) -> Answered {
-    answer(&object(&gateway, &named(&gateway, &taken)?).await?)
+async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
+    answer(&object(&handles, &named(&handles, &taken)?).await?)
 }
 
-async fn cancel(gateway: Gateway, taken: Taken) -> Answered {
-    let item = named(&gateway, &taken)?;
-    let stop = items::new(
-        &gateway.inference,
-        &taken.caller,
-        Kind::BatchStop,
-        item.lineage(),
-    );
-    let stored = items::put(&gateway.inference, stop, &Stop::Cancelled, &[]).await;
-    let object = object(&gateway, &item).await?;
+async fn cancel(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let item = named(&handles, &taken)?;
+    let stored = handles.batches.cancel(&taken.caller, &item).await;
+    let object = object(&handles, &item).await?;
     match (stored, object["status"].as_str()) {
         // A client may repeat a request whose answer it lost.
-        (Ok(_), _) | (_, Some("cancelling" | "cancelled")) => answer(&object),
+        (Ok(()), _) | (_, Some("cancelling" | "cancelled")) => answer(&object),
         (Err(Error::Invalid { .. }), Some(status)) => Err(Error::Invalid {
             field: None,
             message: format!("the batch cannot be cancelled, because its status is `{status}`"),
@@ -179,22 +158,23 @@ async fn cancel(gateway: Gateway, taken: Taken) -> Answered {
 }
 
 /// OpenAI does not have this route. Without it, a batch's metadata could not be erased.
-async fn delete(gateway: Gateway, taken: Taken) -> Answered {
-    let item = named(&gateway, &taken)?;
-    items::remove(&gateway.inference, &taken.caller, item.id).await?;
+async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let item = named(&handles, &taken)?;
+    handles.items.remove(&taken.caller, item.id).await?;
     objects::deleted(objects::segment(&taken, 1), "batch")
 }
 
-fn named(gateway: &Gateway, taken: &Taken) -> Result<Item, Error> {
-    objects::find(gateway, taken, BATCH_JOB, objects::segment(taken, 1))
+fn named(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
+    objects::find(&handles.items, taken, BATCH_JOB, objects::segment(taken, 1))
 }
 
-async fn object(gateway: &Gateway, item: &Item) -> Result<Value, Error> {
-    let order: Order = items::label(&gateway.inference, item).await?;
-    let progress = progress(gateway, item).await?;
-    let stop = stored::mark::<Stop>(gateway, item, Kind::BatchStop).await?;
-    let end = stored::mark::<End>(gateway, item, Kind::BatchEnd).await?;
-    let progress = end.as_ref().map_or(progress, |(_, end)| end.progress);
+async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
+    let Status {
+        order,
+        progress,
+        stop,
+        end,
+    } = handles.batches.status(item).await?;
 
     let file = |id: ItemId| format!("{FILE}{id}");
     let tokens = progress.tokens;
@@ -234,21 +214,4 @@ async fn object(gateway: &Gateway, item: &Item) -> Result<Value, Error> {
         object["errors"] = json!({"object": "list", "data": faults});
     }
     Ok(object)
-}
-
-/// How far a batch is, as long as it has no end.
-async fn progress(gateway: &Gateway, batch: &Item) -> Result<Progress, Error> {
-    let newest = gateway
-        .inference
-        .raft
-        .state()
-        .read(|state| state.owned(batch, Class::BatchResults).next_back());
-    let Some(newest) = newest else {
-        return Ok(Progress::default());
-    };
-    match items::label::<Saved<IgnoredAny>>(&gateway.inference, &newest).await {
-        // It has just ended.
-        Err(Error::UnknownItem { .. }) => Ok(Progress::default()),
-        saved => Ok(saved?.progress),
-    }
 }

@@ -1,20 +1,23 @@
 //! `/v1/files`: the uploads of a project.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::Body;
 use axum::http::header;
 use axum::routing::MethodFilter;
 use futures_util::stream;
 use izar_common::blob;
+use izar_gateway::Gateway;
 use izar_gateway::form::Form;
 use izar_gateway::request::Taken;
 use izar_gateway::response::typed;
-use izar_gateway::{Gateway, body};
-use izar_inference::compute::compute;
+use izar_inference::budget::Budget;
 use izar_inference::error::Error;
-use izar_inference::items::{self, File};
-use izar_inference::memory::Charge;
-use izar_services::file_tags;
+use izar_inference::items::{File, Items};
+use izar_inference::memory::{Charge, charged};
+use izar_services::batches::Batches;
+use izar_services::file_tags::FileTags;
 use izar_services::tuning::dataset;
 use izar_state::State;
 use izar_state::items::tags::Tag;
@@ -34,17 +37,25 @@ const PURPOSES: [&str; 5] = ["assistants", "user_data", IMAGE, batches::INPUT, T
 /// Larger items are sent part by part. The output of a batch can exceed the whole memory budget.
 const WHOLE_BYTES: u64 = 8 << 20;
 
-pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
-    Routes(router, Operation::Files)
+/// What these routes may use.
+pub struct Handles {
+    pub items: Arc<Items>,
+    pub budget: Arc<Budget>,
+    pub tags: Arc<FileTags>,
+    pub batches: Arc<Batches>,
+}
+
+pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
+    Routes::new(router, Operation::Files, handles)
         .upload("/v1/files", create)
         .add(MethodFilter::GET, "/v1/files", list)
         .add(MethodFilter::GET, "/v1/files/{id}", show)
         .add(MethodFilter::DELETE, "/v1/files/{id}", delete)
         .add(MethodFilter::GET, "/v1/files/{id}/content", download)
-        .0
+        .router
 }
 
-async fn create(gateway: Gateway, taken: Taken) -> Answered {
+async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
     let (caller, form) = (
         &taken.caller,
         Form::read(&taken.head.headers, taken.body.clone()).await?,
@@ -57,7 +68,7 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
         ));
     }
     if purpose == batches::INPUT {
-        batches::check_level(&gateway)?;
+        handles.batches.check_level()?;
     }
     if purpose == IMAGE {
         let checked = izar_documents::image::check_start(&form.file);
@@ -71,106 +82,97 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
     }
 
     let (file, is_training) = (form.file.clone(), purpose == TRAINING);
-    let memory = gateway
-        .inference
-        .memory
-        .open(&caller.tenant, &caller.key.id);
-    let read = compute(&gateway.inference, &caller.key.id, None, move || {
+    let memory = handles.budget.open(&caller.tenant, &caller.key.id);
+    let read = handles.budget.compute(&caller.key.id, None, move || {
         let checked = is_training
             .then(|| dataset::check(&file, memory))
             .transpose();
         checked.map(|_| blob::hash(&file))
     });
-    let digest = gateway
-        .inference
-        .audit
-        .key()
+    let digest = handles
+        .items
         .digest(&caller.tenant, read.await?.ok_or(Error::Stopping)??);
     let label = File {
         name: form.filename,
         purpose,
     };
-    let item = items::new(
-        &gateway.inference,
-        caller,
-        Kind::File { digest },
-        Vec::new(),
-    );
+    let item = handles
+        .items
+        .describe(caller, Kind::File { digest }, Vec::new());
     answer(&object(
-        &items::put(&gateway.inference, item, &label, &form.file).await?,
+        &handles.items.put(item, &label, &form.file).await?,
         &label,
     ))
 }
 
-async fn list(gateway: Gateway, taken: Taken) -> Answered {
+async fn list(handles: Arc<Handles>, taken: Taken) -> Answered {
     let mut page = Page::of(&taken)?;
     page.limit.get_or_insert(objects::PAGE_LIMIT);
-    let (page, gateway, caller) = (&page, &gateway, &taken.caller);
-    let key = file_tags::key(&gateway.inference);
+    let (page, handles, caller) = (&page, &handles, &taken.caller);
+    let key = handles.tags.key();
     let purpose = page.purpose.as_ref().map(|purpose| {
-        file_tags::digest(
-            &gateway.inference,
-            &caller.tenant,
-            blob::hash(purpose.as_bytes()),
-        )
+        handles
+            .tags
+            .digest(&caller.tenant, blob::hash(purpose.as_bytes()))
     });
     let ids = |state: &State, window: &Window| match purpose {
         Some(purpose) => state.tagged_page(&caller.project.id, key, Tag::Purpose(purpose), window),
         None => state.item_page(&caller.project.id, Class::File, window),
     };
     let write = |item: Item| async move {
-        let label: File = items::label(&gateway.inference, &item).await?;
+        let label: File = handles.items.label(&item).await?;
         let is_wanted = page
             .purpose
             .as_ref()
             .is_none_or(|purpose| *purpose == label.purpose);
         Ok(is_wanted.then(|| object(&item, &label)))
     };
-    page.list(gateway, &taken, FILE, ids, write).await
+    page.list(&handles.items, &handles.tags, &taken, FILE, ids, write)
+        .await
 }
 
-async fn show(gateway: Gateway, taken: Taken) -> Answered {
-    let item = named(&gateway, &taken)?;
-    answer(&object(
-        &item,
-        &items::label(&gateway.inference, &item).await?,
-    ))
+async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let item = named(&handles, &taken)?;
+    answer(&object(&item, &handles.items.label(&item).await?))
 }
 
-async fn download(gateway: Gateway, taken: Taken) -> Answered {
-    send(&gateway, &taken, &named(&gateway, &taken)?).await
+async fn download(handles: Arc<Handles>, taken: Taken) -> Answered {
+    send(
+        &handles.items,
+        &handles.budget,
+        &taken,
+        &named(&handles, &taken)?,
+    )
+    .await
 }
 
 /// Answers with the content of an item.
-pub async fn send(gateway: &Gateway, taken: &Taken, item: &Item) -> Answered {
-    let mut memory = gateway
-        .inference
-        .memory
-        .open(&taken.caller.tenant, &taken.caller.key.id);
+pub async fn send(items: &Arc<Items>, budget: &Budget, taken: &Taken, item: &Item) -> Answered {
+    let mut memory = budget.open(&taken.caller.tenant, &taken.caller.key.id);
     if item.bytes > WHOLE_BYTES {
-        return send_parts(gateway, item, memory).await;
+        return send_parts(items, item, memory).await;
     }
     memory.grow(item.bytes as usize)?;
-    let content = items::content(&gateway.inference, item).await?;
+    let content = items.content(item).await?;
     Ok(typed(
         "application/octet-stream",
-        body::charged(content.into(), memory),
+        charged(content.into(), memory),
     ))
 }
 
 /// If a later part cannot be read, the connection breaks before the announced length.
-async fn send_parts(gateway: &Gateway, item: &Item, mut memory: Charge) -> Answered {
+async fn send_parts(items: &Arc<Items>, item: &Item, mut memory: Charge) -> Answered {
     // One part is on its way while the next one is read and opened.
     memory.grow(3 * PART_BYTES)?;
     // Storage that is unavailable still gets its own status.
-    items::part(&gateway.inference, item, 1).await?;
-    let first = (gateway.clone(), item.clone(), memory, 1);
-    let parts = stream::try_unfold(first, |(gateway, item, memory, index)| async move {
+    items.part(item, 1).await?;
+    let first = (items.clone(), item.clone(), memory, 1);
+    let parts = stream::try_unfold(first, |(items, item, memory, index)| async move {
         if index == item.parts {
             return Ok::<_, Error>(None);
         }
-        let part = items::part(&gateway.inference, &item, index).await?;
-        Ok(Some((part, (gateway, item, memory, index + 1))))
+        let part = items.part(&item, index).await?;
+        Ok(Some((part, (items, item, memory, index + 1))))
     });
     let mut response = typed("application/octet-stream", Body::from_stream(parts));
     response
@@ -180,17 +182,9 @@ async fn send_parts(gateway: &Gateway, item: &Item, mut memory: Charge) -> Answe
 }
 
 /// An adapter holds traces of its training file, so it would go with it. That must not happen by accident.
-async fn delete(gateway: Gateway, taken: Taken) -> Answered {
-    let item = named(&gateway, &taken)?;
-    let adapter = gateway.inference.raft.state().read(|state| {
-        state
-            .owned(&item, Class::Adapter)
-            .find_map(|owned| match &owned.kind {
-                Kind::Adapter { name, .. } => Some(name.clone()),
-                _ => None,
-            })
-    });
-    if let Some(name) = adapter {
+async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let item = named(&handles, &taken)?;
+    if let Some(name) = handles.items.adapter_trained_on(&item) {
         let message = format!(
             "the model `{name}` was trained on this file and holds traces of it; delete that model first"
         );
@@ -199,12 +193,12 @@ async fn delete(gateway: Gateway, taken: Taken) -> Answered {
             message,
         });
     }
-    items::remove(&gateway.inference, &taken.caller, item.id).await?;
+    handles.items.remove(&taken.caller, item.id).await?;
     objects::deleted(objects::segment(&taken, 1), "file")
 }
 
-fn named(gateway: &Gateway, taken: &Taken) -> Result<Item, Error> {
-    objects::find(gateway, taken, FILE, objects::segment(taken, 1))
+fn named(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
+    objects::find(&handles.items, taken, FILE, objects::segment(taken, 1))
 }
 
 fn object(item: &Item, label: &File) -> Value {

@@ -1,6 +1,7 @@
 //! `/v1/fine_tuning`: jobs that train adapters, and adapters that come from or go to other places.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::MethodFilter;
@@ -8,11 +9,12 @@ use izar_common::tune::RANK_LIMIT;
 use izar_gateway::form::Form;
 use izar_gateway::request::{Taken, query};
 use izar_gateway::{Gateway, body};
-use izar_inference::compute::compute;
+use izar_inference::budget::Budget;
 use izar_inference::error::Error;
-use izar_inference::items::{self, Failure, File};
-use izar_inference::models;
-use izar_services::tuning::{self, BATCH_LIMIT, Job, Log, STEP_LIMIT, dataset, plan};
+use izar_inference::items::{Failure, File, Items};
+use izar_inference::models::Models;
+use izar_services::file_tags::FileTags;
+use izar_services::tuning::{BATCH_LIMIT, Job, Log, STEP_LIMIT, Tuning, dataset, plan};
 use izar_state::items::{Class, Item, Kind};
 use izar_state::policy::Operation;
 use serde::Deserialize;
@@ -74,8 +76,17 @@ enum Condition {
     Empty,
 }
 
-pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
-    Routes(router, Operation::Tuning)
+/// What these routes may use.
+pub struct Handles {
+    pub items: Arc<Items>,
+    pub budget: Arc<Budget>,
+    pub models: Arc<Models>,
+    pub tags: Arc<FileTags>,
+    pub tuning: Arc<Tuning>,
+}
+
+pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
+    Routes::new(router, Operation::Tuning, handles)
         .add(MethodFilter::POST, "/v1/fine_tuning/jobs", create)
         .add(MethodFilter::GET, "/v1/fine_tuning/jobs", list)
         .add(MethodFilter::GET, "/v1/fine_tuning/jobs/{id}", show)
@@ -96,10 +107,10 @@ pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
             export,
         )
         .add(MethodFilter::DELETE, "/v1/models/{*id}", delete)
-        .0
+        .router
 }
 
-async fn create(gateway: Gateway, taken: Taken) -> Answered {
+async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
     let (caller, creation) = (&taken.caller, body::parse::<Creation>(&taken.body)?);
     if creation.validation_file.is_some() {
         return Err(Error::unsupported(
@@ -123,31 +134,24 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
     check_suffix(creation.suffix.as_deref())?;
     let pairs = creation.metadata.clone().unwrap_or_default();
     objects::check_pairs("metadata", pairs.iter().map(|(key, value)| (key, &**value)))?;
-    let served = tuning::base(&gateway.inference, caller, &creation.model)?;
+    let served = handles.tuning.base(caller, &creation.model)?;
 
-    let file = objects::find(&gateway, &taken, FILE, &creation.training_file)?;
-    if items::label::<File>(&gateway.inference, &file)
-        .await?
-        .purpose
-        != TRAINING
-    {
+    let file = objects::find(&handles.items, &taken, FILE, &creation.training_file)?;
+    if handles.items.label::<File>(&file).await?.purpose != TRAINING {
         return Err(Error::invalid(
             "training_file",
             "upload the training file with the purpose fine-tune",
         ));
     }
-    let mut memory = gateway
-        .inference
-        .memory
-        .open(&caller.tenant, &caller.key.id);
+    let mut memory = handles.budget.open(&caller.tenant, &caller.key.id);
     memory.reserve(file.bytes as usize)?;
-    let content = items::content(&gateway.inference, &file).await?;
-    let counted = compute(&gateway.inference, &caller.key.id, None, move || {
+    let content = handles.items.content(&file).await?;
+    let counted = handles.budget.compute(&caller.key.id, None, move || {
         dataset::check(&content, memory)
     });
     let examples = counted.await?.ok_or(Error::Stopping)??;
 
-    let item = items::new(&gateway.inference, caller, Kind::Job, vec![file.id]);
+    let item = handles.items.describe(caller, Kind::Job, vec![file.id]);
     // A small file is repeated until the model has seen 100 examples.
     let epochs = count("n_epochs", given.n_epochs.as_deref(), 1000)?
         .unwrap_or(100_usize.div_ceil(examples).clamp(3, 25));
@@ -172,14 +176,8 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
         metadata: creation.metadata,
     };
     plan::check_size(examples, &job)?;
-    tuning::check_queue(&gateway.inference, caller)?;
-    answer(
-        &object(
-            &gateway,
-            &items::put(&gateway.inference, item, &job, &[]).await?,
-        )
-        .await?,
-    )
+    handles.tuning.check_queue(caller)?;
+    answer(&object(&handles, &handles.items.put(item, &job, &[]).await?).await?)
 }
 
 /// Reads a hyperparameter. `None` means `auto`.
@@ -212,11 +210,11 @@ fn check_suffix(suffix: Option<&str>) -> Result<(), Error> {
     ))
 }
 
-async fn list(gateway: Gateway, taken: Taken) -> Answered {
-    let (all, gateway) = (objects::all(&taken, Class::Job), &gateway);
+async fn list(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let (all, handles) = (objects::all(&taken, Class::Job), &handles);
     let conditions = &conditions(&taken)?;
     let write = |item: Item| async move {
-        let job = object(gateway, &item).await?;
+        let job = object(handles, &item).await?;
         let metadata = &job["metadata"];
         let is_wanted = conditions.iter().all(|condition| match condition {
             Condition::Has { key, value } => metadata[key] == *value,
@@ -225,7 +223,7 @@ async fn list(gateway: Gateway, taken: Taken) -> Answered {
         Ok(is_wanted.then_some(job))
     };
     Page::of(&taken)?
-        .list(gateway, &taken, JOB, all, write)
+        .list(&handles.items, &handles.tags, &taken, JOB, all, write)
         .await
 }
 
@@ -253,34 +251,31 @@ fn conditions(taken: &Taken) -> Result<Vec<Condition>, Error> {
         .collect()
 }
 
-async fn show(gateway: Gateway, taken: Taken) -> Answered {
-    answer(&object(&gateway, &named(&gateway, &taken)?).await?)
+async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
+    answer(&object(&handles, &named(&handles, &taken)?).await?)
 }
 
-async fn cancel(gateway: Gateway, taken: Taken) -> Answered {
-    let item = named(&gateway, &taken)?;
-    let ending = items::new(
-        &gateway.inference,
-        &taken.caller,
-        Kind::Failure,
-        item.lineage(),
-    );
-    items::put(&gateway.inference, ending, &Failure::Cancelled, &[]).await?;
-    answer(&object(&gateway, &item).await?)
+async fn cancel(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let item = named(&handles, &taken)?;
+    let ending = handles
+        .items
+        .describe(&taken.caller, Kind::Failure, item.lineage());
+    handles.items.put(ending, &Failure::Cancelled, &[]).await?;
+    answer(&object(&handles, &item).await?)
 }
 
 /// Lists what has happened, newest first.
-async fn events(gateway: Gateway, taken: Taken) -> Answered {
-    let (page, item) = (Page::of(&taken)?, named(&gateway, &taken)?);
-    let log = log(&gateway, &item).await?;
+async fn events(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let (page, item) = (Page::of(&taken)?, named(&handles, &taken)?);
+    let log = log(&handles, &item).await?;
     let key = &taken.caller.key.id;
     let memory = (
-        gateway.inference.memory.open(&item.tenant, key),
+        handles.budget.open(&item.tenant, key),
         EVENT_BYTES * log.steps.len(),
     );
-    let listed = compute(&gateway.inference, key, Some(memory), move || {
-        list_events(&item, &log, &page)
-    });
+    let listed = handles
+        .budget
+        .compute(key, Some(memory), move || list_events(&item, &log, &page));
     listed.await?.ok_or(Error::Stopping)?
 }
 
@@ -350,62 +345,65 @@ fn event_position(id: &str) -> Option<(usize, u8)> {
 }
 
 /// Imports PEFT's `adapter_model.safetensors`, with a `lora_alpha` of twice the rank.
-async fn import(gateway: Gateway, taken: Taken) -> Answered {
+async fn import(handles: Arc<Handles>, taken: Taken) -> Answered {
     // This frees the body and its charge. The import pays for its own copies.
     let mut form = Form::read(&taken.head.headers, taken.body).await?;
     check_suffix(form.get("suffix"))?;
     let file = std::mem::take(&mut form.file).into();
-    let item = tuning::import(
-        &gateway.inference,
-        &taken.caller,
-        form.need("model")?,
-        form.get("suffix"),
-        file,
-    )
-    .await?;
+    let item = handles
+        .tuning
+        .import(&taken.caller, form.need("model")?, form.get("suffix"), file)
+        .await?;
     answer(&json!(super::models::adapter(
-        &gateway.inference.config(),
+        &handles.models.config(),
         &item
     )))
 }
 
-async fn export(gateway: Gateway, taken: Taken) -> Answered {
-    files::send(&gateway, &taken, &named_adapter(&gateway, &taken, 2)?).await
+async fn export(handles: Arc<Handles>, taken: Taken) -> Answered {
+    files::send(
+        &handles.items,
+        &handles.budget,
+        &taken,
+        &named_adapter(&handles, &taken, 2)?,
+    )
+    .await
 }
 
 /// Deletes an adapter together with its job.
-async fn delete(gateway: Gateway, taken: Taken) -> Answered {
-    let adapter = named_adapter(&gateway, &taken, 1)?;
-    items::remove(
-        &gateway.inference,
-        &taken.caller,
-        *adapter.owners.last().unwrap_or(&adapter.id),
-    )
-    .await?;
+async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let adapter = named_adapter(&handles, &taken, 1)?;
+    handles
+        .items
+        .remove(&taken.caller, *adapter.owners.last().unwrap_or(&adapter.id))
+        .await?;
     objects::deleted(objects::segment(&taken, 1), "model")
 }
 
-fn named(gateway: &Gateway, taken: &Taken) -> Result<Item, Error> {
-    objects::find(gateway, taken, JOB, objects::segment(taken, 2))
+fn named(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
+    objects::find(&handles.items, taken, JOB, objects::segment(taken, 2))
 }
 
-fn named_adapter(gateway: &Gateway, taken: &Taken, segment: usize) -> Result<Item, Error> {
+fn named_adapter(handles: &Handles, taken: &Taken, segment: usize) -> Result<Item, Error> {
     let name = objects::segment(taken, segment);
-    models::adapter(&gateway.inference, &taken.caller, name).ok_or_else(|| Error::UnknownItem {
-        id: format!("{name:.101}"),
-    })
+    handles
+        .models
+        .adapter(&taken.caller, name)
+        .ok_or_else(|| Error::UnknownItem {
+            id: format!("{name:.101}"),
+        })
 }
 
-async fn log(gateway: &Gateway, job: &Item) -> Result<Log, Error> {
+async fn log(handles: &Handles, job: &Item) -> Result<Log, Error> {
     loop {
-        let adapter =
-            items::ending(&gateway.inference, job).filter(|item| item.kind != Kind::Failure);
-        let Some(item) =
-            adapter.or_else(|| items::owned(&gateway.inference, job, &Kind::Progress).pop())
-        else {
+        let adapter = handles
+            .items
+            .ending(job)
+            .filter(|item| item.kind != Kind::Failure);
+        let Some(item) = adapter.or_else(|| handles.items.owned(job, &Kind::Progress).pop()) else {
             return Ok(Log::default());
         };
-        match items::label(&gateway.inference, &item).await {
+        match handles.items.label(&item).await {
             // A newer report has just replaced it.
             Err(Error::UnknownItem { .. }) => {}
             log => return log,
@@ -413,13 +411,13 @@ async fn log(gateway: &Gateway, job: &Item) -> Result<Log, Error> {
     }
 }
 
-async fn object(gateway: &Gateway, item: &Item) -> Result<Value, Error> {
-    let job: Job = items::label(&gateway.inference, item).await?;
+async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
+    let job: Job = handles.items.label(item).await?;
     let hyperparameters = json!({
         "n_epochs": job.epochs, "batch_size": job.batch, "learning_rate_multiplier": job.multiplier, "rank": job.rank,
     });
-    let ending = items::ending(&gateway.inference, item);
-    let has_begun = !items::owned(&gateway.inference, item, &Kind::Progress).is_empty();
+    let ending = handles.items.ending(item);
+    let has_begun = !handles.items.owned(item, &Kind::Progress).is_empty();
     let mut object = json!({
         "id": format!("{JOB}{}", item.id), "object": "fine_tuning.job", "created_at": objects::created(item),
         "model": job.model, "organization_id": item.tenant, "training_file": format!("{FILE}{}", item.owners[0]),
@@ -445,7 +443,7 @@ async fn object(gateway: &Gateway, item: &Item) -> Result<Value, Error> {
             object["trained_tokens"] = training.as_ref().map(|training| training.tokens).into();
             ("succeeded", Value::Null)
         }
-        Some(failure) => match items::label(&gateway.inference, failure).await? {
+        Some(failure) => match handles.items.label(failure).await? {
             Failure::Cancelled => ("cancelled", Value::Null),
             Failure::Invalid(message) => failed("invalid_job", message),
             Failure::Server(message) => failed("server_error", message),

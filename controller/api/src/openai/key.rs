@@ -2,21 +2,19 @@
 //!
 //! It shows what this controller knows, without waiting for a quorum.
 
-use izar_gateway::Gateway;
+use std::sync::Arc;
+
 use izar_gateway::request::Taken;
-use izar_inference::quota;
+use izar_inference::quota::Quotas;
 use izar_state::policy::Operation;
-use izar_state::usage::Account;
 use serde_json::json;
 
 use super::objects::{Answered, answer};
 
-pub async fn show(gateway: Gateway, Taken { caller, ctx, .. }: Taken) -> Answered {
+pub async fn show(quotas: Arc<Quotas>, Taken { caller, ctx, .. }: Taken) -> Answered {
     let (key, project) = (&caller.key, &caller.project);
-    let (today, _) = quota::today(&gateway.inference, &caller);
-    let accounts = Account::both(&key.id, &project.id, &caller.tenant);
-    let state = gateway.inference.raft.state();
-    let [own, shared] = state.read(|state| accounts.map(|one| state.spent(&one, today.day)));
+    let (today, _) = quotas.today(&caller);
+    let [own, shared] = quotas.spent(&caller, today.day);
     // This includes what other keys have used.
     let shared = Some(shared).filter(|_| caller.check_in(Operation::Usage, &ctx).is_ok());
     answer(&json!({

@@ -1,15 +1,22 @@
 //! `GET /v1/models` and `GET /v1/models/{id}`: the deployed models.
 
-use std::ops::Bound;
+use std::sync::Arc;
 
 use izar_common::id::DeploymentId;
-use izar_gateway::Gateway;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
+use izar_inference::health::Health;
 use izar_inference::models;
-use izar_state::items::{Class, Item, Kind};
+use izar_inference::models::Models;
+use izar_state::items::{Item, Kind};
 use izar_state::{Config, Deployment};
 use serde::Serialize;
+
+/// What these routes may use.
+pub struct Handles {
+    pub models: Arc<Models>,
+    pub health: Arc<Health>,
+}
 
 #[derive(Serialize)]
 struct List {
@@ -57,7 +64,7 @@ fn model(config: &Config, name: &DeploymentId, deployment: &Deployment) -> Optio
 
 /// Like [`model`], given the deployments that are ready.
 fn with_readiness(
-    gateway: &Gateway,
+    handles: &Handles,
     config: &Config,
     ready: &[String],
     name: &DeploymentId,
@@ -67,7 +74,7 @@ fn with_readiness(
     let is_ready = ready.iter().any(|id| id == deployment.id.as_str());
     Some(Model {
         ready: manifest.is_language_model().then_some(is_ready),
-        input_modalities: Some(models::modalities(&gateway.inference, deployment)),
+        input_modalities: Some(handles.models.modalities(deployment)),
         ..model(config, name, deployment)?
     })
 }
@@ -91,18 +98,9 @@ pub fn adapter(config: &Config, item: &Item) -> Option<Model> {
 }
 
 /// Lists every name that the caller can use.
-pub fn list(gateway: &Gateway, caller: &Caller) -> Vec<u8> {
-    let config = &*gateway.inference.config();
-    let state = gateway.inference.raft.state();
-    let mut after = Bound::Unbounded;
-    // One at a time, so that the state's lock is held briefly however many there are.
-    let items = std::iter::from_fn(|| {
-        let rest = (after, Bound::Unbounded);
-        let item =
-            state.read(|state| state.items(&caller.project.id, Class::Adapter, rest).next())?;
-        after = Bound::Excluded(item.id);
-        Some(item)
-    });
+pub fn list(handles: &Handles, caller: &Caller) -> Vec<u8> {
+    let config = &*handles.models.config();
+    let items = handles.models.adapters(&caller.project.id);
     let mut adapters: Vec<Model> = items.filter_map(|item| adapter(config, &item)).collect();
     adapters.retain(|model| {
         model
@@ -110,10 +108,10 @@ pub fn list(gateway: &Gateway, caller: &Caller) -> Vec<u8> {
             .iter()
             .all(|base| models::check_scope(config, caller, base.as_str()).is_ok())
     });
-    let ready = gateway.inference.readiness().deployments;
+    let ready = handles.health.readiness().deployments;
     let data = models::listed(config, caller)
         .into_iter()
-        .filter_map(|(name, deployment)| with_readiness(gateway, config, &ready, name, deployment))
+        .filter_map(|(name, deployment)| with_readiness(handles, config, &ready, name, deployment))
         .chain(adapters)
         .collect();
     serde_json::to_vec(&List {
@@ -124,16 +122,18 @@ pub fn list(gateway: &Gateway, caller: &Caller) -> Vec<u8> {
 }
 
 /// Describes one deployment, alias or adapter.
-pub fn one(gateway: &Gateway, caller: &Caller, name: &str) -> Result<Vec<u8>, Error> {
-    let config = &*gateway.inference.config();
-    let adapter =
-        models::adapter(&gateway.inference, caller, name).and_then(|item| adapter(config, &item));
+pub fn one(handles: &Handles, caller: &Caller, name: &str) -> Result<Vec<u8>, Error> {
+    let config = &*handles.models.config();
+    let adapter = handles
+        .models
+        .adapter(caller, name)
+        .and_then(|item| adapter(config, &item));
     let base = adapter.as_ref().and_then(|model| model.parent.as_ref());
     models::check_scope(config, caller, base.map_or(name, DeploymentId::as_str))?;
-    let ready = gateway.inference.readiness().deployments;
+    let ready = handles.health.readiness().deployments;
     let named = name.parse().ok().zip(models::look_up(config, name));
     let found = named
-        .and_then(|(name, deployment)| with_readiness(gateway, config, &ready, &name, deployment));
+        .and_then(|(name, deployment)| with_readiness(handles, config, &ready, &name, deployment));
     let model = adapter
         .or(found)
         .ok_or_else(|| models::unknown(config, caller, name))?;

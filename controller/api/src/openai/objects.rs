@@ -1,5 +1,7 @@
 //! What the routes for stored objects share: ids, lists in pages, and deletions.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::Body;
 use axum::http::Response;
@@ -9,8 +11,9 @@ use izar_gateway::Gateway;
 use izar_gateway::request::{Endpoint, Taken, query};
 use izar_gateway::response::typed;
 use izar_inference::error::Error;
-use izar_inference::items;
-use izar_services::file_tags;
+use izar_inference::items::{self, Items};
+use izar_services::batches;
+use izar_services::file_tags::FileTags;
 use izar_state::State;
 use izar_state::items::{Class, Item, Kind, Window};
 use izar_state::policy::Operation;
@@ -25,7 +28,7 @@ pub const STORE: &str = "vs_";
 pub const BATCH: &str = "vsfb_";
 pub const JOB: &str = "ftjob-";
 pub const EVENT: &str = "ftevent-";
-pub const BATCH_JOB: &str = "batch_";
+pub const BATCH_JOB: &str = batches::PREFIX;
 
 /// The most objects in a page.
 pub const PAGE_LIMIT: usize = 10_000;
@@ -61,29 +64,50 @@ enum Order {
     Desc,
 }
 
-/// Adds routes that need the same scope.
-pub struct Routes(pub Router<Gateway>, pub Operation);
+/// Adds routes that need the same scope and the same handles.
+pub struct Routes<H> {
+    pub router: Router<Gateway>,
+    operation: Operation,
+    handles: Arc<H>,
+}
 
-impl Routes {
-    pub fn add<F>(self, method: MethodFilter, path: &str, answer: fn(Gateway, Taken) -> F) -> Self
+impl<H: Send + Sync + 'static> Routes<H> {
+    pub fn new(router: Router<Gateway>, operation: Operation, handles: Arc<H>) -> Self {
+        Self {
+            router,
+            operation,
+            handles,
+        }
+    }
+
+    pub fn add<F>(
+        mut self,
+        method: MethodFilter,
+        path: &str,
+        answer: fn(Arc<H>, Taken) -> F,
+    ) -> Self
     where
         F: Future<Output = Answered> + Send + 'static,
     {
-        let endpoint = Endpoint::new(&Chat, self.1, move |gateway, taken: Taken| async move {
+        let checked = move |handles, taken: Taken| async move {
             izar_gateway::misplaced::check(&taken.body)?;
-            answer(gateway, taken).await
-        })
-        .counted();
-        Self(self.0.route(path, on(method, endpoint)), self.1)
+            answer(handles, taken).await
+        };
+        let endpoint = Endpoint::new(&Chat, self.operation, &self.handles, checked).counted();
+        self.router = self.router.route(path, on(method, endpoint));
+        self
     }
 
     /// Adds a route whose body may be as large as an upload.
-    pub fn upload<F>(self, path: &str, answer: fn(Gateway, Taken) -> F) -> Self
+    pub fn upload<F>(mut self, path: &str, answer: fn(Arc<H>, Taken) -> F) -> Self
     where
         F: Future<Output = Answered> + Send + 'static,
     {
-        let endpoint = Endpoint::new(&Chat, self.1, answer).counted().for_uploads();
-        Self(self.0.route(path, on(MethodFilter::POST, endpoint)), self.1)
+        let endpoint = Endpoint::new(&Chat, self.operation, &self.handles, answer)
+            .counted()
+            .for_uploads();
+        self.router = self.router.route(path, on(MethodFilter::POST, endpoint));
+        self
     }
 }
 
@@ -108,7 +132,8 @@ impl Page {
     /// The object that `after` names need not exist any more: clients often delete while they list.
     pub async fn list<F, T>(
         &self,
-        gateway: &Gateway,
+        items: &Items,
+        tags: &FileTags,
         taken: &Taken,
         prefix: &str,
         ids: impl Fn(&State, &Window) -> Vec<ItemId>,
@@ -125,24 +150,21 @@ impl Page {
             is_descending: self.reads_descending(),
         };
 
-        let state = gateway.inference.raft.state();
         let limit = self.limit.unwrap_or(USUAL_LIMIT);
         let project = &taken.caller.project.id;
         let mut data = Vec::new();
         let mut examined = 0;
         'pages: loop {
-            if examined >= UNTAGGED_LIMIT + data.len()
-                && file_tags::are_pending(&gateway.inference, project, &window)
-            {
+            if examined >= UNTAGGED_LIMIT + data.len() && tags.are_pending(project, &window) {
                 return Err(Error::Indexing);
             }
-            let page = state.read(|state| ids(state, &window));
+            let page = items.page(&window, &ids);
             if !window.advance(&page) {
                 break;
             }
             examined += page.len();
             for id in page {
-                let Some(item) = state.read(|state| state.item(project, id)) else {
+                let Ok(item) = items.find(project, id, |_| true) else {
                     continue;
                 };
                 match write(item).await {
@@ -243,7 +265,7 @@ pub fn id(prefix: &str, text: &str) -> Result<ItemId, Error> {
 }
 
 /// Finds an object of the caller's project.
-pub fn find(gateway: &Gateway, taken: &Taken, prefix: &str, text: &str) -> Result<Item, Error> {
+pub fn find(items: &Items, taken: &Taken, prefix: &str, text: &str) -> Result<Item, Error> {
     let is_wanted = |kind: &Kind| match kind {
         Kind::File { .. } => prefix == FILE,
         Kind::Store => prefix == STORE,
@@ -252,12 +274,7 @@ pub fn find(gateway: &Gateway, taken: &Taken, prefix: &str, text: &str) -> Resul
         Kind::BatchJob => prefix == BATCH_JOB,
         _ => false,
     };
-    let found = items::find(
-        &gateway.inference,
-        &taken.caller.project.id,
-        id(prefix, text)?,
-        is_wanted,
-    );
+    let found = items.find(&taken.caller.project.id, id(prefix, text)?, is_wanted);
     found.map_err(|_| Error::UnknownItem {
         id: text.to_owned(),
     })

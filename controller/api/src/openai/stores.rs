@@ -4,14 +4,17 @@ mod documents;
 pub mod search;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::MethodFilter;
 use izar_gateway::request::Taken;
 use izar_gateway::{Gateway, body};
+use izar_inference::budget::Budget;
 use izar_inference::error::Error;
-use izar_inference::items;
-use izar_services::knowledge::{self, Store, readings};
+use izar_inference::items::Items;
+use izar_services::file_tags::FileTags;
+use izar_services::knowledge::{self, Knowledge, Store, readings};
 use izar_state::items::{Class, Item, Kind};
 use izar_state::policy::Operation;
 use serde::Deserialize;
@@ -37,16 +40,24 @@ struct Creation {
     vision_model: Option<String>,
 }
 
-pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
-    let routes = Routes(router, Operation::Files)
+/// What these routes may use.
+pub struct Handles {
+    pub items: Arc<Items>,
+    pub budget: Arc<Budget>,
+    pub tags: Arc<FileTags>,
+    pub knowledge: Knowledge,
+}
+
+pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
+    let routes = Routes::new(router, Operation::Files, handles.clone())
         .add(MethodFilter::POST, "/v1/vector_stores", create)
         .add(MethodFilter::GET, "/v1/vector_stores", list)
         .add(MethodFilter::GET, "/v1/vector_stores/{id}", show)
         .add(MethodFilter::DELETE, "/v1/vector_stores/{id}", delete);
-    search::routes(documents::routes(routes).0)
+    search::routes(documents::routes(routes).router, handles)
 }
 
-async fn create(gateway: Gateway, taken: Taken) -> Answered {
+async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
     let creation: Creation = body::parse(&taken.body)?;
     if creation.expires_after.is_some() {
         return Err(Error::unsupported(
@@ -61,7 +72,7 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
         )),
         text => Ok(text),
     };
-    let served = knowledge::embedder(&gateway.inference, &taken.caller, creation.model.as_deref())?;
+    let served = knowledge::embedder(&handles.knowledge, &taken.caller, creation.model.as_deref())?;
     let prompts = served.text.prompts();
     let prefix = |field, given: Option<String>, own: &str| match given {
         Some(_) => text(field, given),
@@ -69,7 +80,7 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
     };
     let vision_model = creation
         .vision_model
-        .map(|name| knowledge::vision_model(&gateway.inference, &taken.caller, &name));
+        .map(|name| knowledge::vision_model(&handles.knowledge, &taken.caller, &name));
     let label = Store {
         name: text("name", creation.name)?,
         metadata: creation.metadata.unwrap_or_default(),
@@ -81,7 +92,7 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
             creation.passage_prefix,
             prompts.document(),
         )?,
-        edition: readings::edition(&gateway.inference),
+        edition: readings::edition(&handles.knowledge),
         vision_model: vision_model.transpose()?,
     };
     objects::check_pairs(
@@ -89,50 +100,46 @@ async fn create(gateway: Gateway, taken: Taken) -> Answered {
         label.metadata.iter().map(|(key, value)| (key, &**value)),
     )?;
     let additions = documents::Addition::each(creation.file_ids, None, creation.chunking_strategy);
-    let checked = documents::check(&gateway, &taken, &label, additions).await?;
+    let checked = documents::check(&handles, &taken, &label, additions).await?;
 
-    let item = items::new(&gateway.inference, &taken.caller, Kind::Store, Vec::new());
-    let item = items::put(&gateway.inference, item, &label, &[]).await?;
-    if let Err(error) = documents::add(&gateway, &taken, &item, checked).await {
-        items::remove(&gateway.inference, &taken.caller, item.id).await?;
+    let item = handles
+        .items
+        .describe(&taken.caller, Kind::Store, Vec::new());
+    let item = handles.items.put(item, &label, &[]).await?;
+    if let Err(error) = documents::add(&handles, &taken, &item, checked).await {
+        handles.items.remove(&taken.caller, item.id).await?;
         return Err(error);
     }
-    answer(&object(&gateway, &item).await?)
+    answer(&object(&handles, &item).await?)
 }
 
-async fn list(gateway: Gateway, taken: Taken) -> Answered {
-    let (all, gateway) = (objects::all(&taken, Class::Store), &gateway);
-    let write = |item: Item| async move { object(gateway, &item).await.map(Some) };
+async fn list(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let (all, handles) = (objects::all(&taken, Class::Store), &handles);
+    let write = |item: Item| async move { object(handles, &item).await.map(Some) };
     Page::of(&taken)?
-        .list(gateway, &taken, STORE, all, write)
+        .list(&handles.items, &handles.tags, &taken, STORE, all, write)
         .await
 }
 
-async fn show(gateway: Gateway, taken: Taken) -> Answered {
-    answer(&object(&gateway, &named(&gateway, &taken)?).await?)
+async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
+    answer(&object(&handles, &named(&handles, &taken)?).await?)
 }
 
-async fn delete(gateway: Gateway, taken: Taken) -> Answered {
-    items::remove(
-        &gateway.inference,
-        &taken.caller,
-        named(&gateway, &taken)?.id,
-    )
-    .await?;
+async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
+    handles
+        .items
+        .remove(&taken.caller, named(&handles, &taken)?.id)
+        .await?;
     objects::deleted(objects::segment(&taken, 1), "vector_store.deleted")
 }
 
-fn named(gateway: &Gateway, taken: &Taken) -> Result<Item, Error> {
-    objects::find(gateway, taken, STORE, objects::segment(taken, 1))
+fn named(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
+    objects::find(&handles.items, taken, STORE, objects::segment(taken, 1))
 }
 
-async fn object(gateway: &Gateway, item: &Item) -> Result<Value, Error> {
-    let label: Store = items::label(&gateway.inference, item).await?;
-    let totals = gateway
-        .inference
-        .raft
-        .state()
-        .read(|state| state.store_totals(item));
+async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
+    let label: Store = handles.items.label(item).await?;
+    let totals = knowledge::totals(&handles.knowledge, item);
     let (status, counts) =
         documents::file_counts([totals.in_progress, totals.completed, totals.failed]);
     Ok(json!({

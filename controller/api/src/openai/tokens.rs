@@ -4,18 +4,21 @@
 //! Nothing is computed by a worker, so these requests are not recorded. They count towards the
 //! limits of their key while they are prepared, like any other.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::http::Response;
 use izar_common::chat::Token;
 use izar_common::image::is_placeholder;
+use izar_gateway::body;
 use izar_gateway::dialect::Dialect;
 use izar_gateway::request::Taken;
-use izar_gateway::{Gateway, body};
+use izar_inference::budget::Budget;
 use izar_inference::error::Error;
 use izar_inference::input::{Options, Prompt};
 use izar_inference::memory::ENCODING_BYTES;
-use izar_inference::models::{self, Served};
-use izar_inference::{admit, compute};
+use izar_inference::models::{Models, Served};
+use izar_inference::{Inference, admit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -107,8 +110,15 @@ pub fn to_text_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
         .answers(vec![json!({"prompt": "Hello"})], &[])
 }
 
+/// What these routes may use.
+pub struct Handles {
+    pub inference: Arc<Inference>,
+    pub models: Arc<Models>,
+    pub budget: Arc<Budget>,
+}
+
 /// Answers `POST /tokenize`.
-pub async fn tokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+pub async fn tokenize(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
     let Asked {
         model,
         mut prompt,
@@ -116,11 +126,11 @@ pub async fn tokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>, 
         special,
         names,
     } = parse(&taken.body)?;
-    let served = models::find(&gateway.inference, &taken.caller, &model)?;
-    let (inference, caller) = (&gateway.inference, &taken.caller);
-    let mut memory = inference.memory.open(&caller.tenant, &caller.key.id);
+    let served = handles.models.find(&taken.caller, &model)?;
+    let caller = &taken.caller;
+    let mut memory = handles.budget.open(&caller.tenant, &caller.key.id);
     let images = admit::images::Reader {
-        inference,
+        inference: &handles.inference,
         served: &served,
         caller,
     };
@@ -132,32 +142,32 @@ pub async fn tokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>, 
         _ => taken.body.len(),
     };
     let work = move || encode(&served, &prompt, special, names);
-    prepare(&gateway, &taken, bytes, work).await
+    prepare(&handles, &taken, bytes, work).await
 }
 
 /// Answers `POST /detokenize`.
-pub async fn detokenize(gateway: Gateway, taken: Taken) -> Result<Response<Body>, Error> {
+pub async fn detokenize(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
     let asked: Detokenize = body::parse(&taken.body)?;
-    let served = models::find(&gateway.inference, &taken.caller, &model(asked.model)?)?;
+    let served = handles.models.find(&taken.caller, &model(asked.model)?)?;
     let tokens = tokens(asked.tokens, served.vocabulary)?;
     let work = move || {
         let prompt = served.text.decode(&tokens);
         Ok(write(&Detokenized { prompt }))
     };
-    prepare(&gateway, &taken, taken.body.len(), work).await
+    prepare(&handles, &taken, taken.body.len(), work).await
 }
 
 /// Does the work on one of the threads for long prompts. Its memory depends on the `bytes` of its text.
 async fn prepare(
-    gateway: &Gateway,
+    handles: &Handles,
     taken: &Taken,
     bytes: usize,
     work: impl FnOnce() -> Result<Vec<u8>, Error> + Send + 'static,
 ) -> Result<Response<Body>, Error> {
     let key = &taken.caller.key.id;
-    let memory = gateway.inference.memory.open(&taken.caller.tenant, key);
+    let memory = handles.budget.open(&taken.caller.tenant, key);
     let charge = (memory, ENCODING_BYTES * bytes);
-    let done = compute::compute(&gateway.inference, key, Some(charge), work).await?;
+    let done = handles.budget.compute(key, Some(charge), work).await?;
     let written = done.unwrap_or_else(|| {
         let reason = "the text could not be converted".to_owned();
         Err(Error::Failed { reason })

@@ -63,7 +63,7 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
         assert_eq!(turn.opening.stream, stream);
     }
     world.idle().await;
-    assert!(world.gateway.inference.running().is_empty());
+    assert!(world.handles.turns.running().is_empty());
     let page = world
         .request("GET", "/metrics", Some(METRICS_TOKEN), "")
         .await
@@ -141,8 +141,8 @@ async fn stop_strings_completions_and_the_list_of_models_work() {
     );
     until("the alias", || {
         world
-            .gateway
-            .inference
+            .handles
+            .models
             .config()
             .aliases
             .contains_key("org/Name")
@@ -180,8 +180,8 @@ async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
         .await;
     until("the other choices to end", || {
         world
-            .gateway
-            .inference
+            .handles
+            .turns
             .running()
             .iter()
             .any(|turn| turn.tokens == 4)
@@ -241,7 +241,7 @@ async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
         streamed.body.contains(&format!(r#""usage":{usage}"#)),
         "{streamed:?}"
     );
-    assert_eq!(world.gateway.inference.metrics.placed_again.get(), 6);
+    assert_eq!(world.metrics.placed_again.get(), 6);
     let usage = Usage {
         prompt_tokens: SAY_TOKENS + 3,
         cached_tokens: CACHED_TOKENS,

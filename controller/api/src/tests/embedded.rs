@@ -104,7 +104,7 @@ async fn documents_are_ranked_at_every_path_that_clients_use() {
         assert_eq!(results[0]["document"]["text"], "aabb", "{ranked:?}");
         assert_eq!(results[1]["index"], 2, "{ranked:?}");
     }
-    let metrics = world.gateway.inference.metrics.render();
+    let metrics = world.metrics.render();
     assert!(metrics.contains(r#"route="/v2/rerank""#), "{metrics}");
     world.stop().await;
 }

@@ -28,10 +28,7 @@ async fn an_answer_is_the_same_even_if_its_job_fails_after_every_token() {
         "one two",
         "{whole:?}"
     );
-    assert_eq!(
-        world.gateway.inference.metrics.placed_again.get(),
-        7 + 5 + 7
-    );
+    assert_eq!(world.metrics.placed_again.get(), 7 + 5 + 7);
     for turn in world.closed(3).await {
         assert!(
             matches!(
@@ -51,7 +48,7 @@ async fn a_job_that_fails_before_its_first_token_is_retried() {
         let answer = world.chat("flaky", json!({"stream": stream})).await;
         assert_eq!(answer.status, 200, "{answer:?}");
     }
-    assert_eq!(world.gateway.inference.metrics.placed_again.get(), 4);
+    assert_eq!(world.metrics.placed_again.get(), 4);
     let turns = world.closed(2).await;
     assert!(
         turns
@@ -132,7 +129,7 @@ async fn a_client_that_disconnects_cancels_the_computation_but_not_the_record() 
             .send("POST", "/v1/chat/completions", Some(KEY), &body)
             .await;
         world.first_token().await;
-        let running = world.gateway.inference.running();
+        let running = world.handles.turns.running();
         assert_eq!((running[0].tokens, running[0].stream), (3, stream));
         assert_eq!(running[0].agent.as_ref().unwrap().as_str(), "a1");
         drop(client);
@@ -160,14 +157,14 @@ async fn a_draining_controller_is_not_ready_but_still_answers() {
     let world = World::start(Limits::default()).await;
     let ready = async || world.request("GET", "/readyz", Some(KEY), "").await;
     assert_eq!(ready().await.status, 200);
-    world.gateway.inference.drain(true);
+    world.handles.health.drain(true);
     let answer = ready().await;
     assert!(
         answer.status == 503 && answer.body.contains("this controller is draining"),
         "{answer:?}"
     );
     assert_eq!(world.chat("say", json!({})).await.status, 200);
-    world.gateway.inference.drain(false);
+    world.handles.health.drain(false);
     assert_eq!(ready().await.status, 200);
     world.stop().await;
 }

@@ -1,7 +1,6 @@
 //! Filtered lists of files whose tags are not made yet.
 
 use izar_config::limits::Limits;
-use izar_services::file_tags;
 use izar_state::command::Command;
 use izar_state::level::Program;
 
@@ -33,11 +32,10 @@ async fn a_filter_is_refused_until_it_can_use_the_index() {
     assert_eq!(refused.status, 503);
     assert_eq!(refused.json()["error"]["code"], "files_indexing");
 
-    let inference = &world.gateway.inference;
     let project = "default".parse().unwrap();
-    let is_tagged = || !file_tags::are_pending(inference, &project, &Default::default());
+    let is_tagged = || !world.runner.tags.are_pending(&project, &Default::default());
     tokio::select! {
-        () = izar_services::runner::run(inference.clone()) => {}
+        () = world.runner.clone().run() => {}
         () = until("the tags", is_tagged) => {}
     }
     assert_eq!(count("user_data").await, 1);

@@ -24,12 +24,12 @@ async fn narrow() -> World {
     deployment.id = NARROW.parse().unwrap();
     deployment.engine.max_batch = 1;
     let first = config.keys.values().next().unwrap().clone();
-    let secret_hash = world.gateway.inference.pepper.keyed_hash(OTHER_KEY);
+    let secret_hash = world.pepper.keyed_hash(OTHER_KEY);
     let key = Key {
         id: "k3".parse().unwrap(),
         credential: Credential::Bearer {
             secret_hash,
-            pepper: world.gateway.inference.pepper.name(),
+            pepper: world.pepper.name(),
         },
         max_concurrent: 1000,
         ..first
@@ -39,8 +39,8 @@ async fn narrow() -> World {
     }
     until("the narrow model", || {
         world
-            .gateway
-            .inference
+            .handles
+            .health
             .readiness()
             .deployments
             .iter()
@@ -66,7 +66,7 @@ async fn chat(world: &World, headers: &str, say: &str) -> Response {
 }
 
 fn number(world: &World, metric: &str) -> f64 {
-    let page = world.gateway.inference.metrics.render();
+    let page = world.metrics.render();
     let line = page
         .lines()
         .find_map(|line| line.strip_prefix(metric).map(str::to_owned));
@@ -93,8 +93,8 @@ async fn requests_wait_for_a_busy_worker_and_abandoned_ones_are_neither_computed
     }
     let answering = || {
         world
-            .gateway
-            .inference
+            .handles
+            .turns
             .running()
             .iter()
             .filter(|turn| turn.state == Stage::Answering)
@@ -112,7 +112,7 @@ async fn requests_wait_for_a_busy_worker_and_abandoned_ones_are_neither_computed
     );
     drop(left);
     until("the queue to be empty", || {
-        waiting(&world) == 0.0 && world.gateway.inference.running().len() == PLACES
+        waiting(&world) == 0.0 && world.handles.turns.running().len() == PLACES
     })
     .await;
     let stays = world
@@ -181,8 +181,8 @@ async fn a_deadline_that_cannot_be_met_is_refused_with_the_expected_time() {
     }
     let answering = || {
         world
-            .gateway
-            .inference
+            .handles
+            .turns
             .running()
             .iter()
             .filter(|turn| turn.state == Stage::Answering)

@@ -170,14 +170,14 @@ async fn requests_beyond_the_limit_of_a_key_wait() {
                 .await,
         );
         until("the request", || {
-            world.gateway.inference.running().len() == count
+            world.handles.turns.running().len() == count
         })
         .await;
     }
     until("both jobs", || {
         world
-            .gateway
-            .inference
+            .handles
+            .turns
             .running()
             .iter()
             .all(|turn| turn.state == Stage::Answering)
@@ -199,8 +199,8 @@ async fn requests_beyond_the_limit_of_a_key_wait() {
     }
     let queued = || {
         world
-            .gateway
-            .inference
+            .handles
+            .turns
             .running()
             .iter()
             .filter(|turn| turn.state == Stage::Queued)
@@ -286,7 +286,7 @@ async fn a_key_that_uploads_slowly_only_delays_itself() {
         uploads.push(stream);
     }
     until("bodies to be read", || {
-        world.gateway.inference.memory.used() > 0
+        world.handles.budget.used_bytes() > 0
     })
     .await;
     let body = chat_body("say", json!({"max_tokens": 10}));
@@ -297,12 +297,12 @@ async fn a_key_that_uploads_slowly_only_delays_itself() {
         assert_eq!(answer.status, 200, "{answer:?}");
     }
     assert!(
-        world.gateway.inference.memory.used() <= MAX_CONCURRENT as usize * 3 * 40_000,
+        world.handles.budget.used_bytes() <= MAX_CONCURRENT as usize * 3 * 40_000,
         "only as many bodies are read as requests may run"
     );
     drop(uploads);
     until("all memory to be returned", || {
-        world.gateway.inference.memory.used() == 0
+        world.handles.budget.used_bytes() == 0
     })
     .await;
     world.stop().await;

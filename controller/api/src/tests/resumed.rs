@@ -129,7 +129,7 @@ async fn an_answer_that_moves_between_workers_with_tensor_cores_is_inexact() {
     let world = World::start(Limits::default()).await;
     world.numerics.store(NumericsId::SEVERAL.0, Relaxed);
     until("the worker's report", || {
-        let fleet = world.gateway.inference.agents.fleet();
+        let fleet = world.agents.fleet();
         let mut workers = fleet.agents.values().flat_map(|agent| agent.workers());
         workers.any(|worker| worker.numerics == Some(NumericsId::SEVERAL))
     })
@@ -154,7 +154,7 @@ async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
     let computed_by = async |id: u64| {
         world.numerics.store(id, Relaxed);
         until("the worker's report", || {
-            let fleet = world.gateway.inference.agents.fleet();
+            let fleet = world.agents.fleet();
             let mut workers = fleet.agents.values().flat_map(|agent| agent.workers());
             workers.any(|worker| worker.numerics == Some(NumericsId(id)))
         })
@@ -190,15 +190,15 @@ async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
         matches!(recorded, Outcome::Finished { inexact: true, numerics, .. } if numerics == several),
         "{recorded:?}"
     );
-    assert_eq!(world.gateway.inference.metrics.inexact_moves.get(), 1);
+    assert_eq!(world.metrics.inexact_moves.get(), 1);
     // The answer is computed again, with other numerics than those of the first event.
     world.numerics.store(2, Relaxed);
     let rest = world.chat_after(all.ids()[0], KEY, "move", json!({"stream": true}));
     let go = async {
         until("the first word", || {
             world
-                .gateway
-                .inference
+                .handles
+                .turns
                 .running()
                 .iter()
                 .any(|turn| turn.tokens == 3)

@@ -20,11 +20,7 @@ async fn a_tool_call_is_the_same_whole_streamed_moved_and_resumed() {
         "{whole}"
     );
     assert_eq!(choice["finish_reason"], "tool_calls");
-    assert_eq!(
-        world.gateway.inference.metrics.placed_again.get(),
-        1,
-        "its worker failed"
-    );
+    assert_eq!(world.metrics.placed_again.get(), 1, "its worker failed");
 
     let options = json!({"tools": tools(), "stream": true});
     let streamed = world.chat("call", options.clone()).await;

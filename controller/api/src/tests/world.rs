@@ -34,9 +34,15 @@ use izar_config::limits::Limits;
 use izar_consensus::raft::{self, Driver, Raft};
 use izar_gateway::Gateway;
 use izar_gateway::access::Access;
-use izar_inference::Inference;
+use izar_inference::Handles;
 use izar_inference::provisional::Provisional;
+use izar_services::background::Backgrounds;
+use izar_services::batches::Batches;
+use izar_services::file_tags::FileTags;
 use izar_services::knowledge::Knowledge;
+use izar_services::runner::Runner;
+use izar_services::speech::Transcriber;
+use izar_services::tuning::Tuning;
 use izar_state::command::{Command, Reply};
 use izar_state::level::Program;
 use izar_state::turns::Turn;
@@ -60,7 +66,11 @@ pub const MODEL: &str = "echo";
 pub const MAX_CONCURRENT: u32 = 2;
 
 pub struct World {
-    pub gateway: Gateway,
+    pub handles: Handles,
+    /// It runs only in the tests that start it.
+    pub runner: Arc<Runner>,
+    pub metrics: Arc<Metrics>,
+    pub pepper: Arc<Pepper>,
     pub raft: Raft,
     pub address: SocketAddr,
     /// Lets a job continue that waits, such as `hold`.
@@ -69,7 +79,7 @@ pub struct World {
     pub numerics: Arc<AtomicU64>,
     /// Receives the turn of every job that is cancelled.
     pub cancelled: mpsc::Receiver<TurnId>,
-    agents: Agents,
+    pub agents: Agents,
     driver: Driver,
     shutdown: CancellationToken,
     end: CancellationToken,
@@ -164,8 +174,8 @@ impl World {
             Some(blob::hash(METRICS_TOKEN.as_bytes())),
         )
         .unwrap();
-        let gateway = {
-            let metrics = Arc::new(Metrics::default());
+        let metrics = Arc::new(Metrics::default());
+        let handles = {
             gauges::measure(&metrics, &raft, &agents);
             let parts = izar_inference::Parts {
                 raft: raft.clone(),
@@ -186,22 +196,48 @@ impl World {
                 keyring: keyring.clone(),
                 provisional,
             };
-            let inference = Inference::new(parts, limits);
-            Gateway::new(
-                inference.clone(),
-                Knowledge::new(inference, dir.path(), "c1"),
-                master_key,
-                crate::DIALECTS,
-            )
+            Handles::new(parts, limits)
         };
+        let runner = Arc::new(Runner {
+            raft: raft.clone(),
+            health: handles.health.clone(),
+            items: handles.items.clone(),
+            tags: FileTags::new(&handles, raft.clone(), audit.clone()),
+            knowledge: Knowledge::new(&handles, raft.clone(), keyring, dir.path(), "c1"),
+            tuning: Tuning::new(&handles, raft.clone()),
+        });
+        let parts = izar_gateway::Parts {
+            knowledge: runner.knowledge.clone(),
+            backgrounds: Backgrounds::new(&handles, raft.clone()),
+            audit,
+            metrics: metrics.clone(),
+            pepper: pepper.clone(),
+            master_key,
+            dialects: crate::DIALECTS,
+        };
+        let gateway = Gateway::new(&handles, parts);
         let plain = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = plain.local_addr().unwrap();
-        let server = crate::Server {
-            gateway: gateway.clone(),
+        let parts = crate::Parts {
+            batches: Batches::new(&handles, raft.clone(), crate::batch_endpoints(&gateway)),
+            gateway,
             access,
             traces: Default::default(),
+            metrics: metrics.clone(),
+            tags: runner.tags.clone(),
+            knowledge: runner.knowledge.clone(),
+            tuning: runner.tuning.clone(),
+            transcriber: Transcriber::new(&handles, agents.clone()),
         };
-        tasks.spawn(server.serve(None, Some(plain), Default::default(), shutdown.clone()));
+        let server = crate::Server::new(&handles, parts);
+        let stop = shutdown.clone();
+        tasks.spawn(async move {
+            let listening = server
+                .listen(None, Some(plain), Default::default(), stop.clone())
+                .await;
+            stop.cancelled().await;
+            listening.drain().await.finish().await;
+        });
         let (go, (cancel, cancelled)) = (Arc::new(Notify::new()), mpsc::channel(16));
         let numerics = Arc::new(AtomicU64::new(0));
         let tls = node(dir.path(), Role::Agent, "a1");
@@ -226,7 +262,10 @@ impl World {
             agent_end.run_until_cancelled(agent.run(controller)).await;
         });
         let world = Self {
-            gateway,
+            handles,
+            runner,
+            metrics,
+            pepper: pepper.clone(),
             raft,
             address,
             go,
@@ -282,10 +321,7 @@ impl World {
         ]) {
             assert_eq!(self.raft.propose(command).await.unwrap(), Reply::Done);
         }
-        until("a ready replica", || {
-            self.gateway.inference.readiness().ready
-        })
-        .await;
+        until("a ready replica", || self.handles.health.readiness().ready).await;
     }
 
     /// Starts to shut down the gateway.
@@ -297,10 +333,7 @@ impl World {
         self.shutdown.cancel();
         let down = async {
             // The gateway needs the other parts until it has ended.
-            until("the gateway's end", || {
-                self.gateway.inference.tasks.is_empty()
-            })
-            .await;
+            until("the gateway's end", || self.handles.tasks.is_empty()).await;
             self.end.cancel();
             self.tasks.close();
             self.tasks.wait().await;
@@ -380,7 +413,7 @@ impl World {
     /// Waits until a running turn has received its first token.
     pub async fn first_token(&self) {
         until("the first token", || {
-            let running = self.gateway.inference.running();
+            let running = self.handles.turns.running();
             running.iter().any(|turn| turn.state == Stage::Answering)
         })
         .await;
@@ -389,7 +422,7 @@ impl World {
     /// Waits until the task of every turn has ended, so that the metrics are final. A task outlives
     /// its answer, its record and its entry in the list of running requests.
     pub async fn idle(&self) {
-        let running = &self.gateway.inference.metrics.running_requests;
+        let running = &self.metrics.running_requests;
         until("the task of every turn to end", || running.get() == 0).await;
     }
 

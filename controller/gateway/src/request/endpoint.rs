@@ -16,13 +16,13 @@ use futures_util::future::BoxFuture;
 use izar_common::clock::wall_ms;
 use izar_common::id::KeyId;
 use izar_inference::auth::{Caller, Grant};
-use izar_inference::authority::{self, on_behalf_of};
+use izar_inference::body_size::is_within;
 use izar_inference::error::Error;
+use izar_inference::keys::on_behalf_of;
 use izar_inference::output::EventIds;
 use izar_inference::permits::Permit;
 use izar_inference::request_context::{RequestContext, Urgency};
 use izar_state::authority::Authority;
-use izar_state::command::{Command, Reply};
 use izar_state::policy::Operation;
 
 use super::{event_ids, identify, receive, wait_for_intake};
@@ -80,8 +80,25 @@ pub struct Taken {
 type Answered = Result<Response<Body>, Error>;
 
 impl Endpoint {
-    /// A route that `answer` serves.
-    pub fn new<F>(
+    /// A route that `answer` serves, with only the `handles` that it needs.
+    pub fn new<H, F>(
+        dialect: &'static dyn Dialect,
+        operation: impl Into<Option<Operation>>,
+        handles: &Arc<H>,
+        answer: impl Fn(Arc<H>, Taken) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        H: Send + Sync + 'static,
+        F: Future<Output = Answered> + Send + 'static,
+    {
+        let handles = handles.clone();
+        Self::on_gateway(dialect, operation, move |_, taken| {
+            answer(handles.clone(), taken)
+        })
+    }
+
+    /// A route whose `answer` continues on the gateway's path.
+    pub fn on_gateway<F>(
         dialect: &'static dyn Dialect,
         operation: impl Into<Option<Operation>>,
         answer: impl Fn(Gateway, Taken) -> F + Send + Sync + 'static,
@@ -142,7 +159,7 @@ impl Endpoint {
     /// The dialect's own route, which answers with text.
     pub fn of(dialect: &'static dyn Dialect) -> Self {
         let answer = move |gateway, taken| receive(gateway, dialect, taken);
-        Self::new(dialect, dialect.operation(), answer)
+        Self::on_gateway(dialect, dialect.operation(), answer)
             .for_images()
             .opens_turn()
     }
@@ -156,16 +173,16 @@ impl Endpoint {
                 limited = taken.caller.has_quota().then(|| taken.caller.clone());
                 self.handle_on_behalf(&gateway, taken).await
             }
-            Err(error) => Err(gateway.inference.doubt_wrong_key(error)),
+            Err(error) => Err(gateway.keys.doubt_wrong_key(error)),
         };
         let mut response = answered.unwrap_or_else(|error| {
             visit.fail(&error);
             self.refuse(&gateway, &error, ctx.urgency)
         });
         if let Some(caller) = limited {
-            headers::write_quotas(&gateway.inference, &caller, response.headers_mut());
+            headers::write_quotas(&gateway.quotas, &caller, response.headers_mut());
         }
-        visit.end(&gateway.inference, &mut response);
+        visit.end(&gateway.turns, &gateway.audit, &mut response);
         response
     }
 
@@ -176,40 +193,30 @@ impl Endpoint {
             address: client_address(&taken.ctx).to_canonical(),
         };
         match on_behalf_of(Some(caller.clone()), self.handle(gateway, taken)).await {
-            Err(error) if self.catch_up == CatchUp::WithTurn => Err(Box::pin(
-                authority::confirm_refusal(&gateway.inference, &caller, error),
-            )
-            .await),
+            Err(error) if self.catch_up == CatchUp::WithTurn => {
+                Err(Box::pin(gateway.keys.confirm_refusal(&caller, error)).await)
+            }
             answered => answered,
         }
     }
 
     async fn handle(&self, gateway: &Gateway, mut taken: Taken) -> Answered {
-        let inference = &gateway.inference;
         match self.catch_up {
-            CatchUp::First => {
-                taken.caller = Box::pin(authority::confirm(inference, &taken.caller)).await?
-            }
+            CatchUp::First => taken.caller = Box::pin(gateway.keys.confirm(&taken.caller)).await?,
             CatchUp::IfPossible => {
-                taken.caller =
-                    Box::pin(authority::confirm_or_serve(inference, &taken.caller)).await?
+                taken.caller = Box::pin(gateway.keys.confirm_or_serve(&taken.caller)).await?
             }
             CatchUp::WithTurn => {}
         }
         if self.is_counted {
-            Box::pin(count_request(gateway, &mut taken.caller)).await?;
+            Box::pin(gateway.quotas.count_request(&mut taken.caller)).await?;
         }
         if taken.body.len() <= INLINE_BYTES {
             return (self.answer)(gateway.clone(), taken).await;
         }
         let tenant = taken.caller.tenant.clone();
         let answer = (self.answer)(gateway.clone(), taken);
-        gateway
-            .inference
-            .shares
-            .handlers
-            .drive(&tenant, answer)
-            .await
+        gateway.budget.shares.handlers.drive(&tenant, answer).await
     }
 
     /// Authenticates the caller and reads the body, within the limits of the caller's key.
@@ -223,17 +230,14 @@ impl Endpoint {
         let (head, mut body) = request.into_parts();
         let (proof, address) = (self.dialect.proof(&head.headers)?, client_address(ctx));
         // Before the body, so that other networks cannot use up the key's permits.
-        let mut caller = identify::caller(&gateway.inference, &proof, address, visit).await?;
+        let mut caller = identify::caller(&gateway.keys, &proof, address, visit).await?;
         let (class, deadline_ms) = (caller.project.class, caller.project.deadline_ms);
         ctx.urgency = urgency::read(&head.headers, class, deadline_ms, ctx.at)?;
         let event_ids = event_ids(&head.headers, false)?;
 
         let permit = wait_for_intake(gateway, &caller, ctx).await?;
-        let charge = gateway
-            .inference
-            .memory
-            .open(&caller.tenant, &caller.key.id);
-        let usual = &gateway.inference.limits;
+        let charge = gateway.budget.open(&caller.tenant, &caller.key.id);
+        let usual = &gateway.limits;
         let larger = match (self.holds, self.operation) {
             (Holds::Upload, Some(Operation::Tuning)) => Some(usual.of_adapters()),
             (Holds::Upload, Some(_)) => Some(usual.of_uploads()),
@@ -244,10 +248,10 @@ impl Endpoint {
             &mut body,
             larger.as_ref().unwrap_or(usual),
             charge,
-            Some((&gateway.inference.shares.bodies, &caller.tenant)),
+            Some((&gateway.budget.shares.bodies, &caller.tenant)),
         )
         .await?;
-        if self.holds == Holds::Images && !body::is_within(&body, usual.body_bytes) {
+        if self.holds == Holds::Images && !is_within(&body, usual.body_bytes) {
             let limit = usual.body_bytes;
             return Err(Error::LargeBody { limit });
         }
@@ -270,13 +274,8 @@ impl Endpoint {
             )
         };
         if let Err(refusal) = allow(&mut caller) {
-            Box::pin(authority::reconsider(
-                &gateway.inference,
-                Some(&caller.key),
-                refusal,
-            ))
-            .await?;
-            caller = authority::recheck(&gateway.inference, &caller)?;
+            Box::pin(gateway.keys.reconsider(Some(&caller.key), refusal)).await?;
+            caller = gateway.keys.recheck(&caller)?;
             allow(&mut caller)?;
         }
         Ok(Taken {
@@ -292,7 +291,7 @@ impl Endpoint {
     /// Writes an error. If the request's deadline will have passed when the client may retry, the
     /// error tells it not to.
     fn refuse(&self, gateway: &Gateway, error: &Error, urgency: Urgency) -> Response<Body> {
-        count_refusal(&gateway.inference.metrics, error);
+        count_refusal(&gateway.metrics, error);
         let row = error.row();
         let wait = Duration::from_secs(row.retry_after_s.unwrap_or(0).into());
         self.dialect
@@ -305,32 +304,5 @@ impl Handler<(), Gateway> for Endpoint {
 
     fn call(self, request: Request<Body>, gateway: Gateway) -> Self::Future {
         Box::pin(self.serve(gateway, request))
-    }
-}
-
-/// Counts a request that opens no turn against rate limits, and uses up its nonce. After a signed
-/// request, this controller has applied everything that was acknowledged before it.
-pub async fn count_request(gateway: &Gateway, caller: &mut Caller) -> Result<(), Error> {
-    let has_rate = caller
-        .policies()
-        .iter()
-        .any(|policy| policy.requests_per_second.is_some());
-    if caller.nonce.is_none() && !has_rate {
-        return Ok(());
-    }
-    let (raft, now) = (
-        &gateway.inference.raft,
-        gateway.inference.raft.clock().now(),
-    );
-    let request = izar_state::quota::Request {
-        key: caller.key.id.clone(),
-        nonce: caller.nonce.take(),
-        rate_ms: raft.clock().moving_ms(),
-    };
-    raft.state()
-        .read(|state| state.check_request(&request, now))?;
-    match raft.propose(Command::CountRequest(request)).await? {
-        Reply::Done => Ok(()),
-        Reply::Rejected(rejection) => Err(rejection.into()),
     }
 }

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use izar_common::clock::wall_ms;
 use izar_common::key_text::BEARER_PREFIX;
-use izar_inference::auth::{self, Caller};
+use izar_inference::auth::Caller;
 use izar_inference::error::Error;
-use izar_inference::{Inference, authority};
+use izar_inference::keys::Keys;
 use izar_state::Key;
 
 use crate::dialect::Proof;
@@ -15,19 +15,19 @@ use crate::visit::Visit;
 /// Returns the caller, if its key is active and may connect from `address`. `visit` learns of the key
 /// in any case.
 pub async fn caller(
-    inference: &Inference,
+    keys: &Keys,
     proof: &Proof<'_>,
     address: IpAddr,
     visit: &mut Visit,
 ) -> Result<Caller, Error> {
-    let mut found = look_up(inference, proof, address);
+    let mut found = look_up(keys, proof, address);
     if let Err(refusal) = found {
-        found = Box::pin(look_again(inference, proof, address, refusal)).await;
+        found = Box::pin(look_again(keys, proof, address, refusal)).await;
     }
     match &found {
         Ok(caller) => visit.identify(&caller.key),
         Err(_) => {
-            if let Some(key) = named_key(inference, proof) {
+            if let Some(key) = named_key(keys, proof) {
                 visit.identify(&key);
             }
         }
@@ -36,21 +36,19 @@ pub async fn caller(
 }
 
 /// The key that a request names, even if it is revoked.
-pub fn named_key(inference: &Inference, proof: &Proof<'_>) -> Option<Key> {
-    let config = inference.config();
-    let id = match proof {
-        Proof::Signed(signature) => signature.key(),
-        Proof::Bearer(secret) => auth::id_of(secret, &inference.pepper, &config).cloned(),
-    };
-    config.keys.get(&id?).cloned()
+fn named_key(keys: &Keys, proof: &Proof<'_>) -> Option<Key> {
+    match proof {
+        Proof::Signed(signature) => keys.config().keys.get(&signature.key()?).cloned(),
+        Proof::Bearer(secret) => keys.named(secret),
+    }
 }
 
-fn look_up(inference: &Inference, proof: &Proof<'_>, address: IpAddr) -> Result<Caller, Error> {
+fn look_up(keys: &Keys, proof: &Proof<'_>, address: IpAddr) -> Result<Caller, Error> {
     let caller = match proof {
-        Proof::Signed(signature) => signature.claimed(&inference.config(), wall_ms())?,
+        Proof::Signed(signature) => signature.claimed(&keys.config(), wall_ms())?,
         Proof::Bearer(secret) => {
-            let caller = auth::authenticate(secret, &inference.pepper, &inference.config())?;
-            inference.rehash(secret, &caller.key);
+            let caller = keys.authenticate(secret)?;
+            keys.rehash(secret, &caller.key);
             caller
         }
     };
@@ -59,7 +57,7 @@ fn look_up(inference: &Inference, proof: &Proof<'_>, address: IpAddr) -> Result<
 }
 
 async fn look_again(
-    inference: &Inference,
+    keys: &Keys,
     proof: &Proof<'_>,
     address: IpAddr,
     refusal: Error,
@@ -71,6 +69,7 @@ async fn look_again(
     if !may_be_a_key {
         return Err(refusal);
     }
-    authority::reconsider(inference, named_key(inference, proof).as_ref(), refusal).await?;
-    look_up(inference, proof, address)
+    keys.reconsider(named_key(keys, proof).as_ref(), refusal)
+        .await?;
+    look_up(keys, proof, address)
 }

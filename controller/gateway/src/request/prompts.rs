@@ -17,14 +17,13 @@ use futures_util::stream::{self, BoxStream};
 use izar_common::chat::{Sampling, Usage};
 use izar_common::clock::wall_ms;
 use izar_common::id::{NumericsId, TurnId};
-use izar_inference::admit::{Claim, Query, admit};
+use izar_inference::admit::{Claim, Query};
 use izar_inference::error::Error;
 use izar_inference::evidence::Asked;
 use izar_inference::input::{Options, Prompt, Request};
 use izar_inference::memory::Charge;
 use izar_inference::output::{Answer, Choice, Events, Head};
 use izar_inference::request_context::{RequestContext, Urgency};
-use izar_inference::{answer as turn, models};
 use tokio::time::Instant;
 
 use super::Received;
@@ -74,7 +73,7 @@ pub async fn answer(
             "Idempotency-Key and Last-Event-ID are not supported for requests with several prompts";
         return Err(Error::invalid(request.prompt_field, message));
     }
-    let served = models::find(&gateway.inference, &received.caller, &request.model)?;
+    let served = gateway.models.find(&received.caller, &request.model)?;
     let turn = received.ctx.turn;
     let head = Head {
         turn,
@@ -92,16 +91,13 @@ pub async fn answer(
         grounds: None,
     };
     let key = &received.caller.key;
-    let memory = gateway
-        .inference
-        .memory
-        .open(&received.caller.tenant, &key.id);
+    let memory = gateway.budget.open(&received.caller.tenant, &key.id);
     let at_once = AT_ONCE.min(key.max_concurrent as usize).max(1);
     let (dialect, stream) = (received.dialect, request.options.stream);
 
     let batch = Batch {
         gateway: gateway.clone(),
-        asked: Asked::new(&gateway.inference, &received.caller, &received.body),
+        asked: gateway.inference.asked(&received.caller, &received.body),
         received,
         model: request.model,
         prompt_field: request.prompt_field,
@@ -153,8 +149,8 @@ impl Batch {
             claim: Claim::Begin { once: None },
             asked: self.asked,
         };
-        let admitted = admit(&self.gateway.inference, query).await?;
-        turn::whole(&self.gateway.inference, admitted).await
+        let admitted = self.gateway.inference.admit(query).await?;
+        self.gateway.inference.answer(admitted).await
     }
 }
 

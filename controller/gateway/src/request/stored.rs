@@ -10,24 +10,21 @@ use axum::http::Response;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use izar_common::chat::Usage;
-use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
 use izar_common::tasks;
-use izar_inference::answer;
 use izar_inference::auth::Caller;
-use izar_inference::contexts::{self, Pieces, Stored};
+use izar_inference::contexts::Pieces;
 use izar_inference::cursor::Cursor;
 use izar_inference::error::Error;
 use izar_inference::generation::Piece;
 use izar_inference::memory::{self, Charge};
 use izar_inference::output::{Answer, Choice, Ending, Events, Head, Progress};
+use izar_services::background::{LOOK, Status};
 use izar_state::background::{Background, Stop};
-use izar_state::command::Command;
-use izar_state::text::TextId;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::background::{self, LOOK};
+use super::background;
 use crate::Gateway;
 use crate::dialect::Dialect;
 use crate::response::{event_stream, json};
@@ -37,14 +34,7 @@ const COMMENT: &[u8] = b":\n\n";
 /// Pause before a reader tries again to join a running answer.
 const JOIN_AGAIN: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// What the state says about a turn.
-#[derive(PartialEq)]
-enum Status {
-    Answered { bytes: u32 },
-    Unanswered(Box<Background>, Progress),
-}
-
-/// The same, with its text.
+/// A turn's [`Status`], with its text.
 enum Found {
     Answered(Pieces, Ending, Usage),
     Unanswered(Box<Background>, Progress),
@@ -127,46 +117,12 @@ pub async fn cancel(
         ));
     }
 
-    if gateway.inference.raft.state().read(|state| {
-        state
-            .unfinished_backgrounds()
-            .contains(&(project.clone(), turn))
-    }) {
-        gateway
-            .inference
-            .raft
-            .propose(Command::StopBackground {
-                project,
-                turn,
-                stop: Stop::Cancelled,
-            })
-            .await?;
-    }
-    Ok(())
+    gateway.backgrounds.cancel(project, turn).await
 }
 
 impl Reader {
     fn status(&self) -> Option<Status> {
-        let (project, turn) = (&self.caller.project.id, self.turn);
-        self.gateway.inference.raft.state().read(|state| {
-            let request = state.background(project, turn);
-            let Some(request) = request.filter(|request| request.tenant == self.caller.tenant)
-            else {
-                let exchange = state
-                    .tree(project, turn, wall_ms())?
-                    .into_iter()
-                    .find(|exchange| exchange.turn == turn)?;
-                return Some(Status::Answered {
-                    bytes: exchange.bytes,
-                });
-            };
-            let progress = match (&request.stop, state.turn(&turn)) {
-                (Some(stop), _) => Progress::Stopped(stop.clone()),
-                (None, Some(turn)) if turn.closed.is_none() => Progress::Running,
-                (None, _) => Progress::Queued,
-            };
-            Some(Status::Unanswered(request.clone().into(), progress))
-        })
+        self.gateway.backgrounds.status(&self.caller, self.turn)
     }
 
     async fn load(&self) -> Result<(Head, Found, Charge), Error> {
@@ -182,23 +138,17 @@ impl Reader {
 
     async fn read(&self, status: &Status) -> Result<(Head, Found, Charge), Error> {
         let (gateway, tenant) = (&self.gateway, &self.caller.tenant);
-        let mut charge = gateway.inference.memory.open(tenant, &self.caller.key.id);
+        let mut charge = gateway.budget.open(tenant, &self.caller.key.id);
         match status {
             Status::Answered { bytes } => {
                 charge.grow(memory::BODY_COPIES * *bytes as usize)?;
-                let stored: Stored = contexts::open(
-                    &gateway.inference,
-                    tenant,
-                    vec![TextId::exchange(self.turn)],
-                )
-                .await?
-                .remove(0);
+                let stored = gateway.contexts.exchange(tenant, self.turn).await?;
                 let (head, ending, usage) = stored.receipt.ok_or(Error::UnknownContext)?;
                 Ok((head, Found::Answered(stored.answer, ending, usage), charge))
             }
             Status::Unanswered(request, progress) => {
                 charge.grow(memory::BODY_COPIES * request.bytes as usize)?;
-                let head = background::read(gateway, request).await?.head;
+                let head = gateway.backgrounds.head(request).await?;
                 Ok((
                     head,
                     Found::Unanswered(request.clone(), progress.clone()),
@@ -211,8 +161,8 @@ impl Reader {
     fn stream(self, head: Head, sent: u64) -> Body {
         let (events, received) = mpsc::channel(16);
         let (tasks, silence) = (
-            self.gateway.inference.tasks.clone(),
-            self.gateway.inference.limits.stream_silence(),
+            self.gateway.tasks.clone(),
+            self.gateway.limits.stream_silence(),
         );
         tasks.spawn(tasks::job("stored-stream", async move {
             let mut sink = Sink {
@@ -223,7 +173,7 @@ impl Reader {
             let ended = tokio::select! {
                 ended = self.follow(&mut sink) => ended,
                 () = events.closed() => Ok(()),
-                () = self.gateway.inference.kill.cancelled() => Err(Error::Stopping),
+                () = self.gateway.kill.cancelled() => Err(Error::Stopping),
             };
             if let Err(error) = ended {
                 let mut out = BytesMut::new();
@@ -285,9 +235,10 @@ impl Reader {
 
     /// Reads along while a worker answers. Errors are left to the leader, which runs the request.
     async fn join(&self, request: &Background, sink: &mut Sink) {
-        if let Ok((admitted, head)) = background::admit(&self.gateway, request, true).await
+        if let Ok(loaded) = self.gateway.backgrounds.load(request).await
+            && let Ok((admitted, head)) = background::admit(&self.gateway, loaded, true).await
             && let events = Box::new(Replayable(self.dialect.events(&head)))
-            && let Ok(mut body) = answer::stream(&self.gateway.inference, admitted, events).await
+            && let Ok(mut body) = self.gateway.inference.stream(admitted, events).await
         {
             sink.seen = 0;
             while let Some(Ok(events)) = body.next().await {

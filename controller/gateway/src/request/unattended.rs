@@ -4,76 +4,131 @@
 use axum::body::Body;
 use axum::http::Response;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use izar_common::id::TurnId;
 use izar_inference::admit::Claim;
-use izar_inference::auth::Caller;
 use izar_inference::error::Error;
-use izar_inference::request_context::RequestContext;
+use izar_services::batches::{Line, Route};
 use izar_state::policy::Operation;
-use izar_state::turns::Turn;
 
 use super::{Received, parse, respond, vectors, wait_for_intake};
 use crate::Gateway;
 use crate::dialect::Dialect;
+use crate::front::REQUEST_ID;
 
-/// What reads the requests of a route.
-#[derive(Clone, Copy)]
-pub enum Handler {
-    Text(&'static dyn Dialect),
-    Vectors(vectors::Parse),
+/// A route that answers with text.
+pub struct Text {
+    pub gateway: Gateway,
+    pub dialect: &'static dyn Dialect,
 }
 
-impl Handler {
-    /// The scope that its requests need.
-    pub fn operation(self) -> Operation {
-        match self {
-            Self::Text(dialect) => dialect.operation(),
-            Self::Vectors(_) => Operation::Embeddings,
-        }
+/// A route that answers with vectors.
+pub struct Vectors {
+    pub gateway: Gateway,
+    pub path: &'static str,
+    pub parse: vectors::Parse,
+}
+
+impl Route for Text {
+    fn path(&self) -> &'static str {
+        self.dialect.route()
     }
 
-    /// Returns the whole answer. Unless it has several prompts, a request repeats its `earlier` turn, and
-    /// so counts only once.
-    pub async fn answer(
-        self,
-        gateway: &Gateway,
-        ctx: RequestContext,
-        mut caller: Caller,
-        body: Bytes,
-        earlier: Option<Turn>,
-    ) -> Result<Response<Body>, Error> {
-        let permit = wait_for_intake(gateway, &caller, &ctx).await?;
-        let dialect = match self {
-            Self::Text(dialect) => dialect,
-            Self::Vectors(parse) => {
-                return vectors::answer_again(gateway, ctx, caller, body, permit, parse, earlier)
-                    .await;
-            }
-        };
-
-        let request = parse(dialect, &body)?;
-        for (field, is_set) in [
-            ("stream", request.options.stream),
-            ("background", request.options.background),
-            // The passages in its answer would outlive their documents.
-            ("file_search", request.options.retrieval.is_some()),
-        ] {
-            if is_set {
-                return Err(Error::unsupported(field, "a line of a batch cannot use it"));
-            }
-        }
-        // Several prompts are several turns, which cannot share a nonce.
-        caller.nonce = caller.nonce.filter(|_| request.prompts.len() == 1);
-        let claim = match earlier {
-            Some(turn) if request.prompts.len() == 1 => Claim::Repeat(Box::new(turn)),
-            _ => Claim::Begin { once: None },
-        };
-        let received = Received {
-            dialect,
-            ctx,
-            event_ids: Default::default(),
-            caller,
-            body,
-        };
-        respond(gateway, received, request, claim, Some(permit)).await
+    fn operation(&self) -> Operation {
+        self.dialect.operation()
     }
+
+    fn charges_answers(&self) -> bool {
+        false
+    }
+
+    fn answer(&self, line: Line) -> BoxFuture<'_, Result<(TurnId, Bytes), Error>> {
+        Box::pin(answer_text(&self.gateway, self.dialect, line))
+    }
+}
+
+impl Route for Vectors {
+    fn path(&self) -> &'static str {
+        self.path
+    }
+
+    fn operation(&self) -> Operation {
+        Operation::Embeddings
+    }
+
+    fn charges_answers(&self) -> bool {
+        true
+    }
+
+    fn answer(&self, line: Line) -> BoxFuture<'_, Result<(TurnId, Bytes), Error>> {
+        Box::pin(answer_vectors(&self.gateway, self.parse, line))
+    }
+}
+
+async fn answer_text(
+    gateway: &Gateway,
+    dialect: &'static dyn Dialect,
+    line: Line,
+) -> Result<(TurnId, Bytes), Error> {
+    let Line {
+        ctx,
+        mut caller,
+        body,
+        earlier,
+    } = line;
+    let permit = wait_for_intake(gateway, &caller, &ctx).await?;
+
+    let request = parse(dialect, &body)?;
+    for (field, is_set) in [
+        ("stream", request.options.stream),
+        ("background", request.options.background),
+        // The passages in its answer would outlive their documents.
+        ("file_search", request.options.retrieval.is_some()),
+    ] {
+        if is_set {
+            return Err(Error::unsupported(field, "a line of a batch cannot use it"));
+        }
+    }
+    // Several prompts are several turns, which cannot share a nonce.
+    caller.nonce = caller.nonce.filter(|_| request.prompts.len() == 1);
+    let claim = match earlier {
+        Some(turn) if request.prompts.len() == 1 => Claim::Repeat(Box::new(turn)),
+        _ => Claim::Begin { once: None },
+    };
+    let received = Received {
+        dialect,
+        ctx,
+        event_ids: Default::default(),
+        caller,
+        body,
+    };
+    let response = respond(gateway, received, request, claim, Some(permit)).await?;
+    Ok(unpack(response, ctx.turn).await)
+}
+
+async fn answer_vectors(
+    gateway: &Gateway,
+    parse: vectors::Parse,
+    line: Line,
+) -> Result<(TurnId, Bytes), Error> {
+    let Line {
+        ctx,
+        caller,
+        body,
+        earlier,
+    } = line;
+    let permit = wait_for_intake(gateway, &caller, &ctx).await?;
+    let response =
+        vectors::answer_again(gateway, ctx, caller, body, permit, parse, earlier).await?;
+    Ok(unpack(response, ctx.turn).await)
+}
+
+/// The turn that a response names, or else `own`, and its body.
+async fn unpack(response: Response<Body>, own: TurnId) -> (TurnId, Bytes) {
+    let named = response.headers().get(REQUEST_ID);
+    let turn = named
+        .and_then(|id| id.to_str().ok()?.parse().ok())
+        .unwrap_or(own);
+    let answer = axum::body::to_bytes(response.into_body(), usize::MAX).await;
+    (turn, answer.expect("a whole answer is already in memory"))
 }

@@ -8,18 +8,18 @@ use axum::body::Body;
 use axum::http::Response;
 use bytes::Bytes;
 use izar_common::id::KeyId;
-use izar_inference::admit::inputs::{self, Inputs};
+use izar_inference::admit::inputs::Inputs;
 use izar_inference::aside::at_length;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
 use izar_inference::input::Reasoning;
+use izar_inference::memory::charged;
 use izar_inference::output::Head;
 use izar_inference::permits::Permit;
 use izar_inference::request_context::RequestContext;
-use izar_inference::{answer as turn, evidence};
 use izar_state::turns::Turn;
 
-use super::{REQUEST_ID, Taken, body, request_id};
+use super::{REQUEST_ID, Taken, request_id};
 use crate::response::json;
 use crate::{Gateway, headers};
 
@@ -67,21 +67,18 @@ pub(super) async fn answer_again(
     let Asked { inputs, write } = at_length(received.len(), || parse(&received))?;
     let (key, model) = (caller.key.id.clone(), inputs.model.clone());
     let dimensions = inputs.dimensions;
-    let asked = evidence::Asked::new(&gateway.inference, &caller, &received);
-    let admitted = inputs::admit(&gateway.inference, ctx, caller, inputs, asked).await;
-    let mut admitted = admitted.inspect_err(|error| {
-        let at_ms = ctx.at.elapsed().as_millis() as u64;
-        let (code, reason) = (error.row().code, error.to_string());
-        gateway
-            .inference
-            .requests
-            .refused(ctx.turn, &key, &model, at_ms, code, &reason);
-    })?;
+    let asked = gateway.inference.asked(&caller, &received);
+    let admitted = gateway
+        .inference
+        .admit_inputs(ctx, caller, inputs, asked)
+        .await;
+    let mut admitted =
+        admitted.inspect_err(|error| gateway.turns.note_refusal(&ctx, &key, &model, error))?;
     if let Some(earlier) = earlier {
         admitted.repeat(earlier)?;
     }
     let numbers = admitted.inputs() * admitted.served.text.dimensions().unwrap_or(0) as usize;
-    let mut memory = admitted.memory.another();
+    let mut memory = admitted.held.memory.another();
     memory.grow(NUMBER_BYTES * numbers)?;
     drop(permit);
 
@@ -91,17 +88,17 @@ pub(super) async fn answer_again(
         background: false,
         created: ctx.turn.ms() / 1000,
         model: admitted.deployment().clone(),
-        prompt_tokens: admitted.prompt.len() as u32,
+        prompt_tokens: admitted.work.prompt.len() as u32,
         include_usage: false,
         event_ids: Default::default(),
-        temperature: admitted.sampling.temperature,
-        top_p: admitted.sampling.top_p,
+        temperature: admitted.work.sampling.temperature,
+        top_p: admitted.work.sampling.top_p,
         reasoning: Reasoning::default(),
         repeated: Default::default(),
         grounds: None,
     };
-    let omitted = admitted.omitted.clone();
-    let mut answer = turn::whole(&gateway.inference, admitted).await?;
+    let omitted = admitted.delivery.omitted.clone();
+    let mut answer = gateway.inference.answer(admitted).await?;
     let mut vectors = std::mem::take(&mut answer.choices[0].vectors);
     let written = at_length(size_of::<f32>() * numbers, || {
         if let Some(dimensions) = dimensions {
@@ -111,7 +108,7 @@ pub(super) async fn answer_again(
         }
         write(&head, vectors)
     });
-    let mut response = json(body::charged(written.into(), memory));
+    let mut response = json(charged(written.into(), memory));
     response
         .headers_mut()
         .insert(REQUEST_ID, request_id(head.turn));

@@ -9,7 +9,6 @@ use izar_text::reply::Reader;
 use serde_json::Value;
 
 use crate::Inference;
-use crate::compute::compute;
 use crate::error::Error;
 use crate::input::{Options, Prompt};
 use crate::models::Served;
@@ -110,7 +109,7 @@ impl Answer<'_> {
             grammar::check_characters(&made.grammar, &text)?;
             Ok(made)
         };
-        let made = compute(self.inference, self.key, None, make).await?;
+        let made = self.inference.budget.compute(self.key, None, make).await?;
         let made = made.unwrap_or_else(|| Err(grammar::Error::Refused("it failed".to_owned())));
 
         let field = |index: usize| {
@@ -187,7 +186,7 @@ async fn check_grammar(
         grammar::check_characters(&grammar, &text)?;
         Ok(grammar)
     };
-    match compute(inference, key, None, check).await? {
+    match inference.budget.compute(key, None, check).await? {
         Some(checked) => checked.map_err(|error: grammar::Error| invalid(&error)),
         None => Err(invalid(&"it cannot be compiled")),
     }

@@ -18,7 +18,7 @@ use izar_state::turns::Outcome;
 use super::Query;
 use super::images::{self, attachments, pixel_bytes};
 use super::tokenize::{chat_bytes, tokenize};
-use crate::contexts::{self, Past, Pending};
+use crate::contexts::{Past, Pending};
 use crate::error::Error;
 use crate::input::{Prompt, Store};
 use crate::memory::Charge;
@@ -66,7 +66,7 @@ pub async fn recall(
     });
 
     let mut reading = memory.another();
-    let mut past = contexts::read(inference, &earlier, &mut reading).await?;
+    let mut past = inference.contexts.read(&earlier, &mut reading).await?;
     if served.text.vision().is_none() {
         for message in past.iter_mut().flat_map(|past| &mut past.messages) {
             attached::omit(message, &mut query.options.omitted);
@@ -120,11 +120,11 @@ async fn find(
         inference.raft.read_index().await?;
     }
     let chain = match store {
-        Store::Continue(context) => contexts::chain(inference, caller, context)?,
+        Store::Continue(context) => inference.contexts.chain(caller, context)?,
         Store::Branch {
             parent: Some(parent),
             ..
-        } => contexts::tree(inference, caller, parent)?,
+        } => inference.contexts.tree(caller, parent)?,
         _ => Vec::new(),
     };
 
@@ -198,7 +198,7 @@ fn recorded_link(inference: &Inference, query: &Query) -> Result<Option<Link>, E
         (turn.opening.terms.link, &turn.closed)
     {
         // An agent may still have an answer that was erased.
-        let chain = contexts::chain(inference, &query.caller, link.context)?;
+        let chain = inference.contexts.chain(&query.caller, link.context)?;
         if chain.iter().all(|exchange| exchange.turn != id) {
             return Err(Error::UnknownContext);
         }

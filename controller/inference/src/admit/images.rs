@@ -15,7 +15,7 @@ use crate::input::{Options, Prompt};
 pub use crate::items::item_id;
 use crate::memory::Charge;
 use crate::models::Served;
-use crate::{Inference, attached, decoded, evidence, items};
+use crate::{Inference, attached, decoded, evidence};
 
 /// The most images in a prompt. Each may need a process, and has its digest in the turn's record.
 pub const LIMIT: usize = 64;
@@ -161,7 +161,7 @@ impl Reader<'_> {
         let mut reading = memory.another();
         let file = async {
             reading.reserve(item.bytes as usize)?;
-            items::content(self.inference, item).await
+            self.inference.items.content(item).await
         };
         let named = (field, digest(item)?);
         decoded::image(
@@ -181,7 +181,12 @@ impl Reader<'_> {
         is_wanted: fn(&Kind) -> bool,
     ) -> Result<Item, Error> {
         let project = &self.caller.project.id;
-        let find = || items::find(self.inference, project, item_id(attachment)?, is_wanted).ok();
+        let find = || {
+            self.inference
+                .items
+                .find(project, item_id(attachment)?, is_wanted)
+                .ok()
+        };
         if let Some(item) = find() {
             return Ok(item);
         }

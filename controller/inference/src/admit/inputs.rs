@@ -9,7 +9,6 @@ use izar_text::{Prompts, Query};
 use super::Admitted;
 use super::tokenize::{INLINE_BYTES, prompt_bytes};
 use crate::auth::Caller;
-use crate::compute::compute;
 use crate::error::Error;
 use crate::evidence::Asked;
 use crate::input::Prompt;
@@ -85,56 +84,58 @@ impl Cut {
     }
 }
 
-/// Checks a request for vectors, step by step.
-pub async fn admit(
-    inference: &Inference,
-    ctx: RequestContext,
-    caller: Caller,
-    inputs: Inputs,
-    asked: Asked,
-) -> Result<Box<Admitted>, Error> {
-    let key = &caller.key.id;
-    let config = inference.config();
-    let served = models::find(inference, &caller, &inputs.model)?;
-    let is_suited = inputs.wanted == Wanted::Rankings || !served.text.is_cross_encoder();
-    let Some(dimensions) = served.text.dimensions().filter(|_| is_suited) else {
-        return Err(models::unsuited(
-            &config,
-            &caller,
-            &inputs.model,
-            inputs.wanted,
-        ));
-    };
-    check_dimensions(inputs.dimensions, dimensions)?;
-    check_cut(inputs.cut, served.context)?;
+impl Inference {
+    /// Checks a request for vectors, step by step.
+    pub async fn admit_inputs(
+        &self,
+        ctx: RequestContext,
+        caller: Caller,
+        inputs: Inputs,
+        asked: Asked,
+    ) -> Result<Box<Admitted>, Error> {
+        let key = &caller.key.id;
+        let config = self.models.config();
+        let served = self.models.find(&caller, &inputs.model)?;
+        let is_suited = inputs.wanted == Wanted::Rankings || !served.text.is_cross_encoder();
+        let Some(dimensions) = served.text.dimensions().filter(|_| is_suited) else {
+            return Err(models::unsuited(
+                &config,
+                &caller,
+                &inputs.model,
+                inputs.wanted,
+            ));
+        };
+        check_dimensions(inputs.dimensions, dimensions)?;
+        check_cut(inputs.cut, served.context)?;
 
-    let mut memory = inference.memory.open(&caller.tenant, key);
-    let bytes = bytes_to_encode(&served, &inputs)?;
-    let (prompt, lengths, omitted) = if bytes <= INLINE_BYTES {
-        encode(&served, inputs)?
-    } else {
-        let charge = (memory.another(), memory::ENCODING_BYTES * bytes);
-        let served = served.clone();
-        let encoded = compute(inference, key, Some(charge), move || {
-            encode(&served, inputs)
-        })
-        .await?;
-        encoded.unwrap_or_else(|| {
-            Err(Error::Failed {
-                reason: "the inputs could not be tokenized".into(),
-            })
-        })?
-    };
-    memory.grow(memory::TURN_BYTES + memory::PROMPT_TOKEN_BYTES * prompt.len())?;
+        let mut memory = self.budget.open(&caller.tenant, key);
+        let bytes = bytes_to_encode(&served, &inputs)?;
+        let (prompt, lengths, omitted) = if bytes <= INLINE_BYTES {
+            encode(&served, inputs)?
+        } else {
+            let charge = (memory.another(), memory::ENCODING_BYTES * bytes);
+            let served = served.clone();
+            let encoded = self
+                .budget
+                .compute(key, Some(charge), move || encode(&served, inputs))
+                .await?;
+            encoded.unwrap_or_else(|| {
+                Err(Error::Failed {
+                    reason: "the inputs could not be tokenized".into(),
+                })
+            })?
+        };
+        memory.grow(memory::TURN_BYTES + memory::PROMPT_TOKEN_BYTES * prompt.len())?;
 
-    let task = Task::Embed(chat::Inputs {
-        lengths,
-        delivered: 0,
-    });
-    let mut admitted = Admitted::plain(ctx, caller, served, task, asked, memory);
-    admitted.prompt = prompt;
-    admitted.omitted = omitted;
-    Ok(admitted)
+        let task = Task::Embed(chat::Inputs {
+            lengths,
+            delivered: 0,
+        });
+        let mut admitted = Admitted::plain(ctx, caller, served, task, asked, memory);
+        admitted.work.prompt = prompt;
+        admitted.delivery.omitted = omitted;
+        Ok(admitted)
+    }
 }
 
 fn check_dimensions(wanted: Option<u32>, model: u32) -> Result<(), Error> {

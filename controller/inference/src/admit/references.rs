@@ -11,7 +11,7 @@ use izar_text::reply::Kind;
 use super::Query;
 use crate::Inference;
 use crate::auth::Caller;
-use crate::contexts::{self, Pieces, Stored};
+use crate::contexts::{Pieces, Stored};
 use crate::error::Error;
 use crate::generation::Piece;
 use crate::input::{Prompt, Reference};
@@ -86,14 +86,16 @@ async fn read(
     turn: TurnId,
     mut memory: Charge,
 ) -> Result<Pieces, Error> {
-    let tree = contexts::tree(inference, caller, turn)?;
+    let tree = inference.contexts.tree(caller, turn)?;
     let exchange = tree
         .iter()
         .find(|exchange| exchange.turn == turn)
         .ok_or(Error::UnknownContext)?;
     memory.grow(memory::BODY_COPIES * exchange.bytes as usize)?;
-    let mut stored: Vec<Stored> =
-        contexts::open(inference, &exchange.tenant, vec![TextId::exchange(turn)]).await?;
+    let mut stored: Vec<Stored> = inference
+        .texts
+        .open(&exchange.tenant, vec![TextId::exchange(turn)])
+        .await?;
     Ok(stored.remove(0).answer)
 }
 

@@ -20,12 +20,7 @@ pub async fn screen(
     served: &Served,
     query: &mut Query,
 ) -> Result<Option<Screening>, Error> {
-    let config = inference.config();
-    let Some(mut screening) = inference
-        .word_lists
-        .begin(&config, &query.caller.project.id)
-        .await?
-    else {
+    let Some(mut screening) = inference.screening(&query.caller.project.id).await? else {
         return Ok(None);
     };
     let Query {

@@ -7,7 +7,6 @@ use izar_common::id::KeyId;
 use serde_json::Value;
 
 use crate::Inference;
-use crate::compute::compute;
 use crate::error::Error;
 use crate::input::{Prompt, Truncation};
 use crate::memory::{self, Charge};
@@ -43,10 +42,12 @@ pub async fn tokenize(
     let read = bytes.min(izar_text::BYTES_PER_TOKEN.saturating_mul(longest));
     let charge = (memory.another(), memory::ENCODING_BYTES * read);
     let (served, prompt) = (served.clone(), prompt.clone());
-    let encoded = compute(inference, key, Some(charge), move || {
-        encode(&served, &prompt, field, longest)
-    })
-    .await?;
+    let encoded = inference
+        .budget
+        .compute(key, Some(charge), move || {
+            encode(&served, &prompt, field, longest)
+        })
+        .await?;
     encoded.unwrap_or_else(|| {
         Err(Error::Failed {
             reason: "the prompt could not be tokenized".into(),

@@ -19,18 +19,18 @@ pub fn job(inference: &Inference, request: &Admitted, choice: u32, attempt: u32)
         attempt,
         deployment: request.served.deployment.clone(),
         revision: request.served.revision,
-        task: request.task.clone(),
-        prompt: request.prompt.clone(),
+        task: request.work.task.clone(),
+        prompt: request.work.prompt.clone(),
         delivered: Vec::new(),
-        sampling: request.sampling.clone(),
+        sampling: request.work.sampling.clone(),
         cache_salt: request
             .served
             .cache_salt(inference.pepper.cache_salt(&request.caller.tenant)),
         // A resumed stream continues with exactly the same tokens only on a worker with the same
         // numerics.
-        numerics: request.cursor.numerics,
+        numerics: request.delivery.cursor.numerics,
         class: request.ctx.urgency.class,
-        capsule: request.capsule.clone(),
+        capsule: request.work.capsule.clone(),
     }
 }
 
@@ -54,7 +54,7 @@ pub async fn resume_all(
     inference: &Inference,
     request: &Admitted,
 ) -> Result<Vec<JobStream>, Error> {
-    let resumed = (0..request.choices).map(|choice| resume(inference, request, choice));
+    let resumed = (0..request.work.choices).map(|choice| resume(inference, request, choice));
     futures_util::future::join_all(resumed)
         .await
         .into_iter()
@@ -68,7 +68,7 @@ async fn resume(
     request: &Admitted,
     choice: u32,
 ) -> Result<JobStream, Error> {
-    let has_begun = request.cursor.events[choice as usize] > 0;
+    let has_begun = request.delivery.cursor.events[choice as usize] > 0;
     match inference.agents.attach(request.ctx.turn, choice).await {
         Some(stream) => Ok(stream),
         // An external engine would not repeat the part that the client has.

@@ -134,7 +134,7 @@ impl Gauges {
         let tokens = &inference.metrics.tokens;
         tokens
             .with(&["prompt", deployment])
-            .add(request.prompt.len() as u64);
+            .add(request.work.prompt.len() as u64);
         Self {
             between: inference.metrics.between_tokens_seconds.with(&[deployment]),
             completion: tokens.with(&["completion", deployment]),
@@ -169,7 +169,7 @@ impl Gauges {
                         .observe(now.into_std() - sent);
                 }
                 (self.begun, self.just_begun) = (true, true);
-                if let Some(pass) = &request.pass {
+                if let Some(pass) = &request.held.pass {
                     pass.first_token(now.into_std());
                 }
             }
@@ -324,24 +324,24 @@ impl<'a> Pump<'a> {
                         Source::Tape(player.clone().events(settings.prompt_tokens)),
                     )
                 };
-                ((0..request.choices).map(source).collect(), None)
+                ((0..request.work.choices).map(source).collect(), None)
             }
         };
 
         let mut inexact = false;
         let branch = |(choice, (by, source))| {
-            let begun_by = request.cursor.numerics;
+            let begun_by = request.delivery.cursor.numerics;
             let mut branch = Branch {
                 choice,
                 source,
                 generation: Generation::new(request.served.text.clone(), settings.clone()),
-                guard: request.screening.as_ref().and_then(Guard::new),
+                guard: request.delivery.screening.as_ref().and_then(Guard::new),
                 answered: Answered::new(&request.caller),
                 last: Instant::now(),
                 tokens: 0,
                 vectors: 0,
                 numerics: begun_by,
-                resumed: begun_by.is_some() && request.cursor.events[choice as usize] > 0,
+                resumed: begun_by.is_some() && request.delivery.cursor.events[choice as usize] > 0,
                 failed: Vec::new(),
                 supplies: 0,
             };
@@ -411,8 +411,13 @@ impl<'a> Pump<'a> {
             let usage = branch.generation.usage();
             drafted += usage.drafted.within(usage.completion_tokens);
         }
-        let prompt_tokens = self.request.prompt.len() as u32;
-        let is_hit = self.request.reuse.as_ref().is_some_and(Reuse::is_hit);
+        let prompt_tokens = self.request.work.prompt.len() as u32;
+        let is_hit = self
+            .request
+            .delivery
+            .reuse
+            .as_ref()
+            .is_some_and(Reuse::is_hit);
         Usage {
             prompt_tokens,
             cached_tokens: if is_hit { prompt_tokens } else { cached_tokens },
@@ -431,7 +436,7 @@ impl<'a> Pump<'a> {
         for guard in self.branches.iter().flat_map(|branch| &branch.guard) {
             findings.add(guard.findings());
         }
-        let screening = self.request.screening.as_ref();
+        let screening = self.request.delivery.screening.as_ref();
         // Vectors are no text.
         let answered = self
             .branches
@@ -512,7 +517,7 @@ impl<'a> Pump<'a> {
         }
         if !step.shown.is_empty() {
             self.listed.enter(Stage::Answering);
-            if let Some(pending) = &self.request.pending {
+            if let Some(pending) = &self.request.record.pending {
                 step.shown
                     .pieces()
                     .for_each(|piece| pending.collect(&mut self.pieces, piece));
@@ -563,7 +568,7 @@ impl<'a> Pump<'a> {
         branch.source = Source::Ended;
         let choice = branch.choice;
         client.vectors(choice, branch.generation.vectors.take());
-        if let Task::Transcribe(_) = self.request.task {
+        if let Task::Transcribe(_) = self.request.work.task {
             client.tokens(choice, branch.generation.delivered());
         }
         let ending = match branch.guard.as_ref().is_some_and(Guard::has_ended) {
@@ -610,7 +615,7 @@ impl<'a> Pump<'a> {
         let request = self.request;
         let branch = &mut self.branches[at];
         if request.served.engine.external.is_none()
-            || request.sampling.grammar.is_none()
+            || request.work.sampling.grammar.is_none()
             || branch.tokens == 0
         {
             return Ok(());
@@ -622,7 +627,7 @@ impl<'a> Pump<'a> {
             return Err(Error::Interrupted { reason });
         }
         branch.generation.restart(settings(request));
-        branch.guard = request.screening.as_ref().and_then(Guard::new);
+        branch.guard = request.delivery.screening.as_ref().and_then(Guard::new);
         branch.answered = Answered::new(&request.caller);
         branch.tokens = 0;
         self.pieces = Pieces::default();
@@ -640,7 +645,7 @@ impl<'a> Pump<'a> {
             branch.failed.push(stream.worker.clone());
         }
         inference.metrics.placed_again.add(1);
-        if let Some(pass) = &request.pass {
+        if let Some(pass) = &request.held.pass {
             pass.disturbed();
         }
         let job = self.rest(at, attempt);
@@ -691,7 +696,7 @@ impl<'a> Pump<'a> {
         // A job that only had to wait for its adapter has not moved.
         self.course.moves += u32::from(stream.why.is_some());
         note_agent(&mut self.course, &stream);
-        if self.request.is_exact() && stream.numerics != self.request.cursor.numerics {
+        if self.request.is_exact() && stream.numerics != self.request.delivery.cursor.numerics {
             return Some(Ended::Failed(super::repeat::no_exact_replica()));
         }
         if self.branches[at].computed_by(stream.numerics) {
@@ -710,18 +715,18 @@ impl<'a> Pump<'a> {
 
 fn settings(request: &Admitted) -> Settings {
     Settings {
-        stops: request.stops.clone(),
-        include_stop: request.sampling.include_stop,
-        min_tokens: request.sampling.min_tokens,
-        prompt_tokens: request.prompt.len() as u32,
-        max_tokens: request.sampling.max_tokens,
-        scored: request.sampling.logprobs.is_some(),
-        continues: request.continues,
-        echo: request.echo.clone(),
-        reader: request.reader.clone(),
+        stops: request.delivery.stops.clone(),
+        include_stop: request.work.sampling.include_stop,
+        min_tokens: request.work.sampling.min_tokens,
+        prompt_tokens: request.work.prompt.len() as u32,
+        max_tokens: request.work.sampling.max_tokens,
+        scored: request.work.sampling.logprobs.is_some(),
+        continues: request.delivery.continues,
+        echo: request.delivery.echo.clone(),
+        reader: request.delivery.reader.clone(),
         vectors: request.inputs(),
-        hides_reasoning: request.hides_reasoning,
-        single_call: request.single_call,
+        hides_reasoning: request.delivery.hides_reasoning,
+        single_call: request.delivery.single_call,
     }
 }
 
@@ -743,7 +748,7 @@ async fn supply(
         .adapter
         .as_ref()
         .ok_or_else(crate::adapters::unexpected)?;
-    let mut visit = Visit::new(inference, &request.served, Some(seat.clone()));
+    let mut visit = Visit::new(&inference.adapters, &request.served, Some(seat.clone()));
     match visit.supply(adapter.id, Content::Adapter, adapter).await {
         Ok(()) => Ok(Box::new(inference.agents.submit_to(&seat, job).await)),
         Err(Error::Interrupted { .. }) => {

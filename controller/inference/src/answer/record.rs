@@ -17,11 +17,11 @@ use izar_state::turns::{Details, Opening, Outcome, Terms, Turn};
 use tokio::time::Instant;
 
 use crate::admit::{Admitted, Claim};
-use crate::contexts::{self, Stored};
+use crate::contexts::Stored;
 use crate::error::Error;
 use crate::reuse::Reuse;
 use crate::screening::Screening;
-use crate::{Inference, authority, evidence, quota};
+use crate::{Inference, evidence};
 
 /// Pause after the first failed attempt to record the end of a turn. It doubles after each further
 /// one, up to `MAX_RECORD_PAUSE`.
@@ -38,28 +38,30 @@ pub struct NotOpened {
     pub may_commit: bool,
 }
 
-/// Refuses a new turn that the replicated state would reject, before it waits for a worker.
-pub async fn check_begin(inference: &Inference, request: &Admitted) -> Result<(), Error> {
-    if !request.is_new() || !needs_quorum(request) {
-        return Ok(());
-    }
-    let (opening, now) = (opening(inference, request), inference.raft.clock().now());
-    let mut asks = 0..ASKS;
-    loop {
-        match inference
-            .raft
-            .state()
-            .read(|state| state.check_opening(&opening, now))
-        {
-            // The end of the client's last request may still be on its way to this controller.
-            Ok(())
-            | Err(Rejection::Quota(Exceeded::Concurrent { .. } | Exceeded::Reserved { .. })) => {
-                return Ok(());
+impl Inference {
+    /// Refuses a new turn that the replicated state would reject, before it waits for a worker.
+    pub async fn check_begin(&self, request: &Admitted) -> Result<(), Error> {
+        if !request.is_new() || !needs_quorum(request) {
+            return Ok(());
+        }
+        let (opening, now) = (opening(self, request), self.raft.clock().now());
+        let mut asks = 0..ASKS;
+        loop {
+            match self
+                .raft
+                .state()
+                .read(|state| state.check_opening(&opening, now))
+            {
+                // The end of the client's last request may still be on its way to this controller.
+                Ok(())
+                | Err(Rejection::Quota(Exceeded::Concurrent { .. } | Exceeded::Reserved { .. })) => {
+                    return Ok(());
+                }
+                Err(Rejection::Quota(Exceeded::Share(need)))
+                    if asks.next().is_some()
+                        && Box::pin(self.sites.ask_for_rights(&need)).await => {}
+                Err(rejection) => return Err(self.quotas.refusal(&request.caller, rejection)),
             }
-            Err(Rejection::Quota(Exceeded::Share(need)))
-                if asks.next().is_some()
-                    && Box::pin(inference.sites.ask_for_rights(&need)).await => {}
-            Err(rejection) => return Err(quota::refusal(inference, &request.caller, rejection)),
         }
     }
 }
@@ -107,17 +109,20 @@ pub(super) async fn record_begin(
         Ok(Reply::Done) => {
             inference.metrics.commit_seconds.observe(begun.elapsed());
             // The commit has brought this controller up to date.
-            authority::recheck_turn(inference, request).map_err(|error| NotOpened {
-                error,
-                may_commit: true,
-            })
+            inference
+                .keys
+                .recheck_turn(request)
+                .map_err(|error| NotOpened {
+                    error,
+                    may_commit: true,
+                })
         }
         Ok(Reply::Rejected(Rejection::UnknownTurn(_))) => Err(NotOpened {
             error: Error::UnknownStream,
             may_commit: false,
         }),
         Ok(Reply::Rejected(rejection)) => Err(NotOpened {
-            error: quota::refusal(inference, &request.caller, rejection),
+            error: inference.quotas.refusal(&request.caller, rejection),
             may_commit: false,
         }),
         // It may still be committed after we have stopped waiting.
@@ -166,9 +171,9 @@ pub(super) async fn replicate_end(
 }
 
 fn opening(inference: &Inference, request: &Admitted) -> Opening {
-    let (today, _) = quota::today(inference, &request.caller);
-    let answers = u64::from(request.sampling.max_tokens) * u64::from(request.choices);
-    let screening = request.screening.as_ref();
+    let (today, _) = inference.quotas.today(&request.caller);
+    let answers = u64::from(request.work.sampling.max_tokens) * u64::from(request.work.choices);
+    let screening = request.delivery.screening.as_ref();
     Opening {
         turn: request.ctx.turn,
         tenant: request.caller.tenant.clone(),
@@ -176,9 +181,9 @@ fn opening(inference: &Inference, request: &Admitted) -> Opening {
         key: request.caller.key.id.clone(),
         deployment: request.served.deployment.clone(),
         revision: request.served.revision,
-        prompt_tokens: request.prompt.len() as u32,
-        max_tokens: request.sampling.max_tokens,
-        stream: request.stream,
+        prompt_tokens: request.work.prompt.len() as u32,
+        max_tokens: request.work.sampling.max_tokens,
+        stream: request.delivery.stream,
         origin: inference.raft.origin().clone(),
         once: if let Claim::Begin { once } = request.claim {
             once
@@ -191,30 +196,30 @@ fn opening(inference: &Inference, request: &Admitted) -> Opening {
             day_began_ms: today.span_ms.start,
             replicated: request.replication(),
             rate_ms: inference.raft.clock().moving_ms(),
-            tokens: request.prompt.len() as u64 + answers,
+            tokens: request.work.prompt.len() as u64 + answers,
             nonce: request.caller.nonce,
-            link: request.pending.as_ref().map(|pending| pending.link),
+            link: request.record.pending.as_ref().map(|pending| pending.link),
         },
         details: Box::new(Details {
             address: request.ctx.address.map(|address| address.to_canonical()),
             route: request.ctx.label.route.to_owned(),
             parameters: match request.inputs() {
                 0 => evidence::parameters(
-                    &request.sampling,
+                    &request.work.sampling,
                     request.ctx.turn,
-                    request.choices,
-                    request.stops.len(),
-                    &request.image_digests,
+                    request.work.choices,
+                    request.delivery.stops.len(),
+                    &request.record.image_digests,
                 ),
                 inputs => format!("inputs={inputs}"),
             },
             adapter: request.served.adapter_id(),
-            sources: request.sources.iter().copied().collect(),
-            request_digest: Some(request.asked.digest),
+            sources: request.record.sources.iter().copied().collect(),
+            request_digest: Some(request.record.asked.digest),
             filter: screening.map(|screening| screening.version),
             hits: screening.map(Screening::hits).unwrap_or_default(),
-            cached: request.reuse.as_ref().is_some_and(Reuse::is_hit),
-            cache_seed: request.cache_seed,
+            cached: request.delivery.reuse.as_ref().is_some_and(Reuse::is_hit),
+            cache_seed: request.record.cache_seed,
         }),
     }
 }
@@ -223,7 +228,7 @@ fn opening(inference: &Inference, request: &Admitted) -> Opening {
 fn needs_quorum(request: &Admitted) -> bool {
     request.caller.has_quota()
         || request.caller.nonce.is_some()
-        || request.pending.is_some()
+        || request.record.pending.is_some()
         || request.caller.project.audit_texts
         || request.replication() == Replication::Strict
 }
@@ -243,10 +248,13 @@ async fn note_begin(
             may_commit: proposed,
         })
     };
-    authority::recheck_turn(inference, request).map_err(|error| NotOpened {
-        error,
-        may_commit: proposed,
-    })?;
+    inference
+        .keys
+        .recheck_turn(request)
+        .map_err(|error| NotOpened {
+            error,
+            may_commit: proposed,
+        })?;
     if !request.caller.project.available {
         return refused(reason.to_owned());
     }
@@ -302,13 +310,10 @@ pub(super) async fn append(
     if !state.read(|state| state.turn(&turn).is_some_and(Turn::is_finished)) {
         Box::pin(stored.keep_images(inference, &request.caller, turn, link)).await?;
     }
-    let sealed = contexts::seal(
-        inference,
-        &request.caller.tenant,
-        TextId::exchange(turn),
-        &stored,
-    )
-    .await?;
+    let sealed = inference
+        .texts
+        .seal(&request.caller.tenant, TextId::exchange(turn), &stored)
+        .await?;
     // Many large turns can have been admitted at once. The reserve is enough for the small ones.
     let _room = match sealed.len() > SMALL_BYTES {
         true => Some(
@@ -328,7 +333,7 @@ pub(super) async fn append(
     };
     match inference.raft.propose(command).await? {
         Reply::Done => Ok(()),
-        Reply::Rejected(rejection) => Err(quota::refusal(inference, &request.caller, rejection)),
+        Reply::Rejected(rejection) => Err(inference.quotas.refusal(&request.caller, rejection)),
     }
 }
 

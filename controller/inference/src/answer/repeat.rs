@@ -63,7 +63,7 @@ pub(super) fn reads_along(request: &Admitted) -> bool {
 /// Such a request commits nothing before it answers, so it must catch up to check its key.
 pub(super) async fn confirm_caller(inference: &Inference, request: &Admitted) -> Result<(), Error> {
     inference.raft.read_index().await?;
-    crate::authority::recheck_turn(inference, request)
+    inference.keys.recheck_turn(request)
 }
 
 /// The error if the only replicas that are ready would give a different answer.
@@ -82,7 +82,7 @@ pub(super) async fn find(
         Progress::Broken => Ok(First::Abandoned),
         Progress::Finished => {
             let again =
-                (0..request.choices).map(|choice| compute_again(inference, request, choice));
+                (0..request.work.choices).map(|choice| compute_again(inference, request, choice));
             let streams: Result<_, Error> = future::join_all(again).await.into_iter().collect();
             Ok(First::Readable(streams?))
         }
@@ -98,7 +98,8 @@ async fn read_along(
     let turn = request.ctx.turn;
     let patience = Instant::now() + PATIENCE;
     loop {
-        let attached = (0..request.choices).map(|choice| inference.agents.attach(turn, choice));
+        let attached =
+            (0..request.work.choices).map(|choice| inference.agents.attach(turn, choice));
         let attached: Option<Vec<_>> = future::join_all(attached).await.into_iter().collect();
         if let Some(streams) = attached {
             return Ok(First::Readable(streams));
@@ -147,7 +148,7 @@ async fn compute_again(
     if let Some(stream) = inference.agents.attach(request.ctx.turn, choice).await {
         return Ok(stream);
     }
-    if request.cursor.numerics == Some(NumericsId::SEVERAL) {
+    if request.delivery.cursor.numerics == Some(NumericsId::SEVERAL) {
         let reason = "it was computed by replicas with different or unrepeatable numerics, and no agent has it any more";
         return Err(Error::AnswerLost {
             reason: reason.to_owned(),
@@ -157,7 +158,7 @@ async fn compute_again(
         .agents
         .submit(job(inference, request, choice, 0))
         .await?;
-    if stream.numerics != request.cursor.numerics {
+    if stream.numerics != request.delivery.cursor.numerics {
         return Err(no_exact_replica());
     }
     Ok(stream)

@@ -3,6 +3,7 @@
 //! Only [`Turn`] decides what comes next. The modules beside it each do one step and return.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future;
@@ -37,7 +38,7 @@ const PLACE_AGAIN: Duration = Duration::from_millis(20);
 
 /// A request from its admission until its end is recorded.
 pub struct Turn {
-    inference: Inference,
+    inference: Arc<Inference>,
     request: Box<Admitted>,
     client: Client,
     listed: Listed,
@@ -59,7 +60,7 @@ enum Recorder {
 
 impl Turn {
     /// The task of a turn.
-    pub async fn run(inference: Inference, request: Box<Admitted>, client: Client) {
+    pub async fn run(inference: Arc<Inference>, request: Box<Admitted>, client: Client) {
         let _running = inference.metrics.running_requests.hold();
         let mut turn = Self {
             listed: list(&inference, &request),
@@ -126,14 +127,14 @@ impl Turn {
             ..
         } = self;
         let mut jobs = loop {
-            let mut jobs: Vec<_> = (0..request.choices)
+            let mut jobs: Vec<_> = (0..request.work.choices)
                 .map(|choice| inference.agents.submit(job(inference, request, choice, 0)))
                 .map(|submitted| future::maybe_done(Box::pin(submitted)))
                 .collect();
             let Some(no_place) = refused(&mut jobs).await else {
                 break jobs;
             };
-            let may_wait = request.pass.as_ref().is_some_and(Pass::may_wait);
+            let may_wait = request.held.pass.as_ref().is_some_and(Pass::may_wait);
             if !(may_wait && matches!(no_place, NoPlace::AllFull { .. })) {
                 return Err(Ended::Failed(no_place.into()));
             }
@@ -150,7 +151,7 @@ impl Turn {
             .metrics
             .admission_seconds
             .observe(request.ctx.at.elapsed());
-        if let Some(pass) = &request.pass {
+        if let Some(pass) = &request.held.pass {
             pass.placed();
         }
 
@@ -183,7 +184,7 @@ impl Turn {
     /// and with other numerics it might not match what the client has.
     async fn adopt(&mut self) -> Result<Vec<JobStream>, Error> {
         let placed = resume_all(&self.inference, &self.request).await?;
-        let cursor = &self.request.cursor;
+        let cursor = &self.request.delivery.cursor;
         let has_begun = cursor.events.iter().any(|events| *events > 0);
         if has_begun && placed.iter().any(|job| job.numerics != cursor.numerics) {
             return Err(Error::UnknownStream);
@@ -199,7 +200,7 @@ impl Turn {
 
     /// Notes for `izar explain` how long the turn waited, and why it did not open.
     fn trace_opening(&self, ended: Option<&Ended>) {
-        if let Some(wait) = self.request.wait.filter(Wait::waited) {
+        if let Some(wait) = self.request.held.wait.filter(Wait::waited) {
             self.listed.note(EventKind::Waited {
                 class: wait.class,
                 ahead: wait.ahead,
@@ -237,7 +238,13 @@ impl Turn {
             inference, request, ..
         } = self;
         let turn = request.ctx.turn;
-        if let Some(body) = request.asked.text.as_ref().filter(|_| request.is_new()) {
+        if let Some(body) = request
+            .record
+            .asked
+            .text
+            .as_ref()
+            .filter(|_| request.is_new())
+        {
             evidence::record_text(inference, &request.caller, turn, false, body).await?;
         }
         record::replicate(inference, turn, request.replication()).await?;
@@ -246,7 +253,7 @@ impl Turn {
 
     /// Tells the queue, the client and the record that the turn has ended.
     async fn close(mut self, mut ended: Ended, mut totals: Totals) {
-        match (self.request.pass.take(), &ended) {
+        match (self.request.held.pass.take(), &ended) {
             (Some(pass), Ended::Finished { .. }) => pass.finish(Some(totals.usage)),
             (Some(pass), Ended::Failed(_)) => pass.finish(None),
             _ => {}
@@ -273,7 +280,7 @@ impl Turn {
         });
 
         // The key's place is free before the client knows that its answer has ended.
-        self.request.permit = None;
+        self.request.held.permit = None;
         let Self {
             inference, request, ..
         } = self;
@@ -324,10 +331,10 @@ impl Turn {
             }
         }
 
-        let is_stored = request.pending.is_some();
+        let is_stored = request.record.pending.is_some();
         let outcome = ended.outcome(totals);
         if let (Some(pending), Ended::Finished { pieces, ending, .. }) =
-            (request.pending.take(), &mut *ended)
+            (request.record.pending.take(), &mut *ended)
         {
             let link = pending.link;
             let stored = pending.finish(std::mem::take(pieces), ending, totals.usage);
@@ -401,7 +408,7 @@ fn send_last_event(
             client.fail(error)
         }
     };
-    if request.stream {
+    if request.delivery.stream {
         let label = request.ctx.label;
         metrics
             .request_seconds
@@ -417,8 +424,8 @@ fn list(inference: &Inference, request: &Admitted) -> Listed {
         turn: request.ctx.turn,
         key: request.caller.key.id.clone(),
         deployment: request.served.deployment.clone(),
-        stream: request.stream,
-        prompt_tokens: request.prompt.len() as u32,
+        stream: request.delivery.stream,
+        prompt_tokens: request.work.prompt.len() as u32,
         // The time in its record. For a turn that is resumed here: now.
         started_ms: if request.is_new() {
             request.ctx.turn.ms()
@@ -428,18 +435,18 @@ fn list(inference: &Inference, request: &Admitted) -> Listed {
     };
     // A request that only reads what an earlier one computes is not listed: the turn already is.
     let listed = match repeat::reads_along(request) {
-        false => inference.requests.begin(details),
+        false => inference.turns.running.begin(details),
         true => running::List::unlisted(details),
     };
     if !request.is_new() {
         listed.note(EventKind::Resumed);
     }
-    listed.omitted(request.omitted.entries());
+    listed.omitted(request.delivery.omitted.entries());
     listed
 }
 
 fn count_hits(inference: &Inference, request: &Admitted, output: &[Hit]) {
-    let Some(screening) = &request.screening else {
+    let Some(screening) = &request.delivery.screening else {
         return;
     };
     for (side, hits) in [("input", &screening.hits()[..]), ("output", output)] {

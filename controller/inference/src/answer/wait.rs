@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::client::Client;
 use super::outcome::Ended;
-use super::record;
 use crate::Inference;
 use crate::admit::Admitted;
 use crate::cache::{self, Found, Player, Recording};
@@ -35,7 +34,8 @@ pub(super) async fn wait(
     listed: &Listed,
     client: &mut Client,
 ) -> Result<Supply, Ended> {
-    record::check_begin(inference, request)
+    inference
+        .check_begin(request)
         .await
         .map_err(Ended::Failed)?;
     let waited = wait_for_key(inference, request, listed, client).await?;
@@ -44,7 +44,7 @@ pub(super) async fn wait(
         return Ok(Supply::Tape(Player::empty()));
     }
     let mut supply = Supply::Workers(None);
-    if let Some(reuse) = &request.reuse {
+    if let Some(reuse) = &request.delivery.reuse {
         supply = Box::pin(while_client_stays(
             inference,
             client,
@@ -66,7 +66,7 @@ pub(super) async fn wait(
         Box::pin(wake(inference, request, listed, client)).await?;
     }
     let done = wait_for_workers(inference, request, listed, client).await;
-    if let Some(wait) = &mut request.wait {
+    if let Some(wait) = &mut request.held.wait {
         wait.waited_ms += waited.as_millis() as u64;
     }
     done.map(|()| supply)
@@ -75,7 +75,7 @@ pub(super) async fn wait(
 /// Counts a request among those that this controller runs.
 fn take_place(inference: &Inference, request: &mut Admitted) -> Result<(), Ended> {
     let place = inference.running_total.clone().try_acquire_owned();
-    request.place = Some(place.map_err(|_| Ended::Failed(Error::Overloaded))?);
+    request.held.place = Some(place.map_err(|_| Ended::Failed(Error::Overloaded))?);
     Ok(())
 }
 
@@ -88,7 +88,7 @@ async fn wake(
 ) -> Result<(), Ended> {
     // That can take minutes, in which requests for other models must find a place. The limits of the
     // key and of the tenant's memory still bound those that wait.
-    request.place = None;
+    request.held.place = None;
     listed.enter(Stage::Queued);
     let awake = inference
         .agents
@@ -141,7 +141,7 @@ async fn wait_for_key(
 ) -> Result<Duration, Ended> {
     let (key, limit) = (&request.caller.key.id, request.caller.key.max_concurrent);
     if let Some(permit) = inference.running_per_key.take(key, limit) {
-        request.permit = Some(permit);
+        request.held.permit = Some(permit);
         return Ok(Duration::ZERO);
     }
     listed.enter(Stage::Queued);
@@ -156,7 +156,7 @@ async fn wait_for_key(
         inference.running_per_key.wait(key, limit, patience),
     )
     .await?;
-    request.permit = Some(permit.map_err(|busy| Ended::Failed(Error::too_many(limit, busy)))?);
+    request.held.permit = Some(permit.map_err(|busy| Ended::Failed(Error::too_many(limit, busy)))?);
     listed.enter(Stage::Opening);
     Ok(began.elapsed())
 }
@@ -217,9 +217,9 @@ fn entry(request: &Admitted) -> queue::Request {
     let (urgency, caller) = (request.ctx.urgency, &request.caller);
     let tenant: TenantId = caller.tenant.clone();
     let size = Size {
-        prompt_tokens: request.prompt.len() as u32,
-        max_tokens: request.sampling.max_tokens,
-        choices: request.choices,
+        prompt_tokens: request.work.prompt.len() as u32,
+        max_tokens: request.work.sampling.max_tokens,
+        choices: request.work.choices,
     };
     queue::Request {
         class: urgency.class,
@@ -231,13 +231,13 @@ fn entry(request: &Admitted) -> queue::Request {
 }
 
 fn enter(request: &mut Admitted, pass: Pass) -> Result<(), Ended> {
-    request.wait = Some(pass.wait());
-    request.pass = Some(pass);
+    request.held.wait = Some(pass.wait());
+    request.held.pass = Some(pass);
     Ok(())
 }
 
 fn refuse(request: &mut Admitted, refused: Refused) -> Result<(), Ended> {
-    request.wait = Some(refused.wait);
+    request.held.wait = Some(refused.wait);
     Err(Ended::Failed(refused.error))
 }
 

@@ -27,7 +27,7 @@ pub struct Kept {
 
 impl Stored {
     /// Stores the files of the attachments. They expire if the exchange does not follow.
-    pub async fn keep_images(
+    pub(crate) async fn keep_images(
         &mut self,
         inference: &Inference,
         caller: &Caller,
@@ -41,8 +41,8 @@ impl Stored {
                     Source::Data(file) => {
                         let digest = evidence::file_digest(inference, &caller.tenant, file);
                         let kind = Kind::Image { digest };
-                        let item = items::new(inference, caller, kind, owners(turn, link));
-                        items::put(inference, item, &(), file).await?.id
+                        let item = inference.items.describe(caller, kind, owners(turn, link));
+                        inference.items.put(item, &(), file).await?.id
                     }
                 };
                 self.images.push(Kept {

@@ -5,10 +5,9 @@
 use izar_common::chat::{Conversation, Role};
 use izar_inference::attached::prepend;
 use izar_inference::auth::Caller;
-use izar_inference::compute::compute;
 use izar_inference::error::Error;
 use izar_inference::input::Retrieval;
-use izar_inference::models::{self, Served};
+use izar_inference::models::Served;
 use izar_inference::output::{Grounds, Source};
 use izar_inference::request_context::RequestContext;
 use izar_inference::screening::Screening;
@@ -32,8 +31,7 @@ pub async fn ground(
     wanted: &Retrieval,
     chat: &mut Conversation,
 ) -> Result<Grounds, Error> {
-    let inference = &knowledge.inference;
-    let served = models::find(inference, caller, model)?;
+    let served = knowledge.models.find(caller, model)?;
     // A request that only returns the result of a tool has no question.
     let Some(question) = chat
         .messages
@@ -45,10 +43,7 @@ pub async fn ground(
     if question.content.trim().is_empty() && !question.attachments.is_empty() {
         return Ok(Grounds::default());
     }
-    let mut screening = inference
-        .word_lists
-        .begin(&inference.config(), &caller.project.id)
-        .await?;
+    let mut screening = knowledge.inference.screening(&caller.project.id).await?;
     let mut masked = question.clone();
     if let Some(screening) = &mut screening {
         screening.message(&mut masked);
@@ -62,7 +57,7 @@ pub async fn ground(
     }
     let found = search(knowledge, caller, ctx, wanted, &query).await?;
 
-    let quoted = compute(inference, &caller.key.id, None, move || {
+    let quoted = knowledge.budget.compute(&caller.key.id, None, move || {
         let (text, mut sources) = quote(found, &served);
         if let Some(screening) = screening {
             let shown = sources.iter_mut().flat_map(texts).chain([&mut query]);

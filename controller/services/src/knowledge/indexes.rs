@@ -11,15 +11,22 @@ mod upkeep;
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use izar_cluster::kms::Keyring;
 use izar_common::id::ItemId;
 use izar_common::tasks::spawn_blocking;
+use izar_consensus::raft::Raft;
+use izar_inference::budget::Budget;
 use izar_inference::error::Error;
-use izar_inference::{Inference, items};
+use izar_inference::items::Items;
+use izar_inference::keys::Keys;
+use izar_inference::models::Models;
+use izar_inference::{Handles, Inference};
 use izar_search::{Cache, Index, Position};
-use izar_state::Tenant;
 use izar_state::items::Item;
+use izar_state::{Config, Tenant};
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio::time::Instant;
 
@@ -29,10 +36,16 @@ pub use follow::Stale;
 /// The folder of all indexes, in the data directory and in a tenant's storage.
 const FOLDER: &str = "search";
 
-/// A handle to this controller's search indexes. Cheap to clone.
+/// A handle to the knowledge bases, with this controller's search indexes. Cheap to clone.
 #[derive(Clone)]
 pub struct Knowledge {
-    pub(super) inference: Inference,
+    pub(super) raft: Raft,
+    pub(super) inference: Arc<Inference>,
+    pub(super) items: Arc<Items>,
+    pub(super) keys: Arc<Keys>,
+    pub(super) models: Arc<Models>,
+    pub(super) budget: Arc<Budget>,
+    keyring: Keyring,
     shared: Arc<Shared>,
 }
 
@@ -41,6 +54,7 @@ struct Shared {
     /// The same inside a tenant's storage.
     in_storage: PathBuf,
     cache: Cache,
+    purged: Arc<AtomicU64>,
     entries: Mutex<HashMap<ItemId, Arc<Entry>>>,
 }
 
@@ -67,14 +81,39 @@ impl Entry {
 
 impl Knowledge {
     /// `storage_folder` is the name of this controller's folder in a tenant's storage.
-    pub fn new(inference: Inference, data_dir: &Path, storage_folder: &str) -> Self {
+    pub fn new(
+        handles: &Handles,
+        raft: Raft,
+        keyring: Keyring,
+        data_dir: &Path,
+        storage_folder: &str,
+    ) -> Self {
         let shared = Arc::new(Shared {
             home: data_dir.join(FOLDER),
             in_storage: Path::new(storage_folder).join(FOLDER),
-            cache: Cache::new(inference.limits.index_bytes),
+            cache: Cache::new(handles.limits.index_bytes),
             entries: Mutex::default(),
+            purged: Arc::default(),
         });
-        Self { inference, shared }
+        Self {
+            raft,
+            inference: handles.inference.clone(),
+            items: handles.items.clone(),
+            keys: handles.keys.clone(),
+            models: handles.models.clone(),
+            budget: handles.budget.clone(),
+            keyring,
+            shared,
+        }
+    }
+
+    /// Follows the log index of the latest erasure of which nothing is left in this controller's indexes.
+    pub fn purged(&self) -> Arc<AtomicU64> {
+        self.shared.purged.clone()
+    }
+
+    fn config(&self) -> Arc<Config> {
+        self.raft.config().borrow().clone()
     }
 
     fn entry(&self, store: &Item) -> Arc<Entry> {
@@ -99,11 +138,13 @@ impl Knowledge {
     }
 
     fn check_exists(&self, store: &Item) -> Result<(), Error> {
-        items::find(&self.inference, &store.project, store.id, |_| true).map(drop)
+        self.items
+            .find(&store.project, store.id, |_| true)
+            .map(drop)
     }
 
     fn tenant(&self, store: &Item) -> Result<Tenant, Error> {
-        let config = self.inference.config();
+        let config = self.config();
         let tenant = config.tenants.get(&store.tenant).ok_or(Error::WrongKey)?;
         Ok(Tenant::clone(tenant))
     }

@@ -9,16 +9,16 @@ use izar_documents::embedded::Embedded;
 use izar_documents::passage::{self, Passage, Size};
 use izar_documents::reader;
 use izar_inference::error::Error;
+use izar_inference::internal;
 use izar_inference::mandate::Mandate;
 use izar_inference::memory::Charge;
 use izar_inference::models::Served;
 use izar_inference::request_context::RequestContext;
-use izar_inference::{Inference, internal, items};
 use izar_state::items::{Item, Kind};
 use izar_state::policy::Operation;
 
 use super::scans::Scanner;
-use super::{Document, Omissions, Store, file_of};
+use super::{Document, Knowledge, Omissions, Store, file_of};
 
 /// Passages in one turn: a second or two of a processor's time, so that requests get their turn.
 const PASSAGES_AT_ONCE: usize = 64;
@@ -37,7 +37,7 @@ const LEAST_TOKENS: usize = 32;
 
 /// Refuses a file that plainly cannot be read, before it is added.
 pub async fn check_file(
-    inference: &Inference,
+    knowledge: &Knowledge,
     store: &Store,
     file: &Item,
     name: &str,
@@ -53,25 +53,27 @@ pub async fn check_file(
         _ => reader::check_start(
             named.unwrap_or_default(),
             store.scans(),
-            &items::part(inference, file, 1).await?,
+            &knowledge.items.part(file, 1).await?,
         ),
     };
     checked.map_err(|error| Error::invalid("file_id", error.to_string()))
 }
 
 /// Works on a document until it has its passages.
-pub async fn ingest(inference: &Inference, document: &Item) -> Result<(), Error> {
-    let store = items::find(inference, &document.project, document.owners[0], |_| true)?;
-    let store: Store = items::label(inference, &store).await?;
-    let label: Document = items::label(inference, document).await?;
+pub async fn ingest(knowledge: &Knowledge, document: &Item) -> Result<(), Error> {
+    let store = knowledge
+        .items
+        .find(&document.project, document.owners[0], |_| true)?;
+    let store: Store = knowledge.items.label(&store).await?;
+    let label: Document = knowledge.items.label(document).await?;
     let mandate = Mandate {
         key: document.key.clone(),
         operation: Operation::Files,
         model: store.model.clone(),
     };
     let work = async {
-        let (threads, tenant) = (&inference.shares.bulk, &document.tenant);
-        let served = store.embedder(inference, &mandate.caller(inference)?)?;
+        let (threads, tenant) = (&knowledge.budget.shares.bulk, &document.tenant);
+        let served = store.embedder(knowledge, &mandate.caller(&knowledge.keys)?)?;
         let size = size(&served, &store, &label)?;
         let (
             Content {
@@ -80,20 +82,22 @@ pub async fn ingest(inference: &Inference, document: &Item) -> Result<(), Error>
                 ..
             },
             memory,
-        ) = read(inference, document, &store, &label).await?;
+        ) = read(knowledge, document, &store, &label).await?;
         let (passages, memory) = threads
             .run_in_background(tenant, move || split(paragraphs, size, &served, memory))
             .await?;
-        let embedded = embed(inference, &mandate, &store, passages).await?;
+        let embedded = embed(knowledge, &mandate, &store, passages).await?;
         let (content, _memory) = threads
             .run(tenant, move || Ok((embedded.to_bytes(), memory)))
             .await?;
-        let result = items::child(inference, document, Kind::Passages);
-        items::put(inference, result, &Omissions { warnings }, &content)
+        let result = knowledge.items.child(document, Kind::Passages);
+        knowledge
+            .items
+            .put(result, &Omissions { warnings }, &content)
             .await
             .map(drop)
     };
-    mandate.run(inference, Box::pin(work)).await
+    mandate.run(&knowledge.keys, Box::pin(work)).await
 }
 
 /// The size of passages that the client wants, as far as the model reads them.
@@ -118,16 +122,23 @@ fn size(served: &Served, store: &Store, label: &Document) -> Result<Size, Error>
 }
 
 async fn read(
-    inference: &Inference,
+    knowledge: &Knowledge,
     document: &Item,
     store: &Store,
     label: &Document,
 ) -> Result<(Content, Charge), Error> {
-    let process = inference.shares.readers.enter(&document.tenant).await?;
-    let file = items::find(inference, &document.project, file_of(document), |_| true)?;
-    let mut memory = inference.memory.open(&document.tenant, &document.key);
+    let process = knowledge
+        .budget
+        .shares
+        .readers
+        .enter(&document.tenant)
+        .await?;
+    let file = knowledge
+        .items
+        .find(&document.project, file_of(document), |_| true)?;
+    let mut memory = knowledge.budget.open(&document.tenant, &document.key);
     memory.reserve(file.bytes as usize)?;
-    let file = items::content(inference, &file).await?;
+    let file = knowledge.items.content(&file).await?;
     let reserve = |bytes| memory.reserve(bytes).map_err(Error::from);
     let mut content = reader::document(&label.filename, store.scans(), &file, reserve).await?;
     drop(process);
@@ -136,7 +147,7 @@ async fn read(
         && !content.scans.is_empty()
     {
         let scanner = Scanner {
-            inference,
+            knowledge,
             mandate: Mandate {
                 key: document.key.clone(),
                 operation: Operation::Files,
@@ -177,7 +188,7 @@ fn split(
 }
 
 async fn embed(
-    inference: &Inference,
+    knowledge: &Knowledge,
     mandate: &Mandate,
     store: &Store,
     passages: Vec<Passage>,
@@ -186,10 +197,13 @@ async fn embed(
     let turn = |some: Vec<Passage>| async move {
         let text = |passage: &Passage| format!("{}{}", store.passage_prefix, passage.titled());
         let attempt = || async {
-            let caller = mandate.caller(inference)?;
-            store.embedder(inference, &caller)?;
+            let caller = mandate.caller(&knowledge.keys)?;
+            store.embedder(knowledge, &caller)?;
             let texts = some.iter().map(text).collect();
-            internal::embed(inference, &caller, ctx, store.model.as_str(), texts).await
+            knowledge
+                .inference
+                .embed(&caller, ctx, store.model.as_str(), texts)
+                .await
         };
         let vectors = internal::persist(PATIENCE, attempt).await?;
         Ok::<_, Error>(some.into_iter().zip(vectors))

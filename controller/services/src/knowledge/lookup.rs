@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use izar_common::id::{ItemId, KeyId, TurnId};
 use izar_documents::embedded;
-use izar_inference::compute::compute;
 use izar_inference::error::Error;
 use izar_inference::input::Retrieval;
-use izar_inference::items;
 use izar_inference::models::Served;
 use izar_inference::output::Source;
 use izar_search::{Filter, Found, Hit, Query};
@@ -114,7 +112,7 @@ impl Lookup<'_> {
         let passages = self.item(hit.source)?;
         let span = hit.span.start as usize..hit.span.end as usize;
         let (label, bytes) = tokio::try_join!(
-            items::label::<Document>(&self.knowledge.inference, &reading),
+            self.knowledge.items.label::<Document>(&reading),
             self.read(&passages, span, last_part)
         )?;
         Ok(Source {
@@ -140,7 +138,7 @@ impl Lookup<'_> {
         for index in span.start / PART_BYTES..span.end.div_ceil(PART_BYTES) {
             let part = match last_part.take() {
                 Some((name, part)) if name == (item.id, index) => part,
-                _ => items::part(&self.knowledge.inference, item, 1 + index as u16).await?,
+                _ => self.knowledge.items.part(item, 1 + index as u16).await?,
             };
             let first = index * PART_BYTES;
             let within = span.start.saturating_sub(first)..PART_BYTES.min(span.end - first);
@@ -151,19 +149,16 @@ impl Lookup<'_> {
     }
 
     fn item(&self, id: u128) -> Result<Item, Error> {
-        items::find(
-            &self.knowledge.inference,
-            &self.store.project,
-            ItemId(TurnId(id)),
-            |_| true,
-        )
+        self.knowledge
+            .items
+            .find(&self.store.project, ItemId(TurnId(id)), |_| true)
     }
 
     async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let done = compute(&self.knowledge.inference, self.key, None, work).await?;
+        let done = self.knowledge.budget.compute(self.key, None, work).await?;
         done.ok_or_else(|| failed("the search failed"))
     }
 }

@@ -4,14 +4,12 @@
 //! found. Its tokenizer tells: it has no tokens for that script, or only for its single letters.
 
 use izar_inference::auth::Caller;
-use izar_inference::compute::compute;
 use izar_inference::error::Error;
-use izar_inference::models::{self, Served, Wanted};
+use izar_inference::models::{Served, Wanted};
 use izar_inference::output::Source;
 use izar_inference::request_context::RequestContext;
-use izar_inference::{Inference, internal};
 
-use super::failed;
+use super::{Knowledge, failed};
 
 /// The share of words in a score, unless the client decides.
 pub const WORD_WEIGHT: f32 = 0.4;
@@ -61,8 +59,8 @@ fn is_letter(name: &str) -> bool {
 }
 
 /// Finds a cross-encoder that the caller may use.
-pub fn reranker(inference: &Inference, caller: &Caller, name: &str) -> Result<Served, Error> {
-    let served = models::find(inference, caller, name)?;
+pub fn reranker(knowledge: &Knowledge, caller: &Caller, name: &str) -> Result<Served, Error> {
+    let served = knowledge.models.find(caller, name)?;
     if !served.text.is_cross_encoder() {
         let message = format!("`reranker` must name a cross-encoder, which `{name}` is not");
         return Err(Error::invalid("reranker", message));
@@ -72,7 +70,7 @@ pub fn reranker(inference: &Inference, caller: &Caller, name: &str) -> Result<Se
 
 /// Gives passages the scores of a reranker, and sorts them. They stay as they are if it cannot read them.
 pub async fn rerank(
-    inference: &Inference,
+    knowledge: &Knowledge,
     caller: &Caller,
     ctx: &RequestContext,
     model: Served,
@@ -83,7 +81,10 @@ pub async fn rerank(
     let mut texts = vec![query.to_owned()];
     let query = query.to_owned();
     let examine = move || (can_read(&model, &query, &found), found);
-    let examined = compute(inference, &caller.key.id, None, examine).await?;
+    let examined = knowledge
+        .budget
+        .compute(&caller.key.id, None, examine)
+        .await?;
     let (is_readable, mut found) = examined.ok_or_else(|| failed("the search failed"))?;
     for source in &mut found {
         source.reranked = Some(is_readable);
@@ -93,15 +94,10 @@ pub async fn rerank(
     }
 
     texts.extend(found.iter().map(|source| source.passage.titled()));
-    let logits = internal::vectors(
-        inference,
-        caller,
-        ctx,
-        name.as_str(),
-        Wanted::Rankings,
-        texts,
-    )
-    .await?;
+    let logits = knowledge
+        .inference
+        .vectors(caller, ctx, name.as_str(), Wanted::Rankings, texts)
+        .await?;
     for (source, logit) in found.iter_mut().zip(logits.concat()) {
         source.score = 1.0 / (1.0 + (-logit).exp());
     }

@@ -10,20 +10,21 @@ use izar_common::wire::level;
 use izar_documents::document::Content;
 use izar_documents::document::scan::{Page, Transcript};
 use izar_documents::reader;
-use izar_inference::admit::{Claim, Query, admit};
+use izar_inference::admit::{Claim, Query};
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
 use izar_inference::evidence::Asked;
 use izar_inference::input::{Options, Prompt, Variable};
+use izar_inference::internal;
 use izar_inference::mandate::Mandate;
 use izar_inference::memory::Charge;
-use izar_inference::models::{self, Served};
+use izar_inference::models::Served;
 use izar_inference::request_context::RequestContext;
-use izar_inference::{Inference, answer, internal};
 use izar_state::State;
 use izar_state::command::Rejection;
 use izar_text::Processor;
 
+use super::Knowledge;
 use super::ingest::PATIENCE;
 
 /// The field of a knowledge base that names the model.
@@ -34,7 +35,7 @@ const PAGE_TOKENS: u64 = 4096;
 
 /// The scans of one document.
 pub struct Scanner<'a> {
-    pub inference: &'a Inference,
+    pub knowledge: &'a Knowledge,
     /// Its model is the vision model.
     pub mandate: Mandate,
     pub file: &'a [u8],
@@ -49,19 +50,19 @@ enum Failure {
 
 /// Checks the vision model that a new knowledge base names.
 pub fn vision_model(
-    inference: &Inference,
+    knowledge: &Knowledge,
     caller: &Caller,
     name: &str,
 ) -> Result<DeploymentId, Error> {
     // An older controller would ignore the field, and leave scans out.
-    if inference.raft.state().read(State::usable_level) < level::SECOND {
+    if knowledge.raft.state().read(State::usable_level) < level::SECOND {
         let too_low = Rejection::Level {
             needed: level::SECOND,
             level: level::FIRST,
         };
         return Err(Error::unsupported(FIELD, &too_low.to_string()));
     }
-    let served = find(inference, caller, name)?;
+    let served = find(knowledge, caller, name)?;
     if served.adapter.is_some() {
         return Err(Error::invalid(FIELD, "`vision_model` cannot be an adapter"));
     }
@@ -96,8 +97,8 @@ impl Scanner<'_> {
             return Err(Error::invalid("file", damages.remove(0)));
         }
 
-        let tenant = self.mandate.caller(self.inference)?.tenant.clone();
-        let _process = self.inference.shares.readers.enter(&tenant).await?;
+        let tenant = self.mandate.caller(&self.knowledge.keys)?.tenant.clone();
+        let _process = self.knowledge.budget.shares.readers.enter(&tenant).await?;
         let reserve = |bytes| memory.reserve(bytes).map_err(Error::from);
         let read = reader::transcript(&transcript, reserve).await?;
         content
@@ -106,8 +107,14 @@ impl Scanner<'_> {
     }
 
     async fn read_page(&self, number: u32, mut memory: Charge) -> Result<Page, Failure> {
-        let caller = self.mandate.caller(self.inference)?;
-        let process = self.inference.shares.readers.enter(&caller.tenant).await?;
+        let caller = self.mandate.caller(&self.knowledge.keys)?;
+        let process = self
+            .knowledge
+            .budget
+            .shares
+            .readers
+            .enter(&caller.tenant)
+            .await?;
         let reserve = |bytes| {
             memory
                 .reserve(bytes)
@@ -122,8 +129,8 @@ impl Scanner<'_> {
     }
 
     async fn ask(&self, caller: Caller, png: Vec<u8>) -> Result<Page, Error> {
-        let (inference, model) = (self.inference, self.mandate.model.as_str());
-        let prompt = match find(inference, &caller, model)?.text.vision() {
+        let (knowledge, model) = (self.knowledge, self.mandate.model.as_str());
+        let prompt = match find(knowledge, &caller, model)?.text.vision() {
             // It knows only the sentences of its training.
             Some(Processor::DeepSeekOcr2(_)) => "Convert the document to markdown.",
             _ => "Transcribe all the text in this image exactly, and add nothing.",
@@ -132,7 +139,7 @@ impl Scanner<'_> {
         // A copy in the audit trail would outlive the document.
         let asked = Asked {
             text: None,
-            ..Asked::new(inference, &caller, &png)
+            ..knowledge.inference.asked(&caller, &png)
         };
         let mut message = Message::new(Role::User, prompt);
         message.attachments.push(Attachment {
@@ -151,10 +158,15 @@ impl Scanner<'_> {
             asked,
         };
 
-        let mut admitted = admit(inference, query).await?;
+        let mut admitted = knowledge.inference.admit(query).await?;
         // As with any document, the word list applies when a passage is shown.
-        admitted.screening = None;
-        let choice = answer::whole(inference, admitted).await?.choices.remove(0);
+        admitted.delivery.screening = None;
+        let choice = knowledge
+            .inference
+            .answer(admitted)
+            .await?
+            .choices
+            .remove(0);
         Ok(match choice.ending.finish {
             Finish::Stop => Page::Read(choice.text),
             Finish::Length => Page::CutOff,
@@ -177,8 +189,8 @@ impl From<reader::Error> for Failure {
     }
 }
 
-fn find(inference: &Inference, caller: &Caller, name: &str) -> Result<Served, Error> {
-    let served = models::find(inference, caller, name)?;
+fn find(knowledge: &Knowledge, caller: &Caller, name: &str) -> Result<Served, Error> {
+    let served = knowledge.models.find(caller, name)?;
     if served.text.vision().is_none() {
         let message = format!("the model `{name}` cannot read images, so it is no `{FIELD}`");
         return Err(Error::invalid(FIELD, message));

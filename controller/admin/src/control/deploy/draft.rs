@@ -122,7 +122,7 @@ pub async fn check_model(control: &Control, model: &Model, draft: &Model) -> Res
         // `choose` has the better reason.
         return Ok(());
     }
-    let catalog = &control.parts.inference.catalog;
+    let catalog = &control.parts.catalog;
     let texts = async {
         loop {
             match catalog

@@ -3,23 +3,24 @@
 mod list;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
 use izar_documents::embedded::Embedded;
 use izar_documents::passage::Passage;
+use izar_gateway::body;
 use izar_gateway::request::Taken;
-use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
-use izar_inference::items::{self, Failure, File};
-use izar_services::knowledge::{self, Document, Store, file_of, readings};
+use izar_inference::items::{Failure, File};
+use izar_services::knowledge::{self, Document, Store, documents_of, file_of, readings};
 use izar_state::items::stores::Status;
 use izar_state::items::{Item, Kind};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use super::named;
+use super::{Handles, named};
 use crate::openai::objects::{self, Answered, BATCH, FILE, Page, Routes, STORE, answer};
 
 /// The most files in one request, as in OpenAI's API.
@@ -69,7 +70,7 @@ struct Additions {
     chunking_strategy: Option<Chunking>,
 }
 
-pub fn routes(routes: Routes) -> Routes {
+pub fn routes(routes: Routes<Handles>) -> Routes<Handles> {
     routes
         .add(MethodFilter::POST, "/v1/vector_stores/{id}/files", create)
         .add(
@@ -164,7 +165,7 @@ fn check_attributes(attributes: &Map<String, Value>) -> Result<(), Error> {
 
 /// Checks all files before any is added. Returns each once, with the label of its document.
 pub async fn check(
-    gateway: &Gateway,
+    handles: &Handles,
     taken: &Taken,
     store: &Store,
     additions: Vec<Addition>,
@@ -177,9 +178,9 @@ pub async fn check(
     }
     let mut checked: Vec<(ItemId, Document)> = Vec::new();
     for addition in additions {
-        let file = objects::find(gateway, taken, FILE, &addition.file_id)?;
-        let File { name: filename, .. } = items::label(&gateway.inference, &file).await?;
-        knowledge::check_file(&gateway.inference, store, &file, &filename).await?;
+        let file = objects::find(&handles.items, taken, FILE, &addition.file_id)?;
+        let File { name: filename, .. } = handles.items.label(&file).await?;
+        knowledge::check_file(&handles.knowledge, store, &file, &filename).await?;
 
         let Attributes(attributes) = addition.attributes.unwrap_or_default();
         let (tokens, overlap) = match addition.chunking_strategy {
@@ -219,15 +220,15 @@ pub async fn check(
 /// Adds files to a store, and returns their documents. A file that is there already stays as it is,
 /// unless it has failed.
 pub async fn add(
-    gateway: &Gateway,
+    handles: &Handles,
     taken: &Taken,
     store: &Item,
     checked: Vec<(ItemId, Document)>,
 ) -> Result<Vec<Item>, Error> {
     let existing = |file| {
-        let mut documents = documents_of(gateway, store, file).into_iter();
+        let mut documents = documents_of(&handles.knowledge, store, file).into_iter();
         documents.find(|document| {
-            status(readings::ending(&gateway.inference, document).as_ref()) != "failed"
+            status(readings::ending(&handles.knowledge, document).as_ref()) != "failed"
         })
     };
     for (file, label) in checked
@@ -235,10 +236,7 @@ pub async fn add(
         .filter(|(_, label)| !label.attributes.is_empty())
     {
         if let Some(document) = existing(*file)
-            && items::label::<Document>(&gateway.inference, &document)
-                .await?
-                .attributes
-                != label.attributes
+            && handles.items.label::<Document>(&document).await?.attributes != label.attributes
         {
             let message = format!(
                 "{FILE}{file} is in the knowledge base with other attributes; remove it there first"
@@ -247,44 +245,41 @@ pub async fn add(
         }
     }
 
-    let edition = readings::edition_in(&gateway.inference, store).await?;
+    let edition = readings::edition_in(&handles.knowledge, store).await?;
     let mut added = Vec::new();
     for (file, label) in checked {
         if let Some(document) = existing(file) {
             added.push(document);
             continue;
         }
-        for failed in documents_of(gateway, store, file) {
-            items::remove(&gateway.inference, &taken.caller, failed.id).await?;
+        for failed in documents_of(&handles.knowledge, store, file) {
+            handles.items.remove(&taken.caller, failed.id).await?;
         }
-        let item = items::new(
-            &gateway.inference,
-            &taken.caller,
-            Kind::Document,
-            vec![store.id, file],
-        );
+        let item = handles
+            .items
+            .describe(&taken.caller, Kind::Document, vec![store.id, file]);
         let label = Document { edition, ..label };
-        added.push(items::put(&gateway.inference, item, &label, &[]).await?);
+        added.push(handles.items.put(item, &label, &[]).await?);
     }
     Ok(added)
 }
 
-async fn create(gateway: Gateway, taken: Taken) -> Answered {
-    let store = named(&gateway, &taken)?;
+async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let store = named(&handles, &taken)?;
     let additions = vec![body::parse(&taken.body)?];
-    let label = items::label(&gateway.inference, &store).await?;
-    let checked = check(&gateway, &taken, &label, additions).await?;
-    let added = add(&gateway, &taken, &store, checked).await?;
-    answer(&object(&gateway, &added[0]).await?)
+    let label = handles.items.label(&store).await?;
+    let checked = check(&handles, &taken, &label, additions).await?;
+    let added = add(&handles, &taken, &store, checked).await?;
+    answer(&object(&handles, &added[0]).await?)
 }
 
-async fn show(gateway: Gateway, taken: Taken) -> Answered {
-    polled(&object(&gateway, &named_documents(&gateway, &taken)?[0]).await?)
+async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
+    polled(&object(&handles, &named_documents(&handles, &taken)?[0]).await?)
 }
 
 /// The passages of a document. `after` is how many to skip.
-async fn content(gateway: Gateway, taken: Taken) -> Answered {
-    let (inference, caller) = (&gateway.inference, &taken.caller);
+async fn content(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let caller = &taken.caller;
     let Page { limit, after, .. } = Page::of(&taken)?;
     let limit = limit.unwrap_or(objects::PAGE_LIMIT);
     let skipped = after.map_or(Ok(0), |after| after.parse::<usize>());
@@ -294,7 +289,7 @@ async fn content(gateway: Gateway, taken: Taken) -> Answered {
             "`after` must be the `next_page` of the previous page",
         )
     })?;
-    let stored = readings::ending(inference, &named_documents(&gateway, &taken)?[0])
+    let stored = readings::ending(&handles.knowledge, &named_documents(&handles, &taken)?[0])
         .filter(|ending| ending.kind == Kind::Passages)
         .ok_or_else(|| {
             Error::invalid(
@@ -304,9 +299,9 @@ async fn content(gateway: Gateway, taken: Taken) -> Answered {
         })?;
 
     // The texts exist twice at a time: stored and parsed, and then parsed and in the answer.
-    let mut memory = inference.memory.open(&caller.tenant, &caller.key.id);
+    let mut memory = handles.budget.open(&caller.tenant, &caller.key.id);
     memory.grow(2 * stored.bytes as usize)?;
-    let bytes = items::content(inference, &stored).await?;
+    let bytes = handles.items.content(&stored).await?;
     let write = move || {
         let _memory = memory;
         let all = Embedded::from_bytes(&bytes).map_err(|error| Error::Failed {
@@ -328,24 +323,24 @@ async fn content(gateway: Gateway, taken: Taken) -> Answered {
         page["data"] = data;
         answer(&page)
     };
-    inference.shares.bulk.run(&caller.tenant, write).await
+    handles.budget.shares.bulk.run(&caller.tenant, write).await
 }
 
-async fn delete(gateway: Gateway, taken: Taken) -> Answered {
-    for document in named_documents(&gateway, &taken)? {
-        items::remove(&gateway.inference, &taken.caller, document.id).await?;
+async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
+    for document in named_documents(&handles, &taken)? {
+        handles.items.remove(&taken.caller, document.id).await?;
     }
     objects::deleted(objects::segment(&taken, 3), "vector_store.file.deleted")
 }
 
-async fn reindex(gateway: Gateway, taken: Taken) -> Answered {
-    let documents = named_documents(&gateway, &taken)?;
-    readings::begin(&gateway.inference, &taken.caller, &documents[0]).await?;
-    answer(&object(&gateway, &documents[0]).await?)
+async fn reindex(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let documents = named_documents(&handles, &taken)?;
+    readings::begin(&handles.knowledge, &taken.caller, &documents[0]).await?;
+    answer(&object(&handles, &documents[0]).await?)
 }
 
-async fn create_batch(gateway: Gateway, taken: Taken) -> Answered {
-    let store = named(&gateway, &taken)?;
+async fn create_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let store = named(&handles, &taken)?;
     let Additions {
         file_ids,
         files,
@@ -356,9 +351,8 @@ async fn create_batch(gateway: Gateway, taken: Taken) -> Answered {
     let bytes = attributes
         .as_ref()
         .map_or(0, |shared| json!(shared.0).to_string().len());
-    let mut memory = gateway
-        .inference
-        .memory
+    let mut memory = handles
+        .budget
         .open(&taken.caller.tenant, &taken.caller.key.id);
     memory.grow(bytes * file_ids.as_ref().map_or(0, Vec::len).min(FILES))?;
     let mut additions = Addition::each(file_ids, attributes, chunking_strategy);
@@ -366,59 +360,51 @@ async fn create_batch(gateway: Gateway, taken: Taken) -> Answered {
     if additions.is_empty() {
         return Err(Error::required("file_ids"));
     }
-    let label = items::label(&gateway.inference, &store).await?;
-    let checked = check(&gateway, &taken, &label, additions).await?;
-    let added = add(&gateway, &taken, &store, checked).await?;
+    let label = handles.items.label(&store).await?;
+    let checked = check(&handles, &taken, &label, additions).await?;
+    let added = add(&handles, &taken, &store, checked).await?;
     let ids: Vec<ItemId> = added.iter().map(|document| document.id).collect();
-    let batch = items::new(
-        &gateway.inference,
-        &taken.caller,
-        Kind::Batch,
-        vec![store.id],
-    );
+    let batch = handles
+        .items
+        .describe(&taken.caller, Kind::Batch, vec![store.id]);
     answer(
         &batch_object(
-            &gateway,
-            &items::put(&gateway.inference, batch, &ids, &[]).await?,
+            &handles,
+            &handles.items.put(batch, &ids, &[]).await?,
             &added,
         )
         .await,
     )
 }
 
-async fn show_batch(gateway: Gateway, taken: Taken) -> Answered {
-    let (batch, documents) = named_batch(&gateway, &taken).await?;
-    polled(&batch_object(&gateway, &batch, &documents).await)
+async fn show_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let (batch, documents) = named_batch(&handles, &taken).await?;
+    polled(&batch_object(&handles, &batch, &documents).await)
 }
 
-/// The documents of a file in a store. There are two if both sites have added it at the same time.
-fn documents_of(gateway: &Gateway, store: &Item, file: ItemId) -> Vec<Item> {
-    gateway
-        .inference
-        .raft
-        .state()
-        .read(|state| state.originals(store, file))
-}
-
-fn named_documents(gateway: &Gateway, taken: &Taken) -> Result<Vec<Item>, Error> {
+fn named_documents(handles: &Handles, taken: &Taken) -> Result<Vec<Item>, Error> {
     let id = objects::segment(taken, 3);
-    let documents = documents_of(gateway, &named(gateway, taken)?, objects::id(FILE, id)?);
+    let documents = documents_of(
+        &handles.knowledge,
+        &named(handles, taken)?,
+        objects::id(FILE, id)?,
+    );
     Some(documents)
         .filter(|all| !all.is_empty())
         .ok_or_else(|| Error::UnknownItem { id: id.to_owned() })
 }
 
-async fn named_batch(gateway: &Gateway, taken: &Taken) -> Result<(Item, Vec<Item>), Error> {
+async fn named_batch(handles: &Handles, taken: &Taken) -> Result<(Item, Vec<Item>), Error> {
     let id = objects::segment(taken, 3);
-    let batch = objects::find(gateway, taken, BATCH, id)?;
-    if batch.owners[0] != named(gateway, taken)?.id {
+    let batch = objects::find(&handles.items, taken, BATCH, id)?;
+    if batch.owners[0] != named(handles, taken)?.id {
         return Err(Error::UnknownItem { id: id.to_owned() });
     }
     // Batches of 0.1.0 can name a document twice.
-    let ids: BTreeSet<ItemId> = items::label(&gateway.inference, &batch).await?;
+    let ids: BTreeSet<ItemId> = handles.items.label(&batch).await?;
     let mut documents = Vec::new();
     for id in ids {
-        documents.extend(items::find(&gateway.inference, &batch.project, id, |_| true).ok());
+        documents.extend(handles.items.find(&batch.project, id, |_| true).ok());
         tokio::task::consume_budget().await;
     }
     Ok((batch, documents))
@@ -450,26 +436,23 @@ pub fn file_counts([running, completed, failed]: [u64; 3]) -> (&'static str, Val
     )
 }
 
-async fn object(gateway: &Gateway, document: &Item) -> Result<Value, Error> {
-    let label: Document = items::label(&gateway.inference, document).await?;
-    let reindexing = match items::owned(&gateway.inference, document, &Kind::Document).last() {
+async fn object(handles: &Handles, document: &Item) -> Result<Value, Error> {
+    let label: Document = handles.items.label(document).await?;
+    let reindexing = match handles.items.owned(document, &Kind::Document).last() {
         None => Value::Null,
         Some(reading) => {
-            let ending = items::ending(&gateway.inference, reading);
-            let error = last_error(gateway, ending.as_ref()).await?;
+            let ending = handles.items.ending(reading);
+            let error = last_error(handles, ending.as_ref()).await?;
             json!({"status": status(ending.as_ref()), "last_error": error})
         }
     };
-    let ending = readings::ending(&gateway.inference, document);
-    let error = last_error(gateway, ending.as_ref()).await?;
-    let file = items::find(
-        &gateway.inference,
-        &document.project,
-        file_of(document),
-        |_| true,
-    )?;
+    let ending = readings::ending(&handles.knowledge, document);
+    let error = last_error(handles, ending.as_ref()).await?;
+    let file = handles
+        .items
+        .find(&document.project, file_of(document), |_| true)?;
     let omissions: Option<knowledge::Omissions> = match &ending {
-        Some(item) if item.kind == Kind::Passages => items::label(&gateway.inference, item).await?,
+        Some(item) if item.kind == Kind::Passages => handles.items.label(item).await?,
         _ => None,
     };
     let size =
@@ -485,21 +468,21 @@ async fn object(gateway: &Gateway, document: &Item) -> Result<Value, Error> {
     }))
 }
 
-async fn last_error(gateway: &Gateway, ending: Option<&Item>) -> Result<Value, Error> {
+async fn last_error(handles: &Handles, ending: Option<&Item>) -> Result<Value, Error> {
     let Some(failure) = ending.filter(|item| item.kind == Kind::Failure) else {
         return Ok(Value::Null);
     };
-    Ok(match items::label(&gateway.inference, failure).await? {
+    Ok(match handles.items.label(failure).await? {
         Failure::Invalid(message) => json!({"code": "invalid_file", "message": message}),
         Failure::Server(message) => json!({"code": "server_error", "message": message}),
         Failure::Cancelled => Value::Null,
     })
 }
 
-async fn batch_object(gateway: &Gateway, batch: &Item, documents: &[Item]) -> Value {
+async fn batch_object(handles: &Handles, batch: &Item, documents: &[Item]) -> Value {
     let mut counts = [0; 3];
     for document in documents {
-        counts[Status::of(readings::ending(&gateway.inference, document).as_ref()) as usize] += 1;
+        counts[Status::of(readings::ending(&handles.knowledge, document).as_ref()) as usize] += 1;
         tokio::task::consume_budget().await;
     }
     let (status, counts) = file_counts(counts);

@@ -1,5 +1,7 @@
 //! How clients ask for passages, in a search, a chat or a response, and how they get them.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::routing::post;
 use izar_gateway::request::{Endpoint, Taken};
@@ -16,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use super::Handles;
 use crate::openai::Chat;
 use crate::openai::objects::{self, Answered, FILE, STORE, answer};
 
@@ -65,8 +68,8 @@ struct Search {
     ranking_options: Option<Ranking>,
 }
 
-pub fn routes(router: Router<Gateway>) -> Router<Gateway> {
-    let endpoint = Endpoint::new(&Chat, Operation::Search, search).available();
+pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
+    let endpoint = Endpoint::new(&Chat, Operation::Search, &handles, search).available();
     router.route("/v1/vector_stores/{id}/search", post(endpoint))
 }
 
@@ -112,7 +115,7 @@ impl FileSearch {
     }
 }
 
-async fn search(gateway: Gateway, taken: Taken) -> Answered {
+async fn search(handles: Arc<Handles>, taken: Taken) -> Answered {
     let Search {
         query,
         max_num_results,
@@ -128,7 +131,7 @@ async fn search(gateway: Gateway, taken: Taken) -> Answered {
         ranking_options,
     };
     let found = knowledge::search(
-        &gateway.knowledge,
+        &handles.knowledge,
         &taken.caller,
         &taken.ctx,
         &wanted.read()?,

@@ -10,7 +10,6 @@ use std::time::Duration;
 use izar_common::tasks::{self, spawn_blocking};
 use izar_documents::embedded::{self, Embedded};
 use izar_inference::error::Error;
-use izar_inference::items;
 use izar_search::{Index, Position};
 use izar_state::items::Item;
 use izar_state::items::stores::{Change, Cursor, Searchable};
@@ -124,8 +123,7 @@ impl Knowledge {
     }
 
     fn cursor(&self, store: &Item) -> Cursor {
-        self.inference
-            .raft
+        self.raft
             .state()
             .read(|state| state.store_totals(store).cursor)
     }
@@ -133,8 +131,7 @@ impl Knowledge {
     fn changes(&self, store: &Item, since: Option<Position>) -> Option<(Vec<Change>, Cursor)> {
         let [sequence, sum] = since?;
         let since = Cursor { sequence, sum };
-        self.inference
-            .raft
+        self.raft
             .state()
             .read(|state| state.store_changes(store, since, PAGE))
     }
@@ -195,7 +192,7 @@ impl Follower<'_> {
         let mut after = None;
         let mut result = Ok(());
         loop {
-            let state = self.knowledge.inference.raft.state();
+            let state = self.knowledge.raft.state();
             let mut page: Vec<_> =
                 state.read(|state| state.searchable(self.store, after).take(PAGE).collect());
             let Some(last) = page.last() else { break };
@@ -213,16 +210,21 @@ impl Follower<'_> {
     }
 
     async fn add(&self, all: Vec<Searchable>) -> Result<(), Error> {
-        let inference = &self.knowledge.inference;
+        let knowledge = &self.knowledge;
         let mut rest = all.into_iter().peekable();
         while rest.peek().is_some() {
             // The place also limits how many batches are in memory.
-            let _place = inference.shares.indexers.enter(&self.store.tenant).await?;
+            let _place = knowledge
+                .budget
+                .shares
+                .indexers
+                .enter(&self.store.tenant)
+                .await?;
             let mut batch = Vec::new();
             let mut bytes = 0;
             while let Some(one) = rest.next_if(|_| bytes < BATCH_BYTES) {
-                let label = items::label::<Document>(inference, &one.reading);
-                let read = tokio::try_join!(label, items::content(inference, &one.passages));
+                let label = knowledge.items.label::<Document>(&one.reading);
+                let read = tokio::try_join!(label, knowledge.items.content(&one.passages));
                 match read {
                     Ok((label, content)) => {
                         bytes += content.len();

@@ -62,7 +62,7 @@ impl Knowledge {
         let position = index.position();
         if let Some(manifest) = index.unsaved() {
             if wrapping_key.is_some() {
-                let keyring = &self.inference.keyring;
+                let keyring = &self.keyring;
                 let place = place(&entry.store);
                 let sealed = match keyring.seal(&tenant, &place, &manifest.bytes).await {
                     Ok(sealed) => sealed,
@@ -96,12 +96,12 @@ impl Knowledge {
     /// the segments then stay in memory, and end with the process.
     pub(super) fn wrapping_key(&self, kms_key: Option<&str>) -> Option<String> {
         let name = kms_key.map_or("master".to_owned(), |label| format!("kms {label}"));
-        (self.inference.raft.state().read(State::level) >= level::SECOND).then_some(name)
+        (self.raft.state().read(State::level) >= level::SECOND).then_some(name)
     }
 
     /// Returns no bytes if the manifest is lost, and fails if the KMS is only out of reach.
     async fn unseal(&self, store: &Item, sealed: &[u8]) -> Result<Vec<u8>, Error> {
-        let keyring = &self.inference.keyring;
+        let keyring = &self.keyring;
         let place = place(store);
         if let Ok(manifest) = keyring.open(&store.tenant, &place, sealed).await {
             return Ok(manifest);
@@ -122,11 +122,7 @@ impl Knowledge {
             return Ok(false);
         };
         let store = &entry.store;
-        let resealed = match self
-            .inference
-            .keyring
-            .reseal(&store.tenant, &place(store), &sealed)
-        {
+        let resealed = match self.keyring.reseal(&store.tenant, &place(store), &sealed) {
             Ok(None) => return Ok(false),
             Ok(Some(resealed)) => resealed,
             Err(_) if sealed.is_empty() => return Ok(false),

@@ -48,7 +48,7 @@ struct Survey {
 impl Knowledge {
     /// Works until it is dropped.
     pub async fn run(self) {
-        let raft = &self.inference.raft;
+        let raft = &self.raft;
         // While the log is replayed, an index may be ahead of the state.
         while raft.read_index().await.is_err() {
             sleep(LOOK).await;
@@ -62,11 +62,7 @@ impl Knowledge {
                 let erased = (!state.has_pending_erasures()).then(|| state.last_erasure());
                 (state.items_version(), erased)
             });
-            let now = Some((
-                version,
-                erased,
-                Arc::as_ptr(&self.inference.config()).addr(),
-            ));
+            let now = Some((version, erased, Arc::as_ptr(&self.config()).addr()));
             if settled == now && looked.elapsed() < LOOK_ANYWAY {
                 continue;
             }
@@ -76,9 +72,7 @@ impl Knowledge {
             let knowledge = self.clone();
             let survey = tasks::blocking(move || knowledge.survey()).await;
             if let Some(erased) = erased.filter(|_| !survey.holds_removed) {
-                self.inference
-                    .indexes_purged
-                    .store(erased, Ordering::Relaxed);
+                self.shared.purged.store(erased, Ordering::Relaxed);
             }
             settled = now.filter(|_| survey.due.is_empty() && !survey.holds_removed);
             for ((tenant, work), stores) in survey.due {
@@ -97,7 +91,7 @@ impl Knowledge {
 
     /// Every index that has a manifest, whether or not it is open.
     pub(super) async fn all_on_disk(&self) -> Result<Vec<Arc<Entry>>, Error> {
-        self.inference.raft.read_index().await?;
+        self.raft.read_index().await?;
         let knowledge = self.clone();
         on_disk(move || {
             knowledge.discover();
@@ -123,7 +117,7 @@ impl Knowledge {
             log::error!(error:%; "cannot delete the search index of a removed knowledge base");
             survey.holds_removed = true;
         }
-        let config = self.inference.config();
+        let config = self.config();
         for storage in config
             .tenants
             .values()
@@ -139,10 +133,10 @@ impl Knowledge {
 
     /// Gives every store an entry.
     fn discover(&self) {
-        for project in self.inference.config().projects.keys() {
+        for project in self.config().projects.keys() {
             let mut after = Bound::Unbounded;
             loop {
-                let page: Vec<_> = self.inference.raft.state().read(|state| {
+                let page: Vec<_> = self.raft.state().read(|state| {
                     state
                         .items(project, Class::Store, (after, Bound::Unbounded))
                         .take(PAGE)
@@ -263,7 +257,7 @@ impl Knowledge {
             }
             let rewritten = index.clone();
             let rewrite = move || rewritten.rewrite(storage.as_deref()).map_err(unavailable);
-            let mergers = &self.inference.shares.mergers;
+            let mergers = &self.budget.shares.mergers;
             if !mergers
                 .run_in_background(&entry.store.tenant, rewrite)
                 .await?

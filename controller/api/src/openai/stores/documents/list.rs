@@ -1,15 +1,15 @@
 //! Lists the files of a knowledge base, or of a batch in it, from the index that fits the filters best.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use izar_common::blob;
 use izar_common::id::{Hash, ItemId};
-use izar_gateway::Gateway;
 use izar_gateway::request::{Taken, query};
 use izar_inference::error::Error;
-use izar_inference::{Inference, items};
+use izar_inference::items;
 use izar_services::file_tags;
-use izar_services::knowledge::file_of;
+use izar_services::knowledge::{documents_of, file_of};
 use izar_state::State;
 use izar_state::items::stores::Status;
 use izar_state::items::tags::Tag;
@@ -17,7 +17,7 @@ use izar_state::items::{Item, Kind, Window};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{documents_of, named, named_batch, object, status_name};
+use super::{Handles, named, named_batch, object, status_name};
 use crate::openai::objects::{Answered, FILE, Page};
 
 #[derive(Deserialize)]
@@ -31,11 +31,11 @@ struct Filters {
     file_bytes: Option<u64>,
 }
 
-pub async fn of_store(gateway: Gateway, taken: Taken) -> Answered {
-    let store = named(&gateway, &taken)?;
+pub async fn of_store(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let store = named(&handles, &taken)?;
     let filters = Filters::of(&taken)?;
-    let key = file_tags::key(&gateway.inference);
-    let tag = filters.tag(&gateway.inference, &store);
+    let key = handles.tags.key();
+    let tag = filters.tag(&handles, &store);
     let status = Status::ALL
         .into_iter()
         .find(|status| filters.status.as_deref() == Some(status_name(*status)));
@@ -49,16 +49,21 @@ pub async fn of_store(gateway: Gateway, taken: Taken) -> Answered {
         ),
         None => state.store_page(&store, status, window),
     };
-    let write =
-        |file: Item| filters.objects(&gateway, documents_of(&gateway, &store, file.id), file);
+    let write = |file: Item| {
+        filters.objects(
+            &handles,
+            documents_of(&handles.knowledge, &store, file.id),
+            file,
+        )
+    };
     Page::of(&taken)?
-        .list(&gateway, &taken, FILE, ids, write)
+        .list(&handles.items, &handles.tags, &taken, FILE, ids, write)
         .await
 }
 
-pub async fn of_batch(gateway: Gateway, taken: Taken) -> Answered {
+pub async fn of_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
     let mut by_file: BTreeMap<ItemId, Vec<Item>> = BTreeMap::new();
-    for document in named_batch(&gateway, &taken).await?.1 {
+    for document in named_batch(&handles, &taken).await?.1 {
         by_file
             .entry(file_of(&document))
             .or_default()
@@ -66,9 +71,9 @@ pub async fn of_batch(gateway: Gateway, taken: Taken) -> Answered {
     }
     let filters = Filters::of(&taken)?;
     let ids = |_: &State, window: &Window| window.page(by_file.keys().copied());
-    let write = |file: Item| filters.objects(&gateway, by_file[&file.id].clone(), file);
+    let write = |file: Item| filters.objects(&handles, by_file[&file.id].clone(), file);
     Page::of(&taken)?
-        .list(&gateway, &taken, FILE, ids, write)
+        .list(&handles.items, &handles.tags, &taken, FILE, ids, write)
         .await
 }
 
@@ -92,11 +97,11 @@ impl Filters {
         Ok(filters)
     }
 
-    fn tag(&self, inference: &Inference, store: &Item) -> Option<Tag> {
-        if let Some(digest) = self.content_digest(inference, store) {
+    fn tag(&self, handles: &Handles, store: &Item) -> Option<Tag> {
+        if let Some(digest) = self.content_digest(handles, store) {
             return Some(Tag::Content(digest));
         }
-        let digest = |sha256| file_tags::digest(inference, &store.tenant, sha256);
+        let digest = |sha256| handles.tags.digest(&store.tenant, sha256);
         let Some(name) = self.filename_sha256.map(digest) else {
             return Some(Tag::Attribute(store.id, digest(self.attribute_sha256?)));
         };
@@ -106,26 +111,21 @@ impl Filters {
         )
     }
 
-    fn content_digest(&self, inference: &Inference, item: &Item) -> Option<Hash> {
-        Some(
-            inference
-                .audit
-                .key()
-                .digest(&item.tenant, self.file_sha256?),
-        )
+    fn content_digest(&self, handles: &Handles, item: &Item) -> Option<Hash> {
+        Some(handles.items.digest(&item.tenant, self.file_sha256?))
     }
 
     /// Describes those of a file's documents that pass.
     async fn objects(
         &self,
-        gateway: &Gateway,
+        handles: &Handles,
         documents: Vec<Item>,
         file: Item,
     ) -> Result<Vec<Value>, Error> {
         let mut objects = Vec::new();
-        if !documents.is_empty() && self.allows(&gateway.inference, &file).await? {
+        if !documents.is_empty() && self.allows(handles, &file).await? {
             for document in documents {
-                objects.push(object(gateway, &document).await?);
+                objects.push(object(handles, &document).await?);
             }
         }
         if let Some(status) = &self.status {
@@ -142,8 +142,8 @@ impl Filters {
         Ok(objects)
     }
 
-    async fn allows(&self, inference: &Inference, file: &Item) -> Result<bool, Error> {
-        let digest = self.content_digest(inference, file);
+    async fn allows(&self, handles: &Handles, file: &Item) -> Result<bool, Error> {
+        let digest = self.content_digest(handles, file);
         if digest.is_some_and(|digest| file.kind != Kind::File { digest })
             || self.file_bytes.is_some_and(|bytes| bytes != file.bytes)
         {
@@ -152,7 +152,7 @@ impl Filters {
         let Some(wanted) = self.filename_sha256 else {
             return Ok(true);
         };
-        let label: items::File = items::label(inference, file).await?;
+        let label: items::File = handles.items.label(file).await?;
         Ok(blob::hash(label.name.as_bytes()) == wanted)
     }
 }

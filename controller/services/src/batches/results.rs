@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_inference::error::Error;
-use izar_inference::items;
 use izar_state::items::{Item, Kind, PART_BYTES};
 
 use super::buffered::Buffered;
@@ -52,8 +51,8 @@ pub struct Saver<'a> {
 impl Results {
     pub async fn load(job: &Job) -> Result<Self, Error> {
         let mut results = Self::default();
-        for item in items::owned(&job.gateway.inference, &job.item, &Kind::BatchResults) {
-            let places = results.count(&items::label(&job.gateway.inference, &item).await?);
+        for item in job.batches.items.owned(&job.item, &Kind::BatchResults) {
+            let places = results.count(&job.batches.items.label(&item).await?);
             results.saves.push((item, places));
         }
         Ok(results)
@@ -134,15 +133,15 @@ impl<'a> Saver<'a> {
     }
 
     async fn write(&mut self) -> Result<(), Error> {
-        let Job { gateway, item, .. } = self.job;
+        let Job { batches, item, .. } = self.job;
         self.progress.complete_s = self.progress.is_complete().then(|| wall_ms() / 1000);
         self.unsaved.sort_by_key(|outcome| outcome.entry.index);
         let saved: Saved = Saved {
             progress: self.progress,
             entries: self.unsaved.iter().map(|outcome| outcome.entry).collect(),
         };
-        let item = items::child(&gateway.inference, item, Kind::BatchResults);
-        let mut writer = Buffered::begin(gateway, item, &saved, self.unsaved_bytes).await?;
+        let item = batches.items.child(item, Kind::BatchResults);
+        let mut writer = Buffered::begin(&batches.items, item, &saved, self.unsaved_bytes).await?;
         for outcome in &self.unsaved {
             for piece in &outcome.pieces {
                 writer.write(piece).await?;

@@ -11,22 +11,19 @@ use bytes::Bytes;
 use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, TurnId};
-use izar_gateway::body;
-use izar_gateway::front::REQUEST_ID;
-use izar_gateway::request::unattended::Handler;
 use izar_inference::error::Error;
 use izar_inference::internal;
-use izar_inference::memory::{BODY_COPIES, Charge};
+use izar_inference::memory::{BODY_COPIES, Charge, charged};
 use izar_inference::request_context::RequestContext;
 use izar_scheduler::queue::BATCH_WAIT;
 use izar_state::nonces::{Nonce, WINDOW_MS};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::job::{self, Job};
+use super::Line;
+use super::job::Job;
 use super::reader::Request;
 use super::stored::{Entry, Stop, Tokens};
-use crate::openai::error;
 
 /// How often an answer may break off. The request itself may be what makes workers fail.
 const INTERRUPTIONS: usize = 5;
@@ -105,8 +102,7 @@ pub async fn answer(
             continue;
         }
         if job
-            .gateway
-            .inference
+            .batches
             .raft
             .state()
             .read(|state| state.turn(&turn).is_some())
@@ -137,7 +133,7 @@ pub fn unanswered(job: &Job, request: &Request, stop: &Stop) -> Result<Outcome, 
             bytes: text.len(),
             tokens: None,
         },
-        pieces: vec![body::charged(text.into(), memory)],
+        pieces: vec![charged(text.into(), memory)],
     })
 }
 
@@ -145,7 +141,7 @@ pub fn unanswered(job: &Job, request: &Request, stop: &Stop) -> Result<Outcome, 
 pub fn earlier_turns(job: &Job, is_done: &[bool]) -> BTreeMap<u16, TurnId> {
     let index = |turn: TurnId| (turn.0 >> 64) as u16;
     let is_open = |turn: &TurnId| is_done.get(usize::from(index(*turn))) == Some(&false);
-    let candidates: Vec<_> = job.gateway.inference.raft.state().read(|state| {
+    let candidates: Vec<_> = job.batches.raft.state().read(|state| {
         let of_key = state
             .turns()
             .filter(|turn| turn.opening.key == job.item.key);
@@ -163,7 +159,7 @@ pub fn earlier_turns(job: &Job, is_done: &[bool]) -> BTreeMap<u16, TurnId> {
 
 /// The recorded turns of the same request, whose ids differ only in their 48 bits of time.
 async fn turns_like(job: &Job, turn: TurnId) -> Result<Vec<TurnId>, Error> {
-    let state = job.gateway.inference.raft.state().clone();
+    let state = job.batches.raft.state().clone();
     job.compute(move || {
         state.read(|state| {
             let ids = state.turns().map(|other| other.opening.turn);
@@ -175,7 +171,7 @@ async fn turns_like(job: &Job, turn: TurnId) -> Result<Vec<TurnId>, Error> {
 
 /// It is dated ahead, so that it lasts for the longest wait in a queue.
 fn nonce(job: &Job, index: u16, round: usize) -> Nonce {
-    let now_ms = job.gateway.inference.raft.clock().now().ms();
+    let now_ms = job.batches.raft.clock().now().ms();
     Nonce {
         signed_ms: now_ms + BATCH_WAIT.as_millis() as u64 - WINDOW_MS,
         digest: blob::hash(format!("{} {index} {round}", job.item.id).as_bytes()).short(),
@@ -197,49 +193,36 @@ async fn attempt(
     nonce: Nonce,
     earlier: Option<TurnId>,
 ) -> Result<(TurnId, Bytes), Error> {
-    let Job { gateway, order, .. } = job;
+    let Job { batches, order, .. } = job;
     // A leader may have been cut off for longer than its successor's nonces are remembered.
-    gateway.inference.raft.read_index().await?;
-    if !gateway.inference.leadership.borrow().here {
+    batches.raft.read_index().await?;
+    if !batches.raft.leadership().borrow().here {
         let reason = "another controller has taken over the batch".to_owned();
         return Err(Error::Unavailable { reason });
     }
     let _attempt = job.attempts.token();
     let _copies = job.charge((BODY_COPIES - 1) * body.len())?;
-    let earlier = earlier.and_then(|id| {
-        gateway
-            .inference
-            .raft
-            .state()
-            .read(|state| state.turn(&id).cloned())
-    });
-    let (route, handler) = job::route(&order.endpoint)?;
+    let earlier =
+        earlier.and_then(|id| batches.raft.state().read(|state| state.turn(&id).cloned()));
+    let route = batches.route(&order.endpoint)?;
     let ctx = RequestContext {
         turn,
         address: Some(order.address),
-        ..RequestContext::internal(route)
+        ..RequestContext::internal(route.path())
     };
     let mut caller = job.caller()?;
     caller.nonce = earlier.is_none().then_some(nonce);
-    let answering = handler.answer(gateway, ctx, caller, body.clone(), earlier);
-    let response = match body.len() > INLINE_BYTES {
-        true => {
-            gateway
-                .inference
-                .shares
-                .handlers
-                .drive(&job.item.tenant, answering)
-                .await?
-        }
-        false => answering.await?,
-    };
-
-    let named = response.headers().get(REQUEST_ID);
-    let turn = named
-        .and_then(|id| id.to_str().ok()?.parse().ok())
-        .unwrap_or(turn);
-    let answer = axum::body::to_bytes(response.into_body(), usize::MAX).await;
-    Ok((turn, answer.expect("a whole answer is already in memory")))
+    let answering = route.answer(Line {
+        ctx,
+        caller,
+        body: body.clone(),
+        earlier,
+    });
+    if body.len() <= INLINE_BYTES {
+        return answering.await;
+    }
+    let threads = &batches.budget.shares.handlers;
+    threads.drive(&job.item.tenant, answering).await
 }
 
 async fn outcome(
@@ -251,13 +234,16 @@ async fn outcome(
 ) -> Result<Outcome, Error> {
     let (status, mut answer) = match answered {
         Ok(answer) => (200, answer),
-        Err(error) => (error.row().status, error::json(&error).into()),
+        Err(error) => (
+            error.row().status,
+            (job.batches.endpoints.write_error)(&error).into(),
+        ),
     };
     let is_long = answer.len() > INLINE_BYTES;
     // Vectors come with their charge. Lines that held one while they waited for another would block each other.
-    if status != 200 || matches!(job::handler(&job.order.endpoint)?, Handler::Text(_)) {
+    if status != 200 || !job.batches.route(&job.order.endpoint)?.charges_answers() {
         match job.wait_for_memory(answer.len()).await {
-            Ok(memory) => answer = body::charged(answer, memory),
+            Ok(memory) => answer = charged(answer, memory),
             // It may never fit, however often it is computed.
             Err(error) if is_long => {
                 drop(answer);
@@ -274,7 +260,7 @@ async fn outcome(
     let write = move || {
         let tokens = (status == 200).then(|| tokens(&answer));
         let tail = Bytes::from_static(b"},\"error\":null}\n");
-        let pieces = vec![body::charged(head.into(), frame), answer, tail];
+        let pieces = vec![charged(head.into(), frame), answer, tail];
         let entry = Entry {
             index: request.index,
             bytes: pieces.iter().map(Bytes::len).sum(),

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use izar_common::id::ItemId;
-use izar_gateway::Gateway;
 use izar_inference::error::Error;
-use izar_inference::items;
 use izar_state::items::{Item, Kind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::openai::objects;
+use super::Batches;
 
 /// The label of a [`Kind::BatchJob`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -142,16 +140,16 @@ impl From<Error> for Stop {
 
 /// Reads the stop or the end of a batch, with its time in Unix seconds.
 pub async fn mark<T: DeserializeOwned + Send + 'static>(
-    gateway: &Gateway,
+    batches: &Batches,
     batch: &Item,
     kind: Kind,
 ) -> Result<Option<(u64, T)>, Error> {
-    let state = gateway.inference.raft.state();
+    let state = batches.raft.state();
     let Some(mark) = state.read(|state| state.batch_mark(batch, &kind)) else {
         return Ok(None);
     };
     Ok(Some((
-        objects::created(&mark),
-        items::label(&gateway.inference, &mark).await?,
+        mark.id.0.ms() / 1000,
+        batches.items.label(&mark).await?,
     )))
 }

@@ -1,7 +1,6 @@
 //! Brings a batch's input file to its `reader`, one part at a time and off the async runtime.
 
 use izar_inference::error::Error;
-use izar_inference::items;
 use izar_inference::memory::Charge;
 use izar_state::items::{Item, PART_BYTES};
 
@@ -43,7 +42,12 @@ impl<'a> Input<'a> {
             .reader
             .memory_bytes(PART_BYTES.min(self.file.bytes as usize));
         self.memory = Some(self.job.wait_for_memory(bytes).await?);
-        let part = items::part(&self.job.gateway.inference, &self.file, self.next_part).await?;
+        let part = self
+            .job
+            .batches
+            .items
+            .part(&self.file, self.next_part)
+            .await?;
         self.next_part += 1;
 
         let is_last = self.next_part == self.file.parts;
@@ -68,10 +72,7 @@ impl<'a> Input<'a> {
 
 /// The input file, unless it was deleted.
 pub fn file(job: &Job) -> Result<Item, Error> {
-    items::find(
-        &job.gateway.inference,
-        &job.item.project,
-        job.order.input,
-        |_| true,
-    )
+    job.batches
+        .items
+        .find(&job.item.project, job.order.input, |_| true)
 }

@@ -5,14 +5,14 @@ use std::ops::Range;
 use izar_common::blob::Hasher;
 use izar_common::id::ItemId;
 use izar_inference::error::Error;
-use izar_inference::items::{self, File};
+use izar_inference::items::File;
 use izar_state::items::{Item, Kind, PART_BYTES};
 
+use super::PREFIX;
 use super::buffered::Buffered;
 use super::job::Job;
 use super::results::{Places, Results};
 use super::stored::{self, End};
-use crate::openai::objects::BATCH_JOB;
 
 /// The purpose of both files.
 const PURPOSE: &str = "batch_output";
@@ -22,26 +22,23 @@ const PURPOSE: &str = "batch_output";
 const PARTS_IN_MEMORY: usize = 5;
 
 pub async fn end(job: &Job) -> Result<(), Error> {
-    let Job { gateway, item, .. } = job;
+    let Job { batches, item, .. } = job;
     let _files = job.wait_for_files().await;
     let _memory = job.wait_for_memory(PARTS_IN_MEMORY * PART_BYTES).await?;
     let results = Results::load(job).await?;
     let output = write(job, &results, "output", |places| &places.output).await?;
     let errors = write(job, &results, "error", |places| &places.errors).await?;
-    let stop = stored::mark(gateway, item, Kind::BatchStop).await?;
+    let stop = stored::mark(batches, item, Kind::BatchStop).await?;
     let end = End {
         progress: results.progress,
         stop: stop.map(|(_, stop)| stop),
         output,
         errors,
     };
-    items::put(
-        &gateway.inference,
-        items::child(&gateway.inference, item, Kind::BatchEnd),
-        &end,
-        &[],
-    )
-    .await?;
+    batches
+        .items
+        .put(batches.items.child(item, Kind::BatchEnd), &end, &[])
+        .await?;
     Ok(())
 }
 
@@ -53,7 +50,7 @@ async fn write(
     lines: fn(&Places) -> &[Range<usize>],
 ) -> Result<Option<ItemId>, Error> {
     let Job {
-        gateway,
+        batches,
         item: batch,
         ..
     } = job;
@@ -79,24 +76,20 @@ async fn write(
             })
             .await?;
     }
-    let digest = gateway
-        .inference
-        .audit
-        .key()
-        .digest(&batch.tenant, hasher.finish());
+    let digest = batches.items.digest(&batch.tenant, hasher.finish());
     let kind = Kind::File { digest };
     // An earlier attempt may have come this far.
-    if let Some(written) = items::owned(&gateway.inference, batch, &kind).pop() {
+    if let Some(written) = batches.items.owned(batch, &kind).pop() {
         return Ok(Some(written.id));
     }
 
-    let file = items::child(&gateway.inference, batch, kind);
+    let file = batches.items.child(batch, kind);
     let id = file.id;
     let label = File {
-        name: format!("{BATCH_JOB}{}_{name}.jsonl", batch.id),
+        name: format!("{PREFIX}{}_{name}.jsonl", batch.id),
         purpose: PURPOSE.to_owned(),
     };
-    let mut writer = Buffered::begin(gateway, file, &label, bytes).await?;
+    let mut writer = Buffered::begin(&batches.items, file, &label, bytes).await?;
     for &(item, index, lines) in &parts {
         writer.write(&read(job, item, index, lines).await?).await?;
     }
@@ -110,7 +103,7 @@ async fn read(
     index: u16,
     lines: &[Range<usize>],
 ) -> Result<Vec<u8>, Error> {
-    let part = items::part(&job.gateway.inference, item, index).await?;
+    let part = job.batches.items.part(item, index).await?;
     let start = usize::from(index - 1) * PART_BYTES;
     let within = |at: usize| at.saturating_sub(start).min(part.len());
     let pieces: Vec<_> = lines

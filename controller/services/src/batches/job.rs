@@ -1,13 +1,10 @@
 //! A batch on the leader: whose it is, what it may do, and its share of the leader.
 
 use std::hash::Hash;
+use std::sync::Arc;
 use std::time::Duration;
 
-use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, ProjectId, TenantId};
-use izar_gateway::Gateway;
-use izar_gateway::dialect::Dialect;
-use izar_gateway::request::unattended::Handler;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
 use izar_inference::internal;
@@ -15,11 +12,10 @@ use izar_inference::memory::Charge;
 use izar_inference::permits::{Permit, Permits};
 use izar_state::State;
 use izar_state::items::Item;
-use izar_state::policy::Operation;
 use tokio_util::task::TaskTracker;
 
+use super::Batches;
 use super::stored::Order;
-use crate::openai::{Chat, Completions, Responses, VECTORS};
 
 /// How many batches of a project have their lines answered at once. Each holds a part of its file.
 const RUNNING: u32 = 4;
@@ -32,7 +28,7 @@ const FILES: usize = 4;
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Job {
-    pub gateway: Gateway,
+    pub batches: Arc<Batches>,
     pub item: Item,
     pub order: Order,
     pub shares: Shares,
@@ -69,14 +65,14 @@ impl Shares {
 impl Job {
     /// The caller that created the batch, if it could still do so now.
     pub fn caller(&self) -> Result<Caller, Error> {
-        let caller = Caller::of(&self.item.key, &self.gateway.inference.config())?;
-        check_access(&caller, &self.order)?;
+        let caller = self.batches.keys.caller(&self.item.key)?;
+        self.batches.check_access(&caller, &self.order)?;
         Ok(caller)
     }
 
     /// How many lines of its tenant may run at once.
     pub fn lines_at_once(&self) -> u32 {
-        self.gateway.inference.limits.batch_lines.div_ceil(2)
+        self.batches.limits.batch_lines.div_ceil(2)
     }
 
     /// Waits until the batch may have its lines answered.
@@ -113,13 +109,7 @@ impl Job {
             project_rate,
         )
         .await;
-        while !self
-            .gateway
-            .inference
-            .raft
-            .state()
-            .read(State::has_spare_nonces)
-        {
+        while !self.batches.raft.state().read(State::has_spare_nonces) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let of_tenant = wait(&self.shares.lines, &self.item.tenant, self.lines_at_once()).await;
@@ -128,11 +118,7 @@ impl Job {
 
     /// Takes memory from the share of its key.
     pub fn charge(&self, bytes: usize) -> Result<Charge, Error> {
-        let mut charge = self
-            .gateway
-            .inference
-            .memory
-            .open(&self.item.tenant, &self.item.key);
+        let mut charge = self.batches.budget.open(&self.item.tenant, &self.item.key);
         charge.grow(bytes)?;
         Ok(charge)
     }
@@ -147,40 +133,9 @@ impl Job {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let threads = &self.gateway.inference.shares.handlers;
+        let threads = &self.batches.budget.shares.handlers;
         threads.run(&self.item.tenant, move || Ok(work())).await
     }
-}
-
-/// Checks a key's expiry, networks and operations. Each line checks models, quotas and the word list.
-pub fn check_access(caller: &Caller, order: &Order) -> Result<(), Error> {
-    caller.check(Operation::Files, order.address, wall_ms())?;
-    caller.check(
-        handler(&order.endpoint)?.operation(),
-        order.address,
-        wall_ms(),
-    )
-}
-
-/// Finds what answers the lines of a batch.
-pub fn handler(endpoint: &str) -> Result<Handler, Error> {
-    route(endpoint).map(|(_, handler)| handler)
-}
-
-/// Finds the route that a batch names, with its handler.
-pub fn route(endpoint: &str) -> Result<(&'static str, Handler), Error> {
-    let dialects: [&'static dyn Dialect; 3] = [&Chat, &Completions, &Responses];
-    let texts = dialects.map(|dialect| (dialect.route(), Handler::Text(dialect)));
-    let vectors = VECTORS.map(|(route, parse)| (route, Handler::Vectors(parse)));
-    let all = || texts.into_iter().chain(vectors);
-    let found = all().find(|(route, _)| *route == endpoint);
-    found.ok_or_else(|| {
-        let routes: Vec<_> = all().map(|(route, _)| route).collect();
-        Error::invalid(
-            "endpoint",
-            format!("`endpoint` must be one of {}", routes.join(", ")),
-        )
-    })
 }
 
 /// Lets an owner's lines pass one by one, at half of its requests per second.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use izar_common::blob;
 use izar_common::id::Hash;
-use izar_gateway::body;
+use izar_inference::body_size::is_within;
 use serde::Deserialize;
 use serde_json::error::Category;
 use serde_json::value::RawValue;
@@ -111,7 +111,7 @@ impl Reader {
             return Ok(None);
         }
         let line = std::mem::take(&mut self.rest);
-        if !body::is_within(&line, self.line_bytes) {
+        if !is_within(&line, self.line_bytes) {
             return Err(self.too_long(self.line_bytes));
         }
         match self.decode(&line)? {

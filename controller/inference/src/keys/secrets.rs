@@ -9,7 +9,7 @@ use izar_common::seal::Under;
 use izar_state::members::Stage;
 use izar_state::{Credential, KeyStatus};
 
-use crate::Inference;
+use super::Keys;
 use crate::error::Error;
 
 const OTHER_PEPPER: &str = "this controller has another pepper than the other controllers, so it refuses clients; give it their secrets.pepper, and restart it";
@@ -24,7 +24,7 @@ struct Evidence {
     is_outvoted: bool,
 }
 
-impl Inference {
+impl Keys {
     /// Compares the secrets again. `master_key` is the fingerprint of this controller's.
     pub fn check_secrets(&self, master_key: &str) {
         let pepper = self.evidence().verdict();

@@ -1,8 +1,8 @@
 //! Stores an item whose content comes in pieces of any size.
 
-use izar_gateway::Gateway;
 use izar_inference::error::Error;
 use izar_inference::items;
+use izar_inference::items::Items;
 use izar_state::items::{Item, PART_BYTES};
 use serde::Serialize;
 
@@ -17,13 +17,13 @@ pub struct Buffered<'a> {
 impl<'a> Buffered<'a> {
     /// Stores the label of an item whose content has `bytes`.
     pub async fn begin(
-        gateway: &'a Gateway,
+        items: &'a Items,
         item: Item,
         label: &impl Serialize,
         bytes: usize,
     ) -> Result<Self, Error> {
         Ok(Self {
-            writer: items::Writer::begin(&gateway.inference, item, label, bytes).await?,
+            writer: items::Writer::begin(items, item, label, bytes).await?,
             part: Vec::with_capacity(bytes.min(PART_BYTES)),
             left: bytes,
         })

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::tasks;
-use izar_gateway::Gateway;
 use izar_inference::error::{Error, fallible};
-use izar_inference::{internal, items};
+use izar_inference::internal;
 use izar_state::State;
 use izar_state::items::{Item, Kind};
 use tokio::sync::{Semaphore, mpsc};
@@ -22,9 +21,9 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use super::input::{self, Input};
 use super::job::{Job, Shares};
 use super::line::{self, Outcome};
-use super::output;
 use super::results::{Results, Saver};
 use super::stored::{self, Stop};
+use super::{Batches, output};
 
 /// The shortest and the longest time between two looks for new batches.
 const LOOK: Duration = Duration::from_millis(100);
@@ -40,14 +39,14 @@ const STUCK_PAUSE: Duration = Duration::from_secs(30);
 const WINDOW_BYTES: usize = 4 << 20;
 
 /// Works until it is dropped.
-pub async fn run(gateway: Gateway) {
-    let shares = Shares::new(gateway.inference.limits.batch_lines);
-    let mut applied = gateway.inference.raft.applied();
+pub async fn run(batches: Arc<Batches>) {
+    let shares = Shares::new(batches.limits.batch_lines);
+    let mut applied = batches.raft.applied();
     let mut running = BTreeMap::new();
     let mut seen = None;
     loop {
-        let leads = gateway.inference.leadership.borrow().here;
-        gateway.inference.raft.state().read(|state: &State| {
+        let leads = batches.raft.leadership().borrow().here;
+        batches.raft.state().read(|state: &State| {
             let now = (leads, state.items_version(), state.is_partner_lost());
             if seen.replace(now) == Some(now) {
                 return;
@@ -55,11 +54,11 @@ pub async fn run(gateway: Gateway) {
             let mut before = std::mem::take(&mut running);
             for item in state.unfinished_batches().take_while(|_| leads) {
                 let task = before.remove(&item.id).unwrap_or_else(|| {
-                    let parts = (gateway.clone(), item.clone(), shares.clone());
+                    let parts = (batches.clone(), item.clone(), shares.clone());
                     AbortOnDropHandle::new(tokio::spawn(tasks::restarting(
                         "batch-output",
                         parts,
-                        |(gateway, item, shares)| complete(gateway, item, shares),
+                        |(batches, item, shares)| complete(batches, item, shares),
                     )))
                 });
                 running.insert(item.id, task);
@@ -74,8 +73,8 @@ pub async fn run(gateway: Gateway) {
 }
 
 /// Works until the batch has an end. `run` drops the task if the batch is erased.
-async fn complete(gateway: Gateway, item: Item, shares: Shares) {
-    while let Err(error) = Box::pin(attempt(&gateway, &item, &shares)).await {
+async fn complete(batches: Arc<Batches>, item: Item, shares: Shares) {
+    while let Err(error) = Box::pin(attempt(&batches, &item, &shares)).await {
         // A client's cancellation or deletion may have come first.
         if error.row().repeatable
             || matches!(error, Error::Invalid { .. } | Error::UnknownItem { .. })
@@ -88,12 +87,12 @@ async fn complete(gateway: Gateway, item: Item, shares: Shares) {
     }
 }
 
-async fn attempt(gateway: &Gateway, item: &Item, shares: &Shares) -> Result<(), Error> {
-    gateway.inference.raft.read_index().await?;
+async fn attempt(batches: &Arc<Batches>, item: &Item, shares: &Shares) -> Result<(), Error> {
+    batches.raft.read_index().await?;
     let job = Arc::new(Job {
-        gateway: gateway.clone(),
+        batches: batches.clone(),
         item: item.clone(),
-        order: items::label(&gateway.inference, item).await?,
+        order: batches.items.label(item).await?,
         shares: shares.clone(),
         attempts: TaskTracker::new(),
     });
@@ -104,16 +103,13 @@ async fn attempt(gateway: &Gateway, item: &Item, shares: &Shares) -> Result<(), 
             Err(error) => Some(error.into()),
         };
         if let Some(stop) = stop.filter(|_| !is_stopped(&job)) {
-            items::put(
-                &gateway.inference,
-                items::child(&gateway.inference, item, Kind::BatchStop),
-                &stop,
-                &[],
-            )
-            .await?;
+            batches
+                .items
+                .put(batches.items.child(item, Kind::BatchStop), &stop, &[])
+                .await?;
         }
     }
-    if let Some((_, stop)) = stored::mark(gateway, item, Kind::BatchStop).await? {
+    if let Some((_, stop)) = stored::mark(batches, item, Kind::BatchStop).await? {
         match list_unanswered(&job, &stop).await {
             // Without the input file or without room, the client still gets the answers.
             Ok(()) | Err(Error::UnknownItem { .. } | Error::StorageFull { .. }) => {}
@@ -147,7 +143,7 @@ async fn watch(job: &Job) -> Result<Stop, Error> {
         if is_stopped(job) {
             return Ok(Stop::Cancelled);
         }
-        let state = job.gateway.inference.raft.state();
+        let state = job.batches.raft.state();
         if state.read(|state| state.has_passed(job.order.expires_ms, wall_ms())) {
             return Ok(Stop::Expired);
         }
@@ -158,7 +154,7 @@ async fn watch(job: &Job) -> Result<Stop, Error> {
 }
 
 fn is_stopped(job: &Job) -> bool {
-    let state = job.gateway.inference.raft.state();
+    let state = job.batches.raft.state();
     state.read(|state| state.batch_mark(&job.item, &Kind::BatchStop).is_some())
 }
 
