@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 use izar_tests::binaries::repository;
 
 mod layers;
+mod subjects;
 mod tasks;
 
 /// A longer file contains more than one idea.
@@ -254,7 +255,7 @@ fn each_library_has_one_home() {
                 "common/text/src/template/time",
             ],
         ),
-        ("ipnet", &["controller/state/src/policy"]),
+        ("ipnet", &["controller/state/src/access/policy"]),
         ("toml", &["common/src/config"]),
         ("systemd_journal_logger", &["common/src/logging"]),
         ("sd_notify", &["common/src/service"]),
@@ -280,7 +281,10 @@ fn each_library_has_one_home() {
         ),
         (
             "lz4_flex",
-            &["controller/disk/src/trail", "controller/state/src/audit"],
+            &[
+                "controller/disk/src/trail",
+                "controller/state/src/base/trail",
+            ],
         ),
         ("raft", &["controller/consensus/src/raft"]),
         ("slog", &["controller/consensus/src/raft"]),

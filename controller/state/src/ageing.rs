@@ -13,14 +13,14 @@ use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::contexts::Exchange;
-use crate::rows::{self, Replicated};
-use crate::{State, Step, audit};
+use crate::base::journal::Step;
+use crate::base::rows::{self, Replicated};
+use crate::{Event, State};
 pub use date::{Confirmation, Date, STOP_MS, TICK_MS, TOLERANCE_MS, Tick};
 pub(crate) use provisional::Provisional;
 pub use trail::{TrailAges, TrailExpiry, TrailStart};
 
-const HOUR_MS: u64 = 3_600_000;
+pub(crate) const HOUR_MS: u64 = 3_600_000;
 pub const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// A command about the date, or about the age of the audit trail. One that is outdated has no effect.
@@ -68,6 +68,49 @@ impl Order {
     }
 }
 
+impl Ageing {
+    /// For the record of a confirmation.
+    pub(crate) fn describe(&self) -> Value {
+        json!(self.date.as_ref().map(|date| json!({
+            "date_ms": date.calendar(date.ms), "confirmed": date.is_trusted, "skew_ms": date.skew_ms,
+        })))
+    }
+
+    /// The time from which the deadlines of this step are computed.
+    pub(crate) fn stamp_ms(&self, step: &Step) -> u64 {
+        let date = self.date.as_ref();
+        date.map_or(step.at.ms(), |date| date.stamp_ms(step.at.ms()))
+    }
+
+    /// Replaces a time with the date if they disagree.
+    pub(crate) fn plausible(&self, at: Hlc) -> Hlc {
+        match &self.date {
+            Some(date) if !date.accepts(at.ms()) => {
+                Hlc::from_ms(date.calendar(date.stamp_ms(at.ms())))
+            }
+            _ => at,
+        }
+    }
+
+    /// Like [`State::not_ahead`], in Unix milliseconds. A time in the future becomes that of the last tick.
+    pub(crate) fn not_ahead_ms(&self, ms: u64) -> u64 {
+        match &self.date {
+            Some(date) if date.is_trusted && date.skewed(ms) > date.ms + TOLERANCE_MS => {
+                date.calendar(date.ms)
+            }
+            _ => ms,
+        }
+    }
+
+    pub(crate) fn turn_times(&self, at: Hlc) -> TurnTimes {
+        let now = |date: &Date| Hlc::from_ms(date.calendar(date.lagging(date.ms, DAY_MS)));
+        TurnTimes {
+            closed: self.plausible(at),
+            now: self.date.as_ref().map_or(at, now),
+        }
+    }
+}
+
 /// For readers.
 impl State {
     /// The replicated date, or else this controller's own.
@@ -98,47 +141,17 @@ impl State {
         let now = |date: &Date| date.calendar(date.lagging(date.now_ms(clock_ms), DAY_MS));
         deadline_ms <= self.date().map_or(clock_ms, now)
     }
-
-    /// When the context with this head expires, in Unix milliseconds.
-    pub fn calendar_expiry_ms(&self, head: &Exchange) -> u64 {
-        let ms = self.deadline_ms(head);
-        self.ageing
-            .date
-            .as_ref()
-            .map_or(ms, |date| date.calendar(ms))
-    }
-
-    /// About when the context that expires first was last written, and when it expires.
-    pub fn oldest_context_ms(&self) -> Option<(u64, u64)> {
-        let (project, id) = self.contexts_ending_by(u64::MAX).next()?;
-        let head = self.chain(&project, id).pop()?;
-        let written_ms = head.expires_ms.saturating_sub(HOUR_MS);
-        Some((written_ms.min(head.turn.ms()), head.expires_ms))
-    }
-
-    /// How many contexts would expire at once if the date were `next`. Reads `limit` of them at most.
-    pub fn count_expiring(&self, next: &Date, limit: usize) -> usize {
-        let candidates = self.contexts_ending_by(next.ms).take(limit);
-        candidates
-            .filter(|(project, id)| self.provisional_ms(project, id.0).is_none())
-            .count()
-    }
-
-    /// Whether the context with this head may still be read.
-    pub(crate) fn is_current(&self, head: &Exchange, clock_ms: u64) -> bool {
-        let Some(date) = &self.ageing.date else {
-            let local = self.ageing.local.as_ref();
-            let now_ms = local.map_or(clock_ms, |date| self.hidden_by_ms(date, clock_ms));
-            return head.expires_ms > now_ms.min(clock_ms);
-        };
-        head.expires_ms > self.hidden_by_ms(date, clock_ms)
-            || self.provisional_ms(&head.project, head.link.context.0) > Some(date.now_ms(clock_ms))
-    }
 }
 
 /// For commands.
 impl State {
-    pub(crate) fn run_ageing_order(&mut self, step: &mut Step, order: &Order) {
+    /// Returns whether the order set the date. Legal holds keep the trail from `held_since_ms` on.
+    pub(crate) fn run_ageing_order(
+        &mut self,
+        step: &mut Step,
+        order: &Order,
+        held_since_ms: Option<u64>,
+    ) -> bool {
         let life = self.incarnation();
         let next = match (order, &self.ageing.date) {
             (Order::Begin { date, unrecorded }, None) => {
@@ -151,9 +164,15 @@ impl State {
             (Order::Confirm(confirmation), Some(date)) if !date.is_trusted => {
                 date.confirmed(confirmation.0, life)
             }
-            (Order::ExpireTrail(expiry), Some(_)) => return self.expire_trail(step, expiry),
-            (Order::BeginSegment, _) => return self.audit(step, audit::Event::SegmentBegun),
-            _ => return,
+            (Order::ExpireTrail(expiry), Some(_)) => {
+                self.expire_trail(step, expiry, held_since_ms);
+                return false;
+            }
+            (Order::BeginSegment, _) => {
+                self.audit(step, Event::SegmentBegun);
+                return false;
+            }
+            _ => return false,
         };
 
         let seq = self.audit_seq();
@@ -163,59 +182,16 @@ impl State {
         }
         step.save(&Stored::Date(Tagged(next.clone())));
         *date = Some(next);
-        self.correct_share(step);
-        self.correct_alerts(step);
-        self.correct_last_backup(step);
-    }
-
-    /// For the record of a confirmation.
-    pub(crate) fn describe_date(&self) -> Value {
-        json!(self.ageing.date.as_ref().map(|date| json!({
-            "date_ms": date.calendar(date.ms), "confirmed": date.is_trusted, "skew_ms": date.skew_ms,
-        })))
-    }
-
-    /// The time from which the deadlines of this step are computed.
-    pub(crate) fn stamp_ms(&self, step: &Step) -> u64 {
-        let date = self.ageing.date.as_ref();
-        date.map_or(step.at.ms(), |date| date.stamp_ms(step.at.ms()))
-    }
-
-    /// Replaces a time with the date if they disagree.
-    pub(crate) fn plausible(&self, at: Hlc) -> Hlc {
-        match &self.ageing.date {
-            Some(date) if !date.accepts(at.ms()) => {
-                Hlc::from_ms(date.calendar(date.stamp_ms(at.ms())))
-            }
-            _ => at,
-        }
+        true
     }
 
     /// Lowers a time that a trusted date shows to be in the future.
     pub fn not_ahead(&self, time: Hlc) -> Hlc {
         match &self.ageing.date {
             Some(date) if date.is_trusted && date.skewed(time.ms()) > date.ms => {
-                self.plausible(time)
+                self.ageing.plausible(time)
             }
             _ => time,
-        }
-    }
-
-    /// The same in Unix milliseconds. A time in the future becomes that of the last tick.
-    pub(crate) fn not_ahead_ms(&self, ms: u64) -> u64 {
-        match &self.ageing.date {
-            Some(date) if date.is_trusted && date.skewed(ms) > date.ms + TOLERANCE_MS => {
-                date.calendar(date.ms)
-            }
-            _ => ms,
-        }
-    }
-
-    pub(crate) fn turn_times(&self, at: Hlc) -> TurnTimes {
-        let now = |date: &Date| Hlc::from_ms(date.calendar(date.lagging(date.ms, DAY_MS)));
-        TurnTimes {
-            closed: self.plausible(at),
-            now: self.ageing.date.as_ref().map_or(at, now),
         }
     }
 
@@ -228,15 +204,9 @@ impl State {
         (deadline_ms > now_ms).then_some(deadline_ms)
     }
 
-    /// The longest time for which any tenant keeps conversations.
-    pub(crate) fn longest_retention_ms(&self) -> u64 {
-        let hours = self.config.tenants.values().map(|one| one.context_hours);
-        u64::from(hours.max().unwrap_or(0)) * HOUR_MS
-    }
-
     /// An old backup can hold erased conversations whose records of erasure have expired since. So a
     /// restored site hides by the clock, although it deletes only by the date.
-    fn hidden_by_ms(&self, date: &Date, clock_ms: u64) -> u64 {
+    pub(crate) fn hidden_by_ms(&self, date: &Date, clock_ms: u64) -> u64 {
         match date.trusted_life < self.incarnation() {
             true => date.ms.max(date.skewed(clock_ms)),
             false => date.now_ms(clock_ms),

@@ -1,605 +1,294 @@
-//! The audit trail: who did what and when. It never contains a key, and prompts and answers only encrypted,
-//! for projects that ask for that.
+//! The audit trail: who did what and when. It never contains a key, and prompts and answers only
+//! encrypted, for projects that ask for that.
 //!
-//! A record is one frame, `length u32 | crc32 u32 | JSON` (big-endian), in an append-only segment
-//! that `store` keeps. In an envelope, the JSON is followed by a newline and frames from the other
-//! site.
+//! This subject has the trail's own commands and rows: checkpoints, legal holds, and the keys of full
+//! texts. Every subject writes records, so their frames are in `base`, and exported here for readers.
 
-use std::fmt;
+pub mod acts;
 
-use izar_common::clock::Hlc;
-use izar_common::health::gpu::RepairOutcome;
-use izar_common::id::{
-    DeploymentId, GpuId, Hash, ItemId, KeyId, NodeId, ProjectId, SiteId, TurnId,
-};
-use izar_common::tls::Revocation;
-use izar_common::wire::checksum;
+pub use crate::turns::Closing; // old path
+
+use std::net::IpAddr;
+
+use izar_common::id::{Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId};
+use izar_common::wire::{Wire, level};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
-use crate::acts::Act;
-pub use crate::audit_orders::{Call, LegalHold, Order, Progress, Text, TextKey};
-use crate::filters::Filter;
-use crate::last_backup::LastBackup;
-pub use crate::merkle::Checkpoint;
-use crate::partner::{Conflict, Drill, Life, Loss, Subject};
-use crate::policy::Policy;
-use crate::repairs::OpenRepair;
-use crate::turns::{Opening, Outcome};
-use crate::{Project, Standing, Tenant};
+pub use crate::Event;
+use crate::access::tenants::PROJECT_LIMIT;
+use crate::ageing::{Date, TrailExpiry};
+pub use crate::base::head::Progress;
+use crate::base::journal::Step;
+pub use crate::base::merkle::Checkpoint;
+use crate::base::merkle::Tree;
+use crate::base::names::Subject;
+use crate::base::rejection::{Rejection, check_room};
+use crate::base::rows::{self, Replicated};
+pub use crate::base::trail::{
+    ENVELOPE_BYTES, Error, Frame, Frames, Heading, Place, Position, RECORD_LIMIT, Record, decode,
+    encode, ends, first, frames, pack, records, unpack,
+};
+use crate::erasures::Erasure;
+use crate::{Config, State};
 
-/// Largest record that is accepted when a segment is read. Openings have about 700 bytes; an act
-/// holds two versions of what an admin request can carry.
-pub const RECORD_LIMIT: usize = 2 * ENVELOPE_BYTES;
-/// The most bytes of frames in an envelope.
-pub const ENVELOPE_BYTES: usize = 2 << 20;
-/// Length and checksum before a record's JSON.
-const HEADER_BYTES: usize = 8;
+/// Legal holds of a site.
+const HOLD_LIMIT: usize = 1_000;
+/// An upper bound for the bytes of a call in a command.
+const CALL_BYTES: usize = 600;
 
-/// Something that an operator may have to prove later.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "event", rename_all = "snake_case")]
-pub enum Event {
-    TurnOpened {
-        opening: Opening,
+/// A command about the audit trail.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Order {
+    /// Has no effect if another checkpoint came first. `tree` is what it signs.
+    Checkpoint {
+        checkpoint: Checkpoint,
+        tree: Tree,
     },
-    TurnClosed(Closing),
-    /// The turn had been closed as abandoned because its controller could not be reached. This is
-    /// how it really ended.
-    TurnCorrected(Closing),
-    /// The client resumed its stream on another controller.
-    TurnResumed {
-        turn: TurnId,
-        node: NodeId,
-    },
-    KeyCreated {
-        key: KeyId,
-        project: ProjectId,
-        policy: Policy,
-    },
-    PolicySet {
-        key: KeyId,
-        before: Box<Policy>,
-        after: Box<Policy>,
-    },
-    SecretAdded {
-        key: KeyId,
-    },
-    SecretRetired {
-        key: KeyId,
-    },
-    /// `turn` is `None` if all conversations of the project were erased. `count` is in turns.
-    Erased {
-        project: ProjectId,
-        turn: Option<TurnId>,
-        count: u64,
-    },
-    Administered {
-        act: Box<Act>,
-    },
-    KeyRevoked {
-        key: KeyId,
-    },
-    KeyDeleted {
-        key: KeyId,
-    },
-    ModelRegistered {
-        revision: Hash,
-        name: String,
-    },
-    ModelRemoved {
-        revision: Hash,
-        name: String,
-    },
-    Deployed {
-        deployment: DeploymentId,
-        revision: Hash,
-        replicas: u32,
-    },
-    Undeployed {
-        deployment: DeploymentId,
-    },
-    TenantSet {
-        tenant: Tenant,
-    },
-    ProjectSet {
-        project: Project,
-    },
-    /// With the whole list, so that an auditor can look up the version in a turn's record.
-    FilterSet {
-        filter: Filter,
-    },
-    FilterRemoved {
-        project: ProjectId,
-    },
-    AliasSet {
-        alias: DeploymentId,
-        deployment: Option<DeploymentId>,
-    },
-    StandingSet {
-        agent: NodeId,
-        standing: Option<Standing>,
-    },
-    /// The cluster was rebuilt from a backup, or from the data of one member. Whatever followed
-    /// `applied` in the previous life is not part of this one.
-    ClusterRebuilt {
-        incarnation: u64,
-        applied: u64,
-    },
-    GpuHeld {
-        gpu: GpuId,
-        agent: NodeId,
-        quarantined: bool,
-        reason: String,
-    },
-    /// Released by an operator, or because its agent found that the GPU works again.
-    GpuReleased {
-        gpu: GpuId,
-        agent: NodeId,
-        reason: String,
-        operator: bool,
-    },
-    /// A controller that had lost its data received the group's state.
-    MemberReadmitted {
-        node: NodeId,
-    },
-    BackupKept {
-        backup: LastBackup,
-    },
-    RepairOrdered {
-        repair: OpenRepair,
-    },
-    RepairEnded {
-        id: u64,
-        agent: NodeId,
-        outcome: RepairOutcome,
-        reason: String,
-    },
-    /// Every controller now runs a version that knows this feature level.
-    LevelRaised {
-        level: u16,
-    },
-    CertificatesRevoked {
-        revocation: Revocation,
-    },
-    /// Records of the other site, byte for byte. It is not one of this site's records: it is never sent
-    /// back, and it carries the number of the next one without using it up.
-    Envelope {
-        life: Life,
-        #[serde(skip)]
-        frames: Vec<u8>,
-    },
-    /// These records of the other site expired or were lost before they could be copied.
-    TrailGap {
-        life: Life,
-        first: u64,
-        last: u64,
-    },
-    /// The other site is new, or was restored.
-    PartnerMet {
-        site: SiteId,
-        life: Life,
-    },
-    /// The other site had not acknowledged this turn's last record when its client was answered.
-    TurnUnacknowledged {
-        turn: TurnId,
-    },
-    /// Turns wait for the other site again.
-    PartnerCaughtUp,
-    /// A site was declared lost, or has come back.
-    SiteLoss {
-        loss: Loss,
-    },
-    Conflict {
-        subject: Subject,
-        conflict: Box<Conflict>,
-    },
-    /// The digests of the sites differed twice in a row, so rows were sent again.
-    SitesDiffered {
-        buckets: u64,
-    },
-    DrillPlanned {
-        drill: Drill,
-    },
-    AlertFired {
-        alert: crate::alerts::Name,
-        detail: String,
-    },
-    AlertResolved {
-        alert: crate::alerts::Name,
-    },
-    Called(Call),
-    /// There were more calls without a turn than can be recorded.
-    CallsOmitted {
-        count: u64,
+    /// `omitted` counts the calls that did not fit into the controller's queue.
+    Calls {
+        calls: Vec<Call>,
+        omitted: u64,
     },
     Text(Text),
-    /// The texts that this key sealed can no longer be read.
-    TextKeyDestroyed {
-        id: Hash,
-        project: ProjectId,
-    },
-    /// An agent received the key of an encrypted model.
-    ModelKeySent {
+    AddTextKey(TextKey),
+    Hold(LegalHold),
+    Release(HoldId),
+    /// Syslog has the records up to here.
+    Forwarded(Position),
+    NoteModelKey {
         agent: NodeId,
         revision: Hash,
     },
-    Checkpoint(Checkpoint),
-    /// The records up to `last` have passed their retention, and all controllers remove them.
-    TrailExpired {
-        last: u64,
-        retention_days: u64,
-    },
-    /// The segment before this record began with a time in the future.
-    SegmentBegun,
-    ItemStored {
-        project: ProjectId,
-        key: KeyId,
-        item: ItemId,
-        kind: crate::item_kind::Kind,
-        owners: Vec<ItemId>,
-        bytes: u64,
-    },
-    /// `count` includes what the item owned, and the stored turns that had used it.
-    ItemRemoved {
-        project: ProjectId,
-        key: KeyId,
-        item: ItemId,
-        count: u64,
-    },
-    /// The fingerprints of the master keys that stored data may be sealed with from now on.
-    MasterKeysChanged {
-        in_use: Vec<String>,
-    },
 }
 
-/// The end of a turn. It repeats whose turn it was, so that a search needs only this record.
+/// A call of the API that opened no turn: it was refused, or needed no model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Closing {
+pub struct Call {
+    /// The request's id, which contains the time of its arrival.
+    pub turn: TurnId,
+    pub address: IpAddr,
+    /// Unknown if it had no valid key.
+    pub project: Option<ProjectId>,
+    pub key: Option<KeyId>,
+    /// The method and the path.
+    pub request: String,
+    pub status: u16,
+    /// The error's code.
+    pub code: Option<String>,
+}
+
+/// A part of a request's body or of its answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Text {
     pub turn: TurnId,
     pub project: ProjectId,
-    pub key: KeyId,
-    /// See [`Outcome::status`].
-    pub status: u16,
-    pub outcome: Outcome,
+    pub is_answer: bool,
+    /// Counts the parts from 0.
+    pub part: u32,
+    /// The id of the [`TextKey`].
+    pub sealed_with: Hash,
+    /// In Base64.
+    pub sealed: String,
 }
 
-/// An event and its number: `seq` counts the records of a site without a gap.
+/// Encrypts a project's texts in the trail. Records never change, so destroying this key is how they are
+/// erased. It must never appear in a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
-    pub site: SiteId,
-    pub seq: u64,
-    pub at: Hlc,
-    pub what: Event,
+pub struct TextKey {
+    /// At least half of it is random.
+    pub id: Hash,
+    pub tenant: TenantId,
+    pub project: ProjectId,
+    pub created_ms: u64,
+    /// The key, sealed like the tenant's conversations.
+    pub sealed: Vec<u8>,
 }
 
-/// How the JSON of every record begins, read without parsing the rest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Heading<'a> {
-    pub site: &'a str,
-    pub seq: u64,
-    pub ms: u64,
-    pub event: &'a str,
+/// Keeps records from expiring, and full texts from being erased.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LegalHold {
+    pub name: HoldId,
+    pub reason: String,
+    /// Older records may still expire. In Unix milliseconds.
+    pub since_ms: u64,
 }
 
-/// Where a record ends in the segments. It is the same on all controllers of a site.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Position {
-    pub segment: u64,
-    pub offset: u64,
+impl Order {
+    /// The feature level that knows it.
+    pub(crate) fn level(&self) -> u16 {
+        match self {
+            Self::Checkpoint { .. }
+            | Self::Calls { .. }
+            | Self::Text(..)
+            | Self::AddTextKey(..)
+            | Self::Hold(..)
+            | Self::Release(..)
+            | Self::Forwarded(..)
+            | Self::NoteModelKey { .. } => level::FIRST,
+        }
+    }
+
+    /// See `Command::weight`.
+    pub fn weight(&self) -> usize {
+        match self {
+            Self::Checkpoint { .. } => 2 * 64 * size_of::<Hash>(),
+            Self::Calls { calls, .. } => calls.len() * CALL_BYTES,
+            Self::Text(text) => text.sealed.len(),
+            Self::AddTextKey(key) => key.sealed.len(),
+            Self::Hold(hold) => hold.reason.len(),
+            Self::Release(_) | Self::Forwarded(_) | Self::NoteModelKey { .. } => 0,
+        }
+    }
 }
 
-/// The position of a record in the trail, and what decides where its segment ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
-    pub seq: u64,
-    /// Its time in Unix milliseconds.
-    pub ms: u64,
-    /// Where its frame ends in the segment.
-    pub end: usize,
+impl Config {
+    /// The earliest time that a legal hold keeps.
+    pub(crate) fn held_since_ms(&self) -> Option<u64> {
+        self.holds.values().map(|hold| hold.since_ms).min()
+    }
+
+    /// What the audit trail shows before and after an administrator's command.
+    pub(crate) fn describe_audit_order(&self, order: &Order) -> Value {
+        match order {
+            Order::Hold(LegalHold { name, .. }) | Order::Release(name) => {
+                json!(self.holds.get(name))
+            }
+            _ => Value::Null,
+        }
+    }
 }
 
-/// Records as frames, in order.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Frames {
-    bytes: Vec<u8>,
-    places: Vec<Place>,
-}
+impl State {
+    /// The last of these segments that has expired at `date`, together with all before it.
+    pub fn expired_trail(&self, segments: &[TrailExpiry], date: &Date) -> Option<TrailExpiry> {
+        self.expired_unheld(segments, date, self.config.held_since_ms())
+    }
 
-impl<'a> Heading<'a> {
-    pub fn of(json: &'a [u8]) -> Option<Self> {
-        let mut rest = json;
-        let mut field = |before: &str, end: u8| {
-            rest = rest.strip_prefix(before.as_bytes())?;
-            let value;
-            (value, rest) = rest.split_at(rest.iter().position(|byte| *byte == end)?);
-            std::str::from_utf8(value).ok()
+    pub(crate) fn run_audit_order(
+        &mut self,
+        step: &mut Step,
+        order: &Order,
+    ) -> Result<(), Rejection> {
+        match order.clone() {
+            Order::Checkpoint { checkpoint, tree } => {
+                if checkpoint.before == self.head.audit.signed && tree.size > checkpoint.before.size
+                {
+                    self.head.audit.signed = tree;
+                    self.audit(step, Event::Checkpoint(checkpoint));
+                }
+            }
+            Order::Calls { calls, omitted } => {
+                for call in calls {
+                    self.audit(step, Event::Called(call));
+                }
+                if omitted > 0 {
+                    self.audit(step, Event::CallsOmitted { count: omitted });
+                }
+            }
+            Order::Text(text) if self.is_erased(&text) => {}
+            Order::Text(text) => self.audit(step, Event::Text(text)),
+            Order::AddTextKey(key) => {
+                let keys = &mut self.config.text_keys;
+                // Each controller of both sites may add one for a project at the same moment.
+                check_room(keys.len(), 10 * PROJECT_LIMIT, "keys for audit texts")?;
+                step.save(&key);
+                keys.insert(key.id, key);
+            }
+            Order::Hold(hold) => {
+                check_room(self.config.holds.len(), HOLD_LIMIT, "legal holds")?;
+                step.save(&hold);
+                self.config.holds.insert(hold.name.clone(), hold);
+            }
+            Order::Release(name) => {
+                let removed = self.config.holds.remove(&name);
+                step.delete(&removed.ok_or(Rejection::UnknownHold(name))?);
+            }
+            Order::Forwarded(position) => {
+                self.head.audit.forwarded = self.head.audit.forwarded.max(position);
+            }
+            Order::NoteModelKey { agent, revision } => {
+                self.audit(step, Event::ModelKeySent { agent, revision });
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the text belongs to a turn that was running when its project was erased.
+    fn is_erased(&self, text: &Text) -> bool {
+        if self.level() >= level::THIRD {
+            return self.is_interrupted(&text.project, text.turn);
+        }
+        let project = self.config.projects.get(&text.project);
+        let erasure =
+            project.and_then(|project| self.project_erasure(&project.tenant, &project.id));
+        erasure.is_some_and(|erasure| text.turn.ms() < erasure.at_ms)
+    }
+
+    /// Refuses to erase a project whose full texts are under a legal hold.
+    pub fn check_unheld(&self, project: &ProjectId) -> Result<(), Rejection> {
+        let mut keys = self.config.text_keys.values();
+        match self.config.holds.keys().next() {
+            Some(hold) if keys.any(|key| key.project == *project) => Err(Rejection::Held {
+                project: project.clone(),
+                hold: hold.clone(),
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Destroys the keys that the erasure of a whole project or tenant covers.
+    pub(crate) fn destroy_text_keys(&mut self, step: &mut Step, erasure: &Erasure) {
+        let is_covered = |_: &Hash, key: &mut TextKey| {
+            erasure.reaches(&key.tenant, &key.project)
+                && (erasure.is_wipe() || key.created_ms <= erasure.at_ms)
         };
-        Some(Self {
-            site: field("{\"site\":\"", b'"')?,
-            seq: field("\",\"seq\":", b',')?.parse().ok()?,
-            ms: Hlc(field(",\"at\":", b',')?.parse().ok()?).ms(),
-            event: field(",\"what\":{\"event\":\"", b'"')?,
-        })
-    }
-}
-
-impl Position {
-    /// After every record.
-    pub const END: Self = Self::new(u64::MAX, 0);
-
-    pub const fn new(segment: u64, offset: usize) -> Self {
-        let offset = offset as u64;
-        Self { segment, offset }
-    }
-}
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.segment, self.offset)
-    }
-}
-
-impl From<Position> for String {
-    fn from(position: Position) -> Self {
-        position.to_string()
-    }
-}
-
-impl TryFrom<String> for Position {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        let parts = text.split_once('.');
-        parts
-            .and_then(|(segment, offset)| {
-                Some(Self::new(segment.parse().ok()?, offset.parse().ok()?))
-            })
-            .ok_or("it is not the position of a record")
-    }
-}
-
-/// About the size of the record that opens or closes a turn.
-const TURN_RECORD_BYTES: usize = 640;
-
-impl Frames {
-    /// Appends a record, and returns its frame.
-    pub fn push(&mut self, record: &Record) -> Frame<'_> {
-        let at = self.bytes.len();
-        encode(record, &mut self.bytes);
-        self.places.push(Place {
-            seq: record.seq,
-            ms: record.at.ms(),
-            end: self.bytes.len(),
-        });
-        let bytes = &self.bytes[at..];
-        Frame { bytes, at }
-    }
-    pub fn decoded(&self) -> Vec<Record> {
-        decode(&self.bytes).unwrap()
-    }
-    /// Makes room for this many records of a turn.
-    pub fn reserve(&mut self, records: usize) {
-        self.bytes.reserve(records * TURN_RECORD_BYTES);
-        self.places.reserve(records);
-    }
-    pub fn append(&mut self, other: Self) {
-        if self.bytes.is_empty() {
-            *self = other;
-            return;
-        }
-        let before = self.bytes.len();
-        self.bytes.extend_from_slice(&other.bytes);
-        self.places
-            .extend(other.places.into_iter().map(|place| Place {
-                end: before + place.end,
-                ..place
-            }));
-    }
-    pub fn bytes(&self) -> &[u8] {
-        &self.bytes
-    }
-    /// Returns each record's place and where its frame begins.
-    pub fn places(&self) -> impl Iterator<Item = (usize, &Place)> {
-        let begins = std::iter::once(0).chain(self.places.iter().map(|place| place.end));
-        begins.zip(&self.places)
-    }
-}
-
-/// Why a segment cannot be read.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    #[error("the record at byte {0} is cut off")]
-    Truncated(usize),
-    #[error("the record at byte {0} has a wrong checksum or length")]
-    Damaged(usize),
-}
-
-/// Appends a record's frame to `out`.
-pub fn encode(record: &Record, out: &mut Vec<u8>) {
-    let start = out.len();
-    out.extend_from_slice(&[0; HEADER_BYTES]);
-    serde_json::to_writer(&mut *out, record)
-        .expect("a record has only string keys and writing to memory succeeds");
-    if let Event::Envelope { frames, .. } = &record.what {
-        out.push(b'\n');
-        out.extend_from_slice(frames);
-    }
-    let json = &out[start + HEADER_BYTES..];
-    let (length, crc) = (
-        (json.len() as u32).to_be_bytes(),
-        checksum(json).to_be_bytes(),
-    );
-    out[start..start + 4].copy_from_slice(&length);
-    out[start + 4..start + HEADER_BYTES].copy_from_slice(&crc);
-}
-
-/// A frame whose checksum is right.
-#[derive(Debug, Clone, Copy)]
-pub struct Frame<'a> {
-    /// The whole frame.
-    pub bytes: &'a [u8],
-    /// Where it begins in its segment.
-    pub at: usize,
-}
-
-impl<'a> Frame<'a> {
-    pub fn payload(&self) -> &'a [u8] {
-        &self.bytes[HEADER_BYTES..]
-    }
-
-    /// Where it ends in its segment.
-    pub fn end(&self) -> usize {
-        self.at + self.bytes.len()
-    }
-
-    /// Compact JSON has no newline, so this needs no parsing.
-    pub fn is_envelope(&self) -> bool {
-        self.payload().contains(&b'\n')
-    }
-
-    pub fn record(&self) -> Result<Record, Error> {
-        let mut parser = serde_json::Deserializer::from_slice(self.payload()).into_iter::<Record>();
-        let mut record = parser
-            .next()
-            .and_then(Result::ok)
-            .ok_or(Error::Damaged(self.at))?;
-        if let Event::Envelope { frames, .. } = &mut record.what {
-            *frames = self
-                .payload()
-                .get(parser.byte_offset() + 1..)
-                .unwrap_or_default()
-                .to_vec();
-        }
-        Ok(record)
-    }
-
-    fn place(&self) -> Result<Place, Error> {
-        let Record { seq, at, .. } = self.record()?;
-        Ok(Place {
-            seq,
-            ms: at.ms(),
-            end: self.end(),
-        })
-    }
-}
-
-/// Returns the frames of a segment, up to the first error.
-pub fn frames(segment: &[u8]) -> impl Iterator<Item = Result<Frame<'_>, Error>> {
-    let mut next = Some(0);
-    std::iter::from_fn(move || {
-        let at = next.filter(|at| *at < segment.len())?;
-        let frame = frame_at(segment, at);
-        next = frame.as_ref().ok().map(Frame::end);
-        Some(frame)
-    })
-}
-
-/// Like [`frames`], with the frames inside each envelope in its place. An envelope ends with its last
-/// frame, so `bytes` may begin and end at any record.
-pub fn records(bytes: &[u8]) -> impl Iterator<Item = Result<Frame<'_>, Error>> {
-    let mut next = Some(0);
-    std::iter::from_fn(move || {
-        let mut at = next.filter(|at| *at < bytes.len())?;
-        let json = bytes.get(at + HEADER_BYTES..).unwrap_or_default();
-        if Heading::of(json).is_some_and(|heading| heading.event == "envelope")
-            && let Some(newline) = json.iter().position(|byte| *byte == b'\n')
-        {
-            at += HEADER_BYTES + newline + 1;
-        }
-        let frame = frame_at(bytes, at);
-        next = frame.as_ref().ok().map(Frame::end);
-        Some(frame)
-    })
-}
-
-/// Reads all records of a segment.
-pub fn decode(segment: &[u8]) -> Result<Vec<Record>, Error> {
-    frames(segment).map(|frame| frame?.record()).collect()
-}
-
-/// Returns the places of a segment's first and last record, if it has any. Decodes only these two.
-pub fn ends(segment: &[u8]) -> Result<Option<(Place, Place)>, Error> {
-    let Some(frame) = frames(segment).last().transpose()? else {
-        return Ok(None);
-    };
-    let mut last = frame.place()?;
-    last.seq -= u64::from(frame.is_envelope());
-    Ok(first(segment)?.map(|first| (first, last)))
-}
-
-/// Returns the place of the first record; `begin` is the beginning of a segment.
-pub fn first(begin: &[u8]) -> Result<Option<Place>, Error> {
-    frames(begin).next().map(|frame| frame?.place()).transpose()
-}
-
-/// Compresses frames for the other site.
-pub fn pack(frames: &[u8]) -> Vec<u8> {
-    lz4_flex::compress_prepend_size(frames)
-}
-
-/// Undoes [`pack`], for at most [`ENVELOPE_BYTES`]. Empty input means no frames.
-pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, Error> {
-    match lz4_flex::block::uncompressed_size(packed) {
-        _ if packed.is_empty() => Ok(Vec::new()),
-        Ok((size, block)) if size <= ENVELOPE_BYTES => {
-            lz4_flex::decompress(block, size).map_err(|_| Error::Damaged(0))
-        }
-        _ => Err(Error::Damaged(0)),
-    }
-}
-
-/// Checks the frame that begins at `at`.
-fn frame_at(segment: &[u8], at: usize) -> Result<Frame<'_>, Error> {
-    let header = segment[at..]
-        .first_chunk::<HEADER_BYTES>()
-        .ok_or(Error::Truncated(at))?;
-    let [a, b, c, d, e, f, g, h] = *header;
-    let length = u32::from_be_bytes([a, b, c, d]) as usize;
-    if length > RECORD_LIMIT {
-        return Err(Error::Damaged(at));
-    }
-    let end = at + HEADER_BYTES + length;
-    let json = segment
-        .get(at + HEADER_BYTES..end)
-        .ok_or(Error::Truncated(at))?;
-    if checksum(json) != u32::from_be_bytes([e, f, g, h]) {
-        return Err(Error::Damaged(at));
-    }
-    let bytes = &segment[at..end];
-    Ok(Frame { bytes, at })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn record(seq: u64) -> Record {
-        Record {
-            site: "east".parse().unwrap(),
-            seq,
-            at: Hlc::from_ms(1),
-            what: Event::TurnUnacknowledged { turn: TurnId(7) },
+        let covered: Vec<_> = self.config.text_keys.extract_if(.., is_covered).collect();
+        for (id, key) in covered {
+            step.delete(&key);
+            self.decide(step, Subject::TextKey(id));
+            let project = key.project;
+            self.audit(step, Event::TextKeyDestroyed { id, project });
         }
     }
+}
 
-    #[test]
-    fn records_round_trip_and_damage_is_noticed() {
-        let mut segment = Vec::new();
-        encode(&record(1), &mut segment);
-        encode(&record(2), &mut segment);
-        assert_eq!(decode(&segment).unwrap(), [record(1), record(2)]);
-        let (first, last) = ends(&segment).unwrap().unwrap();
-        assert_eq!((first.seq, last.seq, last.end), (1, 2, segment.len()));
-        assert_eq!(
-            (super::first(&segment), ends(&[])),
-            (Ok(Some(first)), Ok(None))
-        );
-        assert_eq!(
-            decode(&segment[..segment.len() - 1]),
-            Err(Error::Truncated(segment.len() / 2))
-        );
-        segment[12] ^= 1;
-        assert_eq!(decode(&segment), Err(Error::Damaged(0)));
+impl Wire for LegalHold {
+    const TYPE: u16 = rows::FIRST_TYPE + 32;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for LegalHold {
+    fn id(&self) -> impl AsRef<[u8]> {
+        self.name.as_str()
+    }
+
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.config.holds.values().for_each(visit);
+    }
+
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.config.holds.insert(self.name.clone(), self);
+        Ok(())
+    }
+}
+
+impl Wire for TextKey {
+    const TYPE: u16 = rows::FIRST_TYPE + 33;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for TextKey {
+    fn id(&self) -> impl AsRef<[u8]> {
+        self.id.0
+    }
+
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.config.text_keys.values().for_each(visit);
+    }
+
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.config.text_keys.insert(self.id, self);
+        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 
-use crate::usage::Day;
+use crate::base::names::Day;
 
 /// Remembers the current day of each time zone in use. There are about 600 zones.
 #[derive(Debug, Default)]

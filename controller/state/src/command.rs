@@ -8,33 +8,38 @@ use izar_common::health::gpu::{Action, Hold, RepairOutcome};
 use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::manifest::Manifest;
 use izar_common::tls::Revocation;
+use izar_common::wire::level::FIRST;
 use izar_common::wire::peer::raw;
 use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
-use crate::acts::Call;
-use crate::authority::Authority;
-use crate::background::{Background, Stop};
-use crate::contexts::Exchange;
+use crate::access::authority::Authority;
+use crate::access::filters::Filter;
+use crate::access::keys::Key;
+use crate::access::policy::Policy;
+use crate::access::safeguards::Safeguards;
+use crate::access::tenants::{Project, Tenant};
+use crate::audit::acts::Call;
+use crate::base::head::Program;
+pub use crate::base::journal::Reply;
+use crate::base::names::{Removal, Subject};
+pub use crate::base::rejection::Rejection;
+use crate::cluster::last_backup::LastBackup;
+use crate::cluster::members::Membership;
+use crate::cluster::{alerts, master_keys};
+use crate::conversations::Exchange;
+use crate::conversations::background::{Background, Stop};
+use crate::deployments::Deployment;
+use crate::deployments::options::{DeploymentOptions, Options};
+use crate::deployments::plan::{Plan, Standing};
+use crate::deployments::repairs::Target;
 use crate::erasures::Erasure;
-use crate::filters::Filter;
-use crate::last_backup::LastBackup;
-use crate::level::{FIRST, Program};
-use crate::master_keys;
-use crate::members::Membership;
-use crate::options::{DeploymentOptions, Options};
-use crate::partner::Subject;
-use crate::policy::Policy;
-use crate::quota::{self};
-pub use crate::rejection::Rejection;
-use crate::removals::Removal;
-use crate::repairs::Target;
-use crate::safeguards::Safeguards;
+use crate::items::{self, Part};
 use crate::sites::Order;
 use crate::sites::merge::SharedRow;
 pub use crate::turns::Origin;
-use crate::turns::{Course, Opening, Outcome};
-use crate::{Deployment, Key, Plan, Project, Standing, Tenant, alerts, audit, items};
+use crate::turns::{Course, Opening, Outcome, quota};
+use crate::{audit, retention};
 
 /// Commands of one controller that are decided together, as one Raft entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -244,9 +249,9 @@ pub enum Command {
     ResealSecrets(Vec<Tagged<master_keys::Resealed>>),
     /// Replaces the list of this site's controllers. Refused unless it has the next version.
     SetMembers(Tagged<Membership>),
-    Objects(crate::objects::Order),
-    Erasures(crate::erasures::Order),
-    History(crate::histories::Order),
+    Objects(crate::items::objects::Order),
+    Erasures(crate::retention::Order),
+    History(crate::cluster::histories::Order),
     Ageing(crate::ageing::Order),
     /// Runs `command` only if the caller's key still allows it at `now_ms`, the proposer's wall clock.
     Authorized {
@@ -312,47 +317,11 @@ impl Command {
             | Command::AdoptTurn(..)
             | Command::PutFilter(..)
             | Command::RemoveFilter(..) => FIRST,
-            Command::Sites(
-                Order::Pair { .. }
-                | Order::Meet { .. }
-                | Order::Acknowledge(..)
-                | Order::Resend(..)
-                | Order::Repair(..)
-                | Order::HandOver(..)
-                | Order::StopWaiting(..)
-                | Order::DeclareLost(..)
-                | Order::Drill(..)
-                | Order::Level(..),
-            ) => FIRST,
-            Command::History(_) | Command::Sites(Order::NoteRival(_) | Order::TakeBack(_)) => {
-                izar_common::wire::level::THIRD
-            }
-            Command::Sites(Order::Merge(shipment)) => shipment
-                .rows
-                .iter()
-                .map(SharedRow::level)
-                .fold(FIRST, u16::max),
-            Command::Alerts(
-                alerts::Order::Update { .. }
-                | alerts::Order::Notified { .. }
-                | alerts::Order::Silence(..)
-                | alerts::Order::Unsilence(..),
-            ) => FIRST,
-            Command::Audit(
-                audit::Order::Checkpoint { .. }
-                | audit::Order::Calls { .. }
-                | audit::Order::Text(..)
-                | audit::Order::AddTextKey(..)
-                | audit::Order::Hold(..)
-                | audit::Order::Release(..)
-                | audit::Order::Forwarded(..)
-                | audit::Order::NoteModelKey { .. },
-            ) => FIRST,
-            Command::Items(items::Order::Put(part, _) | items::Order::Import(part, _)) => {
-                part.item.kind.level()
-            }
-            Command::Items(items::Order::Abandon(..) | items::Order::Remove { .. }) => FIRST,
-            Command::Items(items::Order::Tag(_)) => izar_common::wire::level::SECOND,
+            Command::Sites(order) => order.level(),
+            Command::History(_) => izar_common::wire::level::THIRD,
+            Command::Alerts(order) => order.level(),
+            Command::Audit(order) => order.level(),
+            Command::Items(order) => order.level(),
             Command::Administer { effect, .. } => match effect {
                 Effect::Change(command) => command.level(),
                 Effect::Local { .. } | Effect::Refused(_) => FIRST,
@@ -382,7 +351,7 @@ impl Command {
     }
 
     /// Whether the command puts a sealed text, or the key of some, into the log, even if it is refused.
-    pub(super) fn has_text(&self) -> bool {
+    pub(crate) fn has_text(&self) -> bool {
         match self {
             Command::AppendTurn { .. }
             | Command::Submit { .. }
@@ -542,13 +511,6 @@ impl Command {
     }
 }
 
-/// The result of a command.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
-    Done,
-    Rejected(Rejection),
-}
-
 impl Subject {
     /// What a command decides, if both sites share it.
     pub(crate) fn of(command: &Command) -> Option<Self> {
@@ -583,4 +545,32 @@ impl Subject {
             _ => return None,
         })
     }
+}
+
+/// The command that restores exchanges from a backup with these wipes.
+pub fn import_exchanges(wipes: &[Erasure], all: Vec<(Exchange, Vec<u8>)>) -> Command {
+    let owners = all.iter().map(|(it, _)| (&it.tenant, &it.project));
+    match reaching(wipes, &owners.collect::<Vec<_>>()) {
+        Some(wipes) => Command::Erasures(retention::Order::ImportExchanges(wipes, all)),
+        None => Command::ImportExchanges(all),
+    }
+}
+
+/// The same for a part of an item.
+pub fn import_part(wipes: &[Erasure], part: Part, sealed: Vec<u8>) -> Command {
+    match reaching(wipes, &[(&part.item.tenant, &part.item.project)]) {
+        Some(wipes) => {
+            Command::Erasures(retention::Order::ImportPart(wipes, Box::new(part), sealed))
+        }
+        None => Command::Items(items::Order::Import(part, sealed)),
+    }
+}
+
+fn reaching(wipes: &[Erasure], owners: &[(&TenantId, &ProjectId)]) -> Option<Vec<Erasure>> {
+    let is_needed = |wipe: &&Erasure| {
+        let mut owners = owners.iter();
+        owners.any(|(tenant, project)| wipe.reaches(tenant, project))
+    };
+    let needed: Vec<_> = wipes.iter().filter(is_needed).cloned().collect();
+    (!needed.is_empty()).then_some(needed)
 }

@@ -1,5 +1,15 @@
-//! Deployments, which say what is served under which name, and aliases, which are other names of
-//! deployments.
+//! What is served, and where: models, deployments and their options, the leader's plan, and the agents'
+//! GPUs.
+//!
+//! This file has deployments, which say what is served under which name, and aliases, which are other
+//! names of deployments.
+
+mod describe;
+pub mod gpus;
+pub mod models;
+pub mod options;
+pub mod plan;
+pub mod repairs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,9 +18,10 @@ use izar_common::wire::Wire;
 use izar_common::wire::agent::EngineOptions;
 use serde::{Deserialize, Serialize};
 
-use crate::rejection::Rejection;
-use crate::rows::{self, Replicated};
-use crate::{State, Step, audit, check_room};
+use crate::base::journal::Step;
+use crate::base::rejection::{Rejection, check_room};
+use crate::base::rows::{self, Replicated};
+use crate::{Config, Event, State};
 
 /// A deployment's own defaults, all but `top_k` in thousandths. `None` means the value that the
 /// model's files recommend.
@@ -60,7 +71,7 @@ pub struct Constraints {
 
 /// Another name of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Alias {
+pub(crate) struct Alias {
     pub alias: DeploymentId,
     pub deployment: DeploymentId,
 }
@@ -74,6 +85,13 @@ impl Deployment {
     /// Whether its workers load this revision.
     pub fn uses(&self, revision: Hash) -> bool {
         self.revisions().any(|used| used == revision)
+    }
+}
+
+impl Config {
+    /// A deployment of either site.
+    pub fn any_deployment(&self, id: &DeploymentId) -> Option<&Deployment> {
+        self.deployments.get(id).or_else(|| self.elsewhere.get(id))
     }
 }
 
@@ -119,7 +137,7 @@ impl Replicated for Alias {
 }
 
 impl State {
-    pub(super) fn deploy(
+    pub(crate) fn deploy(
         &mut self,
         step: &mut Step,
         deployment: &Deployment,
@@ -148,12 +166,12 @@ impl State {
         step.save(deployment);
         deployments.insert(deployment.id.clone(), deployment.clone());
         // New settings are tried at once, not by the next request.
-        self.set_asleep(step, &deployment.id, false);
+        self.config.set_asleep(step, &deployment.id, false);
         if is_new {
             // The other site may have set options while an earlier deployment was being removed.
             self.forget_options(step, &deployment.id);
         }
-        let event = audit::Event::Deployed {
+        let event = Event::Deployed {
             deployment: deployment.id.clone(),
             revision: deployment.revision,
             replicas: deployment.replicas,
@@ -163,7 +181,7 @@ impl State {
     }
 
     /// Changes a deployment if it still is what the operator's command was computed from.
-    pub(super) fn redeploy(
+    pub(crate) fn redeploy(
         &mut self,
         step: &mut Step,
         was: &Deployment,
@@ -175,7 +193,7 @@ impl State {
         }
     }
 
-    pub(super) fn undeploy(&mut self, step: &mut Step, id: &DeploymentId) -> Result<(), Rejection> {
+    pub(crate) fn undeploy(&mut self, step: &mut Step, id: &DeploymentId) -> Result<(), Rejection> {
         let mut aliases = self.config.aliases.iter();
         if let Some((alias, _)) = aliases.find(|(_, deployment)| *deployment == id) {
             return Err(Rejection::HasAlias {
@@ -191,12 +209,12 @@ impl State {
         step.delete(&deployment);
         self.forget_options(step, id);
         let deployment = deployment.id;
-        self.audit(step, audit::Event::Undeployed { deployment });
+        self.audit(step, Event::Undeployed { deployment });
         Ok(())
     }
 
     /// Points an alias at a deployment, or removes the alias.
-    pub(super) fn set_alias(
+    pub(crate) fn set_alias(
         &mut self,
         step: &mut Step,
         alias: &DeploymentId,
@@ -227,7 +245,7 @@ impl State {
                 .ok_or_else(|| Rejection::UnknownAlias(alias.clone()))?;
             step.delete(&Alias { alias, deployment });
         }
-        let event = audit::Event::AliasSet {
+        let event = Event::AliasSet {
             alias: alias.clone(),
             deployment: deployment.cloned(),
         };

@@ -6,11 +6,14 @@ use izar_common::id::{Hash, NodeId, TurnId};
 use izar_common::manifest::{File, Kind, Manifest};
 use izar_common::wire::Tagged;
 
-use crate::Write;
-use crate::command::{Batch, Command, Origin};
-use crate::options::{DeploymentOptions, Options};
-use crate::turns::{Opening, Outcome};
-use crate::{Applied, Credential, Deployment, Key, KeyStatus, State, audit};
+use crate::State;
+use crate::access::keys::{Credential, Key, KeyStatus};
+use crate::base::journal::{Applied, Write};
+use crate::base::trail;
+use crate::command::{Batch, Command};
+use crate::deployments::Deployment;
+use crate::deployments::options::{DeploymentOptions, Options};
+use crate::turns::{Opening, Origin, Outcome};
 
 pub fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
@@ -112,9 +115,9 @@ pub fn deployment(replicas: u32) -> Deployment {
 
 /// A change to files that a key asks for at time 100, from 192.0.2.7.
 pub fn authorized(key: &str, command: Command) -> Command {
-    let authority = crate::authority::Authority {
+    let authority = crate::access::authority::Authority {
         key: Some(name(key)),
-        operation: Some(crate::policy::Operation::Files),
+        operation: Some(crate::access::policy::Operation::Files),
         address: [192, 0, 2, 7].into(),
     };
     Command::Authorized {
@@ -146,7 +149,7 @@ pub fn apply(state: &mut State, commands: Vec<Command>) -> Applied {
 
 /// Returns what the applier would store after a batch.
 fn write(state: &State, applied: Applied) -> Write {
-    let mut audit = audit::Frames::default();
+    let mut audit = trail::Frames::default();
     audit.append(applied.audit.clone());
     Write {
         applied: state.applied(),

@@ -11,6 +11,18 @@
 //!
 //! The rows and all that is derived from them are on disk (`bulk`).
 
+pub mod attachments;
+mod backlog;
+pub mod batches;
+mod erased;
+mod index;
+mod kind;
+mod lists;
+pub mod objects;
+pub(crate) mod storage;
+pub mod stores;
+pub mod tags;
+
 use std::collections::BTreeSet;
 
 use izar_common::id::{ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId};
@@ -18,24 +30,16 @@ use izar_common::wire::peer::raw;
 use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
-use crate::audit::Event;
-use crate::contexts::OVERHEAD_BYTES;
-use crate::erasures::{Erasure, Source};
-pub use crate::item_kind::{Class, Kind, Training};
-use crate::rejection::Rejection;
-use crate::rows::{self, Replicated};
-use crate::text::TextId;
-use crate::{State, Step};
-
-pub mod attachments;
-mod backlog;
-pub mod batches;
-mod index;
-mod lists;
-pub mod stores;
-pub mod tags;
-
+use crate::base::journal::Step;
+use crate::base::names;
+use crate::base::rejection::Rejection;
+use crate::base::rows::{self, Replicated};
+use crate::base::text::TextId;
+use crate::erasures::Source;
+use crate::{Event, State};
+pub use kind::{Class, Kind, Training};
 pub use lists::{LISTED, Window};
+use storage::OVERHEAD_BYTES;
 
 /// The most bytes of content in a part.
 pub const PART_BYTES: usize = 1 << 20;
@@ -96,7 +100,7 @@ pub type Name = (ProjectId, ItemId);
 
 /// Counts the changes to items in this process.
 #[derive(Debug, Default)]
-pub(super) struct Items {
+pub(crate) struct Items {
     version: u64,
 }
 
@@ -149,17 +153,6 @@ impl Item {
         (self.project.clone(), self.id)
     }
 
-    /// The erasure that removes it. An item has no expiry, so neither has that.
-    fn erasure(&self, at_ms: u64) -> Erasure {
-        Erasure {
-            tenant: self.tenant.clone(),
-            project: self.project.clone(),
-            turn: Some(self.id.0),
-            at_ms,
-            expires_ms: u64::MAX,
-        }
-    }
-
     /// The owners of an item that this one owns.
     pub fn lineage(&self) -> Vec<ItemId> {
         [&self.owners[..], &[self.id]].concat()
@@ -177,8 +170,17 @@ impl Part {
 }
 
 impl Order {
+    /// The feature level that knows it.
+    pub(crate) fn level(&self) -> u16 {
+        match self {
+            Self::Put(part, _) | Self::Import(part, _) => part.item.kind.level(),
+            Self::Abandon(..) | Self::Remove { .. } => level::FIRST,
+            Self::Tag(_) => level::SECOND,
+        }
+    }
+
     /// The sealed text that it carries, if any.
-    pub(super) fn text(&self) -> Option<&[u8]> {
+    pub(crate) fn text(&self) -> Option<&[u8]> {
         match self {
             Self::Put(_, sealed) | Self::Import(_, sealed) => Some(sealed),
             Self::Abandon(..) | Self::Remove { .. } | Self::Tag(_) => None,
@@ -241,47 +243,19 @@ impl State {
     }
 
     /// The unfinished items that have waited too long for their next part, and unclaimed attachments.
-    pub(super) fn expired_items(&self, now_ms: u64) -> impl Iterator<Item = Name> {
+    pub(crate) fn expired_items(&self, now_ms: u64) -> impl Iterator<Item = Name> {
         let latest_ms = now_ms.checked_sub(PATIENCE_MS);
         latest_ms.into_iter().flat_map(|ms| self.waiting_since(ms))
     }
 
-    pub(super) fn change_items(&mut self, step: &mut Step, order: &Order) -> Result<(), Rejection> {
-        match order {
-            Order::Put(part, sealed) => self.put_part(step, part, sealed)?,
-            Order::Import(part, sealed) => {
-                self.import_part(step, &Source::default(), part, sealed)?
-            }
-            Order::Abandon(project, id) => {
-                if !self.is_whole(project, *id) {
-                    self.drop_item(step, &(project.clone(), *id));
-                }
-            }
-            Order::Tag(all) => all.iter().for_each(|tags| self.set_tags(step, tags)),
-            // A client may repeat a request whose answer it lost.
-            Order::Remove { project, item, .. } if self.has_erasure(project, item.0) => {}
-            Order::Remove { key, project, item } => {
-                let found = self
-                    .item(project, *item)
-                    .ok_or(Rejection::UnknownItem(*item))?;
-                let erasure = found.erasure(step.at.ms());
-                let count = self.carry_out(step, &erasure);
-                let (project, key, item) = (project.clone(), key.clone(), *item);
-                self.audit(
-                    step,
-                    Event::ItemRemoved {
-                        project,
-                        key,
-                        item,
-                        count,
-                    },
-                );
-            }
+    /// Drops an item whose upload did not finish.
+    pub(crate) fn abandon_item(&mut self, step: &mut Step, project: &ProjectId, id: ItemId) {
+        if !self.is_whole(project, id) {
+            self.drop_item(step, &(project.clone(), id));
         }
-        Ok(())
     }
 
-    pub(super) fn import_part(
+    pub(crate) fn import_part(
         &mut self,
         step: &mut Step,
         source: &Source,
@@ -305,7 +279,12 @@ impl State {
         Ok(())
     }
 
-    fn put_part(&mut self, step: &mut Step, part: &Part, sealed: &[u8]) -> Result<(), Rejection> {
+    pub(crate) fn put_part(
+        &mut self,
+        step: &mut Step,
+        part: &Part,
+        sealed: &[u8],
+    ) -> Result<(), Rejection> {
         let item = &part.item;
         let parent = item.owners.last().copied();
         if let Some(gone) = item
@@ -367,7 +346,7 @@ impl State {
     }
 
     /// Adds a part, unless an erasure covers it. An empty text is one that the sender could not read.
-    pub(super) fn merge_part(&mut self, step: &mut Step, part: &Part, sealed: &[u8]) -> bool {
+    pub(crate) fn merge_part(&mut self, step: &mut Step, part: &Part, sealed: &[u8]) -> bool {
         let item = &part.item;
         if item
             .lineage()
@@ -390,7 +369,7 @@ impl State {
         }
         if self.part(&item.project, item.id, part.index).is_none() {
             let part = Part {
-                at_ms: self.stamp_ms(step),
+                at_ms: self.ageing.stamp_ms(step),
                 ..part.clone()
             };
             self.bulk.save(step, &part);
@@ -418,14 +397,14 @@ impl State {
     }
 
     /// The items of a project that an erasure covers, whole or not.
-    pub(super) fn erased_items(&self, project: &ProjectId) -> Vec<ItemId> {
+    pub(crate) fn erased_items(&self, project: &ProjectId) -> Vec<ItemId> {
         let items = self.stored_items(project, ItemId(TurnId(0)));
         let erased = items.filter(|item| self.covers_item(&item.tenant, project, item.id));
         erased.map(|item| item.id).collect()
     }
 
     /// Drops an item and all that it owns, and returns them.
-    pub(super) fn drop_with_owned(
+    pub(crate) fn drop_with_owned(
         &mut self,
         step: &mut Step,
         project: &ProjectId,
@@ -437,7 +416,7 @@ impl State {
     }
 
     /// Returns whether there was such an item.
-    pub(super) fn drop_item(&mut self, step: &mut Step, name: &Name) -> bool {
+    pub(crate) fn drop_item(&mut self, step: &mut Step, name: &Name) -> bool {
         let parts: Vec<Part> = self.parts_of(&name.0, name.1).collect();
         let Some(Part { item, .. }) = parts.first() else {
             return false;
@@ -482,5 +461,11 @@ impl Replicated for Part {
     fn load(self, state: &mut State) -> Result<(), rows::Error> {
         state.index_part(&self);
         Ok(())
+    }
+}
+
+impl From<&Part> for names::Name {
+    fn from(part: &Part) -> Self {
+        Self::Part(part.item.project.clone(), part.item.id, part.index)
     }
 }

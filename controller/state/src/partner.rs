@@ -1,163 +1,233 @@
-//! What rows, replies and audit records say about the other site. The rules are above this, in `sites`.
+//! What this site knows about the other one: who it is, how far it has acknowledged, and whether it was
+//! declared lost.
+//!
+//! Most subjects consult this. The commands that change it, and merging, are in `sites`.
 
-use std::fmt;
+pub(crate) mod bugs;
+pub mod losses;
 
-use izar_common::id::{
-    ContextId, DeploymentId, Hash, HoldId, ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId,
-};
+use std::ops::Bound;
+
+use izar_common::clock::Hlc;
+use izar_common::id::SiteId;
+use izar_common::wire::{Wire, level};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::nonces::Nonce;
-use crate::references::ErasureName;
-use crate::removals::Removal;
-use crate::usage::{Account, Day, Line};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::names::{ContextName, Drill, Life, Lives, Replication};
+use crate::base::rejection::Refusal;
+use crate::base::rows::{self, Replicated};
+use bugs::Bug;
 
-/// A random id for a site's history from its creation, or from a restore. Positions in feeds and
-/// shares of quotas are valid for one life only. The default stands for the time without a partner.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct Life(pub u64);
-
-/// Whether a turn waits until the partner has its record.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Replication {
-    /// It does not wait.
-    #[default]
-    Async,
-    /// It waits, but continues without the partner.
-    Available,
-    /// It fails without the partner, unless that is declared lost.
-    Strict,
-}
-
-/// A planned fault at this site. Times are Unix milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drill {
-    pub fault: Fault,
-    pub from_ms: u64,
-    pub until_ms: u64,
-}
-
-/// What a drill takes away.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Fault {
-    /// Both sites serve, without a link.
-    Link,
-    /// The controllers exit abruptly, and serve again when the drill is over.
-    Site,
-    /// The site writes a row that has no effect, and never sends it. Only the digests can find that.
-    Row,
-}
-
-/// Identifies a row that both sites share.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Name {
-    Decision(Subject),
-    Erasure(ErasureName),
-    Rights(Grant),
-    Loss(SiteId, u64),
-    Tally(Day, Line),
-    Nonce(Nonce),
-    Exchange(ProjectId, ContextId, TurnId),
-    Text(ProjectId, ContextId, TurnId),
-    Part(ProjectId, ItemId, u16),
-}
-
-/// What a decision is about. Subjects sort after those that they refer to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Subject {
-    Tenant(TenantId),
-    Project(ProjectId),
-    Key(KeyId),
-    Model(Hash),
-    Deployment(DeploymentId),
-    Alias(DeploymentId),
-    Filter(ProjectId),
-    Hold(HoldId),
-    TextKey(Hash),
-    Options(DeploymentId),
-    Safeguards,
-    Removal(Removal),
-    Carried(Carried),
-}
-
-/// A key that is still needed after its master key was replaced, and is kept under the new one.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Carried {
-    /// The key of a revision. The copy in its manifest cannot change, because the revision is its hash.
-    Model(Hash),
-    /// The key of the digests in the audit records of that master key's time.
-    Audit {
-        fingerprint: String,
-        public_key: Hash,
-    },
-}
-
-/// Two sites changed a field, and neither had seen the other's change.
+/// What this site knows about its partner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Conflict {
-    pub field: String,
-    pub kept: Value,
-    pub lost: Value,
-}
-
-/// A period in which a site counts as switched off. Times are Unix milliseconds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
+pub struct Partner {
     pub site: SiteId,
-    pub from_ms: u64,
-    /// `None` until the site is back. The later end wins a merge.
-    pub until_ms: Option<u64>,
+    /// This site's life; `None` right after a restore.
+    pub own_life: Option<Life>,
+    /// The partner's lives, oldest first. Only the last one is accepted. One that was taken back is listed again.
+    pub met: Vec<Life>,
+    /// By [`Feed`].
+    pub feeds: [Progress; Feed::ALL.len()],
+    /// The contexts from here on have not entered the feed in these lives.
+    pub backfill: Option<Bound<ContextName>>,
+    /// The feature level of the partner.
+    pub level: u16,
+    /// The last audit record of this site that the partner has.
+    pub trail_acknowledged: u64,
+    /// The last audit record of the partner that this site has.
+    pub trail_received: u64,
+    /// This site takes no requests until it has merged all the partner's rows.
+    pub is_catching_up: bool,
+    /// Turns do not wait for the partner until it has caught up.
+    pub is_behind: bool,
+    /// This site has no share of quotas on days that began before this time.
+    pub share_from_ms: u64,
+    /// Values that lost against a concurrent change.
+    pub conflicts: u64,
+    /// Times that rows were sent again because digests differed.
+    pub repairs: u64,
+    pub drill: Option<Drill>,
 }
 
-/// What a daily quota counts.
+/// There are several feeds, so that a revocation never waits behind conversations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Unit {
-    Calls,
-    Tokens,
+pub enum Feed {
+    /// What operators decide, erasures, and rights to quotas.
+    Decisions,
+    /// Conversations, usage, nonces, and the audit trail.
+    Traffic,
+    /// The parts of items, and texts that could not be read when their exchanges were sent. They are retried
+    /// until they are readable.
+    Texts,
 }
 
-/// One quota on one day, from one life to another.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Grant {
-    pub day: Day,
-    pub account: Account,
-    pub unit: Unit,
-    pub lives: Lives,
+/// Positions in a feed, in both directions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The position of this site's latest change.
+    pub head: u64,
+    pub acknowledged: u64,
+    /// No unacknowledged change is older than this. `None` if there is no such change.
+    pub pending_since_ms: Option<u64>,
+    /// The last merged position of the partner's feed.
+    pub received: u64,
+    /// Whether a shipment has reached the head of the partner's feed in these lives.
+    pub has_reached_head: bool,
 }
 
-/// A site's request for more rights.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Need {
-    /// What it has received so far.
-    pub received: Rights,
-    /// The least that would help.
-    pub missing: u64,
+impl Partner {
+    fn new(site: SiteId) -> Self {
+        Self {
+            site,
+            own_life: None,
+            met: Vec::new(),
+            feeds: Default::default(),
+            backfill: None,
+            level: level::FIRST,
+            trail_acknowledged: 0,
+            trail_received: 0,
+            is_catching_up: false,
+            is_behind: false,
+            share_from_ms: 0,
+            conflicts: 0,
+            repairs: 0,
+            drill: None,
+        }
+    }
+
+    /// From this site to the partner, once they have met.
+    pub fn lives(&self) -> Option<Lives> {
+        Some(Lives {
+            from: self.own_life?,
+            to: *self.met.last()?,
+        })
+    }
+
+    /// Whether each site has received all that the other one had when they met.
+    pub fn is_filled(&self) -> bool {
+        self.backfill.is_none() && self.feeds.iter().all(|progress| progress.has_reached_head)
+    }
+
+    pub fn feed(&self, feed: Feed) -> &Progress {
+        &self.feeds[feed as usize]
+    }
 }
 
-/// The lives at the two ends of a link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Lives {
-    pub from: Life,
-    pub to: Life,
+impl Feed {
+    pub const ALL: [Self; 3] = [Self::Decisions, Self::Traffic, Self::Texts];
 }
 
-/// The sum of all that was handed over under a grant.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rights {
-    pub grant: Grant,
-    pub amount: u64,
-    pub day_began_ms: u64,
+impl State {
+    pub fn partner(&self) -> Option<&Partner> {
+        self.partner.as_ref()
+    }
+
+    /// From this site to the partner, once they have met.
+    pub fn lives(&self) -> Option<Lives> {
+        self.partner()?.lives()
+    }
+
+    /// Whether this site may lack revocations, erasures or spending that its partner knows.
+    pub fn is_catching_up(&self) -> bool {
+        self.partner().is_some_and(|partner| partner.is_catching_up)
+    }
+
+    /// Names the partner of a state that is being restored. Its backup may be older than the partner.
+    pub fn expect_partner(&mut self, site: &SiteId) {
+        let partner = self
+            .partner
+            .get_or_insert_with(|| Partner::new(site.clone()));
+        partner.site = site.clone();
+    }
+
+    /// Commands up to this level may be proposed: the other site must be able to read what they write.
+    pub fn usable_level(&self) -> u16 {
+        let partner = self.partner().filter(|_| !self.is_partner_lost());
+        self.level()
+            .min(partner.map_or(u16::MAX, |partner| partner.level))
+    }
+
+    /// Whether turns wait for the partner now. If not, strict ones are refused.
+    pub fn check_waiting(&self, replication: Replication) -> Result<bool, Refusal> {
+        match self.partner().filter(|_| replication != Replication::Async) {
+            Some(_) if self.is_partner_lost() => Ok(false),
+            Some(partner) if !partner.is_behind => Ok(true),
+            Some(_) if replication == Replication::Strict => Err(Refusal::Unacknowledged),
+            _ => Ok(false),
+        }
+    }
+
+    /// Lets a state that is being restored for a drill serve without waiting for the other site.
+    pub fn forget_partner(&mut self) {
+        self.partner = None;
+    }
+
+    /// Ends this site's life after a restore.
+    pub(crate) fn end_life(&mut self) {
+        if let Some(partner) = &mut self.partner {
+            partner.own_life = partner
+                .own_life
+                .filter(|_| Bug::LifeSurvivesRestore.is_planted());
+            partner.is_catching_up = !Bug::RestoredSiteServes.is_planted();
+            partner.share_from_ms = u64::MAX;
+            partner.drill = None;
+        }
+    }
+
+    pub(crate) fn partner_mut(&mut self) -> Result<&mut Partner, Refusal> {
+        self.partner.as_mut().ok_or(Refusal::NoPartner)
+    }
+
+    /// The partner, if a message was meant for these lives.
+    pub(crate) fn partner_in(&mut self, lives: Lives) -> Result<&mut Partner, Refusal> {
+        if self.lives() != Some(lives) && !Bug::OldLifeAccepted.is_planted() {
+            return Err(Refusal::OtherLife);
+        }
+        self.partner_mut()
+    }
+
+    /// A site that was restored with a clock that was ahead would have no share of quotas until that time.
+    pub(crate) fn correct_share(&mut self, step: &mut Step) {
+        let paired = self.partner().filter(|partner| partner.own_life.is_some());
+        let Some(from_ms) = paired.map(|partner| partner.share_from_ms) else {
+            return;
+        };
+        let corrected_ms = self.not_ahead(Hlc::from_ms(from_ms)).ms();
+        if let Some(partner) = &mut self.partner
+            && corrected_ms < from_ms
+        {
+            partner.share_from_ms = corrected_ms;
+            step.save(partner);
+        }
+    }
+
+    /// What the audit trail shows before and after an administrator's command.
+    pub(crate) fn describe_partner(&self) -> Value {
+        json!({"partner_lost": self.is_partner_lost()})
+    }
 }
 
-impl fmt::Display for Life {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
+impl Wire for Partner {
+    const TYPE: u16 = rows::FIRST_TYPE + 22;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Partner {
+    const IS_CONFIG: bool = false;
+
+    fn id(&self) -> impl AsRef<[u8]> {
+        [0_u8; 0]
+    }
+
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.partner.iter().for_each(visit);
+    }
+
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.partner = Some(self);
+        Ok(())
     }
 }

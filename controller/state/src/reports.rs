@@ -5,8 +5,9 @@
 use izar_common::id::{ContextId, DeploymentId, KeyId, ProjectId};
 use serde::{Deserialize, Serialize};
 
-use crate::contexts::Exchange;
-use crate::usage::{Day, Spent, Tally};
+use crate::base::names::Day;
+use crate::conversations::Exchange;
+use crate::turns::usage::{Spent, Tally};
 use crate::{State, calendar};
 
 /// The contexts that are read for one page. It has fewer, or none, while an erasure hides some.

@@ -2,41 +2,38 @@
 //!
 //! Nothing has a single owner across sites. A changed row enters a `feed`, travels to the partner in
 //! a shipment, and is merged there by a rule that gives the same result in any order (`merge`).
-//! `decisions` has the rules for what operators change, `rights` splits quotas, `turns` copies the
+//! `decisions` has the rules for what operators change, `turns` copies the
 //! audit trail, and `digest` finds rows that differ despite all this.
 
-pub(crate) mod bugs;
 mod dates;
 pub mod decisions;
 pub mod digest;
 pub mod feed;
-pub mod losses;
 pub mod merge;
-pub(super) mod outbox;
-pub mod rights;
+pub(crate) mod outbox;
 mod rivals;
-#[cfg(test)]
-mod tests;
-pub(super) mod turns;
-pub(super) mod walk;
+mod turns;
+pub(crate) mod walk;
+mod wipes;
+
+pub use crate::partner::{Partner, losses}; // old path
+pub use crate::turns::rights; // old path
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 use izar_common::id::{SiteId, TurnId};
-use izar_common::wire::Wire;
+use izar_common::wire::level;
+use izar_tables::sums;
 use serde::{Deserialize, Serialize};
 
-use crate::audit::Event;
-use crate::contexts::{ContextName, head_branch_first};
-pub use crate::partner::{Drill, Fault, Life, Lives, Replication};
-pub use crate::rejection::Refusal;
-use crate::rejection::Rejection;
-use crate::rows::{self, Replicated};
-use crate::turns::Turns;
-use crate::{State, Step, level};
-use bugs::Bug;
-use feed::{Feed, Name, Progress, Receipt, Shipment};
+use crate::base::journal::Step;
+use crate::base::names::{self, ContextName, Loss, Name};
+pub use crate::base::names::{Drill, Fault, Life, Lives, Replication};
+pub use crate::base::rejection::Refusal;
+use crate::base::rejection::Rejection;
+use crate::conversations::head_branch_first;
+use crate::{Event, State};
+use feed::{Receipt, Shipment};
 
 /// How long a client waits for the partner's acknowledgement.
 pub const PATIENCE_MS: u64 = 2_000;
@@ -61,9 +58,9 @@ pub enum Order {
     /// Sends whole conversations again, because the partner lacks earlier turns.
     Resend(Vec<ContextName>),
     /// Resends the rows of buckets whose digests differ.
-    Repair(BTreeSet<digest::Bucket>),
+    Repair(BTreeSet<sums::Bucket>),
     /// Gives the partner a part of this site's share of a quota.
-    HandOver(rights::Need),
+    HandOver(names::Need),
     /// A turn got no acknowledgement in time. No turn waits until the partner has caught up.
     StopWaiting(TurnId),
     DeclareLost(SiteId),
@@ -76,102 +73,38 @@ pub enum Order {
     TakeBack(Life),
 }
 
-/// What this site knows about its partner.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Partner {
-    pub site: SiteId,
-    /// This site's life; `None` right after a restore.
-    pub own_life: Option<Life>,
-    /// The partner's lives, oldest first. Only the last one is accepted. One that was taken back is listed again.
-    pub met: Vec<Life>,
-    /// By [`Feed`].
-    pub feeds: [Progress; Feed::ALL.len()],
-    /// The contexts from here on have not entered the feed in these lives.
-    pub backfill: Option<Bound<ContextName>>,
-    /// The feature level of the partner.
-    pub level: u16,
-    /// The last audit record of this site that the partner has.
-    pub trail_acknowledged: u64,
-    /// The last audit record of the partner that this site has.
-    pub trail_received: u64,
-    /// This site takes no requests until it has merged all the partner's rows.
-    pub is_catching_up: bool,
-    /// Turns do not wait for the partner until it has caught up.
-    pub is_behind: bool,
-    /// This site has no share of quotas on days that began before this time.
-    pub share_from_ms: u64,
-    /// Values that lost against a concurrent change.
-    pub conflicts: u64,
-    /// Times that rows were sent again because digests differed.
-    pub repairs: u64,
-    pub drill: Option<Drill>,
-}
-
-/// Everything in the state that exists for the sake of two sites.
+/// The versions of what operators have decided.
 #[derive(Debug, Default)]
-pub(super) struct Sites {
-    pub partner: Option<Partner>,
+pub(crate) struct Sites {
     /// Also kept without a partner, so that a backup from that time cannot undo later changes.
-    decisions: BTreeMap<decisions::Subject, decisions::Decision>,
-    rights: BTreeMap<rights::Grant, rights::Rights>,
-    losses: BTreeMap<(SiteId, u64), losses::Loss>,
-    /// The partner's turns, from its audit records.
-    pub turns: Turns,
-    /// The last audit record of a turn that waits for the partner. It is not stored.
-    awaited: Option<u64>,
-}
-
-impl Lives {
-    /// The other direction.
-    pub fn reversed(self) -> Self {
-        Self {
-            from: self.to,
-            to: self.from,
-        }
-    }
-}
-
-impl Partner {
-    fn new(site: SiteId) -> Self {
-        Self {
-            site,
-            own_life: None,
-            met: Vec::new(),
-            feeds: Default::default(),
-            backfill: None,
-            level: level::FIRST,
-            trail_acknowledged: 0,
-            trail_received: 0,
-            is_catching_up: false,
-            is_behind: false,
-            share_from_ms: 0,
-            conflicts: 0,
-            repairs: 0,
-            drill: None,
-        }
-    }
-
-    /// From this site to the partner, once they have met.
-    pub fn lives(&self) -> Option<Lives> {
-        Some(Lives {
-            from: self.own_life?,
-            to: *self.met.last()?,
-        })
-    }
-
-    /// Whether each site has received all that the other one had when they met.
-    pub fn is_filled(&self) -> bool {
-        self.backfill.is_none() && self.feeds.iter().all(|progress| progress.has_reached_head)
-    }
-
-    pub fn feed(&self, feed: Feed) -> &Progress {
-        &self.feeds[feed as usize]
-    }
+    decisions: BTreeMap<names::Subject, decisions::Decision>,
 }
 
 impl Order {
+    /// The feature level that knows it.
+    pub(crate) fn level(&self) -> u16 {
+        match self {
+            Self::Pair { .. }
+            | Self::Meet { .. }
+            | Self::Acknowledge(..)
+            | Self::Resend(..)
+            | Self::Repair(..)
+            | Self::HandOver(..)
+            | Self::StopWaiting(..)
+            | Self::DeclareLost(..)
+            | Self::Drill(..)
+            | Self::Level(..) => level::FIRST,
+            Self::NoteRival(_) | Self::TakeBack(_) => level::THIRD,
+            Self::Merge(shipment) => shipment
+                .rows
+                .iter()
+                .map(merge::SharedRow::level)
+                .fold(level::FIRST, u16::max),
+        }
+    }
+
     /// The size of its lists, for [`Command::weight`](crate::command::Command::weight).
-    pub(super) fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Merge(shipment) => shipment.weight(),
             Self::Acknowledge(receipt) => receipt.unread.len() * 110,
@@ -183,42 +116,7 @@ impl Order {
 }
 
 impl State {
-    pub fn partner(&self) -> Option<&Partner> {
-        self.sites.partner.as_ref()
-    }
-
-    /// From this site to the partner, once they have met.
-    pub fn lives(&self) -> Option<Lives> {
-        self.partner()?.lives()
-    }
-
-    /// Whether this site may lack revocations, erasures or spending that its partner knows.
-    pub fn is_catching_up(&self) -> bool {
-        self.partner().is_some_and(|partner| partner.is_catching_up)
-    }
-
-    /// Names the partner of a state that is being restored. Its backup may be older than the partner.
-    pub fn expect_partner(&mut self, site: &SiteId) {
-        let partner = self
-            .sites
-            .partner
-            .get_or_insert_with(|| Partner::new(site.clone()));
-        partner.site = site.clone();
-    }
-
-    /// Ends this site's life after a restore.
-    pub(super) fn end_life(&mut self) {
-        if let Some(partner) = &mut self.sites.partner {
-            partner.own_life = partner
-                .own_life
-                .filter(|_| Bug::LifeSurvivesRestore.is_planted());
-            partner.is_catching_up = !Bug::RestoredSiteServes.is_planted();
-            partner.share_from_ms = u64::MAX;
-            partner.drill = None;
-        }
-    }
-
-    pub(super) fn run_order(&mut self, step: &mut Step, order: &Order) -> Result<(), Rejection> {
+    pub(crate) fn run_order(&mut self, step: &mut Step, order: &Order) -> Result<(), Rejection> {
         let was_catching_up = self.is_catching_up();
         let done = match order {
             Order::Pair { partner, life } => self.pair(step, partner, *life),
@@ -327,37 +225,25 @@ impl State {
         Ok(())
     }
 
-    fn partner_mut(&mut self) -> Result<&mut Partner, Refusal> {
-        self.sites.partner.as_mut().ok_or(Refusal::NoPartner)
-    }
-
-    /// The partner, if a message was meant for these lives.
-    fn partner_in(&mut self, lives: Lives) -> Result<&mut Partner, Refusal> {
-        if self.lives() != Some(lives) && !Bug::OldLifeAccepted.is_planted() {
-            return Err(Refusal::OtherLife);
+    fn declare_lost(&mut self, step: &mut Step, site: &SiteId) -> Result<(), Refusal> {
+        let partner = self.partner_mut()?;
+        if partner.site != *site {
+            return Err(Refusal::OtherPartner(partner.site.clone()));
         }
-        self.partner_mut()
-    }
-}
-
-impl Wire for Partner {
-    const TYPE: u16 = rows::FIRST_TYPE + 22;
-    const LIMIT: usize = rows::LIMIT;
-}
-
-impl Replicated for Partner {
-    const IS_CONFIG: bool = false;
-
-    fn id(&self) -> impl AsRef<[u8]> {
-        [0_u8; 0]
-    }
-
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state.sites.partner.iter().for_each(visit);
-    }
-
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.sites.partner = Some(self);
+        (partner.is_catching_up, partner.is_behind) = (false, true);
+        if !self.is_partner_lost() {
+            let loss = Loss {
+                site: site.clone(),
+                from_ms: step.at.ms(),
+                until_ms: None,
+            };
+            step.send(&loss);
+            self.merge_loss(step, &loss);
+            self.abandon_partner_turns(step);
+        }
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

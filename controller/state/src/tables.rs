@@ -1,38 +1,38 @@
 //! The list of all kinds of rows, through which the whole state is stored, loaded and compared.
 
 use izar_common::blob;
-use izar_common::id::{SiteId, TenantId};
+use izar_common::id::{Hash, SiteId, TenantId};
 use izar_common::wire::{self, Wire};
 
-use crate::alerts::{Alert, Silence};
+use crate::access::caching::Epoch;
+use crate::access::filters::Filter;
+use crate::access::keys::Key;
+use crate::access::tenants::{Project, Tenant};
 use crate::audit::{LegalHold, TextKey};
-use crate::background::Background;
+use crate::base::head::Head;
+use crate::base::names::{self, Nonce, Removal};
+use crate::base::rows::{self, Error, FIRST_TYPE, Replicated, Row};
+use crate::base::text::TextId;
 use crate::bulk::{self, Span};
-use crate::caching::Epoch;
-use crate::contexts::Exchange;
-use crate::dedupe::Proposer;
+use crate::cluster::alerts::{Alert, Silence};
+use crate::cluster::dedupe::Proposer;
+use crate::cluster::last_backup::LastBackup;
+use crate::cluster::level::Running;
+use crate::cluster::revoked::Revocations;
+use crate::conversations::Exchange;
+use crate::conversations::background::Background;
+use crate::deployments::gpus::GpuRecord;
+use crate::deployments::models::Model;
+use crate::deployments::options::{Asleep, DeploymentOptions};
+use crate::deployments::plan::{AgentStanding, Plan};
+use crate::deployments::repairs::OpenRepair;
 use crate::deployments::{Alias, Deployment};
 use crate::erasures::Erasure;
-use crate::filters::Filter;
-use crate::gpus::GpuRecord;
 use crate::items::Part;
-use crate::keys::Key;
-use crate::last_backup::LastBackup;
-use crate::level::Running;
-use crate::models::Model;
-use crate::nonces::Nonce;
-use crate::options::{Asleep, DeploymentOptions};
-use crate::plan::{AgentStanding, Plan};
-use crate::quota::Bucket;
-use crate::removals::Removal;
-use crate::repairs::OpenRepair;
-use crate::revoked::Revocations;
-use crate::rows::{self, Error, FIRST_TYPE, Head, Replicated, Row};
-use crate::tenants::{Project, Tenant};
-use crate::text::TextId;
-use crate::turns::Remembered;
-use crate::usage::Tally;
-use crate::{Digest, State, sites};
+use crate::turns::quota::Bucket;
+use crate::turns::usage::Tally;
+use crate::turns::{Remembered, remote};
+use crate::{State, partner, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
 static KINDS: [Kind; 50] = [
@@ -58,12 +58,12 @@ static KINDS: [Kind; 50] = [
     Kind::of::<Exchange>(),
     Kind::of::<Erasure>(),
     Kind::of::<Background>(),
-    Kind::of::<sites::Partner>(),
+    Kind::of::<partner::Partner>(),
     Kind::of::<sites::decisions::Decision>(),
     Kind::of::<sites::outbox::Queued>(),
-    Kind::of::<sites::rights::Rights>(),
-    Kind::of::<sites::losses::Loss>(),
-    Kind::of::<sites::turns::PartnerTurn>(),
+    Kind::of::<names::Rights>(),
+    Kind::of::<names::Loss>(),
+    Kind::of::<remote::PartnerTurn>(),
     Kind::of::<Alert>(),
     Kind::of::<Silence>(),
     Kind::of::<Filter>(),
@@ -72,18 +72,18 @@ static KINDS: [Kind; 50] = [
     Kind::of::<TextKey>(),
     Kind::of::<Part>(),
     Kind::of::<DeploymentOptions>(),
-    Kind::of::<crate::safeguards::Stored>(),
+    Kind::of::<crate::access::safeguards::Stored>(),
     Kind::of::<Removal>(),
     Kind::of::<Asleep>(),
     Kind::of::<crate::erasures::Sweep>(),
     Kind::of::<sites::walk::Walk>(),
-    Kind::of::<crate::master_keys::Stored>(),
-    Kind::of::<crate::members::Stored>(),
+    Kind::of::<crate::cluster::master_keys::Stored>(),
+    Kind::of::<crate::cluster::members::Stored>(),
     Kind::of::<crate::items::tags::Stored>(),
-    Kind::of::<crate::objects::Stored>(),
-    Kind::of::<crate::objects::Task>(),
+    Kind::of::<crate::items::objects::Stored>(),
+    Kind::of::<crate::items::objects::Task>(),
     Kind::of::<crate::erasures::Mark>(),
-    Kind::of::<crate::histories::Stored>(),
+    Kind::of::<crate::cluster::histories::Stored>(),
     Kind::of::<crate::ageing::Stored>(),
     Kind::of::<crate::ageing::Provisional>(),
 ];
@@ -107,6 +107,14 @@ struct Kind {
     describe: fn(&[u8]) -> Result<Described, Error>,
 }
 
+/// A fingerprint of the state at an index of the log. It is the same on all members that have
+/// applied the log up to there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Digest {
+    pub applied: u64,
+    pub hash: Hash,
+}
+
 /// Checks and describes the value of a row.
 pub fn describe(frame: &[u8]) -> Result<Described, Error> {
     (Kind::find(frame)?.describe)(frame)
@@ -127,7 +135,7 @@ pub fn resident_spans() -> impl Iterator<Item = Span> {
 pub fn outline_spans() -> impl Iterator<Item = Span> {
     let large = [
         Remembered::TYPE,
-        sites::turns::PartnerTurn::TYPE,
+        remote::PartnerTurn::TYPE,
         Tally::TYPE,
         Nonce::TYPE,
     ];
@@ -232,6 +240,25 @@ impl State {
     /// Loads a stored row into memory, or indexes it if it is a bulk row.
     pub fn load(&mut self, frame: &[u8]) -> Result<(), Error> {
         (Kind::find(frame)?.load)(self, frame)
+    }
+
+    /// Every text that exists, with its tenant.
+    pub fn texts(&self) -> impl Iterator<Item = (TenantId, TextId)> {
+        let requests = self.backgrounds.texts();
+        self.exchange_texts()
+            .chain(requests.map(|(tenant, id)| (tenant.clone(), id)))
+            .chain(
+                self.parts(None)
+                    .map(|part| (part.item.tenant.clone(), part.text())),
+            )
+    }
+
+    /// The ids of all texts, sorted.
+    #[cfg(test)]
+    pub fn text_ids(&self) -> Vec<TextId> {
+        let mut ids: Vec<_> = self.texts().map(|(_, id)| id).collect();
+        ids.sort_unstable();
+        ids
     }
 }
 

@@ -1,14 +1,5 @@
 //! Tests the effects of commands on the state, and provides writes for the tests of the store.
 
-use izar_common::chat::Usage;
-use proptest::prelude::*;
-
-use super::*;
-use crate::command::Origin;
-use crate::fixture::{apply, close, deployment, key, manifest, name, open, origin};
-use crate::last_backup::PLACE_BYTES;
-use crate::turns::{Opening, Outcome};
-
 mod access;
 mod ageing;
 mod attachments;
@@ -18,6 +9,18 @@ mod objects;
 mod sweeps;
 mod wipes;
 mod workload;
+
+use izar_common::chat::Usage;
+use izar_common::clock::Hlc;
+use proptest::prelude::*;
+
+use super::*;
+use crate::base::journal::Reply;
+use crate::base::rejection::Rejection;
+use crate::cluster::last_backup::PLACE_BYTES;
+use crate::command::{Batch, Command};
+use crate::fixture::{apply, close, deployment, key, manifest, name, open, origin};
+use crate::turns::{Origin, Outcome, kept};
 
 fn check(state: &mut State, command: Command, expected: Result<(), Rejection>) {
     let reply = expected.map_or_else(Reply::Rejected, |()| Reply::Done);
@@ -232,7 +235,7 @@ fn orphans_of_earlier_incarnations_are_closed_as_abandoned() {
         .decoded()
         .iter()
         .filter_map(|record| match &record.what {
-            audit::Event::TurnClosed(audit::Closing { turn, outcome, .. }) => {
+            Event::TurnClosed(turns::Closing { turn, outcome, .. }) => {
                 Some((turn.0, outcome.clone()))
             }
             _ => None,
@@ -272,7 +275,7 @@ fn a_late_report_corrects_an_abandoned_turn_once() {
         unreachable!("it closes a turn")
     };
     assert!(
-        matches!(audited, audit::Event::TurnCorrected(end) if (end.turn, &end.outcome) == (turn, &outcome))
+        matches!(audited, Event::TurnCorrected(end) if (end.turn, &end.outcome) == (turn, &outcome))
     );
     assert_eq!(
         state.turn(&turn).unwrap().closed.as_ref().unwrap().1,

@@ -5,28 +5,32 @@
 //! their real end may still be reported, and turns with an idempotency key for a day, each tenant's
 //! apart (`kept`).
 
-use std::collections::BTreeMap;
+pub mod kept;
+mod lifecycle;
+pub mod quota;
+pub(crate) mod remote;
+pub mod rights;
+pub mod usage;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use izar_common::chat::{Finish, Usage};
 use izar_common::clock::Hlc;
 use izar_common::id::{
-    DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
+    ContextId, DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
 };
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
+use crate::State;
 use crate::ageing::TurnTimes;
+use crate::base::names::{Day, Link, Nonce, Replication};
+use crate::base::rejection::Rejection;
+use crate::base::rows::{self, Replicated};
 use crate::filter::Hit;
-use crate::kept::{self, KEPT_MS, Kept};
-use crate::nonces::Nonce;
-use crate::partner::Replication;
-use crate::quota::Exceeded;
-use crate::references::Link;
-use crate::rejection::Rejection;
-use crate::rows::{self, Replicated};
-use crate::usage::{Bill, Day};
-use crate::{State, Step, audit};
+use kept::{KEPT_MS, Kept};
+use usage::Bill;
 
 /// Turns that may be open at once in a site: far more than its agents can run, so only a bug that
 /// never closes turns reaches it.
@@ -165,7 +169,7 @@ pub enum Outcome {
 
 /// What a report of a turn's end changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(crate) enum End {
     /// It closes the turn.
     First,
     /// It replaces the end of a turn that was closed as abandoned.
@@ -183,7 +187,7 @@ pub struct Turn {
 
 /// A turn and its place among the closed ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Remembered {
+pub(crate) struct Remembered {
     pub turn: Turn,
     /// Counts the closed turns in the order of the log; 0 while the turn is open. The smallest is
     /// forgotten first.
@@ -222,7 +226,7 @@ impl Replicated for Remembered {
 
 /// All turns that the state knows.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(crate) struct Turns {
     by_id: BTreeMap<TurnId, Remembered>,
     /// Closed turns without an idempotency key, by their order.
     closed: BTreeMap<u64, TurnId>,
@@ -504,7 +508,7 @@ impl Outcome {
     }
 
     /// Cuts off a reason that is too long to store.
-    pub(super) fn bounded(mut self) -> Self {
+    pub(crate) fn bounded(mut self) -> Self {
         if let Outcome::Failed { reason, .. } = &mut self {
             let mut end = REASON_BYTES.min(reason.len());
             while !reason.is_char_boundary(end) {
@@ -517,215 +521,81 @@ impl Outcome {
 }
 
 impl State {
-    /// Checks whether a turn could open now. Gateways ask this first, so that most refusals cost
-    /// neither a write nor a worker's time.
-    pub fn check_opening(&self, opening: &Opening, at: Hlc) -> Result<(), Rejection> {
-        self.check_active(&opening.key)?;
-        // A new leader may begin a background request whose opening it has not applied yet. That must not
-        // count against the quota that the same turn has used.
-        if self.turns.get(&opening.turn).is_some() {
-            return Err(Rejection::TurnExists(opening.turn));
-        }
-        if let Some(nonce) = opening.terms.nonce {
-            self.nonces.check(nonce, at)?;
-        }
-        // A repeated request is referred to the first one, which may have used the last call.
-        if self
+    /// Open turns and the newest closed ones, oldest first (ids sort by time).
+    pub fn turns(&self) -> impl DoubleEndedIterator<Item = &Turn> {
+        self.turns.iter().map(|remembered| &remembered.turn)
+    }
+
+    /// A turn of either site.
+    pub fn turn(&self, id: &TurnId) -> Option<&Turn> {
+        let turns = if self.is_own_turn(id) {
+            &self.turns
+        } else {
+            &self.remote.turns
+        };
+        turns.get(id).map(|remembered| &remembered.turn)
+    }
+
+    /// Whether this site has a record of a turn, unless it broke off here and the partner finished it.
+    pub fn is_own_turn(&self, id: &TurnId) -> bool {
+        let has_moved = || {
+            self.remote
+                .turns
+                .get(id)
+                .is_some_and(|theirs| theirs.turn.is_finished())
+        };
+        self.turns
+            .get(id)
+            .is_some_and(|own| own.turn.closed.is_none() || own.turn.is_finished() || !has_moved())
+    }
+
+    /// The turn that a request with this idempotency key opened, at either site.
+    pub fn named_turn(&self, name: &Hash) -> Option<&Turn> {
+        let first = self
             .turns
-            .check_name(opening)
-            .and(self.sites.turns.check_name(opening))
-            .is_err()
-        {
-            return Ok(());
-        }
-        self.check_waiting(opening.terms.replicated)?;
-        self.check_context(opening)?;
-        let rate = self.check_rate(&opening.key, opening.terms.rate_ms);
-        match self.check_quota(opening, 1, opening.terms.tokens) {
-            // The other site is not asked on behalf of a request that is refused anyway.
-            share @ Err(Exceeded::Share(_)) => Ok(rate.and(share)?),
-            quota => Ok(quota.and(rate)?),
-        }
+            .named(name)
+            .or_else(|| self.remote.turns.named(name))?;
+        let continued = self.turn(&first.opening.turn);
+        continued
+            .filter(|turn| turn.opening.once == first.opening.once)
+            .or(Some(first))
     }
 
-    pub(super) fn open_turn(
-        &mut self,
-        step: &mut Step,
-        opening: &Opening,
-    ) -> Result<(), Rejection> {
-        // A provisional turn was already answered. It is recorded even if its key has been revoked
-        // since.
-        if !opening.provisional {
-            self.check_opening(opening, step.at)?;
-        }
-        self.sites.turns.check_name(opening)?;
-        let share = kept::share(self.config.tenants.len());
-        let forgotten = self.turns.open(opening.clone(), step.at, share)?;
-        self.use_rate(step, &opening.key, opening.terms.rate_ms);
-        if let Some(nonce) = opening.terms.nonce {
-            self.nonces.remember(step, nonce);
-        }
-        self.occupy(opening);
-        self.charge_here(opening.turn);
-        self.reserve(step, opening.turn);
-        self.save_turn(step, opening.turn, &forgotten);
-        self.audit(
-            step,
-            audit::Event::TurnOpened {
-                opening: opening.clone(),
-            },
-        );
-        self.await_record(step, opening.turn);
-        Ok(())
+    pub fn open_turns(&self) -> usize {
+        self.turns.open_count()
     }
 
-    /// Takes a controller's report of how a turn ended.
-    pub(super) fn end_turn(
-        &mut self,
-        step: &mut Step,
-        proposer: &Origin,
-        turn: TurnId,
-        outcome: &Outcome,
-    ) -> Result<(), Rejection> {
-        let end = self
-            .turns
-            .end_by(&turn, proposer, outcome)
-            .ok_or(Rejection::UnknownTurn(turn))?;
-        self.close_turn(step, turn, outcome.clone(), end)
+    /// How many open turns a controller has.
+    pub fn open_turns_of(&self, node: &NodeId) -> usize {
+        self.turns.orphans(node, u64::MAX).len()
+    }
+}
+
+/// The end of a turn. It repeats whose turn it was, so that a search needs only this record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Closing {
+    pub turn: TurnId,
+    pub project: ProjectId,
+    pub key: KeyId,
+    /// See [`Outcome::status`].
+    pub status: u16,
+    pub outcome: Outcome,
+}
+
+/// The open turns that belong to a context. It is derived.
+#[derive(Debug, Default)]
+pub(crate) struct Locks(BTreeSet<(ContextId, TurnId)>);
+
+impl Locks {
+    /// Whether this turn of a context is open.
+    pub fn holds(&self, id: ContextId, turn: TurnId) -> bool {
+        self.0.contains(&(id, turn))
     }
 
-    pub(super) fn close_turn(
-        &mut self,
-        step: &mut Step,
-        turn: TurnId,
-        outcome: Outcome,
-        end: End,
-    ) -> Result<(), Rejection> {
-        let outcome = outcome.bounded();
-        let order = self.head.closed_turns + 1;
-        let known = self.turns.get(&turn).ok_or(Rejection::UnknownTurn(turn))?;
-        let closing = audit::Closing {
-            turn,
-            project: known.turn.opening.project.clone(),
-            key: known.turn.opening.key.clone(),
-            status: outcome.status(),
-            outcome: outcome.clone(),
-        };
-        self.settle(step, turn, &outcome);
-        let times = self.turn_times(step.at);
-        let forgotten = self.turns.close(turn, outcome, step.at, times, order)?;
-        self.head.closed_turns = order;
-        self.save_turn(step, turn, &forgotten);
-        let event = match end {
-            End::First => audit::Event::TurnClosed(closing),
-            End::Correction => audit::Event::TurnCorrected(closing),
-        };
-        self.audit(step, event);
-        self.await_record(step, turn);
-        Ok(())
-    }
-
-    /// Lets another controller continue a turn.
-    pub(super) fn resume_turn(
-        &mut self,
-        step: &mut Step,
-        turn: TurnId,
-        key: &KeyId,
-        origin: &Origin,
-    ) -> Result<(), Rejection> {
-        let reopened = self.check_reopening(turn, key)?;
-        if self.turns.resume(turn, key, origin)? {
-            if let Some(opening) = reopened {
-                self.occupy(&opening);
-                self.charge_here(turn);
-            }
-            self.reserve(step, turn);
-            self.save_turn(step, turn, &[]);
-            let node = origin.node.clone();
-            self.audit(step, audit::Event::TurnResumed { turn, node });
-            self.await_record(step, turn);
-        }
-        Ok(())
-    }
-
-    /// Closes as abandoned the turns that earlier incarnations of a controller left open.
-    pub(super) fn close_orphans(
-        &mut self,
-        step: &mut Step,
-        node: &NodeId,
-        before_incarnation: u64,
-    ) -> Result<(), Rejection> {
-        for turn in self.turns.orphans(node, before_incarnation) {
-            self.close_turn(step, turn, Outcome::Abandoned, End::First)?;
-        }
-        Ok(())
-    }
-
-    /// A turn that ended without an answer needs its place in the quotas and in its context again.
-    /// Returns its opening, or `None` for any other turn.
-    fn check_reopening(&self, id: TurnId, key: &KeyId) -> Result<Option<Opening>, Rejection> {
-        let Some(Remembered { turn, bill, .. }) = self.turns.get(&id) else {
-            return Ok(None);
-        };
-        let opening = &turn.opening;
-        if opening.key != *key || matches!(turn.closed, None | Some((_, Outcome::Finished { .. })))
-        {
-            return Ok(None);
-        }
-        self.check_active(key)?;
-        self.check_context(opening)?;
-        let paid = bill.under(self.spender()).spent;
-        self.check_quota(
-            opening,
-            1 - paid.calls,
-            opening.terms.tokens.saturating_sub(paid.tokens()),
-        )?;
-        Ok(Some(opening.clone()))
-    }
-
-    /// Counts a turn as running, and locks its context.
-    fn occupy(&mut self, opening: &Opening) {
-        self.meters.count(opening, 1);
-        if let Some(link) = opening.terms.link {
-            self.contexts.open.insert((link.context, opening.turn));
-        }
-    }
-
-    /// Charges a turn to this site's current life from now on.
-    fn charge_here(&mut self, id: TurnId) {
-        let life = self.spender();
-        if let Some(Remembered { bill, .. }) = self.turns.by_id.get_mut(&id) {
-            *bill = bill.under(life);
-        }
-    }
-
-    /// Reserves all the tokens that a turn can still use.
-    fn reserve(&mut self, step: &mut Step, id: TurnId) {
-        if let Some(Remembered { turn, bill, .. }) = self.turns.by_id.get_mut(&id) {
-            let new = bill.running(turn.opening.terms.tokens);
-            self.ledger.charge(step, &turn.opening, bill, new);
-        }
-    }
-
-    /// Undoes `occupy` and `reserve` for a turn that is about to close, and charges what it used.
-    fn settle(&mut self, step: &mut Step, id: TurnId, outcome: &Outcome) {
-        let Some(Remembered { turn, bill, .. }) = self.turns.by_id.get_mut(&id) else {
-            return;
-        };
-        let new = bill.ended(outcome);
-        self.ledger.charge(step, &turn.opening, bill, new);
-        if turn.closed.is_none() {
-            self.meters.count(&turn.opening, -1);
-            if let Some(link) = turn.opening.terms.link {
-                self.contexts.open.remove(&(link.context, id));
-            }
-        }
-    }
-
-    fn save_turn(&self, step: &mut Step, turn: TurnId, forgotten: &[Remembered]) {
-        forgotten.iter().for_each(|old| step.delete(old));
-        if let Some(turn) = self.turns.get(&turn) {
-            step.save(turn);
-        }
+    /// The turns of a context that are open.
+    pub fn running(&self, id: ContextId) -> impl Iterator<Item = TurnId> {
+        self.0
+            .range((id, TurnId(0))..=(id, TurnId(u128::MAX)))
+            .map(|(_, turn)| *turn)
     }
 }

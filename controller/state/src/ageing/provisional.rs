@@ -4,20 +4,20 @@
 //! before the stop, but not what was stored since. So the latter gets a row here, whose deadline moves
 //! with every leap. Once the date is trusted, `Expire` writes the deadlines back, a batch at a time.
 
-use izar_common::id::{ContextId, ProjectId, TurnId};
+use izar_common::id::{ProjectId, TurnId};
 use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::rows::{self, Replicated};
 use crate::bulk::Key;
-use crate::contexts::Exchange;
-use crate::rows::{self, Replicated};
-use crate::{BATCH, State, Step};
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Provisional {
-    project: ProjectId,
+    pub project: ProjectId,
     /// The first turn of a context, or a background request.
-    turn: TurnId,
+    pub turn: TurnId,
     deadline: Tagged<Deadline>,
 }
 
@@ -51,12 +51,6 @@ impl State {
         }
     }
 
-    /// When the context with this head expires.
-    pub(crate) fn deadline_ms(&self, head: &Exchange) -> u64 {
-        let provisional = self.provisional_ms(&head.project, head.link.context.0);
-        head.expires_ms.max(provisional.unwrap_or(0))
-    }
-
     pub(crate) fn provisional_ms(&self, project: &ProjectId, turn: TurnId) -> Option<u64> {
         self.provisional(project, turn).map(|(_, ms)| ms)
     }
@@ -68,15 +62,8 @@ impl State {
             .flat_map(|_| self.bulk.rows(Key::row::<Provisional>().all()))
     }
 
-    pub(crate) fn settle_deadlines(&mut self, step: &mut Step) {
-        let rows: Vec<_> = self.unsettled(step.at.ms()).take(BATCH).collect();
-        for row in rows {
-            self.settle_deadline(step, &row.project, row.turn);
-        }
-    }
-
-    /// Makes a provisional deadline final, and returns it.
-    pub(crate) fn settle_deadline(
+    /// Removes a provisional deadline, and returns it.
+    pub(crate) fn take_deadline(
         &mut self,
         step: &mut Step,
         project: &ProjectId,
@@ -84,9 +71,6 @@ impl State {
     ) -> Option<u64> {
         let (row, ms) = self.provisional(project, turn)?;
         self.bulk.delete(step, &row);
-        let chain = self.chain(project, ContextId(turn));
-        self.prolong(step, &chain, ms);
-        self.prolong_background(step, (row.project, turn), ms);
         Some(ms)
     }
 

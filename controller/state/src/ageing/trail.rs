@@ -7,7 +7,8 @@ use izar_common::wire::Tagged;
 use serde::{Deserialize, Serialize};
 
 use super::{DAY_MS, Date, Stored, TOLERANCE_MS};
-use crate::{State, Step, audit};
+use crate::base::journal::Step;
+use crate::{Event, State};
 
 /// More than the days of the longest retention. Beyond it, the oldest periods are joined.
 const MILESTONES: usize = 40_000;
@@ -105,15 +106,19 @@ impl State {
         self.ageing.date.as_ref().map(|_| self.ageing.trail.start)
     }
 
-    /// The last of these segments that has expired at `date`, together with all before it.
-    pub fn expired_trail(&self, segments: &[TrailExpiry], date: &Date) -> Option<TrailExpiry> {
+    /// Like [`State::expired_trail`], given the earliest time that a legal hold keeps.
+    pub(crate) fn expired_unheld(
+        &self,
+        segments: &[TrailExpiry],
+        date: &Date,
+        held_since_ms: Option<u64>,
+    ) -> Option<TrailExpiry> {
         let mut trail = self.ageing.trail.clone();
         trail.follow(self.date()?, date, self.audit_seq());
         let has_expired = |segment: &&TrailExpiry| {
             let complete_ms = trail.complete_ms(segment, date.ms);
-            let mut holds = self.config.holds.values();
             complete_ms.saturating_add(segment.retention_ms) < date.ms
-                && holds.all(|hold| date.calendar(complete_ms) < hold.since_ms)
+                && held_since_ms.is_none_or(|since_ms| date.calendar(complete_ms) < since_ms)
         };
         let kept = segments
             .iter()
@@ -121,10 +126,18 @@ impl State {
         kept.take_while(has_expired).last().copied()
     }
 
-    pub(super) fn expire_trail(&mut self, step: &mut Step, expiry: &TrailExpiry) {
+    pub(super) fn expire_trail(
+        &mut self,
+        step: &mut Step,
+        expiry: &TrailExpiry,
+        held_since_ms: Option<u64>,
+    ) {
         // A legal hold may have come first.
         let date = self.ageing.date.as_ref();
-        if date.is_none_or(|date| self.expired_trail(&[*expiry], date).is_none()) {
+        if date.is_none_or(|date| {
+            self.expired_unheld(&[*expiry], date, held_since_ms)
+                .is_none()
+        }) {
             return;
         }
         let trail = &mut self.ageing.trail;
@@ -136,7 +149,7 @@ impl State {
         trail.milestones.drain(..passed.saturating_sub(1));
         step.save(&Stored::Trail(Tagged(trail.clone())));
 
-        let event = audit::Event::TrailExpired {
+        let event = Event::TrailExpired {
             last: expiry.last,
             retention_days: expiry.retention_ms / DAY_MS,
         };

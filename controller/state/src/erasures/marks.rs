@@ -5,9 +5,10 @@ use izar_common::wire::{Wire, level};
 use serde::{Deserialize, Serialize};
 
 use super::Erasure;
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::rows::{self, Replicated};
 use crate::bulk::Key;
-use crate::rows::{self, Replicated};
-use crate::{State, Step};
 
 /// The first byte of the id of each kind of mark.
 const SPARED: u8 = 0;
@@ -25,6 +26,10 @@ pub(crate) enum Mark {
 }
 
 impl State {
+    /// Whether the log may have texts that are erased.
+    pub fn log_has_erased(&self) -> bool {
+        self.last_erasure().max(self.last_discarded()) > self.purged()
+    }
     /// Whether a turn was unfinished when its whole project was erased.
     pub(crate) fn is_interrupted(&self, project: &ProjectId, turn: TurnId) -> bool {
         self.has_mark(&Mark::Interrupted(project.clone(), turn))
@@ -32,7 +37,7 @@ impl State {
 
     /// Marks the unfinished turns of a project or tenant. The marks of forgotten turns go, which bounds
     /// their number.
-    pub(super) fn interrupt_turns(&mut self, step: &mut Step, erasure: &Erasure) {
+    pub(crate) fn interrupt_turns(&mut self, step: &mut Step, erasure: &Erasure) {
         if self.level() < level::THIRD {
             return;
         }
@@ -58,20 +63,27 @@ impl State {
         }
     }
 
-    pub(super) fn has_mark(&self, mark: &Mark) -> bool {
+    pub(crate) fn has_mark(&self, mark: &Mark) -> bool {
         self.bulk.has(&Key(rows::key(mark)))
     }
 
-    pub(super) fn last_discarded(&self) -> u64 {
+    fn last_discarded(&self) -> u64 {
         match self.bulk.get(&kind(DISCARDED)) {
             Some(Mark::Discarded(index)) => index,
             _ => 0,
         }
     }
+
+    pub(crate) fn mark_discarded(&mut self, step: &mut Step) {
+        if self.level() >= level::THIRD && self.last_erasure() > 0 {
+            let mark = Mark::Discarded(step.index);
+            self.bulk.save(step, &mark);
+        }
+    }
 }
 
 /// What the keys of a sweep's marks begin with.
-pub(super) fn spared(sweep: &[u8]) -> Key {
+pub(crate) fn spared(sweep: &[u8]) -> Key {
     kind(SPARED).bytes(sweep)
 }
 

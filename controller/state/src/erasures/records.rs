@@ -4,12 +4,13 @@ use izar_common::blob;
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{self, level};
 
-use super::{ALL_ITEMS, DAY_MS, Erasure, Name, Scope};
+use super::{ALL_ITEMS, DAY_MS, Erasure};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::names::{self, ErasureName as Name, Scope};
+use crate::base::rows::Replicated;
 use crate::bulk::sums::{Bucket, Class};
 use crate::bulk::{Index, Key};
-use crate::contexts::Exchange;
-use crate::rows::Replicated;
-use crate::{State, Step, partner};
 
 /// What an erasure counts against its tenant's limit, which thereby limits their number.
 const BYTES: i64 = 200;
@@ -27,7 +28,7 @@ impl Erasure {
     pub(crate) fn bucket(name: &Name) -> Bucket {
         match name.1 {
             Scope::Turn(turn) => Class::Erasures.bucket(turn.seed()),
-            Scope::All(_) => Class::Erasures.bucket_by_name(&partner::Name::Erasure(name.clone())),
+            Scope::All(_) => Class::Erasures.bucket_by_name(&names::Name::Erasure(name.clone())),
         }
     }
 }
@@ -73,7 +74,7 @@ impl State {
         all.map_or(0, |all| all.at_ms + 1)
     }
 
-    pub(super) fn item_erasure(
+    pub(crate) fn item_erasure(
         &self,
         tenant: &TenantId,
         project: &ProjectId,
@@ -82,36 +83,6 @@ impl State {
         let named = |turn| self.erasure(&(project.clone(), Scope::Turn(turn)));
         let covers = |all: &Erasure| all.tenant == *tenant && id.0.ms() <= all.at_ms;
         named(id.0).or_else(|| named(ALL_ITEMS).filter(covers))
-    }
-
-    /// Whether an exchange, its parent, one of its sources or its whole context was erased.
-    pub(crate) fn covers_exchange(&self, exchange: &Exchange) -> bool {
-        let Exchange {
-            tenant,
-            project,
-            link,
-            turn,
-            sources,
-            ..
-        } = exchange;
-        let all = self.project_erasure(tenant, project);
-        let mut turns = [*turn, link.context.0].into_iter().chain(link.parent);
-        all.is_some_and(|all| all.follows(exchange))
-            || turns.any(|turn| self.has_erasure(project, turn))
-            || sources
-                .iter()
-                .any(|id| self.covers_item(tenant, project, *id))
-            || (self.is_erasing(project) && self.source_erasure(exchange).is_some())
-    }
-
-    /// An erasure of one of an exchange's sources, or of an item that owns one.
-    pub(super) fn source_erasure(&self, exchange: &Exchange) -> Option<Erasure> {
-        let lineage = |id: &ItemId| {
-            let stored = self.stored_item(&exchange.project, *id);
-            stored.map_or(vec![*id], |item| item.lineage())
-        };
-        let mut ids = exchange.sources.iter().flat_map(lineage);
-        ids.find_map(|id| self.item_erasure(&exchange.tenant, &exchange.project, id))
     }
 
     /// The erasures that expire at `ms` or earlier, oldest first.
@@ -142,7 +113,7 @@ impl State {
     }
 
     /// Stores an erasure in place of any other with its name, and sends it to the other site.
-    pub(super) fn record_erasure(&mut self, step: &mut Step, erasure: &Erasure) {
+    pub(crate) fn record_erasure(&mut self, step: &mut Step, erasure: &Erasure) {
         self.forget_erasure(step, erasure.name());
         self.bulk.save(step, erasure);
         step.send(erasure);

@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 
 use super::{Item, Kind, Part};
-use crate::contexts::Link;
-use crate::{State, Step};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::names::Link;
 
 /// The owners of a turn's images: the first turn of its context, its parent and itself. These are the
 /// turns whose erasures cover its exchange.
@@ -25,11 +26,11 @@ pub fn owners(turn: TurnId, link: Link) -> Vec<ItemId> {
 }
 
 impl Item {
-    pub(super) fn is_image(&self) -> bool {
+    pub(crate) fn is_image(&self) -> bool {
         matches!(self.kind, Kind::Image { .. })
     }
 
-    pub(crate) fn is_attachment(&self) -> bool {
+    pub(super) fn is_attachment(&self) -> bool {
         matches!(self.kind, Kind::Image { .. } | Kind::Request)
     }
 
@@ -65,22 +66,6 @@ impl State {
                 self.set_waiting(&item, &waiting);
             }
         }
-    }
-
-    /// Removes a turn and all that follow from it, with their images. Returns the turns.
-    pub(crate) fn remove_turns(
-        &mut self,
-        step: &mut Step,
-        project: &ProjectId,
-        first: TurnId,
-    ) -> BTreeSet<TurnId> {
-        let removed = self.remove_exchanges(step, project, first);
-        for turn in &removed {
-            for item in self.attachments_where(project, *turn, Item::is_image) {
-                self.drop_item(step, &item.name());
-            }
-        }
-        removed
     }
 
     /// Drops the body of a background request, if that is an item.
@@ -143,7 +128,7 @@ impl State {
             && self.turn(first).is_none_or(|turn| turn.closed.is_some())
     }
 
-    fn attachments_where(
+    pub(crate) fn attachments_where(
         &self,
         project: &ProjectId,
         turn: TurnId,

@@ -8,9 +8,10 @@ use izar_common::id::{ItemId, ProjectId};
 
 use super::index::{key, last_id};
 use super::{Class, Item, Kind};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::rejection::Rejection;
 use crate::bulk::Index;
-use crate::rejection::Rejection;
-use crate::{State, Step};
 
 /// The most batches of a project that have not ended. Each has a task on the leader.
 pub const UNFINISHED_LIMIT: usize = 100;

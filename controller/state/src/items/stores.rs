@@ -11,7 +11,6 @@ use super::index::{self, item_id, key, last_id, pack, unpack};
 use super::{Class, Item, Kind, Window};
 use crate::State;
 use crate::bulk::{Index, Key};
-
 pub use changes::{Change, Cursor};
 
 /// How far a document is.

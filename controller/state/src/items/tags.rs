@@ -12,9 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::index::last_id;
 use super::{Item, Kind, Window};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::rows::{self, Replicated};
 use crate::bulk::{Entry, Index, Key};
-use crate::rows::{self, Replicated};
-use crate::{State, Step};
 
 /// The digests of a label. They stay at their site, and go with its item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,7 +125,7 @@ impl State {
     }
 
     /// Stores an item's tags, unless it is gone.
-    pub(super) fn set_tags(&mut self, step: &mut Step, tags: &Tagged<Tags>) {
+    pub(crate) fn set_tags(&mut self, step: &mut Step, tags: &Tagged<Tags>) {
         let item = self.item(&tags.project, tags.item);
         if let Some(item) = item.filter(|item| file_of(item).is_some()) {
             self.index_by_tags(&item, false);

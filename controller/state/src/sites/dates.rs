@@ -3,14 +3,14 @@
 //! A shipment says what time it was for its sender. If the receiver's date is far from that, it keeps each
 //! conversation for the time that was left, so one site's wrong date changes no retention at the other.
 
-use izar_common::clock::Hlc;
 use izar_common::wire::level;
 
 use super::feed::Shipment;
 use super::merge::SharedRow;
+use crate::State;
 use crate::ageing::TOLERANCE_MS;
-use crate::contexts::Exchange;
-use crate::{State, Step};
+use crate::base::journal::Step;
+use crate::conversations::Exchange;
 
 impl State {
     /// Puts the deadlines of a shipment into Unix milliseconds, and says what they count from.
@@ -53,7 +53,7 @@ impl State {
         let now_ms = date.now_ms(step.at.ms());
         ours.expires_ms = match from_ms {
             Some(from_ms) if date.skewed(from_ms).abs_diff(now_ms) > TOLERANCE_MS => {
-                let sum = theirs.expires_ms.saturating_add(self.stamp_ms(step));
+                let sum = theirs.expires_ms.saturating_add(self.ageing.stamp_ms(step));
                 sum.saturating_sub(from_ms)
             }
             _ => date.skewed(theirs.expires_ms),
@@ -63,20 +63,5 @@ impl State {
         }
         let has_expired = ours.expires_ms <= now_ms;
         (ours, has_expired)
-    }
-
-    /// A site that was restored with a clock that was ahead would have no share of quotas until that time.
-    pub(crate) fn correct_share(&mut self, step: &mut Step) {
-        let paired = self.partner().filter(|partner| partner.own_life.is_some());
-        let Some(from_ms) = paired.map(|partner| partner.share_from_ms) else {
-            return;
-        };
-        let corrected_ms = self.not_ahead(Hlc::from_ms(from_ms)).ms();
-        if let Some(partner) = &mut self.sites.partner
-            && corrected_ms < from_ms
-        {
-            partner.share_from_ms = corrected_ms;
-            step.save(partner);
-        }
     }
 }

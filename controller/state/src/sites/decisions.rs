@@ -15,18 +15,20 @@ use izar_common::id::{DeploymentId, Hash, HoldId, KeyId, ProjectId, SiteId};
 use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
-use super::bugs::Bug;
-use crate::audit::{Event, LegalHold, TextKey};
-use crate::deployments::Alias;
-use crate::filters::Filter;
-use crate::options::{DeploymentOptions, Options};
-use crate::partner::Name;
-pub use crate::partner::{Carried, Subject};
-use crate::removals::Removal;
-use crate::rows::{self, Replicated};
-use crate::safeguards::Safeguards;
-use crate::{Credential, Deployment, Key, Model, Project, State, Step, Tenant};
-pub use fields::Conflict;
+use crate::access::filters::Filter;
+use crate::access::keys::{Credential, Key};
+use crate::access::safeguards::Safeguards;
+use crate::access::tenants::{Project, Tenant};
+use crate::audit::{LegalHold, TextKey};
+use crate::base::journal::Step;
+pub use crate::base::names::{Carried, Conflict, Subject};
+use crate::base::names::{Name, Removal};
+use crate::base::rows::{self, Replicated};
+use crate::deployments::models::Model;
+use crate::deployments::options::{DeploymentOptions, Options};
+use crate::deployments::{Alias, Deployment};
+use crate::partner::bugs::Bug;
+use crate::{Event, State};
 use fields::{Stamps, Version};
 
 /// A setting and the versions of its fields.
@@ -66,26 +68,6 @@ enum Setting {
 enum Secret {
     Valid { added: Hlc, sealed: Vec<u8> },
     Retired,
-}
-
-impl Subject {
-    /// The feature level that a reader needs.
-    pub fn level(&self) -> u16 {
-        match self {
-            Self::Tenant(_)
-            | Self::Project(_)
-            | Self::Key(_)
-            | Self::Model(_)
-            | Self::Deployment(_)
-            | Self::Alias(_)
-            | Self::Filter(_)
-            | Self::Hold(_)
-            | Self::TextKey(_) => level::FIRST,
-            Self::Options(_) | Self::Safeguards | Self::Removal(_) | Self::Carried(_) => {
-                level::SECOND
-            }
-        }
-    }
 }
 
 impl Decision {
@@ -172,7 +154,7 @@ impl Decision {
             return false;
         };
         key.as_ref()
-            .is_none_or(|key| key.status == crate::KeyStatus::Revoked)
+            .is_none_or(|key| key.status == crate::access::keys::KeyStatus::Revoked)
             || self
                 .secrets
                 .values()
@@ -294,8 +276,14 @@ impl State {
         })
     }
 
+    /// Whether the cluster has no safeguards yet, and nobody can depend on their absence: it was not
+    /// restored, and has never had a key.
+    pub fn is_new(&self) -> bool {
+        self.config.safeguards.is_none() && self.incarnation() == 1 && !self.has_had_keys()
+    }
+
     /// Whether either site has ever created a key. A deleted one leaves a tombstone.
-    pub(crate) fn has_had_keys(&self) -> bool {
+    fn has_had_keys(&self) -> bool {
         let mut subjects = self.sites.decisions.keys();
         !self.config.keys.is_empty() || subjects.any(|subject| matches!(subject, Subject::Key(_)))
     }
@@ -310,7 +298,10 @@ impl State {
     fn decide_on(&mut self, step: &mut Step, subject: Subject, new: Setting) {
         let time = match Bug::VersionFromClock.is_planted() {
             true => step.at,
-            false => self.plausible(step.at).max(Hlc(self.head.version.0 + 1)),
+            false => self
+                .ageing
+                .plausible(step.at)
+                .max(Hlc(self.head.version.0 + 1)),
         };
         self.head.version = time;
 
@@ -346,7 +337,7 @@ impl State {
         }
 
         for conflict in conflicts {
-            if let Some(partner) = &mut self.sites.partner {
+            if let Some(partner) = &mut self.partner {
                 partner.conflicts += 1;
             }
             self.audit(
@@ -436,8 +427,10 @@ impl State {
             Setting::Model { model, .. } => self.enact_model(step, model.revision),
             // The decision is its only row.
             Setting::Carried(..) => {}
-            Setting::Safeguards(safeguards) => self.store_safeguards(step, safeguards),
-            Setting::Removal(removal, is_removed) => self.store_removal(step, removal, is_removed),
+            Setting::Safeguards(safeguards) => self.config.store_safeguards(step, safeguards),
+            Setting::Removal(removal, is_removed) => {
+                self.config.store_removal(step, removal, is_removed)
+            }
             Setting::Deployment(id, deployment) => {
                 set(step, &mut config.deployments, id, deployment.clone());
                 if let Some(Setting::Deployment(_, Some(old))) = old.map(|old| old.setting) {
@@ -449,7 +442,7 @@ impl State {
                         .for_each(|revision| self.enact_model(step, revision));
                 }
             }
-            Setting::Options(deployment, options) => self.store_options(
+            Setting::Options(deployment, options) => self.config.store_options(
                 step,
                 DeploymentOptions {
                     deployment,

@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::{blob, wire};
+pub use izar_tables::sums::Bucket;
 use serde::{Deserialize, Serialize};
 
-use super::Refusal;
-use super::feed::{Feed, Name};
-use crate::audit::Event;
+use crate::base::journal::Step;
+use crate::base::names::{Day, Name};
+use crate::base::rejection::Refusal;
 use crate::bulk::sums::Class;
 use crate::erasures::Erasure;
-use crate::usage::Day;
-use crate::{Shared, State, Step};
-pub use izar_tables::sums::Bucket;
+use crate::partner::Feed;
+use crate::{Event, Shared, State};
 
 /// A feed with more names than this leaves hardly any bucket to compare, so they are not read.
 const QUEUED_LIMIT: usize = 50_000;
@@ -151,8 +151,8 @@ impl State {
             digest.add_row(loss.into(), loss);
         }
         for (grant, rights) in self
-            .sites
-            .rights
+            .grants
+            .all()
             .iter()
             .filter(|(grant, _)| grant.day >= horizon.day)
         {

@@ -12,17 +12,17 @@ use izar_common::wire::level;
 use izar_common::wire::peer::raw;
 use serde::{Deserialize, Serialize};
 
-use super::bugs::Bug;
+use super::PATIENCE_MS;
 use super::merge::SharedRow;
 use super::outbox::{self, Queued};
-use super::{Lives, PATIENCE_MS, Refusal};
-use crate::audit::Event;
-use crate::contexts::{ContextName, Exchange, head_branch_first};
-use crate::erasures::Erasure;
-use crate::items::Part;
-pub use crate::partner::Name;
-use crate::usage::Tally;
-use crate::{State, Step};
+use crate::base::journal::{Move, Step};
+pub use crate::base::names::Name;
+use crate::base::names::{ContextName, Lives};
+use crate::base::rejection::Refusal;
+use crate::conversations::head_branch_first;
+use crate::partner::bugs::Bug;
+pub use crate::partner::{Feed, Progress}; // old export
+use crate::{Event, State};
 
 /// The backfill keeps this many names in the feed: a few shipments. Tests need many rounds of it.
 const BACKFILL: usize = if cfg!(test) { 8 } else { 10_000 };
@@ -33,32 +33,6 @@ pub(super) const PAGE: usize = if cfg!(test) { 5 } else { 500 };
 const SHIPPED_NAMES: usize = 4_000;
 /// Both sites read a whole context for each of its names. This many of its turns count as another name.
 const TURNS_PER_NAME: usize = 16;
-
-/// There are several feeds, so that a revocation never waits behind conversations.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Feed {
-    /// What operators decide, erasures, and rights to quotas.
-    Decisions,
-    /// Conversations, usage, nonces, and the audit trail.
-    Traffic,
-    /// The parts of items, and texts that could not be read when their exchanges were sent. They are retried
-    /// until they are readable.
-    Texts,
-}
-
-/// Positions in a feed, in both directions.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    /// The position of this site's latest change.
-    pub head: u64,
-    pub acknowledged: u64,
-    /// No unacknowledged change is older than this. `None` if there is no such change.
-    pub pending_since_ms: Option<u64>,
-    /// The last merged position of the partner's feed.
-    pub received: u64,
-    /// Whether a shipment has reached the head of the partner's feed in these lives.
-    pub has_reached_head: bool,
-}
 
 /// The rows of a feed between two positions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -89,22 +63,7 @@ pub struct Receipt {
     pub unread: Vec<Name>,
 }
 
-/// What a step does to a feed.
-#[derive(Debug, PartialEq)]
-pub(crate) enum Move {
-    ToEnd(Name),
-    Out(Name),
-}
-
-impl Feed {
-    pub const ALL: [Self; 3] = [Self::Decisions, Self::Traffic, Self::Texts];
-}
-
 impl Name {
-    pub fn text(of: &Exchange) -> Self {
-        Self::Text(of.project.clone(), of.link.context, of.turn)
-    }
-
     pub(super) fn feed(&self) -> Feed {
         match self {
             Self::Decision(_) | Self::Erasure(..) | Self::Rights(_) | Self::Loss(..) => {
@@ -113,34 +72,6 @@ impl Name {
             Self::Tally(..) | Self::Nonce(_) | Self::Exchange(..) => Feed::Traffic,
             Self::Text(..) | Self::Part(..) => Feed::Texts,
         }
-    }
-}
-
-impl From<&Exchange> for Name {
-    fn from(exchange: &Exchange) -> Self {
-        Self::Exchange(
-            exchange.project.clone(),
-            exchange.link.context,
-            exchange.turn,
-        )
-    }
-}
-
-impl From<&Part> for Name {
-    fn from(part: &Part) -> Self {
-        Self::Part(part.item.project.clone(), part.item.id, part.index)
-    }
-}
-
-impl From<&Erasure> for Name {
-    fn from(erasure: &Erasure) -> Self {
-        Self::Erasure(erasure.name())
-    }
-}
-
-impl From<&Tally> for Name {
-    fn from(tally: &Tally) -> Self {
-        Self::Tally(tally.day, tally.line())
     }
 }
 
@@ -174,22 +105,6 @@ impl Shipment {
             trail,
             complete_at_ms: (is_complete || Bug::LagResetEarly.is_planted()).then_some(made_ms),
             unread,
-        }
-    }
-}
-
-impl Step {
-    /// Moves a row to the end of its feed, if there is a partner.
-    pub(crate) fn send(&mut self, name: impl Into<Name>) {
-        if let Some(moves) = &mut self.moves {
-            moves.push(Move::ToEnd(name.into()));
-        }
-    }
-
-    /// Takes a deleted row out of its feed.
-    pub(crate) fn unsend(&mut self, name: impl Into<Name>) {
-        if let Some(moves) = &mut self.moves {
-            moves.push(Move::Out(name.into()));
         }
     }
 }
@@ -270,7 +185,7 @@ impl State {
         };
         let from = self.partner().and_then(|partner| partner.backfill.as_ref());
         let rest = from.and_then(|from| self.backfill(from.as_ref(), &mut moves));
-        let Some(partner) = &mut self.sites.partner else {
+        let Some(partner) = &mut self.partner else {
             return;
         };
         let before = partner.feeds;

@@ -6,23 +6,22 @@
 
 use std::ops::Bound;
 
-use izar_common::wire;
 use izar_common::wire::peer::raw;
+use izar_common::wire::{self, level};
 use serde::{Deserialize, Serialize};
 
-use super::Refusal;
-use super::bugs::Bug;
 use super::decisions::Decision;
-use super::feed::{Name, Shipment};
-use super::losses::Loss;
-use super::rights::Rights;
-use crate::contexts::{Exchange, head_branch_first};
+use super::feed::Shipment;
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::names::{Day, Loss, Name, Nonce, Rights};
+use crate::base::rejection::Refusal;
+use crate::base::text::TextId;
+use crate::conversations::{Exchange, head_branch_first};
 use crate::erasures::Erasure;
 use crate::items::Part;
-use crate::nonces::Nonce;
-use crate::text::TextId;
-use crate::usage::{Day, Tally};
-use crate::{State, Step, level};
+use crate::partner::bugs::Bug;
+use crate::turns::usage::Tally;
 
 /// More than the names and numbers in any row of a fixed size.
 const FIXED_BYTES: usize = 320;
@@ -56,7 +55,7 @@ impl SharedRow {
             | Self::Nonce(_)
             | Self::Exchange(..) => level::FIRST,
             Self::Part(part, _) => part.item.kind.level(),
-            Self::Date(_) => wire::level::THIRD,
+            Self::Date(_) => level::THIRD,
         }
     }
 
@@ -95,12 +94,11 @@ impl State {
     }
 
     fn names_around(&self, erasures: impl Iterator<Item = Erasure>) -> impl Iterator<Item = Name> {
-        let sites = &self.sites;
-        let decisions = sites.decisions.keys().cloned().map(Name::Decision);
+        let decisions = self.sites.decisions.keys().cloned().map(Name::Decision);
         decisions
             .chain(erasures.map(|erasure| Name::from(&erasure)))
-            .chain(sites.rights.keys().cloned().map(Name::Rights))
-            .chain(sites.losses.values().map(Name::from))
+            .chain(self.grants.all().keys().cloned().map(Name::Rights))
+            .chain(self.losses().map(Name::from))
             .chain(self.tallies(Day(0)..=Day(u32::MAX)).map(Name::from))
             .chain(self.nonces.iter().map(Name::Nonce))
     }
@@ -112,10 +110,8 @@ impl State {
                 SharedRow::Decision(self.sites.decisions.get(subject)?.clone().into())
             }
             Name::Erasure(name) => SharedRow::Erasure(self.erasure(name)?),
-            Name::Rights(grant) => SharedRow::Rights(self.sites.rights.get(grant)?.clone()),
-            Name::Loss(site, from_ms) => {
-                SharedRow::Loss(self.sites.losses.get(&(site.clone(), *from_ms))?.clone())
-            }
+            Name::Rights(grant) => SharedRow::Rights(self.grants.all().get(grant)?.clone()),
+            Name::Loss(site, from_ms) => SharedRow::Loss(self.losses.get(site, *from_ms)?.clone()),
             Name::Tally(day, line) => SharedRow::Tally(self.ledger.get(*day, line)?.clone()),
             Name::Nonce(nonce) => SharedRow::Nonce(*nonce),
             Name::Part(project, id, index) => {

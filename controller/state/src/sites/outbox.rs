@@ -3,10 +3,12 @@
 use izar_common::wire::{self, Wire};
 use serde::{Deserialize, Serialize};
 
-use super::feed::{Feed, Name};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::names::Name;
+use crate::base::rows::{self, Replicated};
 use crate::bulk::{self, Bulk, Index, Key};
-use crate::rows::{self, Replicated};
-use crate::{State, Step};
+use crate::partner::Feed;
 
 /// A name in its feed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,8 +6,11 @@
 
 use izar_common::wire::level;
 
-use super::{Life, Partner, Refusal};
-use crate::{State, Step};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::names::Life;
+use crate::base::rejection::Refusal;
+use crate::partner::Partner;
 
 /// The most rivals that are remembered: a forgotten `--drill` every day for years.
 const RIVALS: usize = 1024;
@@ -23,20 +26,15 @@ impl Partner {
 impl State {
     /// The partner's lives that appeared while the accepted one had a leader.
     pub fn rivals(&self) -> &[Life] {
-        let others = self.histories.other_lives.as_ref();
+        let others = self.cluster.other_lives();
         others.map_or(&[], |others| &others.rivals)
-    }
-
-    /// Lets a state that is being restored for a drill serve without waiting for the other site.
-    pub fn forget_partner(&mut self) {
-        self.sites.partner = None;
     }
 
     pub(super) fn note_rival(&mut self, step: &mut Step, life: Life) -> Result<(), Refusal> {
         if self.partner_mut()?.met.contains(&life) || self.rivals().contains(&life) {
             return Ok(());
         }
-        self.change_other_lives(step, |others| {
+        self.cluster.change_other_lives(step, |others| {
             if others.rivals.len() == RIVALS {
                 others.rivals.remove(0);
             }
@@ -52,7 +50,7 @@ impl State {
             && let Some(&life) = partner.met.last()
         {
             let received = partner.trail_received;
-            self.change_other_lives(step, |others| {
+            self.cluster.change_other_lives(step, |others| {
                 others.displaced.insert(life, received);
             });
         }
@@ -68,7 +66,7 @@ impl State {
         }
         self.accept_life(step, life)?;
 
-        let others = self.histories.other_lives.as_ref();
+        let others = self.cluster.other_lives();
         let received = others.and_then(|others| others.displaced.get(&life).copied());
         let partner = self.partner_mut()?;
         partner.trail_received = received.unwrap_or(0);

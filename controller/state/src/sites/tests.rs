@@ -17,13 +17,16 @@ use std::ops::RangeInclusive;
 use anyhow::{Context, Result, bail};
 use rand::prelude::*;
 
-use super::feed::{Feed, Shipment};
+use super::Order;
+use super::feed::Shipment;
 use super::merge::SharedRow;
-use super::{Life, Order, Refusal, bugs};
-use crate::audit;
-use crate::command::{Command, Rejection, Reply};
-use crate::text::TextId;
-use crate::usage::Day;
+use crate::base::journal::Reply;
+use crate::base::names::{Day, Life};
+use crate::base::rejection::{Refusal, Rejection};
+use crate::base::text::TextId;
+use crate::base::trail;
+use crate::command::Command;
+use crate::partner::{Feed, bugs};
 use invariants::Fact;
 use site::Site;
 
@@ -244,7 +247,7 @@ impl World {
                 .take(most_records)
                 .filter_map(|seq| Some(&site.disk.trail.get(seq as usize - 1)?.1[..]))
                 .collect();
-            shipment.trail = audit::pack(&frames.concat());
+            shipment.trail = trail::pack(&frames.concat());
             site.state.date_shipment(&mut shipment, self.clock_ms(at));
             for row in &mut shipment.rows {
                 if let SharedRow::Exchange(exchange, sealed) = row

@@ -5,44 +5,20 @@
 //! envelopes between this site's own records, so backups, retention and new members cover them too. The
 //! partner's recent turns are read from them.
 
-use izar_common::clock::Hlc;
 use izar_common::id::{ContextId, ProjectId, TurnId};
-use izar_common::wire::Wire;
-use serde::{Deserialize, Serialize};
 
-use super::bugs::Bug;
-use super::feed::Name;
-use super::{Life, Refusal, Replication};
-use crate::audit::{self, Event, Record};
-use crate::rejection::Rejection;
-use crate::rows::{self, Replicated};
-use crate::turns::{Opening, Outcome, Remembered, Turn};
-use crate::{State, Step, kept};
+use crate::base::journal::Step;
+use crate::base::names::{Life, Name};
+use crate::base::rejection::{Refusal, Rejection};
+use crate::base::trail::{self, Record};
+use crate::partner::bugs::Bug;
+use crate::turns::{Opening, Turn};
+use crate::{Event, State};
 
 /// The age up to which a stream is continued without its record.
 const UNRECORDED_MS: u64 = 3_600_000;
 
-/// A turn of the partner, as a row.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct PartnerTurn(Remembered);
-
 impl State {
-    /// The partner's open turns and its newest closed ones, oldest first.
-    pub fn partner_turns(&self) -> impl DoubleEndedIterator<Item = &Turn> {
-        self.sites.turns.iter().map(|remembered| &remembered.turn)
-    }
-
-    /// Whether a client waits for the partner to acknowledge an audit record.
-    pub fn is_trail_awaited(&self) -> bool {
-        self.partner()
-            .is_some_and(|partner| partner.trail_acknowledged < self.sites.awaited.unwrap_or(0))
-    }
-
-    /// A record whose acknowledgement covers all turns that wait for the partner.
-    pub fn awaited_record(&self) -> u64 {
-        self.sites.awaited.unwrap_or(self.audit_seq())
-    }
-
     /// Whether the partner may lack a turn's text, even if it has the turn's record.
     pub fn is_text_unsent(&self, id: TurnId) -> bool {
         // Nothing can be promised about a turn that has been forgotten.
@@ -69,32 +45,6 @@ impl State {
             ))
         });
         self.lives().is_some() && name.is_some_and(|name| self.is_unacknowledged(&name))
-    }
-
-    /// Whether turns wait for the partner now. If not, strict ones are refused.
-    pub fn check_waiting(&self, replication: Replication) -> Result<bool, Refusal> {
-        match self.partner().filter(|_| replication != Replication::Async) {
-            Some(_) if self.is_partner_lost() => Ok(false),
-            Some(partner) if !partner.is_behind => Ok(true),
-            Some(_) if replication == Replication::Strict => Err(Refusal::Unacknowledged),
-            _ => Ok(false),
-        }
-    }
-
-    /// Marks a turn's newest record to be sent at once, or notes that the turn does not wait.
-    pub(crate) fn await_record(&mut self, step: &mut Step, turn: TurnId) {
-        let known = self.partner().and_then(|_| self.turns.get(&turn));
-        let replication = known
-            .map(|known| known.turn.opening.terms.replicated)
-            .unwrap_or_default();
-        if replication == Replication::Async {
-            return;
-        }
-        self.sites.awaited = Some(self.audit_seq());
-        match self.check_waiting(replication) {
-            Ok(true) => step.applied.wakes_link = true,
-            _ => self.audit(step, Event::TurnUnacknowledged { turn }),
-        }
     }
 
     pub(super) fn stop_waiting(&mut self, step: &mut Step, turn: TurnId) -> Result<(), Refusal> {
@@ -165,8 +115,8 @@ impl State {
         life: Life,
         packed: &[u8],
     ) -> Result<(), Refusal> {
-        let all = audit::unpack(packed).map_err(|_| Refusal::Unreadable)?;
-        let decoded = audit::frames(&all)
+        let all = trail::unpack(packed).map_err(|_| Refusal::Unreadable)?;
+        let decoded = trail::frames(&all)
             .map(|frame| frame.and_then(|frame| Ok((frame.record()?, frame.bytes))));
         let decoded: Vec<_> = decoded
             .collect::<Result<_, _>>()
@@ -194,7 +144,7 @@ impl State {
                 if let Event::Checkpoint(checkpoint) = &record.what {
                     *signed = checkpoint.last;
                 }
-                self.follow(step, record);
+                self.follow_partner_turn(step, record);
             }
         }
         if !frames.is_empty() {
@@ -205,86 +155,6 @@ impl State {
                 what: Event::Envelope { life, frames },
             });
         }
-        Ok(())
-    }
-
-    /// Closes the partner's open turns, because their ends may never arrive.
-    pub(super) fn abandon_partner_turns(&mut self, step: &mut Step) {
-        for turn in self.sites.turns.open_turns() {
-            self.close_partner_turn(step, turn, Outcome::Abandoned, step.at);
-        }
-    }
-
-    /// Repeats what a record says about a turn.
-    fn follow(&mut self, step: &mut Step, record: Record) {
-        match record.what {
-            Event::TurnOpened { opening } => {
-                let (turn, share) = (opening.turn, kept::share(self.config.tenants.len()));
-                let forgotten = self.sites.turns.open_copy(opening, record.at, share);
-                self.save_partner_turn(step, turn, forgotten);
-            }
-            Event::TurnClosed(end) | Event::TurnCorrected(end) => {
-                self.close_partner_turn(step, end.turn, end.outcome, record.at)
-            }
-            Event::TurnResumed { turn, .. }
-                if self
-                    .sites
-                    .turns
-                    .get(&turn)
-                    .is_some_and(|known| !known.turn.is_finished()) =>
-            {
-                self.sites.turns.reopen(turn);
-                self.save_partner_turn(step, turn, Vec::new());
-            }
-            _ => {}
-        }
-    }
-
-    fn close_partner_turn(&mut self, step: &mut Step, turn: TurnId, outcome: Outcome, at: Hlc) {
-        self.head.closed_turns += 1;
-        let times = self.turn_times(at);
-        // A restored partner may report a turn as abandoned even though its earlier life finished it.
-        if let Ok(forgotten) =
-            self.sites
-                .turns
-                .close(turn, outcome, at, times, self.head.closed_turns)
-        {
-            self.save_partner_turn(step, turn, forgotten);
-        }
-    }
-
-    fn save_partner_turn(&self, step: &mut Step, turn: TurnId, forgotten: Vec<Remembered>) {
-        forgotten
-            .into_iter()
-            .for_each(|old| step.delete(&PartnerTurn(old)));
-        if let Some(turn) = self.sites.turns.get(&turn) {
-            step.save(&PartnerTurn(turn.clone()));
-        }
-    }
-}
-
-impl Wire for PartnerTurn {
-    const TYPE: u16 = rows::FIRST_TYPE + 27;
-    const LIMIT: usize = rows::LIMIT;
-}
-
-impl Replicated for PartnerTurn {
-    const IS_CONFIG: bool = false;
-
-    fn id(&self) -> impl AsRef<[u8]> {
-        self.0.id()
-    }
-
-    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
-        state
-            .sites
-            .turns
-            .iter()
-            .for_each(|turn| visit(&Self(turn.clone())));
-    }
-
-    fn load(self, state: &mut State) -> Result<(), rows::Error> {
-        state.sites.turns.restore(self.0);
         Ok(())
     }
 }

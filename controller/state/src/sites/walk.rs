@@ -7,16 +7,19 @@
 use std::collections::BTreeSet;
 
 use izar_common::wire::{Tagged, Wire};
+use izar_tables::sums::Bucket;
 use serde::{Deserialize, Serialize};
 
-use super::digest::Bucket;
-use super::feed::{Feed, Name, PAGE};
+use super::feed::PAGE;
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::names::Name;
+use crate::base::rows::{self, Replicated};
 use crate::bulk::Key;
-use crate::contexts::{Exchange, head_branch_first};
+use crate::conversations::{Exchange, head_branch_first};
 use crate::erasures::Erasure;
 use crate::items::Part;
-use crate::rows::{self, Replicated};
-use crate::{State, Step};
+use crate::partner::Feed;
 
 /// An unfinished walk through the bulk rows of a feed.
 #[derive(Debug, Serialize, Deserialize)]
@@ -78,7 +81,7 @@ impl State {
     }
 
     fn make_due(&mut self, feed: Feed) {
-        if let Some(partner) = &mut self.sites.partner {
+        if let Some(partner) = &mut self.partner {
             partner.feeds[feed as usize].head += 1;
         }
     }

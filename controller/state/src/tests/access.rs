@@ -1,17 +1,12 @@
 //! Quotas, nonces and contexts: their bounds under any order of commands, and what depends on time.
 
-use std::collections::BTreeSet;
-
 use izar_common::id::ContextId;
 
 use super::*;
-use crate::background::{Background, Stop};
-use crate::contexts::Link;
-use crate::nonces::Nonce;
-use crate::policy::Policy;
-use crate::text::{TextChange, TextId};
-use crate::turns::Terms;
-use crate::usage::{Account, Day};
+use crate::base::names::{Account, Day, Link, Nonce};
+use crate::base::text::{TextChange, TextId};
+use crate::conversations::background::{Background, Stop};
+use crate::turns::{Terms, quota};
 
 const CONTEXT: ContextId = ContextId(TurnId(1));
 const HOUR_MS: u64 = 3_600_000;
@@ -120,7 +115,7 @@ fn submit(turn: u128) -> Command {
     }
 }
 
-fn stored(state: &State) -> Vec<contexts::Exchange> {
+fn stored(state: &State) -> Vec<conversations::Exchange> {
     state
         .context(&name("default"), CONTEXT, 0)
         .unwrap_or_default()

@@ -1,15 +1,18 @@
 //! A site whose clocks jump, and that is stopped and restored.
 
+use izar_common::clock::Hlc;
 use izar_common::id::{ContextId, TurnId};
 use izar_common::wire::{Tagged, level};
 use rand::prelude::*;
 
 use super::workload::{chat, erase, indexes, random_commands, set_up};
-use super::{Batch, Command, Hlc, State, name, origin};
+use crate::State;
 use crate::ageing::{Confirmation, DAY_MS as DAY, Date, Order, Tick, TrailExpiry};
-use crate::alerts;
 use crate::audit::{self, LegalHold};
-use crate::last_backup::LastBackup;
+use crate::cluster::alerts;
+use crate::cluster::last_backup::LastBackup;
+use crate::command::{Batch, Command};
+use crate::fixture::{name, origin};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;

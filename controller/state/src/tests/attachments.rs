@@ -1,11 +1,11 @@
 //! Images and large bodies: they live exactly as long as their exchange or request.
 
-use izar_common::id::{ContextId, ItemId};
+use izar_common::id::ContextId;
 
 use super::items::part;
 use super::*;
-use crate::background::Background;
-use crate::contexts::Link;
+use crate::base::names::Link;
+use crate::conversations::background::Background;
 use crate::items::attachments::owners;
 use crate::items::{Kind, Order, Part};
 

@@ -2,10 +2,10 @@
 
 use super::workload::{id, upload, visible_items};
 use super::*;
-use crate::acts::{Act, Call};
+use crate::access::policy::Operation;
+use crate::audit::acts::Call;
 use crate::command::Effect;
 use crate::fixture::authorized;
-use crate::policy::{Operation, Policy};
 
 /// Checks that key `k` can upload before `withdrawal`, and not after it.
 fn check_withdrawn(withdrawal: Command, expected: Rejection) {
@@ -31,7 +31,7 @@ fn act(state: &mut State, effect: Effect) -> Act {
         .unwrap()
         .what
     {
-        audit::Event::Administered { act } => *act,
+        Event::Administered { act } => *act,
         other => panic!("{other:?}"),
     }
 }

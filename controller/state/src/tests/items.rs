@@ -2,8 +2,6 @@
 
 mod indexes;
 
-use izar_common::id::ItemId;
-
 use super::*;
 use crate::items::{Class, Item, Kind, Order, Part};
 

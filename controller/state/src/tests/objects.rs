@@ -2,8 +2,9 @@
 
 use super::items::part;
 use super::*;
+use crate::base::journal::Step;
+use crate::items::objects::{Folder, Order, Queue, SpaceId, Task};
 use crate::items::{Kind, Order as Items, Part};
-use crate::objects::{Folder, Order, Queue, SpaceId, Task};
 
 fn file(index: u16) -> Part {
     part(

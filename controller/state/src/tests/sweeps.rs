@@ -1,13 +1,15 @@
 //! Erasure and expiry in batches.
 
+use izar_common::clock::Hlc;
 use izar_common::id::{ContextId, ItemId};
 use rand::prelude::*;
 
 use super::workload::*;
-use super::{Batch, Command, Hlc, State, apply, name, origin};
-use crate::audit::Event;
+use crate::base::journal::BATCH;
+use crate::command::{Batch, Command};
+use crate::fixture::{apply, name, origin};
 use crate::items::Order;
-use crate::{BATCH, reports};
+use crate::{Event, State, reports};
 
 #[test]
 fn an_erasure_in_batches_shows_at_once_what_one_in_a_single_entry_leaves() {

@@ -5,12 +5,14 @@ use izar_common::wire::level;
 use rand::prelude::*;
 
 use super::workload::*;
-use crate::audit::{self, Event, LegalHold, Text, TextKey};
-use crate::command::{Command, Rejection, Reply};
-use crate::erasures::{self, ALL_ITEMS, Erasure, Mark};
+use crate::audit::{self, LegalHold, Text, TextKey};
+use crate::base::journal::{BATCH, Reply};
+use crate::base::rejection::Rejection;
+use crate::command::{self, Command};
+use crate::erasures::{ALL_ITEMS, Erasure, Mark};
 use crate::fixture::{apply, authorized, name, open};
 use crate::items::{self, Kind};
-use crate::{BATCH, State};
+use crate::{Event, State};
 
 /// A time that no entry of these tests reaches.
 const FUTURE_MS: u64 = 1 << 40;
@@ -50,8 +52,8 @@ fn backup(state: &State) -> Vec<Command> {
     let all = exchanges(state).into_iter().map(|it| (it, vec![1]));
     let parts = state.lasting_parts();
     parts
-        .map(|part| erasures::import_part(&wipes, part, vec![1]))
-        .chain([erasures::import_exchanges(&wipes, all.collect())])
+        .map(|part| command::import_part(&wipes, part, vec![1]))
+        .chain([command::import_exchanges(&wipes, all.collect())])
         .collect()
 }
 
@@ -149,7 +151,7 @@ fn a_tenant_backup_comes_back_only_if_it_is_newer_than_every_wipe() {
 fn an_answer_or_an_upload_that_a_wipe_interrupts_is_refused() {
     let state = &mut state();
     let put = |index| {
-        let part = super::items::part(7, Kind::Store, &[], (index, 2));
+        let part = crate::tests::items::part(7, Kind::Store, &[], (index, 2));
         Command::Items(items::Order::Put(part, vec![1]))
     };
     let [opening, answer]: [Command; 2] = chat(id(FUTURE_MS), None, Vec::new()).try_into().unwrap();

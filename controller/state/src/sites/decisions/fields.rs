@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::Setting;
-use crate::filters::Filter;
-pub use crate::partner::Conflict;
-use crate::policy::Policy;
-use crate::sites::bugs::Bug;
-use crate::{Credential, Key, Project, Tenant};
+use crate::access::filters::Filter;
+use crate::access::keys::{Credential, Key};
+use crate::access::policy::Policy;
+use crate::access::tenants::{Project, Tenant};
+pub use crate::base::names::Conflict;
+use crate::partner::bugs::Bug;
 
 /// The hash of a bearer key, or a sealed key. It must not appear in the audit trail.
 const CREDENTIAL: &str = "credential";

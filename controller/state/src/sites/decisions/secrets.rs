@@ -8,10 +8,11 @@ use izar_common::id::Hash;
 use izar_common::manifest::Manifest;
 use izar_common::seal::WrappedKey;
 
-use super::{Carried, Decision, Secret, Setting, Subject};
-use crate::master_keys::Resealed;
-use crate::partner::Name;
-use crate::{State, Step};
+use super::{Decision, Secret, Setting};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::names::{Carried, Name, Subject};
+use crate::cluster::master_keys::Resealed;
 
 impl State {
     /// The keys that were carried over from earlier master keys, sealed.

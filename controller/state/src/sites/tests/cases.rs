@@ -1,15 +1,17 @@
 //! Rules whose exact outcome matters, one at a time.
 
 use izar_common::id::Hash;
-use izar_common::wire::Tagged;
+use izar_common::wire::{Tagged, level};
 
 use super::users::{QUOTA, key};
 use super::*;
-use crate::contexts::Link;
+use crate::access::keys::Credential;
+use crate::access::tenants::Project;
+use crate::audit;
+use crate::base::head;
+use crate::base::names::{Link, Subject};
+use crate::cluster::master_keys::Resealed;
 use crate::fixture::{deployment, limit_answers, manifest, name};
-use crate::master_keys::Resealed;
-use crate::partner::Subject;
-use crate::{Credential, Project, audit, level};
 
 #[test]
 fn the_survivor_has_the_whole_quota_from_the_next_day_until_the_day_after_the_return() {
@@ -139,7 +141,7 @@ fn the_backlog_does_not_grow_with_the_number_of_changes() {
     for weight in 2..100 {
         world.apply(
             0,
-            Command::PutTenant(crate::Tenant {
+            Command::PutTenant(crate::access::tenants::Tenant {
                 weight,
                 ..world.sites[0].config.tenants["kept"].clone()
             }),
@@ -269,7 +271,7 @@ fn a_feature_level_is_used_once_both_sites_have_it() {
     world.apply(
         0,
         Command::ReportProgram {
-            program: level::Program::own(),
+            program: head::Program::own(),
             members: vec![name("c1")],
         },
     );

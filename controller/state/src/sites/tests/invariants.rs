@@ -9,14 +9,15 @@ use rand::prelude::*;
 use super::World;
 use super::site::Site;
 use super::users::QUOTA;
+use crate::access::keys::{Credential, KeyStatus};
+use crate::base::names::{Day, Name};
+use crate::base::text::TextId;
 use crate::fixture::name;
+use crate::partner::Feed;
 use crate::sites::Order;
 use crate::sites::digest::Horizon;
-use crate::sites::feed::{Backlog, Feed, Name};
+use crate::sites::feed::Backlog;
 use crate::sites::merge::SharedRow;
-use crate::text::TextId;
-use crate::usage::Day;
-use crate::{Credential, KeyStatus};
 
 /// Something that stays true at its site, and at both once it is reported as replicated.
 #[derive(Debug, Clone)]

@@ -8,12 +8,13 @@ use izar_common::id::SiteId;
 use rand::prelude::*;
 
 use super::invariants::Fact;
-use crate::audit::{self, Event};
-use crate::command::{Batch, Command, Origin, Reply};
-use crate::sites::Life;
-use crate::text::{TextChange, TextId};
-use crate::turns::Opening;
-use crate::{Config, State};
+use crate::base::journal::Reply;
+use crate::base::names::Life;
+use crate::base::text::{TextChange, TextId};
+use crate::base::trail;
+use crate::command::{Batch, Command};
+use crate::turns::{Opening, Origin};
+use crate::{Config, Event, State};
 
 pub struct Site {
     pub state: State,
@@ -131,10 +132,10 @@ impl Site {
         .unwrap();
     }
 
-    fn record(&mut self, records: &audit::Frames) {
+    fn record(&mut self, records: &trail::Frames) {
         for (at, place) in records.places() {
             let bytes = &records.bytes()[at..place.end];
-            let frame = audit::Frame { bytes, at };
+            let frame = trail::Frame { bytes, at };
             if frame.is_envelope()
                 && let Event::Envelope { life, frames } = frame.record().unwrap().what
             {

@@ -5,16 +5,16 @@ use rand::prelude::*;
 
 use super::invariants::Fact;
 use super::{DAY_MS, Message, World};
-use crate::command::{Command, Rejection, Reply};
-use crate::contexts::Link;
+use crate::access::keys::{Credential, Key, KeyStatus};
+use crate::access::policy::Policy;
+use crate::access::tenants::{Project, Tenant};
+use crate::base::journal::Reply;
+use crate::base::names::{Day, Link, Nonce};
+use crate::base::rejection::{Exceeded, Rejection};
+use crate::command::Command;
 use crate::fixture::{close, deployment, manifest, name};
-use crate::nonces::Nonce;
-use crate::policy::Policy;
-use crate::quota::Exceeded;
 use crate::sites::Order;
 use crate::turns::{Once, Opening, Outcome, Terms};
-use crate::usage::Day;
-use crate::{Credential, Key, KeyStatus, Project, Tenant};
 
 /// Projects, each with a key of the same name. Conversations are kept, erased, or soon expire; the last
 /// project has a quota.

@@ -11,15 +11,18 @@ use rand::prelude::*;
 use super::site::Site;
 use super::users::key;
 use super::{DAY_MS, World};
+use crate::access::tenants::{Project, Tenant};
 use crate::audit::{self, TextKey};
-use crate::command::{Command, Reply};
-use crate::contexts::Link;
-use crate::erasures::{self, Erasure};
+use crate::base::journal::Reply;
+use crate::base::names::Link;
+use crate::base::rejection::Refusal;
+use crate::base::text::TextId;
+use crate::command::{self, Command};
+use crate::erasures::Erasure;
 use crate::fixture::{close, name};
 use crate::items::{self, Item, Kind, Part};
-use crate::sites::{Order, Refusal};
-use crate::text::TextId;
-use crate::{Project, Tenant};
+use crate::retention;
+use crate::sites::Order;
 
 const TENANT: &str = "ward";
 /// The site that first needs a project creates it. A new one is needed after this many things.
@@ -62,7 +65,9 @@ impl Ward {
         let project: ProjectId = name(&format!("w{number}"));
         match world.random.random_range(0..1000) {
             0..150 => self.store(world, at, project)?,
-            150..153 => drop(world.apply(at, Command::Erasures(erasures::Order::Tenant(tenant())))),
+            150..153 => {
+                drop(world.apply(at, Command::Erasures(retention::Order::Tenant(tenant()))))
+            }
             153..157 => drop(world.apply(
                 at,
                 Command::Erase {
@@ -165,7 +170,7 @@ impl Ward {
         {
             world.apply(
                 at,
-                erasures::import_part(&thing.after, Part::clone(part), vec![1]),
+                command::import_part(&thing.after, Part::clone(part), vec![1]),
             );
         }
     }

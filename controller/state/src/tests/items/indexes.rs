@@ -1,8 +1,6 @@
 //! The indexes of items say what a scan of the items would, in whichever order those come and go.
 
-use std::collections::BTreeMap;
-
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::level;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;

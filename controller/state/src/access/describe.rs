@@ -1,0 +1,45 @@
+//! What the audit trail shows of keys, tenants and projects, before and after an administrator's
+//! command. It is a stored format, and has no secrets.
+
+use izar_common::id::{KeyId, ProjectId, TenantId};
+use serde_json::{Value, json};
+
+use super::keys::Credential;
+use crate::Config;
+use crate::base::names::Removal;
+
+impl Config {
+    pub(crate) fn describe_key(&self, id: &KeyId) -> Value {
+        let Some(key) = self.keys.get(id) else {
+            return Value::Null;
+        };
+        let secrets = match &key.credential {
+            Credential::Bearer { .. } => 1,
+            Credential::Pair { secrets } => secrets.len(),
+        };
+        json!({
+            "id": id, "project": key.project, "status": key.status, "secrets": secrets,
+            "max_concurrent": key.max_concurrent, "policy": key.policy, "note": key.note, "roles": key.roles,
+        })
+    }
+
+    pub(crate) fn describe_tenant(&self, id: &TenantId) -> Value {
+        json!(self.tenants.get(id))
+    }
+
+    pub(crate) fn describe_project(&self, id: &ProjectId) -> Value {
+        json!(self.projects.get(id))
+    }
+
+    pub(crate) fn describe_removal(&self, removal: &Removal) -> Value {
+        json!({"removed": self.removals.contains(removal)})
+    }
+
+    pub(crate) fn describe_filter(&self, project: &ProjectId) -> Value {
+        json!({"word_list": self.filters.get(project).map(|filter| filter.version)})
+    }
+
+    pub(crate) fn describe_safeguards(&self) -> Value {
+        json!(self.safeguards)
+    }
+}

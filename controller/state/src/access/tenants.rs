@@ -1,0 +1,198 @@
+//! Tenants and their projects: who requests belong to.
+
+use izar_common::chat::Class;
+use izar_common::id::{ProjectId, TenantId};
+use izar_common::wire::Wire;
+use serde::{Deserialize, Serialize};
+
+use super::caching::Caching;
+use super::policy::Policy;
+use crate::base::journal::Step;
+use crate::base::names::{Removal, Replication};
+use crate::base::rejection::{Rejection, check_room};
+use crate::base::rows::{self, Replicated};
+use crate::{Event, State};
+
+/// The tenant and project that every cluster begins with.
+pub const DEFAULT: &str = "default";
+
+/// Tenants of a site.
+pub const TENANT_LIMIT: usize = 1_000;
+/// Projects of a site.
+pub const PROJECT_LIMIT: usize = 10_000;
+/// The highest weight of a tenant; the lowest is 1.
+pub const WEIGHT_LIMIT: u32 = 1_000;
+/// The longest deadline that a project or a request may have: a day.
+pub const DEADLINE_LIMIT_MS: u32 = 86_400_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tenant {
+    pub id: TenantId,
+    /// Its share of a deployment that has more work than it can do, relative to the other tenants'
+    /// weights. 1 unless an operator sets it.
+    pub weight: u32,
+    /// The IANA time zone in which its days begin and end.
+    pub time_zone: String,
+    /// How long a conversation is kept after its last turn.
+    pub context_hours: u32,
+    /// The space that its conversations may take on each controller.
+    pub context_mib: u32,
+    /// The folder for its texts on every controller; `None`: the data directory.
+    pub storage: Option<String>,
+    /// Whether its stored turns wait for the other site.
+    pub replicated: Replication,
+    /// The label of the key in the KMS that protects its new texts; `None`: the master key does.
+    pub kms_key: Option<String>,
+}
+
+impl Tenant {
+    pub fn new(id: TenantId) -> Self {
+        Self {
+            id,
+            weight: 1,
+            time_zone: "UTC".to_owned(),
+            context_hours: 24,
+            context_mib: 1024,
+            storage: None,
+            kms_key: None,
+            replicated: Replication::default(),
+        }
+    }
+}
+
+/// Keys that belong together, and the defaults for their requests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Project {
+    pub id: ProjectId,
+    pub tenant: TenantId,
+    /// The most urgent class that its requests may have.
+    pub class: Class,
+    /// Milliseconds after which an answer is no longer useful; 0: no deadline.
+    pub deadline_ms: u32,
+    /// Whether requests are answered while the cluster cannot record them. They are recorded later.
+    pub available: bool,
+    /// Whether its turns wait for the other site.
+    pub replicated: Replication,
+    /// Which of its requests use the answer cache.
+    pub cache: Caching,
+    /// Whether the audit trail keeps its requests and answers.
+    pub audit_texts: bool,
+    /// Applies to all its keys together.
+    pub policy: Policy,
+}
+
+impl Project {
+    pub fn new(id: ProjectId, tenant: TenantId) -> Self {
+        Self {
+            id,
+            tenant,
+            class: Class::default(),
+            deadline_ms: 0,
+            available: false,
+            replicated: Replication::default(),
+            cache: Caching::default(),
+            audit_texts: false,
+            policy: Policy::default(),
+        }
+    }
+}
+
+impl Wire for Tenant {
+    const TYPE: u16 = rows::FIRST_TYPE + 1;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Tenant {
+    fn id(&self) -> impl AsRef<[u8]> {
+        self.id.as_str()
+    }
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.config.tenants.values().for_each(visit);
+    }
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.config.tenants.insert(self.id.clone(), self);
+        Ok(())
+    }
+}
+
+impl Wire for Project {
+    const TYPE: u16 = rows::FIRST_TYPE + 2;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Project {
+    fn id(&self) -> impl AsRef<[u8]> {
+        self.id.as_str()
+    }
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.config.projects.values().for_each(visit);
+    }
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.config.projects.insert(self.id.clone(), self);
+        Ok(())
+    }
+}
+
+impl State {
+    /// Whether a project belongs to a tenant.
+    pub fn owns(&self, tenant: &TenantId, project: &ProjectId) -> bool {
+        self.config
+            .projects
+            .get(project)
+            .is_some_and(|project| project.tenant == *tenant)
+    }
+    /// Creates a tenant, or changes it.
+    pub(crate) fn put_tenant(&mut self, step: &mut Step, tenant: &Tenant) -> Result<(), Rejection> {
+        self.reinstate(step, Removal::Tenant(tenant.id.clone()));
+        let tenants = &mut self.config.tenants;
+        match tenants.get(&tenant.id) {
+            Some(same) if same == tenant => return Ok(()),
+            Some(_) => {}
+            None => check_room(tenants.len(), TENANT_LIMIT, "tenants")?,
+        }
+        step.save(tenant);
+        tenants.insert(tenant.id.clone(), tenant.clone());
+        let tenant = tenant.clone();
+        self.audit(step, Event::TenantSet { tenant });
+        Ok(())
+    }
+
+    /// Creates a project, or changes it. Its tenant never changes.
+    pub(crate) fn put_project(
+        &mut self,
+        step: &mut Step,
+        project: &Project,
+    ) -> Result<(), Rejection> {
+        if !self.config.tenants.contains_key(&project.tenant)
+            || self.config.is_tenant_removed(&project.tenant)
+        {
+            return Err(Rejection::UnknownTenant(project.tenant.clone()));
+        }
+        if self
+            .config
+            .projects
+            .get(&project.id)
+            .is_some_and(|old| old.tenant == project.tenant)
+        {
+            self.reinstate(step, Removal::Project(project.id.clone()));
+        }
+        let projects = &mut self.config.projects;
+        match projects.get(&project.id) {
+            Some(same) if same == project => return Ok(()),
+            // Its turns and keys belong to the first tenant.
+            Some(old) if old.tenant != project.tenant => {
+                return Err(Rejection::OtherTenant {
+                    project: old.id.clone(),
+                    tenant: old.tenant.clone(),
+                });
+            }
+            Some(_) => {}
+            None => check_room(projects.len(), PROJECT_LIMIT, "projects")?,
+        }
+        step.save(project);
+        projects.insert(project.id.clone(), project.clone());
+        let project = project.clone();
+        self.audit(step, Event::ProjectSet { project });
+        Ok(())
+    }
+}

@@ -1,0 +1,35 @@
+//! Administrative acts: who changed what, and how it was before and after.
+
+pub use crate::access::keys::Role; // old path
+
+use std::net::IpAddr;
+
+use izar_common::id::NodeId;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// A call of the admin API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Call {
+    /// Such as `unix:alice (1000)` or `oidc:alice (SUBJECT)`.
+    pub actor: String,
+    /// The method and the path.
+    pub request: String,
+}
+
+/// The record of a call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Act {
+    #[serde(flatten)]
+    pub call: Call,
+    /// The controller that took the call.
+    pub node: NodeId,
+    /// Null if the thing did not exist.
+    pub before: Value,
+    pub after: Value,
+    /// Why it had no effect.
+    pub refused: Option<String>,
+    /// Where the call came from; absent for the admin socket, and below feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
+}

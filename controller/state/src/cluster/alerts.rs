@@ -1,0 +1,394 @@
+//! Alerts that have fired, which receivers know about them, and silences.
+//!
+//! They are replicated so that a new leader neither repeats a notification nor drops one. They belong to
+//! one site. Whether an alert should fire is decided elsewhere (`izar_admin::alerts`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use izar_common::wire::{Wire, level};
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+use crate::base::journal::Step;
+use crate::base::rejection::{Rejection, check_room};
+use crate::base::rows::{self, Replicated};
+use crate::{Event, State};
+
+/// How long a resolved alert stays in the list.
+const RESOLVED_MS: u64 = 86_400_000;
+/// Silences of a site. People write them, one by one.
+const SILENCE_LIMIT: usize = 1_000;
+
+/// A rule, and the thing that it is about: a deployment, a node, a GPU or a site.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Name {
+    pub rule: String,
+    pub subject: String,
+}
+
+/// An alert that fires, or did within the last day. Times are Unix milliseconds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alert {
+    pub name: Name,
+    /// The value or the reason when it fired.
+    pub detail: String,
+    pub fired_ms: u64,
+    pub resolved_ms: Option<u64>,
+    /// It was silenced when it resolved, so nobody is notified any more.
+    pub is_muted: bool,
+    /// The receivers that know about its last change.
+    pub notified: BTreeSet<String>,
+}
+
+/// Stops the notifications of a rule for some time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Silence {
+    /// An empty subject stands for all.
+    pub name: Name,
+    pub until_ms: u64,
+    pub reason: String,
+    /// The administrator who set it.
+    pub author: String,
+}
+
+/// A change to the alerts. Repeating one has no further effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    /// The result of an evaluation: alerts that fire, with their details, and alerts that are over.
+    Update {
+        fire: Vec<(Name, String)>,
+        resolve: Vec<Name>,
+    },
+    /// A receiver has accepted a notification. See [`Alert::change`].
+    Notified {
+        receiver: String,
+        alerts: Vec<(Name, u64)>,
+    },
+    Silence(Silence),
+    Unsilence(Name),
+}
+
+/// The alerts and silences of a site.
+#[derive(Debug, Clone, Default)]
+pub struct Alerts {
+    pub alerts: BTreeMap<Name, Alert>,
+    pub silences: BTreeMap<Name, Silence>,
+}
+
+impl Alert {
+    pub fn new(name: Name, detail: String, fired_ms: u64) -> Self {
+        Self {
+            name,
+            detail,
+            fired_ms,
+            resolved_ms: None,
+            is_muted: false,
+            notified: BTreeSet::new(),
+        }
+    }
+
+    pub fn is_firing(&self) -> bool {
+        self.resolved_ms.is_none()
+    }
+
+    /// When it last fired or resolved.
+    pub fn changed_ms(&self) -> u64 {
+        self.resolved_ms.unwrap_or(self.fired_ms)
+    }
+
+    /// Identifies its last change.
+    pub fn change(&self) -> (Name, u64) {
+        (self.name.clone(), self.changed_ms())
+    }
+}
+
+impl Order {
+    /// The feature level that knows it.
+    pub(crate) fn level(&self) -> u16 {
+        match self {
+            Self::Update { .. }
+            | Self::Notified { .. }
+            | Self::Silence(..)
+            | Self::Unsilence(..) => level::FIRST,
+        }
+    }
+
+    /// See [`crate::command::Command::weight`].
+    pub(crate) fn weight(&self) -> usize {
+        /// A rule, a subject and a detail, or a reason and an author.
+        const ITEM: usize = 1_500;
+        ITEM * match self {
+            Self::Update { fire, resolve } => fire.len() + resolve.len(),
+            Self::Notified { alerts, .. } => alerts.len(),
+            Self::Silence(_) | Self::Unsilence(_) => 1,
+        }
+    }
+}
+
+impl Alerts {
+    /// The silence that covers an alert for the longest time.
+    pub fn silence(&self, name: &Name, now_ms: u64) -> Option<&Silence> {
+        let whole_rule = Name {
+            rule: name.rule.clone(),
+            subject: String::new(),
+        };
+        [name, &whole_rule]
+            .into_iter()
+            .filter_map(|name| self.silences.get(name))
+            .filter(|silence| silence.until_ms > now_ms)
+            .max_by_key(|silence| silence.until_ms)
+    }
+
+    /// The alerts that a receiver must be notified of.
+    pub fn due(&self, receiver: &str, now_ms: u64) -> impl Iterator<Item = &Alert> {
+        self.alerts.values().filter(move |alert| {
+            !alert.is_muted
+                && !alert.notified.contains(receiver)
+                && self.silence(&alert.name, now_ms).is_none()
+        })
+    }
+
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        self.alerts.values().any(|alert| is_old(alert, now_ms))
+            || self.silences.values().any(|one| one.until_ms <= now_ms)
+    }
+
+    /// Fires and resolves alerts. Returns those that changed.
+    pub fn update(&mut self, fire: &[(Name, String)], resolve: &[Name], now_ms: u64) -> Vec<Alert> {
+        let mut changed = Vec::new();
+        for (name, detail) in fire {
+            if !self.alerts.get(name).is_some_and(Alert::is_firing) {
+                changed.push(Alert::new(name.clone(), detail.clone(), now_ms));
+            }
+        }
+        let known = resolve.iter().filter_map(|name| self.alerts.get(name));
+        changed.extend(known.filter(|alert| alert.is_firing()).map(|alert| Alert {
+            // The two times must differ, because they identify notifications.
+            resolved_ms: Some(now_ms.max(alert.fired_ms + 1)),
+            is_muted: self.silence(&alert.name, now_ms).is_some(),
+            notified: BTreeSet::new(),
+            ..alert.clone()
+        }));
+        for alert in &changed {
+            self.alerts.insert(alert.name.clone(), alert.clone());
+        }
+        changed
+    }
+
+    /// Notes that a receiver knows about some changes. Returns the alerts that have not changed again since.
+    pub fn notified(&mut self, receiver: &str, changes: &[(Name, u64)]) -> Vec<Alert> {
+        let note = |(name, changed_ms): &(Name, u64)| {
+            let alert = self.alerts.get_mut(name)?;
+            (alert.changed_ms() == *changed_ms).then(|| {
+                alert.notified.insert(receiver.to_owned());
+                alert.clone()
+            })
+        };
+        changes.iter().filter_map(note).collect()
+    }
+
+    /// Removes and returns old alerts and the silences that have ended.
+    pub fn remove_expired(&mut self, now_ms: u64) -> Self {
+        let alerts = self.alerts.extract_if(.., |_, one| is_old(one, now_ms));
+        let silences = self
+            .silences
+            .extract_if(.., |_, one| one.until_ms <= now_ms);
+        Self {
+            alerts: alerts.collect(),
+            silences: silences.collect(),
+        }
+    }
+}
+
+impl Cluster {
+    pub(crate) fn expire_alerts(&mut self, step: &mut Step, now_ms: u64) {
+        let Alerts { alerts, silences } = self.alerts.remove_expired(now_ms);
+        alerts.values().for_each(|alert| step.delete(alert));
+        silences.values().for_each(|silence| step.delete(silence));
+    }
+}
+
+fn is_old(alert: &Alert, now_ms: u64) -> bool {
+    let resolved_ms = alert.resolved_ms;
+    resolved_ms.is_some_and(|ms| ms.saturating_add(RESOLVED_MS) <= now_ms)
+}
+
+impl State {
+    pub fn alerts(&self) -> &Alerts {
+        &self.cluster.alerts
+    }
+
+    pub(crate) fn change_alerts(
+        &mut self,
+        step: &mut Step,
+        order: &Order,
+    ) -> Result<(), Rejection> {
+        match order {
+            Order::Update { fire, resolve } => {
+                for alert in self.cluster.alerts.update(fire, resolve, step.at.ms()) {
+                    step.save(&alert);
+                    let event = match (alert.is_firing(), alert.name, alert.detail) {
+                        (true, alert, detail) => Event::AlertFired { alert, detail },
+                        (false, alert, _) => Event::AlertResolved { alert },
+                    };
+                    self.audit(step, event);
+                }
+            }
+            Order::Notified { receiver, alerts } => {
+                for alert in self.cluster.alerts.notified(receiver, alerts) {
+                    step.save(&alert);
+                }
+            }
+            Order::Silence(silence) => {
+                let silences = &mut self.cluster.alerts.silences;
+                if !silences.contains_key(&silence.name) {
+                    check_room(silences.len(), SILENCE_LIMIT, "silences")?;
+                }
+                step.save(silence);
+                silences.insert(silence.name.clone(), silence.clone());
+            }
+            Order::Unsilence(name) => {
+                let removed = self.cluster.alerts.silences.remove(name);
+                step.delete(&removed.ok_or(Rejection::UnknownSilence)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// An alert from a clock that was ahead would stay listed, and end for its receivers, only at that time.
+    pub(crate) fn correct_alerts(&mut self, step: &mut Step) {
+        let mut alerts = std::mem::take(&mut self.cluster.alerts.alerts);
+        for alert in alerts.values_mut() {
+            let changed_ms = self.ageing.not_ahead_ms(alert.changed_ms());
+            if changed_ms < alert.changed_ms() {
+                alert.fired_ms = alert.fired_ms.min(changed_ms.saturating_sub(1));
+                alert.resolved_ms = alert.resolved_ms.map(|_| changed_ms);
+                step.save(alert);
+            }
+        }
+        self.cluster.alerts.alerts = alerts;
+    }
+}
+
+impl Wire for Alert {
+    const TYPE: u16 = rows::FIRST_TYPE + 28;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Alert {
+    const IS_CONFIG: bool = false;
+
+    fn id(&self) -> impl AsRef<[u8]> {
+        rows::json_id(&self.name)
+    }
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        rows::sorted(state.cluster.alerts.alerts.values()).for_each(visit);
+    }
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.cluster.alerts.alerts.insert(self.name.clone(), self);
+        Ok(())
+    }
+}
+
+impl Wire for Silence {
+    const TYPE: u16 = rows::FIRST_TYPE + 29;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Silence {
+    const IS_CONFIG: bool = false;
+
+    fn id(&self) -> impl AsRef<[u8]> {
+        rows::json_id(&self.name)
+    }
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        rows::sorted(state.cluster.alerts.silences.values()).for_each(visit);
+    }
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state
+            .cluster
+            .alerts
+            .silences
+            .insert(self.name.clone(), self);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Command;
+    use crate::fixture::apply;
+    use crate::tests::state;
+
+    fn name(subject: &str) -> Name {
+        Name {
+            rule: "IzarAgentDown".into(),
+            subject: subject.into(),
+        }
+    }
+
+    fn order(state: &mut State, order: Order) {
+        apply(state, vec![Command::Alerts(order)]);
+    }
+
+    fn update(state: &mut State, fire: &[&str], resolve: &[&str]) {
+        let fire = fire.iter().map(|one| (name(one), String::new())).collect();
+        let resolve = resolve.iter().copied().map(name).collect();
+        order(state, Order::Update { fire, resolve });
+    }
+
+    fn due(state: &State, receiver: &str) -> Vec<(Name, u64)> {
+        state
+            .cluster
+            .alerts
+            .due(receiver, 0)
+            .map(Alert::change)
+            .collect()
+    }
+
+    fn notified(state: &mut State, alerts: Vec<(Name, u64)>) {
+        let receiver = "mail".into();
+        order(state, Order::Notified { receiver, alerts });
+    }
+
+    #[test]
+    fn each_receiver_is_notified_once_of_each_change() {
+        let mut state = state();
+        update(&mut state, &["a1"], &[]);
+        let fired = due(&state, "mail");
+        notified(&mut state, fired.clone());
+        update(&mut state, &["a1"], &[]);
+        assert_eq!(
+            (due(&state, "mail"), due(&state, "chat")),
+            (vec![], fired.clone())
+        );
+
+        update(&mut state, &[], &["a1"]);
+        notified(&mut state, fired);
+        let resolved = due(&state, "mail");
+        assert_eq!(resolved.len(), 1, "a late confirmation is for the firing");
+        notified(&mut state, resolved);
+        assert_eq!(due(&state, "mail"), []);
+        assert!(!state.has_expired(0) && state.has_expired(u64::MAX));
+    }
+
+    #[test]
+    fn a_silence_delays_what_still_fires_and_swallows_what_resolves() {
+        let mut state = state();
+        let silence = Silence {
+            name: name(""),
+            until_ms: u64::MAX,
+            reason: "moving racks".into(),
+            author: "alice".into(),
+        };
+        order(&mut state, Order::Silence(silence));
+        update(&mut state, &["a1", "a2"], &[]);
+        update(&mut state, &[], &["a1"]);
+        assert_eq!(due(&state, "mail"), []);
+
+        order(&mut state, Order::Unsilence(name("")));
+        let names: Vec<_> = due(&state, "mail").into_iter().map(|due| due.0).collect();
+        assert_eq!(names, [name("a2")]);
+    }
+}

@@ -1,0 +1,129 @@
+//! The newest backup that was stored, so that every controller can say how old it is, also after a
+//! restart.
+//!
+//! One controller makes a backup and a tool beside it stores it. The backup itself does not contain
+//! this row: a restored state names the backup before the one that it came from.
+
+use izar_common::id::NodeId;
+use izar_common::wire::Wire;
+use serde::{Deserialize, Serialize};
+
+use crate::base::journal::Step;
+use crate::base::rows::{self, Replicated};
+use crate::{Event, State};
+
+/// Longest place that is remembered: the longest path on Linux.
+pub const PLACE_BYTES: usize = 4 << 10;
+
+/// A backup that was stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastBackup {
+    /// The controller that made it.
+    pub node: NodeId,
+    pub taken_ms: u64,
+    /// Index of the last entry that is in it.
+    pub applied: u64,
+    /// Where it is, as the tool that stored it says.
+    pub kept_as: String,
+}
+
+impl Wire for LastBackup {
+    const TYPE: u16 = rows::FIRST_TYPE + 12;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for LastBackup {
+    const IS_CONFIG: bool = false;
+
+    fn id(&self) -> impl AsRef<[u8]> {
+        [0_u8; 0]
+    }
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.cluster.last_backup.iter().for_each(visit);
+    }
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.cluster.last_backup = Some(self);
+        Ok(())
+    }
+}
+
+impl State {
+    /// Remembers a backup, unless the known one contains more of the log. The times do not decide: a
+    /// backup from a clock that ran ahead would hide all later ones until that time has come.
+    pub(crate) fn note_backup(&mut self, step: &mut Step, backup: &LastBackup) {
+        // A time in the future would hide that backups have stopped.
+        let backup = LastBackup {
+            taken_ms: backup.taken_ms.min(step.at.ms()),
+            ..backup.clone()
+        };
+        self.audit(
+            step,
+            Event::BackupKept {
+                backup: backup.clone(),
+            },
+        );
+        if self
+            .cluster
+            .last_backup
+            .as_ref()
+            .is_none_or(|known| known.applied <= backup.applied)
+        {
+            step.save(&backup);
+            self.cluster.last_backup = Some(backup);
+        }
+    }
+
+    /// Lowers the time of a backup from a clock that was ahead. It would hide that backups have stopped.
+    pub(crate) fn correct_last_backup(&mut self, step: &mut Step) {
+        let Some(mut backup) = self.cluster.last_backup.take() else {
+            return;
+        };
+        let taken_ms = self.ageing.not_ahead_ms(backup.taken_ms);
+        if taken_ms < backup.taken_ms {
+            backup.taken_ms = taken_ms;
+            step.save(&backup);
+        }
+        self.cluster.last_backup = Some(backup);
+    }
+
+    pub fn last_backup(&self) -> Option<&LastBackup> {
+        self.cluster.last_backup.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Command;
+    use crate::fixture::apply;
+    use crate::tests::state;
+
+    #[test]
+    fn the_newest_backup_is_remembered_and_none_is_from_the_future() {
+        let mut state = state();
+        let mut noted = |taken_ms, applied| {
+            let node = "c1".parse().unwrap();
+            let backup = LastBackup {
+                node,
+                taken_ms,
+                applied,
+                kept_as: "/srv/x".into(),
+            };
+            let at_ms = apply(&mut state, vec![Command::NoteBackup(backup)])
+                .audit
+                .decoded()[0]
+                .at
+                .ms();
+            (state.last_backup().unwrap().taken_ms, at_ms)
+        };
+        assert_eq!(noted(0, 1).0, 0);
+        let (taken, now) = noted(u64::MAX, 3);
+        assert_eq!(taken, now);
+        assert_eq!(
+            noted(0, 2).0,
+            taken,
+            "one that was taken earlier and recorded later"
+        );
+        assert_eq!(noted(5, 4).0, 5, "the clock is right again");
+    }
+}

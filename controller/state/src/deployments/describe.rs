@@ -1,0 +1,34 @@
+//! What the audit trail shows of models, deployments and agents, before and after an administrator's
+//! command. It is a stored format, and has no secrets.
+
+use izar_common::id::{DeploymentId, GpuId, Hash, NodeId};
+use serde_json::{Value, json};
+
+use crate::Config;
+
+impl Config {
+    pub(crate) fn describe_model(&self, revision: Hash) -> Value {
+        let model = self.models.get(&revision);
+        json!(model.map(|model| json!({"name": model.manifest.name, "revision": revision})))
+    }
+
+    pub(crate) fn describe_deployment(&self, id: &DeploymentId) -> Value {
+        json!(self.deployments.get(id))
+    }
+
+    pub(crate) fn describe_options(&self, id: &DeploymentId) -> Value {
+        json!(self.options_of(id))
+    }
+
+    pub(crate) fn describe_alias(&self, alias: &DeploymentId) -> Value {
+        json!(self.aliases.get(alias))
+    }
+
+    pub(crate) fn describe_standing(&self, agent: &NodeId) -> Value {
+        json!(self.standings.get(agent))
+    }
+
+    pub(crate) fn describe_gpu(&self, gpu: &GpuId) -> Value {
+        json!(self.gpus.get(gpu))
+    }
+}

@@ -1,0 +1,162 @@
+//! The options of a deployment that came after [`Deployment`] was frozen.
+//!
+//! They are a row of their own, which exists only while an option is set. So a state without any
+//! has the same bytes as in the first release.
+
+use izar_common::id::DeploymentId;
+use izar_common::wire::{Tagged, Wire, level};
+use serde::{Deserialize, Serialize};
+
+use super::Deployment;
+use crate::base::journal::Step;
+use crate::base::names::Subject;
+use crate::base::rejection::Rejection;
+use crate::base::rows::{self, Replicated};
+use crate::{Config, State};
+
+/// What `izar models set` changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Options {
+    /// Answers end after this many tokens, whatever the request asks for.
+    pub max_answer_tokens: Option<u32>,
+    /// Conversations reach the model's template or encoder as the client sent them. Never `false`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exact_prompt: Option<bool>,
+    /// Its workers are stopped after this long without a request. Never 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_after_s: Option<u32>,
+}
+
+/// The options of one deployment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeploymentOptions {
+    pub deployment: DeploymentId,
+    pub options: Tagged<Options>,
+}
+
+/// A deployment whose workers are stopped until the next request. Each site has its own such rows.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Asleep(DeploymentId);
+
+impl Options {
+    /// The feature level that a reader needs. A field of a later release raises it when it is set.
+    pub fn level(&self) -> u16 {
+        let Self {
+            max_answer_tokens: _,
+            exact_prompt: _,
+            idle_after_s: _,
+        } = self;
+        level::SECOND
+    }
+}
+
+impl Config {
+    /// The number of workers that a deployment should have now.
+    pub fn replicas(&self, deployment: &Deployment) -> u32 {
+        match self.asleep.contains(&deployment.id) {
+            true => 0,
+            false => deployment.replicas,
+        }
+    }
+
+    /// The options of a deployment; the defaults if none are set.
+    pub fn options_of(&self, deployment: &DeploymentId) -> Tagged<Options> {
+        let row = self.options.get(deployment);
+        row.map(|row| row.options.clone()).unwrap_or_default()
+    }
+
+    /// Replaces a deployment's options, if they still are what the command was computed from.
+    pub(crate) fn set_options(
+        &mut self,
+        step: &mut Step,
+        was: &Tagged<Options>,
+        new: &DeploymentOptions,
+    ) -> Result<(), Rejection> {
+        let id = &new.deployment;
+        if !self.deployments.contains_key(id) {
+            return Err(Rejection::UnknownDeployment(id.clone()));
+        }
+        if self.options_of(id) != *was {
+            return Err(Rejection::ChangedMeanwhile(id.clone()));
+        }
+        self.store_options(step, new.clone());
+        Ok(())
+    }
+
+    /// Wakes a deployment, or puts it to sleep if its options still allow that.
+    pub(crate) fn set_asleep(&mut self, step: &mut Step, id: &DeploymentId, asleep: bool) {
+        if asleep && self.options_of(id).idle_after_s.is_some() {
+            self.asleep.insert(id.clone());
+            step.save(&Asleep(id.clone()));
+        } else if self.asleep.remove(id) {
+            step.delete(&Asleep(id.clone()));
+        }
+    }
+
+    pub(crate) fn store_options(&mut self, step: &mut Step, new: DeploymentOptions) {
+        if new.options.idle_after_s.is_none() {
+            self.set_asleep(step, &new.deployment, false);
+        }
+        if *new.options != Options::default() {
+            step.save(&new);
+            self.options.insert(new.deployment.clone(), new);
+        } else if let Some(old) = self.options.remove(&new.deployment) {
+            step.delete(&old);
+        }
+    }
+}
+
+impl State {
+    /// Removes a deployment's options at both sites, so that no later deployment inherits them.
+    pub(super) fn forget_options(&mut self, step: &mut Step, id: &DeploymentId) {
+        self.config.set_asleep(step, id, false);
+        if let Some(old) = self.config.options.remove(id) {
+            step.delete(&old);
+            self.decide(step, Subject::Options(id.clone()));
+        }
+    }
+}
+
+impl Wire for DeploymentOptions {
+    const TYPE: u16 = rows::FIRST_TYPE + 35;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for DeploymentOptions {
+    fn id(&self) -> impl AsRef<[u8]> {
+        self.deployment.as_str()
+    }
+
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.config.options.values().for_each(visit);
+    }
+
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.config.options.insert(self.deployment.clone(), self);
+        Ok(())
+    }
+}
+
+impl Wire for Asleep {
+    const TYPE: u16 = rows::FIRST_TYPE + 38;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Asleep {
+    fn id(&self) -> impl AsRef<[u8]> {
+        self.0.as_str()
+    }
+
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state
+            .config
+            .asleep
+            .iter()
+            .for_each(|id| visit(&Self(id.clone())));
+    }
+
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state.config.asleep.insert(self.0);
+        Ok(())
+    }
+}

@@ -1,0 +1,116 @@
+//! An operator's declaration that the partner is switched off. Two sites cannot find that out themselves.
+//!
+//! The survivor stops waiting for acknowledgements, and has the whole quota on days that begin during the
+//! loss. The loss ends when the partner has caught up.
+
+use std::collections::BTreeMap;
+
+use izar_common::id::SiteId;
+use izar_common::wire::Wire;
+
+use super::bugs::Bug;
+use crate::base::journal::Step;
+pub use crate::base::names::Loss;
+use crate::base::names::Name;
+use crate::base::rows::{self, Replicated};
+use crate::{Event, State};
+
+/// All declarations, by the lost site and their beginning.
+#[derive(Debug, Default)]
+pub(crate) struct Losses(BTreeMap<(SiteId, u64), Loss>);
+
+impl Losses {
+    pub fn get(&self, site: &SiteId, from_ms: u64) -> Option<&Loss> {
+        self.0.get(&(site.clone(), from_ms))
+    }
+
+    pub(crate) fn was_lost(&self, site: &SiteId, at_ms: u64) -> bool {
+        self.0.values().any(|loss| {
+            let had_begun = loss.from_ms < at_ms || Bug::LostShareTakenAtOnce.is_planted();
+            loss.site == *site
+                && had_begun
+                && loss.until_ms.is_none_or(|until_ms| at_ms <= until_ms)
+        })
+    }
+}
+
+impl From<&Loss> for Name {
+    fn from(loss: &Loss) -> Self {
+        Self::Loss(loss.site.clone(), loss.from_ms)
+    }
+}
+
+impl State {
+    /// All losses that were ever declared, of either site.
+    pub fn losses(&self) -> impl Iterator<Item = &Loss> {
+        self.losses.0.values()
+    }
+
+    pub fn is_partner_lost(&self) -> bool {
+        self.open_loss().is_some()
+    }
+
+    pub(crate) fn end_loss(&mut self, step: &mut Step) {
+        while let Some(mut loss) = self.open_loss().cloned() {
+            // Not the proposer's time: no day on which this site had the whole quota may begin later.
+            loss.until_ms = Some(self.not_ahead(step.time).max(step.at).ms());
+            step.send(&loss);
+            self.merge_loss(step, &loss);
+        }
+    }
+
+    pub(crate) fn merge_loss(&mut self, step: &mut Step, loss: &Loss) {
+        let id = (loss.site.clone(), loss.from_ms);
+        if self
+            .losses
+            .0
+            .get(&id)
+            .is_none_or(|known| known.until_ms < loss.until_ms)
+        {
+            step.save(loss);
+            self.losses.0.insert(id, loss.clone());
+            // A restored site learns of its own declaration this way, and must end it as usual.
+            if self.is_partner_lost()
+                && let Some(partner) = &mut self.partner
+            {
+                partner.is_behind = true;
+            }
+            self.audit(step, Event::SiteLoss { loss: loss.clone() });
+        }
+    }
+
+    fn open_loss(&self) -> Option<&Loss> {
+        self.losses()
+            .find(|loss| loss.site != *self.site() && loss.until_ms.is_none())
+    }
+}
+
+impl Wire for Loss {
+    const TYPE: u16 = rows::FIRST_TYPE + 26;
+    const LIMIT: usize = rows::LIMIT;
+}
+
+impl Replicated for Loss {
+    const IS_CONFIG: bool = false;
+
+    fn id(&self) -> impl AsRef<[u8]> {
+        [
+            self.site.as_str().as_bytes(),
+            &[0],
+            &self.from_ms.to_be_bytes(),
+        ]
+        .concat()
+    }
+
+    fn each(state: &State, visit: &mut dyn FnMut(&Self)) {
+        state.losses().for_each(visit);
+    }
+
+    fn load(self, state: &mut State) -> Result<(), rows::Error> {
+        state
+            .losses
+            .0
+            .insert((self.site.clone(), self.from_ms), self);
+        Ok(())
+    }
+}
