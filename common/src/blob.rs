@@ -15,6 +15,7 @@ use anyhow::Context as _;
 use ring::digest;
 use tokio::sync::{Semaphore, broadcast};
 
+use crate::durable;
 use crate::id::Hash;
 
 mod check;
@@ -194,9 +195,7 @@ impl Store {
 
     /// Gives a file its name, and makes sure that first the content and then the name are on disk.
     fn name(&self, from: &Path, hash: &Hash) -> io::Result<()> {
-        File::open(from)?.sync_all()?;
-        std::fs::rename(from, self.path(hash))?;
-        File::open(&self.0.dir)?.sync_all()?;
+        durable::replace(from, &self.path(hash))?;
         self.note_intact(hash, &self.path(hash).metadata()?);
         // There is rarely one. If it cannot be removed, it is only reported for longer.
         let _ = std::fs::remove_file(self.damaged(hash));

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::disk;
+use crate::durable;
 use crate::id::NodeId;
 use crate::tasks;
 use crate::wire::peer::Controllers;
@@ -107,7 +107,7 @@ impl Known {
             }
             let list = self.changed_list().unwrap_or_default();
             if list != saved {
-                if let Err(error) = disk::save_json(&self.file, &list).await {
+                if let Err(error) = durable::save_json(&self.file, &list).await {
                     log::warn!(file:% = self.file.display(), error:%; "cannot save the controllers for the next start");
                 }
                 saved = list;

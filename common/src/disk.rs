@@ -80,19 +80,6 @@ pub fn reserve_mib(total_mib: u64) -> u64 {
     least_mib.max((total_mib / PART).min(PLENTY_MIB))
 }
 
-/// Replaces a small file durably. A crash leaves the old content or the new.
-pub async fn save_json(path: &Path, value: &impl serde::Serialize) -> std::io::Result<()> {
-    let (path, json) = (path.to_owned(), serde_json::to_vec_pretty(value)?);
-    let save = move || {
-        let partial = path.with_extension("new");
-        std::fs::write(&partial, json)?;
-        std::fs::File::open(&partial)?.sync_all()?;
-        std::fs::rename(&partial, &path)?;
-        std::fs::File::open(path.with_file_name("."))?.sync_all()
-    };
-    spawn_blocking(save).await?
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

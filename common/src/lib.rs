@@ -6,6 +6,7 @@
 //! - `wire`: turns messages into bytes. `quic`, `tls`: connections between nodes that know each
 //!   other's identity.
 //! - `blob`, `seal`: files identified by their hash, and encryption.
+//! - `durable`: replaces a file so that it survives a power cut.
 //! - `manifest`, `tune`: the description of a model, and the orders that train adapters.
 //! - `engines`: the kinds of engines, and what each can do.
 //! - `prefix`: names for the beginnings of prompts, so that cached ones can be found.
@@ -26,6 +27,7 @@ pub mod config;
 pub mod controllers;
 pub mod disk;
 pub mod draft;
+pub mod durable;
 pub mod engines;
 pub mod events;
 pub mod health;

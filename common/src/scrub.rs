@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use crate::blob::Store;
 use crate::clock::wall_ms;
+use crate::durable::{self, Readers};
 use crate::id::Hash;
 use crate::tasks::spawn_blocking;
 
@@ -125,11 +126,7 @@ impl Report {
     async fn write(&self, data_dir: &Path) -> io::Result<()> {
         let json = serde_json::to_vec(self)?;
         let path = data_dir.join(REPORT);
-        let partial = path.with_extension("json.new");
-        spawn_blocking(move || {
-            std::fs::write(&partial, json).and_then(|()| std::fs::rename(partial, path))
-        })
-        .await?
+        spawn_blocking(move || durable::write(&path, &json, Readers::Any)).await?
     }
 }
 

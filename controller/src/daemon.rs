@@ -140,7 +140,7 @@ impl Daemon {
         }
         member.start_upkeep(&background);
         operations.watch(alerts, &background);
-        endpoints.write(&config.data_dir).await?;
+        endpoints.write(&config.data_dir)?;
         log::info!(node:% = config.node, api:% = endpoints.api, quic:% = endpoints.quic; "controller is serving");
         Ok(Self {
             supervised: tasks::Serving::begin(),

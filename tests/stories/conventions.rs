@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 
 use izar_tests::binaries::repository;
 
+mod durable;
 mod layers;
 mod subjects;
 mod tasks;

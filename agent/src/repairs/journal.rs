@@ -4,11 +4,11 @@
 //! One small file, always replaced as a whole. The last order is enough, because their ids only
 //! grow. If the file cannot be read, no repair begins: it might be a second time.
 
-use std::fs::File;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use izar_common::durable::{self, Readers};
 use izar_common::health::gpu::RepairOutcome;
 use serde::{Deserialize, Serialize};
 
@@ -75,16 +75,10 @@ impl Journal {
     }
 
     fn write(&self, entry: &Entry) -> anyhow::Result<()> {
-        let (path, new) = (self.path(), self.folder.join("order.json.new"));
+        let path = self.path();
         let bytes = serde_json::to_vec(entry).context("write an order as JSON")?;
-        let written = || {
-            let mut file = File::create(&new)?;
-            file.write_all(&bytes)?;
-            file.sync_all()?;
-            std::fs::rename(&new, &path)?;
-            File::open(&self.folder)?.sync_all()
-        };
-        written().with_context(|| format!("write {}", path.display()))
+        durable::write(&path, &bytes, Readers::Any)
+            .with_context(|| format!("write {}", path.display()))
     }
 }
 

@@ -1,10 +1,10 @@
 //! Writes SmolLM2 as GGUF with 8-bit weights. llama.cpp reads nothing else, and the default model's publisher
 //! offers only safetensors. This is no general converter.
 
-use std::io::Write;
 use std::path::Path;
 
 use anyhow::Context;
+use izar_common::durable::{self, Readers};
 use izar_formats::gguf::{self, GgmlType, Writer};
 use izar_formats::model::weights::Source;
 use serde_json::Value;
@@ -76,10 +76,7 @@ pub fn convert(folder: &Path, target: &Path) -> anyhow::Result<()> {
         );
     }
 
-    let mut file = tempfile::NamedTempFile::new_in(target.with_file_name("."))?;
-    file.write_all(&writer.finish())?;
-    file.as_file().sync_all()?;
-    file.persist(target)?;
+    durable::write(target, &writer.finish(), Readers::Owner)?;
     Ok(())
 }
 

@@ -1,11 +1,10 @@
 //! The ready file: describes the running cluster of `izar dev` to scripts, tests, `izar chat` and
 //! `izar bench`.
 
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use izar_common::durable::{self, Readers};
 use serde::{Deserialize, Serialize};
 
 /// The file's content. It holds a key, so it is written with mode 0600.
@@ -94,24 +93,8 @@ impl Ready {
 
 /// Atomically writes a file that only its owner may read.
 pub(crate) fn write_private(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    let mut name = path
-        .file_name()
-        .context("a file name is needed")?
-        .to_owned();
-    name.push(".new");
-    let part = path.with_file_name(name);
-    let write = || -> std::io::Result<()> {
-        let mut options = std::fs::OpenOptions::new();
-        let mut file = options
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&part)?;
-        file.write_all(content)?;
-        std::fs::rename(&part, path)
-    };
-    write().with_context(|| format!("write {}", path.display()))
+    durable::write(path, content, Readers::Owner)
+        .with_context(|| format!("write {}", path.display()))
 }
 
 #[cfg(test)]

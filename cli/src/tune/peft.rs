@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use izar_common::durable::{self, Readers};
 use izar_formats::adapter::{Adapter, SCALE};
 use serde_json::{Value, json};
 
@@ -96,10 +97,13 @@ impl Folder {
 
         let write = || {
             let folder = tempfile::tempdir_in(std::path::absolute(path)?.parent().unwrap_or(path))?;
-            std::fs::write(folder.path().join(WEIGHTS), self.adapter.to_bytes())?;
-            std::fs::write(folder.path().join(CONFIG), format!("{config:#}\n"))?;
-            std::fs::write(folder.path().join(ORIGIN), format!("{origin:#}\n"))?;
-            std::fs::rename(folder.path(), path)
+            let add = |name, content: &[u8]| {
+                durable::write(&folder.path().join(name), content, Readers::Any)
+            };
+            add(WEIGHTS, &self.adapter.to_bytes())?;
+            add(CONFIG, format!("{config:#}\n").as_bytes())?;
+            add(ORIGIN, format!("{origin:#}\n").as_bytes())?;
+            durable::replace(folder.path(), path)
         };
         write().with_context(|| format!("write {}", path.display()))
     }

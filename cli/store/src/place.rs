@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, ensure};
 use hyper::body::Bytes;
 use izar_backup::{ENDING, Header, chain};
+use izar_common::durable;
 use izar_config::objects::SCHEME;
 use serde::Serialize;
 use tokio::runtime::Handle;
@@ -237,7 +238,7 @@ impl Upload {
         let keep = || -> std::io::Result<()> {
             file.as_file().sync_all()?;
             file.persist_noclobber(&path)?;
-            File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+            durable::sync_parent(&path)
         };
         keep().with_context(|| format!("write {}", path.display()))?;
         Ok((path.display().to_string(), bytes))

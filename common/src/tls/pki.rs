@@ -2,7 +2,7 @@
 //! API servers. The CA's key stays in a folder of the operator; daemons never read it.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -13,6 +13,7 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
+use crate::durable::{self, Readers};
 use crate::id::{ClusterId, Identity};
 use crate::seal::{create_private, read_private};
 
@@ -183,15 +184,7 @@ fn cluster_of(pem: &str) -> Option<String> {
 
 /// Replaces a file atomically. Keys stay readable only by their owner.
 fn replace(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    let temporary = PathBuf::from(format!("{}.new", path.display()));
-    let write = || {
-        let _ = std::fs::remove_file(&temporary);
-        if path.extension().is_some_and(|e| e == "key") {
-            create_private(&temporary, content)?;
-        } else {
-            std::fs::write(&temporary, content)?;
-        }
-        std::fs::rename(&temporary, path)
-    };
-    write().with_context(|| format!("write {}", path.display()))
+    let is_key = path.extension().is_some_and(|extension| extension == "key");
+    let readers = if is_key { Readers::Owner } else { Readers::Any };
+    durable::write(path, content, readers).with_context(|| format!("write {}", path.display()))
 }

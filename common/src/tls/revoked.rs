@@ -5,7 +5,7 @@
 //! cannot be undone.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use anyhow::{Context as _, ensure};
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Holder, NodeTls, check_chain_of, holder_of};
 use crate::clock;
+use crate::durable::{self, Readers};
 use crate::id::{NodeId, Role};
 
 /// Revokes all certificates that a node had before its current one.
@@ -110,13 +111,9 @@ impl Known {
     }
 }
 
-fn keep(file: &PathBuf, revoked: &Revoked) -> anyhow::Result<()> {
-    let partial = file.with_extension("new");
-    std::fs::write(
-        &partial,
-        serde_json::to_vec(&revoked.iter().collect::<Vec<_>>())?,
-    )?;
-    Ok(std::fs::rename(&partial, file)?)
+fn keep(file: &Path, revoked: &Revoked) -> anyhow::Result<()> {
+    let json = serde_json::to_vec(&revoked.iter().collect::<Vec<_>>())?;
+    Ok(durable::write(file, &json, Readers::Any)?)
 }
 
 impl NodeTls {

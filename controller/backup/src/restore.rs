@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use izar_admin_types::storage::Coverage;
 use izar_common::blob;
+use izar_common::durable;
 use izar_common::id::{Hash, ProjectId};
 use izar_common::seal::MasterKey;
 use izar_config::drill;
@@ -147,7 +148,7 @@ fn fill<R: Read>(
     rebuild::finish(options, &loaded.state, &rebirth, &segments)?;
     give_to_owner(&options.data_dir, &options.data_dir)?;
     if !loaded.files.is_empty() {
-        File::open(models_folder)?.sync_all()?;
+        durable::sync_folder(models_folder)?;
         give_to_owner(models_folder, &options.data_dir)?;
     }
     let state = &loaded.state;
@@ -270,11 +271,10 @@ impl Files<'_> {
     }
 
     fn close(&mut self) -> anyhow::Result<()> {
-        let Some((file, partial, path)) = self.open.take() else {
+        let Some((_, partial, path)) = self.open.take() else {
             return Ok(());
         };
-        let named = file.sync_all().and_then(|()| fs::rename(&partial, &path));
-        named.with_context(|| format!("write {}", path.display()))
+        durable::replace(&partial, &path).with_context(|| format!("write {}", path.display()))
     }
 }
 

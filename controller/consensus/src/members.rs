@@ -9,7 +9,7 @@ pub mod news;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use izar_common::disk;
+use izar_common::durable;
 use izar_common::wire::Tagged;
 use izar_state::acts::Call;
 use izar_state::command::{Command, Effect, Reply};
@@ -71,7 +71,7 @@ pub async fn removed(raft: &Raft) {
 pub async fn note_removal(options: &Options) -> std::io::Result<()> {
     let reason = roster::removal(options);
     log::warn!(reason; "this controller stops for good");
-    disk::save_json(&options.data_dir.join(REMOVED_FILE), &reason).await
+    durable::save_json(&options.data_dir.join(REMOVED_FILE), &reason).await
 }
 
 /// Fails if this controller has stopped for good.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use izar_common::blob;
+use izar_common::durable;
 use izar_common::id::Hash;
 use izar_state::State;
 use izar_state::rows::Row;
@@ -100,7 +101,7 @@ pub fn begin(
             segment_bytes,
         };
         fill(&builder().create(partial(path))?, state, &head, &sealed)?;
-        Ok(fs::rename(partial(path), path)?)
+        Ok(durable::replace(&partial(path), path)?)
     };
     write().with_context(|| format!("write the state {}", path.display()))
 }

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use izar_common::blob;
+use izar_common::durable;
 use izar_common::id::Hash;
 use izar_common::wire::Wire;
 use izar_state::audit::{self, Frames, Place};
@@ -315,6 +316,6 @@ fn create(dir: &Path, number: u64) -> std::io::Result<File> {
         .create(true)
         .truncate(true)
         .open(path)?;
-    File::open(dir)?.sync_all()?;
+    durable::sync_folder(dir)?;
     Ok(file)
 }

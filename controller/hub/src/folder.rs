@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use izar_common::durable;
 use izar_common::id::Hash;
 use izar_common::{blob, disk};
 
@@ -100,8 +101,7 @@ impl Folder {
                 file.sha256
             );
         }
-        fs::File::open(&partial)?.sync_all()?;
-        Ok(fs::rename(partial, self.dir.join(&file.path))?)
+        Ok(durable::replace(&partial, &self.dir.join(&file.path))?)
     }
 
     fn partial(&self, file: &File) -> PathBuf {

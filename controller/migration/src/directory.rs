@@ -6,6 +6,7 @@ use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use izar_common::durable;
 use izar_disk::{SEALED_DIR, database};
 use redb::{
     Database, DatabaseError, ReadOnlyDatabase, ReadableDatabase, ReadableTable, TableDefinition,
@@ -128,9 +129,7 @@ impl Member {
 
 /// Makes the names in a folder durable.
 pub fn sync(folder: &Path) -> anyhow::Result<()> {
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .with_context(|| format!("sync {}", folder.display()))
+    durable::sync_folder(folder).with_context(|| format!("sync {}", folder.display()))
 }
 
 fn read_state(path: &Path) -> anyhow::Result<(Extent, Vec<Vec<u8>>)> {

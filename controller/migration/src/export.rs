@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use izar_common::blob;
+use izar_common::durable;
 use izar_common::seal::MasterKey;
 use izar_disk::audit_segment;
 use izar_state::State;
 use tempfile::NamedTempFile;
 
-use super::directory::{AUDIT, BLOBS, Extent, LOG, Member, sync};
+use super::directory::{AUDIT, BLOBS, Extent, LOG, Member};
 use super::replay;
 use izar_backup::archive::Writer;
 use izar_backup::format0::site::Site;
@@ -65,9 +66,7 @@ pub fn export(
     writer.finish(state.digest().hash)?;
 
     let path = file_of(folder, options.node.as_str());
-    file.as_file().sync_all()?;
-    file.persist(&path)?;
-    sync(folder)?;
+    durable::replace(file.path(), &path)?;
     Ok(path)
 }
 

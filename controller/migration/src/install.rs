@@ -10,6 +10,7 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use izar_common::durable;
 use izar_common::seal::MasterKey;
 
 use super::directory::{AUDIT, BLOBS, LOG, Member, PROVISIONAL, STATE, sync};
@@ -201,9 +202,6 @@ fn create_folder(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
 
 /// Renames durably.
 fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
-    fs::rename(from, to).with_context(|| format!("move {} to {}", from.display(), to.display()))?;
-    [to, from]
-        .into_iter()
-        .filter_map(Path::parent)
-        .try_for_each(sync)
+    durable::replace(from, to)
+        .with_context(|| format!("move {} to {}", from.display(), to.display()))
 }

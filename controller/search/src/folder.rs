@@ -8,6 +8,7 @@ use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use izar_common::durable;
 use izar_common::seal::{self, DataKey};
 
 const MANIFEST: &str = "manifest";
@@ -25,13 +26,10 @@ pub fn write_manifest(folder: &Path, sealed: &[u8]) -> io::Result<()> {
     let path = folder.join(MANIFEST);
     let next = folder.join(NEXT_MANIFEST);
     shred(&next)?;
-    let mut file = create(&next)?;
-    file.write_all(sealed)?;
-    file.sync_all()?;
+    create(&next)?.write_all(sealed)?;
 
     let old = present(File::options().write(true).open(&path))?;
-    fs::rename(next, path)?;
-    File::open(folder)?.sync_all()?;
+    durable::replace(&next, &path)?;
     old.map_or(Ok(()), overwrite)
 }
 

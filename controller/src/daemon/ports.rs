@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use izar_common::durable::{self, Readers};
 use izar_config::Config;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpSocket};
@@ -78,10 +79,10 @@ impl Endpoints {
         }
     }
 
-    pub async fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
+    pub fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
         let path = data_dir.join("endpoints.json");
-        let saved = izar_common::disk::save_json(&path, self).await;
-        saved.with_context(|| format!("write {}", path.display()))
+        durable::write(&path, &serde_json::to_vec_pretty(self)?, Readers::Any)
+            .with_context(|| format!("write {}", path.display()))
     }
 }
 

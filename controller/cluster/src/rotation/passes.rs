@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use izar_admin_types::master_key::{Pass, Resealing};
+use izar_common::durable;
 use izar_state::State;
 use izar_state::text::{Text, TextId};
 use serde::{Deserialize, Serialize};
@@ -98,10 +99,8 @@ impl Rotation {
 
         self.check_storage()?;
         let path = self.parts.data_dir.join(FILE);
-        let partial = path.with_extension("new");
-        let written = tokio::fs::write(&partial, serde_json::to_vec(&position)?).await;
-        written.with_context(|| format!("write {}", partial.display()))?;
-        tokio::fs::rename(partial, path).await?;
+        let saved = durable::save_json(&path, &position).await;
+        saved.with_context(|| format!("write {}", path.display()))?;
         Ok(position)
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future;
-use izar_common::disk;
+use izar_common::durable;
 use izar_common::id::{NodeId, Role};
 use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::seal::MasterKey;
@@ -41,7 +41,7 @@ async fn keep_saving(raft: &Raft, options: &Options) {
     loop {
         let list = lists.borrow_and_update().clone();
         if list.version > 0
-            && let Err(error) = disk::save_json(&file, &*list).await
+            && let Err(error) = durable::save_json(&file, &*list).await
         {
             log::warn!(error:%; "cannot save the list of controllers");
         }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use bytes::BytesMut;
+use izar_common::durable;
 use izar_common::wire::peer::RaftEntry;
 use izar_common::wire::{self, Wire};
 use izar_disk::database;
@@ -262,8 +263,7 @@ impl Disk {
         to.commit()?;
 
         let old_file = std::fs::File::options().write(true).open(&self.path)?;
-        std::fs::rename(&partial, &self.path)?;
-        super::marker::sync_dir(&self.path.with_file_name("."))?;
+        durable::replace(&partial, &self.path)?;
         self.database.store(Arc::new(new));
         drop(from);
         retire::retire(old, old_file)?;

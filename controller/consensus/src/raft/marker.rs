@@ -5,10 +5,10 @@
 //! untouched.
 
 use std::fs;
-use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use izar_common::durable::{self, Readers};
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use serde::{Deserialize, Serialize};
 
@@ -171,14 +171,8 @@ fn write(options: &Options, ready: bool, joining: bool, behind: bool) -> anyhow:
         behind,
     };
     let path = options.data_dir.join(MARKER);
-    let whole = || -> std::io::Result<()> {
-        let mut file = tempfile::NamedTempFile::new_in(&options.data_dir)?;
-        file.write_all(&serde_json::to_vec_pretty(&marker)?)?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        sync_dir(&options.data_dir)
-    };
-    whole().with_context(|| format!("write {}", path.display()))
+    durable::write(&path, &serde_json::to_vec_pretty(&marker)?, Readers::Owner)
+        .with_context(|| format!("write {}", path.display()))
 }
 
 /// Creates a directory that only this user may enter, unless it exists.
@@ -189,11 +183,6 @@ fn create_dir(dir: &Path) -> anyhow::Result<()> {
         .mode(0o700)
         .create(dir)
         .with_context(|| format!("create data directory {}", dir.display()))
-}
-
-/// Makes the names in a directory durable.
-pub fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    fs::File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future;
-use izar_common::disk;
+use izar_common::durable;
 use izar_common::id::NodeId;
 use izar_common::quic::Endpoint;
 use izar_state::State;
@@ -173,7 +173,7 @@ impl OldCopy {
             evidence: evidence.to_owned(),
             promises,
         };
-        if let Err(error) = disk::save_json(&self.file, &finding).await {
+        if let Err(error) = durable::save_json(&self.file, &finding).await {
             fatal(
                 "record that the data directory is an old copy",
                 &error.into(),

@@ -11,6 +11,7 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use izar_common::durable;
 use izar_common::id::{Hash, NodeId};
 use izar_disk::{self as store, Segment, Segments, Store};
 use izar_state::State;
@@ -419,10 +420,10 @@ pub(crate) fn refill(options: &Options) -> anyhow::Result<bool> {
                 moved(&folder.join(entry.file_name()))?;
             }
         }
-        marker::sync_dir(&dir.join(folder))
+        durable::sync_folder(&dir.join(folder))
             .with_context(|| format!("sync {}", folder.display()))?;
     }
-    marker::sync_dir(dir).with_context(|| format!("sync {}", dir.display()))?;
+    durable::sync_folder(dir).with_context(|| format!("sync {}", dir.display()))?;
     marker::set_ready(options)?;
     clear_aside(options)?;
     Ok(true)
@@ -437,15 +438,15 @@ fn write(
 ) -> anyhow::Result<()> {
     let dir: &Path = &options.data_dir;
     let (audit, blobs) = (dir.join(AUDIT_DIR), dir.join(BLOBS));
-    marker::sync_dir(&audit).with_context(|| format!("sync {}", audit.display()))?;
+    durable::sync_folder(&audit).with_context(|| format!("sync {}", audit.display()))?;
     if blobs.is_dir() {
-        marker::sync_dir(&blobs).with_context(|| format!("sync {}", blobs.display()))?;
+        durable::sync_folder(&blobs).with_context(|| format!("sync {}", blobs.display()))?;
     }
     let mut voters: Vec<u64> = options.members.iter().map(|member| member.id).collect();
     voters.sort_unstable();
     store::begin(&dir.join(STATE_FILE), &audit, state, &voters, segments)?;
     log::begin(&dir.join(LOG_FILE), base, promise)?;
-    marker::sync_dir(dir).with_context(|| format!("sync {}", dir.display()))
+    durable::sync_folder(dir).with_context(|| format!("sync {}", dir.display()))
 }
 
 /// The first term of a life, above every term of the lives before.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures_util::FutureExt;
 use izar_common::clock::Clock;
+use izar_common::durable;
 use izar_common::quic::Endpoint;
 use izar_common::tasks;
 use izar_disk::{Reader, Store};
@@ -84,7 +85,7 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
         log.last.index
     );
     if !ready {
-        marker::sync_dir(&options.data_dir)?;
+        durable::sync_folder(&options.data_dir)?;
         marker::set_ready(options)?;
     }
     let old_copy = OldCopy::open(&options.data_dir)?;

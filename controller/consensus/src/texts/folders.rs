@@ -6,15 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirBuilder, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use izar_common::durable::{self, Readers};
 use izar_state::Tenant;
-
-use super::segment::sync_parent;
 
 const LIST: &str = "folders.json";
 /// How long a folder is left alone after an error.
@@ -125,14 +124,11 @@ impl Folders {
     }
 
     fn save(&mut self, listed: BTreeSet<PathBuf>) -> io::Result<()> {
-        let (mut file, path) = (
-            tempfile::NamedTempFile::new_in(&self.home)?,
-            self.home.join(LIST),
-        );
-        file.write_all(&serde_json::to_vec(&listed)?)?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        sync_parent(&path)?;
+        durable::write(
+            &self.home.join(LIST),
+            &serde_json::to_vec(&listed)?,
+            Readers::Owner,
+        )?;
         self.listed = listed;
         Ok(())
     }
@@ -141,6 +137,6 @@ impl Folders {
 fn create(folder: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(folder) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        created => created.and_then(|()| sync_parent(folder)),
+        created => created.and_then(|()| durable::sync_parent(folder)),
     }
 }

@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use bytes::Bytes;
+use izar_common::durable;
 use izar_common::id::TenantId;
 use izar_common::wire::checksum;
 use izar_state::text::{Text, TextId};
@@ -77,7 +78,7 @@ pub fn append(path: &Path, length: u32, texts: &[Text]) -> io::Result<Vec<Span>>
     }
     written?;
     if length == 0 {
-        sync_parent(path)?;
+        durable::sync_parent(path)?;
     }
     Ok(spans)
 }
@@ -89,11 +90,6 @@ pub fn wipe(path: &Path, spans: &[Span]) -> io::Result<()> {
         file.write_all_at(&vec![0; span.bytes as usize], span.offset.into())?;
     }
     file.sync_data()
-}
-
-/// Makes the name of a new file or folder durable.
-pub fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.with_file_name("."))?.sync_all()
 }
 
 /// Checks a record, given without its length.

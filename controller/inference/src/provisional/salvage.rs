@@ -5,9 +5,10 @@
 //! whole file is kept for the operator. Notes contain no prompts or answers.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
+use izar_common::durable::{self, Readers};
 use izar_common::{blob, wire};
 
 use super::Note;
@@ -46,8 +47,8 @@ pub(super) fn read(path: &Path) -> io::Result<Vec<Note>> {
         _ => {
             let copy =
                 path.with_extension(format!("log.{:016x}.damaged", blob::hash(&bytes).short()));
-            replace(&copy, &bytes)?;
-            replace(path, &readable)?;
+            durable::write(&copy, &bytes, Readers::Owner)?;
+            durable::write(path, &readable, Readers::Owner)?;
             log::error!(copy:% = copy.display(), bytes = bytes.len() - readable.len(); "provisional.log is damaged, so the audit trail may lack answered requests; give the copy to your auditor");
         }
     }
@@ -60,13 +61,4 @@ fn is_torn(end: &[u8]) -> bool {
     let is_whole =
         checked.is_some_and(|(crc, payload)| wire::checksum(payload) == u32::from_be_bytes(*crc));
     !is_whole && matches!(wire::decode::<Note>(end), Err(wire::Error::Truncated))
-}
-
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = path.with_file_name(".");
-    let mut file = tempfile::NamedTempFile::new_in(&folder)?;
-    file.write_all(bytes)?;
-    file.as_file().sync_all()?;
-    file.persist(path)?;
-    File::open(folder)?.sync_all()
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use izar_cluster::outbound::Client;
+use izar_common::durable::{self, Readers};
 use izar_common::tasks::spawn_blocking;
 use izar_config::admin::oidc::Settings;
 use jsonwebtoken::DecodingKey;
@@ -125,8 +126,11 @@ impl Source {
             .context("the provider lists no keys")?;
 
         if self.load().as_ref() != Some(keys)
-            && let Err(error) =
-                std::fs::write(&self.saved, serde_json::to_vec(&(&self.issuer, keys))?)
+            && let Err(error) = durable::write(
+                &self.saved,
+                &serde_json::to_vec(&(&self.issuer, keys))?,
+                Readers::Any,
+            )
         {
             log::warn!(error:%; "cannot save the OIDC provider's keys");
         }

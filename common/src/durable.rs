@@ -1,0 +1,120 @@
+//! Replaces files so that a power cut leaves the old content or the new, and never a mixture.
+//!
+//! That takes three steps in order: sync the content, rename it, and sync the folder. They are written
+//! only here. All functions but [`save_json`] block on the disk.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use crate::tasks::spawn_blocking;
+
+/// Who may read a new file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readers {
+    Owner,
+    /// Whoever the process's umask allows.
+    Any,
+}
+
+/// Replaces a small JSON file, on a thread that may block.
+pub async fn save_json(path: &Path, value: &impl serde::Serialize) -> io::Result<()> {
+    let path = path.to_owned();
+    let json = serde_json::to_vec_pretty(value)?;
+    spawn_blocking(move || write(&path, &json, Readers::Any)).await?
+}
+
+/// Creates or replaces a file. Of several writers at once, one wins with its whole content.
+///
+/// A crash may leave a file `*.new` beside it, which nothing reads.
+pub fn write(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
+    let mode = match readers {
+        Readers::Owner => 0o600,
+        Readers::Any => 0o666,
+    };
+    let partial = path.with_file_name(format!("{:032x}.new", rand::random::<u128>()));
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(&partial)?;
+
+    let written = file
+        .write_all(content)
+        .and_then(|()| replace(&partial, path));
+    if written.is_err() {
+        let _ = fs::remove_file(&partial);
+    }
+    written
+}
+
+/// Puts the complete file `new` in the place of `path`, which need not exist. If `new` is a folder,
+/// the caller has synced the files in it.
+pub fn replace(new: &Path, path: &Path) -> io::Result<()> {
+    File::open(new)?.sync_all()?;
+    fs::rename(new, path)?;
+    sync_parent(path)?;
+    if new.parent() != path.parent() {
+        sync_parent(new)?;
+    }
+    Ok(())
+}
+
+/// Makes it durable that `path` was created or removed.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    // Unlike `parent`, this also names the folder of a bare file name.
+    sync_folder(&path.with_file_name("."))
+}
+
+/// Makes the names in a folder durable.
+pub fn sync_folder(folder: &Path) -> io::Result<()> {
+    File::open(folder)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn a_private_file_does_not_inherit_the_mode_of_the_one_it_replaces() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("node.key");
+        write(&path, b"a longer old content", Readers::Any).unwrap();
+        write(&path, b"new", Readers::Owner).unwrap();
+
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_failed_write_leaves_nothing_behind() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("taken");
+        fs::create_dir(&path).unwrap();
+
+        let error = write(&path, b"new", Readers::Any).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::IsADirectory);
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn concurrent_writers_never_leave_a_mixture() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = &folder.path().join("list.json");
+        std::thread::scope(|scope| {
+            for writer in 1..=4 {
+                scope.spawn(move || {
+                    for _ in 0..10 {
+                        write(path, &[writer; 10_000], Readers::Any).unwrap();
+                        let found = fs::read(path).unwrap();
+                        assert_eq!(found, [found[0]; 10_000]);
+                    }
+                });
+            }
+        });
+    }
+}
