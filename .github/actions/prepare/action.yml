@@ -1,0 +1,11 @@
+name: Prepare
+description: Adds what the scripts do not install themselves to a container with Rust.
+runs:
+  using: composite
+  steps:
+    # The checkout belongs to the runner's user, and the container runs as root.
+    - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      shell: bash
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
