@@ -1,6 +1,8 @@
-//! The layers of crates. The compiler forbids circles; these tests keep the order.
+//! The layers of crates. The compiler forbids circles; these tests keep the order, also through
+//! the dependencies of dependencies.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 
 use izar_tests::binaries::repository;
 
@@ -14,6 +16,8 @@ const AGENT: &str = "cpu kernels models engine external agent";
 /// The modules of `cli/src` that work on files or without a cluster, with the controller's own code.
 const OFFLINE: &str = "audit/export backup bench/audit bench/filter filters hub migrate models/plan models/pull restore";
 
+const ANY_DEPTH: u32 = u32::MAX;
+
 #[test]
 fn a_crate_uses_only_the_layers_below_it() {
     for (folder, layers) in [("common", ""), ("controller", CONTROLLER), ("agent", AGENT)] {
@@ -22,7 +26,7 @@ fn a_crate_uses_only_the_layers_below_it() {
             let name = path.rsplit('/').next().unwrap();
             let place = order.iter().position(|layer| *layer == name);
             let below = &order[..place.unwrap_or_else(|| panic!("{path} has no layer"))];
-            for used in dependencies(path) {
+            for used in dependencies(path, ANY_DEPTH) {
                 let layer = used.strip_prefix("izar-");
                 assert!(
                     layer.is_none_or(|layer| below.contains(&layer)),
@@ -34,17 +38,40 @@ fn a_crate_uses_only_the_layers_below_it() {
 }
 
 #[test]
-fn crates_do_not_know_what_they_are_separated_from() {
-    let http = &["axum", "hyper", "http"][..];
+fn crates_do_not_reach_what_they_are_separated_from() {
+    let machinery = "raft redb redis hayro-interpret izar-documents izar-text izar-http axum";
     for (path, forbidden) in [
-        ("controller/state", &["tokio", "izar-text"][..]),
-        ("controller/scheduler", &["tokio"]),
-        ("controller/inference", http),
-        ("controller/services", http),
-        ("cli", &["izar-admin", "izar-api", "izar-controller"]),
+        ("controller/config", machinery),
+        ("controller/admin-types", machinery),
+        ("controller/state", machinery),
+        ("controller/scheduler", machinery),
+        ("controller/inference", "axum"),
+        ("controller/services", "axum"),
+        ("cli", "izar-inference axum"),
     ] {
-        for used in dependencies(path) {
-            assert!(!forbidden.contains(&&*used), "{path} uses {used}");
+        let reached = dependencies(path, ANY_DEPTH);
+        assert!(reached.contains("quinn-proto"), "indirect ones are listed");
+        for name in forbidden.split(' ') {
+            assert!(
+                !reached.contains(name),
+                "{path} reaches {name}; in that folder, `cargo tree -e normal -i {name}` shows how"
+            );
+        }
+    }
+}
+
+/// `izar-common` and the HTTP client bring these along, so only their direct use can be ruled out.
+#[test]
+fn pure_crates_name_no_runtime_and_services_no_http() {
+    for (path, forbidden) in [
+        ("controller/state", "tokio"),
+        ("controller/scheduler", "tokio"),
+        ("controller/inference", "hyper http"),
+        ("controller/services", "hyper http"),
+    ] {
+        let used = dependencies(path, 1);
+        for name in forbidden.split(' ') {
+            assert!(!used.contains(name), "{path} uses {name}");
         }
     }
 }
@@ -72,11 +99,19 @@ fn crates() -> BTreeSet<&'static str> {
     crates
 }
 
-fn dependencies(path: &str) -> Vec<String> {
-    let manifest = std::fs::read_to_string(repository().join(path).join("Cargo.toml")).unwrap();
-    let (_, section) = manifest.split_once("[dependencies]\n").unwrap();
-    let lines = section.lines().take_while(|line| !line.starts_with('['));
+/// The packages that the crate in a folder needs outside of its tests, at most `depth` steps away.
+fn dependencies(path: &str, depth: u32) -> BTreeSet<String> {
+    let tree = Command::new(env!("CARGO"))
+        .args(["tree", "--locked", "--edges=normal", "--prefix=none"])
+        .arg(format!("--depth={depth}"))
+        .current_dir(repository().join(path))
+        .output()
+        .unwrap();
+    assert!(tree.status.success(), "{tree:?}");
+
+    // The first line is the crate itself.
+    let lines = str::from_utf8(&tree.stdout).unwrap().lines().skip(1);
     lines
-        .filter_map(|line| Some(line.split_once(['.', ' '])?.0.to_owned()))
+        .filter_map(|line| Some(line.split_once(' ')?.0.to_owned()))
         .collect()
 }
