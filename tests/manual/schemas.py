@@ -56,7 +56,7 @@ class Schemas:
             return {"type": "object", "additionalProperties": self.of(module, inner.partition(", ")[2])}
         # It is read as a map, to tell a missing field from null.
         if name == "Changes":
-            return self.of(module, "izar_state::policy::Policy")
+            return self.of(module, "izar_state::access::policy::Policy")
 
         path = self.locate(module, outer)
         if inner:

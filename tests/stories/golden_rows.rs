@@ -9,14 +9,15 @@ use std::path::PathBuf;
 
 use izar_common::id::{ContextId, SiteId, TurnId};
 use izar_common::wire;
+use izar_state::access::tenants::DEFAULT;
+use izar_state::base::rows::Row;
+use izar_state::cluster::alerts;
+use izar_state::cluster::level::Program;
 use izar_state::command::{Command, Origin, Reply};
-use izar_state::contexts::Exchange;
+use izar_state::conversations::Exchange;
+use izar_state::deployments::options::DeploymentOptions;
 use izar_state::erasures::Erasure;
-use izar_state::level::Program;
-use izar_state::options::DeploymentOptions;
-use izar_state::rows::Row;
-use izar_state::tenants::DEFAULT;
-use izar_state::{State, alerts, audit, items, sites};
+use izar_state::{State, audit, items, sites};
 use izar_tests::binaries::repository;
 
 use crate::golden_bytes::commands::{

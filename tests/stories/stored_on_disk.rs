@@ -3,7 +3,7 @@
 use izar_common::id::{ContextId, TurnId};
 use izar_common::wire;
 use izar_common::wire::level::NEWEST;
-use izar_state::contexts::{Exchange, Link};
+use izar_state::conversations::{Exchange, Link};
 use izar_tests::nodes::Site;
 use izar_tests::waiting::{SOON, until_true};
 use redb::TableDefinition;

@@ -16,10 +16,10 @@ use izar_common::id::{Hash, KeyId, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_consensus::store::{Reader, Store, Write};
-use izar_state::audit::{Checkpoint, Closing, Event, Frames, Record};
+use izar_state::audit::{Checkpoint, Event, Frames, Record};
+use izar_state::base::merkle::{self, Tree};
 use izar_state::command::Origin;
-use izar_state::merkle::{self, Tree};
-use izar_state::turns::{Course, Details, Opening, Outcome, Terms};
+use izar_state::turns::{Closing, Course, Details, Opening, Outcome, Terms};
 use serde_json::{Map, json};
 
 use crate::show;

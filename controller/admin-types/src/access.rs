@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use izar_common::id::KeyId;
 use izar_common::tls::Revocation;
-pub use izar_state::acts::Role;
+pub use izar_state::access::keys::Role;
 use serde::{Deserialize, Serialize};
 
 /// An identified caller.

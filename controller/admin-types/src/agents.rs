@@ -7,7 +7,7 @@ use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
 use izar_common::wire::external::Offer;
 pub use izar_state::Standing;
-use izar_state::repairs::OpenRepair;
+use izar_state::deployments::repairs::OpenRepair;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Alerts, their rules and silences.
 
 pub use izar_config::alerts::rules::Threshold;
-pub use izar_state::alerts::{Name, Silence};
+pub use izar_state::cluster::alerts::{Name, Silence};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ pub mod proof;
 use std::net::IpAddr;
 
 use izar_common::id::TurnId;
-use izar_state::acts::Act;
+use izar_state::audit::acts::Act;
 pub use izar_state::audit::{Event, LegalHold, Position, Record};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

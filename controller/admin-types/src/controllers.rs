@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use izar_common::id::NodeId;
-pub use izar_state::members::{Addresses, Stage};
+pub use izar_state::cluster::members::{Addresses, Stage};
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/controllers`, and the answer to each change. Listing also works without a quorum.

@@ -6,7 +6,7 @@ use izar_common::manifest::Kind;
 use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant};
 use izar_common::wire::external::External;
 use izar_state::Constraints;
-use izar_state::options::Options;
+use izar_state::deployments::options::Options;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

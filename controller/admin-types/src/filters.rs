@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use izar_common::id::{Hash, ProjectId};
+pub use izar_state::access::filters::Filter;
 pub use izar_state::filter::Hit;
 use izar_state::filter::{Findings, List, Screen, Side, Syntax, Verdict};
-pub use izar_state::filters::Filter;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/filters`.

@@ -3,7 +3,7 @@
 use izar_common::health::gpu::{Mode, View};
 use izar_common::id::{GpuId, NodeId};
 pub use izar_state::GpuRecord;
-use izar_state::repairs::OpenRepair;
+use izar_state::deployments::repairs::OpenRepair;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/gpus`.

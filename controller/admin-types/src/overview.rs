@@ -3,7 +3,7 @@
 use izar_common::health::gpu;
 use izar_common::id::{ClusterId, DeploymentId, NodeId, ProjectId, SiteId, TenantId, WorkerId};
 use izar_state::Standing;
-use izar_state::alerts::Silence;
+use izar_state::cluster::alerts::Silence;
 use serde::{Deserialize, Serialize};
 
 use crate::alerts::AlertView;

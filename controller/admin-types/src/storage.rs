@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use izar_common::id::TenantId;
 use izar_common::scrub::Report;
-pub use izar_state::last_backup::LastBackup;
+pub use izar_state::cluster::last_backup::LastBackup;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/backup/segments`: the file names of this controller's sealed audit segments.

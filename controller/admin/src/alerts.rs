@@ -1,6 +1,6 @@
 //! Alerts without Prometheus: rules are evaluated on every snapshot, and receivers are notified of changes.
 //!
-//! `rules` says what is wrong, `judge` when that becomes an alert, and `state/alerts` who knows about it.
+//! `rules` says what is wrong, `judge` when that becomes an alert, and `state/cluster/alerts` who knows about it.
 //! The leader sends a notification first and records it afterwards. So none is lost, and one is repeated
 //! if the leader changes between the two steps.
 
@@ -24,7 +24,7 @@ use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::tasks::spawn_blocking;
 use izar_config::alerts::Settings;
 use izar_consensus::raft::Raft;
-use izar_state::alerts::{self as stored, Alert, Order};
+use izar_state::cluster::alerts::{self as stored, Alert, Order};
 use izar_state::command::Command;
 
 use crate::monitor::{Monitor, Snapshot, TICK};

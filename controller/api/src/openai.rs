@@ -22,7 +22,7 @@ use izar_inference::Handles;
 use izar_inference::error::Error;
 use izar_inference::output::Ending;
 use izar_inference::quota::Quotas;
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 use serde::Serialize;
 
 use crate::Parts;

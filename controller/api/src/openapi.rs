@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use izar_gateway::dialect::Dialect;
 use izar_inference::error::Error;
-use izar_state::tenants::DEADLINE_LIMIT_MS;
+use izar_state::access::tenants::DEADLINE_LIMIT_MS;
 use serde_json::{Value, json};
 
 pub use schema::{ANY, Limit, Note, note};

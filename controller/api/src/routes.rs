@@ -20,7 +20,7 @@ use izar_inference::health::Health;
 use izar_inference::keys::Keys;
 use izar_inference::request_context::Label;
 use izar_inference::{Handles, auth};
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 
 use crate::{Parts, anthropic, openai, openapi, signed, spans};
 

@@ -30,7 +30,7 @@ use izar_inference::memory::{BODY_COPIES, Charge};
 use izar_inference::models::{self, Models, Wanted};
 use izar_inference::output::Head;
 use izar_inference::quota::Quotas;
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

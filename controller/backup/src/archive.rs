@@ -28,7 +28,7 @@ use izar_common::seal::MasterKey;
 use izar_common::seal::stream::{Opening, Sealing};
 use izar_common::wire::{self, Wire};
 use izar_disk::Sealed;
-use izar_state::text::{Text, TextId};
+use izar_state::base::text::{Text, TextId};
 use serde::{Deserialize, Serialize};
 
 use super::format0::convert::Converter;

@@ -14,7 +14,7 @@ use izar_consensus::raft::{Options, rebuild};
 use izar_consensus::rejoin::{Codec, Frozen};
 use izar_disk::Segments;
 use izar_state::State;
-use izar_state::text::Text;
+use izar_state::base::text::Text;
 
 use crate::archive::{Item, Reader};
 use crate::chain::{self, Chain};

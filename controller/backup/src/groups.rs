@@ -10,10 +10,10 @@ use std::io::{self, Write};
 use izar_common::blob::{self, Hasher};
 use izar_common::id::{Hash, TenantId};
 use izar_common::wire;
+use izar_state::base::rows::Row;
+use izar_state::base::text::{Text, TextId};
 use izar_state::describe;
 use izar_state::items::{Kind, Part};
-use izar_state::rows::Row;
-use izar_state::text::{Text, TextId};
 
 use super::archive::{GroupId, Writer};
 use super::coverage::TextCounts;

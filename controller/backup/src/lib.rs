@@ -8,7 +8,7 @@
 //! master key. It contains neither the master key nor the pepper, certificates or configuration.
 //! The weights of models are included only on request: they are named by their content, and the
 //! state says which are needed. Sealed audit segments may be stored next to the backup (`segment`),
-//! each of them once. A restored cluster is a new life of the old one (`state/rebirth`). An
+//! each of them once. A restored cluster is a new life of the old one (`state/cluster/rebirth`). An
 //! incremental backup inherits from an earlier one what has not changed (`groups`, `chain`).
 //!
 //! This crate owns the format, taking, verifying and restoring. It uses `izar-consensus`, `izar-disk` and
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::id::{ClusterId, NodeId, SiteId};
-pub use izar_state::histories::{History, HistoryId};
+pub use izar_state::cluster::histories::{History, HistoryId};
 use serde::{Deserialize, Serialize};
 
 pub mod archive;

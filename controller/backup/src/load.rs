@@ -12,8 +12,8 @@ use izar_common::blob::Hasher;
 use izar_common::id::Hash;
 use izar_common::wire::{self, Wire};
 use izar_disk::{SEGMENT_LIMIT, Segments};
-use izar_state::nonces::Nonce;
-use izar_state::rows::Row;
+use izar_state::access::nonces::Nonce;
+use izar_state::base::rows::Row;
 use izar_state::{Described, State, describe};
 use serde::{Deserialize, Serialize};
 

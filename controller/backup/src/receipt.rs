@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use izar_common::clock::wall_ms;
-use izar_state::acts::Call;
+use izar_state::audit::acts::Call;
 use izar_state::calendar::format_time;
 use izar_state::command::{Command, Effect};
 use nix::unistd::{Uid, User};

@@ -20,8 +20,8 @@ use izar_common::seal::MasterKey;
 use izar_config::drill;
 use izar_disk::Segments;
 use izar_state::Config;
-use izar_state::rebirth::LAST_LIFE;
-use izar_state::text::TextChange;
+use izar_state::base::text::TextChange;
+use izar_state::cluster::rebirth::LAST_LIFE;
 use serde::{Deserialize, Serialize};
 
 use super::archive::Item;

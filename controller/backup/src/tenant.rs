@@ -13,10 +13,10 @@ use izar_common::id::{ProjectId, TenantId};
 use izar_common::seal::MasterKey;
 use izar_common::wire::{self, Wire};
 use izar_state::State;
-use izar_state::contexts::{Exchange, head_branch_first};
+use izar_state::base::text::TextId;
+use izar_state::conversations::{Exchange, head_branch_first};
 use izar_state::erasures::Erasure;
 use izar_state::items::{Kind, Part};
-use izar_state::text::TextId;
 
 use super::{list, time_in_name};
 use izar_consensus::raft::Raft;

@@ -13,8 +13,8 @@ use izar_common::seal::MasterKey;
 use izar_disk::{Opened, Segment, Store, Write};
 use izar_state::State;
 use izar_state::audit::{Frames, Record};
+use izar_state::cluster::level::Program;
 use izar_state::fixture::{registered, two_turns};
-use izar_state::level::Program;
 
 use super::chain::{Beside, Chain};
 use super::contents::{Contents, Maker};

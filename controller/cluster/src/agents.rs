@@ -20,7 +20,7 @@ use izar_scheduler::fleet::{Fleet, Unsized};
 use izar_scheduler::queue::Room;
 use izar_sizing::Footprint;
 use izar_spread::Seed;
-use izar_state::repairs::OpenRepair;
+use izar_state::deployments::repairs::OpenRepair;
 use izar_state::{Config, Deployment, Model};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

@@ -1,7 +1,7 @@
 //! The object store: holds the content of uploaded files (`files`) and the weights of models (`models`) in
 //! place of the controllers' disks.
 //!
-//! `izar_state::objects` says what is there, and who may delete it. The leader does that (`tasks`), and
+//! `izar_state::items::objects` says what is there, and who may delete it. The leader does that (`tasks`), and
 //! every controller watches whether the store works (`health`). Without `[objects]`, nothing happens.
 
 mod bucket;
@@ -19,7 +19,7 @@ use izar_common::wire::level;
 use izar_consensus::raft::{Raft, Unavailable};
 use izar_state::State;
 use izar_state::command::{Command, Rejection, Reply};
-use izar_state::objects::{Order, Queue, SpaceId};
+use izar_state::items::objects::{Order, Queue, SpaceId};
 use tokio::sync::OnceCell;
 
 use crate::audit::Audit;

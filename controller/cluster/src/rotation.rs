@@ -25,8 +25,8 @@ use izar_common::wire::{Tagged, level};
 use izar_config::secrets::Held;
 use izar_consensus::raft::Raft;
 use izar_state::State;
+use izar_state::cluster::master_keys::MasterKeys;
 use izar_state::command::{Command, Reply};
-use izar_state::master_keys::MasterKeys;
 use tokio::sync::watch;
 
 use crate::kms::Keyring;

@@ -1,6 +1,6 @@
 //! Decides which feature level this controller agrees to, and reports it to the group.
 //!
-//! The site's level rises once every controller has agreed (`state/level`). A controller withholds
+//! The site's level rises once every controller has agreed (`state/cluster/level`). A controller withholds
 //! its agreement while an agent is too old, or while an operator holds the level.
 //!
 //! The hold is a file in the data directory, not a command or a setting: older members would stop at
@@ -17,8 +17,8 @@ use izar_backup::erasures;
 use izar_common::id::NodeId;
 use izar_consensus::raft::{self, Raft, Unavailable};
 use izar_scheduler::fleet::Fleet;
+use izar_state::cluster::level::{NEWEST, Program};
 use izar_state::command::Command;
-use izar_state::level::{NEWEST, Program};
 use izar_state::{Plan, State};
 use serde::{Deserialize, Serialize};
 use tokio::fs::{self, File};

@@ -1,4 +1,4 @@
-//! Completes the changes of controllers that operators begin (`izar_state::members`).
+//! Completes the changes of controllers that operators begin (`izar_state::cluster::members`).
 //!
 //! A new member gives itself the vote once it has caught up. One that is removed finishes its requests
 //! and stops, and the leader then drops it from the list. Each step follows from the replicated list
@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use izar_common::durable;
 use izar_common::wire::Tagged;
-use izar_state::acts::Call;
+use izar_state::audit::acts::Call;
+use izar_state::cluster::members::{Membership, Stage};
 use izar_state::command::{Command, Effect, Reply};
-use izar_state::members::{Membership, Stage};
 use tokio::time::sleep;
 
 use crate::raft::{Options, Raft, roster};

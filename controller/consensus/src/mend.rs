@@ -12,7 +12,7 @@ use izar_common::id::TenantId;
 use izar_common::quic::Endpoint;
 use izar_common::seal::MasterKey;
 use izar_common::tasks;
-use izar_state::text::TextId;
+use izar_state::base::text::TextId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::pieces::Given;

@@ -58,9 +58,9 @@ pub mod terms;
 mod writer;
 
 use izar_disk::Reader;
+use izar_state::cluster::level::{FIRST, Program};
+use izar_state::cluster::members::Membership;
 use izar_state::command::{Batch, Command, Origin, Rejection, Reply};
-use izar_state::level::{FIRST, Program};
-use izar_state::members::Membership;
 use izar_state::{Config, State};
 
 use crate::texts::{self, Texts};

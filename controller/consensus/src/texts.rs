@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuar
 use anyhow::Context;
 use bytes::Bytes;
 use izar_common::id::TenantId;
-use izar_state::text::{Text, TextChange, TextId};
+use izar_state::base::text::{Text, TextChange, TextId};
 use tokio::sync::Notify;
 
 pub use folders::check_storage;

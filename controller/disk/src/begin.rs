@@ -13,7 +13,7 @@ use izar_common::blob;
 use izar_common::durable;
 use izar_common::id::Hash;
 use izar_state::State;
-use izar_state::rows::Row;
+use izar_state::base::rows::Row;
 use redb::{Database, ReadableDatabase, ReadableTable};
 
 use super::trail::{seal, segment_path};

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use anyhow::Context;
 use izar_common::{blob, wire};
 use izar_state::audit::{Place, Position, Progress};
-use izar_state::rows;
 use redb::{ReadableDatabase, ReadableTable};
 
 use super::commit::Source;
@@ -41,7 +40,7 @@ impl Cut {
     /// How far these segments are signed.
     pub fn audit_progress(&self) -> anyhow::Result<Progress> {
         let head = self.head.as_ref().context("the state has no rows")?;
-        Ok(wire::decode::<rows::Head>(head)?.0.audit)
+        Ok(wire::decode::<izar_state::base::head::Head>(head)?.0.audit)
     }
 
     /// The number of the first record, or of the next one if there is none. Blocks on the disk.

@@ -20,7 +20,7 @@ use izar_common::blob;
 use izar_common::id::{Hash, SiteId};
 use izar_common::wire::{self, Wire};
 use izar_state::audit::Frames;
-use izar_state::rows::Row;
+use izar_state::base::rows::Row;
 use izar_state::{Change, State};
 use izar_tables::Index;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use anyhow::{Context, Result, anyhow};
 use izar_common::id::{SiteId, TenantId};
 use izar_common::wire;
-use izar_state::background::Background;
-use izar_state::contexts::Exchange;
+use izar_state::base::rows::{self, Row};
+use izar_state::base::text::TextId;
+use izar_state::conversations::Exchange;
+use izar_state::conversations::background::Background;
 use izar_state::items::Part;
-use izar_state::rows::{self, Row};
-use izar_state::text::TextId;
 use izar_state::{Digest, State};
 use izar_tables::{Direction, Key, Span};
 use redb::{ReadTransaction, ReadableDatabase};
@@ -153,8 +153,8 @@ impl Snapshot {
         entries.map(|entry| entry.map(Row::from))
     }
 
-    fn head(&self) -> Result<rows::Head> {
-        let frame = self.disk.get(&Key::row::<rows::Head>())?;
+    fn head(&self) -> Result<izar_state::base::head::Head> {
+        let frame = self.disk.get(&Key::row::<izar_state::base::head::Head>())?;
         Ok(wire::decode(&frame.ok_or(rows::Error::NoHead)?)?.0)
     }
 

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, Response};
 use izar_inference::error::Error;
 use izar_inference::input::Request;
 use izar_inference::output::{Answer, Events, Head, Progress};
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 
 use crate::headers;
 use crate::signature::Signature;

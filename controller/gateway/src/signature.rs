@@ -12,8 +12,9 @@ use izar_common::seal::MasterKey;
 use izar_common::signature::{Canonical, Parts};
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
-use izar_state::nonces::{Nonce, WINDOW_MS};
-use izar_state::{Config, Credential, calendar, keys};
+use izar_state::access::keys;
+use izar_state::access::nonces::{Nonce, WINDOW_MS};
+use izar_state::{Config, Credential, calendar};
 
 const NONCE_CHARACTERS: RangeInclusive<usize> = 16..=64;
 

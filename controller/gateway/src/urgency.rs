@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use izar_common::chat::Class;
 use izar_inference::error::Error;
 use izar_inference::request_context::Urgency;
-use izar_state::tenants::DEADLINE_LIMIT_MS;
+use izar_state::access::tenants::DEADLINE_LIMIT_MS;
 use tokio::time::Instant;
 
 /// The time for the whole answer, in milliseconds, counted from the arrival of the request's head.

@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, TenantId};
 use izar_common::seal::{Pepper, Under};
+use izar_state::access::nonces::Nonce;
+use izar_state::access::policy::{Operation, Policy};
 use izar_state::command::Command;
-use izar_state::nonces::Nonce;
-use izar_state::policy::{Operation, Policy};
 use izar_state::sites::{Refusal, Replication};
 use izar_state::{Config, Credential, Key, KeyStatus, Project};
 

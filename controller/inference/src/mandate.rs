@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, KeyId};
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 
 use crate::auth::Caller;
 use crate::error::Error;

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use izar_common::chat::{Finish, Token, Usage};
 use izar_common::id::{ContextId, DeploymentId, ItemId, NumericsId, TurnId};
 use izar_documents::passage::Passage;
-use izar_state::background::Stop;
+use izar_state::conversations::background::Stop;
 use izar_text::reply::Kind;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

@@ -1,11 +1,11 @@
-//! What clients see of their quotas: errors and usage. `state::quota` enforces them.
+//! What clients see of their quotas: errors and usage. `state/turns/quota` enforces them.
 
 use izar_consensus::raft::Raft;
 use izar_state::calendar::{Calendar, Today};
 use izar_state::command::{Command, Rejection, Reply};
-use izar_state::quota::Exceeded;
 use izar_state::reports::{self, Period, UsageLine};
-use izar_state::usage::{Account, Day, Spent};
+use izar_state::turns::quota::Exceeded;
+use izar_state::turns::usage::{Account, Day, Spent};
 
 use crate::auth::Caller;
 use crate::error::Error;
@@ -67,7 +67,7 @@ impl Quotas {
         }
         let raft = &self.raft;
         let now = raft.clock().now();
-        let request = izar_state::quota::Request {
+        let request = izar_state::turns::quota::Request {
             key: caller.key.id.clone(),
             nonce: caller.nonce.take(),
             rate_ms: raft.clock().moving_ms(),

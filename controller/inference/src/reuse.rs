@@ -8,7 +8,7 @@ use izar_common::chat::{Sampling, Token};
 use izar_common::id::{Hash, TenantId};
 use izar_common::seal::Pepper;
 use izar_common::wire::agent::EngineOptions;
-use izar_state::caching::Caching;
+use izar_state::access::caching::Caching;
 use serde::Serialize;
 
 use crate::input::Options;

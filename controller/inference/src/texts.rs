@@ -9,7 +9,7 @@ use izar_common::id::TenantId;
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::Raft;
 use izar_state::Config;
-use izar_state::text::TextId;
+use izar_state::base::text::TextId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;

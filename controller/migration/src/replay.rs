@@ -6,11 +6,11 @@
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, Hold, RepairOutcome};
 use izar_common::id::{DeploymentId, GpuId, KeyId, NodeId, TurnId};
-use izar_state::audit::{self, Closing, Event};
+use izar_state::audit::{self, Event};
+use izar_state::cluster::last_backup::LastBackup;
 use izar_state::command::{Command as New, Origin};
-use izar_state::last_backup::LastBackup;
-use izar_state::repairs::Target;
-use izar_state::turns::{Opening, Outcome, Turn};
+use izar_state::deployments::repairs::Target;
+use izar_state::turns::{Closing, Opening, Outcome, Turn};
 use izar_state::{KeyStatus, Standing};
 use serde::{Deserialize, Serialize};
 

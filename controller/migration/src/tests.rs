@@ -7,7 +7,7 @@ use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_common::wire;
 use izar_state::audit::{self, Event, Progress};
-use izar_state::merkle;
+use izar_state::base::merkle;
 use serde_json::{Value, json};
 
 use super::{provisional, replay};

@@ -11,7 +11,7 @@ use izar_common::health::{Generation, Report};
 use izar_common::id::{GpuId, NodeId};
 use izar_state::Config;
 use izar_state::command::Command;
-use izar_state::gpus::GpuRecord;
+use izar_state::deployments::gpus::GpuRecord;
 
 use crate::fleet::Fleet;
 

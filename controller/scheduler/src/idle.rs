@@ -109,7 +109,7 @@ fn workers<'a>(
 #[cfg(test)]
 mod tests {
     use izar_common::wire::Tagged;
-    use izar_state::options::{DeploymentOptions, Options};
+    use izar_state::deployments::options::{DeploymentOptions, Options};
 
     use super::*;
     use crate::fixture;

@@ -27,7 +27,7 @@ use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::{Device, EngineOptions};
-use izar_state::plan::WORKER_LIMIT;
+use izar_state::deployments::plan::WORKER_LIMIT;
 use izar_state::{Config, Deployment, Placement, Plan, REPLICA_LIMIT, Standing};
 
 use crate::cards;

@@ -12,7 +12,7 @@ use izar_common::health::gpu::{Action, Mode, Repair, RepairOutcome, State};
 use izar_common::health::{Generation, Report};
 use izar_common::id::NodeId;
 use izar_state::command::Command;
-use izar_state::repairs::{BEGIN_MS, ORDERS, OpenRepair, Target, too_often};
+use izar_state::deployments::repairs::{BEGIN_MS, ORDERS, OpenRepair, Target, too_often};
 use izar_state::{Config, GpuRecord};
 
 use crate::fleet::Fleet;

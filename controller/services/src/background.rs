@@ -26,10 +26,10 @@ use izar_inference::memory::{BODY_COPIES, Charge};
 use izar_inference::output::{Head, Progress};
 use izar_inference::texts::Texts;
 use izar_inference::{Handles, Inference};
-use izar_state::background::{Background, Stop};
+use izar_state::base::text::TextId;
 use izar_state::command::{Command, Rejection, Reply};
+use izar_state::conversations::background::{Background, Stop};
 use izar_state::items::Kind;
-use izar_state::text::TextId;
 use izar_state::turns::Once;
 use serde::{Deserialize, Serialize};
 

@@ -32,10 +32,10 @@ use izar_inference::items::Items;
 use izar_inference::keys::Keys;
 use izar_inference::request_context::RequestContext;
 use izar_state::State;
+use izar_state::access::policy::Operation;
 use izar_state::command::Rejection;
 use izar_state::items::batches::UNFINISHED_LIMIT;
 use izar_state::items::{Class, Item, Kind};
-use izar_state::policy::Operation;
 use izar_state::turns::Turn;
 use serde::de::IgnoredAny;
 

@@ -24,9 +24,9 @@ use izar_inference::input::Retrieval;
 use izar_inference::models::{self, Served, Wanted};
 use izar_inference::output::Source;
 use izar_inference::request_context::RequestContext;
+use izar_state::access::policy::Operation;
 use izar_state::items::stores::Totals;
 use izar_state::items::{Item, Kind};
-use izar_state::policy::Operation;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

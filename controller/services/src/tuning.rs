@@ -27,8 +27,8 @@ use izar_inference::keys::Keys;
 use izar_inference::mandate::Mandate;
 use izar_inference::memory::Charge;
 use izar_inference::models::{self, Models, Served, Wanted};
+use izar_state::access::policy::Operation;
 use izar_state::items::{Item, Kind, PART_BYTES, Training};
-use izar_state::policy::Operation;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

@@ -6,8 +6,6 @@
 
 pub mod acts;
 
-pub use crate::turns::Closing; // old path
-
 use std::net::IpAddr;
 
 use izar_common::id::{Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId};

@@ -274,7 +274,7 @@ pub enum Effect {
 }
 
 impl Command {
-    /// The feature level that a group must have before this may be proposed (`state/level`).
+    /// The feature level that a group must have before this may be proposed (`state/cluster/level`).
     ///
     /// There is no wildcard, so a new command or order does not compile until it has a level.
     pub fn level(&self) -> u16 {

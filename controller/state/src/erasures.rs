@@ -13,9 +13,6 @@ mod records;
 pub(crate) mod sweeps;
 pub(crate) mod wipes;
 
-pub use crate::command::{import_exchanges, import_part}; // old path
-pub use crate::retention::Order; // old path
-
 use izar_common::id::{ProjectId, TenantId, TurnId};
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};

@@ -53,18 +53,6 @@ pub mod sites;
 mod tables;
 pub mod turns;
 
-pub use access::{authority, caching, filters, keys, nonces}; // old path
-pub use access::{policy, removals, safeguards, tenants}; // old path
-pub use audit::acts; // old path
-pub use base::{merkle, rows, text}; // old path
-pub use cluster::{alerts, histories, last_backup, level}; // old path
-pub use cluster::{master_keys, members, rebirth}; // old path
-pub use conversations as contexts; // old path
-pub use conversations::background; // old path
-pub use deployments::{gpus, models, options, plan, repairs}; // old path
-pub use items::objects; // old path
-pub use turns::{kept, quota, usage}; // old path
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, RwLock};
 

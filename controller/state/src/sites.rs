@@ -16,9 +16,6 @@ mod turns;
 pub(crate) mod walk;
 mod wipes;
 
-pub use crate::partner::{Partner, losses}; // old path
-pub use crate::turns::rights; // old path
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{SiteId, TurnId};

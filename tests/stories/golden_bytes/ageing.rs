@@ -3,9 +3,9 @@
 use izar_common::id::ContextId;
 use izar_common::wire::Tagged;
 use izar_state::ageing::{Confirmation, Date, Order, Tick, TrailExpiry};
+use izar_state::base::rows::Row;
 use izar_state::command::Command;
-use izar_state::contexts::Link;
-use izar_state::rows::Row;
+use izar_state::conversations::Link;
 use izar_state::{State, fixture};
 
 use super::samples::name;

@@ -10,32 +10,33 @@ use izar_common::manifest::Kind;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_common::wire::Tagged;
-use izar_state::acts::{Call, Role};
-use izar_state::background::{Background, Stop};
-use izar_state::caching::Caching;
+use izar_state::access::caching::Caching;
+use izar_state::access::filters::Filter;
+use izar_state::access::keys::Role;
+use izar_state::access::nonces::Nonce;
+use izar_state::access::policy::{Operation, Policy};
+use izar_state::access::removals::Removal;
+use izar_state::access::safeguards::Safeguards;
+use izar_state::audit::acts::Call;
+use izar_state::base::merkle::Tree;
+use izar_state::cluster::last_backup::LastBackup;
+use izar_state::cluster::level::Program;
+use izar_state::cluster::{alerts, master_keys};
 use izar_state::command::{Batch, Command, Effect, Origin};
-use izar_state::contexts::{Exchange, Link};
+use izar_state::conversations::background::{Background, Stop};
+use izar_state::conversations::{Exchange, Link};
 use izar_state::deployments::Sampling as Sampled;
+use izar_state::deployments::options::{DeploymentOptions, Options};
+use izar_state::deployments::repairs::Target;
 use izar_state::erasures::Erasure;
 use izar_state::filter::{Hit, Verdict};
-use izar_state::filters::Filter;
-use izar_state::last_backup::LastBackup;
-use izar_state::level::Program;
-use izar_state::master_keys;
-use izar_state::merkle::Tree;
-use izar_state::nonces::Nonce;
-use izar_state::options::{DeploymentOptions, Options};
-use izar_state::policy::{Operation, Policy};
-use izar_state::removals::Removal;
-use izar_state::repairs::Target;
-use izar_state::safeguards::Safeguards;
 use izar_state::sites::Replication;
 use izar_state::sites::decisions::{Carried, Subject};
-use izar_state::turns::{Course, Details, Once, Opening, Outcome, Terms};
-use izar_state::usage::Day;
+use izar_state::turns::usage::Day;
+use izar_state::turns::{Course, Details, Once, Opening, Outcome, Terms, quota};
 use izar_state::{
     Constraints, Credential, Deployment, Key, KeyStatus, Placement, Plan, Project, Standing,
-    Tenant, alerts, audit, items, quota,
+    Tenant, audit, items,
 };
 
 use super::Frames;
@@ -96,8 +97,10 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Objects(order) => super::objects::label(order),
-        Command::History(izar_state::histories::Order::BeginBackup { .. }) => "begin-backup",
-        Command::History(izar_state::histories::Order::NoteForeign(_)) => "note-foreign",
+        Command::History(izar_state::cluster::histories::Order::BeginBackup { .. }) => {
+            "begin-backup"
+        }
+        Command::History(izar_state::cluster::histories::Order::NoteForeign(_)) => "note-foreign",
         Command::Sites(izar_state::sites::Order::NoteRival(_)) => "note-rival",
         Command::Sites(izar_state::sites::Order::TakeBack(_)) => "take-back",
         Command::Ageing(order) => super::ageing::label(order),

@@ -2,12 +2,13 @@
 
 use izar_common::id::{ContextId, ItemId, TurnId};
 use izar_common::wire::level;
+use izar_state::base::rows::Row;
+use izar_state::cluster::level::Program;
 use izar_state::command::Command;
-use izar_state::contexts::{Exchange, Link};
-use izar_state::erasures::{Erasure, Order};
+use izar_state::conversations::{Exchange, Link};
+use izar_state::erasures::Erasure;
 use izar_state::items::{self, Item, Kind, Part};
-use izar_state::level::Program;
-use izar_state::rows::Row;
+use izar_state::retention::Order;
 use izar_state::{State, fixture};
 
 use super::samples::name;

@@ -1,10 +1,10 @@
 //! The commands and rows that tell histories apart.
 
 use izar_common::wire::level;
+use izar_state::base::rows::Row;
+use izar_state::cluster::histories::{HistoryId, Order};
+use izar_state::cluster::level::Program;
 use izar_state::command::Command;
-use izar_state::histories::{HistoryId, Order};
-use izar_state::level::Program;
-use izar_state::rows::Row;
 use izar_state::sites::{self, Life};
 use izar_state::{State, fixture};
 

@@ -2,8 +2,8 @@
 
 use izar_common::wire::Tagged;
 use izar_common::wire::peer::Controllers;
+use izar_state::cluster::members::{Controller, Membership, Stage};
 use izar_state::command::Command;
-use izar_state::members::{Controller, Membership, Stage};
 
 use super::samples::name;
 

@@ -1,9 +1,9 @@
 //! The commands and rows of the object store.
 
 use izar_common::id::Hash;
+use izar_state::base::rows::Row;
 use izar_state::command::Command;
-use izar_state::objects::{Folder, Order, SpaceId, Task};
-use izar_state::rows::Row;
+use izar_state::items::objects::{Folder, Order, SpaceId, Task};
 use izar_state::{State, fixture, items};
 
 use super::commands::item_commands;

@@ -4,13 +4,14 @@ use izar_cluster::sites::protocol::{Answer, Failure, Question, Request, Standing
 use izar_common::id::{ContextId, TurnId};
 use izar_state::audit::{self, Event, Record};
 use izar_state::command::{Command, Origin};
+use izar_state::partner::Feed;
 use izar_state::sites::digest::Horizon;
-use izar_state::sites::feed::{Backlog, Feed, Shipment};
+use izar_state::sites::feed::{Backlog, Shipment};
 use izar_state::sites::merge::SharedRow;
-use izar_state::sites::rights::{Grant, Need, Rights, Unit};
 use izar_state::sites::{Drill, Fault, Life, Lives, Order, Refusal};
 use izar_state::turns::Opening;
-use izar_state::usage::{Account, Day};
+use izar_state::turns::rights::{Grant, Need, Rights, Unit};
+use izar_state::turns::usage::{Account, Day};
 
 use super::Frames;
 use super::commands::batch;

@@ -12,13 +12,11 @@ use izar_scheduler::fleet::Fleet;
 use izar_scheduler::planner::{self, Times};
 use izar_scheduler::queue::estimate::Size;
 use izar_scheduler::queue::{self, Admission, Queue, Reason, Room, Verdict};
-use izar_state::background::Background;
+use izar_state::access::nonces::Nonce;
 use izar_state::command::{Batch, Command, Origin, Rejection, Reply};
-use izar_state::nonces::Nonce;
-use izar_state::turns::{Once, Opening, Outcome};
-use izar_state::{
-    Config, Credential, Deployment, Key, KeyStatus, Placement, Project, State, quota,
-};
+use izar_state::conversations::background::Background;
+use izar_state::turns::{Once, Opening, Outcome, quota};
+use izar_state::{Config, Credential, Deployment, Key, KeyStatus, Placement, Project, State};
 
 const NO_ROOM: Room = Room {
     replicas: 1,

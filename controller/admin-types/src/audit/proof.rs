@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, Signature};
 use izar_state::audit::{Checkpoint, Record};
-use izar_state::merkle;
+use izar_state::base::merkle;
 use serde::{Deserialize, Serialize};
 
 /// The output of `izar audit prove`.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_state::alerts::{Alerts, Name};
+use izar_state::cluster::alerts::{Alerts, Name};
 
 use super::rules::{Facts, Findings, Rule};
 
@@ -152,7 +152,7 @@ fn describe(rule: &str, unknown: &BTreeMap<String, Option<&str>>) -> Option<Stri
 
 #[cfg(test)]
 mod tests {
-    use izar_state::alerts::Alert;
+    use izar_state::cluster::alerts::Alert;
 
     use super::*;
     use crate::alerts::rules::RULES;

@@ -6,8 +6,8 @@ use izar_admin_types::alerts::Severity;
 use izar_common::blob;
 use izar_common::id::{ClusterId, SiteId};
 use izar_config::alerts::Language;
-use izar_state::alerts::Alert;
 use izar_state::calendar;
+use izar_state::cluster::alerts::Alert;
 use serde_json::{Value, json};
 
 use super::rules::{RULES, Rule};
@@ -166,7 +166,7 @@ fn rule(alert: &Alert) -> Option<&'static Rule> {
 
 #[cfg(test)]
 mod tests {
-    use izar_state::alerts::Name;
+    use izar_state::cluster::alerts::Name;
 
     use super::*;
 

@@ -14,7 +14,7 @@ use izar_config::alerts::Settings;
 use izar_scheduler::fleet::AgentView;
 use izar_scheduler::planner;
 use izar_state::Config;
-use izar_state::alerts::{Alerts, Name};
+use izar_state::cluster::alerts::{Alerts, Name};
 
 use crate::monitor::Snapshot;
 use crate::monitor::history::Traffic;

@@ -1,7 +1,7 @@
 //! Alerts, silences and rules as the admin API shows them. Pure.
 
 use izar_admin_types::alerts::{AlertView, Listing, RuleView, Severity, Status};
-use izar_state::alerts::{Alerts, Name};
+use izar_state::cluster::alerts::{Alerts, Name};
 
 use super::judge::Judge;
 use super::rules::{RULES, Rule};

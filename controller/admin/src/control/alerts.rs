@@ -5,7 +5,7 @@ use axum::extract::State as Extract;
 use axum::{Extension, Json};
 use izar_admin_types::access::Administrator;
 use izar_admin_types::alerts::{Listing, RuleView, Tested};
-use izar_state::alerts::{Name, Order, Silence};
+use izar_state::cluster::alerts::{Name, Order, Silence};
 use izar_state::command::Command;
 use serde::Deserialize;
 

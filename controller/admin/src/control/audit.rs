@@ -15,10 +15,10 @@ use izar_common::id::{Hash, HoldId, TenantId, TurnId};
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::pieces;
 use izar_consensus::store::Reader;
+use izar_state::access::keys;
 use izar_state::audit::{Event, LegalHold, Order, Position, Record};
 use izar_state::calendar;
 use izar_state::command::{Command, Effect};
-use izar_state::keys;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -24,9 +24,9 @@ use izar_backup::{Header, segment};
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::pieces;
 use izar_consensus::store::Sealed;
+use izar_state::cluster::histories::{HistoryId, Order};
+use izar_state::cluster::last_backup::{LastBackup, PLACE_BYTES};
 use izar_state::command::Command;
-use izar_state::histories::{HistoryId, Order};
-use izar_state::last_backup::{LastBackup, PLACE_BYTES};
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 

@@ -1,4 +1,4 @@
-//! Lists, adds, moves and removes controllers. `izar_state::members` has the rules, and
+//! Lists, adds, moves and removes controllers. `izar_state::cluster::members` has the rules, and
 //! `izar_consensus::members` completes what a call begins.
 
 use std::collections::BTreeSet;
@@ -11,8 +11,8 @@ use izar_cluster::peers::ask_all;
 use izar_common::id::NodeId;
 use izar_common::wire::Tagged;
 use izar_common::wire::peer::Presence;
+use izar_state::cluster::members::{Addresses, Change, Controller, Membership, Refusal, Stage};
 use izar_state::command::{Command, Effect};
-use izar_state::members::{Addresses, Change, Controller, Membership, Refusal, Stage};
 
 use super::error::Error;
 use super::orders::read;

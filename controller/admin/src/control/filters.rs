@@ -8,9 +8,9 @@ use axum::extract::{Path, State as Extract};
 use izar_admin_types::filters::{Filters, Summary, Trial};
 use izar_common::id::ProjectId;
 use izar_documents::word_list::{self, Tidy};
+use izar_state::access::filters::Filter;
 use izar_state::command::{Command, Rejection};
 use izar_state::filter::{LIST_BYTES, List, Mistakes, Side};
-use izar_state::filters::Filter;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

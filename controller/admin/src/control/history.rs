@@ -10,8 +10,8 @@ use izar_common::wire::level;
 use izar_config::drill;
 use izar_state::State;
 use izar_state::audit::{Event, Record};
+use izar_state::cluster::histories::Order;
 use izar_state::command::{Command, Reply};
-use izar_state::histories::Order;
 use serde::Deserialize;
 
 use super::audit::blocking;

@@ -16,7 +16,7 @@ use futures_util::{StreamExt, stream};
 use izar_admin_types::access::Administrator;
 use izar_common::clock::wall_ms;
 use izar_common::key_text::BEARER_PREFIX;
-use izar_state::authority::Authority;
+use izar_state::access::authority::Authority;
 use izar_state::{Key, KeyStatus};
 
 use super::Control;

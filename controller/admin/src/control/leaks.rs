@@ -9,7 +9,7 @@ use izar_admin_types::KeyView;
 use izar_common::blob;
 use izar_common::key_text::{BEARER_PREFIX, PAIR_PREFIX};
 use izar_inference::auth;
-use izar_state::keys::access_key;
+use izar_state::access::keys::access_key;
 use izar_state::{Credential, Key};
 use serde::Deserialize;
 

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State as Extract;
 use izar_admin_types::Level;
-use izar_state::level::{NEWEST, Program};
+use izar_state::cluster::level::{NEWEST, Program};
 
 use super::error::Error;
 use super::{Control, Shared};

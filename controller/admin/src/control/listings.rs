@@ -105,7 +105,7 @@ impl Control {
             .raft
             .state()
             .read(|state| (state.level(), state.programs().clone()));
-        let member = |m: &izar_state::members::Controller| view::Member {
+        let member = |m: &izar_state::cluster::members::Controller| view::Member {
             program: programs.get(&m.node).cloned(),
             node: m.node.clone(),
             address: m.address.to_string(),

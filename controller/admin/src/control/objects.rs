@@ -7,7 +7,7 @@ use axum::extract::State as Extract;
 use axum::extract::rejection::JsonRejection;
 use izar_admin_types::storage::{Adoption, ObjectStore};
 use izar_state::command::Command;
-use izar_state::objects::Queue;
+use izar_state::items::objects::Queue;
 use tokio::time::{Instant, sleep};
 
 use super::error::Error;

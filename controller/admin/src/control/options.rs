@@ -1,4 +1,4 @@
-//! Changes the options of a deployment (`state/options`). No worker restarts for them.
+//! Changes the options of a deployment (`state/deployments/options`). No worker restarts for them.
 
 use axum::Json;
 use axum::body::Body;
@@ -6,7 +6,7 @@ use axum::extract::{Path, State as Extract};
 use izar_common::id::DeploymentId;
 use izar_common::wire::Tagged;
 use izar_state::command::Command;
-use izar_state::options::{DeploymentOptions, Options};
+use izar_state::deployments::options::{DeploymentOptions, Options};
 use serde::Deserialize;
 
 use super::error::Error;

@@ -14,7 +14,7 @@ use izar_admin_types::alerts::{AlertView, Status};
 use izar_admin_types::overview::{Overview, Point, Table};
 use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
-use izar_state::alerts::Silence;
+use izar_state::cluster::alerts::Silence;
 use serde::Deserialize;
 
 use super::error::Error;

@@ -1,6 +1,6 @@
 //! Applies an operator's changes to the policy of a key or a project. Pure.
 
-use izar_state::policy::Policy;
+use izar_state::access::policy::Policy;
 use serde_json::{Map, Value, json};
 
 use super::error::Error;

@@ -2,9 +2,9 @@
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
+use izar_state::access::removals::Removal;
+use izar_state::access::tenants::DEFAULT;
 use izar_state::command::Command;
-use izar_state::removals::Removal;
-use izar_state::tenants::DEFAULT;
 use izar_state::{Config, Project, State};
 use serde_json::{Value, json};
 

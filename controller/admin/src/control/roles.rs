@@ -15,8 +15,8 @@ use izar_admin_types::access::Administrator;
 use izar_common::key_text::{has_secret, redact};
 use izar_config::admin::Groups;
 use izar_consensus::raft::on_behalf_of;
-use izar_state::acts::Call;
-pub use izar_state::acts::Role;
+pub use izar_state::access::keys::Role;
+use izar_state::audit::acts::Call;
 use izar_state::command::Effect;
 
 use super::Control;

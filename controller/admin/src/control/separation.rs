@@ -11,9 +11,9 @@ use axum::extract::State as Extract;
 use axum::{Extension, Json};
 use izar_admin_types::access::{Administrator, Separation};
 use izar_common::wire::{Tagged, level};
+use izar_state::access::policy::{Operation, Policy};
+use izar_state::access::safeguards::Safeguards;
 use izar_state::command::{Command, Effect};
-use izar_state::policy::{Operation, Policy};
-use izar_state::safeguards::Safeguards;
 use izar_state::{KeyStatus, State};
 use serde::Deserialize;
 

@@ -20,11 +20,10 @@ use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::pieces::{Given, give};
 use izar_consensus::scrub;
-use izar_state::command::Rejection;
-use izar_state::erasures::{import_exchanges, import_part};
+use izar_state::base::text::TextId;
+use izar_state::command::{Rejection, import_exchanges, import_part};
 use izar_state::items::Class;
-use izar_state::objects::Queue;
-use izar_state::text::TextId;
+use izar_state::items::objects::Queue;
 use tokio::sync::mpsc;
 
 use super::backup::streamed;

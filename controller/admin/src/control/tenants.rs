@@ -6,10 +6,10 @@ use axum::extract::{Path, State as Extract};
 use izar_cluster::kms;
 use izar_common::chat::Class;
 use izar_common::id::{ProjectId, TenantId};
-use izar_state::caching::Caching;
+use izar_state::access::caching::Caching;
+use izar_state::access::tenants::{DEADLINE_LIMIT_MS, DEFAULT, WEIGHT_LIMIT};
 use izar_state::command::Command;
 use izar_state::sites::Replication;
-use izar_state::tenants::{DEADLINE_LIMIT_MS, DEFAULT, WEIGHT_LIMIT};
 use izar_state::{Config, Project, Tenant, calendar};
 use serde::Deserialize;
 

@@ -7,7 +7,7 @@ use izar_common::id::{ContextId, ProjectId};
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
 use izar_state::command::{Command, Rejection};
-use izar_state::erasures::{self, ALL_ITEMS, Erasure};
+use izar_state::erasures::{ALL_ITEMS, Erasure};
 use izar_state::items::Class;
 use izar_state::reports::{self, ContextPage, Period};
 use izar_state::{Config, State};
@@ -189,7 +189,9 @@ pub async fn erase_tenant(
     }
     if !dry_run && is_one_command {
         control
-            .order(Command::Erasures(erasures::Order::Tenant(tenant)))
+            .order(Command::Erasures(izar_state::retention::Order::Tenant(
+                tenant,
+            )))
             .await?;
     }
     Ok(Json(deleted))

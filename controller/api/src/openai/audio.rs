@@ -14,7 +14,7 @@ use izar_gateway::request::{Endpoint, Taken};
 use izar_gateway::response::{event_stream, typed};
 use izar_inference::error::Error;
 use izar_services::speech::{Recording, Segment, Transcriber, Transcription};
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 use serde_json::{Value, json};
 
 use super::Chat;

@@ -9,7 +9,7 @@ use izar_gateway::dialect::Dialect;
 use izar_inference::error::Error;
 use izar_inference::input::{Prompt, Request};
 use izar_inference::output::{self, Answer, Events, Head};
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, SeqAccess, Visitor};

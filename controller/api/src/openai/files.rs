@@ -20,9 +20,9 @@ use izar_services::batches::Batches;
 use izar_services::file_tags::FileTags;
 use izar_services::tuning::dataset;
 use izar_state::State;
+use izar_state::access::policy::Operation;
 use izar_state::items::tags::Tag;
 use izar_state::items::{Class, Item, Kind, PART_BYTES, Window};
-use izar_state::policy::Operation;
 use serde_json::{Value, json};
 
 use super::batches;

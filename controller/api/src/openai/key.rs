@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use izar_gateway::request::Taken;
 use izar_inference::quota::Quotas;
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 use serde_json::json;
 
 use super::objects::{Answered, answer};

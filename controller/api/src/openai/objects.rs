@@ -15,8 +15,8 @@ use izar_inference::items::{self, Items};
 use izar_services::batches;
 use izar_services::file_tags::FileTags;
 use izar_state::State;
+use izar_state::access::policy::Operation;
 use izar_state::items::{Class, Item, Kind, Window};
-use izar_state::policy::Operation;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_gateway::dialect::Dialect;
 use izar_inference::generation::Scored;
 use izar_inference::output::{Answer, Call, Choice, Ending, EventIds, Head, Progress};
-use izar_state::background::Stop;
+use izar_state::conversations::background::Stop;
 use serde_json::Value;
 
 const USAGE: Usage = Usage {

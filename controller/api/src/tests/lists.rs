@@ -1,8 +1,8 @@
 //! Filtered lists of files whose tags are not made yet.
 
 use izar_config::limits::Limits;
+use izar_state::cluster::level::Program;
 use izar_state::command::Command;
-use izar_state::level::Program;
 
 use super::world::{KEY, World, until};
 

@@ -10,12 +10,13 @@ use izar_common::clock::Hlc;
 use izar_common::id::{DeploymentId, Hash, NodeId, ProjectId, SiteId, TenantId, TurnId};
 use izar_common::wire::{self, Wire};
 use izar_state::audit::Progress;
-use izar_state::last_backup::LastBackup;
-use izar_state::repairs::OpenRepair;
+use izar_state::cluster::last_backup::LastBackup;
+use izar_state::cluster::level;
+use izar_state::deployments::repairs::OpenRepair;
 use izar_state::sites::Life;
 use izar_state::turns::Turn;
-use izar_state::usage::Spent;
-use izar_state::{GpuRecord, Standing, State, level};
+use izar_state::turns::usage::Spent;
+use izar_state::{GpuRecord, Standing, State};
 use serde::{Deserialize, Serialize};
 
 use super::{decode, encode, types};

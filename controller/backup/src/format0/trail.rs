@@ -12,10 +12,10 @@ use izar_common::health::gpu::RepairOutcome;
 use izar_common::id::{KeyId, NodeId, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
-use izar_state::audit::{self, Checkpoint, Closing, Event, Frames, Progress, Record};
-use izar_state::merkle;
-use izar_state::repairs::OpenRepair;
-use izar_state::turns::{Opening, Outcome};
+use izar_state::audit::{self, Checkpoint, Event, Frames, Progress, Record};
+use izar_state::base::merkle;
+use izar_state::deployments::repairs::OpenRepair;
+use izar_state::turns::{Closing, Opening, Outcome};
 use serde::Deserialize;
 use serde_json::Value;
 

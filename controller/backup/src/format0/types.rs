@@ -13,8 +13,8 @@ use izar_common::id::{
 use izar_common::manifest::{self, File, Kind};
 use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
 use izar_state::command::Origin;
+use izar_state::turns::usage::Day;
 use izar_state::turns::{self, Once, Terms};
-use izar_state::usage::Day;
 use izar_state::{Credential, KeyStatus};
 use serde::{Deserialize, Serialize};
 

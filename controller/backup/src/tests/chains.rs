@@ -2,11 +2,11 @@
 
 use izar_admin_types::storage::Sent;
 use izar_common::id::{ContextId, TurnId};
+use izar_state::base::text::{TextChange, TextId};
 use izar_state::command::Command;
-use izar_state::contexts::{Exchange, Link};
+use izar_state::conversations::{Exchange, Link};
 use izar_state::erasures::Erasure;
 use izar_state::fixture::{apply, name};
-use izar_state::text::{TextChange, TextId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

@@ -8,7 +8,7 @@ use izar_common::wire::agent::{Assignment, EngineOptions, Quant, WorkerSpec};
 use izar_common::wire::level;
 use izar_scheduler::planner::WORKERS_PER_AGENT;
 use izar_state::Config;
-use izar_state::repairs::OpenRepair;
+use izar_state::deployments::repairs::OpenRepair;
 
 /// Files in one assignment. With their names they stay below the frame's limit of 4 MiB. The
 /// largest models published so far have fewer than 200.

@@ -19,7 +19,7 @@ use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, Signature};
 use izar_consensus::store::{Reader, Sealed, Segment};
 use izar_state::audit::{self, Event, Frames, Heading, Position, Progress};
-use izar_state::merkle;
+use izar_state::base::merkle;
 use izar_state::sites::Life;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

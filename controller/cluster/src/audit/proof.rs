@@ -7,7 +7,7 @@ use izar_admin_types::audit::Entry;
 use izar_admin_types::audit::proof::Proof;
 use izar_consensus::store::Reader;
 use izar_state::audit::{Event, Heading};
-use izar_state::merkle;
+use izar_state::base::merkle;
 
 use super::index::Indexes;
 use super::search::{self, Query, Start};

@@ -14,7 +14,7 @@ use izar_admin_types::audit::proof::Signer;
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_state::audit::{Event, Heading, RECORD_LIMIT, Record};
-use izar_state::merkle::{self, Tree};
+use izar_state::base::merkle::{self, Tree};
 use serde::Serialize;
 
 use super::export::{Beginning, MANIFEST, Signed, Trail};

@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use izar_config::drill;
 use izar_config::objects::Settings;
 use izar_s3::{Client, Error};
-use izar_state::objects::SpaceId;
+use izar_state::items::objects::SpaceId;
 use tokio::sync::{Notify, Semaphore};
 
 /// Requests at the same time. Each has its own connection; others wait, within their time limit.

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use izar_common::blob::{self, Hasher};
 use izar_common::id::Hash;
 use izar_common::seal::DataKey;
+use izar_state::base::text::TextId;
 use izar_state::command::Rejection;
+use izar_state::items::objects::{Folder, Order, SpaceId};
 use izar_state::items::{Item, Kind, PART_BYTES, Part};
-use izar_state::objects::{Folder, Order, SpaceId};
-use izar_state::text::TextId;
 use serde::{Deserialize, Serialize};
 
 use super::health::Activity;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use izar_state::items::PART_BYTES;
-use izar_state::objects::Queue;
+use izar_state::items::objects::Queue;
 use tokio::time::{sleep, timeout};
 
 use super::bucket::NO_MARKER;

@@ -16,7 +16,7 @@ use izar_common::id::Hash;
 use izar_common::manifest::File;
 use izar_common::read_at::ReadAt;
 use izar_common::tasks::spawn_blocking;
-use izar_state::objects::{ModelFile, Order};
+use izar_state::items::objects::{ModelFile, Order};
 
 use super::health::Activity;
 use super::reader::{CHUNK_BYTES, Reader, chunk_name};

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use izar_common::read_at::ReadAt;
 use izar_common::tasks;
-use izar_state::objects::ModelFile;
+use izar_state::items::objects::ModelFile;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 

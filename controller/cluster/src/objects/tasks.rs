@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use izar_common::tasks::spawn_blocking;
 use izar_state::items::Part;
-use izar_state::objects::{Folder, Order, Queue, Task};
+use izar_state::items::objects::{Folder, Order, Queue, Task};
 use tokio::time::sleep;
 
 use super::health::Activity;

@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use izar_admin_types::master_key::{Pass, Resealing};
 use izar_common::durable;
 use izar_state::State;
-use izar_state::text::{Text, TextId};
+use izar_state::base::text::{Text, TextId};
 use serde::{Deserialize, Serialize};
 
 use super::{Parts, RETRY_AFTER, Rotation};

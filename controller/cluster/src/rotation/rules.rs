@@ -5,7 +5,7 @@ use anyhow::{bail, ensure};
 use izar_admin_types::master_key::{Holder, KeyReport, KeyStage, Pass, Replacement};
 use izar_common::id::SiteId;
 use izar_config::secrets::Held;
-use izar_state::master_keys::{MasterKeys, Update};
+use izar_state::cluster::master_keys::{MasterKeys, Update};
 
 /// Fails if a controller with these keys could not read its data, or would write what others
 /// cannot read.

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use izar_common::seal::audit::AuditKey;
-use izar_state::master_keys::Resealed;
+use izar_state::Credential;
+use izar_state::access::keys;
+use izar_state::cluster::master_keys::Resealed;
 use izar_state::sites::decisions::{Carried, Subject};
-use izar_state::{Credential, keys};
 
 use super::Parts;
 use crate::kms::{WRAPPED_BY_MASTER, carried_context};

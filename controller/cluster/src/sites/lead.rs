@@ -10,11 +10,12 @@ use izar_admin_types::sites::Comparison;
 use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::texts::Texts;
+use izar_state::base::text::TextId;
+use izar_state::partner::{Feed, Partner};
 use izar_state::sites::digest::{Bucket, Digest, Horizon};
-use izar_state::sites::feed::{Feed, Shipment};
+use izar_state::sites::feed::Shipment;
 use izar_state::sites::merge::SharedRow;
-use izar_state::sites::{Order, Partner, Refusal};
-use izar_state::text::TextId;
+use izar_state::sites::{Order, Refusal};
 use izar_state::{State, audit};
 use tokio::time::{sleep, timeout};
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use izar_common::wire::level;
 use izar_state::State;
-use izar_state::sites::{Life, Order, Partner};
+use izar_state::partner::Partner;
+use izar_state::sites::{Life, Order};
 use tokio::time::{Instant, sleep};
 
 use super::contacts::Contact;

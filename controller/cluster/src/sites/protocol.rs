@@ -10,10 +10,11 @@ use izar_common::tls::Revocation;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::Controllers;
 use izar_common::wire::{Tagged, Wire};
+use izar_state::partner::Feed;
 use izar_state::sites::digest::{Digest, Horizon};
-use izar_state::sites::feed::{Backlog, Feed, Shipment};
-use izar_state::sites::rights::Need;
+use izar_state::sites::feed::{Backlog, Shipment};
 use izar_state::sites::{Fault, Life, Lives, Refusal};
+use izar_state::turns::rights::Need;
 use serde::{Deserialize, Serialize};
 
 /// The longest exchange: the largest shipment at 1 Mbit/s. A dead connection is noticed within 3 s.

@@ -7,7 +7,7 @@ use izar_common::clock::wall_ms;
 use izar_state::State;
 use izar_state::calendar::Calendar;
 use izar_state::sites::feed::{Backlog, Name};
-use izar_state::usage::{Account, Day};
+use izar_state::turns::usage::{Account, Day};
 
 use super::contacts::Contact;
 use super::{Link, Sites};

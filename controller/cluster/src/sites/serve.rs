@@ -12,10 +12,11 @@ use izar_common::wire::Tagged;
 use izar_common::wire::handshake::Open;
 use izar_consensus::raft::room::SMALL_BYTES;
 use izar_state::audit;
-use izar_state::sites::feed::{Backlog, Feed, Shipment};
+use izar_state::base::text::TextId;
+use izar_state::partner::Feed;
+use izar_state::sites::feed::{Backlog, Shipment};
 use izar_state::sites::merge::SharedRow;
 use izar_state::sites::{Order, Refusal};
-use izar_state::text::TextId;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
 

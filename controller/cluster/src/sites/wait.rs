@@ -9,8 +9,8 @@ use izar_consensus::raft::Raft;
 use izar_state::State;
 use izar_state::sites::decisions::Subject;
 use izar_state::sites::feed::Name;
-use izar_state::sites::rights::Need;
 use izar_state::sites::{Order, PATIENCE_MS, Refusal, Replication};
+use izar_state::turns::rights::Need;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::protocol::{Request, Standing};

@@ -17,7 +17,7 @@ use izar_common::seal::MasterKey;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::level;
 use izar_common::wire::peer::SealedMembers;
-use izar_state::members::{Membership, Stage};
+use izar_state::cluster::members::{Membership, Stage};
 use tokio::time::{sleep, timeout};
 
 use crate::raft::{Member, Options, Raft, roster};

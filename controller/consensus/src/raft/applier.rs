@@ -14,9 +14,9 @@ use izar_common::vitals::Vital;
 use izar_common::wire;
 use izar_disk::Write;
 use izar_state::audit::Frames;
+use izar_state::base::merkle::Tree;
+use izar_state::cluster::level::Program;
 use izar_state::command::{Batch, Origin};
-use izar_state::level::Program;
-use izar_state::merkle::Tree;
 use izar_state::{Config, Shared};
 use raft::eraftpb::{Entry, EntryType};
 use tokio::sync::watch;
@@ -237,8 +237,8 @@ pub fn batch_of(entry: &Entry) -> anyhow::Result<Option<Batch>> {
 mod tests {
     use izar_common::clock::Hlc;
     use izar_state::State;
+    use izar_state::cluster::level::FIRST;
     use izar_state::command::Command;
-    use izar_state::level::FIRST;
 
     use super::*;
 

@@ -5,7 +5,7 @@
 
 use izar_common::clock::wall_ms;
 use izar_common::wire::{Tagged, level};
-use izar_state::authority::Authority;
+use izar_state::access::authority::Authority;
 use izar_state::command::{Command, Effect, Rejection};
 
 tokio::task_local! {

@@ -12,8 +12,8 @@ use std::collections::VecDeque;
 
 use izar_common::id::{Hash, NodeId};
 use izar_state::audit::Order;
+use izar_state::base::merkle::Tree;
 use izar_state::command::{Batch, Command};
-use izar_state::merkle::Tree;
 use serde::{Deserialize, Serialize};
 
 /// Checkpoints whose digests are kept. Members are rarely more than one apart.

@@ -9,7 +9,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
-use izar_state::members::Membership;
+use izar_state::cluster::members::Membership;
 use raft::eraftpb::Message;
 use tokio::sync::Notify;
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use izar_common::vitals::Vital;
 use izar_disk::{Store, Write};
 use izar_state::ageing::TrailStart;
-use izar_state::text::TextChange;
+use izar_state::base::text::TextChange;
 use izar_state::{Config, Shared};
 use tokio::sync::watch;
 

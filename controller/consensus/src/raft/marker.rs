@@ -189,7 +189,7 @@ fn create_dir(dir: &Path) -> anyhow::Result<()> {
 mod tests {
     use std::time::Duration;
 
-    use izar_state::level::Program;
+    use izar_state::cluster::level::Program;
 
     use super::*;
 

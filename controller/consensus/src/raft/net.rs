@@ -22,7 +22,7 @@ use izar_common::quic::{Connection, Endpoint, Profile};
 use izar_common::tasks;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::peer::{Proposal, RaftBatch};
-use izar_state::members::{Membership, Stage};
+use izar_state::cluster::members::{Membership, Stage};
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;

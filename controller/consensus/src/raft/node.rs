@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use izar_state::members::{self, Membership};
+use izar_state::cluster::members::{self, Membership};
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use raft::{ReadOnlyOption, ReadState, StateRole};
 

@@ -27,7 +27,7 @@ use izar_common::durable;
 use izar_common::id::NodeId;
 use izar_common::quic::Endpoint;
 use izar_state::State;
-use izar_state::members::Stage;
+use izar_state::cluster::members::Stage;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -15,7 +15,7 @@ use izar_common::durable;
 use izar_common::id::{Hash, NodeId};
 use izar_disk::{self as store, Segment, Segments, Store};
 use izar_state::State;
-use izar_state::rebirth::{Rebirth, TERMS};
+use izar_state::cluster::rebirth::{Rebirth, TERMS};
 
 use super::applier::batch_of;
 use super::log::{self, Position, Promise};
@@ -458,7 +458,7 @@ fn first_term(incarnation: u64) -> u64 {
 mod tests {
     use std::time::Duration;
 
-    use izar_state::level::Program;
+    use izar_state::cluster::level::Program;
 
     use super::*;
     use crate::raft::Member;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use izar_common::blob;
 use izar_common::id::{NodeId, TenantId};
-use izar_state::members::Stage;
+use izar_state::cluster::members::Stage;
 use serde::{Deserialize, Serialize};
 
 use super::Raft;

@@ -8,8 +8,8 @@ use std::io::ErrorKind;
 use anyhow::{Context, ensure};
 use izar_common::wire::Tagged;
 use izar_state::State;
-use izar_state::level::FIRST;
-use izar_state::members::{Controller, Membership, Stage};
+use izar_state::cluster::level::FIRST;
+use izar_state::cluster::members::{Controller, Membership, Stage};
 
 use super::{Member, Options};
 

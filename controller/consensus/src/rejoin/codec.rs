@@ -11,7 +11,7 @@ use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
 use izar_disk::{Cut, Reader, Segments, Snapshot};
 use izar_state::State;
-use izar_state::text::Text;
+use izar_state::base::text::Text;
 
 use crate::pieces::{Given, Giving};
 use crate::raft::{Options, Raft};

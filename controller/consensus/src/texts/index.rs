@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use anyhow::anyhow;
 use izar_common::id::TenantId;
-use izar_state::text::TextId;
+use izar_state::base::text::TextId;
 use redb::{
     Database, ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition,

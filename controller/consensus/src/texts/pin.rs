@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use izar_common::seal::MasterKey;
-use izar_state::text::TextId;
+use izar_state::base::text::TextId;
 
 use super::Texts;
 use super::segment::Span;

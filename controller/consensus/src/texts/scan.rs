@@ -4,7 +4,7 @@
 //! by searching for an id that the state names.
 
 use bytes::Bytes;
-use izar_state::text::TextId;
+use izar_state::base::text::TextId;
 
 use super::segment::{Span, decode};
 

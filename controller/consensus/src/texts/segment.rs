@@ -12,7 +12,7 @@ use bytes::Bytes;
 use izar_common::durable;
 use izar_common::id::TenantId;
 use izar_common::wire::checksum;
-use izar_state::text::{Text, TextId};
+use izar_state::base::text::{Text, TextId};
 
 const ENDING: &str = ".texts";
 

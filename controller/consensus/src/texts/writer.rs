@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use izar_common::id::TenantId;
 use izar_state::Config;
-use izar_state::text::{Text, TextChange, TextId};
+use izar_state::base::text::{Text, TextChange, TextId};
 
 use super::folders::Folders;
 use super::index::{Entry, Index, SegmentId, Summary};

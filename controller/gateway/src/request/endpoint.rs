@@ -22,8 +22,8 @@ use izar_inference::keys::on_behalf_of;
 use izar_inference::output::EventIds;
 use izar_inference::permits::Permit;
 use izar_inference::request_context::{RequestContext, Urgency};
-use izar_state::authority::Authority;
-use izar_state::policy::Operation;
+use izar_state::access::authority::Authority;
+use izar_state::access::policy::Operation;
 
 use super::{event_ids, identify, receive, wait_for_intake};
 use crate::dialect::{Dialect, Proof};

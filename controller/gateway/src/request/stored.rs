@@ -20,7 +20,7 @@ use izar_inference::generation::Piece;
 use izar_inference::memory::{self, Charge};
 use izar_inference::output::{Answer, Choice, Ending, Events, Head, Progress};
 use izar_services::background::{LOOK, Status};
-use izar_state::background::{Background, Stop};
+use izar_state::conversations::background::{Background, Stop};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 

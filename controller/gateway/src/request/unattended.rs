@@ -9,7 +9,7 @@ use izar_common::id::TurnId;
 use izar_inference::admit::Claim;
 use izar_inference::error::Error;
 use izar_services::batches::{Line, Route};
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 
 use super::{Received, parse, respond, vectors, wait_for_intake};
 use crate::Gateway;

@@ -12,7 +12,7 @@ use izar_common::image::Source;
 use izar_common::wire::level;
 use izar_state::State;
 use izar_state::command::Rejection;
-use izar_state::contexts::{Exchange, Link};
+use izar_state::conversations::{Exchange, Link};
 use izar_state::turns::Outcome;
 
 use super::Query;

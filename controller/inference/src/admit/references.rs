@@ -5,7 +5,7 @@ use std::mem::discriminant;
 
 use izar_common::chat::{Message, ToolCall};
 use izar_common::id::TurnId;
-use izar_state::text::TextId;
+use izar_state::base::text::TextId;
 use izar_text::reply::Kind;
 
 use super::Query;

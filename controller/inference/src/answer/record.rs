@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use izar_common::id::TurnId;
 use izar_consensus::raft::room::SMALL_BYTES;
+use izar_state::base::text::TextId;
 use izar_state::command::{Command, Rejection, Reply};
-use izar_state::contexts::Link;
-use izar_state::quota::Exceeded;
+use izar_state::conversations::Link;
 use izar_state::sites::Replication;
-use izar_state::text::TextId;
+use izar_state::turns::quota::Exceeded;
 use izar_state::turns::{Details, Opening, Outcome, Terms, Turn};
 use tokio::time::Instant;
 

@@ -3,7 +3,7 @@
 
 use izar_common::id::{ItemId, TurnId};
 use izar_common::image::{Attachment, Source};
-use izar_state::contexts::Link;
+use izar_state::conversations::Link;
 use izar_state::items::Kind;
 use izar_state::items::attachments::owners;
 use serde::{Deserialize, Serialize};

@@ -3,13 +3,14 @@
 //! The first check uses what this controller knows, which after a restart or a pause may be days old.
 //! So it is never final, unless it finds the key revoked. A read catches up by asking the leader. A turn
 //! has caught up when its opening is committed, which costs it nothing more. Changes are also checked by
-//! the entry that makes them (`izar_state::authority`).
+//! the entry that makes them (`izar_state::access::authority`).
 
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
-use izar_state::authority::Authority;
-use izar_state::{Credential, Key, KeyStatus, keys};
+use izar_state::access::authority::Authority;
+use izar_state::access::keys;
+use izar_state::{Credential, Key, KeyStatus};
 
 use super::Keys;
 use crate::admit::Admitted;

@@ -6,7 +6,7 @@
 
 use izar_backup::format0::UNNAMED_PEPPER;
 use izar_common::seal::Under;
-use izar_state::members::Stage;
+use izar_state::cluster::members::Stage;
 use izar_state::{Credential, KeyStatus};
 
 use super::Keys;

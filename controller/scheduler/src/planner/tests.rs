@@ -583,7 +583,7 @@ fn a_cordoned_gpu_gets_no_worker_and_does_not_count_as_free() {
 #[test]
 fn an_agent_whose_gpus_are_repaired_counts_as_drained_and_only_as_long() {
     use izar_common::health::gpu::Action;
-    use izar_state::repairs::OpenRepair;
+    use izar_state::deployments::repairs::OpenRepair;
     let both = "a1 m.0 ready 0 0 0\na2 n.0 ready 0 0 0";
     let mut config = config("m 1, n 1", "m.0@a1 n.0@a2");
     let repair = OpenRepair {

@@ -12,9 +12,9 @@ use izar_common::tasks;
 use izar_inference::error::{Error, fallible};
 use izar_inference::mandate::Mandate;
 use izar_state::State;
-use izar_state::background::Stop;
+use izar_state::access::policy::Operation;
 use izar_state::command::Command;
-use izar_state::policy::Operation;
+use izar_state::conversations::background::Stop;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 

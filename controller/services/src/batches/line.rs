@@ -16,7 +16,7 @@ use izar_inference::internal;
 use izar_inference::memory::{BODY_COPIES, Charge, charged};
 use izar_inference::request_context::RequestContext;
 use izar_scheduler::queue::BATCH_WAIT;
-use izar_state::nonces::{Nonce, WINDOW_MS};
+use izar_state::access::nonces::{Nonce, WINDOW_MS};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -14,8 +14,8 @@ use izar_inference::mandate::Mandate;
 use izar_inference::memory::Charge;
 use izar_inference::models::Served;
 use izar_inference::request_context::RequestContext;
+use izar_state::access::policy::Operation;
 use izar_state::items::{Item, Kind};
-use izar_state::policy::Operation;
 
 use super::scans::Scanner;
 use super::{Document, Knowledge, Omissions, Store, file_of};

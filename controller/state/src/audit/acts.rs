@@ -1,7 +1,5 @@
 //! Administrative acts: who changed what, and how it was before and after.
 
-pub use crate::access::keys::Role; // old path
-
 use std::net::IpAddr;
 
 use izar_common::id::NodeId;

@@ -32,13 +32,13 @@ pub struct Head {
     pub config_index: u64,
     /// Index through which the log may be dropped.
     pub compacted: u64,
-    /// Index through which the log must leave no trace (`state/text`).
+    /// Index through which the log must leave no trace (`state/base/text`).
     pub purged: u64,
     /// Index of the last entry that carried a text.
     pub last_text: u64,
     /// Index of the last entry that erased something.
     pub last_erasure: u64,
-    /// What all controllers understand (`state/level`).
+    /// What all controllers understand (`state/cluster/level`).
     pub level: u16,
 }
 

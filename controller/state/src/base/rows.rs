@@ -6,8 +6,6 @@
 //! [`Config`](crate::Config) a field that holds it. Everything else, from the digest to a backup,
 //! works on rows and needs no change.
 
-pub use super::head::Head; // old path
-
 use bytes::BytesMut;
 use izar_common::blob::Hasher;
 use izar_common::id::{SiteId, TenantId};

@@ -21,7 +21,7 @@ use crate::base::names::{ContextName, Lives};
 use crate::base::rejection::Refusal;
 use crate::conversations::head_branch_first;
 use crate::partner::bugs::Bug;
-pub use crate::partner::{Feed, Progress}; // old export
+use crate::partner::{Feed, Progress};
 use crate::{Event, State};
 
 /// The backfill keeps this many names in the feed: a few shipments. Tests need many rounds of it.

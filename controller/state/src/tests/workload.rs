@@ -2,12 +2,12 @@
 
 use izar_common::id::{ContextId, Hash, ItemId, TurnId};
 use izar_state::State;
+use izar_state::cluster::level::Program;
 use izar_state::command::Command;
-use izar_state::contexts::{Exchange, Link};
-use izar_state::erasures::{self, ALL_ITEMS, Erasure};
+use izar_state::conversations::{Exchange, Link};
+use izar_state::erasures::{ALL_ITEMS, Erasure};
 use izar_state::fixture::{authorized, close, key, name, open};
 use izar_state::items::{self, Kind};
-use izar_state::level::Program;
 use izar_tables::{Entry, Index, Span};
 use rand::prelude::*;
 
@@ -80,7 +80,7 @@ pub fn erase(turn: Option<TurnId>) -> Command {
 }
 
 pub fn erase_tenant() -> Command {
-    Command::Erasures(erasures::Order::Tenant(name("default")))
+    Command::Erasures(izar_state::retention::Order::Tenant(name("default")))
 }
 
 pub fn exchanges(state: &State) -> Vec<Exchange> {

@@ -13,7 +13,7 @@ use izar_common::id::{DeploymentId, KeyId, NodeId};
 use izar_scheduler::fleet::{AgentView, Fleet};
 use izar_scheduler::planner;
 use izar_state::calendar::Calendar;
-use izar_state::usage::Spent;
+use izar_state::turns::usage::Spent;
 use izar_state::{Config, Deployment, State};
 
 use super::Filter;

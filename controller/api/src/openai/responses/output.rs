@@ -7,7 +7,7 @@ use izar_common::chat::{Finish, Usage};
 use izar_inference::generation::{Piece, Scored};
 use izar_inference::input::Reasoning;
 use izar_inference::output::{self, Ending, Head, Progress};
-use izar_state::background::Stop;
+use izar_state::conversations::background::Stop;
 use izar_text::reply::Kind;
 use serde_json::{Value, json};
 

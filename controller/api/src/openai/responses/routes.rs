@@ -14,7 +14,7 @@ use izar_gateway::response::typed;
 use izar_inference::contexts::Contexts;
 use izar_inference::error::Error;
 use izar_inference::quota::Quotas;
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 use serde::Deserialize;
 use serde_json::json;
 

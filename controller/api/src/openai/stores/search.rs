@@ -11,7 +11,7 @@ use izar_inference::error::Error;
 use izar_inference::input::{Retrieval, within};
 use izar_inference::output::Source;
 use izar_services::knowledge;
-use izar_state::policy::Operation;
+use izar_state::access::policy::Operation;
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};

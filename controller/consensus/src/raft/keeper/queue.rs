@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use izar_state::Change;
-use izar_state::text::TextChange;
+use izar_state::base::text::TextChange;
 
 use super::Lot;
 

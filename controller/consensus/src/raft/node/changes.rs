@@ -17,7 +17,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use izar_state::members::{Membership, Stage};
+use izar_state::cluster::members::{Membership, Stage};
 use raft::StateRole;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_state::text::TextId;
+use izar_state::base::text::TextId;
 
 use super::Writer;
 use crate::texts::index::{Entry, SegmentId};

@@ -11,7 +11,7 @@ use anyhow::Context;
 use izar_common::id::TenantId;
 use izar_common::service;
 use izar_state::Config;
-use izar_state::text::TextId;
+use izar_state::base::text::TextId;
 
 use super::damage::Intact;
 use super::{Segment, UNCOMMITTED, Writer};

@@ -1,6 +1,6 @@
 //! Changes of members, as one node sees them.
 
-use izar_state::members::Stage;
+use izar_state::cluster::members::Stage;
 use raft::eraftpb::EntryType;
 
 use super::*;
