@@ -25,15 +25,16 @@ pub async fn save_json(path: &Path, value: &impl serde::Serialize) -> io::Result
     spawn_blocking(move || write(&path, &json, Readers::Any)).await?
 }
 
-/// Creates or replaces a file. Of several writers at once, one wins with its whole content.
+/// Creates or replaces a file that has one writer at a time.
 ///
-/// A crash may leave a file `*.new` beside it, which nothing reads.
+/// A crash may leave `NAME.new`. Its name is fixed, so that the next write removes it: it may hold a key.
 pub fn write(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
     let mode = match readers {
         Readers::Owner => 0o600,
         Readers::Any => 0o666,
     };
-    let partial = path.with_file_name(format!("{:032x}.new", rand::random::<u128>()));
+    let partial = path.with_added_extension("new");
+    let _ = fs::remove_file(&partial);
     let mut file = File::options()
         .write(true)
         .create_new(true)
@@ -79,10 +80,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_private_file_does_not_inherit_the_mode_of_the_one_it_replaces() {
+    fn a_private_file_keeps_nothing_of_the_old_one_or_of_a_crash() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.key");
         write(&path, b"a longer old content", Readers::Any).unwrap();
+        fs::write(folder.path().join("node.key.new"), "left by a crash").unwrap();
         write(&path, b"new", Readers::Owner).unwrap();
 
         assert_eq!(fs::read(&path).unwrap(), b"new");
@@ -102,19 +104,13 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_writers_never_leave_a_mixture() {
+    fn a_reader_of_the_old_file_sees_none_of_the_new() {
         let folder = tempfile::tempdir().unwrap();
-        let path = &folder.path().join("list.json");
-        std::thread::scope(|scope| {
-            for writer in 1..=4 {
-                scope.spawn(move || {
-                    for _ in 0..10 {
-                        write(path, &[writer; 10_000], Readers::Any).unwrap();
-                        let found = fs::read(path).unwrap();
-                        assert_eq!(found, [found[0]; 10_000]);
-                    }
-                });
-            }
-        });
+        let path = folder.path().join("list.json");
+        write(&path, b"old", Readers::Any).unwrap();
+        let reader = File::open(&path).unwrap();
+        write(&path, b"new", Readers::Any).unwrap();
+
+        assert_eq!(io::read_to_string(reader).unwrap(), "old");
     }
 }

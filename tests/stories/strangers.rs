@@ -175,8 +175,11 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
             agent_is(&site, controller, "a1")
         });
     }
-    let kept = std::fs::read_to_string(site.data("a1").join("revoked.json")).unwrap();
-    assert!(kept.contains("\"a1\""), "the agent remembers: {kept}");
+    until("the agent to save the revocation", SOON, || {
+        let kept = std::fs::read_to_string(site.data("a1").join("revoked.json"))?;
+        anyhow::ensure!(kept.contains("\"a1\""), "{kept}");
+        Ok(())
+    });
     site.finish(&[
         "refused a peer",
         "closed a connection with a revoked certificate",

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use izar_common::durable::{self, Readers};
+use izar_common::durable;
 use izar_formats::gguf::{self, GgmlType, Writer};
 use izar_formats::model::weights::Source;
 use serde_json::Value;
@@ -76,7 +76,10 @@ pub fn convert(folder: &Path, target: &Path) -> anyhow::Result<()> {
         );
     }
 
-    durable::write(target, &writer.finish(), Readers::Owner)?;
+    // Several clusters may convert the same model at once.
+    let file = tempfile::NamedTempFile::new_in(target.with_file_name("."))?;
+    std::fs::write(&file, writer.finish())?;
+    durable::replace(file.path(), target)?;
     Ok(())
 }
 

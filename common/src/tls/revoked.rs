@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwap;
@@ -19,6 +19,7 @@ use super::{Holder, NodeTls, check_chain_of, holder_of};
 use crate::clock;
 use crate::durable::{self, Readers};
 use crate::id::{NodeId, Role};
+use crate::tasks::spawn_blocking;
 
 /// Revokes all certificates that a node had before its current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -81,6 +82,7 @@ pub(super) struct Known {
     revoked: ArcSwap<Revoked>,
     file: OnceLock<PathBuf>,
     learning: Mutex<()>,
+    saving: Mutex<()>,
 }
 
 impl Known {
@@ -88,7 +90,7 @@ impl Known {
         self.revoked.load().has(holder)
     }
 
-    fn learn(&self, news: impl IntoIterator<Item = Revocation>) -> bool {
+    fn learn(self: &Arc<Self>, news: impl IntoIterator<Item = Revocation>) -> bool {
         let _learning = self.learning.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut revoked, now_s) = (
             Revoked::clone(&self.revoked.load()),
@@ -101,13 +103,21 @@ impl Known {
         if added == 0 {
             return false;
         }
-        self.revoked.store(revoked.clone().into());
-        if let Some(file) = self.file.get()
-            && let Err(error) = keep(file, &revoked)
-        {
-            log::warn!(file:% = file.display(), error:%; "cannot save revoked certificates for the next start");
+        self.revoked.store(revoked.into());
+        if let Some(file) = self.file.get().cloned() {
+            // A busy disk must not hold up the connection that brought the news.
+            let known = self.clone();
+            spawn_blocking(move || known.save(&file));
         }
         true
+    }
+
+    /// Saves what is known by now, so the order of several calls does not matter.
+    fn save(&self, file: &Path) {
+        let _saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = keep(file, &self.revoked.load_full()) {
+            log::warn!(file:% = file.display(), error:%; "cannot save revoked certificates for the next start");
+        }
     }
 }
 
@@ -183,6 +193,8 @@ impl NodeTls {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn revocation(node: &str, before_s: i64) -> Revocation {
@@ -209,13 +221,21 @@ mod tests {
         );
     }
 
-    #[test]
-    fn revocations_survive_a_restart() {
+    #[tokio::test]
+    async fn revocations_survive_a_restart() {
         let pki = super::super::tests::Pki::new("dev");
         let uri = "izar://dev/local/agent/a1";
         let (file, first) = (pki.path("revoked.json"), pki.node(uri));
         first.remember_revoked(file.clone());
         assert!(first.revoke([revocation("a2", 7)]) && !first.revoke([revocation("a2", 7)]));
+        let saved = async {
+            while !file.exists() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), saved)
+            .await
+            .unwrap();
         let second = pki.node(uri);
         second.remember_revoked(file.clone());
         assert!(!second.revoke([revocation("a2", 7)]), "it is known");
