@@ -84,7 +84,7 @@ impl Daemon {
             );
         }
 
-        // What a wrong configuration can break comes before this member acknowledges anything.
+        // A wrong key file or a port in use stops this member before it acknowledges anything.
         let Credentials {
             node_tls,
             keys,

@@ -6,13 +6,9 @@ pub mod trail;
 pub mod types;
 
 use anyhow::ensure;
-use izar_common::id::Hash;
 use izar_common::wire::{self, Wire};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-/// Stands for the only pepper of format 0, which had no name. A migration does not need that secret.
-pub const UNNAMED_PEPPER: Hash = Hash([0; 32]);
 
 /// Any value as a frame of a given type.
 #[derive(Serialize, Deserialize)]

@@ -89,7 +89,7 @@ impl Caller {
         }
     }
 
-    /// Checks every scope but that of models, which `models::find` checks.
+    /// Checks every scope but that of models, which `Models::find` checks.
     pub fn check(&self, operation: Operation, address: IpAddr, now_ms: u64) -> Result<(), Error> {
         self.check_address(address)?;
         self.check_unattended(operation, now_ms)

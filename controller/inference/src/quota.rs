@@ -1,4 +1,5 @@
-//! What clients see of their quotas: errors and usage. `state/turns/quota` enforces them.
+//! Counts requests that have no turn, uses up nonces, and shows clients their quotas and usage.
+//! `state/turns/quota` enforces them.
 
 use izar_consensus::raft::Raft;
 use izar_state::calendar::{Calendar, Today};

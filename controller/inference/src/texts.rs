@@ -1,6 +1,6 @@
 //! Seals texts before they are replicated, and opens them when they are read.
 //!
-//! Each text is bound to its tenant and its id. What it holds is up to `contexts` and `items`.
+//! Each text is bound to its tenant and its id. What it holds is up to the caller.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ impl Texts {
     }
 
     /// Like [`Self::open`], for texts of any format.
-    pub async fn open_as<T: Send + 'static>(
+    pub(crate) async fn open_as<T: Send + 'static>(
         &self,
         tenant: &TenantId,
         ids: Vec<TextId>,

@@ -31,8 +31,8 @@ use izar_state::command::Command;
 pub use directory::{is_needed, require_done};
 pub use export::export;
 pub use install::{ORIGINAL, install};
-use izar_backup::format0::UNNAMED_PEPPER;
 use izar_consensus::raft::Raft;
+use izar_state::access::keys::UNNAMED_PEPPER;
 
 /// Pause before a key's pepper is proposed again.
 const PROPOSE_AGAIN: Duration = Duration::from_millis(500);

@@ -63,7 +63,7 @@ impl Requests {
         );
 
         let metrics = Arc::new(Metrics::default());
-        gauges::measure(&metrics, &raft, &cluster.agents);
+        gauges::measure(&metrics, raft, &cluster.agents);
         let parts = izar_inference::Parts {
             raft: raft.clone(),
             sites: cluster.sites.clone(),

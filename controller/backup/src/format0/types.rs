@@ -12,13 +12,12 @@ use izar_common::id::{
 };
 use izar_common::manifest::{self, File, Kind};
 use izar_common::wire::agent::{Activations, CacheType, Device, EngineOptions, Kernels, Quant};
+use izar_state::access::keys::UNNAMED_PEPPER;
 use izar_state::command::Origin;
 use izar_state::turns::usage::Day;
 use izar_state::turns::{self, Once, Terms};
 use izar_state::{Credential, KeyStatus};
 use serde::{Deserialize, Serialize};
-
-use super::UNNAMED_PEPPER;
 
 const DAY_MS: u64 = 86_400_000;
 /// What `cache_bytes = 0` meant on every device. On an NVIDIA card it now means all free memory.

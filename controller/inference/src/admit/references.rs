@@ -5,13 +5,12 @@ use std::mem::discriminant;
 
 use izar_common::chat::{Message, ToolCall};
 use izar_common::id::TurnId;
-use izar_state::base::text::TextId;
 use izar_text::reply::Kind;
 
 use super::Query;
 use crate::Inference;
 use crate::auth::Caller;
-use crate::contexts::{Pieces, Stored};
+use crate::contexts::Pieces;
 use crate::error::Error;
 use crate::generation::Piece;
 use crate::input::{Prompt, Reference};
@@ -92,11 +91,8 @@ async fn read(
         .find(|exchange| exchange.turn == turn)
         .ok_or(Error::UnknownContext)?;
     memory.grow(memory::BODY_COPIES * exchange.bytes as usize)?;
-    let mut stored: Vec<Stored> = inference
-        .texts
-        .open(&exchange.tenant, vec![TextId::exchange(turn)])
-        .await?;
-    Ok(stored.remove(0).answer)
+    let stored = inference.contexts.exchange(&exchange.tenant, turn).await?;
+    Ok(stored.answer)
 }
 
 /// The items of an answer as the client got them. A whole answer has all text before its calls, and

@@ -4,8 +4,8 @@
 //! clients instead. It keeps running, because the site may need its vote, and because a site that has lost
 //! its pepper needs the admin socket to create new keys.
 
-use izar_backup::format0::UNNAMED_PEPPER;
 use izar_common::seal::Under;
+use izar_state::access::keys::UNNAMED_PEPPER;
 use izar_state::cluster::members::Stage;
 use izar_state::{Credential, KeyStatus};
 

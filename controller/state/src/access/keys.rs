@@ -16,6 +16,9 @@ use crate::base::rejection::{Refusal, Rejection, check_room};
 use crate::base::rows::{self, Replicated};
 use crate::{Config, Event, State};
 
+/// Stands for the only pepper of format 0, which had no name. A migration does not need that secret.
+pub const UNNAMED_PEPPER: Hash = Hash([0; 32]);
+
 /// Keys of a site, revoked ones included until they are deleted: every member holds them all in
 /// memory, and copies them on a change.
 pub const KEY_LIMIT: usize = 10_000;

@@ -1,4 +1,4 @@
-//! What `migrate` needs from inside the state. A running controller never calls this.
+//! What `izar-migration` needs from inside the state. A running controller never calls this.
 
 use izar_common::clock::Hlc;
 
