@@ -12,6 +12,7 @@ use izar_common::health::gpu::GPUS;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::{config, tls};
 use izar_external::settings::Settings;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::gpu;
@@ -28,7 +29,7 @@ const LABEL_BYTES: usize = 63;
 const ENGINES: usize = 32;
 
 /// The agent's settings. Which models it runs is not among them: the controllers decide that.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// Name of the cluster, as in this node's certificate.
@@ -40,9 +41,11 @@ pub struct Config {
     /// Holds fetched model files, the id of the last GPU repair, and the list of revoked
     /// certificates. Created with mode 0700 if missing. It may be deleted while the agent is
     /// stopped and no repair is open (`izar gpus`).
+    #[schemars(extend("format" = "path"))]
     pub data_dir: PathBuf,
     /// An existing folder for model files, which get a subfolder there. Default: they are in `data_dir`.
     #[serde(default)]
+    #[schemars(extend("format" = "path"))]
     pub models_dir: Option<PathBuf>,
     /// This node's certificate for QUIC, issued by the cluster's CA (`izar pki issue`).
     pub tls: tls::Files,
@@ -71,7 +74,7 @@ pub struct Config {
 }
 
 /// How the agent stops.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Stop {
     /// How many milliseconds running answers get to finish when the agent stops. After that they
@@ -90,7 +93,7 @@ impl Default for Stop {
 const DRAIN_MS: u64 = 170_000;
 
 /// How workers compute, unless the deployment says otherwise.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Engine {
     /// Threads per worker. The default, 0, divides the cores among the workers. At most 1024.
@@ -108,7 +111,7 @@ pub struct Engine {
 }
 
 /// A list of CPUs without duplicates, in the order given.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
 pub struct Cpus(pub Vec<u32>);
 
@@ -140,7 +143,7 @@ impl TryFrom<String> for Cpus {
 }
 
 /// What is logged.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Log {
     /// `error`, `warn`, `info` (default), `debug` or `trace`; workers log at the same level.

@@ -26,6 +26,7 @@ use izar_common::tasks;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -63,7 +64,7 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 pub const HELPER: &str = "/run/izar/gpu.sock";
 
 /// Which workers a GPU's health affects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Guards {
     /// The workers that compute on it.
@@ -74,11 +75,12 @@ pub enum Guards {
 }
 
 /// The `[gpu]` section of the agent's configuration.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// The path of NVML. Default: the system's `libnvidia-ml.so.1`. Without it the server counts as
     /// one without GPUs.
+    #[schemars(extend("format" = "path"))]
     pub nvml: Option<PathBuf>,
     /// How many GPUs the server must have; with fewer it gets no work. At most 64. Default: any
     /// number is accepted.
@@ -87,9 +89,11 @@ pub struct Settings {
     /// in addition, the agent resets GPUs or restarts the server when the leader orders it.
     pub mode: Mode,
     /// The socket of the repair helper (`izar-gpu.socket`). Default: `/run/izar/gpu.sock`.
+    #[schemars(extend("format" = "path"))]
     pub helper: Option<PathBuf>,
     /// The program that tests a GPU after a repair, called as `PROGRAM probe --device cuda:0`.
     /// Default: this program.
+    #[schemars(extend("format" = "path"))]
     pub probe: Option<PathBuf>,
     /// `own` (default): a GPU's health affects the workers on it. `all`: it affects every worker of
     /// the server.
@@ -99,6 +103,7 @@ pub struct Settings {
     pub limits: limits::Limits,
     /// The file with the kernel's messages. Default: the journal, through `journalctl`. Use
     /// `/dev/kmsg` where there is no journal.
+    #[schemars(extend("format" = "path"))]
     pub kernel_log: Option<PathBuf>,
 }
 

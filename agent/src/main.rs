@@ -44,6 +44,9 @@ struct Arguments {
     /// Stop when standard input ends (used by `izar dev`, so that no child outlives it).
     #[arg(long, hide = true)]
     stdin_lifeline: bool,
+    /// Print the schema of the settings, which the manual's reference is generated from.
+    #[arg(long, hide = true)]
+    print_schemas: bool,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -119,6 +122,10 @@ fn run(mut arguments: Arguments) -> anyhow::Result<()> {
         Some(Command::Probe(arguments)) => izar_agent::probe::run(&arguments),
         Some(Command::Cards) => izar_agent::cards::print(),
         Some(Command::Bench(command)) => izar_agent::bench::run(command),
+        None if arguments.print_schemas => {
+            let schemas = serde_json::json!({"settings": schemars::schema_for!(Config)});
+            serde_json::to_writer(std::io::stdout(), &schemas).context("print the schemas")
+        }
         None => match &arguments.config {
             Some(config) => daemon(config, &arguments),
             None => Err(anyhow::anyhow!("--config FILE is needed")),

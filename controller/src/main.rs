@@ -57,6 +57,7 @@ fn main() -> std::process::ExitCode {
     let result = match std::env::args_os().next() {
         Some(name) if name == pkcs11::PROGRAM => pkcs11::main(),
         Some(name) if name == reader::PROGRAM => reader::main(),
+        _ if std::env::args_os().skip(1).eq(["--print-schemas"]) => print_schemas(),
         _ => run(&Arguments::parse()),
     };
     match result {
@@ -66,6 +67,15 @@ fn main() -> std::process::ExitCode {
             std::process::ExitCode::FAILURE
         }
     }
+}
+
+/// Prints what the manual's reference is generated from. Unlike `Arguments`, this needs no `--config`.
+fn print_schemas() -> anyhow::Result<()> {
+    let schemas = serde_json::json!({
+        "settings": schemars::schema_for!(Config),
+        "admin": izar_admin::control::document(),
+    });
+    serde_json::to_writer(std::io::stdout(), &schemas).context("print the schemas")
 }
 
 fn run(arguments: &Arguments) -> anyhow::Result<()> {

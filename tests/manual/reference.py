@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates three pages in docs/reference, and the admin API's OpenAPI: `cargo build && tests/manual/reference.py`.
+"""Generates three pages in docs/reference: `cargo build && tests/manual/reference.py`.
 
 IZAR_PROGRAMS names the folder of the programs, if that is not target/debug.
 """
@@ -10,7 +10,6 @@ from pathlib import Path
 import admin_api
 import commands
 import settings
-from rust_types import Workspace
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(os.environ.get("IZAR_PROGRAMS", ROOT / "target/debug")).resolve()
@@ -18,13 +17,12 @@ REFRESH = "cargo build && tests/manual/reference.py"
 
 
 def pages() -> dict[Path, str]:
-    workspace = Workspace.at(ROOT)
     sources = (
         ("Commands", "`--help`", commands.blocks(PROGRAMS)),
-        ("Settings", "the doc comments of the configuration", settings.blocks(workspace)),
-        ("Admin API", "the router", admin_api.blocks(workspace)),
+        ("Settings", "the doc comments of the configuration", settings.blocks(PROGRAMS)),
+        ("Admin API", "the router", admin_api.blocks(PROGRAMS)),
     )
-    texts = {ROOT / "controller/api/src/openapi/admin.json": admin_api.openapi(workspace)}
+    texts = {}
     for title, source, blocks in sources:
         page = [f"# {title}", f"Generated from {source} by `{REFRESH}`.", *filter(None, blocks)]
         texts[ROOT / f"docs/reference/{title.lower().replace(' ', '-')}.md"] = "\n\n".join(page) + "\n"
@@ -33,6 +31,4 @@ def pages() -> dict[Path, str]:
 
 if __name__ == "__main__":
     for file, text in pages().items():
-        # Touching admin.json would rebuild the controller.
-        if not file.exists() or file.read_text(encoding="utf-8") != text:
-            file.write_text(text, encoding="utf-8")
+        file.write_text(text, encoding="utf-8")

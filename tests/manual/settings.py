@@ -1,15 +1,20 @@
-"""The reference of settings, from the doc comments of each daemon's `Config` and the structs that it contains."""
+"""The reference of settings, from the derived schema of each daemon's `Config`, which has its doc comments.
+
+A schema does not tell a path from a string, so a path needs `#[schemars(extend("format" = "path"))]`.
+"""
 
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
+import schemas
 from markup import prose, table
-from rust_types import Field, Struct, Workspace
+from schemas import Schema
 
 DAEMONS = ("controller", "agent")
 # Any other value, such as a name, a choice or a hash, is written as a string.
-TYPES = {r"[ui](\d+|size)|NonZero.*": "integer", r"f\d+": "number", "bool": "boolean", "PathBuf": "path"}
+TYPES = ("integer", "number", "boolean")
 
 
 @dataclass(frozen=True)
@@ -21,63 +26,57 @@ class Table:
     rows: list[tuple[str, str, str]]
 
 
-def blocks(workspace: Workspace) -> Iterator[str]:
+def blocks(programs: Path) -> Iterator[str]:
     yield "See [complete files](../configuration.md). A required key is needed only if its table is present."
     for daemon in DAEMONS:
         yield f"## {daemon}.toml"
-        for section in tables(workspace, daemon):
+        for section in tables(programs, daemon):
             if section.header:
                 yield f"### {daemon}: `{section.header}`"
                 yield prose(section.description)
             yield table(("key", "type", "meaning"), ((f"`{key}`", *rest) for key, *rest in section.rows))
 
 
-def tables(workspace: Workspace, daemon: str) -> list[Table]:
-    config = workspace.find((f"izar_{daemon}", "main"), "Config")
-    if config is None:
-        raise LookupError(f"main.rs of izar-{daemon} imports no struct Config")
-    return walk(workspace, config, "", "")
+def tables(programs: Path, daemon: str) -> list[Table]:
+    config = schemas.printed_by(programs, daemon)["settings"]
+    return walk(config["$defs"], config, "", "")
 
 
-def walk(workspace: Workspace, struct: Struct, header: str, description: str) -> list[Table]:
+def walk(definitions: dict[str, Schema], struct: Schema, header: str, description: str) -> list[Table]:
     rows = []
     children = []
-    for field in struct.fields:
-        if has_attribute(field.preamble, "skip"):
-            continue
-        container, inner = unwrap(field.type)
-        key = f"{field.name}.NAME" if container.endswith("Map") else field.name
-        is_list = container in ("Vec", "BTreeSet")
-        child = workspace.find(struct.module, inner)
+    for name, field in struct["properties"].items():
+        outer = resolve(definitions, field)
+        element = outer.get("items")
+        entry = outer.get("additionalProperties")
+        inner = resolve(definitions, element or entry or outer)
+        key = f"{name}.NAME" if entry else name
+        is_required = name in struct.get("required", [])
 
-        if child and has_attribute(child.preamble, "deny_unknown_fields"):
+        if "properties" in inner:
             path = f"{header.strip('[]')}.{key}".lstrip(".")
-            text = comment(field.preamble) or comment(child.preamble)
-            text += " Required." if is_required(struct, field) else ""
-            children += walk(workspace, child, f"[[{path}]]" if is_list else f"[{path}]", text)
+            text = comment(field) or comment(inner)
+            text += " Required." if is_required else ""
+            children += walk(definitions, inner, f"[[{path}]]" if element else f"[{path}]", text)
         else:
-            kind = next((name for pattern, name in TYPES.items() if re.fullmatch(pattern, inner)), "string")
-            kind = f"list of {kind}s" if is_list else kind
-            kind += ", required" if is_required(struct, field) else ""
-            rows.append((key, kind, comment(field.preamble)))
+            kind = f"list of {type_name(inner)}s" if element else type_name(inner)
+            kind += ", required" if is_required else ""
+            rows.append((key, kind, comment(field)))
     return [Table(header, description, rows), *children]
 
 
-def unwrap(rust_type: str) -> tuple[str, str]:
-    """The container, if any, and the type of its values."""
-    rust_type = re.sub(r"^Option<(.*)>$", r"\1", rust_type)
-    found = re.fullmatch(r"(Vec|BTreeSet|\w+Map)<(?:.*, )?(.*)>", rust_type)
-    return (found[1], found[2]) if found else ("", rust_type)
+def resolve(definitions: dict[str, Schema], schema: Schema) -> Schema:
+    """The schema behind an `Option` and a reference."""
+    schema = schema.get("anyOf", [schema])[0]
+    return definitions[schema["$ref"].removeprefix("#/$defs/")] if "$ref" in schema else schema
 
 
-def is_required(struct: Struct, field: Field) -> bool:
-    return not field.type.startswith("Option<") and not has_attribute(struct.preamble + field.preamble, "default")
+def type_name(schema: Schema) -> str:
+    if schema.get("format") == "path":
+        return "path"
+    return next((name for name in TYPES if name in schema.get("type", [])), "string")
 
 
-def has_attribute(preamble: str, name: str) -> bool:
-    return re.search(rf"#\[serde\([^]]*\b{name}\b", preamble) is not None
-
-
-def comment(preamble: str) -> str:
+def comment(schema: Schema) -> str:
     """The doc comment, without the brackets of rustdoc's links."""
-    return re.sub(r"\[(`[^`]+`)\]", r"\1", " ".join(re.findall(r"/// (.*)", preamble)))
+    return re.sub(r"\[(`[^`]+`)\]", r"\1", schema.get("description", ""))

@@ -14,7 +14,6 @@ import error_codes
 import reference
 import settings
 from reference import PROGRAMS, REFRESH, ROOT
-from rust_types import Workspace
 
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
 
@@ -37,7 +36,7 @@ class Reference(unittest.TestCase):
         for daemon in settings.DAEMONS:
             listed = {
                 f"{table.header.strip('[]')}.{key}".lstrip(".").removesuffix(".NAME")
-                for table in settings.tables(Workspace.at(ROOT), daemon)
+                for table in settings.tables(PROGRAMS, daemon)
                 for key, _, _ in table.rows
             }
             self.assertEqual(listed, self.accepted(daemon, ""))
@@ -53,21 +52,6 @@ class Reference(unittest.TestCase):
                 children = (f"{header.strip('[]')}.{key}".lstrip(".") for key in keys)
                 return {value for child in children for value in self.accepted(daemon, child)}
         return {path}
-
-    def test_a_struct_is_found_through_aliases_and_exports_of_other_crates(self):
-        for name, text in {
-            "app/lib.rs": "use store::{\n    disk::{self as files},\n    Other,\n};\n",
-            "store/disk.rs": "use super::*;\npub use inner::*;\n",
-            "store/lib.rs": "pub use disk::*;\n",
-            "store/disk/inner.rs": "pub struct Settings {\n    /// In MiB.\n    pub size: u64,\n}\n",
-        }.items():
-            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (self.folder / name).write_text(text)
-        workspace = Workspace({name: self.folder / name for name in ("app", "store")})
-
-        [table] = settings.walk(workspace, workspace.find(("app",), "files::Settings"), "", "")
-        self.assertEqual(table.rows, [("size", "integer, required", "In MiB.")])
-        self.assertIsNone(workspace.find(("app",), "files::Missing"))
 
     def test_both_layouts_of_help_are_read(self):
         section = "  -a, --all  Every one\n      --to <DIR>\n          Where\n\n          [default: .]\n  <NAME>\n"

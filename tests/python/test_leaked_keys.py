@@ -11,7 +11,7 @@ import ssl
 import subprocess
 
 import httpx
-from cluster import IZAR, ROOT, Cluster, until
+from cluster import IZAR, Cluster, until
 from services import Sink
 from sites import CHAT
 
@@ -85,12 +85,6 @@ class Withdrawn(Keys):
         """Every route that takes a key."""
         paths = self.http.get(f"{self.endpoints[0]}/openapi.json").json()["paths"]
         routes = {f"{method.upper()} {path}" for path in paths.keys() - PUBLIC for method in paths[path]}
-        table = (ROOT / "controller/admin/src/control/routes.rs").read_text()
-        for entry in table.split(".route(")[1:]:
-            _, path, handlers = entry.split('"', 2)
-            routes |= {
-                f"{method.upper()} /admin{path}" for method in re.findall(r"\b(get|post|put|patch|delete)\(", handlers)
-            }
         self.assertGreater(len(routes), 140)
         return sorted(re.sub(r"\{.*?\}", "x", route) for route in routes)
 

@@ -27,15 +27,21 @@ class Document(Sites):
             fits = any(name in kinds and isinstance(value, kind) for name, kind in TYPES.items())
             assert fits or (value is None and "null" in kinds), (value, schema)
         assert value in schema.get("enum", [schema.get("const", value)]), (value, schema)
-        described = {name for part in schema.get("allOf", []) for name in self.fields(value, part)}
+        described = set()
 
         failures = []
         for alternative in schema.get("anyOf", schema.get("oneOf", [])):
             try:
-                return self.fields(value, alternative)
+                described = self.fields(value, alternative)
             except AssertionError as failure:
                 failures.append(failure)
-        assert not failures, failures
+                continue
+            # A struct with a flattened enum has fields of its own, too.
+            if "properties" not in schema:
+                return described
+            break
+        else:
+            assert not failures, failures
 
         for item in value if isinstance(value, list) else []:
             self.check(item, schema.get("items", {}))

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use izar_common::wire::Tagged;
 use izar_common::wire::external::{Kind, Offer, Offers};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::dialect;
 use crate::http::Address;
 
 /// An external engine that deployments can name.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// `vllm`, `sglang` or `llama.cpp`: whose flags and API the program has.
@@ -31,6 +32,7 @@ pub struct Settings {
     /// Instead of a command: a server that is running on this machine, as `http://127.0.0.1:8000` or `unix:/PATH`.
     pub url: Option<String>,
     /// With `url`: a file with that server's API key.
+    #[schemars(extend("format" = "path"))]
     pub api_key_file: Option<PathBuf>,
     /// With `url`: that server's name for the model. Default: the first that it lists.
     pub model: Option<String>,

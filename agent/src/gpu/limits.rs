@@ -4,6 +4,7 @@
 //! (`[gpu.limits]`) can change what degrades a GPU and how long it is then watched. What cordons a
 //! GPU is fixed here. All counts start when the agent starts: earlier errors are old news.
 
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 const SECOND: u64 = 1_000;
@@ -19,7 +20,7 @@ pub struct Rate {
 }
 
 /// The configurable limits, `[gpu.limits]`. [`Limits::check`] has the range of each field.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
     /// Corrected (single-bit) errors of the memory within an hour. Default: 10.

@@ -8,7 +8,6 @@ use izar_common::chat::Token;
 use izar_formats::gguf::{self, vocabulary};
 use izar_formats::published;
 use izar_vision::{Files, Processor};
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -62,9 +61,8 @@ pub struct Bundle {
 
 /// Sampling defaults that a model's authors recommend. They are stored here and not in the
 /// manifest, because the replicated state contains no floats.
-#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "text.bundle.Defaults")]
 pub struct Defaults {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub temperature: Option<f32>,

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use izar_common::id::KeyId;
 use izar_common::tls::Revocation;
 pub use izar_state::access::keys::Role;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// An identified caller.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.access.Administrator")]
 pub struct Administrator {
     /// As in audit records.
     pub name: String,
@@ -16,21 +18,24 @@ pub struct Administrator {
 }
 
 /// `GET /v1/separation`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.access.Separation")]
 pub struct Separation {
     pub enabled: bool,
     /// Active keys that have both a role and access to their project's data.
     pub mixed_keys: Vec<KeyId>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "admin_types.access.Revoke")]
 pub struct Revoke {
     /// The node's newest certificate, in PEM. All older ones are revoked.
     pub newest: String,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.access.Revocations")]
 pub struct Revocations {
     pub revocations: Vec<Revocation>,
 }

@@ -8,9 +8,11 @@ use izar_common::wire::Tagged;
 use izar_common::wire::external::Offer;
 pub use izar_state::Standing;
 use izar_state::deployments::repairs::OpenRepair;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.agents.AgentDetail")]
 pub struct AgentDetail {
     pub agent: NodeId,
     pub connected: bool,
@@ -46,12 +48,14 @@ pub struct AgentDetail {
     pub engines: BTreeMap<String, Tagged<Offer>>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.agents.Agents")]
 pub struct Agents {
     pub agents: Vec<AgentDetail>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.agents.AgentSummary")]
 pub struct AgentSummary {
     pub agent: NodeId,
     pub connected: bool,

@@ -2,10 +2,14 @@
 
 pub use izar_config::alerts::rules::Threshold;
 pub use izar_state::cluster::alerts::{Name, Silence};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "admin_types.alerts.Severity")]
 pub enum Severity {
     Critical,
     Warning,
@@ -21,7 +25,8 @@ impl Severity {
 }
 
 /// `GET /v1/alerts`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.alerts.Listing")]
 pub struct Listing {
     /// The most urgent first.
     pub alerts: Vec<AlertView>,
@@ -31,7 +36,9 @@ pub struct Listing {
     pub problems: Vec<String>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// An alert and its state.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.alerts.AlertView")]
 pub struct AlertView {
     #[serde(flatten)]
     pub name: Name,
@@ -45,8 +52,11 @@ pub struct AlertView {
     pub notified: Vec<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "admin_types.alerts.Status")]
 pub enum Status {
     Firing,
     /// It fires, but nobody is notified.
@@ -68,7 +78,8 @@ impl Status {
 }
 
 /// An element of `GET /v1/alerts/rules`. Texts are in English and in Chinese.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.alerts.RuleView")]
 pub struct RuleView {
     pub name: String,
     pub severity: Severity,
@@ -79,7 +90,8 @@ pub struct RuleView {
 }
 
 /// An element of `POST /v1/alerts/test`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.alerts.Tested")]
 pub struct Tested {
     pub receiver: String,
     pub error: Option<String>,

@@ -8,11 +8,13 @@ use std::net::IpAddr;
 use izar_common::id::TurnId;
 use izar_state::audit::acts::Act;
 pub use izar_state::audit::{Event, LegalHold, Position, Record};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 /// A page of acts.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.audit.Acts")]
 pub struct Acts {
     pub acts: Vec<Line>,
     /// The value of `before` for the next page, if there may be one.
@@ -20,7 +22,8 @@ pub struct Acts {
 }
 
 /// An act with the number and the time of its record.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.audit.Line")]
 pub struct Line {
     pub seq: u64,
     pub at_ms: u64,
@@ -31,13 +34,15 @@ pub struct Line {
 pub const PAGE_LIMIT: u32 = 1_000;
 
 /// `GET /v1/audit/holds`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.audit.Holds")]
 pub struct Holds {
     pub holds: Vec<LegalHold>,
 }
 
 /// Matching records, in the order in which they were found.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.audit.search.Page")]
 pub struct Page {
     pub records: Vec<Entry>,
     /// Whether the page is full, so that more may follow after its last record.
@@ -47,7 +52,8 @@ pub struct Page {
 }
 
 /// A record, with the fields that people look at first.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.audit.search.Entry")]
 pub struct Entry {
     pub position: Position,
     pub at_ms: u64,
@@ -65,7 +71,8 @@ pub struct Entry {
 }
 
 /// What was asked and answered in a turn.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.audit.texts.Texts")]
 pub struct Texts {
     /// The request's body.
     pub request: String,

@@ -1,12 +1,14 @@
 //! The date by which stored data ages.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The most conversations that are counted for [`Clock::expiring_conversations`].
 pub const COUNTED: usize = 100_000;
 
 /// `GET /v1/clock`, and the answer to a confirmation.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.clock.Clock")]
 pub struct Clock {
     /// Whether data ages by the clocks. Otherwise it ages by elapsed time only.
     pub confirmed: bool,

@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 
 use izar_common::id::NodeId;
 pub use izar_state::cluster::members::{Addresses, Stage};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/controllers`, and the answer to each change. Listing also works without a quorum.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.controllers.ControllerList")]
 pub struct ControllerList {
     /// The controller that answers.
     pub node: NodeId,
@@ -18,7 +20,8 @@ pub struct ControllerList {
 }
 
 /// One controller.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.controllers.ControllerView")]
 pub struct ControllerView {
     pub node: NodeId,
     /// Its number in Raft.

@@ -7,10 +7,12 @@ use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant};
 use izar_common::wire::external::External;
 use izar_state::Constraints;
 use izar_state::deployments::options::Options;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.ModelView")]
 pub struct ModelView {
     pub revision: Hash,
     pub name: String,
@@ -39,13 +41,15 @@ pub struct ModelView {
     pub deployments: Vec<DeploymentId>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.Models")]
 pub struct Models {
     pub models: Vec<ModelView>,
 }
 
 /// A pull that can receive bytes.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.import.pulls.Begun")]
 pub struct Begun {
     pub id: Hash,
     /// How many bytes of each file are here.
@@ -53,7 +57,8 @@ pub struct Begun {
 }
 
 /// A deployment: its settings, and the state of each replica.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.DeploymentView")]
 pub struct DeploymentView {
     pub name: DeploymentId,
     pub revision: Hash,
@@ -103,8 +108,9 @@ pub struct DeploymentView {
 }
 
 /// A deployment's sampling defaults.
-#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "text.bundle.Defaults")]
 pub struct Sampling {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub temperature: Option<f32>,
@@ -119,7 +125,8 @@ pub struct Sampling {
 }
 
 /// The answer to a change: the deployment, and what has changed.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.Deployed")]
 pub struct Deployed {
     #[serde(flatten)]
     pub deployment: DeploymentView,
@@ -133,8 +140,9 @@ pub struct Deployed {
 }
 
 /// The parts of a replica, in an order to deploy: a number, or `auto` for the fewest cards that fit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", expecting = "expected a number or auto")]
+#[schemars(rename = "admin_types.deployments.Split")]
 pub enum Split {
     Auto,
     #[serde(untagged)]
@@ -156,20 +164,23 @@ impl std::str::FromStr for Split {
 }
 
 /// A changed setting.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.Change")]
 pub struct Change {
     pub setting: String,
     pub from: Value,
     pub to: Value,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.Deployments")]
 pub struct Deployments {
     pub deployments: Vec<DeploymentView>,
 }
 
 /// A replica of a deployment, from the plan and its agent's report.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.ReplicaView")]
 pub struct ReplicaView {
     pub worker: WorkerId,
     pub agent: NodeId,
@@ -195,8 +206,9 @@ pub struct ReplicaView {
 }
 
 /// The state of a replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[schemars(rename = "admin_types.deployments.ReplicaState")]
 pub enum ReplicaState {
     /// Placed on a connected agent that has not reported it yet.
     Assigned,

@@ -6,16 +6,19 @@ use izar_common::id::{Hash, ProjectId};
 pub use izar_state::access::filters::Filter;
 pub use izar_state::filter::Hit;
 use izar_state::filter::{Findings, List, Screen, Side, Syntax, Verdict};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/filters`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.filters.Filters")]
 pub struct Filters {
     pub filters: Vec<Summary>,
 }
 
 /// A list without its terms.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.filters.Summary")]
 pub struct Summary {
     pub project: ProjectId,
     pub version: Hash,
@@ -26,7 +29,8 @@ pub struct Summary {
 }
 
 /// What a list does to a text, as a prompt or as an answer.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "admin_types.filters.Trial")]
 pub struct Trial {
     pub passed: String,
     pub hits: Vec<Hit>,

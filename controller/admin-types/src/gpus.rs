@@ -4,10 +4,12 @@ use izar_common::health::gpu::{Mode, View};
 use izar_common::id::{GpuId, NodeId};
 pub use izar_state::GpuRecord;
 use izar_state::deployments::repairs::OpenRepair;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/gpus`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.gpus.Gpus")]
 pub struct Gpus {
     /// Sorted by agent, then by index.
     pub gpus: Vec<Gpu>,
@@ -20,7 +22,8 @@ pub struct Gpus {
 }
 
 /// One GPU, as its agent reports it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.gpus.Gpu")]
 pub struct Gpu {
     pub agent: NodeId,
     #[serde(flatten)]
@@ -30,7 +33,8 @@ pub struct Gpu {
 }
 
 /// A server with GPUs.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.gpus.Server")]
 pub struct Server {
     pub agent: NodeId,
     pub connected: bool,
@@ -42,7 +46,8 @@ pub struct Server {
 }
 
 /// The released GPU, and why it was held.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.gpus.Released")]
 pub struct Released {
     pub agent: NodeId,
     pub gpu: GpuId,

@@ -42,6 +42,7 @@ use izar_state::cluster::level::Program;
 pub use izar_state::cluster::rebirth::{ENTRIES, TERMS};
 pub use izar_state::reports::{ContextLine, ContextPage, UsageLine};
 pub use izar_state::{KeyStatus, Project, Tenant};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use agents::{AgentDetail, AgentSummary, Agents, Standing, agent_state};
@@ -53,7 +54,8 @@ pub use old_names::WithOldNames;
 pub use requests::{Explained, REMEMBERED, Requests, Running, Stage, Story, TurnView, Turns};
 
 /// `GET /v1/status`. Also works without a quorum; then `leader` is null.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Status")]
 pub struct Status {
     pub node: NodeId,
     pub version: String,
@@ -107,7 +109,8 @@ pub struct Status {
 }
 
 /// How this controller's answer cache was used since its start.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "inference.cache_use.CacheUse")]
 pub struct CacheUse {
     pub hits: u64,
     pub misses: u64,
@@ -116,20 +119,23 @@ pub struct CacheUse {
 }
 
 /// How far another member has got with copying the state.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.SendingState")]
 pub struct SendingState {
     pub to: NodeId,
     pub bytes: u64,
 }
 
 /// `GET /v1/peers`: the current answers of the other controllers.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Peers")]
 pub struct Peers {
     pub peers: Vec<Peer>,
 }
 
 /// Another controller. Fields are `None` if it did not answer, or is too old for this question.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.peers.Peer")]
 pub struct Peer {
     pub node: NodeId,
     pub version: Option<String>,
@@ -141,7 +147,8 @@ pub struct Peer {
 }
 
 /// `POST /v1/drain` and `POST /v1/undrain`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Drain")]
 pub struct Drain {
     pub node: NodeId,
     pub draining: bool,
@@ -150,7 +157,8 @@ pub struct Drain {
     pub running: usize,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Member")]
 pub struct Member {
     pub node: NodeId,
     pub address: String,
@@ -160,20 +168,23 @@ pub struct Member {
 }
 
 /// A member that cannot be reached.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Away")]
 pub struct Away {
     pub node: NodeId,
     pub for_ms: u64,
 }
 
 /// The addresses of this controller's API.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Api")]
 pub struct Api {
     pub endpoint: String,
     pub plaintext_endpoint: Option<String>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.DeploymentSummary")]
 pub struct DeploymentSummary {
     pub name: DeploymentId,
     pub revision: Hash,
@@ -182,7 +193,8 @@ pub struct DeploymentSummary {
 }
 
 /// A key, without its secret.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.KeyView")]
 pub struct KeyView {
     pub id: KeyId,
     pub project: ProjectId,
@@ -204,7 +216,8 @@ pub struct KeyView {
     pub pending_at: Option<SiteId>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Keys")]
 pub struct Keys {
     pub keys: Vec<KeyView>,
     /// Whether the previous pepper is still accepted.
@@ -212,7 +225,8 @@ pub struct Keys {
 }
 
 /// The answer to creating or rotating a key, the only one that contains a secret.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.CreatedKey")]
 pub struct CreatedKey {
     /// The bearer key, or the secret key of a pair.
     pub key: String,
@@ -220,18 +234,21 @@ pub struct CreatedKey {
     pub view: KeyView,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Tenants")]
 pub struct Tenants {
     pub tenants: Vec<Tenant>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Projects")]
 pub struct Projects {
     pub projects: Vec<Project>,
 }
 
 /// `GET /v1/usage`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Usage")]
 pub struct Usage {
     pub usage: Vec<UsageLine>,
     /// The tenant of each project, removed ones included.
@@ -240,8 +257,9 @@ pub struct Usage {
 }
 
 /// What an erasure deleted, or would.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "admin_types.DeletedContexts")]
 pub struct DeletedContexts {
     pub contexts: usize,
     pub dry_run: bool,
@@ -282,7 +300,8 @@ impl KeyView {
 }
 
 /// `GET /v1/level`. What it says about other controllers can be a few seconds old.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.Level")]
 pub struct Level {
     /// The level of this site. Programs that do not know it refuse to start.
     pub level: u16,

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{NodeId, SiteId};
 use izar_config::secrets::Held;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What a controller says about its master keys.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.rotation.rules.KeyReport")]
 pub struct KeyReport {
     pub held: Held,
     /// Counts the steps that its site has taken.
@@ -18,7 +20,8 @@ pub struct KeyReport {
 }
 
 /// How far a controller has moved its data to the new key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.rotation.rules.Resealing")]
 pub struct Resealing {
     pub pass: Pass,
     /// Texts on this controller.
@@ -34,8 +37,11 @@ pub struct Resealing {
 }
 
 /// A controller reseals, waits until all others have, and then checks that nothing is left.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "cluster.rotation.rules.Pass")]
 pub enum Pass {
     #[default]
     First,
@@ -45,7 +51,8 @@ pub enum Pass {
 }
 
 /// A controller of either site.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.rotation.rules.Holder")]
 pub struct Holder {
     pub site: SiteId,
     pub node: NodeId,
@@ -54,7 +61,8 @@ pub struct Holder {
 }
 
 /// How far the replacement of the master key is, at both sites.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.rotation.rules.Replacement")]
 pub struct Replacement {
     /// The key that the answering controller seals with.
     pub current: String,
@@ -65,8 +73,9 @@ pub struct Replacement {
 }
 
 /// The steps of a replacement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "cluster.rotation.rules.KeyStage")]
 pub enum KeyStage {
     /// There is only one key.
     Idle,

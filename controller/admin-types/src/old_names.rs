@@ -1,5 +1,8 @@
 //! Keeps the JSON fields that the first release called differently.
 
+use std::borrow::Cow;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
@@ -12,6 +15,21 @@ const NAMES: [(&str, &str); 3] = [
 
 /// Serializes a view with both names. The keys of its objects must all be field names, not data.
 pub struct WithOldNames<T>(pub T);
+
+/// Only today's names are described.
+impl<T: JsonSchema> JsonSchema for WithOldNames<T> {
+    fn schema_name() -> Cow<'static, str> {
+        T::schema_name()
+    }
+
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        generator.subschema_for::<T>()
+    }
+}
 
 impl<T: Serialize> Serialize for WithOldNames<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

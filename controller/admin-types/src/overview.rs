@@ -4,6 +4,7 @@ use izar_common::health::gpu;
 use izar_common::id::{ClusterId, DeploymentId, NodeId, ProjectId, SiteId, TenantId, WorkerId};
 use izar_state::Standing;
 use izar_state::cluster::alerts::Silence;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::alerts::AlertView;
@@ -11,7 +12,8 @@ use crate::sites::Report;
 use crate::{ReplicaState, TurnView};
 
 /// The site as one controller sees it. Times are Unix milliseconds.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.Overview")]
 pub struct Overview {
     pub now_ms: u64,
     pub cluster: ClusterId,
@@ -41,7 +43,8 @@ pub struct Overview {
 }
 
 /// The first rows of a table.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
 pub struct Table<T> {
     pub rows: Vec<T>,
     /// The number of all rows that match.
@@ -49,7 +52,8 @@ pub struct Table<T> {
 }
 
 /// The site's traffic in one interval.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.Point")]
 pub struct Point {
     pub at_ms: u64,
     /// Answers, errors and generated tokens per second.
@@ -64,14 +68,16 @@ pub struct Point {
 }
 
 /// For each kind of thing: how many are fine, and how many there are or should be.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.Counts")]
 pub struct Counts {
     pub agents: [usize; 2],
     pub workers: [usize; 2],
     pub gpus: [usize; 2],
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.ControllerRow")]
 pub struct ControllerRow {
     pub node: NodeId,
     /// `leader`, `follower`, `draining` or `unreachable`.
@@ -80,7 +86,8 @@ pub struct ControllerRow {
     pub running: Option<u64>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.DeploymentRow")]
 pub struct DeploymentRow {
     pub name: DeploymentId,
     /// Of its model, such as `deepseek_v3` or `bert`.
@@ -94,7 +101,8 @@ pub struct DeploymentRow {
     pub detail: String,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.WorkerRow")]
 pub struct WorkerRow {
     pub worker: WorkerId,
     pub agent: NodeId,
@@ -105,7 +113,8 @@ pub struct WorkerRow {
     pub detail: String,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.AgentRow")]
 pub struct AgentRow {
     pub agent: NodeId,
     /// As in `izar agents list`.
@@ -121,7 +130,8 @@ pub struct AgentRow {
     pub detail: String,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.GpuRow")]
 pub struct GpuRow {
     pub agent: NodeId,
     pub index: u32,
@@ -134,7 +144,8 @@ pub struct GpuRow {
     pub detail: String,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.overview.UsageRow")]
 pub struct UsageRow {
     pub project: ProjectId,
     pub tenant: TenantId,

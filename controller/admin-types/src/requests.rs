@@ -6,18 +6,21 @@ use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId, Turn
 use izar_state::filter::Hit;
 pub use izar_state::turns::REMEMBERED;
 use izar_state::turns::{Details, Outcome, Turn};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::trace::Trace;
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.requests.Requests")]
 pub struct Requests {
     /// Oldest first
     pub requests: Vec<Running>,
 }
 
 /// A running turn, as `izar requests list` shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "inference.running.Running")]
 pub struct Running {
     pub turn: TurnId,
     pub key: KeyId,
@@ -36,9 +39,10 @@ pub struct Running {
 }
 
 /// The stage that a turn has reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
+#[schemars(rename = "inference.running.Stage")]
 pub enum Stage {
     /// It is being recorded, and its jobs are being placed.
     Opening,
@@ -52,7 +56,8 @@ pub enum Stage {
 }
 
 /// `GET /v1/requests/{id}`: the record of a request, and what each controller knows about it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.requests.Explained")]
 pub struct Explained {
     pub turn: TurnId,
     /// `None` if the request was refused, or if its record has expired.
@@ -66,7 +71,8 @@ pub struct Explained {
 }
 
 /// What happened to a request on one controller.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.requests.Story")]
 pub struct Story {
     pub node: NodeId,
     #[serde(flatten)]
@@ -74,7 +80,8 @@ pub struct Story {
 }
 
 /// The record of a request.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.requests.TurnView")]
 pub struct TurnView {
     pub turn: TurnId,
     pub project: ProjectId,
@@ -113,7 +120,8 @@ pub struct TurnView {
     pub answer_hits: Vec<Hit>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.requests.Turns")]
 pub struct Turns {
     /// Newest first
     pub turns: Vec<TurnView>,

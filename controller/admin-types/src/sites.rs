@@ -3,13 +3,15 @@
 use izar_common::id::{KeyId, SiteId};
 use izar_state::audit;
 pub use izar_state::sites::feed::Backlog;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The longest drill, in seconds.
 pub const LONGEST_DRILL_S: u64 = 60;
 
 /// `GET /v1/sites`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.sites.Overview")]
 pub struct Overview {
     pub site: SiteId,
     pub partner: Option<Report>,
@@ -18,7 +20,8 @@ pub struct Overview {
 }
 
 /// This site's view of its partner.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.sites.report.Report")]
 pub struct Report {
     pub site: SiteId,
     /// A controller with a quorum answers, and the two sites have recognized each other.
@@ -42,7 +45,8 @@ pub struct Report {
 }
 
 /// The result of comparing digests, in buckets.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.sites.report.Comparison")]
 pub struct Comparison {
     pub differing: usize,
     /// Not compared, because rows are in flight.
@@ -50,7 +54,8 @@ pub struct Comparison {
 }
 
 /// `GET /v1/sites/audit`: the audit records in one segment, with their checksums verified.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.sites.Page")]
 pub struct Page {
     pub runs: Vec<Run>,
     /// The value of `from` for the next page, if there is one.
@@ -58,7 +63,8 @@ pub struct Page {
 }
 
 /// Consecutive records of one trail.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.sites.Run")]
 pub struct Run {
     /// The partner's life that wrote them; `None` for this site's own.
     pub life: Option<String>,

@@ -5,17 +5,20 @@ use std::path::PathBuf;
 use izar_common::id::TenantId;
 use izar_common::scrub::Report;
 pub use izar_state::cluster::last_backup::LastBackup;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// `GET /v1/backup/segments`: the file names of this controller's sealed audit segments.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.storage.Names")]
 pub struct Names {
     pub names: Vec<String>,
 }
 
 /// `POST /v1/backup`: the client has stored a backup of this controller.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "admin_types.storage.Kept")]
 pub struct Kept {
     pub taken_ms: u64,
     pub applied: u64,
@@ -26,7 +29,8 @@ pub struct Kept {
 }
 
 /// `GET /v1/objects`: the object store, as one controller sees it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.storage.ObjectStore")]
 pub struct ObjectStore {
     /// Its bucket and prefix, if one is configured.
     pub url: Option<String>,
@@ -47,8 +51,9 @@ pub struct ObjectStore {
 }
 
 /// `POST /v1/objects/adopt`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "admin_types.storage.Adoption")]
 pub struct Adoption {
     /// Folders that the store lacks are gone for good.
     #[serde(default)]
@@ -56,7 +61,8 @@ pub struct Adoption {
 }
 
 /// What was emptied.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.storage.Cleared")]
 pub struct Cleared {
     /// `None` means all tenants.
     pub tenant: Option<TenantId>,
@@ -65,7 +71,8 @@ pub struct Cleared {
 }
 
 /// The result of a restore.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.storage.Imported")]
 pub struct Imported {
     /// Turns of the backup that can be read now.
     pub restored: usize,
@@ -77,7 +84,8 @@ pub struct Imported {
 }
 
 /// What a restore did with files, batches, knowledge bases, tuning jobs and adapters.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.storage.ImportedItems")]
 pub struct ImportedItems {
     /// Those that exist now.
     pub restored: usize,
@@ -86,7 +94,8 @@ pub struct ImportedItems {
 }
 
 /// How far the latest erasure has got, and with it all earlier ones.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.storage.Progress")]
 pub struct Progress {
     /// This controller can write to the storage of every tenant, and no damage there hides a text.
     pub storage_usable: bool,
@@ -102,8 +111,9 @@ pub struct Progress {
 }
 
 /// `GET /v1/damage`: what is damaged or missing on a node now.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "consensus.scrub.Damage")]
 pub struct Damage {
     pub scrub: Report,
     /// Files that are kept although they are damaged.
@@ -113,7 +123,8 @@ pub struct Damage {
 }
 
 /// What the controller knows about a backup that it has sent.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "consensus.backup.coverage.Sent")]
 pub struct Sent {
     #[serde(flatten)]
     pub coverage: Coverage,
@@ -125,7 +136,8 @@ pub struct Sent {
 }
 
 /// What is not in a backup, in phrases for operators.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "consensus.backup.coverage.Coverage")]
 pub struct Coverage {
     /// What it is meant to hold. Any of this makes it incomplete.
     pub missing: Vec<String>,

@@ -5,13 +5,15 @@ use std::fmt;
 use izar_common::chat::Class;
 use izar_common::draft::Drafted;
 use izar_common::id::{KeyId, NodeId, TurnId, WorkerId};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How many events of a request are kept. Further ones are only counted.
 pub const EVENTS: usize = 64;
 
 /// Everything that happened to one request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "inference.trace.Trace")]
 pub struct Trace {
     pub turn: TurnId,
     pub key: KeyId,
@@ -32,15 +34,17 @@ pub struct Trace {
 }
 
 /// Something that happened to a request, in milliseconds after it started on this controller.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "inference.trace.Event")]
 pub struct Event {
     pub at_ms: u64,
     #[serde(flatten)]
     pub what: EventKind,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "what", rename_all = "snake_case")]
+#[schemars(rename = "inference.trace.EventKind")]
 pub enum EventKind {
     /// The client resumed its stream, or repeated its request.
     Resumed,
@@ -82,7 +86,8 @@ pub enum EventKind {
 }
 
 /// Why this worker was chosen.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "scheduler.routing.Decision")]
 pub struct Decision {
     /// Tokens that were already known: the prompt, and the delivered part of the answer.
     pub tokens: u32,
@@ -94,7 +99,8 @@ pub struct Decision {
 }
 
 /// The properties of a worker that matter for a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "scheduler.routing.Candidate")]
 pub struct Candidate {
     pub worker: WorkerId,
     /// Known tokens that are in its cache.

@@ -94,6 +94,7 @@ use crate::monitor::Monitor;
 use error::Error;
 use peer::{Caller, Gate};
 pub use peer::{Listener, bind, inherit};
+pub use routes::document;
 
 /// Most connections at the same time, from operators and their scripts. Others wait in the socket's
 /// backlog.

@@ -4,7 +4,7 @@
 //! from the dialects that write them (`samples`, `errors`). Only texts and ranges are written down
 //! by hand, next to each dialect.
 //!
-//! The admin API's part, `admin.json`, is generated from its sources by `tests/manual/reference.py`.
+//! The admin API describes itself, and the daemon passes that part in.
 
 use std::collections::BTreeMap;
 
@@ -388,8 +388,8 @@ pub fn operating(write_error: fn(&Error) -> Response<Body>) -> Vec<Route> {
     ]
 }
 
-/// Writes the document.
-pub fn document(routes: &[Route]) -> Vec<u8> {
+/// Writes the document, with the paths and components in `admin`.
+pub fn document(routes: &[Route], admin: Value) -> Vec<u8> {
     let mut document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -417,8 +417,7 @@ pub fn document(routes: &[Route]) -> Vec<u8> {
     schemes[KEY] = bearer("An API key (`izar keys create`).");
     schemes[METRICS_TOKEN] = bearer("The token for metrics.");
 
-    let admin = serde_json::from_str(include_str!("openapi/admin.json"));
-    merge(&mut document, admin.expect("it is generated as JSON"));
+    merge(&mut document, admin);
     document.to_string().into()
 }
 
@@ -442,7 +441,7 @@ mod tests {
     use crate::routes::{DIALECTS, documented};
 
     fn written() -> Value {
-        serde_json::from_slice(&document(&documented())).unwrap()
+        serde_json::from_slice(&document(&documented(), json!({}))).unwrap()
     }
 
     /// The paths in the sources of the gateway. Those of the form `/v1/models/` are only prefixes.
@@ -485,12 +484,6 @@ mod tests {
         ] {
             routes(&source.join(module), &mut expected);
         }
-        let mut admin = BTreeSet::new();
-        routes(
-            &source.join("../../admin/src/control/routes.rs"),
-            &mut admin,
-        );
-        expected.extend(admin.iter().map(|path| format!("/admin{path}")));
         let document = written();
         let paths = document["paths"].as_object().unwrap().keys();
         assert_eq!(paths.cloned().collect::<BTreeSet<_>>(), expected);

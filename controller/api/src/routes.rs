@@ -1,6 +1,6 @@
 //! Every dialect and every route of the API.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -21,6 +21,7 @@ use izar_inference::keys::Keys;
 use izar_inference::request_context::Label;
 use izar_inference::{Handles, auth};
 use izar_state::access::policy::Operation;
+use serde_json::Value;
 
 use crate::{Parts, anthropic, openai, openapi, signed, spans};
 
@@ -54,13 +55,14 @@ pub fn router(handles: &Handles, parts: &Parts) -> Router {
     });
     let readyz = get(readyz).with_state((handles.keys.clone(), handles.health.clone()));
     let metrics = get(metrics).layer(Extension((access.clone(), parts.metrics.clone())));
+    let admin_document = parts.admin_document;
     let mut router = Router::new()
         .route("/healthz", get(health))
         // The path that vLLM uses. Some load generators check it first.
         .route("/health", get(health))
         .route("/readyz", readyz)
         .route("/metrics", metrics)
-        .route("/openapi.json", get(document))
+        .route("/openapi.json", get(move || document(admin_document)))
         .route("/v1/streams/{id}", get(request::resume))
         .route(
             anthropic::count::ROUTE,
@@ -234,9 +236,10 @@ async fn metrics(
 }
 
 /// Describes the API to programs. Needs no key, because it is the same everywhere.
-async fn document() -> Response<Body> {
-    static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| openapi::document(&documented()).into());
-    typed("application/json", DOCUMENT.clone())
+async fn document(admin: fn() -> Value) -> Response<Body> {
+    static DOCUMENT: OnceLock<Bytes> = OnceLock::new();
+    let document = DOCUMENT.get_or_init(|| openapi::document(&documented(), admin()).into());
+    typed("application/json", document.clone())
 }
 
 /// Every route, for `/openapi.json`.

@@ -37,6 +37,8 @@ pub struct Parts {
     pub gateway: Gateway,
     pub access: Access,
     pub traces: Traces,
+    /// Writes the admin API's part of `/openapi.json`.
+    pub admin_document: fn() -> serde_json::Value,
     pub metrics: Arc<Metrics>,
     pub tags: Arc<FileTags>,
     pub knowledge: Knowledge,

@@ -6,12 +6,14 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{ClusterId, SiteId};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Header, History};
 
 /// `GET /v1/backup/history`: what a site knows about its past.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "consensus.backup.lineage.Lineage")]
 pub struct Lineage {
     pub cluster: ClusterId,
     pub site: SiteId,
@@ -22,7 +24,8 @@ pub struct Lineage {
 }
 
 /// The backups that a site's audit trail mentions.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "consensus.backup.lineage.Recorded")]
 pub struct Recorded {
     /// The file names of those that it made.
     pub names: BTreeSet<String>,

@@ -4,14 +4,16 @@ pub mod oidc;
 
 use std::path::PathBuf;
 
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// The admin API.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Admin {
     /// Path of the Unix socket. If systemd passes a socket, that one is used instead, and its unit
     /// decides who may use it.
+    #[schemars(extend("format" = "path"))]
     pub socket: PathBuf,
     /// Group whose members may use the socket, in addition to root and the daemon's own user.
     /// Default: none.
@@ -26,7 +28,7 @@ pub struct Admin {
 }
 
 /// The group whose members have each role.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Groups {
     /// The group that manages models, agents and backups.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use rules::Change;
@@ -18,7 +19,7 @@ const RECEIVER_LIMIT: usize = 16;
 const LONGEST_S: u64 = 7 * 86_400;
 
 /// Rules and receivers. Without receivers, alerts are only listed.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// The language of notifications: `en` (default) or `zh-CN`.
@@ -36,7 +37,7 @@ pub struct Settings {
 }
 
 /// An index into the texts of a rule.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 pub enum Language {
     #[default]
     #[serde(rename = "en")]

@@ -5,18 +5,21 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use izar_common::id::Hash;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// The API for users.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Api {
     /// HTTPS, TLS 1.3 only. Port 0 picks a free one (see `endpoints.json` in the data directory).
     pub listen: SocketAddr,
     /// Certificate chain for clients. It may come from another CA than the cluster's.
+    #[schemars(extend("format" = "path"))]
     pub cert: PathBuf,
     /// Key of that certificate. Default: the systemd credential `api.key`.
     #[serde(default = "Api::credential")]
+    #[schemars(extend("format" = "path"))]
     pub key: PathBuf,
     /// Plain HTTP for programs on this machine. Must be a loopback address. Default: none.
     #[serde(default)]

@@ -3,10 +3,11 @@
 pub mod syslog;
 
 use anyhow::ensure;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// The `[audit]` table of the configuration.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// How many days to keep records. They are deleted within eight more days. Default 200, at

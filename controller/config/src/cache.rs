@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use percent_encoding::percent_decode_str;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use url::Url;
 
@@ -14,7 +15,7 @@ use url::Url;
 const LONGEST_S: u64 = 30 * 86_400;
 
 /// The table `[cache]`. Each project decides whether it uses the cache.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// Memory for answers, in MiB. Default 64; with 0, only Redis keeps them.
@@ -25,6 +26,7 @@ pub struct Settings {
     /// Default: none.
     pub redis: Option<String>,
     /// A file with its password. Default: none.
+    #[schemars(extend("format" = "path"))]
     pub redis_password_file: Option<PathBuf>,
 }
 

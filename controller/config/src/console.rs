@@ -1,12 +1,13 @@
 //! `[console]`: where browsers find the web console.
 
 use anyhow::ensure;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::api::check_origin;
 
 /// `[console]` in the configuration.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// The origins at which browsers reach the site's controllers, such as `https://c1.example.org:8443`.

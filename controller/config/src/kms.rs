@@ -2,17 +2,20 @@
 
 use std::path::PathBuf;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The `[kms]` table of the configuration.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// The vendor's PKCS#11 library.
+    #[schemars(extend("format" = "path"))]
     pub module: PathBuf,
     /// The label of the token.
     pub token: String,
     /// The file with the user's PIN.
+    #[schemars(extend("format" = "path"))]
     pub pin_file: PathBuf,
     /// The label of the AES key that wraps the keys of models.
     pub key: String,
@@ -22,7 +25,7 @@ pub struct Settings {
 }
 
 /// How the KMS wraps a key.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mechanism {
     /// `CKM_AES_GCM`.

@@ -31,6 +31,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use izar_common::id::{ClusterId, Identity, NodeId, Role, SiteId};
 use izar_common::{config, tls};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::admin::Admin;
@@ -43,7 +44,7 @@ use crate::raft::RaftTimes;
 use crate::secrets::Secrets;
 
 /// All settings of a controller.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// Name of the cluster, as in this node's certificate.
@@ -54,9 +55,11 @@ pub struct Config {
     pub node: NodeId,
     /// Folder for the Raft log, the state, audit segments and model files. Created with mode 0700
     /// if it does not exist.
+    #[schemars(extend("format" = "path"))]
     pub data_dir: PathBuf,
     /// An existing folder for model files, which get a subfolder there. Default: they are in `data_dir`.
     #[serde(default)]
+    #[schemars(extend("format" = "path"))]
     pub models_dir: Option<PathBuf>,
     /// This node's certificate for QUIC, issued by the cluster's CA (`izar pki issue`).
     pub tls: tls::Files,

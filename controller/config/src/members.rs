@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 
 use anyhow::ensure;
 use izar_common::id::NodeId;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// A controller that votes in the Raft group.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
     /// Its number in the Raft group, from 1. Never reuse a number.

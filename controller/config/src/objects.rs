@@ -5,13 +5,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use izar_common::tls::MinVersion;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// The beginning of a bucket's URL.
 pub const SCHEME: &str = "s3://";
 
 /// The object store, the same for all controllers of a site.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// `s3://BUCKET/PREFIX`. The bucket must exist.
@@ -21,12 +22,14 @@ pub struct Settings {
     /// The id of the access key.
     pub access_key_id: String,
     /// The file with its secret.
+    #[schemars(extend("format" = "path"))]
     pub secret_file: PathBuf,
     /// Default `us-east-1`.
     #[serde(default = "Settings::region")]
     pub region: String,
     /// The store's CA. Default: the system's.
     #[serde(default = "crate::system_ca")]
+    #[schemars(extend("format" = "path"))]
     pub ca: PathBuf,
     /// `1.3` (default) or `1.2`.
     #[serde(default)]

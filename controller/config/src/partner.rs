@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 
 use anyhow::ensure;
 use izar_common::id::SiteId;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// The `[partner]` table of a controller's configuration.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// The name of the other site.

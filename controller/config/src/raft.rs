@@ -1,6 +1,7 @@
 //! `[raft]`: how fast a leader is replaced, and how much of the log is kept.
 
 use anyhow::{bail, ensure};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// Bytes of entries that are kept for a member that is away, unless the configuration sets another
@@ -8,7 +9,7 @@ use serde::Deserialize;
 pub const LOG_BYTES: u64 = 1 << 30;
 
 /// Timing and log size of Raft.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct RaftTimes {
     /// Length of a tick in milliseconds. Default 20, from 5 to 1000.

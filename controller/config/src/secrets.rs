@@ -3,33 +3,41 @@
 use std::path::PathBuf;
 
 use izar_common::seal::{self, MasterKey, Pepper};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Files with 64 hexadecimal digits and mode 0600, the same on all controllers of all sites. They
 /// are never replicated.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Secrets {
     /// The key for hashing API keys. Default: the systemd credential `pepper`.
+    #[schemars(extend("format" = "path"))]
     pub pepper: PathBuf,
     /// The next pepper, while it is being changed (docs/systemd.md). Accepted, but not used for new
     /// keys. Default: none.
+    #[schemars(extend("format" = "path"))]
     pub next_pepper: Option<PathBuf>,
     /// The previous pepper, which is still accepted. Keys move to the current one when they are
     /// used. Default: none.
+    #[schemars(extend("format" = "path"))]
     pub previous_pepper: Option<PathBuf>,
     /// The key that encrypts backups and the data keys of tenants. Default: the systemd credential
     /// `master-key`.
+    #[schemars(extend("format" = "path"))]
     pub master_key: PathBuf,
     /// The new master key, while it is being replaced (docs/master-key.md). Accepted, but not used
     /// for new data. Default: none.
+    #[schemars(extend("format" = "path"))]
     pub next_master_key: Option<PathBuf>,
     /// The old master key, until stored data has moved to the current one. Default: none.
+    #[schemars(extend("format" = "path"))]
     pub previous_master_key: Option<PathBuf>,
 }
 
 /// The master keys in a controller's configuration.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.rotation.rules.Held")]
 pub struct Held {
     pub current: String,
     pub next: Option<String>,

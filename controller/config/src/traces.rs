@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// `[traces]` in the configuration.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// Where the collector takes OTLP over HTTP, such as `http://localhost:4318/v1/traces`.
@@ -16,6 +17,7 @@ pub struct Settings {
     pub sample_ratio: f64,
     /// Certificates of the CAs that may vouch for the collector. Default: Debian's bundle.
     #[serde(default = "crate::system_ca")]
+    #[schemars(extend("format" = "path"))]
     pub ca: PathBuf,
     /// Allows `http://` for a collector on another host. Default: false.
     #[serde(default)]

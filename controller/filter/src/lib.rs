@@ -14,14 +14,18 @@ mod terms;
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use list::{LIST_BYTES, List, Mistakes};
 pub use screen::Screen;
 
 /// What happens to a text that contains a term.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "filter.Verdict")]
 pub enum Verdict {
     /// The term is only counted.
     Flag,
@@ -60,7 +64,8 @@ pub struct Category {
 }
 
 /// How often the terms of a category were found. Records never say which terms.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "filter.Hit")]
 pub struct Hit {
     pub category: String,
     pub verdict: Verdict,

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::ensure;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The longest path in a repository. With an ending, it still fits the 255 bytes of a file name.
@@ -19,8 +20,9 @@ pub struct Reference {
 }
 
 /// A relative path that cannot leave its folder.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
+#[schemars(rename = "hub.names.FilePath")]
 pub struct FilePath(String);
 
 impl Reference {

@@ -1,6 +1,7 @@
 //! The files of a model, and `SHA256SUMS`, which lists them in the format of `sha256sum`. Pure.
 
 use izar_common::id::Hash;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::FilePath;
@@ -9,7 +10,8 @@ use crate::names::FilePath;
 pub const NAME: &str = "SHA256SUMS";
 
 /// A file in a model's folder.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "hub.sums.File")]
 pub struct File {
     pub path: FilePath,
     pub bytes: u64,

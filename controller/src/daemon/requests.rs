@@ -141,6 +141,7 @@ impl Requests {
                 config.api.metrics_token_sha256,
             )?,
             traces: traces.clone(),
+            admin_document: izar_admin::control::document,
             gateway: self.gateway.clone(),
             metrics: self.metrics.clone(),
             tags: self.tags.clone(),

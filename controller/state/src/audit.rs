@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use izar_common::id::{Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{Wire, level};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -104,7 +105,8 @@ pub struct TextKey {
 }
 
 /// Keeps records from expiring, and full texts from being erased.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.audit_orders.LegalHold")]
 pub struct LegalHold {
     pub name: HoldId,
     pub reason: String,

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use izar_common::id::{DeploymentId, Hash, SiteId};
 use izar_common::wire::Wire;
 use izar_common::wire::agent::EngineOptions;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::Step;
@@ -53,8 +54,9 @@ pub struct Deployment {
 }
 
 /// Which agents may run the workers of a deployment.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "state.deployments.Constraints")]
 pub struct Constraints {
     /// Memory that a worker needs on its agent. 0: the size of the weights and of the cache,
     /// if it computes on a CPU.

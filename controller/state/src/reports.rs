@@ -3,6 +3,7 @@
 //! They contain no text of a conversation.
 
 use izar_common::id::{ContextId, DeploymentId, KeyId, ProjectId};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::base::names::Day;
@@ -26,7 +27,8 @@ pub struct Period {
 pub struct BadDate(pub &'static str);
 
 /// What a key used of a model on a day.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.reports.UsageLine")]
 pub struct UsageLine {
     /// In the tenant's time zone.
     pub day: String,
@@ -41,7 +43,8 @@ pub struct UsageLine {
 }
 
 /// One page of a project's conversations, oldest first.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.reports.ContextPage")]
 pub struct ContextPage {
     pub contexts: Vec<ContextLine>,
     /// The value of `after` for the next page, if there may be one.
@@ -49,7 +52,8 @@ pub struct ContextPage {
 }
 
 /// A conversation. Times are Unix milliseconds.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.reports.ContextLine")]
 pub struct ContextLine {
     pub context_id: String,
     pub turns: usize,

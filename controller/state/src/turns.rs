@@ -21,6 +21,7 @@ use izar_common::id::{
     ContextId, DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
 };
 use izar_common::wire::Wire;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::State;
@@ -73,7 +74,8 @@ pub struct Opening {
 }
 
 /// Where a request came from, and what the word filter and the cache did with it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.turns.Details")]
 pub struct Details {
     /// Where the connection came from. Behind a proxy, that is the proxy.
     pub address: Option<IpAddr>,

@@ -7,10 +7,12 @@ use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, Signature};
 use izar_state::audit::{Checkpoint, Record};
 use izar_state::base::merkle;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The output of `izar audit prove`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.audit.proof.Proofs")]
 pub struct Proofs {
     pub public_key: Hash,
     pub proofs: Vec<Proof>,
@@ -20,14 +22,16 @@ pub struct Proofs {
 }
 
 /// Other keys that signed checkpoints, and the current key's signature of that list.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.audit.proof.Endorsement")]
 pub struct Endorsement {
     pub signers: Vec<Signer>,
     pub signature: Signature,
 }
 
 /// An inclusion proof (RFC 9162, section 2.1.3).
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.audit.proof.Proof")]
 pub struct Proof {
     /// The record's JSON as a string, so that reformatting the proof does not change it.
     pub record: String,
@@ -36,7 +40,8 @@ pub struct Proof {
 }
 
 /// A key that may have signed checkpoints.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "cluster.audit.signers.Signer")]
 pub struct Signer {
     pub public_key: Hash,
     /// A replaced key signs nothing after these records. A site only knows the number in its own trail.

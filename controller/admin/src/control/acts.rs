@@ -5,6 +5,7 @@ use axum::extract::State as Extract;
 use izar_admin_types::audit::{Acts, Line};
 use izar_cluster::audit::search::{self, Query, Start};
 use izar_state::audit::{Event, Position, Record};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::Shared;
@@ -15,7 +16,7 @@ use super::listings::{Asked, query};
 /// Acts on one page.
 const PAGE: usize = 100;
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Wanted {
     /// Only this administrator: a user's name, or a key's id.

@@ -1,34 +1,46 @@
 //! Cordons, drains and forgets agents.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::AgentDetail;
 use izar_common::id::NodeId;
 use izar_state::Standing;
 use izar_state::command::Command;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::Shared;
 use super::error::Error;
-use super::orders::read;
+use super::orders::{JsonBody, read};
 use crate::describe;
 
 /// Longest time that answers on a draining agent may take to finish: a day.
 const MAX_DRAIN_MS: u64 = 86_400_000;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct SetStanding {
+#[schemars(rename = "admin.control.agents.SetStanding")]
+pub struct SetStanding {
     /// `null` returns the agent to normal service.
     standing: Option<Standing>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Evicted {
+    stopped: Vec<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Forgotten {
+    agent: String,
 }
 
 pub async fn set_standing(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<SetStanding>,
 ) -> Result<Json<AgentDetail>, Error> {
     let agent = NodeId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let SetStanding { standing } = read(body).await?;
@@ -67,7 +79,7 @@ pub async fn set_standing(
 pub async fn evict(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Evicted>, Error> {
     let config = control.current().await?;
     let Some(Standing::Draining { .. }) = config.standings.get(name.as_str()) else {
         return Err(Error::Conflict(format!(
@@ -78,21 +90,21 @@ pub async fn evict(
     let on_agent = plan.workers.extract_if(.., |_, place| {
         place.agents().any(|agent| agent.as_str() == name)
     });
-    let stopped: Vec<_> = on_agent.map(|(worker, _)| worker).collect();
+    let stopped: Vec<_> = on_agent.map(|(worker, _)| worker.to_string()).collect();
     control
         .order(Command::SetPlan {
             based_on: plan.version,
             plan,
         })
         .await?;
-    Ok(Json(json!({ "stopped": stopped })))
+    Ok(Json(Evicted { stopped }))
 }
 
 /// Removes an agent from this controller's list. Each controller has its own list.
 pub async fn forget_agent(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Forgotten>, Error> {
     let agent = NodeId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let config = control.current().await?;
     let fleet = control.parts.agents.fleet();
@@ -100,7 +112,9 @@ pub async fn forget_agent(
     // After a restart, only its alerts remember an agent that is gone.
     if view.is_none() && control.parts.alerts.forget(&agent).await {
         control.note_local("alerting", "removed").await;
-        return Ok(Json(json!({ "agent": agent })));
+        return Ok(Json(Forgotten {
+            agent: agent.into(),
+        }));
     }
     let view = view.ok_or_else(|| {
         Error::NotFound(format!("there is no agent {agent}; see izar agents list"))
@@ -118,5 +132,7 @@ pub async fn forget_agent(
     control.parts.alerts.forget(&agent).await;
     control.note_local("listed", "removed").await;
     log::info!(agent:%; "removed an agent from the list");
-    Ok(Json(json!({ "agent": agent })))
+    Ok(Json(Forgotten {
+        agent: agent.into(),
+    }))
 }

@@ -1,17 +1,17 @@
 //! `/v1/alerts`: lists alerts and rules, sets and removes silences, and tests receivers.
 
-use axum::body::Body;
 use axum::extract::State as Extract;
 use axum::{Extension, Json};
 use izar_admin_types::access::Administrator;
 use izar_admin_types::alerts::{Listing, RuleView, Tested};
 use izar_state::cluster::alerts::{Name, Order, Silence};
 use izar_state::command::Command;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::Shared;
 use super::error::Error;
-use super::orders::{in_range, read};
+use super::orders::{JsonBody, in_range, read};
 use crate::alerts::rules::RULES;
 
 /// The longest silence: 30 days. To switch a rule off for good, disable it.
@@ -19,9 +19,10 @@ const LONGEST_S: u32 = 30 * 86_400;
 /// The longest subject or reason.
 const TEXT_BYTES: usize = 256;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct SetSilence {
+#[schemars(rename = "admin.control.alerts.SetSilence")]
+pub(super) struct SetSilence {
     rule: String,
     /// Default: all subjects.
     #[serde(default)]
@@ -31,9 +32,10 @@ struct SetSilence {
     reason: String,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct EndSilence {
+#[schemars(rename = "admin.control.alerts.EndSilence")]
+pub(super) struct EndSilence {
     rule: String,
     #[serde(default)]
     subject: String,
@@ -50,9 +52,9 @@ pub(super) async fn rules(Extract(control): Shared) -> Json<Vec<RuleView>> {
 pub(super) async fn silence(
     Extract(control): Shared,
     Extension(caller): Extension<Administrator>,
-    body: Body,
+    body: JsonBody<SetSilence>,
 ) -> Result<Json<Silence>, Error> {
-    let order: SetSilence = read(body).await?;
+    let order = read(body).await?;
     let seconds = in_range("seconds", order.seconds, 1, LONGEST_S)?;
     let silence = Silence {
         name: name(order.rule, order.subject)?,
@@ -65,7 +67,10 @@ pub(super) async fn silence(
     Ok(Json(silence))
 }
 
-pub(super) async fn unsilence(Extract(control): Shared, body: Body) -> Result<Json<Name>, Error> {
+pub(super) async fn unsilence(
+    Extract(control): Shared,
+    body: JsonBody<EndSilence>,
+) -> Result<Json<Name>, Error> {
     let EndSilence { rule, subject } = read(body).await?;
     let name = name(rule, subject)?;
     let command = Command::Alerts(Order::Unsilence(name.clone()));

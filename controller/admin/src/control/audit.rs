@@ -3,7 +3,6 @@
 use std::str::FromStr;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use axum::response::Response;
 use izar_admin_types::audit::proof::Proofs;
@@ -19,12 +18,12 @@ use izar_state::access::keys;
 use izar_state::audit::{Event, LegalHold, Order, Position, Record};
 use izar_state::calendar;
 use izar_state::command::{Command, Effect};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::error::Error;
 use super::listings::{Asked, Reading, query};
-use super::orders::{in_range, read};
+use super::orders::{JsonBody, in_range, read};
 use super::{Control, Shared, backup, explain};
 
 /// The default and the largest number of records on a page.
@@ -32,7 +31,7 @@ const PAGE: u32 = 100;
 /// The longest reason of a legal hold, in bytes.
 const REASON_BYTES: u32 = 500;
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Search {
     since: Option<String>,
@@ -52,7 +51,7 @@ pub(super) struct Search {
     stale: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Period {
     since: Option<String>,
@@ -61,18 +60,38 @@ pub(super) struct Period {
     stale: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Digest {
     tenant: TenantId,
     sha256: Hash,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct PutHold {
+#[schemars(rename = "admin.control.audit.PutHold")]
+pub(super) struct PutHold {
     reason: String,
     since: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct SigningKey {
+    public_key: Hash,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Digests {
+    digest: Hash,
+    other_digests: Vec<Hash>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Released {
+    released: String,
 }
 
 pub(super) async fn search(
@@ -197,23 +216,25 @@ pub(super) async fn texts(
     texts.map(Json).ok_or_else(erased)
 }
 
-pub(super) async fn key(Extract(control): Shared) -> Json<Value> {
-    Json(json!({"public_key": control.parts.audit.key().public()}))
+pub(super) async fn key(Extract(control): Shared) -> Json<SigningKey> {
+    Json(SigningKey {
+        public_key: control.parts.audit.key().public(),
+    })
 }
 
 pub(super) async fn digest(
     Extract(control): Shared,
     asked: Asked<Digest>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Digests>, Error> {
     let Digest { tenant, sha256 } = query(asked)?;
     // It can confirm a guess about a prompt, so it is recorded like reading one.
     let (before, after) = (String::new(), "computed a digest".to_owned());
     control.administer(Effect::Local { before, after }).await?;
     let audit = &control.parts.audit;
-    Ok(Json(json!({
-        "digest": audit.key().digest(&tenant, sha256),
-        "other_digests": audit.other_digests(&tenant, sha256),
-    })))
+    Ok(Json(Digests {
+        digest: audit.key().digest(&tenant, sha256),
+        other_digests: audit.other_digests(&tenant, sha256),
+    }))
 }
 
 pub(super) async fn holds(
@@ -228,7 +249,7 @@ pub(super) async fn holds(
 pub(super) async fn hold(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<PutHold>,
 ) -> Result<Json<LegalHold>, Error> {
     let PutHold { reason, since } = read(body).await?;
     in_range("the length of reason", reason.len() as u32, 1, REASON_BYTES)?;
@@ -246,12 +267,14 @@ pub(super) async fn hold(
 pub(super) async fn release(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Released>, Error> {
     let name: HoldId = parse("name", &name)?;
     control
         .order(Command::Audit(Order::Release(name.clone())))
         .await?;
-    Ok(Json(json!({ "released": name })))
+    Ok(Json(Released {
+        released: name.into(),
+    }))
 }
 
 impl Control {

@@ -27,11 +27,12 @@ use izar_consensus::store::Sealed;
 use izar_state::cluster::histories::{HistoryId, Order};
 use izar_state::cluster::last_backup::{LastBackup, PLACE_BYTES};
 use izar_state::command::Command;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::error::Error;
-use super::orders::read;
+use super::orders::{JsonBody, read};
 use super::{Control, Shared};
 
 /// How many sent backups are remembered. A client asks about its own as soon as it has stored it.
@@ -41,7 +42,7 @@ const NO_PANIC: &str = "no panic while the sent backups are held";
 /// The last backups that this controller sent, newest first.
 pub(super) type Recent = VecDeque<(Header, Sent)>;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Asked {
     /// Include the weights of models.
@@ -210,7 +211,10 @@ pub async fn one_segment(
     })))
 }
 
-pub async fn kept(Extract(control): Shared, body: Body) -> Result<Json<LastBackup>, Error> {
+pub async fn kept(
+    Extract(control): Shared,
+    body: JsonBody<Kept>,
+) -> Result<Json<LastBackup>, Error> {
     let Kept {
         taken_ms,
         applied,

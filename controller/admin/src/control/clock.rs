@@ -4,7 +4,6 @@
 //! without looking at it.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::State as Extract;
 use izar_admin_types::clock::{COUNTED, Clock};
 use izar_common::tasks::spawn_blocking;
@@ -13,18 +12,20 @@ use izar_state::State;
 use izar_state::ageing::{Confirmation, Date, Order};
 use izar_state::calendar::{format_time, parse_time};
 use izar_state::command::{Command, Effect};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::read;
+use super::orders::{JsonBody, read};
 use super::{Control, Shared};
 
 /// How far the stated time may be from the clocks.
 const STATED_WITHIN_MS: u64 = 10 * 60_000;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Confirm {
+#[schemars(rename = "admin.control.clock.Confirm")]
+pub(super) struct Confirm {
     /// The present time with its offset, from a source other than the servers.
     time: String,
     /// The clocks were wrong before, so nothing becomes older.
@@ -41,8 +42,11 @@ pub(super) async fn show(Extract(control): Shared) -> Result<Json<Clock>, Error>
 }
 
 /// `POST /v1/clock/confirm`.
-pub(super) async fn confirm(Extract(control): Shared, body: Body) -> Result<Json<Clock>, Error> {
-    let order: Confirm = read(body).await?;
+pub(super) async fn confirm(
+    Extract(control): Shared,
+    body: JsonBody<Confirm>,
+) -> Result<Json<Clock>, Error> {
+    let order = read(body).await?;
     let stated_ms = parse_time(&order.time).ok_or_else(|| {
         Error::Invalid(
             "time: give the present time with its offset, such as 2027-03-01T09:30+08:00".into(),

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::controllers::{ControllerList, ControllerView};
 use izar_cluster::peers::ask_all;
@@ -15,7 +14,7 @@ use izar_state::cluster::members::{Addresses, Change, Controller, Membership, Re
 use izar_state::command::{Command, Effect};
 
 use super::error::Error;
-use super::orders::read;
+use super::orders::{JsonBody, read};
 use super::{Control, Shared};
 
 pub async fn list(Extract(control): Shared) -> Json<ControllerList> {
@@ -25,18 +24,18 @@ pub async fn list(Extract(control): Shared) -> Json<ControllerList> {
 pub async fn add(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<Addresses>,
 ) -> Result<Json<ControllerList>, Error> {
-    let addresses: Addresses = read(body).await?;
+    let addresses = read(body).await?;
     change(&control, &name, Change::Add(addresses)).await
 }
 
 pub async fn set_address(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<Addresses>,
 ) -> Result<Json<ControllerList>, Error> {
-    let addresses: Addresses = read(body).await?;
+    let addresses = read(body).await?;
     change(&control, &name, Change::Move(addresses)).await
 }
 

@@ -6,7 +6,6 @@ mod external;
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::{Change, Deployed, Split};
 use izar_common::engines::EngineKind;
@@ -20,12 +19,12 @@ use izar_state::command::{Command, Rejection};
 use izar_state::deployments::Sampling;
 use izar_state::{Config, Constraints, Deployment, Model, REPLICA_LIMIT};
 use izar_text::Defaults;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::error::Error;
 use super::models::find_model;
-use super::orders::{check_name, in_range, read};
+use super::orders::{JsonBody, check_name, in_range, read};
 use super::{Shared, options, redeploy, sizing};
 
 /// Most sequences in a batch. With more, a step would take seconds on any processor.
@@ -41,9 +40,10 @@ const MAX_GPUS: u32 = 64;
 const MAX_LABELS: usize = 32;
 
 /// Missing fields stay unchanged, or get their default in a new deployment.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Deploy {
+#[schemars(rename = "admin.control.deploy.Deploy")]
+pub struct Deploy {
     name: Option<String>,
     model: String,
     replicas: Option<u32>,
@@ -68,12 +68,14 @@ struct Deploy {
     #[serde(default)]
     constraints: SomeConstraints,
     /// Sampling defaults, for requests that set none.
+    #[schemars(with = "Option<izar_admin_types::Sampling>")]
     sampling: Option<Defaults>,
 }
 
 /// The constraints to change.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "admin.control.deploy.SomeConstraints")]
 struct SomeConstraints {
     memory_bytes: Option<u64>,
     gpus: Option<u32>,
@@ -84,14 +86,38 @@ struct SomeConstraints {
     sites: Option<BTreeSet<SiteId>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct SetAlias {
+#[schemars(rename = "admin.control.deploy.SetAlias")]
+pub struct SetAlias {
     deployment: DeploymentId,
 }
 
-pub async fn deploy(Extract(control): Shared, body: Body) -> Result<Json<Deployed>, Error> {
-    let order: Deploy = read(body).await?;
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Undeployed {
+    undeployed: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Alias {
+    alias: String,
+    deployment: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct RemovedAlias {
+    alias: String,
+    deployment: (),
+}
+
+pub async fn deploy(
+    Extract(control): Shared,
+    body: JsonBody<Deploy>,
+) -> Result<Json<Deployed>, Error> {
+    let order = read(body).await?;
     for site in order.constraints.sites.iter().flatten() {
         control.check_site(site)?;
     }
@@ -148,19 +174,21 @@ pub async fn deploy(Extract(control): Shared, body: Body) -> Result<Json<Deploye
 pub async fn undeploy(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Undeployed>, Error> {
     let id = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     control.order(Command::Undeploy(id.clone())).await?;
     log::info!(deployment:% = id; "deployment removed");
-    Ok(Json(json!({ "undeployed": id })))
+    Ok(Json(Undeployed {
+        undeployed: id.into(),
+    }))
 }
 
 pub async fn set_alias(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
-) -> Result<Json<Value>, Error> {
-    let (alias, order) = (check_name(&name)?, read::<SetAlias>(body).await?);
+    body: JsonBody<SetAlias>,
+) -> Result<Json<Alias>, Error> {
+    let (alias, order) = (check_name(&name)?, read(body).await?);
     let deployment = Some(order.deployment.clone());
     control
         .order(Command::SetAlias {
@@ -169,15 +197,16 @@ pub async fn set_alias(
         })
         .await?;
     log::info!(alias:%, deployment:% = order.deployment; "alias set");
-    Ok(Json(
-        json!({ "alias": alias, "deployment": order.deployment }),
-    ))
+    Ok(Json(Alias {
+        alias: alias.into(),
+        deployment: order.deployment.into(),
+    }))
 }
 
 pub async fn remove_alias(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<RemovedAlias>, Error> {
     let alias = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     control
         .order(Command::SetAlias {
@@ -186,7 +215,10 @@ pub async fn remove_alias(
         })
         .await?;
     log::info!(alias:%; "alias removed");
-    Ok(Json(json!({ "alias": alias, "deployment": null })))
+    Ok(Json(RemovedAlias {
+        alias: alias.into(),
+        deployment: (),
+    }))
 }
 
 /// The deployment after the change: the existing one, or the defaults, with the fields that `order`

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use axum::Json;
-use axum::body::Body;
 use axum::extract::State as Extract;
 use izar_cluster::import::pulls;
 use izar_common::blob::{Progress, Store};
@@ -18,20 +17,22 @@ use izar_hub::{Destination, File, Outline, Purpose, Reference, Settings, sums};
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Report};
 use izar_state::State;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::error::Error;
 use super::models::{self, Import};
-use super::orders::{CALL, check_name, read};
+use super::orders::{CALL, JsonBody, check_name, read};
 use super::{Control, Shared};
 
 /// The latest download of this controller.
 pub(super) type Latest = watch::Sender<Option<Download>>;
 
-#[derive(Debug, Clone, Serialize)]
+/// A download from a hub, and its progress in bytes.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+#[schemars(rename = "admin.control.download.Download")]
 pub(super) struct Download {
     model: String,
     name: String,
@@ -43,8 +44,9 @@ pub(super) struct Download {
     cancel: CancellationToken,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "admin.control.download.Stage")]
 enum Stage {
     Fetching,
     /// The import hashes the files. It cannot be cancelled.
@@ -55,9 +57,10 @@ enum Stage {
 }
 
 /// The fields are the arguments of `izar models pull`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Order {
+#[schemars(rename = "admin.control.download.Order")]
+pub(super) struct Order {
     model: String,
     from: Option<String>,
     revision: Option<String>,
@@ -82,8 +85,24 @@ struct Arrival {
     pull: Option<Hash>,
 }
 
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Planned {
+    bytes: u64,
+    plan: Option<Report>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Shown {
+    download: Option<Download>,
+}
+
 /// `POST /v1/download/plan`: a model's size and where it would fit, without its weights.
-pub(super) async fn plan(Extract(control): Shared, body: Body) -> Result<Json<Value>, Error> {
+pub(super) async fn plan(
+    Extract(control): Shared,
+    body: JsonBody<Order>,
+) -> Result<Json<Planned>, Error> {
     let source = Source::of(&read(body).await?)?;
     let outline = detached(move || source.outline()).await?;
     let servers = Hardware::of(&control.parts.agents.fleet());
@@ -98,12 +117,15 @@ pub(super) async fn plan(Extract(control): Shared, body: Body) -> Result<Json<Va
         .transpose()
         .map_err(Error::Invalid)?;
     let bytes = sums::total_bytes(outline.files());
-    Ok(Json(json!({ "bytes": bytes, "plan": plan })))
+    Ok(Json(Planned { bytes, plan }))
 }
 
 /// `POST /v1/download`. It answers before the hub is asked.
-pub(super) async fn begin(Extract(control): Shared, body: Body) -> Result<Json<Value>, Error> {
-    let order: Order = read(body).await?;
+pub(super) async fn begin(
+    Extract(control): Shared,
+    body: JsonBody<Order>,
+) -> Result<Json<Shown>, Error> {
+    let order = read(body).await?;
     let source = Source::of(&order)?;
     let name = check_name(order.name.as_deref().unwrap_or(source.reference.name()))?;
     let download = Download {
@@ -133,16 +155,16 @@ pub(super) async fn begin(Extract(control): Shared, body: Body) -> Result<Json<V
 }
 
 /// `GET /v1/download`.
-pub(super) async fn show(Extract(control): Shared) -> Json<Value> {
+pub(super) async fn show(Extract(control): Shared) -> Json<Shown> {
     let mut latest = control.download.borrow().clone();
     if let Some(download) = latest.as_mut().filter(|one| one.state == Stage::Checking) {
         download.progress = *control.imported.borrow();
     }
-    Json(json!({ "download": latest }))
+    Json(Shown { download: latest })
 }
 
 /// `DELETE /v1/download`. What has arrived stays for the next attempt.
-pub(super) async fn cancel(Extract(control): Shared) -> Result<Json<Value>, Error> {
+pub(super) async fn cancel(Extract(control): Shared) -> Result<Json<Shown>, Error> {
     let was_running = control.download.send_if_modified(|latest| match latest {
         Some(download) if download.state == Stage::Fetching => {
             download.state = Stage::Cancelled;

@@ -7,14 +7,16 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State as Extract;
 use izar_admin_types::Drain;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
 use super::{Control, Shared, orders};
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Order {
+#[schemars(rename = "admin.control.drain.Order")]
+pub struct Order {
     /// Drain even if no other controller serves clients.
     #[serde(default)]
     force: bool,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::filters::{Filters, Summary, Trial};
 use izar_common::id::ProjectId;
@@ -11,28 +10,45 @@ use izar_documents::word_list::{self, Tidy};
 use izar_state::access::filters::Filter;
 use izar_state::command::{Command, Rejection};
 use izar_state::filter::{LIST_BYTES, List, Mistakes, Side};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::Shared;
 use super::error::Error;
 use super::listings::{Asked, Reading, query};
-use super::orders::read_up_to;
+use super::orders::{JsonBody, read_up_to};
 
 /// Room for the longest list, even if a client escapes every character of it.
 const BODY_LIMIT: usize = 8 * LIST_BYTES;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct PutFilter {
+#[schemars(rename = "admin.control.filters.PutFilter")]
+pub(super) struct PutFilter {
     text: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct TestFilter {
+#[schemars(rename = "admin.control.filters.TestFilter")]
+pub(super) struct TestFilter {
     list: String,
     text: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Removed {
+    removed: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Tested {
+    terms: usize,
+    warnings: Vec<String>,
+    input: Trial,
+    output: Trial,
 }
 
 pub(super) async fn list(
@@ -57,7 +73,7 @@ pub(super) async fn show(
 pub(super) async fn put(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<PutFilter>,
 ) -> Result<Json<Summary>, Error> {
     let (project, PutFilter { text }) = (project(&name)?, read_up_to(body, BODY_LIMIT).await?);
     let (tidy, _) = tokio::task::block_in_place(|| check(&text))?;
@@ -75,27 +91,29 @@ pub(super) async fn put(
 pub(super) async fn remove(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Removed>, Error> {
     let project = project(&name)?;
     control
         .order(Command::RemoveFilter(project.clone()))
         .await?;
     log::info!(project:%; "word list removed");
-    Ok(Json(json!({ "removed": project })))
+    Ok(Json(Removed {
+        removed: project.into(),
+    }))
 }
 
 /// `POST /v1/filter-test`: like `izar filters test`. It stores nothing.
-pub(super) async fn test(body: Body) -> Result<Json<Value>, Error> {
+pub(super) async fn test(body: JsonBody<TestFilter>) -> Result<Json<Tested>, Error> {
     let TestFilter { list, text } = read_up_to(body, BODY_LIMIT).await?;
     tokio::task::block_in_place(|| {
         let (tidy, list) = check(&list)?;
         let list = Arc::new(list);
-        Ok(Json(json!({
-            "terms": list.count(),
-            "warnings": tidy.warnings(),
-            "input": Trial::new(&list, Side::Input, &text),
-            "output": Trial::new(&list, Side::Output, &text),
-        })))
+        Ok(Json(Tested {
+            terms: list.count(),
+            warnings: tidy.warnings(),
+            input: Trial::new(&list, Side::Input, &text),
+            output: Trial::new(&list, Side::Output, &text),
+        }))
     })
 }
 

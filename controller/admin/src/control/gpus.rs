@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::State as Extract;
 use izar_admin_types::WithOldNames;
 use izar_admin_types::gpus::{Gpu, Gpus, Released, Server};
@@ -19,10 +18,12 @@ use izar_common::id::{GpuId, NodeId};
 use izar_scheduler::fleet::Fleet;
 use izar_state::Config;
 use izar_state::command::Command;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::error::Error;
+use super::orders::JsonBody;
 use super::{Shared, orders};
 
 /// How long a release waits until the agent knows about the hold, and how often it checks. Agents
@@ -31,8 +32,9 @@ const TOLD_LIMIT: Duration = Duration::from_secs(3);
 const TOLD_LOOK: Duration = Duration::from_millis(50);
 
 /// `POST /v1/gpus/release`.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "admin.control.gpus.Release")]
 pub struct Release {
     agent: NodeId,
     /// Index of the GPU on that agent, or its UUID.
@@ -135,7 +137,10 @@ pub async fn list(Extract(control): Shared) -> Json<WithOldNames<Gpus>> {
     Json(WithOldNames(show(&config, &control.parts.agents.fleet())))
 }
 
-pub async fn release(Extract(control): Shared, body: Body) -> Result<Json<Released>, Error> {
+pub async fn release(
+    Extract(control): Shared,
+    body: JsonBody<Release>,
+) -> Result<Json<Released>, Error> {
     let Release { agent, gpu, reason } = orders::read(body).await?;
     let reason = reason.trim().to_owned();
     if reason.is_empty() || reason.len() > REASON {

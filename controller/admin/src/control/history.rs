@@ -12,6 +12,7 @@ use izar_state::State;
 use izar_state::audit::{Event, Record};
 use izar_state::cluster::histories::Order;
 use izar_state::command::{Command, Reply};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::audit::blocking;
@@ -23,7 +24,7 @@ use super::{Control, Shared};
 const RECORDS: usize = 10_000;
 
 /// The time in which to look for records of backups. Without it, the trail is not searched.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Period {
     since_ms: Option<u64>,

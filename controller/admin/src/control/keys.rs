@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use axum::{Extension, Json};
 use izar_admin_types::access::Administrator;
@@ -15,10 +14,11 @@ use izar_state::access::tenants::DEFAULT;
 use izar_state::command::{Command, Rejection};
 use izar_state::{Key, KeyStatus};
 use rand::Rng;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{in_range, read};
+use super::orders::{JsonBody, in_range, read};
 use super::policy::{self, Changes};
 use super::roles::Role;
 use super::separation::{WITHOUT_DATA, opens_data, pending};
@@ -35,9 +35,10 @@ const NOTE_BYTES: usize = 256;
 /// Random characters in a key after the prefix: 62^40 is 238 bits.
 pub(super) const KEY_CHARACTERS: usize = 40;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct CreateKey {
+#[schemars(rename = "admin.control.keys.CreateKey")]
+pub struct CreateKey {
     #[serde(default)]
     note: String,
     max_concurrent: Option<u32>,
@@ -45,6 +46,7 @@ struct CreateKey {
     #[serde(default)]
     pair: bool,
     #[serde(default)]
+    #[schemars(with = "Policy")]
     policy: Changes,
     #[serde(default)]
     roles: BTreeSet<Role>,
@@ -53,9 +55,10 @@ struct CreateKey {
     pending: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Approval {
+#[schemars(rename = "admin.control.keys.Approval")]
+pub struct Approval {
     /// As in a policy: null allows all.
     operations: serde_json::Value,
 }
@@ -63,9 +66,9 @@ struct Approval {
 pub async fn create_key(
     Extract(control): Shared,
     Extension(caller): Extension<Administrator>,
-    body: Body,
+    body: JsonBody<CreateKey>,
 ) -> Result<Json<CreatedKey>, Error> {
-    let order: CreateKey = read(body).await?;
+    let order = read(body).await?;
     check_roles(&order, &caller)?;
     let id = new_key_id();
     let (secret, credential, mut defaults) = if order.pair {
@@ -161,7 +164,7 @@ async fn check_access(
 pub async fn approve(
     Extract(control): Shared,
     Path(id): Path<String>,
-    body: Body,
+    body: JsonBody<Approval>,
 ) -> Result<Json<KeyView>, Error> {
     let Approval { operations } = read(body).await?;
     let key = find(&control, &id).await?;
@@ -177,27 +180,28 @@ pub async fn set_policy(
     Extract(control): Shared,
     Extension(caller): Extension<Administrator>,
     Path(id): Path<String>,
-    body: Body,
+    body: JsonBody<Changes>,
 ) -> Result<Json<KeyView>, Error> {
-    let changes: Changes = read(body).await?;
+    let changes = read(body).await?;
     let key = find(&control, &id).await?;
     let policy = policy::changed(&key.policy, &changes)?;
     check_access(&control, &caller, &key.policy, &policy).await?;
     store_policy(&control, key, policy).await
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct SetNote {
+#[schemars(rename = "admin.control.keys.SetNote")]
+pub struct SetNote {
     note: String,
 }
 
 pub async fn set_note(
     Extract(control): Shared,
     Path(id): Path<String>,
-    body: Body,
+    body: JsonBody<SetNote>,
 ) -> Result<Json<KeyView>, Error> {
-    let note = check_note(read::<SetNote>(body).await?.note)?;
+    let note = check_note(read(body).await?.note)?;
     let key = find(&control, &id).await?;
     control
         .order(Command::SetNote {

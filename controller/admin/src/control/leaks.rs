@@ -3,7 +3,6 @@
 //! These are the only routes whose body may hold a secret. No error quotes it.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::State as Extract;
 use izar_admin_types::KeyView;
 use izar_common::blob;
@@ -11,36 +10,45 @@ use izar_common::key_text::{BEARER_PREFIX, PAIR_PREFIX};
 use izar_inference::auth;
 use izar_state::access::keys::access_key;
 use izar_state::{Credential, Key};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::audit::blocking;
 use super::error::Error;
 use super::keys::{self, KEY_CHARACTERS};
+use super::orders::JsonBody;
 use super::{Control, Shared};
 
 /// Largest body. A secret has 48 characters.
 const BODY_LIMIT: usize = 1 << 10;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Leaked {
+#[schemars(rename = "admin.control.leaks.Leaked")]
+pub(super) struct Leaked {
     /// A bearer key, or a secret key of a pair.
     secret: String,
 }
 
-pub(super) async fn identify(Extract(control): Shared, body: Body) -> Result<Json<KeyView>, Error> {
+pub(super) async fn identify(
+    Extract(control): Shared,
+    body: JsonBody<Leaked>,
+) -> Result<Json<KeyView>, Error> {
     let Leaked { secret } = read(body).await?;
     Ok(Json(find(&control, &secret).await?))
 }
 
-pub(super) async fn revoke(Extract(control): Shared, body: Body) -> Result<Json<KeyView>, Error> {
+pub(super) async fn revoke(
+    Extract(control): Shared,
+    body: JsonBody<Leaked>,
+) -> Result<Json<KeyView>, Error> {
     let Leaked { secret } = read(body).await?;
     let key = find(&control, &secret).await?;
     keys::revoke(&control, key).await
 }
 
-async fn read(body: Body) -> Result<Leaked, Error> {
-    let bytes = axum::body::to_bytes(body, BODY_LIMIT).await.ok();
+async fn read(body: JsonBody<Leaked>) -> Result<Leaked, Error> {
+    let bytes = axum::body::to_bytes(body.0, BODY_LIMIT).await.ok();
     let leaked = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
     leaked.ok_or_else(|| Error::Invalid(r#"the body must be {"secret": "…"}, with one key"#.into()))
 }

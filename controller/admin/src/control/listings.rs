@@ -18,6 +18,7 @@ use izar_cluster::peers::ask_all;
 use izar_common::id::NodeId;
 use izar_state::Config;
 use izar_state::turns::Turn;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
@@ -30,14 +31,14 @@ const TURN_LIMIT: usize = izar_state::turns::REMEMBERED;
 /// Default number of turns in a listing.
 const DEFAULT_TURNS: usize = 100;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Reading {
     #[serde(default)]
     pub stale: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TurnsQuery {
     #[serde(default = "default_turns")]

@@ -5,6 +5,7 @@ use axum::extract::{Path, State as Extract};
 use futures_util::future::join_all;
 use izar_admin_types::logs::{Logs, WorkerLog};
 use izar_common::wire::logs::LINES;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::Shared;
@@ -12,7 +13,7 @@ use super::error::Error;
 use super::listings::{Asked, query};
 use super::orders::in_range;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Length {
     lines: Option<u32>,

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::ModelView;
 use izar_cluster::import::{self, pulls};
@@ -16,10 +15,11 @@ use izar_common::manifest::Manifest;
 use izar_common::tasks::{self, spawn_blocking};
 use izar_state::command::Command;
 use izar_state::{Config, Model};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{CALL, check_name, read};
+use super::orders::{CALL, JsonBody, check_name, read};
 use super::{Control, Shared};
 use crate::describe;
 
@@ -29,8 +29,9 @@ const MAX_ECHO_US: u64 = 60_000_000;
 /// Fewest digits that identify a revision.
 const MIN_PREFIX: usize = 6;
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "admin.control.models.Import")]
 pub(super) struct Import {
     name: String,
     path: Option<PathBuf>,
@@ -45,8 +46,9 @@ pub(super) struct Import {
     echo: Option<Echo>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "admin.control.models.Echo")]
 struct Echo {
     first_token_us: u64,
     next_token_us: u64,
@@ -65,8 +67,11 @@ impl Import {
     }
 }
 
-pub async fn import(Extract(control): Shared, body: Body) -> Result<Json<ModelView>, Error> {
-    let order: Import = read(body).await?;
+pub async fn import(
+    Extract(control): Shared,
+    body: JsonBody<Import>,
+) -> Result<Json<ModelView>, Error> {
+    let order = read(body).await?;
     // Hours of copying must not be lost if the caller disconnects.
     let registering = tokio::spawn(tasks::job(
         "import",

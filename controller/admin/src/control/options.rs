@@ -1,22 +1,23 @@
 //! Changes the options of a deployment (`state/deployments/options`). No worker restarts for them.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_common::id::DeploymentId;
 use izar_common::wire::Tagged;
 use izar_state::command::Command;
 use izar_state::deployments::options::{DeploymentOptions, Options};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{check_name, read};
+use super::orders::{JsonBody, check_name, read};
 use super::{Control, Shared};
 
 /// Missing fields stay unchanged.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct SetOptions {
+#[schemars(rename = "admin.control.options.SetOptions")]
+pub struct SetOptions {
     /// 0 removes the limit.
     max_answer_tokens: Option<u32>,
     exact_prompt: Option<bool>,
@@ -28,7 +29,7 @@ struct SetOptions {
 pub async fn set(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<SetOptions>,
 ) -> Result<Json<DeploymentOptions>, Error> {
     let name = check_name(&name)?;
     change(&control, name, read(body).await?).await.map(Json)

@@ -1,10 +1,13 @@
 //! Shared by all calls that change something: reading the body, checking numbers and names, and
 //! proposing a command.
 
+use std::convert::Infallible;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::{FromRequest, Request};
 use izar_common::id::{DeploymentId, SERVED_LIMIT};
 use izar_common::key_text;
 use izar_consensus::raft::on_behalf_of;
@@ -38,14 +41,29 @@ pub(super) struct Acting {
     pub has_act: HasAct,
 }
 
+/// A request body that has not been read yet, and should be a `T`. The handler reads it, so that it
+/// chooses the limit and what to check first.
+pub struct JsonBody<T>(pub Body, PhantomData<T>);
+
+impl<T, S: Sync> FromRequest<S> for JsonBody<T> {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Infallible> {
+        Ok(Self(request.into_body(), PhantomData))
+    }
+}
+
 /// Reads and parses a request body.
-pub(super) async fn read<T: DeserializeOwned>(body: Body) -> Result<T, Error> {
+pub(super) async fn read<T: DeserializeOwned>(body: JsonBody<T>) -> Result<T, Error> {
     read_up_to(body, BODY_LIMIT).await
 }
 
 /// Like [`read`], for a body with a file in it.
-pub(super) async fn read_up_to<T: DeserializeOwned>(body: Body, limit: usize) -> Result<T, Error> {
-    let bytes = axum::body::to_bytes(body, limit).await;
+pub(super) async fn read_up_to<T: DeserializeOwned>(
+    body: JsonBody<T>,
+    limit: usize,
+) -> Result<T, Error> {
+    let bytes = axum::body::to_bytes(body.0, limit).await;
     let bytes = bytes.map_err(|e| Error::Invalid(format!("cannot read the body: {e}")))?;
     parse(&bytes)
 }

@@ -15,6 +15,7 @@ use izar_admin_types::overview::{Overview, Point, Table};
 use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
 use izar_state::cluster::alerts::Silence;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
@@ -31,7 +32,7 @@ const REQUESTS_SEARCHED: usize = 1_000;
 /// The time over which the current figures are averaged.
 const CURRENT: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Wanted {
     /// Only rows with this text in a name or a state.

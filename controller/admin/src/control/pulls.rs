@@ -11,19 +11,20 @@ use izar_common::blob::Store;
 use izar_common::id::Hash;
 use izar_common::tasks::spawn_blocking;
 use izar_hub::{File, FilePath, PIECE_BYTES};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::Shared;
 use super::error::Error;
-use super::orders::{check_name, read_up_to};
+use super::orders::{JsonBody, check_name, read_up_to};
 
 /// Enough for the most files with the longest names.
 const LIST_BYTES: usize = 1 << 20;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Begin {
+#[schemars(rename = "admin.control.pulls.Begin")]
+pub struct Begin {
     /// The name that the import will have. It is checked now rather than hours later.
     name: String,
     files: Vec<File>,
@@ -31,9 +32,15 @@ struct Begin {
     encrypt: bool,
 }
 
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Discarded {
+    discarded: usize,
+}
+
 /// `POST /v1/pulls`.
-pub async fn begin(Extract(control): Shared, body: Body) -> Result<Json<Begun>, Error> {
-    let order: Begin = read_up_to(body, LIST_BYTES).await?;
+pub async fn begin(Extract(control): Shared, body: JsonBody<Begin>) -> Result<Json<Begun>, Error> {
+    let order = read_up_to(body, LIST_BYTES).await?;
     check_name(&order.name)?;
     let store = control.parts.store.clone();
     set_damaged_aside(&store, &order.files).await?;
@@ -68,8 +75,13 @@ pub async fn append(
 }
 
 /// `DELETE /v1/pulls`.
-pub async fn discard(Extract(control): Shared) -> Result<Json<Value>, Error> {
-    on_disk(move || Ok(json!({ "discarded": pulls::discard(&control.parts.store)? }))).await
+pub async fn discard(Extract(control): Shared) -> Result<Json<Discarded>, Error> {
+    on_disk(move || {
+        Ok(Discarded {
+            discarded: pulls::discard(&control.parts.store)?,
+        })
+    })
+    .await
 }
 
 async fn on_disk<T: Send + 'static>(

@@ -2,7 +2,6 @@
 //! answer lists each changed setting with its old and new value.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::{Change, Deployed};
 use izar_common::id::DeploymentId;
@@ -10,11 +9,12 @@ use izar_inference::sampling;
 use izar_state::command::{Command, Effect, Rejection, Reply};
 use izar_state::{Config, Deployment, REPLICA_LIMIT};
 use izar_text::Defaults;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::error::Error;
-use super::orders::{in_range, read};
+use super::orders::{JsonBody, in_range, read};
 use super::{Control, Shared};
 use crate::describe;
 
@@ -24,9 +24,10 @@ const ATTEMPTS: usize = 5;
 /// Fields that are groups of settings. Any other structured field is a single setting.
 const GROUPS: [&str; 2] = ["engine", "constraints"];
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Scale {
+#[schemars(rename = "admin.control.redeploy.Scale")]
+pub struct Scale {
     replicas: u32,
 }
 
@@ -34,10 +35,10 @@ struct Scale {
 pub async fn scale(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<Scale>,
 ) -> Result<Json<Deployed>, Error> {
     let id = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let order: Scale = read(body).await?;
+    let order = read(body).await?;
     control
         .redeploy(|config| Ok((scaled(&id, &order, config)?, Vec::new())))
         .await

@@ -6,15 +6,22 @@ use izar_state::access::removals::Removal;
 use izar_state::access::tenants::DEFAULT;
 use izar_state::command::Command;
 use izar_state::{Config, Project, State};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::error::Error;
 use super::{Control, Shared};
 
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Removed {
+    removed: String,
+}
+
 pub async fn tenant(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Removed>, Error> {
     let config = control.current().await?;
     let tenant = config
         .tenants
@@ -36,7 +43,7 @@ pub async fn tenant(
 pub async fn project(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Removed>, Error> {
     let config = control.current().await?;
     let project = config
         .projects
@@ -83,12 +90,14 @@ async fn remove(
     name: &str,
     removal: Removal,
     obstacle: Option<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Removed>, Error> {
     let is_default =
         (name == DEFAULT).then(|| "commands use it when they name no other".to_owned());
     if let Some(reason) = is_default.or(obstacle) {
         return Err(Error::Conflict(format!("cannot remove {name}: {reason}")));
     }
     control.order(Command::Remove(removal)).await?;
-    Ok(Json(json!({ "removed": name })))
+    Ok(Json(Removed {
+        removed: name.to_owned(),
+    }))
 }

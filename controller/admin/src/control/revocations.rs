@@ -1,7 +1,6 @@
 //! Revokes certificates of nodes.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::State as Extract;
 use izar_admin_types::access::Revoke;
 use izar_common::tls::Revocation;
@@ -9,10 +8,13 @@ use izar_state::command::Command;
 
 use super::Shared;
 use super::error::Error;
-use super::orders::read;
+use super::orders::{JsonBody, read};
 
-pub async fn revoke(Extract(control): Shared, body: Body) -> Result<Json<Revocation>, Error> {
-    let order: Revoke = read(body).await?;
+pub async fn revoke(
+    Extract(control): Shared,
+    body: JsonBody<Revoke>,
+) -> Result<Json<Revocation>, Error> {
+    let order = read(body).await?;
     let revocation = control.parts.peers.revocation_before(&order.newest);
     let revocation = revocation.map_err(|error| Error::Invalid(format!("newest: {error:#}")))?;
     control

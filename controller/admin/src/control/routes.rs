@@ -1,4 +1,6 @@
 //! Every route of the admin API, by the role that it needs.
+//!
+//! The router, `/openapi.json` and the reference of admin routes are all made from these tables.
 
 use std::sync::Arc;
 
@@ -6,7 +8,7 @@ use axum::Router;
 use axum::extract::State as Extract;
 use axum::http::{Method, Uri};
 use axum::middleware::from_fn_with_state;
-use axum::routing::{delete, get, post, put};
+use izar_state::access::policy::Policy;
 
 use super::error::Error;
 use super::roles::{self, Role};
@@ -16,170 +18,187 @@ use super::{
     objects, options, overview, pulls, reader, redeploy, removals, revocations, separation, sites,
     sizing, storage, tenants, usage,
 };
+use route::{Route, delete, get, post, put};
 
-type Routes = Router<Arc<Control>>;
+pub use openapi::document;
+
+mod openapi;
+mod route;
 
 /// The routes. Requests must already carry their [`access::Administrator`].
 pub fn all(control: &Arc<Control>) -> Router {
-    let needs = |role: Option<Role>, routes: Routes| {
-        routes.route_layer(from_fn_with_state((control.clone(), role), roles::guard))
-    };
-    Router::new()
-        .route("/v1/whoami", get(roles::whoami))
-        .merge(needs(None, reading()))
-        .merge(needs(Some(Role::System), system()))
-        .merge(needs(Some(Role::Security), security()))
-        .merge(needs(Some(Role::Audit), auditing()))
-        .fallback(unknown)
+    let mut all = router(unguarded());
+    for (role, routes) in guarded() {
+        let guard = from_fn_with_state((control.clone(), role), roles::guard);
+        all = all.merge(router(routes).route_layer(guard));
+    }
+    all.fallback(unknown)
         .method_not_allowed_fallback(unknown)
         .with_state(control.clone())
 }
 
-fn reading() -> Routes {
-    Router::new()
-        .route("/v1/status", get(listings::status))
-        .route("/v1/level", get(level::show))
-        .route("/v1/clock", get(clock::show))
-        .route("/v1/overview", get(overview::overview))
-        .route("/v1/alerts", get(alerts::list))
-        .route("/v1/alerts/rules", get(alerts::rules))
-        .route("/v1/audit/key", get(audit::key))
-        .route("/v1/audit/holds", get(audit::holds))
-        .route("/v1/keys", get(listings::keys))
-        .route("/v1/keys/identify", post(leaks::identify))
-        .route("/v1/reader", get(reader::show))
-        .route("/v1/separation", get(separation::show))
-        .route("/v1/revocations", get(listings::revocations))
-        .route("/v1/models", get(listings::models))
-        .route("/v1/models/{name}/plan", get(sizing::plan))
-        .route("/v1/hardware", get(sizing::hardware))
-        .route("/v1/download", get(download::show))
-        .route("/v1/import", get(models::progress))
-        .route("/v1/deployments", get(listings::deployments))
-        .route("/v1/agents", get(listings::agents))
-        .route("/v1/tenants", get(listings::tenants))
-        .route("/v1/projects", get(listings::projects))
-        .route("/v1/filters", get(filters::list))
-        .route("/v1/requests", get(listings::requests))
-        .route("/v1/turns", get(listings::turns))
-        .route("/v1/controllers", get(controllers::list))
-        .route("/v1/peers", get(listings::peers))
-        .route("/v1/sites", get(sites::overview))
-        .route("/v1/sites/comparison", get(sites::compare))
-        .route("/v1/gpus", get(gpus::list))
-        .route("/v1/projects/{name}/contexts", get(usage::contexts))
-        .route("/v1/erasures", get(storage::progress))
-        .route("/v1/master-key", get(storage::master_key))
-        .route("/v1/damage", get(storage::damage))
-        .route("/v1/objects", get(objects::show))
-        .route("/v1/usage", get(usage::usage))
-        .route("/v1/requests/{id}", get(explain::explain))
-        .route("/metrics", get(metrics))
+fn router(routes: Vec<Route>) -> Router<Arc<Control>> {
+    routes.into_iter().fold(Router::new(), |router, route| {
+        router.route(route.path, route.handler)
+    })
 }
 
-fn system() -> Routes {
-    Router::new()
-        .route("/v1/backup", get(backup::backup).post(backup::kept))
-        .route("/v1/backup/sent/{nonce}", get(backup::sent))
-        .route("/v1/backup/history", get(history::show))
-        .route("/v1/backup/erasures", get(storage::erasures))
-        .route("/v1/backup/segments", get(backup::segment_names))
-        .route("/v1/backup/segments/{name}", get(backup::one_segment))
-        .route(
-            "/v1/tenants/{name}/backup",
-            get(storage::backup).put(storage::restore),
-        )
-        .route("/v1/pulls", post(pulls::begin).delete(pulls::discard))
-        .route("/v1/pulls/{id}/{file}/{offset}", put(pulls::append))
-        .route(
-            "/v1/download",
-            post(download::begin).delete(download::cancel),
-        )
-        .route("/v1/download/plan", post(download::plan))
-        .route("/v1/models", post(models::import))
-        .route("/v1/models/{name}", delete(models::remove_model))
-        .route("/v1/deployments", post(deploy::deploy))
-        .route("/v1/deployments/{name}", delete(deploy::undeploy))
-        .route("/v1/deployments/{name}/replicas", put(redeploy::scale))
-        .route("/v1/deployments/{name}/options", put(options::set))
-        .route(
-            "/v1/aliases/{name}",
-            put(deploy::set_alias).delete(deploy::remove_alias),
-        )
-        .route("/v1/deployments/{name}/logs", get(logs::show))
-        .route("/v1/agents/{name}", delete(agents::forget_agent))
-        .route("/v1/agents/{name}/standing", put(agents::set_standing))
-        .route("/v1/agents/{name}/workers", delete(agents::evict))
-        .route(
-            "/v1/controllers/{name}",
-            post(controllers::add).delete(controllers::remove),
-        )
-        .route(
-            "/v1/controllers/{name}/address",
-            put(controllers::set_address),
-        )
-        .route("/v1/gpus/release", post(gpus::release))
-        .route("/v1/sites/{name}/lost", post(sites::declare_lost))
-        .route("/v1/sites/adopt/{life}", post(sites::adopt))
-        .route("/v1/sites/drill", post(sites::drill))
-        .route("/v1/alerts/silence", post(alerts::silence))
-        .route("/v1/alerts/unsilence", post(alerts::unsilence))
-        .route("/v1/alerts/test", post(alerts::test))
-        .route("/v1/objects/adopt", post(objects::adopt))
-        .route("/v1/cache", delete(cache::clear_all))
-        .route("/v1/tenants/{name}/cache", delete(cache::clear_tenant))
-        .route("/v1/drain", post(drain::drain))
-        .route("/v1/undrain", post(drain::undrain))
-        .route("/v1/level/hold", put(level::hold).delete(level::release))
+/// The routes for callers who may have no role.
+fn unguarded() -> Vec<Route> {
+    vec![get(
+        "/v1/whoami",
+        roles::whoami,
+        "Shows the caller's roles, if any",
+    )]
 }
 
-fn security() -> Routes {
-    Router::new()
-        .route("/v1/keys", post(keys::create_key))
-        .route("/v1/keys/revoke", post(leaks::revoke))
-        .route("/v1/keys/{id}", delete(keys::delete_key))
-        .route("/v1/keys/{id}/policy", put(keys::set_policy))
-        .route("/v1/keys/{id}/note", put(keys::set_note))
-        .route("/v1/keys/{id}/rotate", post(keys::rotate))
-        .route("/v1/keys/{id}/retire", post(keys::retire))
-        .route("/v1/keys/{id}/revoke", post(keys::revoke_key))
-        .route(
-            "/v1/filters/{project}",
-            get(filters::show).put(filters::put).delete(filters::remove),
-        )
-        .route("/v1/filter-test", post(filters::test))
-        .route("/v1/clock/confirm", post(clock::confirm))
-        .route("/v1/separation", put(separation::set))
-        .route("/v1/revocations", post(revocations::revoke))
-        .route(
-            "/v1/tenants/{name}",
-            put(tenants::put_tenant).delete(removals::tenant),
-        )
-        .route("/v1/tenants/{name}/contexts", delete(usage::erase_tenant))
-        .route(
-            "/v1/projects/{name}",
-            put(tenants::put_project).delete(removals::project),
-        )
-        .route(
-            "/v1/projects/{name}/contexts",
-            delete(usage::delete_contexts),
-        )
+/// The other routes, by the role that they need. `None` means any role.
+fn guarded() -> [(Option<Role>, Vec<Route>); 4] {
+    [
+        (None, reading()),
+        (Some(Role::System), system()),
+        (Some(Role::Security), security()),
+        (Some(Role::Audit), auditing()),
+    ]
 }
 
-fn auditing() -> Routes {
-    Router::new()
-        .route("/v1/acts", get(acts::list))
-        .route("/v1/keys/{id}/approve", post(keys::approve))
-        .route("/v1/sites/audit", get(sites::audit))
-        .route("/v1/audit/records", get(audit::search))
-        .route("/v1/audit/export", get(audit::export))
-        .route("/v1/audit/proofs/{id}", get(audit::prove))
-        .route("/v1/audit/texts/{id}", get(audit::texts))
-        .route("/v1/audit/digest", get(audit::digest))
-        .route(
-            "/v1/audit/holds/{name}",
-            put(audit::hold).delete(audit::release),
-        )
+#[rustfmt::skip]
+fn reading() -> Vec<Route> {
+    vec![
+        get("/v1/status", listings::status, "Shows this controller's state"),
+        get("/v1/level", level::show, "Shows the feature level"),
+        get("/v1/clock", clock::show, "Shows the date by which data expires"),
+        get("/v1/overview", overview::overview, "Shows the whole site"),
+        get("/v1/alerts", alerts::list, "Lists alerts and silences"),
+        get("/v1/alerts/rules", alerts::rules, "Lists the enabled rules"),
+        get("/v1/audit/key", audit::key, "Returns the public key of exports and proofs"),
+        get("/v1/audit/holds", audit::holds, "Lists legal holds"),
+        get("/v1/keys", listings::keys, "Lists keys"),
+        post("/v1/keys/identify", leaks::identify, "Finds a key by its secret"),
+        get("/v1/reader", reader::show, "Shows how the document reader is confined"),
+        get("/v1/separation", separation::show, "Shows the separation of duties"),
+        get("/v1/revocations", listings::revocations, "Lists revoked certificates"),
+        get("/v1/models", listings::models, "Lists models"),
+        get("/v1/models/{name}/plan", sizing::plan, "Calculates where a model fits"),
+        get("/v1/hardware", sizing::hardware, "Lists the agents' hardware"),
+        get("/v1/download", download::show, "Shows the latest download"),
+        get("/v1/import", models::progress, "Shows the latest import's progress"),
+        get("/v1/deployments", listings::deployments, "Lists deployments"),
+        get("/v1/agents", listings::agents, "Lists agents and workers"),
+        get("/v1/tenants", listings::tenants, "Lists tenants"),
+        get("/v1/projects", listings::projects, "Lists projects"),
+        get("/v1/filters", filters::list, "Lists the projects with word lists"),
+        get("/v1/requests", listings::requests, "Lists running requests"),
+        get("/v1/turns", listings::turns, "Lists recorded requests"),
+        get("/v1/controllers", controllers::list, "Lists the controllers"),
+        get("/v1/peers", listings::peers, "Checks the other controllers"),
+        get("/v1/sites", sites::overview, "Shows the link to the other site"),
+        get("/v1/sites/comparison", sites::compare, "Compares the data of both sites"),
+        get("/v1/gpus", gpus::list, "Lists GPUs and repairs"),
+        get("/v1/projects/{name}/contexts", usage::contexts, "Lists conversations"),
+        get("/v1/erasures", storage::progress, "Says whether erasures are complete"),
+        get("/v1/master-key", storage::master_key, "Shows how far the replacement of the master key is"),
+        get("/v1/damage", storage::damage, "Lists damaged data"),
+        get("/v1/objects", objects::show, "Shows the object store"),
+        get("/v1/usage", usage::usage, "Lists calls and tokens"),
+        get("/v1/requests/{id}", explain::explain, "Shows what happened to a request"),
+        get("/metrics", metrics, "Returns Prometheus metrics"),
+    ]
+}
+
+#[rustfmt::skip]
+fn system() -> Vec<Route> {
+    vec![
+        get("/v1/backup", backup::backup, "Returns a new backup"),
+        post("/v1/backup", backup::kept, "Records where a backup was stored"),
+        get("/v1/backup/sent/{nonce}", backup::sent, "Says what a backup contained"),
+        get("/v1/backup/history", history::show, "Says which backups are from this site's history"),
+        get("/v1/backup/erasures", storage::erasures, "Returns the list of erasures, encrypted"),
+        get("/v1/backup/segments", backup::segment_names, "Lists the audit segments to back up"),
+        get("/v1/backup/segments/{name}", backup::one_segment, "Returns an audit segment, encrypted"),
+        get("/v1/tenants/{name}/backup", storage::backup, "Returns a tenant's backup"),
+        put("/v1/tenants/{name}/backup", storage::restore, "Restores a tenant's backup"),
+        post("/v1/pulls", pulls::begin, "Begins or resumes sending a model's files"),
+        delete("/v1/pulls", pulls::discard, "Deletes unfinished pulls"),
+        put("/v1/pulls/{id}/{file}/{offset}", pulls::append, "Appends to a file of a pull"),
+        post("/v1/download", download::begin, "Has the controller download and import a model"),
+        delete("/v1/download", download::cancel, "Cancels the download"),
+        post("/v1/download/plan", download::plan, "Calculates where a hub's model would fit"),
+        post("/v1/models", models::import, "Imports a model"),
+        delete("/v1/models/{name}", models::remove_model, "Removes an unused revision"),
+        post("/v1/deployments", deploy::deploy, "Creates or changes a deployment"),
+        delete("/v1/deployments/{name}", deploy::undeploy, "Removes a deployment"),
+        put("/v1/deployments/{name}/replicas", redeploy::scale, "Changes the number of replicas"),
+        put("/v1/deployments/{name}/options", options::set, "Changes a deployment's options"),
+        put("/v1/aliases/{name}", deploy::set_alias, "Creates or moves an alias"),
+        delete("/v1/aliases/{name}", deploy::remove_alias, "Removes an alias"),
+        get("/v1/deployments/{name}/logs", logs::show, "Returns the workers' last log lines"),
+        delete("/v1/agents/{name}", agents::forget_agent, "Removes an agent from this controller's list"),
+        put("/v1/agents/{name}/standing", agents::set_standing, "Cordons, drains or uncordons an agent"),
+        delete("/v1/agents/{name}/workers", agents::evict, "Stops the workers of a draining agent"),
+        post("/v1/controllers/{name}", controllers::add, "Adds a controller"),
+        delete("/v1/controllers/{name}", controllers::remove, "Removes a controller"),
+        put("/v1/controllers/{name}/address", controllers::set_address, "Gives a controller a new address"),
+        post("/v1/gpus/release", gpus::release, "Returns a GPU to service"),
+        post("/v1/sites/{name}/lost", sites::declare_lost, "Declares the other site lost"),
+        post("/v1/sites/adopt/{life}", sites::adopt, "Adopts a life of the other site"),
+        post("/v1/sites/drill", sites::drill, "Starts a drill"),
+        post("/v1/alerts/silence", alerts::silence, "Silences a rule"),
+        post("/v1/alerts/unsilence", alerts::unsilence, "Ends a silence"),
+        post("/v1/alerts/test", alerts::test, "Sends a test notification"),
+        post("/v1/objects/adopt", objects::adopt, "Adopts the objects from before a restore"),
+        delete("/v1/cache", cache::clear_all, "Empties the answer cache"),
+        delete("/v1/tenants/{name}/cache", cache::clear_tenant, "Empties a tenant's answer cache"),
+        post("/v1/drain", drain::drain, "Drains this controller")
+            .reads::<drain::Order>(),
+        post("/v1/undrain", drain::undrain, "Cancels the drain"),
+        put("/v1/level/hold", level::hold, "Holds the feature level"),
+        delete("/v1/level/hold", level::release, "Releases the feature level"),
+    ]
+}
+
+#[rustfmt::skip]
+fn security() -> Vec<Route> {
+    vec![
+        post("/v1/keys", keys::create_key, "Creates a key, and returns its secret once"),
+        post("/v1/keys/revoke", leaks::revoke, "Revokes a key by its secret"),
+        delete("/v1/keys/{id}", keys::delete_key, "Removes a revoked key"),
+        put("/v1/keys/{id}/policy", keys::set_policy, "Changes the given scopes and quotas; null lifts one")
+            .reads::<Policy>(),
+        put("/v1/keys/{id}/note", keys::set_note, "Changes a key's note"),
+        post("/v1/keys/{id}/rotate", keys::rotate, "Gives a pair a second secret"),
+        post("/v1/keys/{id}/retire", keys::retire, "Withdraws a pair's older secret"),
+        post("/v1/keys/{id}/revoke", keys::revoke_key, "Revokes a key"),
+        get("/v1/filters/{project}", filters::show, "Returns a word list"),
+        put("/v1/filters/{project}", filters::put, "Sets a word list"),
+        delete("/v1/filters/{project}", filters::remove, "Removes a word list"),
+        post("/v1/filter-test", filters::test, "Tries a word list on a text"),
+        post("/v1/clock/confirm", clock::confirm, "Confirms the date after a jump of the clocks or a long stop"),
+        put("/v1/separation", separation::set, "Turns the separation of duties on or off"),
+        post("/v1/revocations", revocations::revoke, "Revokes a node's older certificates"),
+        put("/v1/tenants/{name}", tenants::put_tenant, "Creates or changes a tenant"),
+        delete("/v1/tenants/{name}", removals::tenant, "Removes a tenant without projects"),
+        delete("/v1/tenants/{name}/contexts", usage::erase_tenant, "Erases a tenant's data"),
+        put("/v1/projects/{name}", tenants::put_project, "Creates or changes a project"),
+        delete("/v1/projects/{name}", removals::project, "Removes an empty project"),
+        delete("/v1/projects/{name}/contexts", usage::delete_contexts, "Erases one conversation or all"),
+    ]
+}
+
+#[rustfmt::skip]
+fn auditing() -> Vec<Route> {
+    vec![
+        get("/v1/acts", acts::list, "Lists what administrators changed"),
+        post("/v1/keys/{id}/approve", keys::approve, "Approves a pending key"),
+        get("/v1/sites/audit", sites::audit, "Returns a segment of both sites' trails"),
+        get("/v1/audit/records", audit::search, "Searches the trail"),
+        get("/v1/audit/export", audit::export, "Exports the trail, signed"),
+        get("/v1/audit/proofs/{id}", audit::prove, "Proves that a request is in the trail"),
+        get("/v1/audit/texts/{id}", audit::texts, "Returns a request's body and answer"),
+        get("/v1/audit/digest", audit::digest, "Returns the digest that records have for a text"),
+        put("/v1/audit/holds/{name}", audit::hold, "Places a legal hold"),
+        delete("/v1/audit/holds/{name}", audit::release, "Ends a legal hold"),
+    ]
 }
 
 async fn metrics(Extract(control): Shared) -> String {

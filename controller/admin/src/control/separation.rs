@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::State as Extract;
 use axum::{Extension, Json};
 use izar_admin_types::access::{Administrator, Separation};
@@ -15,10 +14,11 @@ use izar_state::access::policy::{Operation, Policy};
 use izar_state::access::safeguards::Safeguards;
 use izar_state::command::{Command, Effect};
 use izar_state::{KeyStatus, State};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::read;
+use super::orders::{JsonBody, read};
 use super::roles::Role;
 use super::{Control, Shared};
 
@@ -28,9 +28,10 @@ pub(super) const WITHOUT_DATA: [Operation; 2] = [Operation::Models, Operation::U
 /// How long the first key of a cluster waits for the feature level, which rises just after the start.
 const LEVEL_WAIT: Duration = Duration::from_secs(5);
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Change {
+#[schemars(rename = "admin.control.separation.Change")]
+pub(super) struct Change {
     enabled: bool,
 }
 
@@ -50,7 +51,7 @@ pub(super) async fn show(Extract(control): Shared) -> Json<Separation> {
 pub(super) async fn set(
     Extract(control): Shared,
     Extension(caller): Extension<Administrator>,
-    body: Body,
+    body: JsonBody<Change>,
 ) -> Result<Json<Separation>, Error> {
     let Change { enabled } = read(body).await?;
     if !enabled {

@@ -3,7 +3,6 @@
 use std::sync::Weak;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types as view;
 use izar_admin_types::sites::{Comparison, LONGEST_DRILL_S, Overview, Page};
@@ -13,26 +12,47 @@ use izar_consensus::store::Reader;
 use izar_state::audit::{self, Event};
 use izar_state::command::{Command, Rejection};
 use izar_state::sites::{Fault, Life, Order, Refusal, Replication};
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::error::Error;
 use super::listings::{Asked, query};
-use super::orders::{in_range, read};
+use super::orders::{JsonBody, in_range, read};
 use super::{Control, Shared};
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct PageQuery {
     from: u64,
     stale: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct StartDrill {
+#[schemars(rename = "admin.control.sites.StartDrill")]
+pub(super) struct StartDrill {
     fault: Fault,
     seconds: u32,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Lost {
+    lost: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Adopted {
+    site: String,
+    life: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Drilled {
+    site: String,
 }
 
 pub(super) async fn overview(Extract(control): Shared) -> Json<Overview> {
@@ -56,7 +76,7 @@ pub(super) async fn compare(Extract(control): Shared) -> Result<Json<Comparison>
 pub(super) async fn declare_lost(
     Extract(control): Shared,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Lost>, Error> {
     let site = control.partner()?;
     if name != site.as_str() {
         return Err(Error::Invalid(format!(
@@ -72,14 +92,14 @@ pub(super) async fn declare_lost(
         .order(Command::Sites(Order::DeclareLost(site.clone())))
         .await?;
     log::warn!(site:%; "the other site was declared lost");
-    Ok(Json(json!({ "lost": site })))
+    Ok(Json(Lost { lost: site.into() }))
 }
 
 /// Accepts a life of the other site that waits for an operator, in place of the current one.
 pub(super) async fn adopt(
     Extract(control): Shared,
     Path(digits): Path<String>,
-) -> Result<Json<Value>, Error> {
+) -> Result<Json<Adopted>, Error> {
     const WHERE: &str = "izar sites lists the lives that wait to be adopted";
     let site = control.partner()?;
     let life = u64::from_str_radix(&digits, 16)
@@ -92,18 +112,24 @@ pub(super) async fn adopt(
     })?;
     control.order(Command::Sites(order)).await?;
     log::warn!(site:%, life:%; "an operator adopted a life of the other site");
-    Ok(Json(json!({ "site": site, "life": life.to_string() })))
+    Ok(Json(Adopted {
+        site: site.into(),
+        life: life.to_string(),
+    }))
 }
 
 /// Answers when the fault begins.
-pub(super) async fn drill(Extract(control): Shared, body: Body) -> Result<Json<Value>, Error> {
+pub(super) async fn drill(
+    Extract(control): Shared,
+    body: JsonBody<StartDrill>,
+) -> Result<Json<Drilled>, Error> {
     let (site, StartDrill { fault, seconds }) = (control.partner()?, read(body).await?);
     in_range("seconds", seconds, 1, LONGEST_DRILL_S as u32)?;
     control.parts.sites.drill(fault, seconds.into()).await?;
     control
         .note_local("serving", &format!("drill at site {site}"))
         .await;
-    Ok(Json(json!({ "site": site })))
+    Ok(Json(Drilled { site: site.into() }))
 }
 
 pub(super) async fn audit(

@@ -18,8 +18,8 @@ use izar_scheduler::sizing::report::{Given, Report};
 use izar_scheduler::sizing::{self, Choice, Open, advice};
 use izar_sizing::Footprint;
 use izar_state::{Config, Deployment, Model, State};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::error::Error;
@@ -34,7 +34,7 @@ const SURVEY_POLL: Duration = Duration::from_millis(50);
 /// The largest cache that a CPU gets by default while no agent's memory is known.
 const BLIND_CACHE_BYTES: u64 = 2 << 30;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Question {
     gpus: Option<String>,
@@ -51,9 +51,17 @@ struct Fitting<'a> {
     footprint: &'a Footprint,
 }
 
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Servers {
+    servers: Vec<Hardware>,
+}
+
 /// `GET /v1/hardware`.
-pub async fn hardware(Extract(control): Shared) -> Json<Value> {
-    Json(json!({ "servers": Hardware::of(&control.parts.agents.fleet()) }))
+pub async fn hardware(Extract(control): Shared) -> Json<Servers> {
+    Json(Servers {
+        servers: Hardware::of(&control.parts.agents.fleet()),
+    })
 }
 
 /// `GET /v1/models/{name}/plan`.

@@ -1,29 +1,31 @@
 //! Creates and changes tenants and projects.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Path, State as Extract};
 use izar_cluster::kms;
 use izar_common::chat::Class;
 use izar_common::id::{ProjectId, TenantId};
 use izar_state::access::caching::Caching;
+use izar_state::access::policy::Policy;
 use izar_state::access::tenants::{DEADLINE_LIMIT_MS, DEFAULT, WEIGHT_LIMIT};
 use izar_state::command::Command;
 use izar_state::sites::Replication;
 use izar_state::{Config, Project, Tenant, calendar};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::Shared;
 use super::error::Error;
-use super::orders::{in_range, read};
+use super::orders::{JsonBody, in_range, read};
 use super::policy::{self, Changes};
 
 /// The longest time that conversations can be kept: ten years.
 const CONTEXT_HOURS: u32 = 87_600;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct PutTenant {
+#[schemars(rename = "admin.control.tenants.PutTenant")]
+pub struct PutTenant {
     weight: Option<u32>,
     time_zone: Option<String>,
     context_hours: Option<u32>,
@@ -36,9 +38,10 @@ struct PutTenant {
 }
 
 /// Missing fields stay unchanged, or get their default in a new project.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct PutProject {
+#[schemars(rename = "admin.control.tenants.PutProject")]
+pub struct PutProject {
     tenant: Option<TenantId>,
     class: Option<Class>,
     deadline_ms: Option<u32>,
@@ -47,16 +50,17 @@ struct PutProject {
     cache: Option<Caching>,
     audit_texts: Option<bool>,
     #[serde(default)]
+    #[schemars(with = "Policy")]
     policy: Changes,
 }
 
 pub async fn put_tenant(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<PutTenant>,
 ) -> Result<Json<Tenant>, Error> {
     let id = TenantId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let order: PutTenant = read(body).await?;
+    let order = read(body).await?;
     control.check_replicated(order.replicated)?;
     let config = control.current().await?;
     let mut tenant = config
@@ -101,10 +105,10 @@ pub async fn put_tenant(
 pub async fn put_project(
     Extract(control): Shared,
     Path(name): Path<String>,
-    body: Body,
+    body: JsonBody<PutProject>,
 ) -> Result<Json<Project>, Error> {
     let id = ProjectId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let order: PutProject = read(body).await?;
+    let order = read(body).await?;
     control.check_replicated(order.replicated)?;
     let config = control.current().await?;
     let project = changed_project(id, &order, &config)?;

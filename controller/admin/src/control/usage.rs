@@ -11,13 +11,14 @@ use izar_state::erasures::{ALL_ITEMS, Erasure};
 use izar_state::items::Class;
 use izar_state::reports::{self, ContextPage, Period};
 use izar_state::{Config, State};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::Shared;
 use super::error::Error;
 use super::listings::{Asked, query};
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct UsageQuery {
     project: Option<String>,
@@ -26,14 +27,14 @@ pub struct UsageQuery {
     stale: bool,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct PageQuery {
     after: Option<String>,
     stale: bool,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct DeleteQuery {
     /// `None`: all contexts of the project.
@@ -41,7 +42,7 @@ pub struct DeleteQuery {
     dry_run: bool,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct EraseQuery {
     dry_run: bool,

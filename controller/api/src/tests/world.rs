@@ -223,6 +223,7 @@ impl World {
             gateway,
             access,
             traces: Default::default(),
+            admin_document: || serde_json::json!({}),
             metrics: metrics.clone(),
             tags: runner.tags.clone(),
             knowledge: runner.knowledge.clone(),

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::Groups;
 
 /// `[admin.oidc]` in the configuration.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// The provider's URL, exactly as in the `iss` of its tokens. Must begin with `https://`.
@@ -17,6 +18,7 @@ pub struct Settings {
     pub audience: String,
     /// Certificates of the CAs that may vouch for the provider. Default: Debian's bundle.
     #[serde(default = "crate::system_ca")]
+    #[schemars(extend("format" = "path"))]
     pub ca: PathBuf,
     /// The claim that lists a person's groups: a name, or a JSON pointer such as
     /// `/realm_access/roles`. Default: `groups`.

@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use izar_common::tls::MinVersion;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// `[alerts.mail.NAME]` in the configuration.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// The SMTP server, by the name in its certificate.
@@ -17,6 +18,7 @@ pub struct Settings {
     pub implicit_tls: Option<bool>,
     /// Certificates of the CAs that may vouch for the server. Default: Debian's bundle.
     #[serde(default = "crate::system_ca")]
+    #[schemars(extend("format" = "path"))]
     pub ca: PathBuf,
     /// The oldest version of TLS: "1.2" or "1.3". Default: "1.3".
     #[serde(default)]
@@ -26,6 +28,7 @@ pub struct Settings {
     /// Default: no authentication.
     pub user: Option<String>,
     /// A file with the password of `user`.
+    #[schemars(extend("format" = "path"))]
     pub password_file: Option<PathBuf>,
     /// The sender, such as `Izar <izar@example.org>`.
     pub from: String,

@@ -3,12 +3,13 @@
 //! What a rule checks and says is in `alerts/rules/table.rs` of `izar-admin`, under the same name.
 
 use anyhow::{Context, bail, ensure};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::LONGEST_S;
 
 /// What is different from a rule's defaults.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Change {
     /// Whether the rule is evaluated.
@@ -20,8 +21,9 @@ pub struct Change {
 }
 
 /// What a rule compares its value with.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "admin_types.alerts.Threshold")]
 pub enum Threshold {
     None,
     Seconds(f64),

@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use izar_common::tls;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// The `syslog` field of the `[audit]` table.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// The server's name or address.
@@ -14,6 +15,7 @@ pub struct Settings {
     /// Its TCP port.
     pub port: u16,
     /// The CAs that may have issued the server's certificate. Default: plain TCP without TLS.
+    #[schemars(extend("format" = "path"))]
     pub ca: Option<PathBuf>,
     /// `json` (default) or `cef`.
     #[serde(default)]
@@ -27,7 +29,7 @@ pub struct Settings {
 }
 
 /// How the server finds the end of a message.
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Framing {
     /// Its length comes first.
@@ -37,7 +39,7 @@ pub enum Framing {
     Newline,
 }
 
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
     #[default]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use izar_common::health::gpu::GPUS;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::MEMORY_SHARE;
@@ -28,7 +29,8 @@ const KNOWN: [(&str, u64, u64); 10] = [
 ];
 
 /// The cards of one type in a server, or its processor.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "scheduler.sizing.hardware.Hardware")]
 pub struct Hardware {
     /// 0 for the processor.
     pub gpus: u32,

@@ -4,13 +4,15 @@ use izar_common::prefix::BLOCK;
 use izar_common::wire::agent::{Device, EngineOptions, Quant};
 use izar_common::wire::level;
 use izar_sizing::Footprint;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::hardware::Hardware;
 use super::{LEAST_CONTEXT, MAX_SPLIT, Open, advice, choose, fit, precisions};
 
 /// What a model can do on some kinds of servers, if it has them to itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "scheduler.sizing.report.Report")]
 pub struct Report {
     /// The model's context, or the one that was asked for.
     pub context: u64,
@@ -21,7 +23,8 @@ pub struct Report {
 }
 
 /// The layouts on one kind of server.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "scheduler.sizing.report.Server")]
 pub struct Server {
     #[serde(flatten)]
     pub hardware: Hardware,
@@ -36,7 +39,8 @@ pub struct Server {
 }
 
 /// One way to run a replica. Memory is that of each card.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "scheduler.sizing.report.Layout")]
 pub struct Layout {
     pub split: u32,
     pub quant: Quant,

@@ -4,6 +4,7 @@
 use izar_common::clock::Hlc;
 use izar_common::id::TenantId;
 use izar_common::wire::Wire;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::State;
@@ -12,8 +13,9 @@ use crate::base::rejection::Rejection;
 use crate::base::rows::{self, Replicated};
 
 /// Which requests of a project use the cache.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "state.caching.Caching")]
 pub enum Caching {
     #[default]
     Off,

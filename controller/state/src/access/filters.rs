@@ -5,6 +5,7 @@ use std::sync::Arc;
 use izar_common::blob;
 use izar_common::id::{Hash, ProjectId};
 use izar_common::wire::Wire;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::Step;
@@ -16,7 +17,8 @@ use crate::{Event, State};
 const FILTER_LIMIT: usize = 256;
 
 /// A project's word list.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.filters.Filter")]
 pub struct Filter {
     pub project: ProjectId,
     /// The SHA-256 of the text.

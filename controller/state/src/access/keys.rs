@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use izar_common::clock::Hlc;
 use izar_common::id::{Hash, KeyId, ProjectId, TenantId};
 use izar_common::wire::Wire;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::policy::Policy;
@@ -69,8 +70,11 @@ pub fn id_of(access_key: &str) -> Option<KeyId> {
     KeyId::new(&format!("key-{}", access_key.strip_prefix("AK_")?)).ok()
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "state.keys.KeyStatus")]
 pub enum KeyStatus {
     Active,
     /// Final: a revoked key never becomes active again.
@@ -86,8 +90,11 @@ pub struct Keys {
 }
 
 /// A kind of administrative work.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "state.acts.Role")]
 pub enum Role {
     /// Models, agents, GPUs, drains and backups.
     System,

@@ -7,16 +7,19 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use izar_common::id::DeploymentId;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Scopes and quotas. `None` means no restriction, so the default allows everything.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "state.policy.Policy")]
 pub struct Policy {
     pub operations: Option<Vec<Operation>>,
     /// Deployments or aliases. An alias allows whichever deployment it points to.
     pub models: Option<Vec<DeploymentId>>,
     /// Where connections may come from.
+    #[schemars(with = "Option<Vec<String>>")]
     pub networks: Option<Vec<IpNet>>,
     /// When access ends, in Unix milliseconds.
     pub expires_ms: Option<u64>,
@@ -31,8 +34,9 @@ pub struct Policy {
 }
 
 /// A group of routes that a scope can allow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "state.policy.Operation")]
 pub enum Operation {
     /// Chats in any dialect, and stored conversations.
     Chat,

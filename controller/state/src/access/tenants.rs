@@ -3,6 +3,7 @@
 use izar_common::chat::Class;
 use izar_common::id::{ProjectId, TenantId};
 use izar_common::wire::Wire;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::caching::Caching;
@@ -25,7 +26,8 @@ pub const WEIGHT_LIMIT: u32 = 1_000;
 /// The longest deadline that a project or a request may have: a day.
 pub const DEADLINE_LIMIT_MS: u32 = 86_400_000;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.tenants.Tenant")]
 pub struct Tenant {
     pub id: TenantId,
     /// Its share of a deployment that has more work than it can do, relative to the other tenants'
@@ -61,7 +63,8 @@ impl Tenant {
 }
 
 /// Keys that belong together, and the defaults for their requests.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.tenants.Project")]
 pub struct Project {
     pub id: ProjectId,
     pub tenant: TenantId,

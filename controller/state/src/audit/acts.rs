@@ -3,11 +3,13 @@
 use std::net::IpAddr;
 
 use izar_common::id::NodeId;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// A call of the admin API.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.acts.Call")]
 pub struct Call {
     /// Such as `unix:alice (1000)` or `oidc:alice (SUBJECT)`.
     pub actor: String,
@@ -16,7 +18,8 @@ pub struct Call {
 }
 
 /// The record of a call.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.acts.Act")]
 pub struct Act {
     #[serde(flatten)]
     pub call: Call,

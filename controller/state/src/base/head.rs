@@ -7,6 +7,7 @@ use izar_common::clock::Hlc;
 use izar_common::id::SiteId;
 use izar_common::wire::Wire;
 use izar_common::wire::level::{self, NEWEST};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::merkle::Tree;
@@ -53,7 +54,8 @@ pub struct Progress {
 }
 
 /// The version of a controller's program.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.level.Program")]
 pub struct Program {
     pub version: String,
     /// The highest feature level that it knows. In a report, the highest that it agrees to.

@@ -7,10 +7,12 @@
 use izar_common::blob::Hasher;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, Signature};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The right edge of a tree: all that is needed to add leaves and to compute the root.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.merkle.Tree")]
 pub struct Tree {
     pub size: u64,
     /// The roots of its perfect subtrees, largest first: one for each bit that is set in `size`.
@@ -18,7 +20,8 @@ pub struct Tree {
 }
 
 /// Signs the records after `before.size`, up to and including `last`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.merkle.Checkpoint")]
 pub struct Checkpoint {
     /// The tree that the previous checkpoint signed.
     pub before: Tree,

@@ -8,6 +8,7 @@ use izar_common::id::{
     ContextId, DeploymentId, Hash, HoldId, ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId,
 };
 use izar_common::wire::level;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -19,8 +20,11 @@ use serde_json::Value;
 pub struct Life(pub u64);
 
 /// Whether a turn waits until the partner has its record.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "state.partner.Replication")]
 pub enum Replication {
     /// It does not wait.
     #[default]
@@ -40,8 +44,9 @@ pub struct Drill {
 }
 
 /// What a drill takes away.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "state.partner.Fault")]
 pub enum Fault {
     /// Both sites serve, without a link.
     Link,

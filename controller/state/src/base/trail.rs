@@ -9,6 +9,7 @@ use std::fmt;
 use izar_common::clock::Hlc;
 use izar_common::id::SiteId;
 use izar_common::wire::checksum;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::Event;
@@ -40,8 +41,11 @@ pub struct Heading<'a> {
 }
 
 /// Where a record ends in the segments. It is the same on all controllers of a site.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(rename = "state.audit.Position")]
 pub struct Position {
     pub segment: u64,
     pub offset: u64,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::wire::{Wire, level};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
@@ -20,7 +21,8 @@ const RESOLVED_MS: u64 = 86_400_000;
 const SILENCE_LIMIT: usize = 1_000;
 
 /// A rule, and the thing that it is about: a deployment, a node, a GPU or a site.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.alerts.Name")]
 pub struct Name {
     pub rule: String,
     pub subject: String,
@@ -41,7 +43,8 @@ pub struct Alert {
 }
 
 /// Stops the notifications of a rule for some time.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.alerts.Silence")]
 pub struct Silence {
     /// An empty subject stands for all.
     pub name: Name,

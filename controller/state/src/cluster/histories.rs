@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use izar_common::wire::{Tagged, Wire};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
@@ -21,12 +22,16 @@ use crate::base::rows::{self, Replicated};
 const ANCESTORS: usize = 32;
 
 /// The random id of a history. It is stored as hexadecimal digits, because JSON readers round large numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(rename = "state.histories.HistoryId")]
 pub struct HistoryId(pub u64);
 
 /// A history up to one of its backups.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.histories.History")]
 pub struct History {
     pub id: HistoryId,
     /// The life in which it got its id.

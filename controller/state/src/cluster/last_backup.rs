@@ -6,6 +6,7 @@
 
 use izar_common::id::NodeId;
 use izar_common::wire::Wire;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::Step;
@@ -16,7 +17,8 @@ use crate::{Event, State};
 pub const PLACE_BYTES: usize = 4 << 10;
 
 /// A backup that was stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.last_backup.LastBackup")]
 pub struct LastBackup {
     /// The controller that made it.
     pub node: NodeId,

@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use izar_common::id::NodeId;
 use izar_common::wire::peer::Controllers;
 use izar_common::wire::{Tagged, Wire};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::State;
@@ -48,8 +49,9 @@ pub struct Controller {
 }
 
 /// Whether a member votes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "state.members.Stage")]
 pub enum Stage {
     /// It copies the state, and does not vote yet.
     Joining,
@@ -59,8 +61,9 @@ pub enum Stage {
 }
 
 /// Where a controller is reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "state.members.Addresses")]
 pub struct Addresses {
     /// Its QUIC address, for the controllers and agents of its site.
     pub address: SocketAddr,

@@ -7,6 +7,7 @@
 use izar_common::health::gpu::{Hold, Repair, reason};
 use izar_common::id::{GpuId, NodeId};
 use izar_common::wire::Wire;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::Step;
@@ -28,7 +29,8 @@ const ONE_FALL_MS: u64 = 60_000;
 const FALLS: usize = 4;
 
 /// The record of one GPU.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.gpus.GpuRecord")]
 pub struct GpuRecord {
     pub gpu: GpuId,
     /// The agent on the GPU's server.

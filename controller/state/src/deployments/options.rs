@@ -5,6 +5,7 @@
 
 use izar_common::id::DeploymentId;
 use izar_common::wire::{Tagged, Wire, level};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
@@ -15,7 +16,8 @@ use crate::base::rows::{self, Replicated};
 use crate::{Config, State};
 
 /// What `izar models set` changes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.options.Options")]
 pub struct Options {
     /// Answers end after this many tokens, whatever the request asks for.
     pub max_answer_tokens: Option<u32>,
@@ -28,7 +30,8 @@ pub struct Options {
 }
 
 /// The options of one deployment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.options.DeploymentOptions")]
 pub struct DeploymentOptions {
     pub deployment: DeploymentId,
     pub options: Tagged<Options>,

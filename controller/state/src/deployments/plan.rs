@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
 use izar_common::wire::Wire;
 use izar_common::wire::agent::{Device, EngineOptions};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::Step;
@@ -39,8 +40,9 @@ pub struct Placement {
 }
 
 /// What an operator has decided about an agent. Most agents have no standing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "state.plan.Standing")]
 pub enum Standing {
     /// The agent gets no new workers, and jobs only if no other agent can take them.
     Cordoned,

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use izar_common::health::gpu::{Action, GPUS, Hold, RepairOrder, RepairOutcome, reason};
 use izar_common::id::{GpuId, NodeId};
 use izar_common::wire::Wire;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{Plan, Standing};
@@ -35,7 +36,8 @@ pub const EMPTY_MS: u64 = 30 * 1_000;
 const OF_AGENTS: usize = 10;
 
 /// An order that has not ended.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.repairs.OpenRepair")]
 pub struct OpenRepair {
     pub id: u64,
     pub agent: NodeId,
@@ -45,7 +47,8 @@ pub struct OpenRepair {
 }
 
 /// A GPU that a repair is for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.repairs.Target")]
 pub struct Target {
     pub gpu: GpuId,
     /// Index of the log entry that cordoned the GPU. If it has changed since, the order was meant

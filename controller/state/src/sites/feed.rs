@@ -10,6 +10,7 @@ use std::ops::{Bound, RangeBounds, RangeInclusive};
 
 use izar_common::wire::level;
 use izar_common::wire::peer::raw;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::PATIENCE_MS;
@@ -338,7 +339,8 @@ impl State {
 }
 
 /// The changes in one direction that are not acknowledged.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "state.sites.feed.Backlog")]
 pub struct Backlog {
     pub rows: u64,
     pub records: u64,
