@@ -39,6 +39,7 @@ pub fn document() -> Value {
     if let Some(paths) = paths.as_object_mut() {
         paths.sort_keys();
     }
+    add_flattened(&mut generator);
     let mut schemas = generator.take_definitions(true);
     schemas.sort_keys();
 
@@ -53,6 +54,17 @@ pub fn document() -> Value {
             "securitySchemes": {"admin": bearer},
         },
     })
+}
+
+/// Adds released schemas that no route refers to, because their fields are flattened into other types.
+fn add_flattened(generator: &mut SchemaGenerator) {
+    generator.subschema_for::<izar_admin_types::storage::Coverage>();
+    generator.subschema_for::<izar_admin_types::trace::EventKind>();
+    generator.subschema_for::<izar_admin_types::trace::Trace>();
+    generator.subschema_for::<izar_common::health::gpu::View>();
+    generator.subschema_for::<izar_state::audit::acts::Act>();
+    generator.subschema_for::<izar_state::audit::acts::Call>();
+    generator.subschema_for::<izar_state::turns::Details>();
 }
 
 fn operation(route: &Route, role: Option<Role>, generator: &mut SchemaGenerator) -> Value {
@@ -165,6 +177,12 @@ fn join_words(variants: Vec<Value>) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_flattened_type_keeps_its_released_schema() {
+        let schemas = &document()["components"]["schemas"];
+        assert_eq!(schemas["state.turns.Details"]["type"], "object");
+    }
 
     /// schemars would number them in the order of the routes, so a new route could rename a schema.
     #[test]
