@@ -66,7 +66,12 @@ async fn watch(
                 screen.update(overview);
                 update = fetch(admin, &screen.find, REFRESH);
             }
-            outcome = &mut action => screen.mode = outcome,
+            text = &mut action => {
+                // Otherwise the mode stays: the operator may be typing a search by now.
+                if let Some(text) = text {
+                    screen.mode = Mode::Reading(text, 0);
+                }
+            }
             event = events.recv() => {
                 let Some(event) = event else { return Ok(()) };
                 match event.as_key_press_event().and_then(|key| screen.press(key)) {
@@ -106,19 +111,19 @@ fn fetch<'a>(
     })
 }
 
-/// Makes a call, and returns what to show next.
-async fn perform(admin: &Admin, call: screen::Call) -> Mode {
+/// Makes a call, and returns the text to show, if there is any.
+async fn perform(admin: &Admin, call: screen::Call) -> Option<String> {
     let done = match call {
         screen::Call::Explain(turn) => {
             let explained = admin
                 .get::<Explained>(&format!("/v1/requests/{turn}"))
                 .await;
-            explained.map(|explained| Mode::Reading(listings::human_story(&explained), 0))
+            explained.map(|explained| Some(listings::human_story(&explained)))
         }
         screen::Call::SetStanding(agent, standing) => {
             let done = listings::set_standing(agent.as_str(), standing, admin).await;
-            done.map(|_| Mode::Browsing)
+            done.map(|_| None)
         }
     };
-    done.unwrap_or_else(|error| Mode::Reading(format!("That failed: {error:#}"), 0))
+    done.unwrap_or_else(|error| Some(format!("That failed: {error:#}")))
 }

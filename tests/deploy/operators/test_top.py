@@ -37,8 +37,10 @@ class Top(Watched):
         self.press("d", shows="Drain agent a2?")
         self.press("y", shows="draining")
         self.assertEqual(self.standings(), {"a1": None, "a2": {"draining": {"within_ms": 30_000}}})
-        self.press("u", "y", "/", "a1", "Enter", shows="1 of 1")
+        # The action ends while a search is being typed.
+        self.press("u", "y", "/", "a", shows="2 of 2")
         until(lambda: not any(self.standings().values()))
+        self.press("1", "Enter", shows="1 of 1")
 
         self.press("Escape", shows="2 of 2")
         self.press("5", shows=request)
