@@ -56,11 +56,12 @@ class Cuda(unittest.TestCase):
         self.assertRegex(self.refusal(second_failing, "--split 2"), FAULT)
 
     def test_a_kernel_that_fails_in_the_middle_of_a_prompt_is_noticed(self):
-        options = "--quant f32 --prompt 700 --tokens 1 --batch 1"
+        # Longer than `CARD_CHUNK`, so that one of its steps has no logits.
+        options = "--quant f32 --prompt 2100 --tokens 1 --batch 1"
         server = self.server()
         model = shutil.copytree(GOLDEN / "llama", server.folder / "model")
         config = model / "config.json"
-        config.write_text(json.dumps(json.loads(config.read_text()) | {"max_position_embeddings": 1024}))
+        config.write_text(json.dumps(json.loads(config.read_text()) | {"max_position_embeddings": 2176}))
         server.bench(model, options)
         kinds = [words[0] for words in server.calls() if words[0] in ("launch", "record", "graph", "read")]
         # Only a step without logits reads nothing, so the last prompt is the longest run of launches.
