@@ -1,14 +1,14 @@
 //! The agent process: starts its parts in the order of their dependencies and stops them in
 //! reverse.
 
-use std::fs::{DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::future::LocalBoxFuture;
+use izar_common::durable::{self, Readers};
 use izar_common::health::gpu::Mode;
 use izar_common::id::{Identity, Role};
 use izar_common::{blob, disk, quic, service, tasks, tls};
@@ -265,11 +265,8 @@ fn check_identity(config: &Config, identity: &Identity) -> anyhow::Result<()> {
 
 /// Creates the data directory and locks it.
 fn claim(data_dir: &Path) -> anyhow::Result<File> {
-    let create = DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(data_dir);
-    create.with_context(|| format!("data_dir: create {}", data_dir.display()))?;
+    durable::create_folder(data_dir, Readers::Owner)
+        .with_context(|| format!("data_dir: create {}", data_dir.display()))?;
     let path = data_dir.join("lock");
     let lock = File::create(&path).with_context(|| format!("data_dir: open {}", path.display()))?;
     match lock.try_lock() {

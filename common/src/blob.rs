@@ -121,7 +121,7 @@ impl Store {
     }
 
     fn with_reserve(dir: PathBuf, reserve_mib: u64) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(&dir)
+        durable::create_folder(&dir, durable::Readers::Any)
             .with_context(|| format!("create the blob folder {}", dir.display()))?;
         let listing = std::fs::read_dir(&dir)
             .with_context(|| format!("list the blob folder {}", dir.display()))?;

@@ -3,9 +3,9 @@
 //! That takes three steps in order: sync the content, rename it, and sync the folder. They are written
 //! only here. All functions but [`save_json`] block on the disk.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
 use crate::tasks::spawn_blocking;
@@ -60,6 +60,22 @@ pub fn replace(new: &Path, path: &Path) -> io::Result<()> {
         sync_parent(new)?;
     }
     Ok(())
+}
+
+/// Creates a folder and those above it, as far as they are missing, and makes their names durable.
+/// Otherwise a power cut could take a folder with all the synced files in it.
+pub fn create_folder(folder: &Path, readers: Readers) -> io::Result<()> {
+    let mode = match readers {
+        Readers::Owner => 0o700,
+        Readers::Any => 0o777,
+    };
+    let is_missing = |above: &&Path| !above.as_os_str().is_empty() && !above.exists();
+    let missing: Vec<_> = folder.ancestors().take_while(is_missing).collect();
+    DirBuilder::new()
+        .recursive(true)
+        .mode(mode)
+        .create(folder)?;
+    missing.into_iter().try_for_each(sync_parent)
 }
 
 /// Makes it durable that `path` was created or removed.

@@ -81,7 +81,8 @@ impl Place {
                 return Ok(Upload::Bucket(Box::new(bucket.begin(name, large).await?)));
             }
         };
-        std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+        durable::create_folder(dir, durable::Readers::Any)
+            .with_context(|| format!("create {}", dir.display()))?;
         clear(dir, SystemTime::now());
         let shown = || format!("write to {}", dir.display());
         let (prefix, digits, suffix) = BEFORE;

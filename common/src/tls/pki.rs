@@ -28,7 +28,8 @@ const CA_NAME: &str = "izar ca ";
 /// Creates a CA for a cluster: `ca.pem`, and `ca.key`, which only its owner may read. Never
 /// overwrites either.
 pub fn init(dir: &Path, cluster: &ClusterId) -> anyhow::Result<()> {
-    std::fs::create_dir_all(dir).with_context(|| format!("create the folder {}", dir.display()))?;
+    durable::create_folder(dir, Readers::Any)
+        .with_context(|| format!("create the folder {}", dir.display()))?;
     let (cert_path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
     for path in [&cert_path, &key_path] {
         ensure!(
@@ -162,7 +163,7 @@ impl Ca {
         let cert = params
             .signed_by(&key, &self.issuer)
             .context("sign a certificate")?;
-        std::fs::create_dir_all(out)
+        durable::create_folder(out, Readers::Any)
             .with_context(|| format!("create the folder {}", out.display()))?;
         // The key is written first. A daemon that checks the files in between finds that they do
         // not match, and checks again later.

@@ -4,11 +4,12 @@
 //! hide whole rows, and the texts of hidden rows would be erased. A large state is checked as it is
 //! read instead (`izar-tables`), so that a start does not take longer with more data.
 
+use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use anyhow::{Context, anyhow};
-use redb::Database;
+use redb::{Database, DatabaseError, StorageError};
 
 const DAMAGED: &str = "it is damaged; see docs/damage.md";
 
@@ -37,6 +38,17 @@ pub(super) fn open_checking(
     })
 }
 
+/// Removes a file that redb has begun to create, but has not marked as a database. It would refuse that for ever.
+pub fn remove_unfinished(path: &Path) -> anyhow::Result<()> {
+    if let Err(DatabaseError::Storage(StorageError::Io(error))) = Database::open(path)
+        && error.kind() == ErrorKind::InvalidData
+    {
+        log::info!(path:% = path.display(); "removed a database whose creation was interrupted");
+        std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
+    }
+    Ok(())
+}
+
 /// Verifies every page. Returns false if redb had to repair something.
 pub(super) fn check(database: &mut Database) -> anyhow::Result<bool> {
     database.check_integrity().context(DAMAGED)
@@ -57,6 +69,20 @@ pub(super) fn begin_write(database: &Database) -> anyhow::Result<redb::WriteTran
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_file_that_never_became_a_database_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.redb");
+        // redb sets the length first, and writes its mark last.
+        std::fs::write(&path, vec![0; 1 << 20]).unwrap();
+        assert!(open(&path, 1 << 20).is_err());
+
+        remove_unfinished(&path).unwrap();
+        drop(open(&path, 1 << 20).unwrap());
+        remove_unfinished(&path).unwrap();
+        assert!(path.exists());
+    }
 
     #[test]
     fn a_changed_key_is_refused_at_every_start() {

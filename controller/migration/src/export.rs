@@ -53,7 +53,7 @@ pub fn export(
         nonce: format!("{:032x}", rand::random::<u128>()),
     };
 
-    let file = fs::create_dir_all(folder)
+    let file = durable::create_folder(folder, durable::Readers::Any)
         .and_then(|()| NamedTempFile::new_in(folder))
         .with_context(|| format!("create a file in {}", folder.display()))?;
     let mut writer = Writer::begin(file.as_file(), &header, key)?;

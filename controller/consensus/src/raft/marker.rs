@@ -177,11 +177,7 @@ fn write(options: &Options, ready: bool, joining: bool, behind: bool) -> anyhow:
 
 /// Creates a directory that only this user may enter, unless it exists.
 fn create_dir(dir: &Path) -> anyhow::Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
+    durable::create_folder(dir, Readers::Owner)
         .with_context(|| format!("create data directory {}", dir.display()))
 }
 

@@ -1,6 +1,8 @@
 //! Starts a member from its data directory: checks and opens the files, then creates the threads
 //! and tasks and connects them.
 
+use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use izar_common::clock::Clock;
 use izar_common::durable;
 use izar_common::quic::Endpoint;
 use izar_common::tasks;
-use izar_disk::{Reader, Store};
+use izar_disk::{Reader, SEALED_DIR, Store, database};
 use izar_state::Config;
 use izar_state::command::{Command, Origin};
 use tokio::sync::{mpsc, watch};
@@ -33,8 +35,8 @@ use super::roster::Roster;
 use super::tail::Tail;
 use super::writer::{self, LoggedCommit};
 use super::{
-    AUDIT_DIR, Driver, Durable, LOG_FILE, Leadership, Options, Raft, STATE_FILE, fatal, keeper,
-    log, marker,
+    AUDIT_DIR, Driver, Durable, LOG_FILE, Leadership, Options, Raft, STATE_FILE, TEXTS_DIR, fatal,
+    keeper, log, marker,
 };
 use crate::texts::{self, Texts};
 
@@ -62,6 +64,11 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
             "{} is missing or empty: move the directory away, and this member receives the group's state",
             path.display()
         );
+    }
+    if !ready {
+        // The first start was interrupted, and has promised nothing.
+        database::remove_unfinished(&log_path)?;
+        database::remove_unfinished(&state_path)?;
     }
     let mut ids: Vec<u64> = options.members.iter().map(|member| member.id).collect();
     ids.sort_unstable();
@@ -100,6 +107,7 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
         ));
     }
     let texts = options.open_texts(&state.state, Some(log.incarnation))?;
+    sync_folders(&options.data_dir)?;
     Ok(Found {
         old_copy,
         roster,
@@ -107,6 +115,30 @@ pub fn open(options: &Options) -> anyhow::Result<Found> {
         state,
         texts,
     })
+}
+
+/// An earlier process may have ended between changing a name and syncing its folder. This one sees the name
+/// and builds on it, so a power cut must not take it back.
+fn sync_folders(data_dir: &Path) -> anyhow::Result<()> {
+    let audit = data_dir.join(AUDIT_DIR);
+    let texts = data_dir.join(TEXTS_DIR);
+    for folder in [&audit.join(SEALED_DIR), &audit, &texts, data_dir] {
+        durable::sync_folder(folder).with_context(|| format!("sync {}", folder.display()))?;
+    }
+    match durable::sync_parent(data_dir) {
+        // Then an installer has made the data directory.
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::PermissionDenied
+                    | ErrorKind::ReadOnlyFilesystem
+                    | ErrorKind::InvalidInput
+            ) =>
+        {
+            Ok(())
+        }
+        synced => synced.with_context(|| format!("sync the folder above {}", data_dir.display())),
+    }
 }
 
 /// What threads and tasks share.
