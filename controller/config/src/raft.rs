@@ -15,7 +15,8 @@ pub struct RaftTimes {
     /// Length of a tick in milliseconds. Default 20, from 5 to 1000.
     pub tick_ms: u64,
     /// Ticks without a heartbeat until an election starts, plus about an eighth of that for each member
-    /// with a lower id. After a late heartbeat it is 2.5 times as long, for 3000 ticks.
+    /// with a lower id. After a late heartbeat it is 2.5 times as long, and after failed elections up to
+    /// 20 times, for 3000 ticks.
     /// Default 25, at least 3 x `heartbeat_ticks`.
     pub election_ticks: usize,
     /// Ticks between heartbeats. Default 2.

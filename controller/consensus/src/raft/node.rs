@@ -330,6 +330,9 @@ impl Node {
         }
         self.notice_lead(&mut effects);
         self.stagger_election();
+        let term = self.raw.raft.term;
+        let commits = effects.committed.last().is_some_and(|it| it.term == term);
+        self.strain.see_term(term, commits);
         if ticks > 0 {
             self.notice_compaction(ticks, &mut effects);
         }
