@@ -78,6 +78,8 @@ impl Loop {
                 if let Some(job) = node.last_job() {
                     self.submit(job);
                 }
+                // Those who wait for the lead would otherwise get it again and again.
+                self.leadership.send_modify(|now| now.here = false);
                 return;
             }
         }

@@ -326,7 +326,10 @@ async fn a_single_member_commits_and_keeps_its_state_over_a_restart() {
     assert!(one.raft.config().borrow().keys.contains_key("k"));
     open_turns(&one, 100..110).await;
     assert!(has_turns(&one, 0..110));
+    let leadership = one.raft.leadership();
+    assert!(leadership.borrow().here);
     one.stop().await;
+    assert!(!leadership.borrow().here, "a stopped member does not lead");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

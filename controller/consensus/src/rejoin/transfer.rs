@@ -15,7 +15,7 @@ use izar_common::service;
 use izar_common::tasks::spawn_blocking;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{interval, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::pieces::Given;
 
@@ -69,12 +69,11 @@ pub async fn make(
 }
 
 async fn report(from: &NodeId, received: &AtomicU64) -> Infallible {
-    let mut ticks = interval(REPORT_EVERY);
     loop {
-        ticks.tick().await;
         let received_mib = received.load(Relaxed) >> 20;
         log::info!(from:%, received_mib; "copying the state of another member");
         service::progress(&format!("copying the state of {from}: {received_mib} MiB"));
+        sleep(REPORT_EVERY).await;
     }
 }
 
