@@ -17,6 +17,7 @@
 //! - `tasks`, `incidents`: the supervisor of tasks, and faults that the process has survived.
 //! - `controllers`: follows the addresses of a site's controllers.
 //! - `priority`: threads that give way to requests.
+//! - `planted`: bugs that the simulation must find.
 #![forbid(unsafe_code)]
 
 pub mod blob;
@@ -37,6 +38,7 @@ pub mod incidents;
 pub mod key_text;
 pub mod logging;
 pub mod manifest;
+pub mod planted;
 pub mod prefix;
 pub mod priority;
 pub mod quic;

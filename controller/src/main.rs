@@ -13,6 +13,7 @@ use izar_config::Config;
 use izar_consensus::raft::Options;
 use izar_controller::daemon::{self, Daemon};
 use izar_documents::reader;
+use izar_node::End;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A request allocates on one thread and frees on others, which is slow with the C library's
@@ -42,13 +43,6 @@ struct Arguments {
     /// Stop when standard input ends (used by `izar dev`, so that no child process outlives it)
     #[arg(long, hide = true)]
     stdin_lifeline: bool,
-}
-
-/// Why a controller stops serving.
-enum End {
-    Asked,
-    Behind,
-    RolledBack,
 }
 
 fn main() -> std::process::ExitCode {
@@ -122,27 +116,23 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         service::ready();
         let end = loop {
             tokio::select! {
-                () = daemon.behind() => break End::Behind,
-                () = daemon.rolled_back() => break End::RolledBack,
-                () = daemon.removed() => {
-                    service::stopping("removed from its site");
-                    return service::extending(daemon.stop_removed()).await;
-                }
+                end = daemon.must_end() => break end,
                 _ = terminate.recv() => break End::Asked,
                 _ = interrupt.recv() => break End::Asked,
                 () = &mut lifeline, if arguments.stdin_lifeline => break End::Asked,
                 _ = hangup.recv() => daemon.reload(),
             }
         };
-        match end {
-            End::Asked => {
-                service::stopping("draining");
-                service::extending(daemon.stop()).await;
-                return Ok(());
-            }
-            End::Behind => daemon.stop_behind().await?,
-            End::RolledBack => daemon.stop().await,
+        let last_words = match end {
+            End::Asked => Some("draining"),
+            End::Removed => Some("removed from its site"),
+            End::Behind | End::RolledBack => None,
+        };
+        if let Some(status) = last_words {
+            service::stopping(status);
+            return service::extending(daemon.stop(end)).await;
         }
+        daemon.stop(end).await?;
         // The new program would not learn of a signal that has arrived meanwhile.
         tokio::select! {
             biased;

@@ -427,7 +427,7 @@ fn no_code_is_unfinished_and_no_test_is_ignored() {
 }
 
 #[test]
-fn unsafe_code_is_limited_to_kernels_and_the_fake_gpu_library() {
+fn unsafe_code_is_limited_to_kernels_and_fake_libraries() {
     // Unsafe code is allowed in kernels, for mapping their memory, and for the C functions of a
     // library.
     let allowed = [
@@ -435,6 +435,7 @@ fn unsafe_code_is_limited_to_kernels_and_the_fake_gpu_library() {
         "agent/kernels/src/",
         "tests/gpu/nvml/src/",
         "tests/gpu/simulator/src/api",
+        "tests/simulation/src/kernel/calls",
     ];
     check("unsafe code outside its homes", |source, line| {
         let used = line

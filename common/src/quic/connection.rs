@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ const LATE_STREAMS: usize = 64;
 /// thousand open streams and is overloaded.
 const ROOM: Duration = Duration::from_secs(5);
 
+/// quinn's own ids are addresses, which differ from run to run and are used again.
+static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
+
 /// A connection to a node whose identity was checked. Cheap to clone; it closes when the last clone
 /// and the last stream are dropped.
 #[derive(Clone)]
@@ -35,6 +39,7 @@ pub struct Connection(pub(super) Arc<Inner>);
 pub(super) struct Inner {
     pub(super) quinn: quinn::Connection,
     pub(super) peer: Identity,
+    id: usize,
     level: u16,
     own_role: Role,
     refusals: Arc<Refusals>,
@@ -80,6 +85,7 @@ impl Connection {
         Self(Arc::new(Inner {
             quinn,
             peer,
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             level,
             own_role,
             refusals,
@@ -256,9 +262,9 @@ impl Connection {
         self.0.quinn.close_reason().map(|error| describe(&error))
     }
 
-    /// Distinguishes this connection from others to the same peer for as long as it exists.
+    /// Distinguishes this connection from all others of this process. Later ones have higher ids.
     pub fn stable_id(&self) -> usize {
-        self.0.quinn.stable_id()
+        self.0.id
     }
 
     /// The current estimate of the round-trip time.

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use izar_common::id::ProjectId;
+use izar_common::planted::Bug;
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
-use izar_common::{blob, wire};
+use izar_common::{blob, durable, wire};
 use izar_state::command::{Command, Rejection, Reply};
 use izar_state::erasures::Erasure;
 
@@ -157,15 +158,22 @@ pub fn repeat(raft: Raft, data_dir: &Path) -> anyhow::Result<impl Future<Output 
             anyhow::Ok(())
         });
         while let Some(batch) = batches.recv().await {
-            insist(&raft, Command::RepeatErasures(batch)).await;
+            if !Bug::SkipsErasuresAfterRestore.is_planted() {
+                insist(&raft, Command::RepeatErasures(batch)).await;
+            }
         }
         if !matches!(reading.await, Ok(Ok(()))) {
             log::error!(path:% = path.display(); "cannot read the erasures to repeat; this controller does not serve until it is restarted");
             return std::future::pending().await;
         }
         // If the file stays, the next start proposes it again, which changes nothing.
-        let _ = std::fs::remove_file(hash_path);
-        let _ = std::fs::remove_file(path);
+        let _ = spawn_blocking(move || {
+            // The hash without its list would stop the next start.
+            let _ = std::fs::remove_file(&hash_path);
+            durable::sync_parent(&hash_path)?;
+            std::fs::remove_file(path)
+        })
+        .await;
     })
 }
 

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
+use izar_common::planted::Bug;
 use izar_common::wire::{Tagged, level};
 use izar_consensus::raft::Raft;
 use izar_state::State;
@@ -154,6 +155,10 @@ impl Dates {
             .filter(|(node, _)| members.get(node).is_some_and(|it| voters.contains(&it.id)))
             .filter_map(|(_, ahead_ms)| ahead_ms);
         let agreed_ms = agreed(votes.collect(), voters.len());
+        let agreed_ms = Bug::TrustsLeadersClock
+            .is_planted()
+            .then_some(0)
+            .or(agreed_ms);
         let mut comparison = Comparison {
             majority_ms: agreed_ms.map(|ms| own_ms.saturating_add_signed(ms)),
             own_ms,

@@ -39,6 +39,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Secrets in one command; each takes a few hundred bytes.
 const SECRETS_AT_ONCE: usize = 200;
 
+/// Reseals this controller's search indexes, and counts those that needed it.
+pub type ResealIndexes = Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<u64>> + Send + Sync>;
+
 /// What replacing the key needs.
 pub struct Parts {
     pub raft: Raft,
@@ -48,8 +51,7 @@ pub struct Parts {
     pub keyring: Keyring,
     pub problems: Problems,
     pub data_dir: PathBuf,
-    /// Reseals this controller's search indexes, and counts those that needed it.
-    pub reseal_indexes: Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<u64>> + Send + Sync>,
+    pub reseal_indexes: ResealIndexes,
 }
 
 /// A handle to this controller's part in replacing the key. Cheap to clone.

@@ -64,6 +64,7 @@ use izar_state::command::{Batch, Command, Origin, Rejection, Reply};
 use izar_state::{Config, State};
 
 use crate::texts::{self, Texts};
+pub use applier::observe;
 pub use behalf::on_behalf_of;
 pub use fingerprints::Fingerprints;
 pub use health::Hindrance;

@@ -40,6 +40,7 @@ use anyhow::ensure;
 use futures_util::future;
 use izar_common::events;
 use izar_common::id::{NodeId, Role};
+use izar_common::planted::Bug;
 use izar_common::quic::{self, Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::seal::MasterKey;
 use izar_common::tasks;
@@ -92,6 +93,9 @@ pub async fn remember(
     members::refuse_removed(options)?;
     let memory = raft::memory(options)?;
     if memory == Memory::Begun || Search::new(options)?.options().members.len() == 1 {
+        return Ok(());
+    }
+    if memory == Memory::None && Bug::StartsAfterLostDisk.is_planted() {
         return Ok(());
     }
     if memory == Memory::Behind {

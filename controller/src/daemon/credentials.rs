@@ -8,11 +8,9 @@ use izar_admin::control::oidc::Oidc;
 use izar_cluster::objects::Bucket;
 use izar_cluster::{objects, traces};
 use izar_common::id::Role;
-use izar_common::seal::{MasterKey, Pepper};
 use izar_common::tls;
 use izar_config::Config;
-use izar_config::secrets::Held;
-use izar_consensus::raft::reports;
+use izar_node::Keys;
 
 /// Everything that is read from those files.
 pub struct Credentials {
@@ -22,14 +20,6 @@ pub struct Credentials {
     pub oidc: Option<Arc<Oidc>>,
     pub bucket: Option<Bucket>,
     pub receivers: Vec<Arc<alerts::Receiver>>,
-}
-
-/// The secrets that all controllers of a cluster share.
-pub struct Keys {
-    pub pepper: Arc<Pepper>,
-    pub master: Arc<MasterKey>,
-    /// Names the master keys in the configuration: the current one, the next and the previous.
-    pub held: Held,
 }
 
 impl Credentials {
@@ -42,26 +32,6 @@ impl Credentials {
             bucket: config.objects.clone().map(Bucket::new).transpose()?,
             receivers: alerts::receivers(&config.alerts)?,
         })
-    }
-}
-
-impl Keys {
-    fn load(config: &Config) -> anyhow::Result<Self> {
-        let pepper = config.secrets.load_pepper()?;
-        let (master, held) = config.secrets.load_master_key()?;
-        Ok(Self {
-            pepper: Arc::new(pepper),
-            master: Arc::new(master),
-            held,
-        })
-    }
-
-    /// The public names by which controllers compare their keys.
-    pub fn names(&self) -> reports::Secrets {
-        reports::Secrets {
-            pepper: self.pepper.name(),
-            master_key: self.master.fingerprint(),
-        }
     }
 }
 

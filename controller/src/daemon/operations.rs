@@ -1,73 +1,54 @@
-//! Builds what operators see and steer: the monitor, alerts, metrics, the site's date, the replacement
-//! of the master key, and the admin API.
+//! Builds what operators see and steer: the monitor, alerts, metrics and the admin API.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use izar_admin::alerts::{self, Alerts};
 use izar_admin::control::{self, Control};
 use izar_admin::monitor::{self, Monitor};
 use izar_admin_types::alerts::Alarm;
-use izar_cluster::dates::Dates;
-use izar_cluster::problems::Problems;
-use izar_cluster::rotation::{self, Rotation};
+use izar_cluster::rotation::Rotation;
 use izar_common::tls::Certificates;
+use izar_common::wire::handshake::Open;
 use izar_common::{disk, incidents};
 use izar_config::Config;
-use izar_consensus::rejoin;
+use izar_node::Node;
 
-use super::background::Background;
-use super::cluster::Cluster;
 use super::measured;
-use super::member::Member;
 use super::requests::Requests;
 
 /// What is watched and steered.
 #[derive(Clone, Copy)]
 pub struct Parts<'a> {
     pub config: &'a Config,
-    pub member: &'a Member,
-    pub cluster: &'a Cluster,
+    pub node: &'a Node,
     pub requests: &'a Requests,
     pub certificates: &'a Arc<Certificates>,
-    pub problems: &'a Problems,
 }
 
 /// The parts for operators, while the daemon starts.
 pub struct Operations<'a> {
-    pub monitor: Monitor,
-    /// The copies of the state that are on their way to other controllers.
-    pub sending: rejoin::Sending,
+    monitor: Monitor,
     parts: Parts<'a>,
     rotation: Rotation,
-    dates: Dates,
     disk: Arc<disk::Seen>,
-    clock_ahead_ms: Arc<AtomicU64>,
 }
 
 impl<'a> Operations<'a> {
-    pub fn start(parts: Parts<'a>, background: &Background) -> Self {
-        let Parts {
+    pub fn start(parts: Parts<'a>) -> Self {
+        let Node {
             member,
             cluster,
+            clock_ahead_ms,
             problems,
             ..
-        } = parts;
+        } = parts.node;
         let raft = &member.raft;
-        let rotation = rotation(parts);
-        background.restarting("rotation", rotation.clone(), Rotation::run);
+        let knowledge = parts.requests.knowledge.clone();
+        let rotation = parts.node.start_rotation(Box::new(move || {
+            let knowledge = knowledge.clone();
+            Box::pin(async move { knowledge.reseal().await })
+        }));
 
-        let clock_ahead_ms = Arc::new(AtomicU64::new(0));
-        let dates = Dates::new(
-            raft.clone(),
-            member.options.audit_ms,
-            clock_ahead_ms.clone(),
-        );
-        background.restarting("clocks", dates.clone(), Dates::run);
-        let watched_dates = dates.clone();
-        problems.watch(Alarm::DateUnconfirmed, move || watched_dates.trouble());
-        let watched_dates = dates.clone();
-        problems.watch(Alarm::WrongClock, move || watched_dates.own_trouble());
         let state = raft.state().clone();
         problems.watch(Alarm::ForeignBackups, move || {
             state.read(control::history::foreign_backups)
@@ -91,22 +72,35 @@ impl<'a> Operations<'a> {
         });
         Self {
             monitor,
-            sending: rejoin::Sending::default(),
             parts,
             rotation,
-            dates,
             disk,
-            clock_ahead_ms,
         }
+    }
+
+    /// Answers what other controllers ask about this one's requests and metrics.
+    pub fn answer_peers(&self) -> izar_node::Answer {
+        let turns = self.parts.requests.handles.turns.clone();
+        let monitor = self.monitor.clone();
+        Arc::new(move |open, sender, receiver| {
+            let turns = turns.clone();
+            let monitor = monitor.clone();
+            Box::pin(async move {
+                match open {
+                    Open::Explain => control::explain::serve(&turns, sender, receiver).await,
+                    _ => monitor.serve(sender).await,
+                }
+            })
+        })
     }
 
     pub fn alerts(&self, receivers: Vec<Arc<alerts::Receiver>>) -> Arc<Alerts> {
         let config = self.parts.config;
         let parts = alerts::Parts {
-            raft: self.parts.member.raft.clone(),
-            sites: self.parts.cluster.sites.clone(),
+            raft: self.parts.node.member.raft.clone(),
+            sites: self.parts.node.cluster.sites.clone(),
             monitor: self.monitor.clone(),
-            problems: self.parts.problems.clone(),
+            problems: self.parts.node.problems.clone(),
             cluster: config.cluster.clone(),
             site: config.site.clone(),
         };
@@ -117,24 +111,26 @@ impl<'a> Operations<'a> {
     pub fn control(&self, alerts: Arc<Alerts>, api: izar_admin_types::Api) -> Arc<Control> {
         let Parts {
             config,
-            member,
-            cluster,
+            node,
             requests,
             ..
         } = self.parts;
+        let Node {
+            member, cluster, ..
+        } = node;
         Control::new(control::Parts {
-            dates: self.dates.clone(),
+            dates: node.dates.clone(),
             upgrade: cluster.upgrade.clone(),
             monitor: self.monitor.clone(),
             alerts,
-            sending: self.sending.clone(),
+            sending: node.sending.clone(),
             raft: member.raft.clone(),
             sites: cluster.sites.clone(),
             agents: cluster.agents.clone(),
             health: requests.handles.health.clone(),
             keys: requests.handles.keys.clone(),
             turns: requests.handles.turns.clone(),
-            catalog: cluster.catalog.clone(),
+            catalog: requests.catalog.clone(),
             objects: cluster.objects.clone(),
             metrics: requests.metrics.clone(),
             indexes_purged: requests.knowledge.purged(),
@@ -154,14 +150,19 @@ impl<'a> Operations<'a> {
     }
 
     /// Adds the metrics, and starts the loops that watch a controller that serves.
-    pub fn watch(self, alerts: Arc<Alerts>, background: &Background) {
+    pub fn watch(self, alerts: Arc<Alerts>) {
         let Parts {
             config,
-            cluster,
+            node,
             certificates,
-            problems,
             ..
         } = self.parts;
+        let Node {
+            cluster,
+            background,
+            problems,
+            ..
+        } = node;
         let metrics = &self.parts.requests.metrics;
         measured::comparison(metrics, self.monitor.snapshots());
         measured::alarms(metrics, problems.clone(), cluster.agents.clone());
@@ -170,13 +171,10 @@ impl<'a> Operations<'a> {
         measured::fall_backs(metrics, cluster.agents.clone());
         cluster.sites.measure(metrics);
         cluster.objects.clone().measure(metrics);
-        measured::clock(metrics, self.clock_ahead_ms);
+        measured::clock(metrics, node.clock_ahead_ms.clone());
 
         background.restarting("monitor", self.monitor, Monitor::run);
         background.restarting("alerts", alerts, Alerts::run);
-        background.restarting("leaving", cluster.leaving.clone(), |leaving| async move {
-            leaving.watch().await
-        });
         background.restarting("certificates", certificates.clone(), |dates| async move {
             dates.watch_dates().await
         });
@@ -186,21 +184,4 @@ impl<'a> Operations<'a> {
             |(folder, seen)| async move { disk::watch(&folder, &seen).await },
         );
     }
-}
-
-fn rotation(parts: Parts<'_>) -> Rotation {
-    let knowledge = parts.requests.knowledge.clone();
-    Rotation::new(rotation::Parts {
-        raft: parts.member.raft.clone(),
-        sites: parts.cluster.sites.clone(),
-        master_key: parts.member.keys.master.clone(),
-        held: parts.member.keys.held.clone(),
-        keyring: parts.cluster.keyring.clone(),
-        problems: parts.problems.clone(),
-        data_dir: parts.config.data_dir.clone(),
-        reseal_indexes: Box::new(move || {
-            let knowledge = knowledge.clone();
-            Box::pin(async move { knowledge.reseal().await })
-        }),
-    })
 }

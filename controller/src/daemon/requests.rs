@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use izar_cluster::catalog::Catalog;
 use izar_cluster::gauges;
 use izar_cluster::metrics::Metrics;
-use izar_cluster::problems::Problems;
 use izar_cluster::traces::Traces;
 use izar_config::Config;
 use izar_gateway::Gateway;
@@ -12,6 +12,7 @@ use izar_gateway::access::Access;
 use izar_inference::Handles;
 use izar_inference::cache::Cache;
 use izar_inference::provisional::Provisional;
+use izar_node::{Cluster, Member, Node};
 use izar_services::background::Backgrounds;
 use izar_services::batches::Batches;
 use izar_services::file_tags::FileTags;
@@ -19,13 +20,12 @@ use izar_services::knowledge::Knowledge;
 use izar_services::speech::Transcriber;
 use izar_services::tuning::Tuning;
 
-use super::background::Background;
-use super::cluster::Cluster;
 use super::fitness::Fitness;
-use super::member::Member;
+use super::models;
 
 /// The parts that requests pass through.
 pub struct Requests {
+    pub catalog: Catalog,
     pub metrics: Arc<Metrics>,
     pub handles: Handles,
     pub tags: Arc<FileTags>,
@@ -38,13 +38,15 @@ pub struct Requests {
 }
 
 impl Requests {
-    pub fn start(
-        config: &Config,
-        member: &Member,
-        cluster: &Cluster,
-        background: &Background,
-        problems: &Problems,
-    ) -> anyhow::Result<Self> {
+    pub fn start(config: &Config, node: &Node) -> anyhow::Result<Self> {
+        let Node {
+            member,
+            cluster,
+            background,
+            problems,
+            ..
+        } = node;
+        let catalog = models::start_catalog(config, node);
         let raft = &member.raft;
         let provisional = Provisional::open(&config.data_dir)?;
         background.vital(
@@ -68,7 +70,7 @@ impl Requests {
             raft: raft.clone(),
             sites: cluster.sites.clone(),
             agents: cluster.agents.clone(),
-            catalog: cluster.catalog.clone(),
+            catalog: catalog.clone(),
             objects: cluster.objects.clone(),
             cache,
             audit: cluster.audit.clone(),
@@ -87,7 +89,7 @@ impl Requests {
         );
         background.restarting("fitness", fitness, Fitness::run);
         Ok(Self::with_services(
-            config, member, cluster, handles, metrics,
+            config, member, cluster, catalog, handles, metrics,
         ))
     }
 
@@ -95,6 +97,7 @@ impl Requests {
         config: &Config,
         member: &Member,
         cluster: &Cluster,
+        catalog: Catalog,
         handles: Handles,
         metrics: Arc<Metrics>,
     ) -> Self {
@@ -125,6 +128,7 @@ impl Requests {
             tuning: Tuning::new(&handles, raft.clone()),
             transcriber: Transcriber::new(&handles, cluster.agents.clone()),
             batches: Batches::new(&handles, raft.clone(), izar_api::batch_endpoints(&gateway)),
+            catalog,
             metrics,
             handles,
             knowledge,

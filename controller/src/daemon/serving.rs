@@ -11,12 +11,12 @@ use izar_common::tasks;
 use izar_config::Config;
 use izar_consensus::raft::Raft;
 use izar_gateway::request::background::admitter;
+use izar_node::Background;
 use izar_services::knowledge::Knowledge;
 use izar_services::runner::Runner;
 use izar_services::{background, batches};
 use tokio_util::sync::CancellationToken;
 
-use super::background::Background;
 use super::requests::Requests;
 
 /// Serves the admin socket: the `inherited` one, or a new one.

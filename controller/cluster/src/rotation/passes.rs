@@ -10,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use izar_admin_types::master_key::{Pass, Resealing};
 use izar_common::durable;
+use izar_common::planted::Bug;
 use izar_state::State;
 use izar_state::base::text::{Text, TextId};
 use serde::{Deserialize, Serialize};
@@ -134,7 +135,7 @@ impl Rotation {
         position.progress.checked += batch.checked;
         position.progress.unreadable += batch.unreadable;
         position.progress.resealed += batch.resealed.len() as u64;
-        if !batch.resealed.is_empty() {
+        if !batch.resealed.is_empty() && !Bug::SkipsResealing.is_planted() {
             position.has_found = true;
             self.blocking(move |parts| parts.raft.texts().replace(batch.resealed))
                 .await?;

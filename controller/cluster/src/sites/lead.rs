@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use izar_admin_types::sites::Comparison;
 use izar_common::clock::wall_ms;
+use izar_common::planted::Bug;
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::texts::Texts;
 use izar_state::base::text::TextId;
@@ -142,12 +143,12 @@ impl Link {
             self.add_objects(&mut shipment).await;
         }
 
-        let Answer::Merged { trail } = self
-            .contacts
-            .ask(&Request::Merge(shipment.clone().into()))
-            .await?
-        else {
-            return Err(Failure::Version);
+        let request = Request::Merge(shipment.clone().into());
+        let trail = match self.contacts.ask(&request).await {
+            Ok(Answer::Merged { trail }) => trail,
+            Ok(_) => return Err(Failure::Version),
+            Err(Failure::Unreachable) if Bug::ForgetsLostShipment.is_planted() => 0,
+            Err(failure) => return Err(failure),
         };
         let receipt = shipment.receipt(&records, made_ms, trail);
         let is_complete = receipt.complete_at_ms.is_some();

@@ -4,8 +4,8 @@
 //! as an entry is applied. `keeper` makes the changes durable afterwards, together with the index
 //! that they belong to.
 
-use std::sync::Arc;
 use std::sync::mpsc::Receiver;
+use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, bail, ensure};
 use izar_common::clock::Clock;
@@ -16,7 +16,7 @@ use izar_disk::Write;
 use izar_state::audit::Frames;
 use izar_state::base::merkle::Tree;
 use izar_state::cluster::level::Program;
-use izar_state::command::{Batch, Origin};
+use izar_state::command::{Batch, Origin, Reply};
 use izar_state::{Config, Shared};
 use raft::eraftpb::{Entry, EntryType};
 use tokio::sync::watch;
@@ -37,6 +37,13 @@ pub const QUEUE: usize = 64;
 /// Entries that are applied under one lock. Readers of the state wait that long, a few milliseconds
 /// at most.
 const LOCKED: usize = 16;
+
+static OBSERVER: OnceLock<fn(&Batch, &[Reply])> = OnceLock::new();
+
+/// Shows `observer` every batch that this process applies from now on. The simulation counts commands so.
+pub fn observe(observer: fn(&Batch, &[Reply])) {
+    OBSERVER.get_or_init(|| observer);
+}
 
 /// The index of an entry, and its batch if it has one.
 type Decoded = (u64, Option<Batch>);
@@ -172,6 +179,9 @@ impl Applier {
         let mut texts = Vec::new();
         for (batch, result) in results {
             self.clock.see(batch.at);
+            if let Some(observer) = OBSERVER.get() {
+                observer(batch, &result.replies);
+            }
             if batch.origin == self.origin && !result.ignored && !self.old_copy.abstains() {
                 self.unsettled.settle(batch.seq, result.replies);
             }

@@ -25,6 +25,7 @@ use anyhow::Context;
 use futures_util::future;
 use izar_common::durable;
 use izar_common::id::NodeId;
+use izar_common::planted::Bug;
 use izar_common::quic::Endpoint;
 use izar_state::State;
 use izar_state::cluster::members::Stage;
@@ -132,7 +133,7 @@ impl OldCopy {
     /// Makes this member abstain, and begins the recovery.
     pub(super) fn notice(&self, evidence: String) {
         self.phase.send_if_modified(|phase| {
-            let is_news = !phase.abstains();
+            let is_news = !phase.abstains() && !Bug::IgnoresOldCopy.is_planted();
             if is_news {
                 *phase = Phase::Asking {
                     evidence,

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_common::planted::Bug;
 use raft::ReadState;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -71,7 +72,7 @@ impl Reads {
                 if let Some(index) = self.ask(&mut number).await
                     && self
                         .applied
-                        .wait_for(|applied| *applied >= index)
+                        .wait_for(|applied| *applied >= index || Bug::ReadsBeforeApply.is_planted())
                         .await
                         .is_ok()
                 {

@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
+use izar_common::planted::Bug;
 use izar_common::vitals::Vital;
 use raft::eraftpb::{Entry, HardState, Message};
 
@@ -106,6 +107,10 @@ pub fn run(
             purge,
             messages,
         } = group;
+        if Bug::AcknowledgesBeforeSync.is_planted() {
+            inbox.persisted(number);
+            net.send(messages.clone(), inbox);
+        }
         let anything = !entries.is_empty() || hard_state.is_some() || truncated.is_some();
         if anything && let Err(error) = disk.write(&entries, hard_state.as_ref(), truncated) {
             fatal("write the raft log", &error.into());
@@ -116,6 +121,7 @@ pub fn run(
         inbox.persisted(number);
         net.send(messages, inbox);
         if purge > 0
+            && !Bug::SkipsPurge.is_planted()
             && let Err(error) = disk.purge(purge)
         {
             fatal("purge the raft log", &error);

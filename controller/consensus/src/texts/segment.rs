@@ -11,6 +11,7 @@ use std::path::Path;
 use bytes::Bytes;
 use izar_common::durable;
 use izar_common::id::TenantId;
+use izar_common::planted::Bug;
 use izar_common::wire::checksum;
 use izar_state::base::text::{Text, TextId};
 
@@ -85,6 +86,9 @@ pub fn append(path: &Path, length: u32, texts: &[Text]) -> io::Result<Vec<Span>>
 
 /// Overwrites records with zeros.
 pub fn wipe(path: &Path, spans: &[Span]) -> io::Result<()> {
+    if Bug::KeepsErasedText.is_planted() {
+        return Ok(());
+    }
     let file = File::options().write(true).open(path)?;
     for span in spans {
         file.write_all_at(&vec![0; span.bytes as usize], span.offset.into())?;

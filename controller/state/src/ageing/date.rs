@@ -4,6 +4,7 @@
 //! restart explains the difference. Both allowances are used up and refill within a day, so many small
 //! jumps count like one large one.
 
+use izar_common::planted::Bug;
 use serde::{Deserialize, Serialize};
 
 use super::DAY_MS;
@@ -100,7 +101,9 @@ impl Date {
         next.has_gap |= tick.has_gap || elapsed_ms < tick.elapsed_ms;
         next.pass(elapsed_ms);
         match shown_ms {
-            Some(shown_ms) if next.allow(shown_ms) => next.trust(shown_ms, life),
+            Some(shown_ms) if next.allow(shown_ms) || Bug::TrustsLeadersClock.is_planted() => {
+                next.trust(shown_ms, life)
+            }
             _ => next.is_trusted = false,
         }
         next.following(self)

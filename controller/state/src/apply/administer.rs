@@ -2,6 +2,7 @@
 //!
 //! The record is made by the entry that makes the change, so neither exists without the other.
 
+use izar_common::planted::Bug;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
@@ -25,7 +26,10 @@ impl State {
         now_ms: u64,
         command: &Command,
     ) -> Result<(), Rejection> {
-        let allowed = self.check_authority(authority, now_ms);
+        let allowed = match Bug::SkipsKeyAtCommit.is_planted() {
+            true => Ok(()),
+            false => self.check_authority(authority, now_ms),
+        };
         let Command::Administer { call, effect } = command else {
             allowed?;
             return self.run(step, proposer, command);

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::NodeId;
+use izar_common::planted::Bug;
 use izar_common::wire::Wire;
 use serde::{Deserialize, Serialize};
 
@@ -135,7 +136,7 @@ impl Cluster {
         if let Some(proposer) = self.origins.get(&origin.node) {
             step.save(proposer);
         }
-        admitted
+        admitted || Bug::RepeatsBatches.is_planted()
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use izar_admin_types::alerts::Alarm;
 use izar_cluster::agents::Agents;
 use izar_cluster::audit::Audit;
-use izar_cluster::catalog::{self, Catalog};
 use izar_cluster::kms::Keyring;
 use izar_cluster::leave::Leaving;
 use izar_cluster::objects::{Bucket, Objects};
@@ -28,12 +27,11 @@ pub struct Cluster {
     pub sites: Sites,
     pub agents: Agents,
     pub upgrade: Upgrade,
-    pub catalog: Catalog,
     pub leaving: Leaving,
 }
 
 impl Cluster {
-    pub async fn start(
+    pub(crate) async fn start(
         config: &Config,
         member: &Member,
         tls: &NodeTls,
@@ -70,7 +68,6 @@ impl Cluster {
         let agents = Agents::start(raft.clone(), models.clone(), keyring.clone());
         let upgrade = Upgrade::new(&member.options, raft.clone(), agents.clone());
         background.restarting("upgrade", upgrade.clone(), Upgrade::run);
-        let catalog = start_catalog(config, member, &sites, background);
         let address = member.endpoint.local_addr();
         match TcpListener::bind(address).await {
             Ok(listener) => agents.serve_tripwires(listener),
@@ -87,7 +84,6 @@ impl Cluster {
             sites,
             agents,
             upgrade,
-            catalog,
             leaving: Leaving::new(raft.clone(), member.endpoint.clone()),
         })
     }
@@ -134,34 +130,4 @@ fn start_sites(
     let sites = Sites::bind(settings, parts)?;
     background.vital("partner", sites.clone().run());
     Ok(sites)
-}
-
-fn start_catalog(
-    config: &Config,
-    member: &Member,
-    sites: &Sites,
-    background: &Background,
-) -> Catalog {
-    let Member {
-        raft,
-        models,
-        endpoint,
-        ..
-    } = member;
-    let group = raft.clone();
-    let catalog = Catalog::start(
-        raft.config(),
-        models.clone(),
-        endpoint.clone(),
-        move || group.others(),
-        config.partner.as_ref().map(|_| sites.clone()),
-        &background.tasks,
-        background.end.clone(),
-    );
-    background.restarting(
-        "model-sweep",
-        (raft.clone(), models.clone()),
-        |(raft, models)| catalog::sweep::run(raft, models),
-    );
-    catalog
 }

@@ -17,8 +17,8 @@ use izar_state::command::Command;
 use tokio::sync::watch;
 
 use super::background::Background;
-use super::credentials::Keys;
 use super::damage::Damage;
+use super::keys::Keys;
 use super::{expiry, leadership};
 
 /// A running member.
@@ -34,7 +34,7 @@ pub struct Member {
 
 impl Member {
     /// Opens the data directory, or fills it from another controller, and joins the group.
-    pub async fn start(
+    pub(crate) async fn start(
         config: &Config,
         keys: Keys,
         endpoint: Arc<quic::Endpoint>,
@@ -76,7 +76,7 @@ impl Member {
     }
 
     /// Starts the loops that follow who belongs to the group.
-    pub fn follow_group(&self, background: &Background) {
+    pub(crate) fn follow_group(&self, background: &Background) {
         let raft = &self.raft;
         background.vital(
             "revoked-certificates",
@@ -103,7 +103,7 @@ impl Member {
     }
 
     /// Starts the loops that find and mend damaged data.
-    pub fn watch_data(&self, config: &Config, background: &Background, problems: &Problems) {
+    pub(crate) fn watch_data(&self, config: &Config, background: &Background, problems: &Problems) {
         let mender = Mender {
             codec: izar_backup::copy::CODEC,
             raft: self.raft.clone(),
@@ -132,7 +132,7 @@ impl Member {
     }
 
     /// Starts the loops that wait until the controller serves.
-    pub fn start_upkeep(&self, background: &Background) {
+    pub(crate) fn start_upkeep(&self, background: &Background) {
         let raft = &self.raft;
         background.restarting("orphans", raft.clone(), close_orphans);
         background.restarting("expiry", raft.clone(), expiry::run);

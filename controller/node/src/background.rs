@@ -1,4 +1,4 @@
-//! A group of supervised tasks that the daemon stops together.
+//! A group of supervised tasks that a controller stops together.
 
 use izar_common::tasks;
 use tokio_util::sync::CancellationToken;

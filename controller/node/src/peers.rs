@@ -3,60 +3,60 @@
 
 use std::sync::Arc;
 
-use izar_admin::control;
-use izar_admin::monitor::Monitor;
+use futures_util::future::BoxFuture;
 use izar_cluster::agents::Agents;
 use izar_cluster::leave::Leaving;
 use izar_cluster::peers;
 use izar_common::id::Role;
 use izar_common::wire::handshake::Open;
 use izar_common::{blob, quic, tasks};
+use izar_config::Config;
 use izar_consensus::rejoin::Giver;
 use izar_consensus::{members, raft};
-use izar_inference::turns::Turns;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::background::Background;
-use super::operations::{Operations, Parts};
+use super::Node;
 
-/// Starts to accept connections.
-pub fn serve(parts: Parts<'_>, operations: &Operations<'_>, background: &Background) {
-    let Parts {
-        config,
-        member,
-        cluster,
-        requests,
-        ..
-    } = parts;
-    let peers = Peers {
-        driver: member.driver.clone(),
-        store: member.models.clone(),
-        trail: member.raft.on_disk().sealed().clone(),
-        turns: requests.handles.turns.clone(),
-        monitor: operations.monitor.clone(),
-        giver: Giver {
-            codec: izar_backup::copy::CODEC,
-            sending: operations.sending.clone(),
-            raft: member.raft.clone(),
+/// Answers the streams that ask about requests and metrics, `Open::Explain` and `Open::Reading`.
+pub type Answer = Arc<
+    dyn Fn(Open, quic::Sender, quic::Receiver) -> BoxFuture<'static, anyhow::Result<()>>
+        + Send
+        + Sync,
+>;
+
+impl Node {
+    /// Starts to accept connections.
+    pub fn serve_peers(&self, config: &Config, answer: Answer) {
+        let member = &self.member;
+        let peers = Peers {
+            driver: member.driver.clone(),
             store: member.models.clone(),
-            key: member.keys.master.clone(),
-            cluster: config.cluster.clone(),
-            one: Arc::new(Semaphore::new(1)),
-        },
-        leaving: cluster.leaving.clone(),
-    };
-    let accepting = accept(
-        member.endpoint.clone(),
-        cluster.agents.clone(),
-        peers,
-        config.is_drill(),
-        background.end.clone(),
-    );
-    background
-        .tasks
-        .spawn(tasks::vital("peer-listener", accepting));
+            trail: member.raft.on_disk().sealed().clone(),
+            answer,
+            giver: Giver {
+                codec: izar_backup::copy::CODEC,
+                sending: self.sending.clone(),
+                raft: member.raft.clone(),
+                store: member.models.clone(),
+                key: member.keys.master.clone(),
+                cluster: config.cluster.clone(),
+                one: Arc::new(Semaphore::new(1)),
+            },
+            leaving: self.cluster.leaving.clone(),
+        };
+        let accepting = accept(
+            member.endpoint.clone(),
+            self.cluster.agents.clone(),
+            peers,
+            config.is_drill(),
+            self.background.end.clone(),
+        );
+        self.background
+            .tasks
+            .spawn(tasks::vital("peer-listener", accepting));
+    }
 }
 
 /// Accepts connections from other controllers and agents until `end` is cancelled.
@@ -96,8 +96,7 @@ struct Peers {
     store: blob::Store,
     /// Sealed audit segments.
     trail: blob::Store,
-    turns: Arc<Turns>,
-    monitor: Monitor,
+    answer: Answer,
     giver: Giver,
     leaving: Leaving,
 }
@@ -122,11 +121,10 @@ impl Peers {
                     let (peers, peer) = (self.clone(), connection.peer().clone());
                     tasks.spawn(tasks::job("peer-request", async move {
                         let served = match open {
-                            Open::Explain => control::explain::serve(&peers.turns, sender, receiver).await,
+                            Open::Explain | Open::Reading => (peers.answer)(open, sender, receiver).await,
                             Open::Rejoin => peers.giver.serve(&peer, sender, receiver).await,
                             Open::Members => members::news::serve(&peers.giver.raft, &peers.giver.key, sender, receiver).await,
                             Open::Report => peers.giver.raft.serve_report(&peer.node, sender, receiver).await,
-                            Open::Reading => peers.monitor.serve(sender).await,
                             Open::About => peers::serve(peers.leaving.presence(), sender).await,
                             _ => blob::serve_from([&peers.store, &peers.trail], sender, receiver).await,
                         };

@@ -1,0 +1,730 @@
+//! Generators of the commands whose effect no client checks. They use few names, so that commands meet.
+
+use izar_common::health::gpu::{Action, Hold, Repair, RepairOutcome};
+use izar_common::id::{ContextId, DeploymentId, Hash, ProjectId, Role, TurnId};
+use izar_common::tls::Revocation;
+use izar_common::wire::Tagged;
+use izar_state::access::filters::Filter;
+use izar_state::access::keys;
+use izar_state::access::nonces::Nonce;
+use izar_state::access::policy::Policy;
+use izar_state::access::removals::Removal;
+use izar_state::access::safeguards::Safeguards;
+use izar_state::base::text::TextId;
+use izar_state::cluster::{alerts, histories};
+use izar_state::command::{Command, Rejection, import_exchanges, import_part};
+use izar_state::conversations::background::{Background, Stop};
+use izar_state::conversations::{Exchange, Link};
+use izar_state::deployments::options::{DeploymentOptions, Options};
+use izar_state::deployments::repairs::Target;
+use izar_state::erasures::Erasure;
+use izar_state::fixture::{self, name};
+use izar_state::items::objects::{self, Queue, SpaceId};
+use izar_state::items::tags::Tags;
+use izar_state::items::{self, Class, Item, Part};
+use izar_state::sites::{self, Drill, Fault, Life};
+use izar_state::turns::quota::{Exceeded, Request};
+use izar_state::turns::{Once, Opening};
+use izar_state::{Config, Credential, Deployment, Key, Project, State, Tenant, audit};
+use rand::seq::IteratorRandom;
+use rand::{random, random_range};
+
+use super::TENANT;
+use crate::clients;
+use crate::controller::Controller;
+use crate::history::pick;
+
+type Drawn = Option<Vec<Command>>;
+
+/// What a generator works with.
+pub struct Draw {
+    controller: Controller,
+    config: Config,
+    project: ProjectId,
+    now_ms: u64,
+}
+
+/// Asks the other site for a part of its quota, as a request does that is refused for the lack of one.
+pub async fn ask_for_share(controller: &Controller, rejection: &Rejection) {
+    if let Rejection::Quota(Exceeded::Share(need)) = rejection {
+        controller.sites.ask_for_rights(need).await;
+    }
+}
+
+fn one(command: Command) -> Drawn {
+    Some(vec![command])
+}
+
+fn any<T>(choices: impl IntoIterator<Item = T>) -> Option<T> {
+    choices.into_iter().choose(&mut rand::rng())
+}
+
+/// One of two names with this beginning.
+fn either<T: std::str::FromStr<Err: std::fmt::Debug>>(beginning: &str) -> T {
+    name(&format!("{beginning}-{}", random_range(0..2)))
+}
+
+impl Draw {
+    pub fn new(controller: &Controller) -> Self {
+        Self {
+            controller: controller.clone(),
+            config: controller.raft.state().read(State::config_snapshot),
+            project: name(TENANT),
+            now_ms: controller.raft.clock().now().ms(),
+        }
+    }
+
+    fn state<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        self.controller.raft.state().read(look)
+    }
+
+    /// Encrypted bytes, as the master key's replacement expects them.
+    fn seal(&self, context: &[u8]) -> Vec<u8> {
+        let key = self.controller.master_key.of_tenant(&name(TENANT));
+        key.seal(context, b"some text")
+    }
+}
+
+/// Keys, tenants and projects.
+impl Draw {
+    fn key_pair(&self) -> Option<&Key> {
+        any(self
+            .config
+            .keys
+            .values()
+            .filter(|key| key.id.as_str().starts_with("key-pair")))
+    }
+
+    fn secret(&self, key: &Key) -> Vec<u8> {
+        let context = keys::access_key(&key.id);
+        self.controller
+            .master_key
+            .seal(context.as_bytes(), &random::<[u8; 16]>())
+    }
+
+    pub fn create_key_pair(&self) -> Drawn {
+        let Command::CreateKey(mut key) =
+            clients::key(&format!("key-pair{}", random::<u32>()), TENANT)
+        else {
+            unreachable!("it creates a key");
+        };
+        key.credential = Credential::Pair {
+            secrets: vec![self.secret(&key)],
+        };
+        one(Command::CreateKey(key))
+    }
+
+    pub fn delete_key(&self) -> Drawn {
+        let key = self.key_pair()?.id.clone();
+        Some(vec![
+            Command::RevokeKey(key.clone()),
+            Command::DeleteKey(key),
+        ])
+    }
+
+    pub fn rehash_key(&self) -> Drawn {
+        one(Command::RehashKey {
+            key: name(TENANT),
+            secret_hash: Hash(random()),
+            pepper: Hash(random()),
+        })
+    }
+
+    pub fn set_policy(&self) -> Drawn {
+        one(Command::SetPolicy {
+            key: self.key_pair()?.id.clone(),
+            policy: Policy {
+                burst: Some(random_range(1..100)),
+                ..Policy::default()
+            },
+        })
+    }
+
+    pub fn set_note(&self) -> Drawn {
+        one(Command::SetNote {
+            key: name(TENANT),
+            note: random::<u16>().to_string(),
+        })
+    }
+
+    pub fn add_secret(&self) -> Drawn {
+        let key = self.key_pair()?;
+        one(Command::AddSecret {
+            key: key.id.clone(),
+            sealed: self.secret(key),
+        })
+    }
+
+    pub fn retire_secret(&self) -> Drawn {
+        one(Command::RetireSecret(self.key_pair()?.id.clone()))
+    }
+
+    pub fn put_tenant(&self) -> Drawn {
+        one(Command::PutTenant(Tenant {
+            weight: random_range(1..100),
+            ..Tenant::new(either("tenant"))
+        }))
+    }
+
+    pub fn put_project(&self) -> Drawn {
+        let tenant = pick(&mut rand::rng(), &[TENANT, "tenant-0", "tenant-1"]);
+        one(Command::PutProject(Project {
+            deadline_ms: random_range(0..1_000),
+            ..Project::new(either("project"), name(tenant))
+        }))
+    }
+
+    pub fn remove_project(&self) -> Drawn {
+        let project = either("project");
+        self.config.projects.get(&project)?;
+        one(Command::Remove(Removal::Project(project)))
+    }
+
+    pub fn put_filter(&self) -> Drawn {
+        let words = format!("[block]\nword{}\n", random::<u8>());
+        one(Command::PutFilter(Filter::new(
+            self.project.clone(),
+            &words,
+        )))
+    }
+
+    pub fn remove_filter(&self) -> Drawn {
+        one(Command::RemoveFilter(self.project.clone()))
+    }
+
+    pub fn set_safeguards(&self) -> Drawn {
+        one(Command::SetSafeguards(Tagged(Safeguards {
+            separation: random(),
+        })))
+    }
+}
+
+/// Models and GPUs.
+impl Draw {
+    fn deployment(&self) -> Option<&Deployment> {
+        any(self.config.deployments.values())
+    }
+
+    pub fn register_model(&self) -> Drawn {
+        one(Command::RegisterModel(fixture::manifest()))
+    }
+
+    pub fn remove_model(&self) -> Drawn {
+        one(Command::RemoveModel(*any(self.config.models.keys())?))
+    }
+
+    pub fn deploy(&self) -> Drawn {
+        let deployment = Deployment {
+            id: either("deployment"),
+            ..fixture::deployment(random_range(1..4))
+        };
+        Some(vec![
+            Command::RegisterModel(fixture::manifest()),
+            Command::Deploy(deployment),
+        ])
+    }
+
+    pub fn redeploy(&self) -> Drawn {
+        let was = self.deployment()?.clone();
+        let deployment = Deployment {
+            replicas: random_range(1..9),
+            ..was.clone()
+        };
+        one(Command::Redeploy { was, deployment })
+    }
+
+    pub fn undeploy(&self) -> Drawn {
+        one(Command::Undeploy(self.deployment()?.id.clone()))
+    }
+
+    pub fn set_alias(&self) -> Drawn {
+        let target: DeploymentId = self.deployment()?.id.clone();
+        one(Command::SetAlias {
+            alias: either("alias"),
+            deployment: Some(target).filter(|_| random()),
+        })
+    }
+
+    pub fn set_options(&self) -> Drawn {
+        let deployment = self.deployment()?.id.clone();
+        let options = Tagged(Options {
+            max_answer_tokens: Some(random_range(1..100)),
+            idle_after_s: Some(3_600),
+            ..Options::default()
+        });
+        one(Command::SetOptions {
+            was: self.config.options_of(&deployment),
+            new: DeploymentOptions {
+                deployment,
+                options,
+            },
+        })
+    }
+
+    pub fn set_asleep(&self) -> Drawn {
+        one(Command::SetAsleep {
+            deployment: self.deployment()?.id.clone(),
+            asleep: random(),
+        })
+    }
+
+    /// There are no agents, so a plan has no workers.
+    pub fn set_plan(&self) -> Drawn {
+        let mut plan = self.config.plan.clone();
+        let based_on = plan.version;
+        plan.version += 1;
+        one(Command::SetPlan { based_on, plan })
+    }
+
+    pub fn hold_gpu(&self) -> Drawn {
+        let hold = Hold {
+            gpu: either("gpu"),
+            quarantined: rand::random_bool(0.2),
+            reason: "it is too hot".into(),
+            repair: Repair::Reset,
+            standing: false,
+            boot: "first".into(),
+        };
+        one(Command::HoldGpu {
+            agent: name("agent"),
+            hold,
+            fell_ms: Some(self.now_ms).filter(|_| rand::random_bool(0.2)),
+        })
+    }
+
+    pub fn release_gpu(&self) -> Drawn {
+        one(Command::ReleaseGpu {
+            gpu: any(self.config.gpus.keys())?.clone(),
+            reason: "it works".into(),
+            operator: random(),
+        })
+    }
+
+    pub fn order_repair(&self) -> Drawn {
+        let record = any(self.config.gpus.values())?;
+        one(Command::OrderRepair {
+            agent: record.agent.clone(),
+            action: Action::Reset,
+            gpus: vec![Target {
+                gpu: record.gpu.clone(),
+                index: record.index,
+            }],
+        })
+    }
+
+    pub fn end_repair(&self) -> Drawn {
+        one(Command::EndRepair {
+            id: *any(self.config.repairs.keys())?,
+            outcome: any(RepairOutcome::ALL)?,
+            reason: "it has ended".into(),
+        })
+    }
+}
+
+/// Turns and conversations.
+impl Draw {
+    fn opening(&self) -> Opening {
+        self.controller.opening(TENANT)
+    }
+
+    fn exchange(&self) -> Option<Exchange> {
+        self.state(|state| any(state.contexts(&self.project, None).flatten()))
+    }
+
+    fn wipes(&self) -> Vec<Erasure> {
+        self.state(|state| state.wipes(&name(TENANT), &self.project))
+    }
+
+    pub fn store_turn(&self) -> Drawn {
+        let mut opening = self.opening();
+        let turn = opening.turn;
+        let parent = self.exchange().filter(|_| random());
+        opening.once = Some(Once {
+            name: Hash([random_range(0..20); 32]),
+            request: Hash([0; 32]),
+        });
+        opening
+            .details
+            .sources
+            .extend(self.file().map(|file| file.id).filter(|_| random()));
+        opening.terms.link = Some(Link {
+            context: parent
+                .as_ref()
+                .map_or(ContextId(turn), |it| it.link.context),
+            parent: parent.map(|it| it.turn),
+            branches: true,
+        });
+        let append = Command::AppendTurn {
+            turn,
+            outcome: clients::finished(),
+            sealed: self.seal(&TextId::exchange(turn).0),
+        };
+        Some(vec![Command::OpenTurn(opening), append])
+    }
+
+    pub fn resume_turn(&self) -> Drawn {
+        let unfinished = |state: &State| {
+            let turns = state
+                .turns()
+                .filter(|it| it.opening.project == self.project && !it.is_finished());
+            any(turns).map(|turn| turn.opening.clone())
+        };
+        let Opening { turn, key, .. } = self.state(unfinished)?;
+        let origin = self.controller.raft.origin().clone();
+        let outcome = clients::finished();
+        Some(vec![
+            Command::ResumeTurn { turn, key, origin },
+            Command::CloseTurn { turn, outcome },
+        ])
+    }
+
+    pub fn adopt_turn(&self) -> Drawn {
+        self.controller.config.partner.as_ref()?;
+        one(Command::AdoptTurn(self.opening()))
+    }
+
+    pub fn count_request(&self) -> Drawn {
+        one(Command::CountRequest(Request {
+            key: name(TENANT),
+            nonce: Some(Nonce {
+                signed_ms: self.now_ms,
+                digest: random_range(0..10),
+            }),
+            rate_ms: self.now_ms,
+        }))
+    }
+
+    /// Gives a project a small quota, and uses more than one site's share of it.
+    pub fn spend_quota(&self) -> Drawn {
+        const OWNER: &str = "frugal";
+        let mut project = Project::new(name(OWNER), name(OWNER));
+        project.policy.calls_per_day = Some(4);
+        let mut commands = vec![
+            Command::PutTenant(Tenant::new(name(OWNER))),
+            Command::PutProject(project),
+        ];
+        commands
+            .extend((!self.config.keys.contains_key(OWNER)).then(|| clients::key(OWNER, OWNER)));
+        commands.extend((0..3).map(|_| Command::OpenTurn(self.controller.opening(OWNER))));
+        Some(commands)
+    }
+
+    pub fn submit(&self) -> Drawn {
+        let Opening {
+            tenant,
+            project,
+            key,
+            turn,
+            ..
+        } = self.opening();
+        let sealed = self.seal(&TextId::request(turn).0);
+        let request = Background {
+            tenant,
+            project,
+            key,
+            turn,
+            parent: None,
+            once: None,
+            bytes: sealed.len() as u32,
+            expires_ms: 0,
+            stop: None,
+        };
+        one(Command::Submit { request, sealed })
+    }
+
+    pub fn stop_background(&self) -> Drawn {
+        let (project, turn) = self.state(|state| any(state.unfinished_backgrounds()).cloned())?;
+        let stop = Stop::Cancelled;
+        one(Command::StopBackground {
+            project,
+            turn,
+            stop,
+        })
+    }
+
+    pub fn erase_project(&self) -> Drawn {
+        one(Command::Erase {
+            project: self.project.clone(),
+            turn: self.exchange().map(|it| it.turn).filter(|_| random()),
+        })
+    }
+
+    pub fn import_turn(&self) -> Drawn {
+        let exchange = self.exchange()?;
+        let sealed = self.seal(&TextId::exchange(exchange.turn).0);
+        one(import_exchanges(&self.wipes(), vec![(exchange, sealed)]))
+    }
+}
+
+/// Files and the object store.
+impl Draw {
+    fn file(&self) -> Option<Item> {
+        self.state(|state| any(state.items(&self.project, Class::File, ..)))
+    }
+
+    fn new_part(&self) -> (Part, Vec<u8>) {
+        let mut part = self.controller.file(TENANT);
+        let sealed = self.seal(&part.text().0);
+        part.bytes = sealed.len() as u32;
+        (part, sealed)
+    }
+
+    pub fn put_file(&self) -> Drawn {
+        let (part, sealed) = self.new_part();
+        one(Command::Items(items::Order::Put(part, sealed)))
+    }
+
+    pub fn import_file(&self) -> Drawn {
+        let (part, sealed) = self.new_part();
+        let tenant = izar_state::retention::Order::Tenant(name(TENANT));
+        let mut commands = vec![import_part(&self.wipes(), part, sealed)];
+        commands.extend(rand::random_bool(0.3).then_some(Command::Erasures(tenant)));
+        Some(commands)
+    }
+
+    pub fn abandon_file(&self) -> Drawn {
+        let (mut part, sealed) = self.new_part();
+        part.item.parts = 2;
+        let abandon = items::Order::Abandon(self.project.clone(), part.item.id);
+        Some(
+            [items::Order::Put(part, sealed), abandon]
+                .map(Command::Items)
+                .into(),
+        )
+    }
+
+    pub fn remove_file(&self) -> Drawn {
+        let Item {
+            key, project, id, ..
+        } = self.file()?;
+        one(Command::Items(items::Order::Remove {
+            key,
+            project,
+            item: id,
+        }))
+    }
+
+    pub fn tag_file(&self) -> Drawn {
+        let tags = Tags {
+            project: self.project.clone(),
+            item: self.file()?.id,
+            key: random_range(1..3),
+            purpose: 1,
+            name: random(),
+            attributes: Vec::new(),
+        };
+        one(Command::Items(items::Order::Tag(vec![Tagged(tags)])))
+    }
+
+    pub fn open_space(&self) -> Drawn {
+        one(Command::Objects(objects::Order::Open(SpaceId(random()))))
+    }
+
+    pub fn adopt_spaces(&self) -> Drawn {
+        one(Command::Objects(objects::Order::Adopt { lost: Vec::new() }))
+    }
+
+    pub fn put_object(&self) -> Drawn {
+        let (part, sealed) = self.new_part();
+        one(Command::Objects(objects::Order::Put(part, sealed)))
+    }
+
+    pub fn move_object(&self) -> Drawn {
+        let part = self.state(|state| any(state.lasting_parts_of(&self.project)))?;
+        let sealed = self.seal(&part.text().0);
+        one(Command::Objects(objects::Order::Moved(part, sealed)))
+    }
+
+    pub fn end_object_task(&self) -> Drawn {
+        let queues = [
+            Queue::Moves,
+            Queue::FileDeletions,
+            Queue::ModelDeletions,
+            Queue::Rechecks,
+        ];
+        let task = self.state(|state| {
+            any(queues
+                .into_iter()
+                .flat_map(|it| state.object_tasks(it, None, 4)))
+        })?;
+        one(Command::Objects(objects::Order::Done(task)))
+    }
+
+    pub fn begin_model_file(&self) -> Drawn {
+        let hash = fixture::manifest().text.hash;
+        one(Command::Objects(objects::Order::BeginModelFile {
+            hash,
+            bytes: 10,
+        }))
+    }
+
+    pub fn complete_model_file(&self) -> Drawn {
+        let hash = fixture::manifest().text.hash;
+        let began = self.state(|state| Some(state.model_file(&hash)?.began))?;
+        one(Command::Objects(objects::Order::CompleteModelFile {
+            hash,
+            began,
+        }))
+    }
+
+    pub fn drop_model_files(&self) -> Drawn {
+        one(Command::Objects(objects::Order::DropModelFiles))
+    }
+}
+
+/// The audit trail and alerts.
+impl Draw {
+    fn alert(&self) -> alerts::Name {
+        alerts::Name {
+            rule: either("rule"),
+            subject: String::new(),
+        }
+    }
+
+    pub fn record_call(&self) -> Drawn {
+        let call = audit::Call {
+            turn: TurnId::random(self.now_ms),
+            address: [192, 0, 2, 1].into(),
+            project: None,
+            key: None,
+            request: "GET /v1/models".into(),
+            status: 401,
+            code: None,
+        };
+        one(Command::Audit(audit::Order::Calls {
+            calls: vec![call],
+            omitted: random_range(0..2),
+        }))
+    }
+
+    pub fn add_text_key(&self) -> Drawn {
+        let id = Hash(random());
+        one(Command::Audit(audit::Order::AddTextKey(audit::TextKey {
+            id,
+            tenant: name(TENANT),
+            project: self.project.clone(),
+            created_ms: self.now_ms,
+            sealed: self.seal(&id.0),
+        })))
+    }
+
+    pub fn record_text(&self) -> Drawn {
+        one(Command::Audit(audit::Order::Text(audit::Text {
+            turn: TurnId::random(self.now_ms),
+            project: self.project.clone(),
+            is_answer: random(),
+            part: 0,
+            sealed_with: *any(self.config.text_keys.keys())?,
+            sealed: "AAAA".into(),
+        })))
+    }
+
+    pub fn hold_trail(&self) -> Drawn {
+        one(Command::Audit(audit::Order::Hold(audit::LegalHold {
+            name: either("hold"),
+            reason: "a lawsuit".into(),
+            since_ms: self.now_ms,
+        })))
+    }
+
+    pub fn release_trail(&self) -> Drawn {
+        one(Command::Audit(audit::Order::Release(
+            any(self.config.holds.keys())?.clone(),
+        )))
+    }
+
+    pub fn note_forwarded(&self) -> Drawn {
+        one(Command::Audit(audit::Order::Forwarded(
+            audit::Position::new(1, 0),
+        )))
+    }
+
+    pub fn note_model_key(&self) -> Drawn {
+        one(Command::Audit(audit::Order::NoteModelKey {
+            agent: name("agent"),
+            revision: fixture::manifest().revision(),
+        }))
+    }
+
+    pub fn update_alerts(&self) -> Drawn {
+        one(Command::Alerts(alerts::Order::Update {
+            fire: vec![(self.alert(), "it is too slow".into())],
+            resolve: vec![self.alert()],
+        }))
+    }
+
+    pub fn note_notified(&self) -> Drawn {
+        let change =
+            self.state(|state| any(state.alerts().alerts.values()).map(alerts::Alert::change))?;
+        one(Command::Alerts(alerts::Order::Notified {
+            receiver: "mail".into(),
+            alerts: vec![change],
+        }))
+    }
+
+    pub fn silence(&self) -> Drawn {
+        one(Command::Alerts(alerts::Order::Silence(alerts::Silence {
+            name: self.alert(),
+            until_ms: self.now_ms + 60_000,
+            reason: "it is known".into(),
+            author: "unix:root".into(),
+        })))
+    }
+
+    pub fn unsilence(&self) -> Drawn {
+        one(Command::Alerts(alerts::Order::Unsilence(self.alert())))
+    }
+}
+
+/// The cluster and the other site.
+impl Draw {
+    fn to_partner(&self, order: sites::Order) -> Drawn {
+        self.state(State::lives)?;
+        one(Command::Sites(order))
+    }
+
+    pub fn revoke_certificates(&self) -> Drawn {
+        one(Command::RevokeCertificates(Revocation {
+            role: Role::Agent,
+            node: name("agent"),
+            before_s: (self.now_ms / 1_000).cast_signed(),
+        }))
+    }
+
+    pub fn note_foreign_backups(&self) -> Drawn {
+        one(Command::History(histories::Order::NoteForeign(
+            random_range(0..3),
+        )))
+    }
+
+    pub fn resend(&self) -> Drawn {
+        self.to_partner(sites::Order::Resend(vec![self.exchange()?.context_name()]))
+    }
+
+    /// It names no bucket, because sending rows again would hide those that replication has lost.
+    pub fn repair(&self) -> Drawn {
+        self.to_partner(sites::Order::Repair(Default::default()))
+    }
+
+    /// The configuration allows no drills, so only the row is written.
+    pub fn plan_drill(&self) -> Drawn {
+        self.to_partner(sites::Order::Drill(Drill {
+            fault: Fault::Link,
+            from_ms: self.now_ms,
+            until_ms: self.now_ms + 1_000,
+        }))
+    }
+
+    pub fn note_rival(&self) -> Drawn {
+        self.to_partner(sites::Order::NoteRival(Life(random())))
+    }
+
+    /// An operator may do so only for a life that is running, which is certain while none was replaced.
+    pub fn take_back(&self) -> Drawn {
+        let life = self
+            .state(State::lives)
+            .filter(|_| crate::ledger::ledger().restore.is_none())?
+            .to;
+        self.to_partner(sites::Order::TakeBack(life))
+    }
+}

@@ -1,0 +1,211 @@
+//! The end of a history. Without faults, the sites must soon serve, agree, and hold all that clients were told.
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::thread::{JoinHandle, sleep};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use izar_common::clock::wall_ms;
+use izar_common::wire::Tagged;
+use izar_state::ageing::{Confirmation, Order};
+use izar_state::command::Command;
+
+use crate::checks::{data, register, trail};
+use crate::controller::Controller;
+use crate::faults::{self, is_ready};
+use crate::ledger::{Look, ledger};
+use crate::trace::{self, fail, tell};
+use crate::world::{SITE_NAMES, ServerId, World};
+use crate::{clients, kernel};
+
+/// How long the operator may need for the procedure that is under way. It can have many restarts.
+const FINISH_WITHIN: Duration = Duration::from_secs(300);
+/// How long every controller may need to serve again.
+const SERVE_WITHIN: Duration = Duration::from_secs(60);
+/// How long replicas and sites may need to agree, and erasures to complete.
+const SETTLE_WITHIN: Duration = Duration::from_secs(120);
+const TRY_EVERY: Duration = Duration::from_millis(500);
+
+pub fn run(world: &World, operator: JoinHandle<()>, clients: JoinHandle<()>) {
+    world.have_clients_ended.store(true, SeqCst);
+    clients.join().expect("a panic ends the history");
+    within(
+        FINISH_WITHIN,
+        "the operator's procedure does not finish",
+        || {
+            ensure!(operator.is_finished(), "--verbose shows what it waits for");
+            Ok(())
+        },
+    );
+    // An operator switches a removed server off, whether or not it has noticed.
+    for id in world.those(|server| !server.is_member) {
+        world.with(id, |server| {
+            server.is_enabled = false;
+            kernel::with(|kernel| kernel.kill(server.machine));
+        });
+    }
+    await_service(world);
+    within(SERVE_WITHIN, "a call gets no answer", || {
+        let running = ledger().running_calls.clone();
+        ensure!(
+            running
+                .iter()
+                .all(|id| kernel::with(|it| it.end_of(*id).is_some())),
+            "its controller serves"
+        );
+        Ok(())
+    });
+
+    for site in world.sites() {
+        within(SETTLE_WITHIN, "the date is not confirmed", || {
+            world.call(world.members(site)[0], confirm_date)
+        });
+    }
+    settle(world);
+    // Everything is now said to be on disk, and erased texts to be gone from it.
+    if rand::random_bool(0.3) {
+        tell("all servers: power cut");
+        world
+            .sites()
+            .for_each(|site| faults::cut_site(world, site, Duration::ZERO));
+        await_service(world);
+        settle(world);
+    }
+
+    for id in members(world) {
+        within(
+            SETTLE_WITHIN,
+            "something that clients were told does not hold",
+            || world.call(id, check_all),
+        );
+        within(SETTLE_WITHIN, "erased data stays on a disk", || {
+            let (site, machine) = world.with(id, |server| (server.site, server.machine));
+            let disk = kernel::with(|kernel| kernel.machine(machine).disk.image());
+            data::check_no_trace(&disk, Look::now(site, true)).context(world.name(id))
+        });
+    }
+    check_registers(world);
+}
+
+/// Repeats an attempt until it succeeds, and fails the history if that takes too long.
+pub fn within(limit: Duration, failure: &str, mut attempt: impl FnMut() -> anyhow::Result<()>) {
+    let deadline = kernel::running_time() + limit;
+    while let Err(error) = attempt() {
+        if kernel::running_time() > deadline {
+            fail(format_args!("{failure} (after {limit:?}): {error:#}"));
+        }
+        trace::note(format_args!("waiting: {error:#}"));
+        sleep(TRY_EVERY);
+    }
+}
+
+fn members(world: &World) -> Vec<ServerId> {
+    world.those(|server| server.is_member)
+}
+
+fn await_service(world: &World) {
+    within(SERVE_WITHIN, "a controller does not serve again", || {
+        members(world)
+            .into_iter()
+            .try_for_each(|id| is_ready(world, id))
+    });
+}
+
+/// clocks.md: if the clocks are right and the date does not follow them, the operator confirms it.
+async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
+    controller.raft.read_index().await?;
+    let clock_ms = wall_ms();
+    let has_date = controller
+        .raft
+        .state()
+        .read(izar_state::State::has_replicated_date);
+    let date = controller
+        .dates
+        .date()
+        .filter(|_| has_date)
+        .context("the site has no date yet")?;
+    if date.accepts(clock_ms) {
+        return Ok(());
+    }
+    tell("the operator confirms the date");
+    let confirmation = Confirmation {
+        clock_ms,
+        keeps_ages: false,
+    };
+    let command = Command::Ageing(Order::Confirm(Tagged(confirmation)));
+    controller
+        .administer("confirm the date".into(), command)
+        .await
+}
+
+fn settle(world: &World) {
+    if world.sites().len() == 2 {
+        within(SETTLE_WITHIN, "the sites do not converge", || {
+            world.call(world.members(0)[0], async |controller| {
+                let comparison = controller.sites.compare().await?;
+                ensure!(
+                    comparison.differing + comparison.unsettled == 0,
+                    "{comparison:?}"
+                );
+                Ok(())
+            })
+        });
+    }
+    for site in world.sites() {
+        within(SETTLE_WITHIN, "the replicas do not converge", || {
+            compare_replicas(world, site)
+        });
+    }
+}
+
+fn compare_replicas(world: &World, site: usize) -> anyhow::Result<()> {
+    let look = async |controller: Controller| {
+        controller.raft.read_index().await?;
+        controller.raft.state().read(|state| {
+            let is_erasing = state.log_has_erased() || state.has_pending_erasures();
+            ensure!(!is_erasing, "an erasure is not complete");
+            Ok((state.applied(), state.digest()))
+        })
+    };
+    let members = world.members(site);
+    let (applied, digest) = world.call(members[0], look)?;
+    for id in &members[1..] {
+        let (other_applied, other) = world.call(*id, look)?;
+        ensure!(other_applied == applied, "the state is still changing");
+        if other != digest {
+            let [one, other] = [members[0], *id].map(|id| world.name(id));
+            fail(format_args!(
+                "replicas differ: {one} and {other} have other rows at entry {applied}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+async fn check_all(controller: Controller) -> anyhow::Result<()> {
+    let look = Look::now(controller.site, true);
+    clients::read_register(&controller).await?;
+    data::catch_up(&controller).await?;
+    data::check_keys(&controller, look);
+    let things = ledger().things.len();
+    for index in 0..things {
+        data::read(&controller, index, look).await?;
+    }
+    trail::check_charges(&controller, look)?;
+    trail::check_records(&controller, look).await
+}
+
+fn check_registers(world: &World) {
+    let all = ledger().accesses.clone();
+    for (site, life) in world.sites().flat_map(|site| [(site, 0), (site, 1)]) {
+        let own = all
+            .iter()
+            .filter(|access| (access.site, access.life) == (site, life));
+        if let Some(why) = register::contradiction(&own.copied().collect::<Vec<_>>()) {
+            fail(format_args!(
+                "reads are not linearizable at site {}: {why}",
+                SITE_NAMES[site]
+            ));
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! One history, from its seed to its report.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use nix::sys::resource::{Resource, setrlimit};
+use rand::prelude::*;
+
+use crate::bugs::Bug;
+use crate::faults::{self, Fault};
+use crate::operator::{self, Task};
+use crate::world::World;
+use crate::{clients, commands, ending, kernel, trace};
+
+/// Histories begin at some time within the day after this Unix time, in January 2027.
+const FIRST_DAY: Duration = Duration::from_secs(1_799_000_000);
+/// Processor seconds after which a history counts as hanging. An unoptimized build needs up to a fifth.
+const CPU_LIMIT_S: u64 = 300;
+
+/// What a seed decides before anything runs. Each history has only some of the faults and tasks, so that
+/// those go deep instead of masking each other.
+pub struct Plan {
+    /// The number of controllers that each site begins with.
+    pub sizes: Vec<usize>,
+    pub tick_ms: u64,
+    /// How long threads wait for a processor at most, from the first start to the last check.
+    pub load: Duration,
+    /// How much longer they wait until the first leader has shown that it lasts.
+    pub first_load: Option<Duration>,
+    pub faults: Vec<Fault>,
+    /// Whether faults already strike while the sites start for the first time.
+    pub has_early_faults: bool,
+    /// For how long they strike once the sites are set up.
+    pub duration: Duration,
+    pub tasks: Vec<Task>,
+    /// The mean time between two calls of clients.
+    pub call_every: Duration,
+    /// Whether some files are large enough to make the log drop entries that an absent controller needs.
+    pub has_large_files: bool,
+}
+
+pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> ! {
+    let _ = setrlimit(Resource::RLIMIT_CPU, CPU_LIMIT_S, CPU_LIMIT_S + 1);
+    let mut random = SmallRng::seed_from_u64(seed);
+    let epoch = FIRST_DAY + Duration::from_secs(random.random_range(0..86_400));
+    let mut plan = Plan::draw(&mut random);
+    kernel::boot(random.random(), epoch);
+    trace::begin(plan.shape(), is_verbose);
+    izar_consensus::raft::observe(commands::count);
+    if let Some(bug) = bug {
+        bug.plant();
+        plan.faults.retain(|fault| !bug.excludes(*fault));
+    }
+
+    // From here on, `rand` draws from the kernel.
+    let world = Arc::new(World::install(plan));
+    let spawn = |role: fn(&World)| {
+        let world = world.clone();
+        thread::spawn(move || role(&world))
+    };
+    spawn(World::supervise);
+    let operator = spawn(operator::run);
+    let clients = spawn(clients::run);
+    faults::run(&world);
+
+    ending::run(&world, operator, clients);
+    trace::end(None)
+}
+
+impl Plan {
+    fn draw(random: &mut SmallRng) -> Self {
+        let sizes = match random.random_bool(0.65) {
+            true => vec![pick(random, &[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7])],
+            false => vec![
+                pick(random, &[1, 1, 2, 3, 3, 3, 3, 5]),
+                pick(random, &[1, 1, 1, 3, 3]),
+            ],
+        };
+        let load_ms = pick(random, &[0, 0, 0, 0, 0, 0, 1, 1, 20, 100]);
+        let first_load = (sizes == [3] && random.random_bool(0.25))
+            .then(|| Duration::from_millis(pick(random, &[150, 300])));
+        // Heartbeats are most of the work, so large sites send fewer.
+        let tick_ms = match sizes.iter().sum() {
+            ..=3 if load_ms > 1 || first_load.is_some() => 20,
+            ..=3 => pick(random, &[20, 50, 50, 100]),
+            _ => pick(random, &[20, 50, 100, 100, 100, 100]),
+        };
+        let kinds = random.random_range(2..=8);
+        let mut faults: Vec<_> = Fault::ALL.choose_multiple(random, kinds).copied().collect();
+        // Only a power cut shows what was not synced.
+        faults.push(pick(
+            random,
+            &[Fault::PowerCut, Fault::PowerCutAtWrite, Fault::SitePowerCut],
+        ));
+        let tasks = random.random_range(0..=3);
+        Self {
+            sizes,
+            tick_ms,
+            load: Duration::from_millis(load_ms),
+            first_load,
+            faults,
+            has_early_faults: random.random_bool(0.25),
+            duration: Duration::from_secs(random.random_range(6..=20)),
+            tasks: Task::ALL.choose_multiple(random, tasks).copied().collect(),
+            call_every: Duration::from_millis(pick(random, &[60, 120, 120, 250])),
+            has_large_files: random.random_bool(0.25),
+        }
+    }
+
+    fn shape(&self) -> String {
+        let sites = match self.sizes[..] {
+            [one] => format!("one site of {one}"),
+            [first, second] => format!("sites of {first} and {second}"),
+            _ => unreachable!("there are one or two sites"),
+        };
+        match self.load.as_millis() {
+            0 => sites,
+            ms => format!("{sites}, where threads wait up to {ms} ms"),
+        }
+    }
+}
+
+pub fn pick<T: Copy>(random: &mut impl Rng, choices: &[T]) -> T {
+    *choices.choose(random).expect("there is a choice")
+}

@@ -1,0 +1,251 @@
+//! What clients have asked and were told, and what follows from that. The checks know nothing else.
+//!
+//! Every exception that the manual makes to a promise is in this file, with the page that makes it.
+
+use std::sync::{LazyLock, Mutex, MutexGuard};
+use std::time::Duration;
+
+use izar_common::id::{KeyId, TurnId};
+
+use crate::checks::register::Access;
+use crate::kernel::{self, ProcessId};
+
+const MINUTE: Duration = Duration::from_secs(60);
+/// How long the tenant `Brief` keeps conversations, and how long audit records are kept.
+pub const BRIEF_HOURS: u32 = 1;
+const AUDIT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
+/// clocks.md, "What cannot be noticed": wrong clocks can make data expire this much earlier.
+const CLOCK_ALLOWANCE: Duration = Duration::from_secs(35 * 60);
+
+static LEDGER: LazyLock<Mutex<Ledger>> = LazyLock::new(Mutex::default);
+
+/// Its holder must not wait for anything, because it could be killed meanwhile.
+pub fn ledger() -> MutexGuard<'static, Ledger> {
+    LEDGER.lock().expect("a panic ends the history")
+}
+
+#[derive(Default)]
+pub struct Ledger {
+    pub things: Vec<Thing>,
+    /// Erasures of the whole tenant `Wiped`.
+    pub wipes: Vec<Wipe>,
+    pub turns: Vec<Turn>,
+    pub keys: Vec<Key>,
+    /// The reads and writes of each site's registers. Each write is also an audited act.
+    pub accesses: Vec<Access>,
+    pub restore: Option<Restore>,
+    /// The controller of each call that has no answer yet.
+    pub running_calls: Vec<ProcessId>,
+    has_had_wrong_clock: bool,
+    /// Whether that began before both sites had a replicated date.
+    was_date_unprotected: bool,
+}
+
+/// A site has acknowledged or shown something.
+#[derive(Debug, Clone, Copy)]
+pub struct Told {
+    pub site: usize,
+    pub at: Duration,
+    /// The client was also told that the other site has it.
+    pub is_replicated: bool,
+}
+
+/// A read, or another call whose answer is judged.
+#[derive(Debug, Clone, Copy)]
+pub struct Look {
+    pub site: usize,
+    pub began: Duration,
+    /// The faults have ended, and the sites say that they have exchanged everything.
+    pub is_final: bool,
+}
+
+/// The tenants of the checked data. Each has one project and one key of the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    Kept,
+    /// Its conversations soon expire.
+    Brief,
+    /// It is erased as a whole now and then.
+    Wiped,
+}
+
+/// A file, or a stored turn.
+#[derive(Debug, Clone)]
+pub struct Thing {
+    pub id: TurnId,
+    pub owner: Owner,
+    pub is_file: bool,
+    /// The index of the first turn of its conversation, or its own. Erasing that erases this one too.
+    pub root: usize,
+    pub content: Vec<u8>,
+    /// The end of its encrypted content, by which copies on a disk are found.
+    pub mark: Option<[u8; 16]>,
+    pub site: usize,
+    pub born: Duration,
+    pub stored: Vec<Told>,
+    pub is_erasure_asked: bool,
+    pub erased: Vec<Told>,
+}
+
+pub struct Wipe {
+    pub began: Duration,
+    pub done: Option<Told>,
+}
+
+#[derive(Clone)]
+pub struct Turn {
+    pub id: TurnId,
+    pub born: Duration,
+    pub is_refused: bool,
+    pub opened: Option<Told>,
+    pub finished: Option<Told>,
+}
+
+#[derive(Clone)]
+pub struct Key {
+    pub id: KeyId,
+    pub created: Option<Told>,
+    pub is_revocation_asked: bool,
+    pub revoked: Vec<Told>,
+}
+
+/// A site was restored. A history has one restore at most.
+#[derive(Debug, Clone, Copy)]
+pub struct Restore {
+    pub site: usize,
+    pub backup_began: Duration,
+    /// When the backup with the newest list of erasures began.
+    pub list_began: Duration,
+    /// When the site's old controllers had all stopped.
+    pub at: Duration,
+}
+
+impl Told {
+    pub fn now(site: usize) -> Self {
+        Self {
+            site,
+            at: kernel::now(),
+            is_replicated: false,
+        }
+    }
+}
+
+impl Look {
+    pub fn now(site: usize, is_final: bool) -> Self {
+        Self {
+            site,
+            began: kernel::now(),
+            is_final,
+        }
+    }
+}
+
+impl Owner {
+    pub const ALL: [Self; 3] = [Self::Kept, Self::Brief, Self::Wiped];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Kept => "kept",
+            Self::Brief => "brief",
+            Self::Wiped => "wiped",
+        }
+    }
+}
+
+impl Ledger {
+    pub fn end_call(&mut self, controller: ProcessId) {
+        let place = self.running_calls.iter().position(|id| *id == controller);
+        self.running_calls
+            .swap_remove(place.expect("the call has begun"));
+    }
+
+    pub fn note_wrong_clock(&mut self, is_date_replicated: bool) {
+        self.has_had_wrong_clock = true;
+        self.was_date_unprotected |= !is_date_replicated;
+    }
+
+    /// Whether a look must reflect what was told.
+    pub fn binds(&self, told: &Told, look: Look) -> bool {
+        self.binds_after(told, look, |restore| restore.backup_began)
+    }
+
+    /// The answer that obliges a look to find a thing.
+    pub fn promise_to_keep(&self, index: usize, look: Look) -> Option<Told> {
+        let thing = &self.things[index];
+        let root = &self.things[thing.root];
+        let may_be_gone = root.is_erasure_asked
+            || (thing.owner == Owner::Wiped && self.may_be_wiped(root))
+            || (!thing.is_file && self.may_have_expired(root, look));
+        let mut promises = thing.stored.iter().filter(|told| self.binds(told, look));
+        promises.next().copied().filter(|_| !may_be_gone)
+    }
+
+    /// The answer that forbids a look to find a thing.
+    pub fn promise_to_forget(&self, index: usize, look: Look) -> Option<Told> {
+        let thing = &self.things[index];
+        // access.md, "Erasure": a restore undoes the erasures after the newest list.
+        let binds = |told: &Told| self.binds_after(told, look, |restore| restore.list_began);
+        // access.md, "What an erasure covers": all that the site has stored when it applies the erasure.
+        let covering = |wipe: &Wipe| {
+            let done = wipe.done.filter(|_| thing.owner == Owner::Wiped)?;
+            let before_wipe = Look {
+                site: done.site,
+                began: wipe.began,
+                is_final: false,
+            };
+            thing
+                .stored
+                .iter()
+                .any(|told| self.binds(told, before_wipe))
+                .then_some(done)
+        };
+        let erasures = self.things[thing.root].erased.iter().copied();
+        erasures
+            .chain(self.wipes.iter().filter_map(covering))
+            .find(binds)
+    }
+
+    /// Whether an audit record of this age must still exist.
+    pub fn is_within_audit_retention(&self, born: Duration) -> bool {
+        kernel::now() - born < AUDIT_RETENTION - self.allowance()
+    }
+
+    /// How often a site was restored before this time.
+    pub fn life_at(&self, site: usize, at: Duration) -> u8 {
+        let is_restored = self.restore.is_some_and(|it| it.site == site && it.at < at);
+        is_restored.into()
+    }
+
+    fn binds_after(&self, told: &Told, look: Look, cut: impl Fn(&Restore) -> Duration) -> bool {
+        // backup.md, "Restore": everything after the backup is gone, unless the other site brings it back.
+        let is_undone = self.restore.is_some_and(|restore| {
+            restore.site == told.site && (cut(&restore)..restore.at).contains(&told.at)
+        });
+        // sites.md: by default nothing waits for the other site, so it binds only once they have caught up.
+        let has_arrived = look.is_final || (told.site == look.site && !is_undone);
+        told.at < look.began && has_arrived && (!is_undone || told.is_replicated)
+    }
+
+    /// access.md: an erasure spares only what its own site stores afterwards.
+    fn may_be_wiped(&self, root: &Thing) -> bool {
+        let spares =
+            |done: Told| done.site == root.site && done.at < root.born && self.restore.is_none();
+        self.wipes.iter().any(|wipe| !wipe.done.is_some_and(spares))
+    }
+
+    fn may_have_expired(&self, root: &Thing, look: Look) -> bool {
+        // clocks.md: below feature level 3 the clock decides, and after a restore it hides overdue conversations.
+        let goes_by_clock = self.was_date_unprotected
+            || (self.has_had_wrong_clock
+                && !look.is_final
+                && self.life_at(look.site, look.began) > 0);
+        let retention = BRIEF_HOURS * 60 * MINUTE;
+        goes_by_clock
+            || (root.owner == Owner::Brief
+                && kernel::now() - root.born >= retention - self.allowance())
+    }
+
+    fn allowance(&self) -> Duration {
+        CLOCK_ALLOWANCE * self.has_had_wrong_clock.into()
+    }
+}

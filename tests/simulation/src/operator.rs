@@ -1,0 +1,282 @@
+//! The operator sets the sites up, and then follows procedures of the manual while the faults strike.
+//!
+//! A step that fails is repeated. `ending` fails the history if the operator is not done soon after the faults.
+
+pub mod restore;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::SeqCst;
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use izar_admin_types::master_key::KeyStage;
+use izar_cluster::peers;
+use izar_common::id::NodeId;
+use izar_common::wire::{Tagged, level};
+use izar_state::cluster::members::{self, Addresses, Change, Stage};
+use izar_state::command::Command;
+use izar_state::fixture::name;
+use izar_state::{Project, State, Tenant};
+
+use crate::controller::Controller;
+use crate::history::pick;
+use crate::ledger::{BRIEF_HOURS, Owner};
+use crate::trace::{self, tell};
+use crate::world::{MasterKeys, SITE_NAMES, ServerId, World};
+use crate::{clients, commands};
+
+/// Longer than any history, so that these conversations must never expire.
+const KEPT_HOURS: u32 = 5_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Task {
+    /// The sites begin with their feature level held.
+    RaiseLevel,
+    AddController,
+    RemoveController,
+    BackUpAndRestore,
+    ReplaceMasterKey,
+}
+
+impl Task {
+    pub const ALL: &[Self] = &[
+        Self::RaiseLevel,
+        Self::AddController,
+        Self::RemoveController,
+        Self::BackUpAndRestore,
+        Self::ReplaceMasterKey,
+    ];
+}
+
+pub fn run(world: &World) {
+    set_up(world);
+    world.is_set_up.store(true, SeqCst);
+
+    // The other tasks need a higher level than the first.
+    let mut tasks = world.plan.tasks.clone();
+    tasks.sort_by_key(|task| *task != Task::RaiseLevel);
+    for task in &tasks {
+        pause(world.plan.duration / tasks.len() as u32 / 2);
+        if world.have_faults_ended.load(SeqCst) && *task != Task::RaiseLevel {
+            return;
+        }
+        let site = rand::random_range(world.sites());
+        match task {
+            Task::RaiseLevel => raise_level(world),
+            Task::AddController => add_controller(world, site),
+            Task::RemoveController => remove_controller(world, site),
+            Task::BackUpAndRestore => restore::back_up_and_restore(world, site),
+            Task::ReplaceMasterKey => replace_master_key(world),
+        }
+        trace::count(&format!("{task:?}"));
+    }
+}
+
+fn pause(longest: Duration) {
+    sleep(rand::random_range(Duration::ZERO..longest));
+}
+
+fn set_up(world: &World) {
+    world.insist(0, async |controller| {
+        for owner in Owner::ALL
+            .map(Owner::name)
+            .into_iter()
+            .chain([commands::TENANT])
+        {
+            let is_brief = owner == Owner::Brief.name();
+            let tenant = Tenant {
+                context_hours: if is_brief { BRIEF_HOURS } else { KEPT_HOURS },
+                ..Tenant::new(name(owner))
+            };
+            controller.propose(Command::PutTenant(tenant)).await?;
+            controller
+                .propose(Command::PutProject(Project::new(name(owner), name(owner))))
+                .await?;
+            // An earlier attempt may have created it.
+            controller.raft.propose(clients::key(owner, owner)).await?;
+        }
+        Ok(())
+    });
+    for id in world.all() {
+        // reliability.md: a disk must not be lost before its controller has taken part.
+        world.wait_until(|| crate::faults::is_ready(world, id).is_ok());
+    }
+    if !world.plan.tasks.contains(&Task::RaiseLevel) {
+        await_level(world);
+    }
+    tell("the sites are set up");
+}
+
+fn raise_level(world: &World) {
+    tell("the operator releases the feature level");
+    // A controller that is rolled back would hold it again.
+    let _maintenance = world.maintenance.lock();
+    for id in world.all() {
+        world.with(id, |server| server.snapshot = None);
+        let release = async |controller: Controller| controller.upgrade.set_hold(false).await;
+        world.wait_until(|| world.call(id, release).is_ok());
+    }
+    await_level(world);
+}
+
+fn await_level(world: &World) {
+    for site in world.sites() {
+        world.insist(site, async |controller| {
+            let usable = controller.raft.state().read(State::usable_level);
+            ensure!(
+                usable == level::NEWEST,
+                "the feature level is still {usable}"
+            );
+            Ok(())
+        });
+    }
+}
+
+fn add_controller(world: &World, site: usize) {
+    let _maintenance = world.maintenance.lock();
+    if world.members(site).len() == members::LIMIT {
+        return;
+    }
+    let raft_id = world.insist(site, async |controller| {
+        controller.raft.read_index().await?;
+        Ok(controller
+            .raft
+            .whole_members()
+            .context("its list is not whole")?
+            .last_id
+            + 1)
+    });
+    let id = world.add_server(site, raft_id);
+    let (node, address) = world.with(id, |server| (server.name.clone(), server.address()));
+    tell(format_args!("the operator adds {node}"));
+    let addresses = Addresses {
+        address,
+        partner_address: None,
+    };
+    change_members(world, site, node.clone(), Change::Add(addresses));
+    world.list_members(id);
+    world.with(id, |server| server.is_enabled = true);
+    await_stage(world, site, node, Some(Stage::Voting));
+}
+
+fn remove_controller(world: &World, site: usize) {
+    let _maintenance = world.maintenance.lock();
+    let members = world.members(site);
+    // Without its data, a controller cannot be a part of the smaller majority.
+    world.wait_until(|| {
+        members
+            .iter()
+            .all(|id| world.with(*id, |server| server.is_whole))
+    });
+    if members.len() == 1 {
+        return;
+    }
+    let id = pick(&mut rand::rng(), &members);
+    let node = world.name(id);
+    tell(format_args!("the operator removes {node}"));
+    world.with(id, |server| server.is_member = false);
+    change_members(world, site, node.clone(), Change::Remove);
+    await_stage(world, site, node, None);
+}
+
+/// Does what `izar controllers add` and `remove` do, until the change has begun.
+fn change_members(world: &World, site: usize, node: NodeId, change: Change) {
+    world.insist(site, async move |controller| {
+        let raft = &controller.raft;
+        raft.read_index().await?;
+        let list = raft.whole_members().context("its list is not whole")?;
+        let stage = list.get(&node).map(|member| member.stage);
+        let has_begun = match change {
+            Change::Remove => stage != Some(Stage::Voting),
+            _ => stage.is_some(),
+        };
+        if has_begun {
+            return Ok(());
+        }
+
+        let next = list.changed(&node, change)?;
+        let peers = peers::ask_members(raft).await.into_iter();
+        let mut answering: BTreeSet<_> = peers
+            .filter(|it| it.version.is_some())
+            .map(|it| it.node)
+            .collect();
+        answering.insert(raft.origin().node.clone());
+        next.check_reachable(&node, change, &answering)?;
+        controller
+            .administer(
+                "change the controllers".into(),
+                Command::SetMembers(Tagged(next)),
+            )
+            .await
+    });
+}
+
+fn await_stage(world: &World, site: usize, node: NodeId, wanted: Option<Stage>) {
+    world.insist(site, async move |controller| {
+        controller.raft.read_index().await?;
+        let stage = controller
+            .raft
+            .members()
+            .get(&node)
+            .map(|member| member.stage);
+        ensure!(stage == wanted, "{node} is still {stage:?}");
+        Ok(())
+    });
+    tell(format_args!(
+        "site {} has changed its controllers",
+        SITE_NAMES[site]
+    ));
+}
+
+/// Steps 2 to 4 of master-key.md.
+fn replace_master_key(world: &World) {
+    let steps = [
+        (0, Some(1), None, KeyStage::Switching),
+        (1, None, Some(0), KeyStage::Removable),
+        (1, None, None, KeyStage::Idle),
+    ];
+    for (current, next, previous, awaited) in steps {
+        let keys = MasterKeys {
+            current,
+            next,
+            previous,
+        };
+        tell(format_args!(
+            "the operator restarts each controller with {keys:?}"
+        ));
+        for id in world.those(|server| server.is_member) {
+            restart_with(world, id, keys);
+        }
+        for site in world.sites() {
+            world.insist(site, async move |controller| {
+                let status = controller.rotation.status().await;
+                ensure!(
+                    status.stage == awaited,
+                    "the master key's stage is {:?}: {:?}",
+                    status.stage,
+                    status.obstacle
+                );
+                Ok(())
+            });
+        }
+        // They are under keys that the site may no longer accept.
+        let _maintenance = world.maintenance.lock();
+        for id in world.all() {
+            world.with(id, |server| server.snapshot = None);
+        }
+    }
+}
+
+fn restart_with(world: &World, id: ServerId, keys: MasterKeys) {
+    let _maintenance = world.maintenance.lock();
+    let old = world.with(id, |server| {
+        server.master_keys = keys;
+        server.process.clone()
+    });
+    if let Some(old) = old {
+        old.terminate();
+        world.wait_until(|| old.has_ended());
+    }
+    world.wait_until(|| world.with(id, |server| server.is_serving()));
+}

@@ -1,0 +1,188 @@
+//! Backs a site up, and later restores it by hand, as backup.md says. The backups are kept in memory.
+
+use std::collections::BTreeMap;
+use std::io::{self, Cursor, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use izar_backup::chain::Chain;
+use izar_backup::erasures::{self, List};
+use izar_backup::restore::{Choices, restore};
+use izar_backup::take::Taking;
+use izar_backup::{Header, HistoryId};
+use izar_config::Config;
+use izar_consensus::raft::Options;
+use izar_state::State;
+use izar_state::cluster::histories;
+use izar_state::cluster::last_backup::LastBackup;
+use izar_state::command::Command;
+use izar_state::fixture::name;
+use izar_state::sites::Order;
+
+use super::pause;
+use crate::controller::Controller;
+use crate::kernel::disk::Image;
+use crate::kernel::{self, Exit};
+use crate::ledger::{Restore, ledger};
+use crate::trace::{self, fail, tell};
+use crate::world::{CONFIG, SITE_NAMES, ServerId, World};
+
+pub const INTERRUPTED: &str = "a restore is interrupted";
+const LIST: &str = "newest.izarerased";
+
+struct Backup {
+    began: Duration,
+    bytes: Vec<u8>,
+    erasures: Vec<u8>,
+}
+
+pub fn back_up_and_restore(world: &World, site: usize) {
+    let site_name = SITE_NAMES[site];
+    let take = || {
+        let backup = world.insist(site, take);
+        tell(format_args!("the operator has backed up site {site_name}"));
+        pause(Duration::from_secs(6));
+        backup
+    };
+    let backup = take();
+    // Of a later backup, only its list of erasures is used.
+    let later = rand::random_bool(0.7).then(take);
+    let newest = later.as_ref().unwrap_or(&backup);
+
+    let _maintenance = world.maintenance.lock();
+    tell(format_args!(
+        "the operator stops site {site_name}, and restores its first backup"
+    ));
+    for id in world.those(|server| server.site == site) {
+        world.with(id, |server| {
+            server.is_enabled = false;
+            server.snapshot = None;
+            server.replace_data(&Image::default());
+        });
+    }
+    ledger().restore = Some(Restore {
+        site,
+        backup_began: backup.began,
+        list_began: newest.began,
+        at: kernel::now(),
+    });
+    if world.sites().len() == 2 && rand::random_bool(0.3) {
+        world.insist(1 - site, async move |controller| {
+            let order = Order::DeclareLost(name(site_name));
+            controller
+                .administer("declare a site lost".into(), Command::Sites(order))
+                .await
+        });
+    }
+
+    let beside = Arc::new(BTreeMap::from([(LIST, newest.erasures.clone())]));
+    for id in world.members(site) {
+        world.list_members(id);
+        world.write_config(id);
+        while !run_restore(world, id, backup.bytes.clone(), beside.clone()) {
+            trace::count(INTERRUPTED);
+            world.with(id, |server| server.replace_data(&Image::default()));
+            pause(Duration::from_secs(1));
+        }
+    }
+    for id in world.members(site) {
+        world.with(id, |server| {
+            server.is_enabled = true;
+            server.is_whole = true;
+        });
+    }
+    tell(format_args!("the operator starts site {site_name}"));
+}
+
+/// Does what `izar backup` has a controller do.
+async fn take(controller: Controller) -> anyhow::Result<Backup> {
+    let Controller {
+        raft,
+        master_key,
+        config,
+        ..
+    } = &controller;
+    let began = kernel::now();
+    let new_id = HistoryId(rand::random());
+    controller
+        .propose(Command::History(histories::Order::BeginBackup {
+            new_id,
+            seen: 0,
+        }))
+        .await?;
+    let disk = raft.durable().await?;
+    let taking = Taking::of(raft, disk, &config.cluster, master_key, false).await?;
+    let mut pieces = taking.start(controller.models.clone(), |_, _| {});
+    let mut bytes = Vec::new();
+    loop {
+        match pieces.recv().await.context("the backup ended early")?? {
+            end if end.is_empty() => break,
+            piece => bytes.extend_from_slice(&piece),
+        }
+    }
+    let state = raft.state().read(State::detached);
+    let erasures = erasures::write(state.erasures(), master_key, Vec::new())?;
+
+    let (header, _) = Header::read(&mut &bytes[..])?;
+    let stored = LastBackup {
+        kept_as: header.file_name(),
+        node: header.node,
+        taken_ms: header.taken_ms,
+        applied: header.applied,
+    };
+    controller
+        .administer("store a backup".into(), Command::NoteBackup(stored))
+        .await?;
+    Ok(Backup {
+        began,
+        bytes,
+        erasures,
+    })
+}
+
+/// Runs `izar restore` on a server. Returns false if a fault has interrupted it.
+fn run_restore(
+    world: &World,
+    id: ServerId,
+    backup: Vec<u8>,
+    files: Arc<BTreeMap<&'static str, Vec<u8>>>,
+) -> bool {
+    let process = kernel::spawn_process(world.with(id, |server| server.machine), move || {
+        let config = Config::load(Path::new(CONFIG))?;
+        let (key, _) = config.secrets.load_master_key()?;
+        let beside = |name: &str| -> anyhow::Result<Box<dyn Read>> {
+            let file = files
+                .get(name)
+                .ok_or(io::Error::from(io::ErrorKind::NotFound))?;
+            Ok(Box::new(Cursor::new(file.clone())))
+        };
+        let choices = Choices {
+            lists: &[List {
+                name: LIST.into(),
+                is_own: true,
+            }],
+            ..Choices::default()
+        };
+        let chain = Chain::open(&backup[..], &key, &beside)?;
+        restore(
+            chain,
+            &Options::new(&config),
+            &config.models_folder(),
+            choices,
+        )
+        .map(drop)
+    });
+
+    let end = || kernel::with(|kernel| kernel.end_of(process));
+    world.wait_until(|| end().is_some());
+    let had_disk_error = kernel::with(|kernel| kernel.had_disk_error(process));
+    match end() {
+        Some(Exit::Returned) => true,
+        Some(Exit::Failed(why)) if !had_disk_error => {
+            fail(format_args!("a restore fails on a working disk: {why}"))
+        }
+        _ => false,
+    }
+}
