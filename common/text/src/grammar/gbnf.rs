@@ -3,7 +3,7 @@
 //! GBNF describes single characters. The compiler is faster with words, so every rule that does not
 //! contain itself, directly or through others, becomes a terminal.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::{Error, literal};
 
@@ -54,12 +54,7 @@ pub fn to_lark(gbnf: &str) -> Result<String, Error> {
         };
         needs.push(names.iter().map(number).collect::<Result<Vec<_>, _>>()?);
     }
-    let mut terminal = vec![false; rules.len()];
-    while let Some(next) = (0..rules.len())
-        .find(|rule| !terminal[*rule] && needs[*rule].iter().all(|needed| terminal[*needed]))
-    {
-        terminal[next] = true;
-    }
+    let terminal = terminals(&needs);
     let names: HashMap<&str, String> = numbers
         .iter()
         .map(|(name, number)| {
@@ -72,6 +67,28 @@ pub fn to_lark(gbnf: &str) -> Result<String, Error> {
         lark += &format!("{}: {}\n", names[&**name], write(alternatives, &names));
     }
     Ok(lark)
+}
+
+/// Whether each rule needs only terminals, and so is one. Takes linear time: a grammar can have tens of
+/// thousands of rules.
+fn terminals(needs: &[Vec<usize>]) -> Vec<bool> {
+    let mut users = vec![Vec::new(); needs.len()];
+    for (rule, needed) in needs.iter().enumerate() {
+        needed.iter().for_each(|needed| users[*needed].push(rule));
+    }
+    let mut missing: Vec<usize> = needs.iter().map(Vec::len).collect();
+    let mut found: Vec<usize> = (0..needs.len())
+        .filter(|rule| missing[*rule] == 0)
+        .collect();
+    while let Some(terminal) = found.pop() {
+        for &user in &users[terminal] {
+            missing[user] -= 1;
+            if missing[user] == 0 {
+                found.push(user);
+            }
+        }
+    }
+    missing.into_iter().map(|count| count == 0).collect()
 }
 
 /// Adds the names of all rules that stand in these alternatives.
@@ -110,7 +127,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn rules(mut self) -> Result<Vec<(String, Alternatives)>, Error> {
-        let mut rules = Vec::new();
+        let (mut rules, mut names) = (Vec::new(), HashSet::new());
         loop {
             self.blanks();
             if self.rest.is_empty() {
@@ -121,7 +138,7 @@ impl<'a> Reader<'a> {
             if name.is_empty() || !self.skip("::=") {
                 return Err(self.error("a rule must begin with `name ::=`"));
             }
-            if rules.iter().any(|(other, _)| other == name) {
+            if !names.insert(name) {
                 return Err(self.error(&format!("`{name}` already has a rule")));
             }
             let alternatives = self.alternatives(0)?;
