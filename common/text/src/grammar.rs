@@ -9,6 +9,7 @@
 pub(crate) mod calls;
 pub mod export;
 mod gbnf;
+mod guard;
 mod neutral;
 mod relax;
 pub(crate) mod style;
@@ -91,15 +92,8 @@ impl Error {
 /// Checks that a model has tokens for the characters that a grammar names. Otherwise an answer could
 /// get to a point where no token fits.
 pub fn check_characters(grammar: &Grammar, text: &Text) -> Result<(), Error> {
-    let texts = match grammar {
-        Grammar::JsonObject => &[],
-        Grammar::JsonSchema(text) | Grammar::Regex(text) | Grammar::Lark(text) => {
-            std::slice::from_ref(text)
-        }
-        Grammar::Choice(texts) => &texts[..],
-    };
     let is_rare = |c: &char| !(' '..='~').contains(c) && !c.is_ascii_whitespace();
-    let rare: BTreeSet<char> = texts
+    let rare: BTreeSet<char> = texts(grammar)
         .iter()
         .flat_map(|text| text.chars())
         .filter(is_rare)
@@ -160,12 +154,8 @@ impl Compiler {
 
     /// Compiles a grammar. Takes up to about 300 ms of CPU time.
     pub fn compile(&self, grammar: &Grammar) -> Result<Matcher, Error> {
-        let grammar = top_level(grammar)?;
-        let parser = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            self.factory.create_parser(grammar)
-        }));
-        let parser = parser.map_err(|_| Error::Refused("it cannot be compiled".to_owned()))?;
-        let matcher = llguidance::Matcher::new(parser);
+        let bytes = texts(grammar).iter().map(String::len).sum();
+        let matcher = guard::compile(&self.factory, top_level(grammar)?, bytes)?;
         match matcher.get_error() {
             Some(reason) => Err(Error::Refused(bounded(&reason))),
             None => Ok(Matcher(Box::new(matcher))),
@@ -188,6 +178,17 @@ pub fn check(grammar: &Grammar) -> Result<(), Error> {
         matcher.accept(&[byte])?;
     }
     Ok(())
+}
+
+/// What the client has written.
+fn texts(grammar: &Grammar) -> &[String] {
+    match grammar {
+        Grammar::JsonObject => &[],
+        Grammar::JsonSchema(text) | Grammar::Regex(text) | Grammar::Lark(text) => {
+            std::slice::from_ref(text)
+        }
+        Grammar::Choice(texts) => &texts[..],
+    }
 }
 
 fn top_level(grammar: &Grammar) -> Result<TopLevelGrammar, Error> {
