@@ -97,10 +97,11 @@ impl Outline {
     }
 }
 
-/// Removes what only steers line breaks or terminals.
+/// Removes what only steers line breaks or terminals, and marks of scripts that have no partner.
 fn clean(text: &str) -> String {
     let shown = |c: char| match c {
         '\u{ad}' | '\u{200b}' | '\u{2060}' | '\u{feff}' => None,
+        _ if script::is_mark(c) => None,
         '\n' | '\t' => Some(c),
         _ if c.is_control() || matches!(c, '\u{a0}' | '\u{2061}'..='\u{2064}') => Some(' '),
         _ => Some(c),

@@ -141,6 +141,11 @@ pub(super) fn spell(text: &str) -> Cow<'_, str> {
     (spelled + rest).into()
 }
 
+/// Whether it is one of the characters that mark scripts. A file can contain them too.
+pub(super) fn is_mark(c: char) -> bool {
+    matches!(c, RAISED | LOWERED | END)
+}
+
 /// The lowered digits after the slash of a fraction such as 1¹/₂, and the text after them.
 fn denominator(text: &str) -> Option<(&str, &str)> {
     let lowered = text.strip_prefix(['/', '⁄'])?.strip_prefix(LOWERED)?;

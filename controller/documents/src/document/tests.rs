@@ -9,6 +9,14 @@ use rand::prelude::*;
 
 use super::*;
 
+const WORD: &str = "<tbl><tr><tc><tcPr><gridSpan val='2'/></tcPr><p><r><t>dose</t></r></p></tc></tr>\
+    <tr><trPr><gridBefore val='1'/></trPr><tc><p><r><rPr><vertAlign val='superscript'/></rPr><t>9</t>\
+    <sym char='F0B3'/></r></p></tc><tc><oMath><f><num><t>1</t></num></f></oMath></tc></tr></tbl>";
+const EXCEL: &str = "<sheetData><row r='1'><c t='str'><v>a_x000D_</v></c><c r='B1' s='1'><v>0.5</v></c></row>\
+    <row r='2'><c s='2'><v>45352</v></c></row></sheetData><mergeCells><mergeCell ref='A1:A2'/></mergeCells>";
+const SLIDE: &str = "<txBody><p><pPr lvl='1'><buAutoNum type='romanLcPeriod' startAt='3'/></pPr>\
+    <r><rPr baseline='30000'/><t>2</t></r></p></txBody><tbl><tr><tc gridSpan='2'><p><t>a</t></p></tc></tr></tbl>";
+
 /// A line for each paragraph, after its heading if it has one, and a line for each warning.
 fn lines(named: Format, file: impl AsRef<[u8]>) -> Vec<String> {
     let content = read(named, Scans::Omit, file.as_ref()).unwrap();
@@ -146,17 +154,30 @@ fn damaged_files_are_refused_or_give_clean_paragraphs() {
         (Format::Markdown, "# 剂量\n1. a*2*3 ~~b~~ <b c>\n\n|a|b|\n|-|-|\n|1<sup>2</sup>|2|3|\n".into()),
         (Format::Html, "<style>a{display:none}</style><table><tr><td rowspan=2 colspan=3>一<td>b<tr><td><ol start=9><li>c".into()),
         (Format::Csv, "sep=;\n药;量\n\"a\";1\n;\nb;2;3\n".into()),
-        (Format::Docx, office::docx("<p><r><t>text</t></r></p>", &[])),
+        (Format::Docx, WORD.into()),
+        (Format::Xlsx, EXCEL.into()),
+        (Format::Pptx, SLIDE.into()),
     ];
-    for seed in 0..1500 {
+    for seed in 0..2000 {
         let mut random = StdRng::seed_from_u64(seed);
         let (format, mut file) = samples.choose(&mut random).unwrap().clone();
-        for _ in 0..random.random_range(1..6) {
-            let at = random.random_range(0..file.len());
-            file[at] = *file.choose(&mut random).unwrap();
+        match format {
+            // Damage to the archive would only fail its checksums, and never reach our readers.
+            Format::Docx => file = office::docx(&damage_xml(&file, &mut random), &[]),
+            Format::Xlsx => file = office::xlsx(&damage_xml(&file, &mut random)),
+            Format::Pptx => file = office::pptx(&damage_xml(&file, &mut random)),
+            _ => {
+                for _ in 0..random.random_range(1..6) {
+                    let at = random.random_range(0..file.len());
+                    file[at] = *file.choose(&mut random).unwrap();
+                }
+            }
         }
         let result = std::panic::catch_unwind(|| read(format, Scans::Omit, &file))
             .unwrap_or_else(|_| panic!("seed {seed}"));
+        if matches!(format, Format::Docx | Format::Xlsx | Format::Pptx) {
+            assert!(!matches!(result, Err(Error::Damaged { .. })), "seed {seed}");
+        }
         for Paragraph { text, .. } in result.into_iter().flat_map(|content| content.paragraphs) {
             assert!(
                 !text.is_empty() && !text.contains(['\0', '\u{fdd0}', '\u{fdd2}']),
@@ -164,4 +185,27 @@ fn damaged_files_are_refused_or_give_clean_paragraphs() {
             );
         }
     }
+}
+
+/// Replaces some values and texts, so that the XML stays well-formed.
+fn damage_xml(xml: &[u8], random: &mut StdRng) -> String {
+    let odd = "|0|-1|1e308|NaN|4294967295|18446744073709551615|XFD1048576|B9:A1|_x0000_|\u{fdd0}|\u{fdd2}";
+    let odd: Vec<&str> = odd.split('|').collect();
+    let mut damaged = String::new();
+    let mut is_value = false;
+    for piece in str::from_utf8(xml)
+        .unwrap()
+        .split_inclusive(['\'', '<', '>'])
+    {
+        let (content, end) = piece.split_at(piece.len() - 1);
+        let is_replaced = (is_value || end == "<") && random.random_ratio(1, 5);
+        damaged += if is_replaced {
+            odd.choose(random).unwrap()
+        } else {
+            content
+        };
+        damaged += end;
+        is_value = end == "'" && !is_value;
+    }
+    damaged
 }

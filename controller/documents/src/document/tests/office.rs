@@ -41,7 +41,7 @@ pub fn xlsx(sheet: &str) -> Vec<u8> {
     )
 }
 
-fn pptx(slide: &str) -> Vec<u8> {
+pub fn pptx(slide: &str) -> Vec<u8> {
     package(
         "ppt",
         "presentation.xml",
