@@ -1,0 +1,35 @@
+//! Parsers that are private, or whose crates would take many minutes to build for the fuzzer. Their
+//! files are compiled here a second time.
+#![allow(dead_code)]
+
+#[path = "../../../controller/inference/src/aside.rs"]
+pub mod aside;
+#[path = "../../../controller/services/src/batches/reader.rs"]
+pub mod batch;
+#[path = "../../../controller/inference/src/body_size.rs"]
+pub mod body_size;
+#[path = "../../../controller/inference/src/cursor.rs"]
+pub mod cursor;
+#[path = "../../../controller/gateway/src/form/filename.rs"]
+pub mod filename;
+#[path = "../../../controller/api/src/listener/goaway.rs"]
+pub mod goaway;
+#[path = "../../../controller/consensus/src/raft/message.rs"]
+pub mod raft_message;
+#[path = "../../../controller/cluster/src/sites/protocol.rs"]
+pub mod sites;
+#[path = "../../../controller/gateway/src/surrogate.rs"]
+pub mod surrogate;
+#[path = "../../../controller/consensus/src/raft/terms.rs"]
+mod terms;
+
+/// The one type that `batch` takes from its neighbour, which needs the rest of the controller.
+pub mod stored {
+    #[derive(Debug, PartialEq)]
+    pub struct Fault {
+        pub code: String,
+        pub message: String,
+        pub param: Option<String>,
+        pub line: Option<usize>,
+    }
+}

@@ -1,0 +1,91 @@
+//! Files of lines that a controller reads in its own process: batches, training data and word lists.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use izar_documents::training::{self, Record};
+use izar_documents::word_list;
+use izar_filter::{Findings, List, Screen, Side, Syntax};
+
+use crate::borrowed::batch::{self, Request};
+use crate::borrowed::stored::Fault;
+use crate::{first_line, parts};
+
+/// The longest line of a batch, without its images and with them. Small, so that inputs reach them.
+const LINE_BYTES: usize = 200;
+const IMAGE_LINE_BYTES: usize = 400;
+
+/// The first line names the kind of file.
+pub fn records(input: &[u8]) {
+    match first_line(input) {
+        (b"batch", file) => batch(file),
+        (b"train", file) => training(file),
+        (b"words", rest) => {
+            let mut parts = parts(rest);
+            let list = parts.next().unwrap_or_default();
+            words(list, &String::from_utf8_lossy(parts.next().unwrap_or(list)));
+        }
+        _ => {}
+    }
+}
+
+fn batch(file: &[u8]) {
+    let whole = read_batch(file, usize::MAX);
+    assert_eq!(read_batch(file, 1 + file.len() % 13), whole);
+
+    let (requests, faults) = whole;
+    assert!(!requests.is_empty() || !faults.is_empty());
+    let mut ids = BTreeSet::new();
+    for (index, request) in (0..).zip(&requests) {
+        assert!(request.index == index && ids.insert(&request.custom_id));
+        assert!(request.body.starts_with('{') && !request.body.contains(['\r', '\n']));
+    }
+}
+
+fn read_batch(file: &[u8], piece_bytes: usize) -> (Vec<Request>, Vec<Fault>) {
+    let mut reader = batch::Reader::new("/v1/embeddings", LINE_BYTES, IMAGE_LINE_BYTES);
+    let mut requests = Vec::new();
+    for piece in file.chunks(piece_bytes) {
+        requests.extend(reader.push(piece, false));
+    }
+    requests.extend(reader.push(&[], true));
+    (requests, reader.faults)
+}
+
+fn training(bytes: &[u8]) {
+    let Ok(file) = training::File::new(bytes, |_| Ok::<_, training::Error>(())) else {
+        return;
+    };
+    let read = file.read(&mut |record| {
+        if let Record::Conversation(messages) = record {
+            assert!(!messages[0].is_learned);
+            assert!(messages.iter().any(|message| message.is_learned));
+        }
+        Ok(())
+    });
+    assert!(file.longest().is_ok() || read.is_err());
+}
+
+/// A list, and a text that is screened with it. The verdict must not depend on how the text is cut.
+fn words(file: &[u8], text: &str) {
+    let Ok(original) = word_list::decode(file) else {
+        return;
+    };
+    let tidy = word_list::tidy(&original);
+    assert_eq!(tidy.warnings().len(), tidy.doubts().len());
+    let Ok(list) = List::parse_numbered(&tidy.text, &tidy.origins).map(Arc::new) else {
+        return;
+    };
+    for syntax in [Syntax::Plain, Syntax::Json] {
+        let screen = || Screen::new(list.clone(), Side::Output, syntax);
+        let mut expected = Findings::default();
+        let whole = screen().check(text, &mut expected);
+
+        let (mut screen, mut findings, mut shown) = (screen(), Findings::default(), String::new());
+        for character in text.split_inclusive(|_| true) {
+            shown += &screen.push(character, &mut findings);
+        }
+        shown += &screen.finish(&mut findings);
+        assert_eq!((shown, findings), (whole, expected));
+    }
+}
