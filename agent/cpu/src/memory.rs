@@ -23,7 +23,7 @@ const BLOCK: usize = 32 << 20;
 /// The alignment of pieces: a cache line.
 const LINE: usize = 64;
 
-/// Memory that consists of whole huge pages.
+/// Memory that consists of whole huge pages, unless it is [`Block::exact`].
 #[derive(Debug)]
 struct Block {
     first: NonNull<u8>,
@@ -37,8 +37,17 @@ unsafe impl Sync for Block {}
 
 impl Block {
     fn new(bytes: usize) -> Self {
-        let layout = Layout::from_size_align(bytes.next_multiple_of(PAGE), PAGE)
-            .expect("sizes fit an address space");
+        Self::aligned(bytes.next_multiple_of(PAGE), PAGE)
+    }
+
+    /// A block for one piece. A memory checker sees only accesses that leave their allocation.
+    fn exact(bytes: usize) -> Self {
+        Self::aligned(bytes, LINE)
+    }
+
+    fn aligned(bytes: usize, alignment: usize) -> Self {
+        let layout =
+            Layout::from_size_align(bytes.max(1), alignment).expect("sizes fit an address space");
         // SAFETY: the size is not zero.
         let first = unsafe { alloc(layout) };
         let Some(first) = NonNull::new(first) else {
@@ -74,7 +83,10 @@ unsafe impl Sync for Memory {}
 impl Memory {
     /// Returns zeroed memory that starts at a cache line.
     pub fn zeroed(bytes: usize) -> Self {
-        let (block, at) = if bytes > BLOCK / 4 {
+        // Only the profiles for checks have debug assertions.
+        let (block, at) = if cfg!(debug_assertions) {
+            (Arc::new(Block::exact(bytes)), 0)
+        } else if bytes > BLOCK / 4 {
             (Arc::new(Block::new(bytes)), 0)
         } else {
             cut(bytes)
