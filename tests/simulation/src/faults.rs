@@ -27,6 +27,8 @@ const DAY_MS: i64 = 1_440 * MINUTE_MS;
 const EARLY_FAULTS: Duration = Duration::from_secs(5);
 /// Leaps end when this much time has passed, long before the certificates expire.
 const LONGEST_HISTORY: Duration = Duration::from_secs(100 * 86_400);
+/// Long enough for a leader to compare the clocks, and then to remove what has expired.
+const EXPIRY_ROUND: Duration = Duration::from_secs(10);
 /// How long an overloaded site may take to commit its first entries, and how many show that its leader lasts.
 const ELECT_WITHIN: Duration = Duration::from_secs(120);
 const FIRST_ENTRIES: u64 = 5;
@@ -87,6 +89,8 @@ pub fn run(world: &World) {
         start_overloaded(world, load);
     }
     if world.plan.has_early_faults {
+        // The files are created only once.
+        Strike::aim(world).inflict(Fault::PowerCutAtWrite);
         strike_for(world, EARLY_FAULTS);
     }
     crate::ending::within(REJOIN_WITHIN, "the sites do not start", || {
@@ -216,8 +220,15 @@ impl<'a> Strike<'a> {
                 })
             }
             Fault::SitePowerCut => {
+                // Syncs hang for a moment before, so that many writes are under way.
+                let repair = self.slow_syncs(&self.whole_site(), 2_000);
+                sleep(Duration::from_millis(pick(
+                    &mut self.random,
+                    &[0, 100, 400],
+                )));
                 self.tell(&self.whole_site(), "power cut");
                 cut_site(world, self.site, lasts);
+                kernel::with(repair?);
                 nothing_to_repair()
             }
             Fault::Kill => {
@@ -250,12 +261,9 @@ impl<'a> Strike<'a> {
                 it.fails_next_sync = is_on
             }),
             Fault::SlowDisk => {
-                let time = Duration::from_millis(pick(&mut self.random, &[30, 300, 2_000]));
-                let what = format!("syncs take up to {time:?}");
+                let ms = pick(&mut self.random, &[30, 300, 2_000, 8_000]);
                 let victims = self.one_or_all();
-                self.trouble(&victims, &what, move |it, is_on| {
-                    it.slow_sync = time * is_on.into()
-                })
+                self.slow_syncs(&victims, ms)
             }
             Fault::LostDisk => self.lose_disk(),
             Fault::OldCopy => self.roll_back(),
@@ -292,6 +300,14 @@ impl<'a> Strike<'a> {
                 self.cut(self.whole_site(), others, is_mutual)
             }
         }
+    }
+
+    fn slow_syncs(&self, victims: &[ServerId], longest_ms: u64) -> Option<Repair> {
+        let time = Duration::from_millis(longest_ms);
+        let what = format!("syncs take up to {time:?}");
+        self.trouble(victims, &what, move |it, is_on| {
+            it.slow_sync = time * is_on.into()
+        })
     }
 
     fn lose_disk(&mut self) -> Option<Repair> {
@@ -339,7 +355,7 @@ impl<'a> Strike<'a> {
     }
 
     fn shift_clocks(&mut self, direction: i64) -> Option<Repair> {
-        let minutes = pick(&mut self.random, &[2, 20, 8 * 60, 2 * 1_440, 365 * 1_440]);
+        let minutes = pick(&mut self.random, &[2, 20, 8 * 60, 2 * 1_440, 200 * 1_440]);
         let ahead_ms = direction * minutes * MINUTE_MS;
         let victims = self.one_or_all();
         let is_protected = |id: &ServerId| {
@@ -353,9 +369,14 @@ impl<'a> Strike<'a> {
             .all(|site| self.world.members(site).iter().any(is_protected));
         ledger().note_wrong_clock(is_protected);
         let what = format!("clock off by {} minutes", ahead_ms / MINUTE_MS);
-        self.trouble(&victims, &what, move |it, is_on| {
+        let repair = self.trouble(&victims, &what, move |it, is_on| {
             it.clock_ahead_ms = ahead_ms * i64::from(is_on)
-        })
+        });
+        if self.random.random_bool(0.3) {
+            tell("no further fault strikes for a while");
+            sleep(EXPIRY_ROUND);
+        }
+        repair
     }
 
     fn stop_for_long(&mut self) -> Option<Repair> {

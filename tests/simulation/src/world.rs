@@ -27,8 +27,8 @@ pub const DATA_DIR: &str = "/var/izar";
 pub const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// No history needs nearly this long.
 const HISTORY_LIMIT: Duration = Duration::from_secs(900);
-/// Certificates are this old, so that a clock that is a year off still accepts them.
-const CERTIFICATE_AGE_MS: i64 = 400 * 86_400_000;
+/// Certificates are this old, so that a clock that is months behind still accepts them.
+const CERTIFICATE_AGE_MS: i64 = 210 * 86_400_000;
 
 /// Everything that the simulation's own threads share.
 pub struct World {
