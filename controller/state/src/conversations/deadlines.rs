@@ -58,7 +58,7 @@ impl State {
         }
     }
 
-    /// Makes a provisional deadline final, and returns it.
+    /// Writes a provisional deadline back, and returns it. While the date may be behind, it stays provisional.
     pub(crate) fn settle_deadline(
         &mut self,
         step: &mut Step,
@@ -69,6 +69,9 @@ impl State {
         let chain = self.chain(project, ContextId(turn));
         self.prolong(step, &chain, ms);
         self.backgrounds.prolong(step, (project.clone(), turn), ms);
+        if self.ageing.date.as_ref().is_some_and(|date| ms > date.ms) {
+            self.note_deadline(step, project, turn, ms);
+        }
         Some(ms)
     }
 

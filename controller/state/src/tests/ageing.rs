@@ -177,6 +177,19 @@ fn a_confirmation_ages_only_what_was_stored_before_the_stop() {
 }
 
 #[test]
+fn what_was_stored_since_a_stop_outlasts_several_leaps() {
+    let mut site = Site::new(START);
+    // The servers were off, and then suspended before the first tick.
+    site.clock_ms += 6 * DAY;
+    let turn = site.chat();
+    site.tick(3 * DAY, true);
+    assert!(!site.date().is_trusted && site.reads(turn));
+
+    site.confirm(false);
+    site.assert_expire_in(DAY, &[turn]);
+}
+
+#[test]
 fn a_site_that_began_with_a_wrong_date_keeps_the_ages_of_its_data() {
     for (wrong_ms, keeps_ages) in [(START + YEAR, false), (START - YEAR, true)] {
         let mut site = Site::new(wrong_ms);
