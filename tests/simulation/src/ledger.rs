@@ -207,7 +207,8 @@ impl Ledger {
 
     /// Whether an audit record of this age must still exist.
     pub fn is_within_audit_retention(&self, born: Duration) -> bool {
-        kernel::now() - born < AUDIT_RETENTION - self.allowance()
+        // clocks.md: below feature level 3, what is written under a wrong clock ages by that clock.
+        !self.was_date_unprotected && kernel::now() - born < AUDIT_RETENTION - self.allowance()
     }
 
     /// How often a site was restored before this time.
