@@ -18,9 +18,9 @@ fn digest(output: &str) -> &str {
 
 #[test]
 fn the_fixed_seeds_pass() {
-    let (code, output) = simulate("--from 1 --count 6 --jobs 2");
+    let (code, output) = simulate("--from 1 --count 10");
     assert_eq!(code, Some(0), "{output}");
-    assert!(output.contains("histories: 6 passed"), "{output}");
+    assert!(output.contains("histories: 10 passed"), "{output}");
 }
 
 #[test]
