@@ -14,7 +14,7 @@ use super::Errno;
 macro_rules! replace {
     ($(fn $name:ident($($argument:ident: $type:ty),* $(,)?) -> $result:ty $(, if $condition:expr)? => $body:expr;)*) => {$(
         #[unsafe(no_mangle)]
-        #[allow(unused_unsafe, unreachable_code, clippy::macro_metavars_in_unsafe)]
+        #[allow(unused_unsafe, unreachable_code, clippy::diverging_sub_expression, clippy::macro_metavars_in_unsafe)]
         unsafe extern "C" fn $name($($argument: $type),*) -> $result {
             // SAFETY: callers keep the contract of the C function, and each body relies on nothing else.
             unsafe {
