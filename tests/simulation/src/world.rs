@@ -293,9 +293,13 @@ impl World {
                 .filter(|other| other.site != server.site && other.is_member);
             let others: Vec<_> = others.map(|other| format!("{}:7401", other.ip)).collect();
             let partner = SITE_NAMES[1 - server.site];
-            // The repair of differences is slow here, so that it hides no fault of replication.
+            // Before a site has a date, a wrong clock can cause differences, which only the repair ends.
+            // Otherwise that must not run, because it would hide faults of replication.
+            let may_lack_date =
+                self.plan.has_early_faults || self.plan.tasks.contains(&Task::RaiseLevel);
+            let compare_s = if may_lack_date { 30 } else { 3_600 };
             config += &format!(
-                "partner = {{ site = '{partner}', listen = '{ip}:7401', controllers = {others:?}, compare_s = 3600 }}\n"
+                "partner = {{ site = '{partner}', listen = '{ip}:7401', controllers = {others:?}, compare_s = {compare_s} }}\n"
             );
         }
         for member in server.members.iter().map(|id| &servers[*id]) {
