@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
+use std::io::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use log::kv::{self, VisitSource};
@@ -114,10 +115,9 @@ pub fn end(failure: Option<String>) -> ! {
         failure,
         counts,
     };
-    println!(
-        "{}",
-        serde_json::to_string(&report).expect("a report is plain data")
-    );
+    // The runner may be gone. A panic would wait for the trace for ever.
+    let _ = serde_json::to_writer(std::io::stdout(), &report);
+    let _ = std::io::stdout().flush();
     kernel::power_off()
 }
 
