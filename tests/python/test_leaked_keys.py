@@ -141,6 +141,25 @@ class Withdrawn(Keys):
         self.assertEqual([act for act in self.izar(f"acts --actor {bearer['id']}")["acts"] if not act["refused"]], [])
         self.assertEqual(self.call(new, f"GET {file}/content").content, b"private")
 
+    def test_a_controller_that_comes_back_alone_refuses_nothing_by_its_old_keys(self):
+        revoked, widened = self.key(), self.key("--operations models")
+        self.izar("audit search", at=2)
+        with self.paused(2):
+            until(lambda: self.izar("tenants list"))
+            self.izar(f"keys revoke {revoked['id']}")
+            self.izar(f"keys set {widened['id']} --operations any")
+            with self.paused(0, 1):
+                self.kill(2)
+                until(lambda: self.http.get(f"{self.endpoints[2]}/healthz").is_success)
+                for key, body in [(widened, CHAT), (revoked, {**CHAT, "model": "unknown"})]:
+
+                    def has_given_up(key=key, body=body):
+                        answer = self.call(key, COMPLETE, body, at=2)
+                        return answer.status_code != 503 or "not caught up since its start" in answer.text
+
+                    until(has_given_up)
+                    self.assertEqual(self.call(key, COMPLETE, body, at=2).status_code, 503)
+
     def outlast(self, request, *commands):
         """The status of a request whose key was accepted before the commands ran."""
         connection = self.begin(request, with_body=False)

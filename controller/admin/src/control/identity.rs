@@ -137,7 +137,7 @@ async fn by_key(
     let status = keys.named(secret).map(|key| key.status);
     let is_decided = match status {
         Some(KeyStatus::Revoked) => true,
-        Some(KeyStatus::Active) if is_diagnosis && keys.has_met_leader() => {
+        Some(KeyStatus::Active) if is_diagnosis && control.parts.raft.has_caught_up() => {
             keys.catch_up().await.is_ok()
         }
         _ => control.parts.raft.read_index().await.is_ok(),

@@ -45,10 +45,13 @@ impl Raft {
         } else if self.unsettled.is_stalled() {
             Some(Hindrance::Stalled)
         } else {
-            let is_current =
-                self.health.has_caught_up.load(Relaxed) || self.unsettled.has_settled();
-            (!is_current).then_some(Hindrance::Starting)
+            (!self.has_caught_up()).then_some(Hindrance::Starting)
         }
+    }
+
+    /// Whether this member has caught up at least once since its start. If not, its state may be of any age.
+    pub fn has_caught_up(&self) -> bool {
+        self.health.has_caught_up.load(Relaxed) || self.unsettled.has_settled()
     }
 }
 

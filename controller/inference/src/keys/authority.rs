@@ -74,8 +74,7 @@ impl Keys {
         !self.has_met_leader() && self.started.elapsed() < START_TIMEOUT
     }
 
-    /// Whether this controller has had a leader since its start. If not, its keys may be of any age.
-    pub fn has_met_leader(&self) -> bool {
+    fn has_met_leader(&self) -> bool {
         let since = self.leadership.borrow().leaderless_since;
         since.is_none_or(|since| since > self.started)
     }
@@ -92,8 +91,9 @@ impl Keys {
         }
         match (self.catch_up().await?, known) {
             (Freshness::Current, _) => Ok(()),
-            (Freshness::NoQuorum, Some(_)) => Err(refusal),
-            // Clients do not retry a 401.
+            (Freshness::NoQuorum, Some(_)) if self.raft.has_caught_up() => Err(refusal),
+            // Clients do not retry a 401 or a 403.
+            (Freshness::NoQuorum, Some(_)) => Err(outdated_keys()),
             (Freshness::NoQuorum, None) => Err(Error::Unavailable {
                 reason: "this controller does not know the key, and has no quorum to ask; use another controller".into(),
             }),
@@ -107,13 +107,16 @@ impl Keys {
         if refusal.row().status >= 429 || refusal == Error::WrongKey {
             return refusal;
         }
-        let models = || {
-            let caller = Caller::of(caller.key.as_ref()?, &self.config()).ok()?;
-            Some(caller.policies().map(|policy| policy.models.clone()))
-        };
+        let known = || Caller::of(caller.key.as_ref()?, &self.config()).ok();
+        let models = || Some(known()?.policies().map(|policy| policy.models.clone()));
+        let needs_quorum = || known().is_some_and(|caller| !caller.project.available);
         let before = models();
-        if let Err(unavailable) = self.catch_up().await {
-            return unavailable;
+        match self.catch_up().await {
+            Err(unavailable) => return unavailable,
+            Ok(Freshness::NoQuorum) if !self.raft.has_caught_up() && needs_quorum() => {
+                return outdated_keys();
+            }
+            Ok(_) => {}
         }
         let state = self.raft.state();
         if let Err(rejection) = state.read(|state| state.check_authority(caller, wall_ms())) {
@@ -175,5 +178,11 @@ impl Keys {
         let open = |sealed: &[u8]| self.keyring.pair_secret(&access_key, sealed);
         let used = Some(open(before.get(at)?)?);
         secrets.iter().position(|sealed| open(sealed) == used)
+    }
+}
+
+fn outdated_keys() -> Error {
+    Error::Unavailable {
+        reason: "this controller has not caught up since its start, and has no quorum to ask; use another controller".into(),
     }
 }
