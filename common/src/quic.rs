@@ -18,6 +18,7 @@ mod connection;
 mod endpoint;
 mod refusal;
 mod registry;
+mod round_trips;
 mod settings;
 
 pub use connection::Connection;

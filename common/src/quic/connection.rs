@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::endpoint::describe;
 use super::refusal::{Kind, Refusals};
-use super::{Error, Receiver, Sender, code};
+use super::{Error, Receiver, Sender, code, round_trips};
 use crate::id::{Identity, Role};
 use crate::tasks;
 use crate::wire;
@@ -82,7 +82,7 @@ impl Connection {
         refusals: Arc<Refusals>,
     ) -> Self {
         let (late_bi, late_uni) = (Mutex::default(), Mutex::default());
-        Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
             quinn,
             peer,
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
@@ -91,7 +91,10 @@ impl Connection {
             refusals,
             late_bi,
             late_uni,
-        }))
+        });
+        let watching = round_trips::close_if_above(Arc::downgrade(&inner), round_trips::LIMIT);
+        tokio::spawn(tasks::job("round-trips", watching));
+        Self(inner)
     }
 
     /// The peer's identity, from its certificate.

@@ -582,3 +582,13 @@ fn peers_notice_a_restarted_node_at_once() {
         );
     });
 }
+
+#[tokio::test]
+async fn a_connection_is_closed_if_its_round_trips_seem_too_long() {
+    let pair = pair(C1, C2).await;
+    let weak = std::sync::Arc::downgrade(&pair.dialled.0);
+    soon(round_trips::close_if_above(weak, Duration::ZERO)).await;
+    soon(pair.answered.closed()).await;
+    let reason = pair.answered.close_reason().unwrap();
+    assert!(reason.contains("a pause has slowed"), "{reason}");
+}
