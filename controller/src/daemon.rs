@@ -106,7 +106,7 @@ impl Daemon {
         node.serve_peers(&config, operations.answer_peers());
 
         // Before listening, so that clients use the other site meanwhile.
-        node.cluster.sites.catch_up().await;
+        node.catch_up().await;
         let listeners = ports.listen()?;
         let endpoints = listeners.endpoints(&config, node.member.endpoint.local_addr())?;
 

@@ -140,6 +140,14 @@ impl Node {
             });
     }
 
+    /// Waits for what the site has missed from the other one. A member that must restart first cannot get it.
+    pub async fn catch_up(&self) {
+        tokio::select! {
+            () = self.cluster.sites.catch_up() => {}
+            _ = self.must_end() => {}
+        }
+    }
+
     /// Resolves when this controller must stop although nobody has asked. Cancellation-safe.
     pub async fn must_end(&self) -> End {
         let raft = &self.member.raft;
