@@ -12,6 +12,7 @@ mod alarms;
 mod cluster;
 mod credential;
 mod damage;
+mod knowledge;
 mod machine;
 mod master_key;
 mod members;

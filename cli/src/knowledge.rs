@@ -1,11 +1,13 @@
 //! `izar knowledge`: the knowledge bases of the project that an API key belongs to.
 
 mod add;
+mod attributes;
 mod folders;
 mod list;
 mod read;
 mod reindex;
 mod remove;
+mod unused;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,9 +18,9 @@ use serde_json::{Value, json};
 
 use crate::api::{Api, table, text};
 use crate::chat::Access;
-use crate::erase;
 use crate::printable;
 use crate::show;
+use crate::{duration, erase};
 
 /// How often to ask whether a file is indexed.
 const LOOK: Duration = Duration::from_millis(100);
@@ -65,11 +67,57 @@ enum Command {
         /// Attribute of these documents, such as patient=4711; can be repeated
         #[arg(long = "set", value_name = "KEY=VALUE", value_parser = pair)]
         attributes: Vec<(String, String)>,
+        /// Replace the document of the same name, which also passes on its attributes
+        #[arg(long)]
+        replace: bool,
+        /// Erase these files after this time, such as 90d [default: never]
+        #[arg(long, value_name = "DURATION", value_parser = duration::count::<1000, u64>)]
+        expires_after: Option<u64>,
     },
-    /// Read the files that an earlier version has indexed again, with the current readers
+    /// Replace a document by a new version in one step; the conversations that cited it stay
+    Replace {
+        /// Name of the knowledge base
+        name: String,
+        /// Name or id of the document's file
+        document: String,
+        /// The new version
+        file: PathBuf,
+    },
+    /// Change the attributes of a document
+    #[command(group = clap::ArgGroup::new("changes").required(true).multiple(true).args(["attributes", "unset"]))]
+    Set {
+        /// Name of the knowledge base
+        name: String,
+        /// Name or id of the document's file
+        document: String,
+        /// Attributes to add or change
+        #[arg(value_name = "KEY=VALUE", value_parser = pair)]
+        attributes: Vec<(String, String)>,
+        /// Attribute to remove; can be repeated
+        #[arg(long, value_name = "KEY")]
+        unset: Vec<String>,
+    },
+    /// Read outdated documents again: those from earlier readers, or all for another embedding model
     Reindex {
         /// Name of the knowledge base
         name: String,
+        /// Embedding model to move it to [default: it keeps its own]
+        #[arg(long)]
+        model: Option<String>,
+        /// Text that this model expects before a query
+        #[arg(long, requires = "model")]
+        query_prefix: Option<String>,
+        /// Text that this model expects before a passage
+        #[arg(long, requires = "model")]
+        passage_prefix: Option<String>,
+    },
+    /// List the project's uploaded documents that no knowledge base has
+    Unused {
+        /// Erase them, with the stored turns that used them
+        #[arg(long)]
+        erase: bool,
+        #[command(flatten)]
+        consent: erase::Consent,
     },
     /// Print the text that a knowledge base would store of a document; needs no cluster
     Read {
@@ -170,9 +218,16 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                 ("MODEL", "/model"),
                 ("DOCUMENTS", "/file_counts/completed"),
             ];
-            show::print(as_json, &api.list("/v1/vector_stores").await?, |all| {
-                table(all, &columns)
-            })
+            let stores = api.list("/v1/vector_stores").await?;
+            show::print(as_json, &stores, |all| table(all, &columns))?;
+            for store in stores.iter().filter(|store| store["needs_reindex"] == true) {
+                let name = printable::line(&text(&store["name"]));
+                eprintln!(
+                    "izar: note: {name} has documents from earlier readers or from an earlier model; run: izar knowledge reindex {}",
+                    text(&store["id"])
+                );
+            }
+            Ok(())
         }
         Command::List { name: Some(name) } => {
             list::run(&api, &find(&api, &name).await?, as_json).await
@@ -181,11 +236,63 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             name,
             files,
             attributes,
+            replace,
+            expires_after,
         } => {
-            let attributes = collect_attributes(attributes);
-            add::run(&api, &find(&api, &name).await?, &files, attributes, as_json).await
+            let options = add::Options {
+                attributes: collect_attributes(attributes),
+                replaces: match replace {
+                    true => add::Replaces::Namesake,
+                    false => add::Replaces::Nothing,
+                },
+                lifetime_s: expires_after,
+            };
+            add::run(&api, &find(&api, &name).await?, &files, options, as_json).await
         }
-        Command::Reindex { name } => reindex::run(&api, &find(&api, &name).await?, as_json).await,
+        Command::Replace {
+            name,
+            document,
+            file,
+        } => {
+            ensure!(
+                !file.is_dir(),
+                "{} is a folder; name one file",
+                file.display()
+            );
+            let store = find(&api, &name).await?;
+            let options = add::Options {
+                attributes: json!({}),
+                replaces: add::Replaces::Document(list::only(&api, &store, &document).await?),
+                lifetime_s: None,
+            };
+            add::run(&api, &store, &[file], options, as_json).await
+        }
+        Command::Set {
+            name,
+            document,
+            attributes,
+            unset,
+        } => {
+            let (store, set) = (find(&api, &name).await?, collect_attributes(attributes));
+            attributes::run(&api, &store, &document, set, &unset, as_json).await
+        }
+        Command::Reindex {
+            name,
+            model,
+            query_prefix,
+            passage_prefix,
+        } => {
+            let store = find(&api, &name).await?;
+            if model.is_some() {
+                let body = json!({"model": model, "query_prefix": query_prefix, "passage_prefix": passage_prefix});
+                api.post(&format!("/v1/vector_stores/{store}"), &body)
+                    .await?;
+            }
+            reindex::run(&api, &store, as_json).await
+        }
+        Command::Unused { erase, consent } => {
+            unused::run(&api, erase.then_some(consent), as_json).await
+        }
         Command::Search {
             name,
             query,

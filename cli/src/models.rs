@@ -1,5 +1,6 @@
 //! `izar models`: registered models and their deployments.
 
+pub mod bases;
 mod deploy;
 pub mod import;
 mod logs;
@@ -117,6 +118,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             let gone: Value = admin
                 .delete(&format!("/v1/deployments/{}", escape(&name)))
                 .await?;
+            bases::warn(&admin, |base| base.model.as_str() == name).await;
             show::print(common.json, &gone, |_| format!("{name} is removed\n"))
         }
         Command::Alias { alias, deployment } => {
@@ -140,6 +142,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             let gone: ModelView = admin
                 .delete(&format!("/v1/models/{}", escape(&model)))
                 .await?;
+            bases::warn(&admin, |base| base.revision == gone.revision).await;
             show::print(common.json, &gone, |m| {
                 let (revision, size) = (show::short(&m.revision), show::bytes(m.bytes));
                 format!(

@@ -130,6 +130,16 @@ pub enum Projects {
         /// Name of the project
         name: String,
     },
+    /// Erase a project's conversations, files, batches, knowledge bases, tuning jobs, adapters and audited texts
+    Erase {
+        /// Name of the project
+        name: String,
+        /// Only count what would be erased
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        consent: erase::Consent,
+    },
     /// List projects
     List,
 }
@@ -330,6 +340,14 @@ pub async fn projects(command: Projects, common: &Common) -> anyhow::Result<()> 
             show::print(common.json, &project, |project| {
                 show::table(&HEADERS, &[row(project)])
             })
+        }
+        Projects::Erase {
+            name,
+            dry_run,
+            consent,
+        } => {
+            let path = |dry_run| format!("/v1/projects/{}/data?dry_run={dry_run}", escape(&name));
+            erase::run(path, dry_run, consent, common).await
         }
         Projects::Remove { name } => remove("project", &name, common).await,
         Projects::List => {

@@ -3,18 +3,20 @@
 //
 // They belong to a project, so this uses the ordinary API and a key with access to that project's data.
 
-import { call, everything } from "./api.js";
+import { call, everything, withinRate } from "./api.js";
 import { button, confirm, form, h } from "./dom.js";
-import { filled, grid, more, text } from "./forms.js";
+import { filePicker, filled, flag, grid, lines, more, text } from "./forms.js";
 import { Loaded, action, inform, listing, muted, panel, passage } from "./parts.js";
 import { may, servedModels, withKey } from "./project-key.js";
-import { number, size, t } from "./text.js";
+import { date, number, size, t } from "./text.js";
 import { uploads } from "./uploads.js";
 import { badge } from "./views.js";
 
 const STORES = "/v1/vector_stores";
 /** How many passages of a document are shown at a time. */
 const PASSAGES = 100;
+/** How many unused files are shown and erased at a time. */
+const UNUSED = 100;
 /** @type {Record<string, string>} */
 const STATES = { completed: "ready", in_progress: "reading" };
 
@@ -27,16 +29,20 @@ function storeList(state, key) {
   /** @type {Loaded<Store[]>} */
   const data = new Loaded(() => everything(STORES), state.redraw);
   /** @param {Store} store */
-  const remove = (store) =>
-    confirm(
-      {
-        title: t("Remove {0}?", store.name || store.id),
-        effect: t("Its uploaded files stay in the project. To erase them too, remove its documents first."),
-        verb: t("Remove"),
-        danger: true,
-      },
-      () => call("DELETE", `${STORES}/${store.id}`).then(data.reload),
-    );
+  function remove(store) {
+    const withFiles = flag(t("Also erase its files, from every knowledge base"));
+    const question = {
+      title: t("Remove {0}?", store.name || store.id),
+      effect: t("Files that you keep stay in the project, and are listed under Unused files."),
+      fields: withFiles.element,
+      verb: t("Remove"),
+      danger: true,
+    };
+    confirm(question, async () => {
+      if (withFiles.read()) await erase(await everything(`${STORES}/${store.id}/files`));
+      await call("DELETE", `${STORES}/${store.id}`).then(data.reload);
+    });
+  }
   const empty = t("None yet. A knowledge base holds documents that models answer from.");
   const live = () =>
     data.show((rows) =>
@@ -52,8 +58,33 @@ function storeList(state, key) {
     "div",
     { class: "row toolbar" },
     action(state, t("New knowledge base"), () => create(key), { class: "primary" }),
+    action(state, t("Unused files"), showUnused),
   );
   return { fixed, live };
+}
+
+/**
+ * Erases files with their earlier versions. Those go first, so that a failure strands none.
+ * @param {{id: string, replaces?: string[]}[]} files
+ */
+async function erase(files) {
+  for (const id of new Set(files.flatMap((file) => [file.id, ...(file.replaces ?? [])].reverse())))
+    await withinRate(() => call("DELETE", `/v1/files/${id}`));
+}
+
+async function showUnused() {
+  /** @type {{data: {id: string, filename: string, unused?: boolean}[]}} */
+  const page = await call("GET", `/v1/files?purpose=assistants&unused=true&limit=${UNUSED}`);
+  const files = page.data.filter((file) => file.unused);
+  if (files.length === 0) return void inform(t("Unused files"), muted(t("Nothing to show.")));
+  const question = {
+    title: t("Unused files"),
+    effect: t("No knowledge base has these files. Erasing them also erases the stored conversations that used them."),
+    fields: files.map((file) => h("div", null, file.filename)),
+    verb: t("Erase"),
+    danger: true,
+  };
+  confirm(question, () => erase(files));
 }
 
 /** @param {OwnKey} key */
@@ -65,7 +96,7 @@ async function create(key) {
     model: text(t("Embedding model"), "", {
       offers,
       placeholder: t("automatic"),
-      hint: t("It must know the documents' language, and cannot be changed later"),
+      hint: t("It must know the documents' language"),
     }),
     vision_model: text(t("Vision model"), "", {
       offers: served.filter((one) => one.input_modalities?.includes("image")).map((one) => one.id),
@@ -97,7 +128,7 @@ function storePage(state, key, id) {
     const files = await everything(`${path}/files`);
     return files.sort((a, b) => problems(b).length - problems(a).length);
   }, state.redraw);
-  const adding = uploads(state, path, data.reload);
+  const adding = uploads(state, path, () => data.value ?? [], data.reload);
   /** @param {StoredFile} file */
   const remove = (file) =>
     confirm(
@@ -107,8 +138,15 @@ function storePage(state, key, id) {
         verb: t("Remove"),
         danger: true,
       },
-      () => call("DELETE", `/v1/files/${file.id}`).then(data.reload),
+      () => erase([file]).then(data.reload),
     );
+  /** @param {StoredFile} file */
+  function changeAttributes(file) {
+    const json = lines(t("Attributes"), JSON.stringify(file.attributes, null, 2), { rows: 6 });
+    confirm({ title: file.filename, fields: json.element, verb: t("Save") }, () =>
+      call("POST", `${path}/files/${file.id}`, { attributes: JSON.parse(json.read()) }).then(data.reload),
+    );
+  }
 
   const head = panel(
     () => call("GET", path),
@@ -120,6 +158,8 @@ function storePage(state, key, id) {
         muted(h("code", null, store.id)),
         may(key, "chat") && may(key, "search") && h("a", { href: `#chat/${store.id}` }, t("Ask in the playground")),
       ),
+      store.needs_reindex &&
+        h("p", { class: "warning" }, t("Some documents are outdated. Run izar knowledge reindex {0}", store.id)),
       adding.zone,
       may(key, "search") && searchBox(path),
     ],
@@ -134,6 +174,12 @@ function storePage(state, key, id) {
           [t("Name"), (file) => file.filename, "wrap"],
           [t("State"), (file) => badge(STATES[file.status] ?? file.status)],
           [t("Size"), (file) => size(file.file_bytes), "number"],
+          [t("Created"), (file) => date(file.created_at * 1000)],
+          [
+            t("Attributes"),
+            (file) => Object.entries(file.attributes).map((pair) => h("div", null, pair.join("="))),
+            "wrap",
+          ],
           [
             t("Not read"),
             (file) => problems(file).map(({ message }) => h("div", { class: "warning" }, message)),
@@ -144,6 +190,8 @@ function storePage(state, key, id) {
             (file) => [
               file.status === "completed" &&
                 button(t("What was read"), () => inform(file.filename, passages(`${path}/files/${file.id}`))),
+              filePicker(t("Replace"), ([next]) => next && adding.send(next, { replaces: file.id })),
+              button(t("Attributes"), () => changeAttributes(file)),
               button(t("Remove"), () => remove(file)),
             ],
             "actions",

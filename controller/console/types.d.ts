@@ -193,6 +193,7 @@ interface Store {
   name: string;
   model: string;
   usage_bytes: number;
+  needs_reindex: boolean;
   file_counts: { total: number; in_progress: number; failed: number };
 }
 
@@ -201,6 +202,9 @@ interface StoredFile {
   filename: string;
   status: string;
   file_bytes: number;
+  created_at: number;
+  attributes: Record<string, string | number | boolean>;
+  replaces?: string[];
   last_error: { message: string } | null;
   warnings: { message: string }[];
 }

@@ -2,13 +2,13 @@
 // Adds dropped or chosen files to a knowledge base, one after the other.
 
 import { Refusal, call, endpoint, session, withinRate } from "./api.js";
-import { h } from "./dom.js";
-import { filePicker } from "./forms.js";
+import { confirm, h } from "./dom.js";
+import { filePicker, flag, text } from "./forms.js";
 import { failure, listing, muted } from "./parts.js";
 import { size, t } from "./text.js";
 import { meter } from "./views.js";
 
-/** @typedef {{file: File, sent: number, error?: unknown}} Upload */
+/** @typedef {{file: File, sent: number, fields: Fields, error?: unknown}} Upload */
 
 /**
  * What is not added yet, by knowledge base. Uploads go on while another page is open.
@@ -20,9 +20,10 @@ let queue = Promise.resolve();
 /**
  * @param {State} state
  * @param {string} store Its path.
+ * @param {() => StoredFile[]} known The documents that it has.
  * @param {() => void} ended Called after the last file.
  */
-export function uploads(state, store, ended) {
+export function uploads(state, store, known, ended) {
   const [all, secret] = [unfinished.get(store) ?? new Set(), session.projectSecret];
   unfinished.set(store, all);
   const isBusy = () => [...all].some((upload) => !upload.error);
@@ -32,7 +33,7 @@ export function uploads(state, store, ended) {
     let file_id;
     try {
       file_id = await withinRate(() => transmit(upload, secret, state.redraw));
-      await call("POST", `${store}/files`, { file_id }, secret);
+      await call("POST", `${store}/files`, { file_id, ...upload.fields }, secret);
       all.delete(upload);
     } catch (error) {
       upload.error = error;
@@ -43,14 +44,49 @@ export function uploads(state, store, ended) {
     if (!isBusy()) ended();
   }
 
+  /** @param {File} file @param {Fields} fields Those of the request that adds it. */
+  function send(file, fields) {
+    const upload = { file, sent: 0, fields };
+    all.add(upload);
+    queue = queue.then(() => add(upload));
+    state.redraw();
+  }
+
+  const label = text(t("Attribute of these files"), "", { placeholder: "patient=4711", pattern: "[^=]+=.*" });
+
   /** @param {File[]} files */
   function take(files) {
+    if (!label.input.reportValidity()) return;
     all.forEach((upload) => upload.error && all.delete(upload));
-    for (const upload of files.map((file) => ({ file, sent: 0 }))) {
-      all.add(upload);
-      queue = queue.then(() => add(upload));
-    }
-    state.redraw();
+    const [key, ...value] = label.read().split("=");
+    const fields = key ? { attributes: { [key]: value.join("=") } } : {};
+    // Letters about two patients can have one name.
+    const namesakes = (/** @type {File} */ file) =>
+      known().filter(
+        (old) =>
+          old.filename === file.name &&
+          old.status !== "failed" &&
+          (!key || String(old.attributes[key]) === value.join("=")),
+      );
+    const asked = files.filter((file) => namesakes(file).length > 0);
+    files.filter((file) => !asked.includes(file)).forEach((file) => send(file, fields));
+    if (asked.length === 0) return;
+
+    const choices = asked.map((file) => {
+      const [old, ...others] = namesakes(file);
+      return { file, old, box: others.length === 0 && flag(t("Replace {0}", file.name), true) };
+    });
+    const question = {
+      title: t("Replace or keep both?"),
+      effect: t("The knowledge base has documents with these names. If you keep both, searches can find the old one."),
+      fields: choices.map(({ file, box }) =>
+        box ? box.element : muted(t("{0} is there several times. Use Replace in the list instead.", file.name)),
+      ),
+      verb: t("Upload"),
+    };
+    confirm(question, async () =>
+      choices.forEach(({ file, old, box }) => send(file, box && box.read() ? { replaces: old.id } : fields)),
+    );
   }
 
   const zone = h(
@@ -59,6 +95,7 @@ export function uploads(state, store, ended) {
     h("b", null, t("Drop files here")),
     muted(t("PDF, Word, Excel, PowerPoint, CSV, HTML, Markdown or text")),
     filePicker(t("Choose files"), take, { multiple: true }),
+    label.element,
   );
   zone.ondragover =
     zone.ondragleave =
@@ -74,7 +111,7 @@ export function uploads(state, store, ended) {
       [t("Name"), (row) => row.file.name, "wrap"],
       [t("Progress"), (row) => (row.error ? failure(row.error) : meter(row.sent, 1, size(row.file.size))), "text"],
     ]);
-  return { zone, live, isBusy };
+  return { zone, live, isBusy, send };
 }
 
 /**

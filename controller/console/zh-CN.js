@@ -23,6 +23,7 @@ export default {
   "Alerts firing": "当前告警",
   "All time": "全部时间",
   "Allow changes": "允许变更",
+  "Also erase its files, from every knowledge base": "同时从所有知识库中擦除其文件",
   "Answer cache": "回答缓存",
   "Answer even without a quorum": "失去多数派时仍继续回答",
   "Applies to": "适用对象",
@@ -32,6 +33,8 @@ export default {
   "Arrived": "到达时间",
   "As": "位置",
   "Ask in the playground": "到模型体验中提问",
+  "Attribute of these files": "这些文件的属性",
+  "Attributes": "属性",
   "Audit": "审计",
   "Audit records": "审计记录",
   "Batch": "批次",
@@ -98,6 +101,7 @@ export default {
   "Engine": "推理引擎",
   "Enter sends, Shift+Enter starts a new line": "Enter 发送，Shift+Enter 换行",
   "Enter the key's id, not the key itself.": "请输入 API Key 的 ID，而不是 API Key 本身。",
+  "Erase": "擦除",
   "Event": "事件",
   "Every server deletes its files.": "所有服务器都将删除其文件。",
   "Expires": "到期时间",
@@ -108,6 +112,8 @@ export default {
   "Export totals (CSV)": "导出汇总（CSV）",
   "Exporting…": "正在导出…",
   "Files on the controller": "控制器上的文件",
+  "Files that you keep stay in the project, and are listed under Unused files.":
+    "保留的文件仍属于本项目，可在“未使用的文件”中查看。",
   "Filter": "筛选",
   "First token, p95": "首 token 延迟（p95）",
   "First token.": "收到首个 token。",
@@ -133,7 +139,7 @@ export default {
   "It gets no new workers, and requests only if no other agent can take them.":
     "不再向其分配新的 worker；仅当其他节点代理都无法处理时，才向其发送请求。",
   "It must be empty. Its usage and audit records stay.": "须先清空才能删除。其用量和审计记录会保留。",
-  "It must know the documents' language, and cannot be changed later": "须支持文档所用的语言，创建后不能更改",
+  "It must know the documents' language": "须支持文档所用的语言",
   "It reads scanned pages and image files": "用于识别扫描页和图片文件",
   "It returns to normal service.": "该节点代理将恢复正常服务。",
   "It signs in to this console and to the admin API. You can pass on only your own roles.":
@@ -142,8 +148,6 @@ export default {
   "It works once an auditor has approved it under Keys.": "审计管理员在 API Key 页面批准后才会生效。",
   "Its prompts and answers will not be filtered.": "此后不再过滤该项目的提示词和回答。",
   "Its share when capacity is scarce": "算力紧张时按权重分配",
-  "Its uploaded files stay in the project. To erase them too, remove its documents first.":
-    "已上传的文件仍保留在项目中。如需一并擦除，请先删除其中的文档。",
   "Its usage and audit records stay.": "其用量和审计记录会保留。",
   "Its weights need about as much memory as its files, {0}.": "权重所需内存与文件大小相当，约 {0}。",
   "Its workers and running answers move to other agents.": "其 worker 和正在生成的回答将迁移到其他节点代理。",
@@ -189,6 +193,8 @@ export default {
   "No controller is responding. Check the network, or run izar status on a controller.":
     "所有控制器均无响应。请检查网络，或在控制器上执行 izar status。",
   "No deployments. Deploy a model of the library.": "暂无模型服务。请从模型库中选择模型部署。",
+  "No knowledge base has these files. Erasing them also erases the stored conversations that used them.":
+    "这些文件不属于任何知识库。擦除时，使用过它们的已存对话也会一并擦除。",
   "No language model is deployed for this key.": "尚未部署此 API Key 可用的语言模型。",
   "No models yet. Pull one from a hub, or import its files.": "暂无模型。请从模型仓库拉取，或导入模型文件。",
   "No record matches. Names must be spelled exactly.": "没有匹配的记录。名称须完全一致。",
@@ -244,6 +250,9 @@ export default {
   "Remove the word list of {0}?": "删除 {0} 的敏感词表？",
   "Remove {0}": "移除 {0}",
   "Remove {0}?": "删除 {0}？",
+  "Replace": "替换",
+  "Replace or keep both?": "替换还是同时保留？",
+  "Replace {0}": "替换 {0}",
   "Replicas": "副本数",
   "Replicas ready": "就绪副本",
   "Replication": "跨站点复制",
@@ -264,6 +273,12 @@ export default {
   "Revision": "模型版本",
   "A key has leaked": "API Key 已泄露",
   "Leaked secret": "泄露的 Secret",
+  "Some documents are outdated. Run izar knowledge reindex {0}":
+    "部分文档需要重建索引。请执行 izar knowledge reindex {0}",
+  "The knowledge base has documents with these names. If you keep both, searches can find the old one.":
+    "知识库中已有同名文档。如果同时保留，检索时仍可能返回旧版本。",
+  "Unused files": "未使用的文件",
+  "Upload": "上传",
   "{0} is revoked. To see what it did, search the audit trail for its id.": "{0} 已吊销。可在审计日志中按其 ID 查询操作记录。",
   "Administrator": "管理员",
   "Client address": "客户端地址",
@@ -458,6 +473,8 @@ export default {
   "{0} is larger than {1}. Scale it down.": "{0} 超过 {1}，请缩小后再添加。",
   "{0} is not an image. Use PNG, JPEG, WebP, GIF, BMP or TIFF.":
     "{0} 不是图片。请使用 PNG、JPEG、WebP、GIF、BMP 或 TIFF。",
+  "{0} is there several times. Use Replace in the list instead.":
+    "有多个文档名为 {0}。如需替换，请在列表中点击“替换”。",
   "{0} min": "{0} 分钟",
   "{0} of {1}. Use the filter to find the others.": "共 {1} 条，显示 {0} 条；其余请用筛选查找。",
   "{0} requests a second": "每秒 {0} 次",

@@ -96,6 +96,7 @@ async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
     findings.extend(super::master_key::examine(admin).await);
     findings.extend(super::damage::controller(admin).await);
     findings.extend(super::objects::examine(admin).await);
+    findings.extend(super::knowledge::examine(admin).await);
     // From here on, this node's own view is enough. The quorum was checked above.
     findings.extend(super::damage::missing_weights(admin).await);
     findings.extend(super::word_lists::examine(admin).await);

@@ -3,9 +3,10 @@
 //! A file that is there already is skipped, so an interrupted run can be repeated. A copy with another
 //! name or other attributes is added with a note, because filters and removals go by those.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use izar_common::blob;
 use serde_json::{Value, json};
 
@@ -17,12 +18,27 @@ use crate::{printable, show};
 /// How many documents with the same name or content are looked at for a note.
 const SIMILAR: usize = 20;
 
+/// How files are added.
+pub struct Options {
+    pub attributes: Value,
+    pub replaces: Replaces,
+    pub lifetime_s: Option<u64>,
+}
+
+/// Which document a file takes the place of.
+pub enum Replaces {
+    Nothing,
+    /// The one with its name and the given attributes, if there is one.
+    Namesake,
+    Document(Value),
+}
+
 /// A knowledge base that files are added to.
 struct Target<'a> {
     api: &'a Api,
     /// The route of its documents.
     path: String,
-    attributes: Value,
+    options: Options,
 }
 
 /// A file that fails does not stop the others.
@@ -30,16 +46,21 @@ pub async fn run(
     api: &Api,
     store: &str,
     paths: &[PathBuf],
-    attributes: Value,
+    options: Options,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let files = folders::expand(paths)?;
+    if matches!(options.replaces, Replaces::Namesake) {
+        let mut names = HashSet::new();
+        if let Some(twin) = files.iter().find(|file| !names.insert(file.file_name())) {
+            bail!(
+                "{} has the same name as another of these files, so one would replace the other; nothing was added",
+                twin.display()
+            );
+        }
+    }
     let path = format!("/v1/vector_stores/{store}/files");
-    let target = Target {
-        api,
-        path,
-        attributes,
-    };
+    let target = Target { api, path, options };
 
     let mut output = JsonArray::new(as_json);
     let mut failed = 0;
@@ -74,15 +95,18 @@ impl Target<'_> {
     async fn add(&self, file: &Path, shown: &str) -> anyhow::Result<(&'static str, Value)> {
         let content = std::fs::read(file).context("read the file")?;
         let name = file.file_name().unwrap_or_default().to_string_lossy();
+        if let Some(old) = self.predecessor(&name).await? {
+            return self.replace(old, &name, &content).await;
+        }
         let is_namesake = |document: &Value| {
-            document["filename"] == *name && document["attributes"] == self.attributes
+            document["filename"] == *name && document["attributes"] == self.options.attributes
         };
         let filters = format!("{}&file_bytes={}", list::named(&name), content.len());
         let mut pages = self.api.pages(&self.path, &filters);
         while let Some(mut documents) = pages.next().await? {
             documents.retain(is_namesake);
             if let Some(same) = self.find_copy(documents, &content).await? {
-                return Ok(("already there:", self.wait(same).await?));
+                return self.keep(same).await;
             }
         }
 
@@ -92,7 +116,7 @@ impl Target<'_> {
         let copy = self.find_copy(copies, &content).await?;
         let mut namesakes = self.similar(&list::named(&name)).await?;
         namesakes.retain(|document| is_namesake(document) && document["status"] != "failed");
-        let document = self.upload(&name, &content).await?;
+        let document = self.upload(&name, &content, None).await?;
         if let Some(copy) = copy {
             let other = printable::line(&text(&copy["filename"]));
             eprintln!(
@@ -101,11 +125,55 @@ impl Target<'_> {
             );
         } else if let Some(other) = namesakes.first() {
             eprintln!(
-                "izar: note: {shown} does not replace {}, which has the same name",
+                "izar: note: {shown} does not replace {}, which has the same name; `--replace` would",
                 text(&other["id"])
             );
         }
         Ok(("added", document))
+    }
+
+    async fn keep(&self, same: Value) -> anyhow::Result<(&'static str, Value)> {
+        if self.options.lifetime_s.is_some() {
+            let id = text(&same["id"]);
+            eprintln!("izar: note: {id} is there already, so --expires-after does not apply to it");
+        }
+        Ok(("already there:", self.wait(same).await?))
+    }
+
+    async fn predecessor(&self, name: &str) -> anyhow::Result<Option<Value>> {
+        match &self.options.replaces {
+            Replaces::Nothing => Ok(None),
+            Replaces::Document(old) => Ok(Some(old.clone())),
+            Replaces::Namesake => {
+                // Letters about two patients can have one name.
+                let has_attributes = |old: &Value| {
+                    let mut given = self.options.attributes.as_object().into_iter().flatten();
+                    given.all(|(key, value)| old["attributes"][key] == *value)
+                };
+                let mut all = list::called(self.api, &self.path, name).await?;
+                all.retain(|old| old["status"] != "failed" && has_attributes(old));
+                list::at_most_one(all).context("run `izar knowledge replace` for it")
+            }
+        }
+    }
+
+    async fn replace(
+        &self,
+        old: Value,
+        name: &str,
+        content: &[u8],
+    ) -> anyhow::Result<(&'static str, Value)> {
+        // An older controller would add the file beside the other one.
+        ensure!(
+            old["replaces"].is_array(),
+            "this controller is too old to replace a document; upgrade it"
+        );
+        if old["filename"] == name
+            && let Some(same) = self.find_copy(vec![old.clone()], content).await?
+        {
+            return self.keep(same).await;
+        }
+        Ok(("replaced", self.upload(name, content, Some(&old)).await?))
     }
 
     /// The newest documents that pass a filter.
@@ -137,10 +205,33 @@ impl Target<'_> {
     }
 
     /// Adds a file, or leaves nothing of it.
-    async fn upload(&self, name: &str, content: &[u8]) -> anyhow::Result<Value> {
-        let fields = [("purpose", "assistants")];
+    async fn upload(
+        &self,
+        name: &str,
+        content: &[u8],
+        old: Option<&Value>,
+    ) -> anyhow::Result<Value> {
+        let mut lifetime_s = self.options.lifetime_s;
+        if let (None, Some(old)) = (lifetime_s, old) {
+            let file = self
+                .api
+                .get(&format!("/v1/files/{}", text(&old["id"])))
+                .await?;
+            let times = file["expires_at"].as_u64().zip(file["created_at"].as_u64());
+            lifetime_s = times.map(|(end, beginning)| end - beginning);
+        }
+        let seconds = lifetime_s.map(|seconds| seconds.to_string());
+        let mut fields = vec![("purpose", "assistants")];
+        fields.extend(
+            seconds
+                .as_deref()
+                .map(|seconds| ("expires_after[seconds]", seconds)),
+        );
         let id = text(&self.api.form("/v1/files", &fields, name, content).await?["id"]);
-        let body = json!({"file_id": id, "attributes": self.attributes});
+        let body = match old {
+            Some(old) => json!({"file_id": id, "replaces": old["id"]}),
+            None => json!({"file_id": id, "attributes": self.options.attributes}),
+        };
         let indexed = async { self.wait(self.api.post(&self.path, &body).await?).await }.await;
         if let Err(error) = &indexed {
             let deleted = self.api.delete(&format!("/v1/files/{id}")).await;

@@ -1,10 +1,11 @@
 //! Reads and prints the documents of a knowledge base page by page, because there can be millions.
 
+use anyhow::{Context, ensure};
 use izar_common::blob;
 use serde_json::Value;
 
 use super::read;
-use crate::api::{Api, table};
+use crate::api::{Api, Refused, table, text};
 use crate::show;
 
 const COLUMNS: [(&str, &str); 4] = [
@@ -47,6 +48,46 @@ pub async fn run(api: &Api, store: &str, as_json: bool) -> anyhow::Result<()> {
 /// The filter for the documents with a name. Version 0.1.0 ignores it, so callers check what they get.
 pub fn named(name: &str) -> String {
     format!("&filename_sha256={}", blob::hash(name.as_bytes()))
+}
+
+/// The documents that have this name or id. `path` is the route of a knowledge base's documents.
+pub async fn called(api: &Api, path: &str, name: &str) -> anyhow::Result<Vec<Value>> {
+    let mut all = Vec::from_iter(with_id(api, path, name).await?);
+    let mut pages = api.pages(path, &named(name));
+    while let Some(mut documents) = pages.next().await? {
+        documents.retain(|document| document["filename"] == *name);
+        all.extend(documents);
+    }
+    Ok(all)
+}
+
+/// The same if there must be exactly one.
+pub async fn only(api: &Api, store: &str, name: &str) -> anyhow::Result<Value> {
+    let all = called(api, &format!("/v1/vector_stores/{store}/files"), name).await?;
+    at_most_one(all)?.with_context(|| format!("the knowledge base has no file {name}"))
+}
+
+pub fn at_most_one(mut documents: Vec<Value>) -> anyhow::Result<Option<Value>> {
+    // Both sites may have added one file.
+    documents.dedup_by(|a, b| a["id"] == b["id"]);
+    let ids = Vec::from_iter(documents.iter().map(|document| text(&document["id"])));
+    ensure!(
+        ids.len() < 2,
+        "several documents have this name; use one of their ids: {}",
+        ids.join(", ")
+    );
+    Ok(documents.pop())
+}
+
+async fn with_id(api: &Api, path: &str, id: &str) -> anyhow::Result<Option<Value>> {
+    let digits = id.strip_prefix("file-");
+    if !digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
+        return Ok(None);
+    }
+    match api.get(&format!("{path}/{id}")).await {
+        Err(error) if matches!(error.downcast_ref(), Some(Refused { status: 404, .. })) => Ok(None),
+        document => document.map(Some),
+    }
 }
 
 impl JsonArray {

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::list::{self, JsonArray};
 use super::{Only, meanings};
-use crate::api::{Api, Refused, text};
+use crate::api::{Api, text};
 use crate::{erase, printable, show};
 
 /// How many files the question before an erasure names.
@@ -37,15 +37,20 @@ pub async fn run(
     }
 
     let mut output = JsonArray::new(as_json);
+    let mut erased = BTreeSet::new();
     for (id, name) in names.iter().rev() {
-        let document = match as_json {
-            true => Some(api.get(&format!("{path}/{id}")).await?),
-            false => None,
-        };
-        api.delete(&format!("/v1/files/{id}")).await?;
-        match document {
-            Some(document) => output.push(&document)?,
-            None => show::write(&format!("removed {name}\n"))?,
+        let document = api.get(&format!("{path}/{id}")).await?;
+        // Oldest first, so that a run that is interrupted strands none of them.
+        let earlier = document["replaces"].as_array().into_iter().flatten().rev();
+        let earlier = earlier.map(text).filter(|file| !names.contains_key(file));
+        for file in earlier.chain([id.clone()]) {
+            if erased.insert(file.clone()) {
+                api.delete(&format!("/v1/files/{file}")).await?;
+            }
+        }
+        output.push(&document)?;
+        if !as_json {
+            show::write(&format!("removed {name}\n"))?;
         }
     }
     if all {
@@ -84,18 +89,10 @@ async fn select(
         visit_candidates(api, path, only, &mut consider).await?;
     }
     for name in files {
-        let mut is_known = with_id(api, path, name)
-            .await?
-            .inspect(&mut consider)
-            .is_some();
-        let mut pages = api.pages(path, &list::named(name));
-        while let Some(mut documents) = pages.next().await? {
-            documents.retain(|document| document["filename"] == *name);
-            is_known |= !documents.is_empty();
-            documents.iter().for_each(&mut consider);
-        }
+        let documents = list::called(api, path, name).await?;
+        documents.iter().for_each(&mut consider);
         ensure!(
-            is_known,
+            !documents.is_empty(),
             "the knowledge base has no file {name}; nothing was removed"
         );
     }
@@ -128,15 +125,4 @@ async fn visit_candidates(
         }
     }
     Ok(())
-}
-
-async fn with_id(api: &Api, path: &str, id: &str) -> anyhow::Result<Option<Value>> {
-    let digits = id.strip_prefix("file-");
-    if !digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
-        return Ok(None);
-    }
-    match api.get(&format!("{path}/{id}")).await {
-        Err(error) if matches!(error.downcast_ref(), Some(Refused { status: 404, .. })) => Ok(None),
-        document => document.map(Some),
-    }
 }

@@ -26,6 +26,7 @@ pub mod gpus;
 pub mod history;
 mod identity;
 mod keys;
+mod knowledge;
 mod leaks;
 pub mod level;
 mod listings;
@@ -83,6 +84,7 @@ use izar_consensus::raft::Raft;
 use izar_inference::health::Health;
 use izar_inference::keys::Keys;
 use izar_inference::turns::Turns;
+use izar_services::knowledge::Knowledge;
 use izar_state::calendar::Calendar;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -119,8 +121,7 @@ pub struct Parts {
     pub catalog: Catalog,
     pub objects: Arc<Objects>,
     pub metrics: Arc<Metrics>,
-    /// The log index of the latest erasure of which nothing is left in this controller's search indexes.
-    pub indexes_purged: Arc<AtomicU64>,
+    pub knowledge: Knowledge,
     pub audit: Audit,
     pub keyring: Keyring,
     pub rotation: Rotation,

@@ -44,6 +44,7 @@ mod fields;
 mod files;
 mod jobs;
 mod key;
+mod lifetime;
 mod logprobs;
 mod models;
 mod objects;

@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use izar_inference::error::Error;
+use serde_json::{Map, Value};
 
 /// The most fields of a form, and the longest one besides the file.
 const FIELDS: usize = 64;
@@ -100,6 +101,22 @@ impl Form {
 
     pub fn get<'a>(&'a self, name: &'a str) -> Option<&'a str> {
         self.all(name).next()
+    }
+
+    /// A field that is an object. Clients write `name[key]` or `name.key` for each member, or send JSON.
+    pub fn object(&self, wanted: &str) -> Option<Value> {
+        let mut members = Map::new();
+        for (name, value) in self.fields.iter().filter(|(_, value)| !value.is_empty()) {
+            let parsed = || serde_json::from_str(value).unwrap_or_else(|_| value.as_str().into());
+            match name.strip_prefix(wanted) {
+                Some("") => return Some(parsed()),
+                Some(key) if key.starts_with(['[', '.']) => {
+                    members.insert(key[1..].trim_end_matches(']').to_owned(), parsed());
+                }
+                _ => {}
+            }
+        }
+        (!members.is_empty()).then(|| members.into())
     }
 
     pub fn need<'a>(&'a self, name: &'a str) -> Result<&'a str, Error> {

@@ -358,8 +358,16 @@ async fn prepare(
 
     let grounds = match (&request.options.retrieval, &mut request.prompts[0]) {
         (Some(wanted), Prompt::Chat(chat)) => {
-            let grounds =
-                knowledge::ground(&gateway.knowledge, &caller, &ctx, &model, wanted, chat);
+            let stored = request.options.store;
+            let grounds = knowledge::ground(
+                &gateway.knowledge,
+                &caller,
+                &ctx,
+                &model,
+                wanted,
+                chat,
+                stored,
+            );
             Some(Arc::new(Box::pin(grounds).await?))
         }
         _ => None,

@@ -12,7 +12,7 @@ use izar_common::image::{Attachment, Source};
 use izar_common::tasks;
 use izar_consensus::raft::Raft;
 use izar_state::base::text::TextId;
-use izar_state::command::{Command, Reply};
+use izar_state::command::{Command, Rejection, Reply};
 use izar_state::items::{Class, Item, Kind, Order, PART_BYTES, Part, Window};
 use izar_state::{Config, State};
 use serde::de::DeserializeOwned;
@@ -43,6 +43,9 @@ const RECENT_TURNS: usize = 64;
 pub struct File {
     pub name: String,
     pub purpose: String,
+    /// How long it is kept, if it expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lifetime_s: Option<u64>,
 }
 
 /// The label of a [`Kind::Failure`].
@@ -60,6 +63,12 @@ pub fn item_id(attachment: &Attachment) -> Option<ItemId> {
         Source::File(id) => id.strip_prefix(FILE_PREFIX)?.parse().ok(),
         Source::Data(_) => None,
     }
+}
+
+/// Makes a new item newer than the one that it follows, whatever the clock shows.
+pub fn following(previous: &Item, new: Item) -> Item {
+    let id = new.id.max(ItemId::random(previous.id.0.ms() + 1));
+    Item { id, ..new }
 }
 
 /// Stores, finds, reads and erases items.
@@ -201,6 +210,22 @@ impl Items {
                     _ => None,
                 })
         })
+    }
+
+    /// Whether any knowledge base has a file, even as an earlier version of a document.
+    pub fn is_in_a_store(&self, file: &Item) -> bool {
+        let any = |state: &State| state.owned(file, Class::Document).next().is_some();
+        self.raft.state().read(any)
+    }
+
+    /// Refuses a field while a controller of either site may lack a feature level.
+    pub fn check_level(&self, field: &str, needed: u16) -> Result<(), Error> {
+        let level = self.raft.state().read(State::usable_level);
+        if level < needed {
+            let reason = Rejection::Level { needed, level }.to_string();
+            return Err(Error::unsupported(field, &reason));
+        }
+        Ok(())
     }
 
     /// The keyed digest by which a tenant's content with this SHA-256 is known.

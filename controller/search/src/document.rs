@@ -14,7 +14,7 @@ pub struct Document {
     /// Keeps its characters from being folded, so that it gets the scores that version 0.1.0 gave it.
     pub is_verbatim: bool,
     pub passages: Vec<Passage>,
-    /// `[passages, dimensions]`. Only their directions matter.
+    /// `[passages, dimensions]`. Only their directions matter. A passage whose vector is 0 is found by its words.
     pub vectors: Vec<i8>,
 }
 

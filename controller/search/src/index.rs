@@ -48,6 +48,7 @@ struct View {
     retired: Vec<Retired>,
     position: Option<Position>,
     wrapping_key: Option<String>,
+    space: Option<u128>,
     /// Counts changes.
     version: u64,
     saved_version: u64,
@@ -66,6 +67,7 @@ struct Stored {
     format: [u32; 2],
     position: Option<Position>,
     wrapping_key: Option<String>,
+    space: Option<u128>,
     segments: Vec<(Meta, Arc<BTreeSet<u128>>)>,
 }
 
@@ -102,6 +104,7 @@ impl Index {
             segments,
             position: stored.position,
             wrapping_key: stored.wrapping_key,
+            space: stored.space,
             ..View::default()
         };
         Ok(Self {
@@ -115,12 +118,43 @@ impl Index {
 
     /// After an error, [`Self::is_damaged`] says whether it needs a repair.
     pub fn search(&self, query: &Query<'_>) -> io::Result<Found> {
+        Ok(self.search_beside(query, &[])?.0)
+    }
+
+    /// Also runs other queries. The first result has a score for all that they have found.
+    pub fn search_beside(
+        &self,
+        query: &Query<'_>,
+        others: &[Query<'_>],
+    ) -> io::Result<(Found, Vec<Found>)> {
         let segments = {
             let view = self.view();
             view.position.map(|_| view.segments.clone())
         };
         let segments = segments.ok_or_else(|| io::Error::other("it is being rebuilt"))?;
-        search::run(&segments, query, &self.sizes)
+        let run = |query, others: &[Found]| search::run(&segments, query, others, &self.sizes);
+        let others = others.iter().map(|other| run(other, &[]));
+        let others = others.collect::<io::Result<Vec<_>>>()?;
+        Ok((run(query, &others)?, others))
+    }
+
+    /// Identifies the kind of its vectors. Only the caller knows what it means.
+    pub fn space(&self) -> Option<u128> {
+        self.view().space
+    }
+
+    /// Vectors of another kind cannot be compared with the ones that it has, so a change empties it.
+    pub fn set_space(&self, space: Option<u128>) {
+        let _editing = self.editing();
+        let mut view = self.view();
+        if view.space != space {
+            view.space = space;
+            view.position = None;
+            view.version += 1;
+            for live in std::mem::take(&mut view.segments) {
+                view.retire(live.segment, true);
+            }
+        }
     }
 
     /// `None` means that its documents must be compared with the source. It refuses searches until then.
@@ -253,6 +287,7 @@ impl Index {
             format: FORMAT,
             position: view.position,
             wrapping_key: view.wrapping_key.clone(),
+            space: view.space,
             segments: view.segments.iter().map(entry).collect(),
         };
         drop(view);

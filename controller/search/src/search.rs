@@ -4,6 +4,7 @@ mod nearest;
 mod scope;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::ops::Range;
 
@@ -13,7 +14,7 @@ use crate::sizes::Sizes;
 use crate::vectors::{Probe, Record};
 use crate::words::Terms;
 use crate::words::fold::fold;
-use scope::{Best, Scope};
+use scope::{Best, Place, Scope};
 
 /// How many passages each kind of search contributes, or more if more results are wanted.
 const CANDIDATES: usize = 100;
@@ -50,15 +51,21 @@ pub struct Hit {
 struct Candidate {
     /// Its score is the cosine.
     hit: Hit,
+    place: Place,
     words: Option<f32>,
+    /// If not, its words count in full.
+    has_vector: bool,
 }
 
 impl Found {
     /// The best passages, best first. `word_weight` is the share of the words in the score, from 0 to 1.
     pub fn best(&self, word_weight: f32, limit: usize) -> Vec<Hit> {
-        let mixed = |Candidate { hit, words }: &Candidate| Hit {
-            score: hit.score + word_weight * (words.unwrap_or(0.0) - hit.score),
-            ..hit.clone()
+        let mixed = |one: &Candidate| {
+            let weight = if one.has_vector { word_weight } else { 1.0 };
+            Hit {
+                score: one.hit.score + weight * (one.words.unwrap_or(0.0) - one.hit.score),
+                ..one.hit.clone()
+            }
         };
         let counts = |one: &&Candidate| word_weight < 1.0 || one.words.is_some();
         let mut hits: Vec<_> = self.candidates.iter().filter(counts).map(mixed).collect();
@@ -68,7 +75,13 @@ impl Found {
     }
 }
 
-pub fn run(segments: &[Live], query: &Query<'_>, sizes: &Sizes) -> io::Result<Found> {
+/// The candidates of `others`, which were found in the same segments, get a score too.
+pub fn run(
+    segments: &[Live],
+    query: &Query<'_>,
+    others: &[Found],
+    sizes: &Sizes,
+) -> io::Result<Found> {
     let scopes = (0..)
         .zip(segments)
         .map(|(number, live)| Scope::new(number, live, query.filter));
@@ -78,7 +91,14 @@ pub fn run(segments: &[Live], query: &Query<'_>, sizes: &Sizes) -> io::Result<Fo
     let has_verbatim = segments.iter().any(|live| live.segment.meta.has_verbatim);
     let probe = Probe::new(query.vector);
 
+    let measure = |place: Place| -> io::Result<_> {
+        let bytes = scopes[place.segment].segment.row(place.row)?;
+        Ok((probe.cosine(Record(&bytes)), Record(&bytes).span()))
+    };
+
     let mut candidates = BTreeMap::new();
+    // The most that the words of any other passage can score.
+    let mut least_words = None;
     if query.word_weight < 1.0 {
         for (cosine, place, span) in nearest::search(&scopes, query.vector, wanted, sizes)? {
             candidates.insert(place, (cosine, span, None));
@@ -92,15 +112,23 @@ pub fn run(segments: &[Live], query: &Query<'_>, sizes: &Sizes) -> io::Result<Fo
             (true, true) => format!("{}\n{}", query.text, fold(query.text)),
         };
         let terms = Terms::new(&text, segments.iter().map(|live| &live.segment.words))?;
-        for (score, place, ()) in by_words(&scopes, &terms, wanted, sizes)?.finish() {
+        let best = by_words(&scopes, &terms, wanted, sizes)?.finish();
+        if best.len() >= wanted {
+            let shares = best.iter().map(|(score, ..)| terms.share(*score));
+            least_words = shares.reduce(f32::min);
+        }
+        for (score, place, ()) in best {
             let (cosine, span) = match candidates.remove(&place) {
                 Some((cosine, span, _)) => (cosine, span),
-                None => {
-                    let bytes = scopes[place.segment].segment.row(place.row)?;
-                    (probe.cosine(Record(&bytes)), Record(&bytes).span())
-                }
+                None => measure(place)?,
             };
             candidates.insert(place, (cosine, span, Some(terms.share(score))));
+        }
+    }
+    for other in others.iter().flat_map(|found| &found.candidates) {
+        if let Entry::Vacant(entry) = candidates.entry(other.place) {
+            let (cosine, span) = measure(other.place)?;
+            entry.insert((cosine, span, least_words));
         }
     }
 
@@ -113,7 +141,12 @@ pub fn run(segments: &[Live], query: &Query<'_>, sizes: &Sizes) -> io::Result<Fo
                 span,
                 score: cosine.clamp(0.0, 1.0),
             };
-            Candidate { hit, words }
+            Candidate {
+                hit,
+                place,
+                words,
+                has_vector: cosine != 0.0,
+            }
         });
     Ok(Found {
         candidates: candidates.collect(),

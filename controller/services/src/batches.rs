@@ -31,9 +31,7 @@ use izar_inference::error::Error;
 use izar_inference::items::Items;
 use izar_inference::keys::Keys;
 use izar_inference::request_context::RequestContext;
-use izar_state::State;
 use izar_state::access::policy::Operation;
-use izar_state::command::Rejection;
 use izar_state::items::batches::UNFINISHED_LIMIT;
 use izar_state::items::{Class, Item, Kind};
 use izar_state::turns::Turn;
@@ -110,13 +108,7 @@ impl Batches {
 
     /// Refuses batches while a controller of either site may not know them.
     pub fn check_level(&self) -> Result<(), Error> {
-        let needed = Kind::BatchJob.level();
-        let level = self.raft.state().read(State::usable_level);
-        if level < needed {
-            let reason = Rejection::Level { needed, level }.to_string();
-            return Err(Error::unsupported("batch", &reason));
-        }
-        Ok(())
+        self.items.check_level("batch", Kind::BatchJob.level())
     }
 
     /// Stores a batch for the file `input`. Its lines count as requests from `address`.
@@ -127,6 +119,7 @@ impl Batches {
         input: ItemId,
         endpoint: String,
         metadata: Option<BTreeMap<String, String>>,
+        output_lifetime_s: Option<u64>,
     ) -> Result<Item, Error> {
         let item = self.items.describe(caller, Kind::BatchJob, Vec::new());
         let start_ms = self
@@ -141,6 +134,7 @@ impl Batches {
             expires_ms: start_ms.saturating_add(self.limits.batch_window_ms),
             line_bytes: self.limits.body_bytes,
             image_line_bytes: self.limits.image_body_bytes,
+            output_lifetime_s,
         };
         self.check_access(caller, &order)?;
         match self.items.put(item, &order, &[]).await {

@@ -1,4 +1,4 @@
-//! Makes the tags by which files are found (`state/items/tags`).
+//! Makes the tags by which files are found, and by which they expire (`state/items/tags`).
 //!
 //! The leader does this for every file and document that lacks them, whether that was added, restored,
 //! sent by the other site, or tagged under an earlier master key.
@@ -131,20 +131,24 @@ impl FileTags {
         let item = self.items.find(project, id, |_| true)?;
         let tag = |sha256| self.digest(&item.tenant, sha256);
         let mut tags = Tags {
-            project: project.clone(),
-            item: id,
             key: self.key(),
-            purpose: 0,
-            name: 0,
-            attributes: Vec::new(),
+            ..Tags::of(&item)
         };
-        if item.kind == Kind::Document {
-            let label: Document = self.items.label(&item).await?;
-            tags.attributes = attribute_hashes(&label.attributes).map(tag).collect();
-        } else {
-            let label: File = self.items.label(&item).await?;
-            tags.purpose = tag(blob::hash(label.purpose.as_bytes()));
-            tags.name = tag(blob::hash(label.name.as_bytes()));
+        match item.kind {
+            Kind::Document => {
+                let label: Document = self.items.label(&item).await?;
+                tags.attributes = attribute_hashes(&label.attributes).map(tag).collect();
+            }
+            Kind::Attributes => {
+                let attributes = self.items.label(&item).await?;
+                tags.attributes = attribute_hashes(&attributes).map(tag).collect();
+            }
+            _ => {
+                let label: File = self.items.label(&item).await?;
+                tags.purpose = tag(blob::hash(label.purpose.as_bytes()));
+                tags.name = tag(blob::hash(label.name.as_bytes()));
+                tags.lifetime_ms = label.lifetime_s.map(|seconds| seconds * 1000);
+            }
         }
         Ok(tags)
     }

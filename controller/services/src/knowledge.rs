@@ -4,7 +4,9 @@
 //! A knowledge base is a store, its documents and their passages, all items (`state/items`). Each
 //! controller derives its own index from them (`indexes`).
 
+mod base;
 mod filter;
+mod follow_up;
 mod ground;
 mod indexes;
 mod ingest;
@@ -12,40 +14,39 @@ mod lookup;
 mod ranking;
 pub mod readings;
 mod scans;
+mod search;
+pub mod versions;
 
-use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use izar_common::id::{DeploymentId, Hash, ItemId};
 use izar_documents::document::{Scans, Warning};
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
-use izar_inference::input::Retrieval;
 use izar_inference::models::{self, Served, Wanted};
-use izar_inference::output::Source;
-use izar_inference::request_context::RequestContext;
-use izar_state::access::policy::Operation;
+use izar_state::items::Item;
 use izar_state::items::stores::Totals;
-use izar_state::items::{Item, Kind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+pub use base::{Base, Move, all_bases};
 pub use ground::ground;
 pub use indexes::Knowledge;
 pub use ingest::{check_file, ingest};
 pub use scans::vision_model;
+pub use search::search;
 
-/// The longest query, in bytes. An embedding model reads less.
-const QUERY_BYTES: usize = 8 << 10;
-
-/// The label of a [`Kind::Store`].
+/// The label of a [`Kind::Store`], and of its [`Kind::Settings`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Store {
     pub name: String,
     pub metadata: BTreeMap<String, String>,
-    /// The embedding model. Vectors of another revision could not be compared with the stored ones.
+    /// The embedding model. Another revision serves only if it makes the same vectors (`base`).
     pub model: DeploymentId,
     pub revision: Hash,
+    /// The length of its vectors. Older labels lack it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dimensions: Option<u32>,
     /// What the model expects before a query, and before a passage.
     pub query_prefix: String,
     pub passage_prefix: String,
@@ -72,10 +73,13 @@ pub struct Document {
 
 /// The label of [`Kind::Passages`]. Version 0.1.0 stores `null` there, and never reads it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Omissions {
+pub struct Outcome {
     /// What the document has and its passages lack.
     #[serde(default)]
     pub warnings: Vec<Warning>,
+    /// The [`Base::space`] of its vectors.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space: Option<ItemId>,
 }
 
 /// Finds an embedding model by its name, or else the first one that the caller may use.
@@ -98,89 +102,6 @@ pub fn embedder(
         ));
     }
     Ok(served)
-}
-
-/// Returns the best passages of some stores, best first.
-pub async fn search(
-    knowledge: &Knowledge,
-    caller: &Caller,
-    ctx: &RequestContext,
-    wanted: &Retrieval,
-    query: &str,
-) -> Result<Vec<Source>, Error> {
-    caller.check_in(Operation::Search, ctx)?;
-    let query = query[..query.floor_char_boundary(QUERY_BYTES)].trim();
-    let Some(name) = &wanted.reranker else {
-        return retrieve(knowledge, caller, ctx, wanted, query).await;
-    };
-    let model = ranking::reranker(knowledge, caller, name)?;
-    let candidates = Retrieval {
-        limit: wanted.limit.max(ranking::RERANKED),
-        threshold: 0.0,
-        ..wanted.clone()
-    };
-    let found = retrieve(knowledge, caller, ctx, &candidates, query).await?;
-    let mut found = Box::pin(ranking::rerank(knowledge, caller, ctx, model, query, found)).await?;
-    found.retain(|source| source.score >= wanted.threshold);
-    found.truncate(wanted.limit);
-    Ok(found)
-}
-
-/// Searches by words and by meaning.
-async fn retrieve(
-    knowledge: &Knowledge,
-    caller: &Caller,
-    ctx: &RequestContext,
-    wanted: &Retrieval,
-    query: &str,
-) -> Result<Vec<Source>, Error> {
-    let mut memory = knowledge.budget.open(&caller.tenant, &caller.key.id);
-    let read = |json| filter::read(json, &mut memory).map(Arc::new);
-    let filter = wanted.filter.as_deref().map(read).transpose()?;
-    if query.is_empty() {
-        return Err(Error::invalid("query", "there is no text to search for"));
-    }
-    // A document that another controller has just removed must not be found.
-    if let Err(unavailable) = knowledge.raft.read_index().await
-        && !caller.project.available
-    {
-        return Err(unavailable.into());
-    }
-    knowledge
-        .keys
-        .recheck(caller)?
-        .check_in(Operation::Search, ctx)?;
-
-    let mut found = Vec::new();
-    for id in &wanted.stores {
-        let item = knowledge
-            .items
-            .find(&caller.project.id, *id, |kind| *kind == Kind::Store)?;
-        let store: Store = knowledge.items.label(&item).await?;
-        let model = store.embedder(knowledge, caller)?;
-        let texts = vec![format!("{}{query}", store.query_prefix)];
-        let embed = knowledge
-            .inference
-            .embed(caller, ctx, store.model.as_str(), texts);
-        let lookup = lookup::Lookup {
-            knowledge,
-            key: &caller.key.id,
-            store: &item,
-            model,
-            wanted,
-            text: query.into(),
-            vector: embed.await?.remove(0).into(),
-            filter: filter.clone(),
-        };
-        found.extend(Box::pin(lookup.run()).await?);
-    }
-    found.retain(|source| source.score >= wanted.threshold);
-    found.sort_by(|a, b| b.score.total_cmp(&a.score));
-    // A file can be in several stores.
-    let mut seen = HashSet::new();
-    found.retain(|source| seen.insert((source.file, source.passage.page, source.passage.titled())));
-    found.truncate(wanted.limit);
-    Ok(found)
 }
 
 /// How many documents a store has in each status, and their size.
@@ -211,23 +132,27 @@ impl Store {
             None => Scans::Omit,
         }
     }
+}
 
-    /// Finds its model, and checks that it is still the same.
-    fn embedder(&self, knowledge: &Knowledge, caller: &Caller) -> Result<Served, Error> {
-        let served = knowledge.models.find(caller, self.model.as_str())?;
-        if served.revision != self.revision {
-            let Self {
-                model, revision, ..
-            } = self;
-            let message = format!(
-                "this knowledge base needs revision {revision} of `{model}`; deploy that again, or add the files to a new knowledge base"
-            );
-            return Err(Error::Invalid {
-                field: None,
-                message,
-            });
+impl Document {
+    /// The label of a reading, with the attributes that have replaced its own, if any.
+    pub async fn of(
+        knowledge: &Knowledge,
+        reading: &Item,
+        attributes: Option<&Item>,
+    ) -> Result<Self, Error> {
+        let mut label: Self = knowledge.items.label(reading).await?;
+        if let Some(attributes) = attributes {
+            label.attributes = knowledge.items.label(attributes).await?;
         }
-        Ok(served)
+        Ok(label)
+    }
+}
+
+impl Outcome {
+    pub async fn of(knowledge: &Knowledge, passages: &Item) -> Result<Self, Error> {
+        let label: Option<Self> = knowledge.items.label(passages).await?;
+        Ok(label.unwrap_or_default())
     }
 }
 

@@ -133,7 +133,7 @@ impl<'a> Operations<'a> {
             catalog: requests.catalog.clone(),
             objects: cluster.objects.clone(),
             metrics: requests.metrics.clone(),
-            indexes_purged: requests.knowledge.purged(),
+            knowledge: requests.knowledge.clone(),
             data_dir: config.data_dir.clone(),
             store: member.models.clone(),
             pepper: member.keys.pepper.clone(),

@@ -17,6 +17,7 @@ pub mod batches;
 mod erased;
 mod index;
 mod kind;
+mod lifetimes;
 mod lists;
 pub mod objects;
 pub(crate) mod storage;
@@ -124,6 +125,7 @@ impl Kind {
             | Self::BatchEnd
             | Self::Image { .. }
             | Self::Request => level::SECOND,
+            Self::Attributes | Self::Replacement | Self::Settings { .. } => level::THIRD,
         }
     }
 

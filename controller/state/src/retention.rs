@@ -27,7 +27,7 @@ pub use order::Order;
 const COUNT_LIMIT: usize = 1_000;
 
 impl Item {
-    /// The erasure that removes it. An item has no expiry, so neither has that.
+    /// The erasure that removes it. It never expires, because an old backup can hold the item.
     fn erasure(&self, at_ms: u64) -> Erasure {
         Erasure {
             tenant: self.tenant.clone(),
@@ -144,8 +144,7 @@ impl State {
         let found = self
             .item(project, item)
             .ok_or(Rejection::UnknownItem(item))?;
-        let erasure = found.erasure(step.at.ms());
-        let count = self.carry_out(step, &erasure);
+        let count = self.erase_with_earlier_versions(step, &found);
         let event = Event::ItemRemoved {
             project: project.clone(),
             key: key.clone(),
@@ -154,6 +153,26 @@ impl State {
         };
         self.audit(step, event);
         Ok(())
+    }
+
+    /// The same for a file whose lifetime has ended.
+    fn expire_file(&mut self, step: &mut Step, file: &Item) {
+        let count = self.erase_with_earlier_versions(step, file);
+        let event = Event::Erased {
+            project: file.project.clone(),
+            turn: Some(file.id.0),
+            count,
+        };
+        self.audit(step, event);
+    }
+
+    /// Without their successor, the documents that it has replaced would be found again.
+    fn erase_with_earlier_versions(&mut self, step: &mut Step, item: &Item) -> u64 {
+        let mut count = 0;
+        for erased in self.earlier_versions(item).iter().rev().chain([item]) {
+            count += self.carry_out(step, &erased.erasure(step.at.ms()));
+        }
+        count
     }
 
     /// Repeats erasures that were made after the backup from which this state was restored.

@@ -74,6 +74,8 @@ pub enum Index {
     ObjectTasks,
     /// Project, tenant: counts items, whole or not.
     Items,
+    /// Time, project, file.
+    FileExpiry,
 }
 
 /// A key, or the beginning of some keys.

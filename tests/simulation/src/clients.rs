@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use izar_common::chat::{Finish, Usage};
 use izar_common::id::{ContextId, Hash, ItemId, KeyId, TurnId};
+use izar_common::wire::Tagged;
 use izar_common::wire::level;
 use izar_consensus::raft::on_behalf_of;
 use izar_state::access::authority::Authority;
@@ -14,6 +15,7 @@ use izar_state::audit::acts::Call;
 use izar_state::command::{Command, Effect, Reply};
 use izar_state::conversations::Link;
 use izar_state::fixture::{self, name};
+use izar_state::items::tags::Tags;
 use izar_state::items::{self, Item, Kind, Part};
 use izar_state::sites::Replication;
 use izar_state::turns::usage::Day;
@@ -25,7 +27,7 @@ use crate::checks::data;
 use crate::checks::register::Access;
 use crate::controller::Controller;
 use crate::history::pick;
-use crate::ledger::{Key, Look, Owner, Thing, Told, Turn, Wipe, ledger};
+use crate::ledger::{BRIEF_HOURS, Key, Look, Owner, Thing, Told, Turn, Wipe, ledger};
 use crate::trace::{self, fail};
 use crate::world::World;
 use crate::{commands, kernel};
@@ -224,12 +226,24 @@ async fn upload(controller: &Controller, is_large: bool) -> anyhow::Result<()> {
     let sealed = seal(controller, index).await?;
     part.bytes = sealed.len() as u32;
 
+    let lifetime_ms = (owner == Owner::Brief).then_some(u64::from(BRIEF_HOURS) * 3_600_000);
+    let tag = tag(&part.item, lifetime_ms);
+
     let _room = controller.raft.reserve(None, sealed.len()).await?;
     controller
         .propose(Command::Items(items::Order::Put(part, sealed)))
         .await?;
     note_stored(controller, index, false);
-    Ok(())
+    controller.propose(tag).await
+}
+
+/// What the leader proposes once it has read a file's label.
+pub fn tag(file: &Item, lifetime_ms: Option<u64>) -> Command {
+    Command::Items(items::Order::Tag(vec![Tagged(Tags {
+        key: rand::random_range(1..3),
+        lifetime_ms,
+        ..Tags::of(file)
+    })]))
 }
 
 async fn read(controller: &Controller) -> anyhow::Result<()> {
@@ -282,7 +296,11 @@ async fn wipe(controller: &Controller) -> anyhow::Result<()> {
         });
         wipes.len() - 1
     };
-    let order = retention::Order::Tenant(name(Owner::Wiped.name()));
+    // The tenant has no other project.
+    let order = match rand::random() {
+        true => retention::Order::Tenant(name(Owner::Wiped.name())),
+        false => retention::Order::Project(name(Owner::Wiped.name())),
+    };
     controller
         .administer("erase a tenant".into(), Command::Erasures(order))
         .await?;

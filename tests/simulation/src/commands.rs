@@ -111,6 +111,7 @@ commands! {
     RepeatErasures => Source::Controller,
     ImportExchanges => Drawn(Draw::import_turn),
     Erasures(retention / Tenant) => Clients,
+    Erasures(retention / Project) => Clients,
     Erasures(retention / ImportExchanges) => Drawn(Draw::import_turn),
     Erasures(retention / ImportPart) => Drawn(Draw::import_file),
     Ageing(ageing / Begin) => Source::Controller,

@@ -220,7 +220,7 @@ async fn start(site: usize) -> anyhow::Result<(Node, Controller)> {
         &config,
         Arc::new(|_, _, _| Box::pin(async { bail!("there is no monitor") })),
     );
-    node.cluster.sites.catch_up().await;
+    node.catch_up().await;
 
     let controller = Controller {
         site,

@@ -1,14 +1,18 @@
 //! The end of a history. Without faults, the sites must soon serve, agree, and hold all that clients were told.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
 use std::thread::{JoinHandle, sleep};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use izar_common::clock::wall_ms;
+use izar_common::id::ContextId;
 use izar_common::wire::Tagged;
+use izar_state::State;
 use izar_state::ageing::{Confirmation, Order};
 use izar_state::command::Command;
+use izar_state::sites::feed::Name;
 
 use crate::checks::{data, register, trail};
 use crate::controller::Controller;
@@ -104,7 +108,8 @@ fn members(world: &World) -> Vec<ServerId> {
 }
 
 fn await_service(world: &World) {
-    within(SERVE_WITHIN, "a controller does not serve again", || {
+    let limit = world.plan.under_load(SERVE_WITHIN);
+    within(limit, "a controller does not serve again", || {
         members(world)
             .into_iter()
             .try_for_each(|id| is_ready(world, id))
@@ -115,10 +120,7 @@ fn await_service(world: &World) {
 async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
     controller.raft.read_index().await?;
     let clock_ms = wall_ms();
-    let has_date = controller
-        .raft
-        .state()
-        .read(izar_state::State::has_replicated_date);
+    let has_date = controller.raft.state().read(State::has_replicated_date);
     let date = controller
         .dates
         .date()
@@ -128,6 +130,7 @@ async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
         return Ok(());
     }
     tell("the operator confirms the date");
+    ledger().was_date_confirmed = true;
     let confirmation = Confirmation {
         clock_ms,
         keeps_ages: false,
@@ -141,14 +144,7 @@ async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
 fn settle(world: &World) {
     if world.sites().len() == 2 {
         within(SETTLE_WITHIN, "the sites do not converge", || {
-            world.call(world.members(0)[0], async |controller| {
-                let comparison = controller.sites.compare().await?;
-                ensure!(
-                    comparison.differing + comparison.unsettled == 0,
-                    "{comparison:?}"
-                );
-                Ok(())
-            })
+            compare_sites(world)
         });
     }
     for site in world.sites() {
@@ -156,6 +152,34 @@ fn settle(world: &World) {
             compare_replicas(world, site)
         });
     }
+}
+
+fn compare_sites(world: &World) -> anyhow::Result<()> {
+    let [one, other] = [0, 1].map(|site| world.members(site)[0]);
+    let compare = async |controller: Controller| Ok(controller.sites.compare().await?);
+    let comparison = world.call(one, compare)?;
+    ensure!(comparison.unsettled == 0, "{comparison:?}");
+    if comparison.differing == 0 {
+        return Ok(());
+    }
+    let names = async |controller: Controller| {
+        let all = |state: &State| state.shared_names().collect::<BTreeSet<_>>();
+        Ok(controller.raft.state().read(all))
+    };
+    let (ours, theirs) = (world.call(one, names)?, world.call(other, names)?);
+    let lone: Vec<_> = ours.symmetric_difference(&theirs).collect();
+    ensure!(
+        comparison.differing <= lone.len() && lone.iter().all(|name| may_outlast(name)),
+        "{comparison:?}; only one site has {:?}",
+        &lone[..lone.len().min(5)]
+    );
+    Ok(())
+}
+
+/// clocks.md: a conversation that a site stores under an unconfirmed date can outlast its retention there.
+fn may_outlast(name: &Name) -> bool {
+    let age = |id: &ContextId| Duration::from_millis(wall_ms().abs_diff(id.0.ms()));
+    matches!(name, Name::Exchange(_, id, _) if ledger().may_have_outlasted(age(id)))
 }
 
 fn compare_replicas(world: &World, site: usize) -> anyhow::Result<()> {

@@ -93,7 +93,8 @@ pub fn run(world: &World) {
         Strike::aim(world).inflict(Fault::PowerCutAtWrite);
         strike_for(world, EARLY_FAULTS);
     }
-    crate::ending::within(REJOIN_WITHIN, "the sites do not start", || {
+    let limit = world.plan.under_load(REJOIN_WITHIN);
+    crate::ending::within(limit, "the sites do not start", || {
         anyhow::ensure!(world.is_set_up(), "the operator cannot set them up");
         Ok(())
     });
@@ -343,8 +344,9 @@ impl<'a> Strike<'a> {
 
         tell("the faults pause");
         heal(world);
+        let limit = world.plan.under_load(REJOIN_WITHIN);
         let await_ready =
-            |id, failure| crate::ending::within(REJOIN_WITHIN, failure, || is_ready(world, id));
+            |id, failure| crate::ending::within(limit, failure, || is_ready(world, id));
         for member in members {
             await_ready(member, "a site does not serve without faults");
         }

@@ -69,6 +69,11 @@ pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> ! {
 }
 
 impl Plan {
+    /// Extends a time limit by the waits for a processor, of which a restart has about a thousand.
+    pub fn under_load(&self, limit: Duration) -> Duration {
+        limit + 1_000 * self.load
+    }
+
     fn draw(random: &mut SmallRng) -> Self {
         let sizes = match random.random_bool(0.65) {
             true => vec![pick(random, &[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7])],

@@ -39,6 +39,8 @@ pub struct Ledger {
     has_had_wrong_clock: bool,
     /// Whether that began before both sites had a replicated date.
     was_date_unprotected: bool,
+    /// Whether the operator had to confirm a date at the end.
+    pub was_date_confirmed: bool,
 }
 
 /// A site has acknowledged or shown something.
@@ -63,7 +65,7 @@ pub struct Look {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
     Kept,
-    /// Its conversations soon expire.
+    /// Its conversations and files soon expire.
     Brief,
     /// It is erased as a whole now and then.
     Wiped,
@@ -175,7 +177,7 @@ impl Ledger {
         let root = &self.things[thing.root];
         let may_be_gone = root.is_erasure_asked
             || (thing.owner == Owner::Wiped && self.may_be_wiped(root))
-            || (!thing.is_file && self.may_have_expired(root, look));
+            || self.may_have_expired(root, look);
         let mut promises = thing.stored.iter().filter(|told| self.binds(told, look));
         promises.next().copied().filter(|_| !may_be_gone)
     }
@@ -211,6 +213,11 @@ impl Ledger {
         !self.was_date_unprotected && kernel::now() - born < AUDIT_RETENTION - self.allowance()
     }
 
+    /// Whether a conversation of this age may have expired at one site, and not yet at the other.
+    pub fn may_have_outlasted(&self, age: Duration) -> bool {
+        self.was_date_confirmed && self.is_overdue(age)
+    }
+
     /// How often a site was restored before this time.
     pub fn life_at(&self, site: usize, at: Duration) -> u8 {
         let is_restored = self.restore.is_some_and(|it| it.site == site && it.at < at);
@@ -240,10 +247,13 @@ impl Ledger {
             || (self.has_had_wrong_clock
                 && !look.is_final
                 && self.life_at(look.site, look.began) > 0);
-        let retention = BRIEF_HOURS * 60 * MINUTE;
-        goes_by_clock
-            || (root.owner == Owner::Brief
-                && kernel::now() - root.born >= retention - self.allowance())
+        let is_brief = root.owner == Owner::Brief;
+        (goes_by_clock && (is_brief || !root.is_file))
+            || (is_brief && self.is_overdue(kernel::now() - root.born))
+    }
+
+    fn is_overdue(&self, age: Duration) -> bool {
+        age >= BRIEF_HOURS * 60 * MINUTE - self.allowance()
     }
 
     fn allowance(&self) -> Duration {

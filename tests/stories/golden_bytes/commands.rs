@@ -169,12 +169,21 @@ pub(super) fn commands(frames: &mut Frames) {
                 digest: izar_common::id::Hash([7; 32]),
             },
         ),
+        ("put-attributes", items::Kind::Attributes),
+        ("put-replacement", items::Kind::Replacement),
+        (
+            "put-settings",
+            items::Kind::Settings {
+                space: Some(ItemId(TurnId(7))),
+            },
+        ),
     ] {
+        let level = kind.level();
         let [mut command, ..] = item_commands();
         if let Command::Items(items::Order::Put(part, _)) = &mut command {
             part.item.kind = kind;
         }
-        assert_eq!(command.level(), 2);
+        assert!(level > 1 && command.level() == level);
         frames.check("batch", label, &batch(&origin, vec![command]));
     }
     let outcome = |outcome: &Outcome| match outcome {
@@ -670,6 +679,8 @@ pub fn tag_file() -> Command {
         purpose: 2,
         name: 3,
         attributes: Vec::new(),
+        lifetime_ms: None,
+        expires_ms: None,
     };
     Command::Items(items::Order::Tag(vec![izar_common::wire::Tagged(tags)]))
 }

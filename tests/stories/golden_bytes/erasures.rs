@@ -16,12 +16,13 @@ use super::samples::name;
 pub fn label(order: &Order) -> &'static str {
     match order {
         Order::Tenant(_) => "erase-tenant",
+        Order::Project(_) => "erase-project",
         Order::ImportExchanges(..) => "import-exchanges-after-wipes",
         Order::ImportPart(..) => "import-part-after-wipes",
     }
 }
 
-pub fn commands() -> [Command; 3] {
+pub fn commands() -> [Command; 4] {
     let wipes: Vec<Erasure> = wiped().erasures().collect();
     let exchange = Exchange {
         tenant: name("default"),
@@ -40,6 +41,7 @@ pub fn commands() -> [Command; 3] {
     };
     [
         Order::Tenant(name("bank")),
+        Order::Project(name("risk")),
         Order::ImportExchanges(wipes.clone(), vec![(exchange, vec![9])]),
         Order::ImportPart(wipes, Box::new(part(7)), vec![9]),
     ]

@@ -72,7 +72,7 @@ fn obstacle(
     // Files come first, because deleting them takes a key.
     if state.has_items(id) {
         return Some(format!(
-            "it has files, knowledge bases, batches or tuning jobs; delete them with one of its keys, or erase all of the tenant's data with izar tenants erase {tenant}"
+            "it has files, knowledge bases, batches or tuning jobs; delete them with one of its keys, or erase all of its data with izar projects erase {id}"
         ));
     }
     if state.erasable(tenant, id) > 0 {

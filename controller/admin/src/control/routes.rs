@@ -14,9 +14,9 @@ use super::error::Error;
 use super::roles::{self, Role};
 use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy,
-    download, drain, explain, filters, gpus, history, keys, leaks, level, listings, logs, models,
-    objects, options, overview, pulls, reader, redeploy, removals, revocations, separation, sites,
-    sizing, storage, tenants, usage,
+    download, drain, explain, filters, gpus, history, keys, knowledge, leaks, level, listings,
+    logs, models, objects, options, overview, pulls, reader, redeploy, removals, revocations,
+    separation, sites, sizing, storage, tenants, usage,
 };
 use route::{Route, delete, get, post, put};
 
@@ -76,6 +76,7 @@ fn reading() -> Vec<Route> {
         get("/v1/keys", listings::keys, "Lists keys"),
         post("/v1/keys/identify", leaks::identify, "Finds a key by its secret"),
         get("/v1/reader", reader::show, "Shows how the document reader is confined"),
+        get("/v1/knowledge", knowledge::list, "Lists the knowledge bases with their embedding models"),
         get("/v1/separation", separation::show, "Shows the separation of duties"),
         get("/v1/revocations", listings::revocations, "Lists revoked certificates"),
         get("/v1/models", listings::models, "Lists models"),
@@ -182,6 +183,7 @@ fn security() -> Vec<Route> {
         put("/v1/projects/{name}", tenants::put_project, "Creates or changes a project"),
         delete("/v1/projects/{name}", removals::project, "Removes an empty project"),
         delete("/v1/projects/{name}/contexts", usage::delete_contexts, "Erases one conversation or all"),
+        delete("/v1/projects/{name}/data", usage::erase_project, "Erases a project's data"),
     ]
 }
 

@@ -84,7 +84,7 @@ impl Control {
             .iter()
             .filter(|(node, _)| **node != self.parts.raft.origin().node)
             .filter_map(|(_, reading)| reading.as_ref().map_or(Some(0), |it| it.indexes_purged))
-            .fold(self.parts.indexes_purged.load(Relaxed), u64::min);
+            .fold(self.parts.knowledge.purged().load(Relaxed), u64::min);
         self.parts.raft.state().read(|state| Progress {
             storage_usable: !self.parts.raft.texts().may_hold_erased(),
             log_purged: !state.log_has_erased()

@@ -125,6 +125,31 @@ pub async fn delete_contexts(
     Ok(Json(deleted))
 }
 
+/// Erases the conversations and the items of one project.
+pub async fn erase_project(
+    Extract(control): Shared,
+    Path(name): Path<String>,
+    asked: Asked<EraseQuery>,
+) -> Result<Json<DeletedContexts>, Error> {
+    let EraseQuery { dry_run } = query(asked)?;
+    let config = control.current().await?;
+    let project = project(&config, name)?;
+    let mut deleted = DeletedContexts {
+        dry_run,
+        ..Default::default()
+    };
+    control.parts.raft.state().read(|state| {
+        deleted.contexts = state.erasable(&config.projects[&project].tenant, &project);
+        count_items(state, &project, &mut deleted);
+        note_audit_texts(state, &config, &project, &mut deleted);
+    });
+    if !dry_run {
+        let order = izar_state::retention::Order::Project(project);
+        control.order(Command::Erasures(order)).await?;
+    }
+    Ok(Json(deleted))
+}
+
 /// Erases the conversations and the items of all of a tenant's projects.
 pub async fn erase_tenant(
     Extract(control): Shared,

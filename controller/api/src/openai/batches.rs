@@ -20,7 +20,6 @@ use izar_services::file_tags::FileTags;
 use izar_state::access::policy::Operation;
 use izar_state::items::{Class, Item};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::objects::{self, Answered, BATCH_JOB, FILE, Page, Routes, answer};
@@ -43,7 +42,7 @@ struct Creation {
     endpoint: String,
     completion_window: String,
     metadata: Option<BTreeMap<String, String>>,
-    output_expires_after: Option<IgnoredAny>,
+    output_expires_after: Option<Value>,
 }
 
 /// What these routes may use.
@@ -97,12 +96,11 @@ async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
         let message = format!("`completion_window` must be `{WINDOW}`");
         return Err(Error::invalid("completion_window", message));
     }
-    if creation.output_expires_after.is_some() {
-        return Err(Error::unsupported(
-            "output_expires_after",
-            "files stay until they are deleted",
-        ));
-    }
+    let lifetime_s = super::lifetime::read(
+        &handles.items,
+        "output_expires_after",
+        creation.output_expires_after,
+    )?;
     if let Some(pairs) = &creation.metadata {
         objects::check_pairs("metadata", pairs.iter().map(|(key, value)| (key, &**value)))?;
     }
@@ -123,6 +121,7 @@ async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
             file.id,
             creation.endpoint,
             creation.metadata,
+            lifetime_s,
         )
         .await?;
     answer(&object(&handles, &item).await?)

@@ -10,7 +10,7 @@ use futures_util::stream;
 use izar_common::blob;
 use izar_gateway::Gateway;
 use izar_gateway::form::Form;
-use izar_gateway::request::Taken;
+use izar_gateway::request::{Taken, query};
 use izar_gateway::response::typed;
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
@@ -23,10 +23,11 @@ use izar_state::State;
 use izar_state::access::policy::Operation;
 use izar_state::items::tags::Tag;
 use izar_state::items::{Class, Item, Kind, PART_BYTES, Window};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::batches;
 use super::objects::{self, Answered, FILE, Page, Routes, answer};
+use super::{batches, lifetime};
 
 /// The purpose of a training file.
 pub const TRAINING: &str = "fine-tune";
@@ -43,6 +44,14 @@ pub struct Handles {
     pub budget: Arc<Budget>,
     pub tags: Arc<FileTags>,
     pub batches: Arc<Batches>,
+}
+
+/// OpenAI does not have this.
+#[derive(Deserialize)]
+struct Filters {
+    /// Lists only the files that no knowledge base has.
+    #[serde(default)]
+    unused: bool,
 }
 
 pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
@@ -74,10 +83,15 @@ async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
         let checked = izar_documents::image::check_start(&form.file);
         checked.map_err(|error| Error::invalid("file", format!("`file`: {error}")))?;
     }
-    if form.get("expires_after").is_some() {
+    let lifetime_s = lifetime::read(
+        &handles.items,
+        "expires_after",
+        form.object("expires_after"),
+    )?;
+    if lifetime_s.is_some() && purpose == TRAINING {
         return Err(Error::unsupported(
             "expires_after",
-            "files stay until they are deleted",
+            "a training file cannot expire, because the models that were trained on it would go with it",
         ));
     }
 
@@ -95,6 +109,7 @@ async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
     let label = File {
         name: form.filename,
         purpose,
+        lifetime_s,
     };
     let item = handles
         .items
@@ -119,13 +134,22 @@ async fn list(handles: Arc<Handles>, taken: Taken) -> Answered {
         Some(purpose) => state.tagged_page(&caller.project.id, key, Tag::Purpose(purpose), window),
         None => state.item_page(&caller.project.id, Class::File, window),
     };
+    let Filters { unused } = query(&taken.head.uri)?;
     let write = |item: Item| async move {
+        if unused && handles.items.is_in_a_store(&item) {
+            return Ok(None);
+        }
         let label: File = handles.items.label(&item).await?;
         let is_wanted = page
             .purpose
             .as_ref()
             .is_none_or(|purpose| *purpose == label.purpose);
-        Ok(is_wanted.then(|| object(&item, &label)))
+        let mut object = object(&item, &label);
+        if unused {
+            // So that a client can tell that the filter was understood.
+            object["unused"] = true.into();
+        }
+        Ok(is_wanted.then_some(object))
     };
     page.list(&handles.items, &handles.tags, &taken, FILE, ids, write)
         .await
@@ -205,6 +229,7 @@ fn object(item: &Item, label: &File) -> Value {
     json!({
         "id": format!("{FILE}{}", item.id), "object": "file", "bytes": item.bytes,
         "created_at": objects::created(item), "filename": label.name, "purpose": label.purpose,
-        "status": "processed", "expires_at": null,
+        "status": "processed",
+        "expires_at": label.lifetime_s.map(|seconds| objects::created(item) + seconds),
     })
 }

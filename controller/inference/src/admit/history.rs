@@ -18,6 +18,7 @@ use izar_state::turns::Outcome;
 use super::Query;
 use super::images::{self, attachments, pixel_bytes};
 use super::tokenize::{chat_bytes, tokenize};
+use crate::auth::Caller;
 use crate::contexts::{Past, Pending};
 use crate::error::Error;
 use crate::input::{Prompt, Store};
@@ -83,6 +84,37 @@ pub async fn recall(
         instruct(&mut own.messages, &query.options.instructions);
     }
     Ok(pending)
+}
+
+/// The messages of the last `count` stored turns that a turn follows, oldest first.
+pub async fn recent(
+    inference: &Inference,
+    caller: &Caller,
+    turn: TurnId,
+    store: Store,
+    count: usize,
+) -> Result<Vec<Message>, Error> {
+    let (Store::Continue(ContextId(known))
+    | Store::Branch {
+        parent: Some(known),
+        ..
+    }) = store
+    else {
+        return Ok(Vec::new());
+    };
+    inference.raft.read_index().await?;
+    let earlier = match store {
+        Store::Branch { parent, .. } => ancestry(inference.contexts.tree(caller, known)?, parent),
+        _ => {
+            // A repeated turn is stored already.
+            let chain = inference.contexts.chain(caller, ContextId(known))?;
+            Vec::from_iter(chain.into_iter().take_while(|one| one.turn != turn))
+        }
+    };
+    let last = &earlier[earlier.len().saturating_sub(count)..];
+    let mut memory = inference.budget.open(&caller.tenant, &caller.key.id);
+    let past = inference.contexts.read(last, &mut memory).await?;
+    Ok(past.into_iter().flat_map(|one| one.messages).collect())
 }
 
 /// The size of the images that are stored with these messages.

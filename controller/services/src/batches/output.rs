@@ -88,6 +88,7 @@ async fn write(
     let label = File {
         name: format!("{PREFIX}{}_{name}.jsonl", batch.id),
         purpose: PURPOSE.to_owned(),
+        lifetime_s: job.order.output_lifetime_s,
     };
     let mut writer = Buffered::begin(&batches.items, file, &label, bytes).await?;
     for &(item, index, lines) in &parts {

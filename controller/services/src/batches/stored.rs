@@ -25,6 +25,9 @@ pub struct Order {
     /// The same with its images.
     #[serde(default)]
     pub image_line_bytes: usize,
+    /// How long its output and error files are kept, if they expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output_lifetime_s: Option<u64>,
 }
 
 /// The label of a [`Kind::BatchResults`]. The content has a line of output for each entry.

@@ -36,6 +36,11 @@ pub fn read(json: &str, memory: &mut Charge) -> Result<Filter, Error> {
     })
 }
 
+/// Some clients send `{}` for no condition.
+pub fn is_empty(json: &str) -> bool {
+    json.chars().filter(|c| !c.is_whitespace()).eq(['{', '}'])
+}
+
 fn depth(filter: &Value) -> usize {
     let inner = filter["filters"].as_array().into_iter().flatten();
     1 + inner.map(depth).max().unwrap_or(0)

@@ -2,24 +2,29 @@
 //!
 //! Izar always searches, instead of offering the model a tool. So it works with every model.
 
-use izar_common::chat::{Conversation, Role};
+use izar_common::chat::{Conversation, Message, Role};
+use izar_inference::admit::history;
 use izar_inference::attached::prepend;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
-use izar_inference::input::Retrieval;
+use izar_inference::input::{Retrieval, Store};
 use izar_inference::models::Served;
 use izar_inference::output::{Grounds, Source};
 use izar_inference::request_context::RequestContext;
 use izar_inference::screening::Screening;
 use serde_json::Value;
 
+use super::follow_up::QUESTIONS;
 use super::ingest::count;
 use super::{Knowledge, failed, search};
 
-const INSTRUCTION: &str = "Answer from the sources above, in the language of the question. Cite a source by its number, like [1]. If the sources do not have the answer, say so.";
+const INSTRUCTION: &str = "Answer from the sources above, in the language of the question. Cite a source by its number, like [1]. If the sources do not have the answer, say so.\n\nQuestion: ";
 
-/// Searches for the user's last message, and adds as many passages to it as fit into half of the model's
-/// context.
+/// How much of an earlier question the word list checks. A search uses less.
+const EARLIER_BYTES: usize = 4 << 10;
+
+/// Searches for the user's last message, with the subject of the earlier ones, and adds as many passages to it as
+/// fit into half of the model's context. `stored` names the conversation that the request continues.
 ///
 /// The result is shown and stored, so the project's word list applies to it. The message keeps its terms,
 /// because `admit` masks and counts them with those of the other messages.
@@ -30,15 +35,16 @@ pub async fn ground(
     model: &str,
     wanted: &Retrieval,
     chat: &mut Conversation,
+    stored: Option<Store>,
 ) -> Result<Grounds, Error> {
     let served = knowledge.models.find(caller, model)?;
     // A request that only returns the result of a tool has no question.
-    let Some(question) = chat
-        .messages
-        .iter_mut()
-        .rfind(|message| message.role == Role::User)
-    else {
+    let is_question = |message: &Message| message.role == Role::User;
+    let Some(last) = chat.messages.iter().rposition(is_question) else {
         return Ok(Grounds::default());
+    };
+    let (before, [question, ..]) = chat.messages.split_at_mut(last) else {
+        unreachable!("it was just found");
     };
     if question.content.trim().is_empty() && !question.attachments.is_empty() {
         return Ok(Grounds::default());
@@ -55,7 +61,20 @@ pub async fn ground(
             sources: Vec::new(),
         });
     }
-    let found = search(knowledge, caller, ctx, wanted, &query).await?;
+    let past = match stored {
+        Some(stored) => {
+            history::recent(&knowledge.inference, caller, ctx.turn, stored, QUESTIONS).await?
+        }
+        None => Vec::new(),
+    };
+    let mut earlier = questions(past.iter().chain(&*before));
+    drop(past);
+    if let Some(screening) = &screening {
+        earlier
+            .iter_mut()
+            .for_each(|text| screening.quotation(text));
+    }
+    let found = search(knowledge, caller, ctx, wanted, &query, &earlier).await?;
 
     let quoted = knowledge.budget.compute(&caller.key.id, None, move || {
         let (text, mut sources) = quote(found, &served);
@@ -67,8 +86,19 @@ pub async fn ground(
     });
     let (text, grounds) = quoted.await?.ok_or_else(|| failed("the search failed"))?;
     question.seams.clear();
-    prepend(question, &format!("{text}{INSTRUCTION}\n\nQuestion: "));
+    prepend(question, &format!("{text}{INSTRUCTION}"));
     Ok(grounds)
+}
+
+/// The last few questions, newest first. A stored one still has its passages before it.
+fn questions<'a>(messages: impl DoubleEndedIterator<Item = &'a Message>) -> Vec<String> {
+    let asked = messages.rev().filter(|message| message.role == Role::User);
+    asked
+        .filter_map(|message| message.content.rsplit(INSTRUCTION).next())
+        .filter(|text| !text.trim().is_empty())
+        .take(QUESTIONS)
+        .map(|text| text[..text.floor_char_boundary(EARLIER_BYTES)].to_owned())
+        .collect()
 }
 
 /// Writes the passages that fit, and returns them.

@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use izar_cluster::kms::Keyring;
-use izar_common::id::ItemId;
+use izar_common::id::{Hash, ItemId};
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::Raft;
 use izar_inference::budget::Budget;
@@ -69,9 +69,18 @@ struct Entry {
     manifest: AsyncMutex<()>,
     /// How far removals have reached the index, even if it cannot be opened or cannot add documents.
     removals: Mutex<Option<Position>>,
+    /// The last comparison of a revision with the vectors of a space (`base`).
+    verdict: Mutex<Option<(Question, bool)>>,
 }
 
+/// A space and a revision.
+type Question = (Option<ItemId>, Hash);
+
 impl Entry {
+    fn verdict(&self) -> MutexGuard<'_, Option<(Question, bool)>> {
+        self.verdict.lock().expect("no panic while it is held")
+    }
+
     fn removals(&self) -> MutexGuard<'_, Option<Position>> {
         self.removals
             .lock()
@@ -112,6 +121,20 @@ impl Knowledge {
         self.shared.purged.clone()
     }
 
+    /// The item with the current label of a store.
+    pub(super) fn settings(&self, store: &Item) -> Item {
+        self.raft.state().read(|state| state.store_settings(store))
+    }
+
+    pub(super) fn verdict(&self, store: &Item, question: Question) -> Option<bool> {
+        let (asked, verdict) = (*self.entry(store).verdict())?;
+        (asked == question).then_some(verdict)
+    }
+
+    pub(super) fn note_verdict(&self, store: &Item, question: Question, verdict: bool) {
+        *self.entry(store).verdict() = Some((question, verdict));
+    }
+
     fn config(&self) -> Arc<Config> {
         self.raft.config().borrow().clone()
     }
@@ -125,6 +148,7 @@ impl Knowledge {
                 followed: Arc::default(),
                 manifest: AsyncMutex::default(),
                 removals: Mutex::default(),
+                verdict: Mutex::default(),
             })
         };
         self.entries().entry(store.id).or_insert_with(new).clone()

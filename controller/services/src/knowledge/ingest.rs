@@ -10,6 +10,7 @@ use izar_documents::passage::{self, Passage, Size};
 use izar_documents::reader;
 use izar_inference::error::Error;
 use izar_inference::internal;
+use izar_inference::items::FILE_PREFIX;
 use izar_inference::mandate::Mandate;
 use izar_inference::memory::Charge;
 use izar_inference::models::Served;
@@ -18,7 +19,10 @@ use izar_state::access::policy::Operation;
 use izar_state::items::{Item, Kind};
 
 use super::scans::Scanner;
-use super::{Document, Knowledge, Omissions, Store, file_of};
+use super::{Base, Document, Knowledge, Outcome, Store, file_of};
+
+/// What the audit trail shows as the route of its turns.
+const ROUTE: &str = "/v1/vector_stores";
 
 /// Passages in one turn: a second or two of a processor's time, so that requests get their turn.
 const PASSAGES_AT_ONCE: usize = 64;
@@ -56,7 +60,8 @@ pub async fn check_file(
             &knowledge.items.part(file, 1).await?,
         ),
     };
-    checked.map_err(|error| Error::invalid("file_id", error.to_string()))
+    let named = |error| format!("{name:.200} ({FILE_PREFIX}{}): {error}", file.id);
+    checked.map_err(|error| Error::invalid("file_id", named(error)))
 }
 
 /// Works on a document until it has its passages.
@@ -64,17 +69,21 @@ pub async fn ingest(knowledge: &Knowledge, document: &Item) -> Result<(), Error>
     let store = knowledge
         .items
         .find(&document.project, document.owners[0], |_| true)?;
-    let store: Store = knowledge.items.label(&store).await?;
+    let base = Base::load(knowledge, store).await?;
     let label: Document = knowledge.items.label(document).await?;
     let mandate = Mandate {
         key: document.key.clone(),
         operation: Operation::Files,
-        model: store.model.clone(),
+        model: base.label.model.clone(),
     };
     let work = async {
         let (threads, tenant) = (&knowledge.budget.shares.bulk, &document.tenant);
-        let served = store.embedder(knowledge, &mandate.caller(&knowledge.keys)?)?;
-        let size = size(&served, &store, &label)?;
+        let (mut base, ctx) = (base, RequestContext::internal(ROUTE));
+        let caller = mandate.caller(&knowledge.keys)?;
+        let served = base
+            .embedder_for_documents(knowledge, &caller, &ctx)
+            .await?;
+        let size = size(&served, &base.label, &label)?;
         let (
             Content {
                 paragraphs,
@@ -82,18 +91,20 @@ pub async fn ingest(knowledge: &Knowledge, document: &Item) -> Result<(), Error>
                 ..
             },
             memory,
-        ) = read(knowledge, document, &store, &label).await?;
+        ) = read(knowledge, document, &base.label, &label).await?;
         let (passages, memory) = threads
             .run_in_background(tenant, move || split(paragraphs, size, &served, memory))
             .await?;
-        let embedded = embed(knowledge, &mandate, &store, passages).await?;
+        let embedded = embed(knowledge, &mandate, &base, passages).await?;
         let (content, _memory) = threads
             .run(tenant, move || Ok((embedded.to_bytes(), memory)))
             .await?;
         let result = knowledge.items.child(document, Kind::Passages);
+        let space = base.space;
+        let outcome = Outcome { warnings, space };
         knowledge
             .items
-            .put(result, &Omissions { warnings }, &content)
+            .put(result, &outcome, &content)
             .await
             .map(drop)
     };
@@ -190,15 +201,15 @@ fn split(
 async fn embed(
     knowledge: &Knowledge,
     mandate: &Mandate,
-    store: &Store,
+    base: &Base,
     passages: Vec<Passage>,
 ) -> Result<Embedded, Error> {
-    let ctx = &RequestContext::internal("/v1/vector_stores");
+    let (store, ctx) = (&base.label, &RequestContext::internal(ROUTE));
     let turn = |some: Vec<Passage>| async move {
         let text = |passage: &Passage| format!("{}{}", store.passage_prefix, passage.titled());
         let attempt = || async {
             let caller = mandate.caller(&knowledge.keys)?;
-            store.embedder(knowledge, &caller)?;
+            Box::pin(base.embedder(knowledge, &caller, ctx)).await?;
             let texts = some.iter().map(text).collect();
             knowledge
                 .inference

@@ -1,5 +1,6 @@
 //! Searches the index of one store, and reads the passages that it names.
 
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -9,11 +10,12 @@ use izar_inference::error::Error;
 use izar_inference::input::Retrieval;
 use izar_inference::models::Served;
 use izar_inference::output::Source;
-use izar_search::{Filter, Found, Hit, Query};
+use izar_search::{Filter, Found, Hit, Index, Query};
+use izar_state::State;
 use izar_state::items::{Item, PART_BYTES};
 
 use super::indexes::{Stale, unavailable};
-use super::{Document, Knowledge, failed, file_of, ranking, readings};
+use super::{Base, Document, Knowledge, failed, file_of, follow_up, ranking, readings};
 
 /// How often a search is tried while it meets damage, or documents that were just removed.
 const ATTEMPTS: usize = 4;
@@ -22,46 +24,47 @@ const ATTEMPTS: usize = 4;
 pub struct Lookup<'a> {
     pub knowledge: &'a Knowledge,
     pub key: &'a KeyId,
-    pub store: &'a Item,
+    pub base: &'a Base,
     pub model: Served,
     pub wanted: &'a Retrieval,
-    pub text: Arc<str>,
-    pub vector: Arc<[f32]>,
+    /// The `follow_up::texts`, with their vectors.
+    pub queries: Arc<[(String, Vec<f32>)]>,
     pub filter: Option<Arc<Filter>>,
+}
+
+/// The best passages, best first.
+#[derive(Default)]
+pub struct Findings {
+    pub sources: Vec<Source>,
+    /// Which of the queries fits the first one best.
+    pub text: usize,
 }
 
 /// The part of stored passages that was read last, with its item and its index.
 type LastPart = Option<((ItemId, usize), Vec<u8>)>;
 
+impl Findings {
+    pub fn merge(&mut self, other: Self) {
+        let best = |findings: &Self| findings.sources.first().map(|source| source.score);
+        if best(&other) > best(self) {
+            self.text = other.text;
+        }
+        self.sources.extend(other.sources);
+        self.sources.sort_by(|a, b| b.score.total_cmp(&a.score));
+    }
+}
+
 impl Lookup<'_> {
-    /// Returns the best passages, best first.
-    pub async fn run(&self) -> Result<Vec<Source>, Error> {
+    pub async fn run(&self) -> Result<Findings, Error> {
         let mut stale = Stale::default();
-        let mut result = Ok(Vec::new());
+        let mut result = Ok(Findings::default());
         for _ in 0..ATTEMPTS {
             let index = self
                 .knowledge
-                .current(self.store, std::mem::take(&mut stale))
+                .current(&self.base.item, std::mem::take(&mut stale))
                 .await?;
-            let text = self.text.clone();
-            let vector = self.vector.clone();
-            let filter = self.filter.clone();
-            let word_weight = self.wanted.word_weight.unwrap_or(ranking::WORD_WEIGHT);
-            let limit = self.wanted.limit;
-            let search = move || {
-                index.search(&Query {
-                    text: &text,
-                    vector: &vector,
-                    word_weight,
-                    limit,
-                    filter: filter.as_deref(),
-                })
-            };
-            result = match self.compute(search).await? {
-                Ok(found) => {
-                    let hits = found.best(self.word_weight(&found, &mut stale).await?, limit);
-                    Ok(self.sources(hits, &mut stale).await?)
-                }
+            result = match self.search(index).await? {
+                Ok((own, joint)) => Ok(self.rank(own, joint, &mut stale).await?),
                 Err(error) => Err(unavailable(error)),
             };
             if result.is_ok() && stale.readings.is_empty() {
@@ -71,13 +74,49 @@ impl Lookup<'_> {
         result
     }
 
+    /// The inner error is that of the index, which another attempt may mend.
+    async fn search(&self, index: Arc<Index>) -> Result<io::Result<(Found, Vec<Found>)>, Error> {
+        let (queries, filter) = (self.queries.clone(), self.filter.clone());
+        let word_weight = self.wanted.word_weight.unwrap_or(ranking::WORD_WEIGHT);
+        let (limit, space) = (self.wanted.limit, self.base.space.map(|id| id.0.0));
+        self.compute(move || {
+            let queries = Vec::from_iter(queries.iter().map(|(text, vector)| Query {
+                text,
+                vector,
+                word_weight,
+                limit,
+                filter: filter.as_deref(),
+            }));
+            let found = index.search_beside(&queries[0], &queries[1..])?;
+            match index.space() == space {
+                true => Ok(found),
+                false => Err(io::Error::other("its model has just changed")),
+            }
+        })
+        .await
+    }
+
+    async fn rank(
+        &self,
+        own: Found,
+        joint: Vec<Found>,
+        stale: &mut Stale,
+    ) -> Result<Findings, Error> {
+        let weight = self.word_weight(&own, stale).await?;
+        let all = |found: &Found| found.best(weight, usize::MAX);
+        let (mut hits, text) = follow_up::rank(all(&own), &Vec::from_iter(joint.iter().map(all)));
+        hits.truncate(self.wanted.limit);
+        let sources = self.sources(hits, stale).await?;
+        Ok(Findings { sources, text })
+    }
+
     async fn word_weight(&self, found: &Found, stale: &mut Stale) -> Result<f32, Error> {
         if self.wanted.word_weight.is_none() && found.has_folded {
             let samples = self
                 .sources(found.best(1.0, ranking::SAMPLES), stale)
                 .await?;
             let model = self.model.clone();
-            let text = self.text.clone();
+            let text = self.queries[0].0.clone();
             if !self
                 .compute(move || ranking::can_read(&model, &text, &samples))
                 .await?
@@ -108,16 +147,20 @@ impl Lookup<'_> {
     }
 
     async fn source(&self, hit: &Hit, last_part: &mut LastPart) -> Result<Source, Error> {
-        let reading = self.item(hit.document)?;
-        let passages = self.item(hit.source)?;
+        let ids = [hit.document, hit.source].map(|id| ItemId(TurnId(id)));
+        let find = |state: &State| state.find_searchable(&self.base.item.project, ids);
+        let found = self.knowledge.raft.state().read(find);
+        let found = found.ok_or_else(|| Error::UnknownItem {
+            id: ids[0].to_string(),
+        })?;
         let span = hit.span.start as usize..hit.span.end as usize;
         let (label, bytes) = tokio::try_join!(
-            self.knowledge.items.label::<Document>(&reading),
-            self.read(&passages, span, last_part)
+            Document::of(self.knowledge, &found.reading, found.attributes.as_ref()),
+            self.read(&found.passages, span, last_part)
         )?;
         Ok(Source {
-            file: file_of(&reading),
-            document: readings::original_of(&reading),
+            file: file_of(&found.reading),
+            document: readings::original_of(&found.reading),
             filename: label.filename,
             attributes: label.attributes,
             score: hit.score,
@@ -151,7 +194,7 @@ impl Lookup<'_> {
     fn item(&self, id: u128) -> Result<Item, Error> {
         self.knowledge
             .items
-            .find(&self.store.project, ItemId(TurnId(id)), |_| true)
+            .find(&self.base.item.project, ItemId(TurnId(id)), |_| true)
     }
 
     async fn compute<T: Send + 'static>(

@@ -1,4 +1,4 @@
-//! Reads a document again, for `izar knowledge reindex`.
+//! Reads a document again, with newer readers or for another model, for `izar knowledge reindex`.
 //!
 //! Items never change, and removing a document would erase the conversations that used it. So a new
 //! reading is another [`Kind::Document`], which the original owns. It replaces the original in searches
@@ -8,19 +8,21 @@ use izar_common::id::ItemId;
 use izar_common::wire::level;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
+use izar_inference::items::following;
 use izar_state::State;
-use izar_state::command::Rejection;
 use izar_state::items::{Class, Item, Kind};
 
-use super::{Document, Knowledge, Store};
+use super::{Base, Document, Knowledge, Outcome, Store};
 
-/// Raise it when the readers have improved so much that stored documents are worth reading again.
-/// What version 0.1.0 stored has no edition, and keeps its texts and scores.
-const EDITION: u16 = 1;
+/// The feature level of each edition, newest first. Add one when the readers have improved so much that stored
+/// documents are worth reading again. What version 0.1.0 stored has no edition, and keeps its texts and scores.
+const EDITIONS: [(u16, u16); 2] = [(level::THIRD, 2), (level::SECOND, 1)];
 
-/// The edition of a new store. It has none while an older controller would search it differently.
+/// The edition of a new store: the newest one that every controller can read and search.
 pub fn edition(knowledge: &Knowledge) -> Option<u16> {
-    (knowledge.raft.state().read(State::usable_level) >= level::SECOND).then_some(EDITION)
+    let level = knowledge.raft.state().read(State::usable_level);
+    let usable = EDITIONS.iter().find(|(needed, _)| level >= *needed);
+    usable.map(|(_, edition)| *edition)
 }
 
 /// The edition of a document that is added to a store. It has none until an old store is reindexed.
@@ -48,28 +50,61 @@ pub fn ending(knowledge: &Knowledge, original: &Item) -> Option<Item> {
         .read(|state| state.ending(&state.current_reading(original)))
 }
 
-/// Begins a new reading, unless one of today's edition has succeeded or is under way.
-pub async fn begin(knowledge: &Knowledge, caller: &Caller, original: &Item) -> Result<(), Error> {
-    let Some(edition) = edition(knowledge) else {
-        let too_low = Rejection::Level {
-            needed: level::SECOND,
-            level: level::FIRST,
-        };
-        return Err(Error::unsupported("reindex", &too_low.to_string()));
-    };
-    let readings = knowledge.items.owned(original, &Kind::Document);
-    let newest = readings.last().unwrap_or(original);
-    let mut label: Document = knowledge.items.label(newest).await?;
-    let has_failed = knowledge
+/// Whether the reading that counts would gain from being repeated.
+pub async fn needs_repeating(
+    knowledge: &Knowledge,
+    base: &Base,
+    original: &Item,
+) -> Result<bool, Error> {
+    let reading = knowledge
+        .raft
+        .state()
+        .read(|state| state.current_reading(original));
+    is_outdated(knowledge, base, &reading).await
+}
+
+/// Whether a reading is of an earlier edition, or has the vectors of an earlier model.
+pub(super) async fn is_outdated(
+    knowledge: &Knowledge,
+    base: &Base,
+    reading: &Item,
+) -> Result<bool, Error> {
+    let label: Document = knowledge.items.label(reading).await?;
+    let passages = knowledge
         .items
+        .ending(reading)
+        .filter(|item| item.kind == Kind::Passages);
+    Ok(match passages {
+        _ if label.edition < edition(knowledge) => true,
+        Some(passages) => Outcome::of(knowledge, &passages).await?.space != base.space,
+        None => false,
+    })
+}
+
+/// Begins a new reading, unless an up-to-date one has succeeded or is under way.
+pub async fn begin(
+    knowledge: &Knowledge,
+    caller: &Caller,
+    base: &Base,
+    original: &Item,
+) -> Result<(), Error> {
+    let items = &knowledge.items;
+    items.check_level("reindex", level::SECOND)?;
+    let readings = items.owned(original, &Kind::Document);
+    let newest = readings.last().unwrap_or(original);
+    let has_failed = items
         .ending(newest)
         .is_some_and(|ending| ending.kind == Kind::Failure);
-    if label.edition >= Some(edition) && !has_failed {
+    if !has_failed && !is_outdated(knowledge, base, newest).await? {
         return Ok(());
     }
-    label.edition = Some(edition);
-    let reading = knowledge
-        .items
-        .describe(caller, Kind::Document, original.lineage());
-    knowledge.items.put(reading, &label, &[]).await.map(drop)
+    let label = Document {
+        edition: edition(knowledge),
+        ..items.label(newest).await?
+    };
+    let reading = items.describe(caller, Kind::Document, original.lineage());
+    items
+        .put(following(newest, reading), &label, &[])
+        .await
+        .map(drop)
 }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use izar_common::id::{ProjectId, TenantId};
 
 use super::Erasure;
-use super::wipes::Extent;
 use crate::State;
 use crate::base::names::ErasureName as Name;
 
@@ -45,6 +44,6 @@ impl State {
 
     pub(crate) fn wipes_over(&self, owner: &Owner) -> impl Iterator<Item = Erasure> {
         let all = self.wipes(&owner.tenant, &owner.project).into_iter();
-        all.filter(|wipe| owner.goes_with_conversations || wipe.extent() == Some(Extent::Tenant))
+        all.filter(|wipe| owner.goes_with_conversations || wipe.wipes_items())
     }
 }

@@ -1,4 +1,5 @@
-//! Wipes: erasures of all of a project's conversations, or of all that a tenant has, from feature level 3 on.
+//! Wipes: erasures of all of a project's conversations, or of all that a project or a tenant has, from feature
+//! level 3 on.
 //!
 //! No clock decides what a wipe covers. A site that applies one erases all that it holds at that entry, and
 //! nothing that it stores later. So whatever a site shows is newer than every wipe that it knows. Copies of
@@ -23,6 +24,8 @@ pub(crate) enum Extent {
     Conversations = 0xffff_ffff_ffff_0001,
     /// These and the items, in all of a tenant's projects. The record has the tenant's name as its project.
     Tenant = 0xffff_ffff_ffff_0002,
+    /// The same in one project.
+    Project = 0xffff_ffff_ffff_0003,
 }
 
 impl Erasure {
@@ -43,9 +46,13 @@ impl Erasure {
         self.extent().is_some()
     }
 
+    pub(crate) fn wipes_items(&self) -> bool {
+        matches!(self.extent(), Some(Extent::Tenant | Extent::Project))
+    }
+
     pub(crate) fn extent(&self) -> Option<Extent> {
         let upper_half = (self.turn?.0 >> 64) as u64;
-        [Extent::Conversations, Extent::Tenant]
+        [Extent::Conversations, Extent::Tenant, Extent::Project]
             .into_iter()
             .find(|extent| *extent as u64 == upper_half)
     }
@@ -66,6 +73,7 @@ impl State {
         };
         recorded(tenant.as_str(), Extent::Tenant)
             .chain(recorded(project.as_str(), Extent::Conversations))
+            .chain(recorded(project.as_str(), Extent::Project))
             .filter(|wipe| wipe.tenant == *tenant)
             .collect()
     }

@@ -1,6 +1,6 @@
 //! The kinds of things that a project stores. Both items and audit records name them.
 
-use izar_common::id::{DeploymentId, Hash};
+use izar_common::id::{DeploymentId, Hash, ItemId};
 use serde::{Deserialize, Serialize};
 
 /// What an item is, and what owns it.
@@ -43,6 +43,17 @@ pub enum Kind {
     Image { digest: Hash },
     /// The body of a background request that is large because of its images. Its owner is that turn.
     Request,
+    /// New attributes of a document. Owner: its original. The newest ones count.
+    Attributes,
+    /// Retires a document once its successor can be searched (`stores/versions`). Owners: the store, the old
+    /// file and document, and the new file and document.
+    Replacement,
+    /// A new label of a store, which owns it. The newest one counts.
+    Settings {
+        /// Identifies the vectors that its model makes, by the settings that introduced them; `None` for
+        /// those of the store's first model.
+        space: Option<ItemId>,
+    },
 }
 
 /// What an adapter was trained on, for auditors.
@@ -76,6 +87,9 @@ pub enum Class {
     BatchEnd,
     Image,
     Request,
+    Attributes,
+    Replacement,
+    Settings,
 }
 
 impl Kind {
@@ -97,6 +111,9 @@ impl Kind {
             Self::BatchEnd => Class::BatchEnd,
             Self::Image { .. } => Class::Image,
             Self::Request => Class::Request,
+            Self::Attributes => Class::Attributes,
+            Self::Replacement => Class::Replacement,
+            Self::Settings { .. } => Class::Settings,
         }
     }
 }

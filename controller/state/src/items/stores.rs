@@ -4,6 +4,7 @@
 //! Each of these documents is a *reading*.
 
 mod changes;
+mod versions;
 
 use izar_common::id::{ItemId, ProjectId};
 
@@ -26,6 +27,8 @@ pub enum Status {
 pub struct Searchable {
     pub reading: Item,
     pub passages: Item,
+    /// They take the place of the reading's own.
+    pub attributes: Option<Item>,
 }
 
 /// The counters of a store.
@@ -53,7 +56,7 @@ const SEARCHABLE_BYTES: u8 = 5;
 struct Summary {
     /// Its originals by status. There are two if both sites have added the file at the same time.
     counts: [i64; 3],
-    /// The ids of a [`Searchable`].
+    /// [`Searchable::id`], and the id of its passages.
     searchable: Option<[ItemId; 2]>,
     searchable_bytes: i64,
 }
@@ -71,13 +74,22 @@ impl Status {
     }
 }
 
+impl Searchable {
+    /// Identifies its reading together with its attributes, so that an index notices a change of either.
+    pub fn id(&self) -> ItemId {
+        self.attributes
+            .as_ref()
+            .map_or(self.reading.id, |item| xor(self.reading.id, item.id))
+    }
+}
+
 impl Summary {
     fn from_value(value: &[u8]) -> Self {
-        let [counts @ .., reading, passages, bytes] = unpack::<6>(value);
+        let [counts @ .., id, passages, bytes] = unpack::<6>(value);
         Self {
             counts: counts.map(|count| count as i64),
             searchable: (counts[Status::Completed as usize] > 0)
-                .then(|| [reading, passages].map(item_id)),
+                .then(|| [id, passages].map(item_id)),
             searchable_bytes: bytes as i64,
         }
     }
@@ -120,14 +132,27 @@ impl State {
         self.page_of(project, prefix, window)
     }
 
-    /// The originals of a file in a store, oldest first.
+    /// The originals of a file in a store, oldest first, without those that were replaced.
     pub fn originals(&self, store: &Item, file: ItemId) -> Vec<Item> {
         let entries = self
             .bulk
             .entries(originals(&store.project, store.id, file).all());
         entries
             .filter_map(|entry| self.item(&store.project, last_id(entry)))
+            .filter(|original| !self.is_retired(original))
             .collect()
+    }
+
+    /// The latest change of a document's attributes.
+    pub fn newest_attributes(&self, original: &Item) -> Option<Item> {
+        self.children(&original.project, original.id, Class::Attributes)
+            .next_back()
+    }
+
+    /// The item with the current label of a store.
+    pub fn store_settings(&self, store: &Item) -> Item {
+        let newest = self.owned(store, Class::Settings).next_back();
+        newest.unwrap_or_else(|| store.clone())
     }
 
     /// The reading that counts: the newest with passages, or else the original.
@@ -155,14 +180,22 @@ impl State {
             })
     }
 
-    fn find_searchable(
+    /// Finds one by its id and that of its passages, unless a part of it is gone.
+    pub fn find_searchable(
         &self,
         project: &ProjectId,
-        [reading, passages]: [ItemId; 2],
+        [id, passages]: [ItemId; 2],
     ) -> Option<Searchable> {
+        let passages = self.whole_item(project, passages)?;
+        let reading = self.item(project, *passages.owners.last()?)?;
+        let attributes = match id == reading.id {
+            true => None,
+            false => Some(self.whole_item(project, xor(id, reading.id))?),
+        };
         Some(Searchable {
-            reading: self.item(project, reading)?,
-            passages: self.whole_item(project, passages)?,
+            reading,
+            passages,
+            attributes,
         })
     }
 
@@ -194,11 +227,21 @@ impl State {
                 }
                 self.refresh_summary(project, store, file);
             }
+            (Kind::Attributes | Kind::Replacement, &[store, file, ..]) => {
+                self.refresh_own_summary(project, store, file);
+            }
             _ => {}
         }
     }
 
+    /// The file comes before those that it replaces, so that no search misses both.
     fn refresh_summary(&mut self, project: &ProjectId, store: ItemId, file: ItemId) {
+        for file in [vec![file], self.replaced_files(project, file)].concat() {
+            self.refresh_own_summary(project, store, file);
+        }
+    }
+
+    fn refresh_own_summary(&mut self, project: &ProjectId, store: ItemId, file: ItemId) {
         let old = self.stored_summary(project, store, file);
         let new = self.summarize(project, store, file);
         if old == new {
@@ -244,19 +287,29 @@ impl State {
             return summary;
         }
         let entries = self.bulk.entries(originals(project, store, file).all());
-        for original in entries.filter_map(|entry| self.whole_item(project, last_id(entry))) {
+        let all = entries.filter_map(|entry| self.whole_item(project, last_id(entry)));
+        for original in all.filter(|original| !self.is_retired(original)) {
             let reading = self.current_reading(&original);
             let ending = self.ending(&reading);
             let status = Status::of(ending.as_ref());
             summary.counts[status as usize] += 1;
             if let (Status::Completed, Some(passages), None) = (status, ending, summary.searchable)
             {
-                summary.searchable = Some([reading.id, passages.id]);
-                summary.searchable_bytes = passages.bytes as i64;
+                let found = Searchable {
+                    reading,
+                    passages,
+                    attributes: self.newest_attributes(&original),
+                };
+                summary.searchable = Some([found.id(), found.passages.id]);
+                summary.searchable_bytes = found.passages.bytes as i64;
             }
         }
         summary
     }
+}
+
+fn xor(one: ItemId, other: ItemId) -> ItemId {
+    item_id(one.0.0 ^ other.0.0)
 }
 
 fn originals(project: &ProjectId, store: ItemId, file: ItemId) -> Key {

@@ -21,7 +21,7 @@ use crate::bulk::{Entry, Index, Key};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tags {
     pub project: ProjectId,
-    /// A file, or one of its original documents.
+    /// A file, one of its original documents, or their later attributes.
     #[serde(rename = "file")]
     pub item: ItemId,
     /// Identifies the key of the digests, which changes with the master key.
@@ -31,6 +31,12 @@ pub struct Tags {
     pub name: u64,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attributes: Vec<u64>,
+    /// How long a file is kept, if it expires (`lifetimes`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lifetime_ms: Option<u64>,
+    /// When that ends, by this site's date. The state fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_ms: Option<u64>,
 }
 
 /// What files are searched by.
@@ -50,6 +56,22 @@ const NO_KEY: u64 = 0;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Stored(Tagged<Tags>);
+
+impl Tags {
+    /// Those of an item, without any value yet.
+    pub fn of(item: &Item) -> Self {
+        Self {
+            project: item.project.clone(),
+            item: item.id,
+            key: NO_KEY,
+            purpose: 0,
+            name: 0,
+            attributes: Vec::new(),
+            lifetime_ms: None,
+            expires_ms: None,
+        }
+    }
+}
 
 impl Tag {
     fn prefix(self, project: &ProjectId) -> Key {
@@ -128,16 +150,27 @@ impl State {
     pub(crate) fn set_tags(&mut self, step: &mut Step, tags: &Tagged<Tags>) {
         let item = self.item(&tags.project, tags.item);
         if let Some(item) = item.filter(|item| file_of(item).is_some()) {
-            self.index_by_tags(&item, false);
-            self.bulk.save(step, &Stored(tags.clone()));
-            self.index_by_tags(&item, true);
+            // A new master key changes the digests, but not the deadline.
+            let kept_ms = self.tags_of(&item).and_then(|old| old.expires_ms);
+            let expires_ms = kept_ms.or_else(|| Some(self.arrival_ms(&item)? + tags.lifetime_ms?));
+            let tags = Tags {
+                expires_ms,
+                ..tags.0.clone()
+            };
+            self.replace_tags(step, &item, tags);
         }
+    }
+
+    pub(super) fn replace_tags(&mut self, step: &mut Step, item: &Item, tags: Tags) {
+        self.index_by_tags(item, false);
+        self.bulk.save(step, &Stored(Tagged(tags)));
+        self.index_by_tags(item, true);
     }
 
     /// Deletes the tags of an item that is no longer in the indexes.
     pub(super) fn drop_tags(&mut self, step: &mut Step, item: &Item) {
-        if let Some(stored) = self.tags_of(item) {
-            self.bulk.delete(step, &stored);
+        if let Some(tags) = self.tags_of(item) {
+            self.bulk.delete(step, &Stored(Tagged(tags)));
         }
     }
 
@@ -145,7 +178,10 @@ impl State {
         let Some(file) = file_of(item) else {
             return;
         };
-        let tags = self.tags_of(item).map(|Stored(Tagged(tags))| tags);
+        let tags = self.tags_of(item);
+        if let Some(expires_ms) = tags.as_ref().and_then(|tags| tags.expires_ms) {
+            self.index_by_expiry(item, expires_ms, is_here);
+        }
         let key = tags.as_ref().map_or(NO_KEY, |tags| tags.key);
         let prefixes = all_tags(item, tags.as_ref())
             .into_iter()
@@ -156,12 +192,10 @@ impl State {
         }
     }
 
-    fn tags_of(&self, item: &Item) -> Option<Stored> {
-        self.bulk.get(
-            &Key::row::<Stored>()
-                .name(item.project.as_str())
-                .id(item.id.0.0),
-        )
+    pub(super) fn tags_of(&self, item: &Item) -> Option<Tags> {
+        let row = Key::row::<Stored>().name(item.project.as_str());
+        let Stored(Tagged(tags)) = self.bulk.get(&row.id(item.id.0.0))?;
+        Some(tags)
     }
 }
 
@@ -169,7 +203,7 @@ impl State {
 fn file_of(item: &Item) -> Option<ItemId> {
     match (&item.kind, &item.owners[..]) {
         (Kind::File { .. }, _) => Some(item.id),
-        (Kind::Document, &[_store, file]) => Some(file),
+        (Kind::Document, &[_, file]) | (Kind::Attributes, &[_, file, _]) => Some(file),
         _ => None,
     }
 }

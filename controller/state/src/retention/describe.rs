@@ -13,6 +13,7 @@ impl State {
     pub(crate) fn describe_erasure_order(&self, order: &Order) -> Value {
         match order {
             Order::Tenant(tenant) => json!({"conversations": self.erasable_of_tenant(tenant)}),
+            Order::Project(project) => self.describe_erasable(project, None),
             Order::ImportExchanges(_, all) => self.describe_import(all),
             Order::ImportPart(..) => Value::Null,
         }

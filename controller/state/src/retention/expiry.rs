@@ -13,11 +13,16 @@ use crate::conversations::Exchange;
 /// level 2 on, [`BATCH`] limits those on disk.
 const EXPIRED_AT_ONCE: usize = 2_000;
 
+/// Each expired file is a whole erasure.
+const FILES_AT_ONCE: usize = 8;
+
 /// The present, as each kind of thing counts it.
 struct Present {
     /// For conversations and background requests.
     data_ms: u64,
     erasures_ms: u64,
+    /// Nothing hides an overdue file, so it does not wait for the next tick.
+    files_ms: u64,
     /// For unfinished items.
     items_ms: u64,
     /// For what has a time of the clock. Both the clock and the date have reached it.
@@ -43,6 +48,7 @@ impl State {
             || self.expired_erasures(now.erasures_ms).next().is_some()
             || self.backgrounds.expired(now.data_ms).next().is_some()
             || self.expired_items(now.items_ms).next().is_some()
+            || self.expired_files(now.files_ms).next().is_some()
             || self.grants.expired(now.calendar_ms).next().is_some()
             || self.alerts().has_expired(now.calendar_ms)
     }
@@ -92,6 +98,11 @@ impl State {
         for name in items {
             self.drop_item(step, &name);
         }
+        for name in first(FILES_AT_ONCE, self.expired_files(now.files_ms)) {
+            if let Some(file) = self.settle_lifetime(step, &name) {
+                self.expire_file(step, &file);
+            }
+        }
         for grant in first(EXPIRED_AT_ONCE, self.grants.expired(now.calendar_ms)) {
             self.grants.forget(step, grant);
         }
@@ -107,6 +118,7 @@ impl State {
         Present {
             data_ms: date.ms,
             erasures_ms: date.lagging(date.ms, self.longest_retention_ms()),
+            files_ms: date.now_ms(clock_ms),
             items_ms: date.lagging(date.ms, DAY_MS),
             calendar_ms: date.calendar(date.ms).min(clock_ms),
         }

@@ -1,6 +1,6 @@
 //! The commands that came with wipes.
 
-use izar_common::id::TenantId;
+use izar_common::id::{ProjectId, TenantId};
 use izar_common::wire::peer::raw;
 use serde::{Deserialize, Serialize};
 
@@ -24,13 +24,15 @@ pub enum Order {
     ImportExchanges(Vec<Erasure>, Vec<(Exchange, Vec<u8>)>),
     /// The same for `items::Order::Import`.
     ImportPart(Vec<Erasure>, Box<Part>, #[serde(with = "raw")] Vec<u8>),
+    /// Erases all that a project has, at both sites.
+    Project(ProjectId),
 }
 
 impl Order {
     /// See `Command::weight`.
     pub(crate) fn weight(&self) -> usize {
         match self {
-            Self::Tenant(_) => 0,
+            Self::Tenant(_) | Self::Project(_) => 0,
             Self::ImportExchanges(wipes, all) => {
                 let exchanges = all.iter().map(|(_, sealed)| EXCHANGE_BYTES + sealed.len());
                 wipes.len() * WIPE_BYTES + exchanges.sum::<usize>()
@@ -41,7 +43,7 @@ impl Order {
 
     pub(crate) fn text_count(&self) -> usize {
         match self {
-            Self::Tenant(_) => 0,
+            Self::Tenant(_) | Self::Project(_) => 0,
             Self::ImportExchanges(_, all) => all.len(),
             Self::ImportPart(..) => 1,
         }
@@ -56,6 +58,7 @@ impl State {
     ) -> Result<(), Rejection> {
         match order {
             Order::Tenant(tenant) => self.erase_tenant(step, tenant),
+            Order::Project(project) => self.erase_project(step, project),
             Order::ImportExchanges(wipes, all) => self.import_exchanges(step, wipes, all),
             Order::ImportPart(wipes, part, sealed) => {
                 self.import_part(step, &Source::new(wipes), part, sealed)

@@ -41,6 +41,21 @@ impl State {
         Ok(())
     }
 
+    /// The same for one project.
+    pub(super) fn erase_project(
+        &mut self,
+        step: &mut Step,
+        project: &ProjectId,
+    ) -> Result<(), Rejection> {
+        let Some(found) = self.config.projects.get(project) else {
+            return Err(Rejection::UnknownProject(project.to_string()));
+        };
+        let tenant = found.tenant.clone();
+        self.check_unheld(project)?;
+        self.begin_wipe(step, Extent::Project, &tenant, project);
+        Ok(())
+    }
+
     /// Makes and applies a wipe that no site has seen.
     pub(super) fn begin_wipe(
         &mut self,
@@ -77,8 +92,7 @@ impl State {
 
     fn apply_wipe(&mut self, step: &mut Step, wipe: &Erasure) {
         let tenant = &wipe.tenant;
-        let has_items = wipe.extent() == Some(Extent::Tenant);
-        let projects = match has_items {
+        let projects = match wipe.extent() == Some(Extent::Tenant) {
             true => self.projects_with_data(tenant),
             false => BTreeSet::from([wipe.project.clone()]),
         };
@@ -94,7 +108,7 @@ impl State {
             self.drop_unclaimed_attachments(step, tenant, project);
             let turns = self.begin_round(step, tenant, project, Target::Contexts);
             self.audit(step, Target::Contexts.event(project, requests + turns));
-            if has_items {
+            if wipe.wipes_items() {
                 let items = self.begin_round(step, tenant, project, Target::Items);
                 self.audit(step, Target::Items.event(project, items));
             }

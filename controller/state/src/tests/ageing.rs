@@ -1,7 +1,7 @@
 //! A site whose clocks jump, and that is stopped and restored.
 
 use izar_common::clock::Hlc;
-use izar_common::id::{ContextId, TurnId};
+use izar_common::id::{ContextId, Hash, TurnId};
 use izar_common::wire::{Tagged, level};
 use rand::prelude::*;
 
@@ -13,6 +13,8 @@ use crate::cluster::alerts;
 use crate::cluster::last_backup::LastBackup;
 use crate::command::{Batch, Command};
 use crate::fixture::{name, origin};
+use crate::items::tags::Tags;
+use crate::items::{self, Item, Kind};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -349,4 +351,69 @@ fn the_rows_hold_all_that_random_jumps_and_confirmations_leave() {
         assert_eq!(loaded.date(), site.state.date());
         assert_eq!(indexes(&mut loaded), indexes(&mut site.state));
     }
+}
+
+impl Site {
+    fn upload(&mut self, lifetime_ms: u64) -> Item {
+        let id = u128::from(self.clock_ms) << 80 | u128::from(self.state.applied());
+        let part = super::items::part(
+            id,
+            Kind::File {
+                digest: Hash([1; 32]),
+            },
+            &[],
+            (0, 1),
+        );
+        let file = part.item.clone();
+        self.apply(vec![Command::Items(items::Order::Put(part, vec![1]))]);
+        self.tag(&file, lifetime_ms);
+        file
+    }
+
+    fn tag(&mut self, file: &Item, lifetime_ms: u64) {
+        let tags = Tags {
+            key: self.state.applied(),
+            lifetime_ms: Some(lifetime_ms),
+            ..Tags::of(file)
+        };
+        self.apply(vec![Command::Items(items::Order::Tag(vec![Tagged(tags)]))]);
+    }
+
+    fn has(&self, file: &Item) -> bool {
+        self.state.item(&file.project, file.id).is_some()
+    }
+}
+
+#[test]
+fn a_file_is_erased_at_the_end_of_its_lifetime_whatever_the_clock_does() {
+    for jump_ms in [0, YEAR as i64, -(YEAR as i64)] {
+        let mut site = Site::new(START);
+        let before = site.upload(2 * HOUR);
+        site.clock_ms = site.clock_ms.saturating_add_signed(jump_ms);
+        site.run(HOUR);
+        let after = site.upload(2 * HOUR);
+        // As under a new master key.
+        site.tag(&before, 2 * HOUR);
+
+        site.run(55 * MINUTE);
+        assert!(site.has(&before), "{jump_ms}");
+        site.run(10 * MINUTE);
+        assert!(!site.has(&before) && site.has(&after), "{jump_ms}");
+        assert!(site.state.has_erasure(&before.project, before.id.0));
+        site.run(HOUR);
+        assert!(!site.has(&after), "{jump_ms}");
+    }
+}
+
+#[test]
+fn a_confirmation_ends_the_files_from_before_a_stop_and_spares_the_later_ones() {
+    let mut site = Site::new(START);
+    let before = site.upload(2 * HOUR);
+    site.stop_for(3 * DAY);
+    let after = site.upload(2 * HOUR);
+    site.confirm(false);
+    site.run(115 * MINUTE);
+    assert!(!site.has(&before) && site.has(&after));
+    site.run(10 * MINUTE);
+    assert!(!site.has(&after));
 }

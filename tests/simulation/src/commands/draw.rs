@@ -1,7 +1,7 @@
 //! Generators of the commands whose effect no client checks. They use few names, so that commands meet.
 
 use izar_common::health::gpu::{Action, Hold, Repair, RepairOutcome};
-use izar_common::id::{ContextId, DeploymentId, Hash, ProjectId, Role, TurnId};
+use izar_common::id::{ContextId, DeploymentId, Hash, ItemId, ProjectId, Role, TurnId};
 use izar_common::tls::Revocation;
 use izar_common::wire::Tagged;
 use izar_state::access::filters::Filter;
@@ -20,8 +20,7 @@ use izar_state::deployments::repairs::Target;
 use izar_state::erasures::Erasure;
 use izar_state::fixture::{self, name};
 use izar_state::items::objects::{self, Queue, SpaceId};
-use izar_state::items::tags::Tags;
-use izar_state::items::{self, Class, Item, Part};
+use izar_state::items::{self, Class, Item, Kind, Part};
 use izar_state::sites::{self, Drill, Fault, Life};
 use izar_state::turns::quota::{Exceeded, Request};
 use izar_state::turns::{Once, Opening};
@@ -470,8 +469,32 @@ impl Draw {
     }
 
     pub fn put_file(&self) -> Drawn {
-        let (part, sealed) = self.new_part();
-        one(Command::Items(items::Order::Put(part, sealed)))
+        let mut commands = Vec::new();
+        let mut put = |kind: Option<Kind>, owners: &[&[ItemId]]| {
+            let (mut part, sealed) = self.new_part();
+            part.item.kind = kind.unwrap_or(part.item.kind);
+            part.item.owners = owners.concat();
+            let lineage = part.item.lineage();
+            commands.push(Command::Items(items::Order::Put(part, sealed)));
+            lineage
+        };
+        // It goes into a knowledge base, where it replaces a document, and both get changed.
+        let file = put(None, &[]);
+        let known = self.state(|state| any(state.items(&self.project, Class::Store, ..)));
+        let store = known
+            .as_ref()
+            .map_or_else(|| put(Some(Kind::Store), &[]), Item::lineage);
+        let document = put(Some(Kind::Document), &[&store, &file]);
+        let old = known.and_then(|it| self.state(|state| any(state.owned(&it, Class::Document))));
+        if let Some(old) = old {
+            put(Some(Kind::Replacement), &[&old.lineage(), &document[1..]]);
+        }
+        put(Some(Kind::Passages), &[&document]);
+        match random() {
+            true => put(Some(Kind::Attributes), &[&document]),
+            false => put(Some(Kind::Settings { space: None }), &[&store]),
+        };
+        Some(commands)
     }
 
     pub fn import_file(&self) -> Drawn {
@@ -505,15 +528,8 @@ impl Draw {
     }
 
     pub fn tag_file(&self) -> Drawn {
-        let tags = Tags {
-            project: self.project.clone(),
-            item: self.file()?.id,
-            key: random_range(1..3),
-            purpose: 1,
-            name: random(),
-            attributes: Vec::new(),
-        };
-        one(Command::Items(items::Order::Tag(vec![Tagged(tags)])))
+        let lifetime_ms = rand::random_bool(0.5).then(|| random_range(1..10_000));
+        one(clients::tag(&self.file()?, lifetime_ms))
     }
 
     pub fn open_space(&self) -> Drawn {

@@ -68,6 +68,12 @@ pub fn routes() -> Vec<Route> {
             "Describes a knowledge base",
             "vector_store",
         ),
+        post(
+            "/v1/vector_stores/{id}",
+            "Changes the name, the metadata or the embedding model of a knowledge base",
+            "vector_store",
+            json!({}),
+        ),
         get(
             "/v1/vector_stores/{id}",
             "Erases a knowledge base",
@@ -82,7 +88,7 @@ pub fn routes() -> Vec<Route> {
         ),
         post(
             "/v1/vector_stores/{id}/files",
-            "Adds a document",
+            "Adds a document, or with `replaces` a new version of one",
             document,
             json!({"file_id": "file-…"}),
         ),
@@ -91,6 +97,12 @@ pub fn routes() -> Vec<Route> {
             "/v1/vector_stores/{id}/files/{file}",
             "Describes a document",
             document,
+        ),
+        post(
+            "/v1/vector_stores/{id}/files/{file}",
+            "Changes the attributes of a document",
+            document,
+            json!({"attributes": {}}),
         ),
         get(
             "/v1/vector_stores/{id}/files/{file}",

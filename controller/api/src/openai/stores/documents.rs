@@ -12,55 +12,19 @@ use izar_documents::passage::Passage;
 use izar_gateway::body;
 use izar_gateway::request::Taken;
 use izar_inference::error::Error;
-use izar_inference::items::{Failure, File};
-use izar_services::knowledge::{self, Document, Store, documents_of, file_of, readings};
+use izar_inference::items::Failure;
+use izar_services::knowledge::{Base, Outcome, documents_of, file_of, readings, versions};
 use izar_state::items::stores::Status;
 use izar_state::items::{Item, Kind};
 use serde::Deserialize;
-use serde_json::value::RawValue;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::{Handles, named};
+use super::additions::{Addition, Attributes, Chunking, FILES, add, check};
+use super::{Handles, base, named};
 use crate::openai::objects::{self, Answered, BATCH, FILE, Page, Routes, STORE, answer};
-
-/// The most files in one request, as in OpenAI's API.
-const FILES: usize = 2000;
-
-/// The usual size of a passage and of its overlap, in tokens: a paragraph or two.
-const TOKENS: usize = 256;
-const OVERLAP: usize = 32;
 
 /// Tells OpenAI's packages how often to ask whether a file is indexed, instead of every second.
 const POLL_AFTER_MS: (&str, u32) = ("openai-poll-after-ms", 100);
-
-/// No valid attributes have more bytes of JSON, even if every character is escaped.
-const ATTRIBUTE_BYTES: usize = 128 << 10;
-
-/// Attributes that are checked while the body is parsed, because parsed JSON takes many times its size.
-#[derive(Clone, Default, Deserialize)]
-#[serde(try_from = "Box<RawValue>")]
-pub struct Attributes(Map<String, Value>);
-
-/// A file to add.
-#[derive(Deserialize)]
-pub struct Addition {
-    file_id: String,
-    attributes: Option<Attributes>,
-    chunking_strategy: Option<Chunking>,
-}
-
-#[derive(Clone, Copy, Deserialize)]
-#[serde(tag = "type", rename_all = "lowercase")]
-pub enum Chunking {
-    Auto,
-    Static { r#static: Size },
-}
-
-#[derive(Clone, Copy, Deserialize)]
-pub struct Size {
-    max_chunk_size_tokens: usize,
-    chunk_overlap_tokens: usize,
-}
 
 #[derive(Deserialize)]
 struct Additions {
@@ -68,6 +32,13 @@ struct Additions {
     files: Option<Vec<Addition>>,
     attributes: Option<Attributes>,
     chunking_strategy: Option<Chunking>,
+}
+
+#[derive(Deserialize)]
+struct Change {
+    /// `null` removes all, but the field is required.
+    #[serde(deserialize_with = "Option::deserialize")]
+    attributes: Option<Attributes>,
 }
 
 pub fn routes(routes: Routes<Handles>) -> Routes<Handles> {
@@ -82,6 +53,11 @@ pub fn routes(routes: Routes<Handles>) -> Routes<Handles> {
             MethodFilter::GET,
             "/v1/vector_stores/{id}/files/{file}",
             show,
+        )
+        .add(
+            MethodFilter::POST,
+            "/v1/vector_stores/{id}/files/{file}",
+            change,
         )
         .add(
             MethodFilter::GET,
@@ -115,166 +91,28 @@ pub fn routes(routes: Routes<Handles>) -> Routes<Handles> {
         )
 }
 
-impl Addition {
-    /// Several files with the same settings.
-    pub fn each(
-        ids: Option<Vec<String>>,
-        attributes: Option<Attributes>,
-        chunking_strategy: Option<Chunking>,
-    ) -> Vec<Self> {
-        let one = |file_id| Self {
-            file_id,
-            attributes: attributes.clone(),
-            chunking_strategy,
-        };
-        // One too many is enough for `check` to refuse them.
-        ids.into_iter().flatten().take(FILES + 1).map(one).collect()
-    }
-}
-
-impl TryFrom<Box<RawValue>> for Attributes {
-    type Error = String;
-
-    fn try_from(json: Box<RawValue>) -> Result<Self, String> {
-        if json.get().len() > ATTRIBUTE_BYTES {
-            return Err(format!("it is longer than {ATTRIBUTE_BYTES} bytes"));
-        }
-        let attributes = serde_json::from_str(json.get()).map_err(|_| "it must be an object")?;
-        check_attributes(&attributes).map_err(|error| error.to_string())?;
-        Ok(Self(attributes))
-    }
-}
-
-fn check_attributes(attributes: &Map<String, Value>) -> Result<(), Error> {
-    if !attributes
-        .values()
-        .all(|value| value.is_string() || value.is_number() || value.is_boolean())
-    {
-        return Err(Error::invalid(
-            "attributes",
-            "`attributes` can have only strings, numbers and booleans",
-        ));
-    }
-    objects::check_pairs(
-        "attributes",
-        attributes
-            .iter()
-            .map(|(key, value)| (key, value.as_str().unwrap_or_default())),
-    )
-}
-
-/// Checks all files before any is added. Returns each once, with the label of its document.
-pub async fn check(
-    handles: &Handles,
-    taken: &Taken,
-    store: &Store,
-    additions: Vec<Addition>,
-) -> Result<Vec<(ItemId, Document)>, Error> {
-    if additions.len() > FILES {
-        return Err(Error::invalid(
-            "file_ids",
-            format!("at most {FILES} files can be added at once"),
-        ));
-    }
-    let mut checked: Vec<(ItemId, Document)> = Vec::new();
-    for addition in additions {
-        let file = objects::find(&handles.items, taken, FILE, &addition.file_id)?;
-        let File { name: filename, .. } = handles.items.label(&file).await?;
-        knowledge::check_file(&handles.knowledge, store, &file, &filename).await?;
-
-        let Attributes(attributes) = addition.attributes.unwrap_or_default();
-        let (tokens, overlap) = match addition.chunking_strategy {
-            Some(Chunking::Static { r#static: size }) => {
-                (size.max_chunk_size_tokens, size.chunk_overlap_tokens)
-            }
-            _ => (TOKENS, OVERLAP),
-        };
-        if !(100..=4096).contains(&tokens) || overlap > tokens / 2 {
-            let message = "`max_chunk_size_tokens` must be from 100 to 4096, and `chunk_overlap_tokens` at most half of it";
-            return Err(Error::invalid("chunking_strategy", message));
-        }
-        if let Some((_, first)) = checked.iter().find(|(id, _)| *id == file.id) {
-            if first.attributes == attributes {
-                continue;
-            }
-            let message = format!(
-                "{} is named twice, with different attributes",
-                addition.file_id
-            );
-            return Err(Error::invalid("attributes", message));
-        }
-        checked.push((
-            file.id,
-            Document {
-                filename,
-                attributes,
-                tokens,
-                overlap,
-                edition: None,
-            },
-        ));
-    }
-    Ok(checked)
-}
-
-/// Adds files to a store, and returns their documents. A file that is there already stays as it is,
-/// unless it has failed.
-pub async fn add(
-    handles: &Handles,
-    taken: &Taken,
-    store: &Item,
-    checked: Vec<(ItemId, Document)>,
-) -> Result<Vec<Item>, Error> {
-    let existing = |file| {
-        let mut documents = documents_of(&handles.knowledge, store, file).into_iter();
-        documents.find(|document| {
-            status(readings::ending(&handles.knowledge, document).as_ref()) != "failed"
-        })
-    };
-    for (file, label) in checked
-        .iter()
-        .filter(|(_, label)| !label.attributes.is_empty())
-    {
-        if let Some(document) = existing(*file)
-            && handles.items.label::<Document>(&document).await?.attributes != label.attributes
-        {
-            let message = format!(
-                "{FILE}{file} is in the knowledge base with other attributes; remove it there first"
-            );
-            return Err(Error::invalid("attributes", message));
-        }
-    }
-
-    let edition = readings::edition_in(&handles.knowledge, store).await?;
-    let mut added = Vec::new();
-    for (file, label) in checked {
-        if let Some(document) = existing(file) {
-            added.push(document);
-            continue;
-        }
-        for failed in documents_of(&handles.knowledge, store, file) {
-            handles.items.remove(&taken.caller, failed.id).await?;
-        }
-        let item = handles
-            .items
-            .describe(&taken.caller, Kind::Document, vec![store.id, file]);
-        let label = Document { edition, ..label };
-        added.push(handles.items.put(item, &label, &[]).await?);
-    }
-    Ok(added)
-}
-
 async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let store = named(&handles, &taken)?;
+    let base = base(&handles, &taken).await?;
     let additions = vec![body::parse(&taken.body)?];
-    let label = handles.items.label(&store).await?;
-    let checked = check(&handles, &taken, &label, additions).await?;
-    let added = add(&handles, &taken, &store, checked).await?;
-    answer(&object(&handles, &added[0]).await?)
+    let checked = check(&handles, &taken, &base.label, additions).await?;
+    let added = add(&handles, &taken, &base.item, checked).await?;
+    answer(&object(&handles, &base, &added[0]).await?)
 }
 
 async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
-    polled(&object(&handles, &named_documents(&handles, &taken)?[0]).await?)
+    let base = base(&handles, &taken).await?;
+    polled(&object(&handles, &base, &named_documents(&handles, &taken)?[0]).await?)
+}
+
+async fn change(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let base = base(&handles, &taken).await?;
+    let documents = named_documents(&handles, &taken)?;
+    let Change { attributes } = body::parse(&taken.body)?;
+    let Attributes(attributes) = attributes.unwrap_or_default();
+    for document in &documents {
+        versions::set_attributes(&handles.knowledge, &taken.caller, document, &attributes).await?;
+    }
+    answer(&object(&handles, &base, &documents[0]).await?)
 }
 
 /// The passages of a document. `after` is how many to skip.
@@ -335,12 +173,15 @@ async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
 
 async fn reindex(handles: Arc<Handles>, taken: Taken) -> Answered {
     let documents = named_documents(&handles, &taken)?;
-    readings::begin(&handles.knowledge, &taken.caller, &documents[0]).await?;
-    answer(&object(&handles, &documents[0]).await?)
+    let base = base(&handles, &taken).await?;
+    readings::begin(&handles.knowledge, &taken.caller, &base, &documents[0]).await?;
+    answer(&object(&handles, &base, &documents[0]).await?)
 }
 
 async fn create_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let store = named(&handles, &taken)?;
+    let Base {
+        item: store, label, ..
+    } = base(&handles, &taken).await?;
     let Additions {
         file_ids,
         files,
@@ -360,7 +201,6 @@ async fn create_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
     if additions.is_empty() {
         return Err(Error::required("file_ids"));
     }
-    let label = handles.items.label(&store).await?;
     let checked = check(&handles, &taken, &label, additions).await?;
     let added = add(&handles, &taken, &store, checked).await?;
     let ids: Vec<ItemId> = added.iter().map(|document| document.id).collect();
@@ -436,8 +276,12 @@ pub fn file_counts([running, completed, failed]: [u64; 3]) -> (&'static str, Val
     )
 }
 
-async fn object(handles: &Handles, document: &Item) -> Result<Value, Error> {
-    let label: Document = handles.items.label(document).await?;
+async fn object(handles: &Handles, base: &Base, document: &Item) -> Result<Value, Error> {
+    let knowledge = &handles.knowledge;
+    let label = versions::label(knowledge, document).await?;
+    let replaced = versions::replaced_files(knowledge, document);
+    let replaces = Vec::from_iter(replaced.iter().map(|file| format!("{FILE}{file}")));
+    let needs_reindex = readings::needs_repeating(knowledge, base, document).await?;
     let reindexing = match handles.items.owned(document, &Kind::Document).last() {
         None => Value::Null,
         Some(reading) => {
@@ -451,9 +295,9 @@ async fn object(handles: &Handles, document: &Item) -> Result<Value, Error> {
     let file = handles
         .items
         .find(&document.project, file_of(document), |_| true)?;
-    let omissions: Option<knowledge::Omissions> = match &ending {
-        Some(item) if item.kind == Kind::Passages => handles.items.label(item).await?,
-        _ => None,
+    let outcome = match &ending {
+        Some(item) if item.kind == Kind::Passages => Outcome::of(knowledge, item).await?,
+        _ => Outcome::default(),
     };
     let size =
         json!({"max_chunk_size_tokens": label.tokens, "chunk_overlap_tokens": label.overlap});
@@ -464,7 +308,7 @@ async fn object(handles: &Handles, document: &Item) -> Result<Value, Error> {
         "filename": label.filename, "attributes": label.attributes,
         "chunking_strategy": {"type": "static", "static": size},
         "file_bytes": file.bytes, "reindexing": reindexing,
-        "warnings": omissions.unwrap_or_default().warnings,
+        "warnings": outcome.warnings, "replaces": replaces, "needs_reindex": needs_reindex,
     }))
 }
 

@@ -136,6 +136,7 @@ async fn search(handles: Arc<Handles>, taken: Taken) -> Answered {
         &taken.ctx,
         &wanted.read()?,
         &queries.join("\n"),
+        &[],
     )
     .await?;
     let result = |source: &Source| {

@@ -17,7 +17,8 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
 use super::{Entry, Knowledge, on_disk, unavailable};
-use crate::knowledge::{Document, failed, file_of};
+use crate::knowledge::base::space_of;
+use crate::knowledge::{Document, Outcome, Store, failed, file_of};
 
 /// The changes or documents that are read under the state's lock at once.
 const PAGE: usize = 256;
@@ -41,6 +42,8 @@ struct Follower<'a> {
     knowledge: &'a Knowledge,
     entry: &'a Entry,
     store: &'a Item,
+    /// The item with the store's label.
+    settings: Item,
     index: &'a Arc<Index>,
 }
 
@@ -93,8 +96,13 @@ impl Knowledge {
             knowledge: &self,
             entry: &entry,
             store,
+            settings: self.settings(store),
             index,
         };
+        let (emptied, space) = (index.clone(), space_of(&follower.settings).map(|id| id.0.0));
+        spawn_blocking(move || emptied.set_space(space))
+            .await
+            .map_err(failed)?;
         loop {
             match follower.catch_up(&stale).await {
                 Ok(()) => break,
@@ -109,6 +117,7 @@ impl Knowledge {
 
     pub(super) fn is_current(&self, store: &Item, index: &Index) -> bool {
         index.position() == Some(position(self.cursor(store)))
+            && index.space() == space_of(&self.settings(store)).map(|id| id.0.0)
     }
 
     /// Whether the store may have lost a document since a position.
@@ -161,12 +170,12 @@ impl Follower<'_> {
         for change in changes {
             match change {
                 Change::Added(one) => {
-                    removed.remove(&one.reading.id.0.0);
-                    added.insert(one.reading.id, *one);
+                    removed.remove(&one.id().0.0);
+                    added.insert(one.id(), *one);
                 }
-                Change::Removed { reading, .. } => {
-                    added.remove(&reading);
-                    removed.insert(reading.0.0);
+                Change::Removed { id, .. } => {
+                    added.remove(&id);
+                    removed.insert(id.0.0);
                 }
             }
         }
@@ -197,7 +206,7 @@ impl Follower<'_> {
                 state.read(|state| state.searchable(self.store, after).take(PAGE).collect());
             let Some(last) = page.last() else { break };
             after = Some(file_of(&last.reading));
-            page.retain(|one| !unseen.remove(&one.reading.id.0.0));
+            page.retain(|one| !unseen.remove(&one.id().0.0));
             // Passages that cannot be read must not keep removed ones in the files.
             if result.is_ok() {
                 result = self.add(page).await;
@@ -223,12 +232,20 @@ impl Follower<'_> {
             let mut batch = Vec::new();
             let mut bytes = 0;
             while let Some(one) = rest.next_if(|_| bytes < BATCH_BYTES) {
-                let label = knowledge.items.label::<Document>(&one.reading);
-                let read = tokio::try_join!(label, knowledge.items.content(&one.passages));
+                let read = tokio::try_join!(
+                    Document::of(knowledge, &one.reading, one.attributes.as_ref()),
+                    Outcome::of(knowledge, &one.passages),
+                    knowledge.items.content(&one.passages)
+                );
                 match read {
-                    Ok((label, content)) => {
+                    Ok((label, outcome, content)) => {
                         bytes += content.len();
-                        batch.push((one, label, content));
+                        batch.push((
+                            one,
+                            label,
+                            outcome.space == space_of(&self.settings),
+                            content,
+                        ));
                     }
                     Err(Error::UnknownItem { .. }) => {}
                     Err(error) => return Err(error),
@@ -237,8 +254,11 @@ impl Follower<'_> {
 
             let index = self.index.clone();
             let storage = self.knowledge.storage(self.store);
+            let label: Store = knowledge.items.label(&self.settings).await?;
+            let dimensions = label.dimensions.map(|count| count as usize);
             on_disk(move || {
-                let documents: Result<_, _> = batch.into_iter().map(document).collect();
+                let documents = batch.into_iter().map(|one| document(one, dimensions));
+                let documents: Result<_, _> = documents.collect();
                 index.add(
                     documents.map_err(std::io::Error::other)?,
                     storage.as_deref(),
@@ -262,8 +282,10 @@ impl Follower<'_> {
     }
 }
 
+/// A document of another space gets vectors of zeros, so that only its words count.
 fn document(
-    (one, label, content): (Searchable, Document, Vec<u8>),
+    (one, label, is_in_space, content): (Searchable, Document, bool, Vec<u8>),
+    dimensions: Option<usize>,
 ) -> Result<izar_search::Document, embedded::Damaged> {
     let spans = embedded::spans(&content)?;
     let stored = Embedded::from_bytes(&content)?;
@@ -273,13 +295,23 @@ fn document(
         text: passage.titled(),
         span,
     });
+    let mut passages: Vec<_> = passages.collect();
+    let vectors = match (is_in_space, dimensions) {
+        (true, _) => stored.into_vectors(),
+        (false, Some(dimensions)) => vec![0; passages.len() * dimensions],
+        // It has come from the other site before the settings that it was read under.
+        (false, None) => {
+            passages.clear();
+            Vec::new()
+        }
+    };
     Ok(izar_search::Document {
-        id: one.reading.id.0.0,
+        id: one.id().0.0,
         source: one.passages.id.0.0,
         attributes: label.attributes,
         is_verbatim: label.edition.is_none(),
-        passages: passages.collect(),
-        vectors: stored.into_vectors(),
+        passages,
+        vectors,
     })
 }
 

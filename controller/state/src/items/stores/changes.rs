@@ -27,11 +27,15 @@ pub struct Cursor {
     pub sum: u64,
 }
 
-/// A new reading of a file is a removal followed by an addition.
+/// A new reading of a file, or a change of its attributes, is a removal followed by an addition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     Added(Box<Searchable>),
-    Removed { file: ItemId, reading: ItemId },
+    /// With its [`Searchable::id`].
+    Removed {
+        file: ItemId,
+        id: ItemId,
+    },
 }
 
 /// Which changes a store has. Each is an entry under the sequence of the cursor before it.
@@ -41,9 +45,9 @@ struct Log {
 }
 
 impl Cursor {
-    fn advance(&mut self, passages: u128) {
+    fn advance(&mut self, id: u128, passages: u128) {
         self.sequence += 1;
-        self.sum ^= blob::hash(&passages.to_be_bytes()).short();
+        self.sum ^= blob::hash(&pack([id, passages])).short();
     }
 }
 
@@ -65,19 +69,17 @@ impl State {
                 break;
             }
             let key = key(Index::StoreChanges, project, store.id).number(cursor.sequence);
-            let [sum, is_added, file, reading, passages] = unpack(&self.bulk.value(&key)?);
+            let [sum, is_added, file, id, passages] = unpack(&self.bulk.value(&key)?);
             if sum != u128::from(cursor.sum) {
                 return None;
             }
-            cursor.advance(passages);
+            cursor.advance(id, passages);
             if is_added == 0 {
                 changes.push(Change::Removed {
                     file: item_id(file),
-                    reading: item_id(reading),
+                    id: item_id(id),
                 });
-            } else if let Some(added) =
-                self.find_searchable(project, [reading, passages].map(item_id))
-            {
+            } else if let Some(added) = self.find_searchable(project, [id, passages].map(item_id)) {
                 changes.push(Change::Added(Box::new(added)));
             }
         }
@@ -100,16 +102,10 @@ impl State {
         let prefix = key(Index::StoreChanges, project, store);
         let Log { mut first, mut end } = self.change_log(project, store);
         for (is_added, ids) in [(0, old), (1, new)] {
-            if let Some([reading, passages]) = ids {
-                let value = pack([
-                    end.sum.into(),
-                    is_added,
-                    file.0.0,
-                    reading.0.0,
-                    passages.0.0,
-                ]);
+            if let Some([id, passages]) = ids {
+                let value = pack([end.sum.into(), is_added, file.0.0, id.0.0, passages.0.0]);
                 self.bulk.set(prefix.clone().number(end.sequence), &value);
-                end.advance(passages.0.0);
+                end.advance(id.0.0, passages.0.0);
             }
         }
 

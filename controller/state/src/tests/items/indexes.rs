@@ -231,12 +231,9 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
     );
     let tag = |file, key, purpose| {
         let tags = Tags {
-            project: project.clone(),
-            item: id(file),
             key,
             purpose,
-            name: 0,
-            attributes: Vec::new(),
+            ..Tags::of(&part(file, FILE, &[], (0, 1)).item)
         };
         Command::Items(Order::Tag(vec![Tagged(tags)]))
     };
@@ -280,12 +277,9 @@ fn an_attribute_finds_a_file_while_any_of_its_documents_may_have_it() {
     let project = store().project;
     let tag = |item, attributes: &[u64]| {
         Command::Items(Order::Tag(vec![Tagged(Tags {
-            project: project.clone(),
-            item: id(item),
             key: 1,
-            purpose: 0,
-            name: 0,
             attributes: attributes.to_vec(),
+            ..Tags::of(&part(item, FILE, &[], (0, 1)).item)
         })]))
     };
     let wanted = Tag::Attribute(id(STORE), 8);
@@ -325,4 +319,83 @@ fn an_attribute_finds_a_file_while_any_of_its_documents_may_have_it() {
         assert_eq!(candidates(state), [10]);
         assert!(state.untagged_projects(1).is_empty());
     }
+}
+
+/// Three versions of one document in the files 10, 20 and 30, of which the last has new attributes.
+fn versions() -> Vec<Command> {
+    let mut all = [10, 20, 30].map(document).concat();
+    all.extend([
+        put(23, Kind::Replacement, &[STORE, 10, 11, 20, 21]),
+        put(33, Kind::Replacement, &[STORE, 20, 21, 30, 31]),
+        put(34, Kind::Attributes, &[STORE, 30, 31]),
+        put(35, Kind::Attributes, &[STORE, 30, 31]),
+    ]);
+    all
+}
+
+fn with_store_at_level_3() -> State {
+    let mut state = with_store();
+    state.head.level = level::THIRD;
+    state
+}
+
+/// The searchable readings, each with its newest attributes.
+fn found(state: &State) -> Vec<(u128, Option<u128>)> {
+    let store = store();
+    let all = state.searchable(&store, None);
+    all.map(|one| (one.reading.id.0.0, one.attributes.map(|item| item.id.0.0)))
+        .collect()
+}
+
+#[test]
+fn only_the_newest_version_is_found_in_whichever_order_the_items_arrive() {
+    for seed in 0..40 {
+        let mut commands = versions();
+        commands.shuffle(&mut StdRng::seed_from_u64(seed));
+        let mut state = with_store_at_level_3();
+        for command in commands {
+            let Command::Items(Order::Put(part, sealed)) = command else {
+                unreachable!()
+            };
+            apply(
+                &mut state,
+                vec![Command::Items(Order::Import(part, sealed))],
+            );
+        }
+        for state in [&state, &rebuilt(&state)] {
+            assert_eq!(found(state), [(31, Some(35))], "seed {seed}");
+            assert_eq!(
+                listed(|window| state.store_page(&store(), None, window)),
+                [30]
+            );
+            assert_eq!(state.store_totals(&store()).completed, 1);
+        }
+    }
+}
+
+#[test]
+fn a_version_stays_until_its_successor_has_passages_and_is_erased_with_it() {
+    let mut state = with_store_at_level_3();
+    apply(&mut state, document(10));
+    for (file, ending) in [(20, Kind::Failure), (30, Kind::Passages)] {
+        apply(&mut state, document(file)[..2].to_vec());
+        let owners = [STORE, 10, 11, file, file + 1];
+        check(
+            &mut state,
+            put(file + 3, Kind::Replacement, &owners),
+            Ok(()),
+        );
+        assert_eq!(found(&state), [(11, None)]);
+        check(
+            &mut state,
+            put(file + 2, ending, &[STORE, file, file + 1]),
+            Ok(()),
+        );
+    }
+    assert_eq!(found(&state), [(31, None)]);
+
+    complete(&mut state, remove(20));
+    assert_eq!(visible(&state), [STORE, 10, 11, 12, 30, 31, 32, 33]);
+    complete(&mut state, remove(30));
+    assert_eq!(visible(&state), [STORE, 10]);
 }

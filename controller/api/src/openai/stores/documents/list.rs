@@ -9,7 +9,7 @@ use izar_gateway::request::{Taken, query};
 use izar_inference::error::Error;
 use izar_inference::items;
 use izar_services::file_tags;
-use izar_services::knowledge::{documents_of, file_of};
+use izar_services::knowledge::{Base, documents_of, file_of};
 use izar_state::State;
 use izar_state::items::stores::Status;
 use izar_state::items::tags::Tag;
@@ -17,7 +17,7 @@ use izar_state::items::{Item, Kind, Window};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Handles, named, named_batch, object, status_name};
+use super::{Handles, base, named_batch, object, status_name};
 use crate::openai::objects::{Answered, FILE, Page};
 
 #[derive(Deserialize)]
@@ -32,10 +32,11 @@ struct Filters {
 }
 
 pub async fn of_store(handles: Arc<Handles>, taken: Taken) -> Answered {
-    let store = named(&handles, &taken)?;
+    let base = base(&handles, &taken).await?;
+    let store = &base.item;
     let filters = Filters::of(&taken)?;
     let key = handles.tags.key();
-    let tag = filters.tag(&handles, &store);
+    let tag = filters.tag(&handles, store);
     let status = Status::ALL
         .into_iter()
         .find(|status| filters.status.as_deref() == Some(status_name(*status)));
@@ -45,14 +46,15 @@ pub async fn of_store(handles: Arc<Handles>, taken: Taken) -> Answered {
         // A name or a content can be common in the project's other stores.
         Some(tag) => window.sparser(
             state.tagged_page(&store.project, key, tag, window),
-            state.store_page(&store, status, window),
+            state.store_page(store, status, window),
         ),
-        None => state.store_page(&store, status, window),
+        None => state.store_page(store, status, window),
     };
     let write = |file: Item| {
         filters.objects(
             &handles,
-            documents_of(&handles.knowledge, &store, file.id),
+            &base,
+            documents_of(&handles.knowledge, store, file.id),
             file,
         )
     };
@@ -69,9 +71,9 @@ pub async fn of_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
             .or_default()
             .push(document);
     }
-    let filters = Filters::of(&taken)?;
+    let (filters, base) = (Filters::of(&taken)?, base(&handles, &taken).await?);
     let ids = |_: &State, window: &Window| window.page(by_file.keys().copied());
-    let write = |file: Item| filters.objects(&handles, by_file[&file.id].clone(), file);
+    let write = |file: Item| filters.objects(&handles, &base, by_file[&file.id].clone(), file);
     Page::of(&taken)?
         .list(&handles.items, &handles.tags, &taken, FILE, ids, write)
         .await
@@ -119,13 +121,14 @@ impl Filters {
     async fn objects(
         &self,
         handles: &Handles,
+        base: &Base,
         documents: Vec<Item>,
         file: Item,
     ) -> Result<Vec<Value>, Error> {
         let mut objects = Vec::new();
         if !documents.is_empty() && self.allows(handles, &file).await? {
             for document in documents {
-                objects.push(object(handles, &document).await?);
+                objects.push(object(handles, base, &document).await?);
             }
         }
         if let Some(status) = &self.status {

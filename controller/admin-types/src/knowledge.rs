@@ -1,0 +1,29 @@
+//! `GET /v1/knowledge`: what each knowledge base needs. Their names are their projects' data, and stay out.
+
+use izar_common::id::{DeploymentId, Hash, ProjectId};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.knowledge.Bases")]
+pub struct Bases {
+    pub bases: Vec<Base>,
+    /// The projects with a base whose settings cannot be read now, such as while their KMS is down.
+    pub unreadable: Vec<ProjectId>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.knowledge.Base")]
+pub struct Base {
+    pub project: ProjectId,
+    pub id: String,
+    /// How many documents can be searched.
+    pub documents: u64,
+    /// The deployment that makes its vectors, and the revision that it had.
+    pub model: DeploymentId,
+    pub revision: Hash,
+    /// The revision that this deployment has now, if it exists.
+    pub deployed: Option<Hash>,
+    /// Whether it has documents from earlier readers or from an earlier model.
+    pub needs_reindex: bool,
+}

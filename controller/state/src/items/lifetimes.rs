@@ -1,0 +1,61 @@
+//! When files expire.
+//!
+//! A file's label has its lifetime, which reaches the state with its `tags`. Each site counts it from the
+//! file's arrival, by its own date, so no clock can shorten it. The first site to reach the end erases the
+//! file at both.
+
+use super::index::item_id;
+use super::{Item, Name};
+use crate::State;
+use crate::ageing::TOLERANCE_MS;
+use crate::base::journal::Step;
+use crate::bulk::Index;
+
+impl State {
+    /// The files whose lifetime has ended by a date, oldest first.
+    pub(crate) fn expired_files(&self, now_ms: u64) -> impl Iterator<Item = Name> {
+        let index = Index::FileExpiry;
+        let span = index.key().all().through(index.key().number(now_ms));
+        self.bulk.entries(span).map(|entry| {
+            let mut fields = entry.fields();
+            let _expires_ms = fields.number();
+            (fields.name(), item_id(fields.id()))
+        })
+    }
+
+    /// Returns the file if it is to be erased now.
+    ///
+    /// A file that arrived while the date lagged behind the clock has lost a part of its lifetime in the
+    /// leap that followed. It begins anew at that leap, once.
+    pub(crate) fn settle_lifetime(&mut self, step: &mut Step, name: &Name) -> Option<Item> {
+        let file = self.stored_item(&name.0, name.1)?;
+        let mut tags = self.tags_of(&file)?;
+        let (arrival_ms, lifetime_ms) = (self.arrival_ms(&file)?, tags.lifetime_ms?);
+        let leap_ms = self.ageing.date.as_ref().and_then(|date| {
+            let is_doubtful = date.skewed(file.id.0.ms()).abs_diff(arrival_ms) > TOLERANCE_MS;
+            (is_doubtful && date.lag_since_ms > arrival_ms).then_some(date.lag_since_ms)
+        });
+        if self.is_hidden(&file) {
+            // An erasure is under way, which may take many commands.
+            tags.expires_ms = None;
+        } else if let Some(leap_ms) = leap_ms
+            && tags.expires_ms == Some(arrival_ms + lifetime_ms)
+        {
+            tags.expires_ms = Some(leap_ms + lifetime_ms);
+        } else {
+            return Some(file);
+        }
+        self.replace_tags(step, &file, tags);
+        None
+    }
+
+    pub(super) fn arrival_ms(&self, item: &Item) -> Option<u64> {
+        Some(self.part(&item.project, item.id, item.parts - 1)?.at_ms)
+    }
+
+    pub(super) fn index_by_expiry(&mut self, file: &Item, expires_ms: u64, is_here: bool) {
+        let key = Index::FileExpiry.key().number(expires_ms);
+        self.bulk
+            .mark(key.name(file.project.as_str()).id(file.id.0.0), is_here);
+    }
+}
