@@ -5,9 +5,17 @@ use super::{Error, Paragraph, TEXT_BYTES, script};
 /// A longer "heading" is a paragraph in a heading's style. Passages would keep only its end.
 const HEADING_CHARS: usize = 100;
 
+/// Added to a caption's level, which puts it below every heading.
+const CAPTION_LEVEL: usize = 1 << 16;
+
 pub(super) enum Block {
     /// With its level, from 1.
     Heading(usize, String),
+    /// A temporary heading for the rows of a table, such as its title, its unit or a section's name.
+    /// Captions have their own levels, from 1, and stand below the current headings.
+    Caption(usize, String),
+    /// Ends all captions. The headings above them stay.
+    EndCaptions,
     Text(String),
     /// Begins a page or a slide, which has headings of its own.
     Page(u32),
@@ -27,8 +35,8 @@ pub(super) struct Outline {
 /// Puts blocks on one line, for a cell or a note.
 pub(super) fn flatten(blocks: &[Block]) -> String {
     let texts = blocks.iter().filter_map(|block| match block {
-        Block::Heading(_, text) | Block::Text(text) => Some(text),
-        Block::Page(_) => None,
+        Block::Heading(_, text) | Block::Caption(_, text) | Block::Text(text) => Some(text),
+        Block::EndCaptions | Block::Page(_) => None,
     });
     let words: Vec<_> = texts.flat_map(|text| text.split_whitespace()).collect();
     words.join(" ")
@@ -41,9 +49,14 @@ impl Outline {
                 self.heading(level, clean(&text))
             }
             Block::Heading(_, text) | Block::Text(text) => self.paragraph(clean(&text)),
+            Block::Caption(level, text) => {
+                // Even an empty or a long one ends the previous caption of its level.
+                self.end_headings(CAPTION_LEVEL + level)?;
+                self.push(Block::Heading(CAPTION_LEVEL + level, text))
+            }
+            Block::EndCaptions => self.end_headings(CAPTION_LEVEL),
             Block::Page(page) => {
-                self.close_heading()?;
-                self.headings.clear();
+                self.end_headings(0)?;
                 self.page = Some(page);
                 Ok(())
             }
@@ -51,7 +64,7 @@ impl Outline {
     }
 
     pub fn finish(mut self) -> Result<Vec<Paragraph>, Error> {
-        self.close_heading()?;
+        self.end_headings(0)?;
         Ok(self.paragraphs)
     }
 
@@ -59,21 +72,21 @@ impl Outline {
         if text.is_empty() {
             return Ok(());
         }
-        if self.headings.last().is_some_and(|(last, _)| *last >= level) {
-            self.close_heading()?;
-        }
-        self.headings.retain(|(outer, _)| *outer < level);
+        self.end_headings(level)?;
         self.headings.push((level, text.replace('\n', " ")));
         self.has_body = false;
         Ok(())
     }
 
-    /// A heading without anything below it becomes a paragraph, so that it can be found.
-    fn close_heading(&mut self) -> Result<(), Error> {
-        match self.headings.pop_if(|_| !self.has_body) {
-            Some((_, text)) => self.paragraph(text),
-            None => Ok(()),
+    /// Ends the headings of this level and of deeper ones.
+    fn end_headings(&mut self, level: usize) -> Result<(), Error> {
+        // A heading without anything below it becomes a paragraph, so that it can be found.
+        let is_bare = |(last, _): &mut (usize, String)| *last >= level && !self.has_body;
+        if let Some((_, text)) = self.headings.pop_if(is_bare) {
+            self.paragraph(text)?;
         }
+        self.headings.retain(|(outer, _)| *outer < level);
+        Ok(())
     }
 
     fn paragraph(&mut self, text: String) -> Result<(), Error> {
@@ -113,4 +126,43 @@ fn clean(text: &str) -> String {
         .fold(text.trim().to_owned(), |text, (drawn, meant)| {
             text.replace(drawn, meant)
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn titled(blocks: Vec<Block>) -> Vec<String> {
+        let mut outline = Outline::default();
+        for block in blocks {
+            outline.push(block).unwrap();
+        }
+        let paragraphs = outline.finish().unwrap();
+        paragraphs.iter().map(Paragraph::titled).collect()
+    }
+
+    #[test]
+    fn captions_head_their_rows_and_leave_the_headings_as_they_were() {
+        let paragraphs = titled(vec![
+            Block::Heading(3, "Doses".into()),
+            Block::Caption(1, "in mg".into()),
+            Block::Caption(2, "Adults".into()),
+            Block::Text("40".into()),
+            Block::Caption(2, "Children".into()),
+            Block::Text("20".into()),
+            Block::Caption(2, String::new()),
+            Block::Text("60".into()),
+            Block::Caption(2, "Infants".into()),
+            Block::EndCaptions,
+            Block::Text("Take with food.".into()),
+        ]);
+        let expected = [
+            "Doses > in mg > Adults\n40",
+            "Doses > in mg > Children\n20",
+            "Doses > in mg\n60",
+            "Doses > in mg\nInfants",
+            "Doses\nTake with food.",
+        ];
+        assert_eq!(paragraphs, expected);
+    }
 }
