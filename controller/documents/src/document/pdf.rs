@@ -28,7 +28,7 @@ use hayro_interpret::kurbo::Rect;
 use super::gaps::{Gap, Gaps};
 use super::outline::Block;
 use super::symbols::UNKNOWN;
-use super::table::{Row, Table};
+use super::table::{Context, Table};
 use super::{Error, Scans, damaged};
 use crate::image::Picture;
 use canvas::Drawing;
@@ -47,7 +47,7 @@ const MARGIN: f64 = 0.085;
 
 /// The last table, for as long as the next page may continue it.
 struct OpenTable {
-    head: Vec<Row>,
+    context: Context,
     area: Rect,
     columns: usize,
 }
@@ -259,10 +259,10 @@ fn write_table(
         && previous.columns == columns
         && (previous.area.width() / area.width() - 1.0).abs() < 0.2
     {
-        table.head = previous.head;
+        table.context = previous.context;
     }
     Ok(OpenTable {
-        head: table.write(blocks, gaps)?,
+        context: table.write(blocks, gaps)?,
         area,
         columns,
     })

@@ -1,28 +1,43 @@
-//! Writes each row of a table as a paragraph. Every value gets the name of its column, because the row
-//! may end up far from the table's head.
+//! The one model of a table, for all formats. Each row becomes a paragraph in which every value has the
+//! name of its column, because the row may end up far from the table's head.
 //!
-//! A table without a head, such as a form, keeps the places of its empty cells instead. If the first
-//! row may be either, the others quote it without pairing its cells with theirs, and there is a warning.
+//! A wrong name is worse than none, since the passage then states something false. So a value gets a name
+//! only on evidence: from a head (`head`), or from a label at its left (`labels`). Other rows stay as they
+//! stand, with a warning. Titles, units and section rows become the heading of their rows (`captions`).
+//!
+//! Readers only report what they see: cells, their columns and their emphasis. `writer` takes the rows one
+//! at a time, so that a large table is never held as a whole.
 
+mod captions;
+mod evidence;
 mod head;
+mod labels;
+mod levels;
+mod record;
+mod words;
+mod writer;
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::gaps::{Gap, Gaps};
+use super::Error;
+use super::gaps::Gaps;
 use super::outline::Block;
-use super::{Error, TEXT_BYTES};
+pub(super) use words::{is_title, is_unit};
+pub(super) use writer::{Context, Writer};
 
 /// As many as Excel has.
 pub(super) const COLUMNS: usize = 16_384;
 
+/// A cell that is merged downwards is repeated in each of its rows.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Cell {
     pub text: String,
     pub columns: Range<usize>,
     pub is_bold: bool,
+    pub is_shaded: bool,
 }
 
+/// A row without any text may separate two tables.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Row {
     /// From left to right. Empty ones may be missing.
@@ -31,20 +46,25 @@ pub(super) struct Row {
     pub is_head: bool,
 }
 
+/// A table that is already in memory.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub rows: Vec<Row>,
     /// Whether its format usually has a head, as CSV does.
     pub expects_head: bool,
-    /// The rows that name the columns. Set it to continue a table from the previous page.
-    pub head: Vec<Row>,
+    /// Set it to continue a table from the previous page.
+    pub context: Context,
 }
 
 impl Cell {
     pub fn new(column: usize, span: usize, text: &str) -> Self {
         let column = column.min(COLUMNS);
+        let mut line = String::with_capacity(text.len());
+        for word in text.split_whitespace() {
+            line.extend([if line.is_empty() { "" } else { " " }, word]);
+        }
         Self {
-            text: text.split_whitespace().collect::<Vec<_>>().join(" "),
+            text: line,
             columns: column..column + span.clamp(1, COLUMNS),
             ..Self::default()
         }
@@ -68,102 +88,45 @@ impl Row {
             .filter(|cell| cell.columns.contains(&column))
     }
 
+    /// The cells that share a column with `other`.
+    fn overlapping(&self, other: &Cell) -> &[Cell] {
+        let Range { start, end } = other.columns;
+        let rest = &self.cells[self.cells.partition_point(|cell| cell.columns.end <= start)..];
+        &rest[..rest.partition_point(|cell| cell.columns.start < end)]
+    }
+
+    /// From the first cell to the last.
+    fn columns(&self) -> Range<usize> {
+        let ends = self.cells.first().zip(self.cells.last());
+        ends.map_or(0..0, |(first, last)| first.columns.start..last.columns.end)
+    }
+
+    fn first(&self) -> &str {
+        self.cells.first().map_or("", |cell| &cell.text)
+    }
+
     fn texts(&self) -> impl Iterator<Item = &str> {
         self.cells.iter().map(|cell| &*cell.text)
+    }
+
+    /// A name such as "Dose (mg)" is often bold only in part, so a few cells may be plain.
+    fn is_bold(&self) -> bool {
+        3 * self.cells.iter().filter(|cell| cell.is_bold).count() > 2 * self.cells.len()
+    }
+
+    fn is_shaded(&self) -> bool {
+        self.cells.iter().all(|cell| cell.is_shaded)
     }
 }
 
 impl Table {
-    /// Appends the rows to `blocks`, and returns the head.
-    pub fn write(mut self, blocks: &mut Vec<Block>, gaps: &mut Gaps) -> Result<Vec<Row>, Error> {
-        for row in &mut self.rows {
-            row.cells.retain(|cell| !cell.text.is_empty());
-            if row.cells.iter().any(|cell| cell.columns.start >= COLUMNS) {
-                return Err(Error::TooLarge("16,384 columns"));
-            }
+    /// Appends the rows to `blocks`, and returns what applies to any rows that continue them.
+    pub fn write(self, blocks: &mut Vec<Block>, gaps: &mut Gaps) -> Result<Context, Error> {
+        let mut writer = Writer::new(self.expects_head);
+        writer.resume(self.context, blocks);
+        for row in self.rows {
+            writer.push(row, blocks, gaps)?;
         }
-        head::widen_groups(&mut self.rows);
-        let mut head = std::mem::take(&mut self.head);
-        let mut bytes = 0;
-        for (index, rows) in head::parts(&self.rows).into_iter().enumerate() {
-            let columns: BTreeSet<_> = rows
-                .iter()
-                .flat_map(|row| &row.cells)
-                .map(|cell| cell.columns.start)
-                .collect();
-            let mut body = &rows[..];
-            if index > 0 || head.is_empty() || head::stands_out(&rows) {
-                let found = head::find(&rows, self.expects_head);
-                body = &rows[found.end..];
-                head = rows[found.clone()].iter().copied().cloned().collect();
-                gaps.add(
-                    Gap::TableHeads,
-                    head::is_doubtful(&head, body, self.expects_head).into(),
-                );
-
-                // A name above an empty column would be lost.
-                let is_used = |name: &Cell| {
-                    body.iter()
-                        .any(|row| row.cells.len() > 1 && row.at(name.columns.start).is_some())
-                };
-                let all_used = head.iter().flat_map(|row| &row.cells).all(is_used);
-                for row in &rows[..if all_used { found.start } else { found.end }] {
-                    blocks.push(Block::Text(row.texts().collect::<Vec<_>>().join("; ")));
-                }
-            }
-            let is_likely = head::is_likely(&head, body);
-            for row in body {
-                let text = match &row.cells[..] {
-                    _ if head.iter().any(|names| names.texts().eq(row.texts())) => continue,
-                    [only] if columns.first() == Some(&only.columns.start) => only.text.clone(),
-                    _ if head.is_empty() => by_place(row, &columns),
-                    _ if is_likely => by_name(row, &head),
-                    _ => format!(
-                        "{} (first row: {})",
-                        by_place(row, &columns),
-                        by_place(&head[0], &columns)
-                    ),
-                };
-                bytes += text.len();
-                if bytes > TEXT_BYTES {
-                    return Err(Error::TooLarge("64 MiB of text"));
-                }
-                blocks.push(Block::Text(text));
-            }
-        }
-        Ok(head)
+        writer.finish(blocks, gaps)
     }
-}
-
-fn by_place(row: &Row, columns: &BTreeSet<usize>) -> String {
-    let mut texts = Vec::new();
-    let mut next = 0;
-    for cell in &row.cells {
-        texts.extend(
-            columns
-                .range(next..cell.columns.start.max(next))
-                .map(|_| ""),
-        );
-        texts.push(&cell.text);
-        next = cell.columns.end;
-    }
-    texts.join("; ")
-}
-
-fn by_name(row: &Row, head: &[Row]) -> String {
-    let mut texts = Vec::new();
-    for cell in &row.cells {
-        let mut levels: Vec<_> = head
-            .iter()
-            .map(|names| head::above(names, cell).join(", "))
-            .collect();
-        levels.retain(|name| !name.is_empty());
-        levels.dedup();
-        texts.push(match &*levels.join(" ") {
-            "" if texts.is_empty() => cell.text.clone(),
-            "" => format!("#{}: {}", cell.columns.start + 1, cell.text),
-            name => format!("{name}: {}", cell.text),
-        });
-    }
-    texts.join("; ")
 }

@@ -1,304 +1,387 @@
-//! Finds the rows that name a table's columns. Few documents mark them.
+//! Decides whether a row begins a head, at the top of a table or anywhere within it.
 //!
-//! A wrong head is worse than none: in a form, it would put one patient's name before every value. Rows
-//! have no empty cells here.
+//! Marks and bold type outrank guesses, but totals and warnings are bold too. A plain row needs columns
+//! that differ from it, or usual names. Where the evidence is split, the verdict says so.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 
-use super::{Cell, Row};
+use super::evidence::{self, Body, Emphasis, has_placeholder, is_mostly_names, known_names};
+use super::{Cell, Row, labels, levels, words};
 
-/// How many rows are examined.
-const SAMPLE: usize = 40;
+/// A block of more rows than these is a table, not the details above one.
+pub(super) const DETAIL_ROWS: usize = 4;
 
-/// The most rows of a head that is not marked.
-const LEVELS: usize = 3;
+/// The rows that name the columns.
+#[derive(Debug, Clone)]
+pub(super) struct Head {
+    pub levels: Vec<Row>,
+    pub basis: Basis,
+    /// Whether a person should check it.
+    pub is_doubtful: bool,
+    /// Whether the first name is a label of the head's own row, and so does not name its column.
+    pub has_label: bool,
+    /// The columns that have numbers.
+    numeric: BTreeSet<usize>,
+}
 
-/// The longest name of a column, and of a form's field.
-const NAME_BYTES: usize = 120;
-const LABEL_BYTES: usize = 30;
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Basis {
+    Emphasis,
+    Content,
+    /// Only its place, so it may as well be data. It gives no names.
+    Place,
+}
 
-/// Endings that often name a column, and hardly ever fill in a form.
-const COLUMN_NAMES: &str = "名称 姓名 内容 说明 描述 备注 答案 回答 定义 含义 要求 结果 剂量 用法 规格 金额 价格 数量 费用 \
-    利率 日期 时间 电话 职务 职责 类型 name value description meaning answer notes remarks result dose amount price date";
+/// What stands directly above a row.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Above {
+    pub gap: bool,
+    pub title: bool,
+    pub head: bool,
+    /// Rows that have neither a head nor labels.
+    pub loose_rows: usize,
+}
 
-/// Fields of forms about a person. Below each other, they are labels.
-const FIELD_NAMES: &str = "姓名 性别 年龄 民族 科室 床号 住院号 诊断 过敏史 电话 地址 name patient sex age ward bed diagnosis";
+pub(super) enum Verdict {
+    Data,
+    /// Probably data, but if not, the rows below get wrong names.
+    Suspect,
+    Head(Head),
+}
 
-/// What people write in place of a number.
-const MISSING: &str =
-    "- -- – — / ? n/a null none unknown pending negative 无 暂无 未测 未查 未知 不详 待定 阴性";
+/// Rows that may be a head.
+struct Candidate<'a> {
+    levels: Vec<Row>,
+    emphasis: Option<Emphasis>,
+    /// Up to the next possible head, which is the `rival`.
+    body: Body<'a>,
+    rival: Option<&'a Row>,
+    /// Regardless of any rival.
+    all_below: Body<'a>,
+    above: Above,
+}
 
-/// CSV cannot merge cells, so the name of a group stands only above its first column. Where the names
-/// below repeat, they need their group's.
-pub(super) fn widen_groups(rows: &mut [Row]) {
-    let Some(first) = rows.iter().position(|row| row.cells.len() > 1) else {
-        return;
+/// Judges the first of the rows, which has no head above it.
+pub(super) fn first(rows: &[Row], above: Above, expects_head: bool) -> Verdict {
+    let is_amid_data = above.loose_rows > DETAIL_ROWS && !above.gap && !above.title;
+    if is_amid_data && Emphasis::of(rows).is_none() && !is_mostly_names(&rows[0]) {
+        return Verdict::Data;
+    }
+    let Some(candidate) = Candidate::new(rows, above) else {
+        return Verdict::Data;
     };
-    let [groups, names, values, ..] = &mut rows[first..] else {
-        return;
+    let basis = match candidate.emphasis {
+        Some(_) => candidate.emphasized_basis(),
+        None => candidate.plain_basis(expects_head),
     };
-    let repeats = names.texts().collect::<BTreeSet<_>>().len() < names.cells.len();
-    if repeats
-        && groups.cells.len() < names.cells.len()
-        && !names.texts().any(has_digit)
-        && values.texts().any(has_digit)
-    {
-        let mut end = names.cells[names.cells.len() - 1].columns.end;
-        for group in groups.cells.iter_mut().rev() {
-            group.columns.end = end.max(group.columns.end);
-            end = group.columns.start;
+    basis.map_or(Verdict::Data, |basis| candidate.accept(basis))
+}
+
+impl Head {
+    /// Judges the first of the rows, which this head would name.
+    pub fn next(&self, rows: &[Row], above: Above) -> Verdict {
+        let row = &rows[0];
+        // This spares most rows of a large table a closer look.
+        let is_notable = above.gap
+            || above.title
+            || row.is_head
+            || row.is_bold()
+            || self.shares_names(row)
+            || self.has_words_for_numbers(row);
+        if !is_notable || words::is_total(row.first()) {
+            return Verdict::Data;
+        }
+        match Candidate::new(rows, above) {
+            Some(candidate) if candidate.emphasis.is_some() => candidate.after_emphasized(self),
+            Some(candidate) => candidate.after_plain(self),
+            None => Verdict::Data,
         }
     }
-}
 
-/// Separates tables that share a sheet, and drops empty rows. A table begins after an empty row, with a
-/// head that stands out.
-pub(super) fn parts(rows: &[Row]) -> Vec<Vec<&Row>> {
-    let mut parts: Vec<Vec<&Row>> = Vec::new();
-    for run in rows
-        .split(|row| row.cells.is_empty())
-        .filter(|run| !run.is_empty())
-    {
-        let run: Vec<_> = run.iter().collect();
-        match parts.last_mut() {
-            Some(part) if !stands_out(&run) => part.extend(run),
-            _ => parts.push(run),
+    /// Whether the rows begin with this head again, as on a new page.
+    pub fn is_repeated(&self, rows: &[Row]) -> bool {
+        let mut pairs = self.levels.iter().zip(rows);
+        rows.len() >= self.levels.len() && pairs.all(|(level, row)| level.texts().eq(row.texts()))
+    }
+
+    /// Whether the rows after a gap keep to its columns.
+    pub fn fits(&self, rows: &[Row]) -> bool {
+        let run = rows
+            .split(|row| row.cells.is_empty())
+            .next()
+            .unwrap_or(rows);
+        let body = Body::of(run);
+        let end = self.levels.iter().map(|level| level.columns().end).max();
+        let is_wider = |row: &&Row| Some(row.columns().end) > end;
+        let has_changed = |cell: &Cell| {
+            self.numeric.contains(&cell.columns.start)
+                && body
+                    .column(cell)
+                    .all(|text| !words::has_digit(text) && !words::is_placeholder(text))
+        };
+        let is_other_table = body.0.len() > 1
+            && (body.0.iter().all(is_wider) || rows[0].cells.iter().any(has_changed));
+        !is_other_table && !self.is_foreign(&rows[0])
+    }
+
+    /// Whether a row belongs to a form around the table, such as the line for signatures.
+    pub fn is_foreign(&self, row: &Row) -> bool {
+        let has_word_for_number = || {
+            row.cells.iter().any(|cell| {
+                self.numeric.contains(&cell.columns.start)
+                    && !words::is_quantity(&cell.text)
+                    && !words::is_placeholder(&cell.text)
+            })
+        };
+        if words::has_colon(row.first()) && labels::is_self_labelled(row) {
+            return has_word_for_number() || (row.cells.len() > 2 && labels::has_worded_pairs(row));
         }
-    }
-    parts
-}
-
-/// Whether rows clearly begin with a head: bold above plain text, or words above numbers.
-pub(super) fn stands_out(rows: &[&Row]) -> bool {
-    let [first, second, ..] = rows[titles(rows)..] else {
-        return false;
-    };
-    !first.texts().any(has_digit)
-        && first.cells.len() >= second.cells.len().max(2)
-        && ((is_bold(first) && !is_bold(second)) || second.texts().any(is_number))
-}
-
-/// Returns the rows of the head, which may be none. Rows before it are titles.
-pub(super) fn find(rows: &[&Row], expects_head: bool) -> Range<usize> {
-    let rows = &rows[..rows.len().min(SAMPLE)];
-    let marked = rows.iter().take_while(|row| row.is_head).count();
-    if marked > 0 && marked < rows.len() {
-        return titles(rows).min(marked - 1)..marked;
+        row.cells.len() > 2
+            && labels::has_worded_pairs(row)
+            && (self.numeric.is_empty() || has_word_for_number())
     }
 
-    let start = titles(rows);
-    let mut end = start + 1;
-    while end + 1 < rows.len()
-        && end - start < LEVELS
-        && subdivides(rows[end - 1], rows[end], rows[end + 1])
-    {
-        end += 1;
-    }
-    if end >= rows.len() || rows.iter().all(|row| row.cells.len() < 2) {
-        return 0..0;
-    }
-    let (names, body) = (rows[end - 1], &rows[end..]);
-    let is_labelled = |row: &Row| names_field(&row.cells[0].text);
-    if is_labelled(names)
-        && body
-            .iter()
-            .any(|row| is_labelled(row) && row.cells[0].text != names.cells[0].text)
-    {
-        return 0..0;
-    }
-    let is_emphasized = names.is_head || (is_bold(names) && !is_bold(body[0]));
-    let is_head =
-        is_emphasized || (!has_values(names, body[0]) && (expects_head || !is_form(names, body)));
-    if is_head { start..end } else { 0..0 }
-}
-
-/// Whether more than its place says that a head names the columns. In a list of words, the first row may
-/// as well be the first patient.
-pub(super) fn is_likely(head: &[Row], body: &[&Row]) -> bool {
-    let [names] = head else { return true };
-    is_evident(names) || above_numbers(names, body) > 0
-}
-
-/// Whether the head, or that there is none, is a guess that a person should check.
-pub(super) fn is_doubtful(head: &[Row], body: &[&Row], expects_head: bool) -> bool {
-    match head {
-        [] => {
-            let is_labelled = |row: &&Row| {
-                names_field(&row.cells[0].text) || row.cells[0].text.contains([':', '：'])
-            };
-            body.iter().filter(|row| row.cells.len() > 2).count() > 2
-                && !body.iter().any(is_labelled)
-        }
-        // One word above numbers may be a result such as "haemolysed".
-        [names] => !is_evident(names) && above_numbers(names, body) + usize::from(expects_head) < 2,
-        _ => false,
-    }
-}
-
-fn is_evident(names: &Row) -> bool {
-    names.is_head
-        || is_bold(names)
-        || names
-            .texts()
-            .any(|text| names_column(text) || names_field(text))
-}
-
-/// Counts the words that stand above numbers.
-fn above_numbers(names: &Row, body: &[&Row]) -> usize {
-    let is_above_numbers = |name: &&Cell| {
-        let below = body
-            .iter()
-            .take(SAMPLE)
-            .filter_map(|row| row.at(name.columns.start));
-        let (numbers, words): (Vec<_>, Vec<_>) = below.partition(|cell| has_digit(&cell.text));
-        numbers.len() > words.len()
-            && !MISSING
-                .split(' ')
-                .any(|word| name.text.eq_ignore_ascii_case(word))
-            && numbers
-                .iter()
-                .all(|cell| is_number(&cell.text) || unit(&cell.text) != unit(&name.text))
-    };
-    names.cells.iter().filter(is_above_numbers).count()
-}
-
-/// The names that a row has above a cell.
-pub(super) fn above<'a>(names: &'a Row, cell: &Cell) -> Vec<&'a str> {
-    let first = names
-        .cells
-        .partition_point(|name| name.columns.end <= cell.columns.start);
-    let overlapping = names.cells[first..]
-        .iter()
-        .take_while(|name| name.columns.start < cell.columns.end);
-    overlapping.map(|name| &*name.text).collect()
-}
-
-/// Counts the first rows that are much narrower than the table, such as its title, date and unit.
-fn titles(rows: &[&Row]) -> usize {
-    let sample = || rows.iter().take(SAMPLE);
-    let width = sample().map(|row| row.cells.len()).max().unwrap_or(0);
-    let left = sample().map(|row| row.cells[0].columns.start).min();
-    let is_title = |row: &Row| match &row.cells[..] {
-        cells if cells.len() == width => false,
-        [only] => {
-            Some(only.columns.start) == left
-                || (width > 2 && only.columns.len() == 1)
-                || only.text.contains([':', '：'])
-        }
-        _ if row.texts().any(|text| text.contains([':', '：'])) => true,
-        cells => 2 * cells.iter().map(|cell| cell.columns.len()).sum::<usize>() <= width,
-    };
-    sample().take_while(|row| is_title(row)).count()
-}
-
-/// Whether `lower` splits a name of `upper`, as "adults" and "children" split "dose", or gives units
-/// in brackets.
-fn subdivides(upper: &Row, lower: &Row, next: &Row) -> bool {
-    let has_units = lower
-        .texts()
-        .all(|text| text.starts_with(['(', '（', '[']) && !has_digit(text));
-    (has_units || upper.cells.iter().any(|cell| above(lower, cell).len() > 1))
-        && !has_values(lower, next)
-}
-
-/// Whether a row holds data rather than names. Years can be either.
-fn has_values(row: &Row, next: &Row) -> bool {
-    let is_year = |text: &str| matches!(text.parse(), Ok(1900..=2100));
-    row.cells.iter().any(|cell| {
-        let text = &*cell.text;
-        let below = next.at(cell.columns.start).map_or("", |cell| &cell.text);
-        if is_year(text) {
-            return is_year(below);
-        }
-        text.len() > NAME_BYTES
-            || text.contains(['：', '。', '☐', '☑', '☒'])
-            || text.ends_with(':')
-            || text.contains(": ")
-            || is_number(text)
-            || (has_digit(text) && has_digit(below) && unit(text) == unit(below))
-    })
-}
-
-/// Whether labels and values alternate within the rows, or the rows do not share their columns.
-fn is_form(names: &Row, body: &[&Row]) -> bool {
-    let fits = |cell: &Cell| {
-        names
-            .at(cell.columns.start)
-            .is_none_or(|name| name.columns == cell.columns)
-    };
-    let irregular = body
-        .iter()
-        .filter(|row| row.cells.len() > 1 && !row.cells.iter().all(fits))
-        .count();
-    if 2 * irregular > body.len() {
-        return true;
+    /// Whether a row has the same corner, or mostly the same names.
+    fn shares_names(&self, row: &Row) -> bool {
+        let is_name = |cell: &&Cell| {
+            let mut names = self.levels.iter().flat_map(|level| level.overlapping(cell));
+            !words::is_number(&cell.text) && names.any(|name| name.text == cell.text)
+        };
+        let shared = row.cells.iter().filter(is_name).count();
+        (!self.has_label && is_name(&&row.cells[0]))
+            || (shared > 1 && 2 * shared >= row.cells.len())
     }
 
-    let is_complete = body.iter().all(|row| row.cells.len() <= names.cells.len());
-    if is_complete
-        && names.texts().skip(1).step_by(2).any(names_column)
-        && names
+    fn has_words_for_numbers(&self, row: &Row) -> bool {
+        let mut cells = row
             .cells
-            .windows(2)
-            .all(|pair| pair[0].columns.end == pair[1].columns.start)
-    {
-        return false;
+            .iter()
+            .filter(|cell| self.numeric.contains(&cell.columns.start))
+            .peekable();
+        cells.peek().is_some()
+            && (cells.all(|cell| !words::is_number(&cell.text)) || evidence::has_years(row))
+    }
+}
+
+impl<'a> Candidate<'a> {
+    fn new(rows: &'a [Row], above: Above) -> Option<Self> {
+        let emphasis = Emphasis::of(rows);
+        if labels::is_self_labelled(&rows[0])
+            && (emphasis.is_none() || words::has_colon(rows[0].first()))
+        {
+            return None;
+        }
+        let levels = levels::take(rows, emphasis);
+        let all_below = Body::of(&rows[levels.len()..]);
+        let (body, rival) = all_below.until_next_head();
+        let has_names = levels.iter().any(|level| level.cells.len() > 1);
+        (has_names && !all_below.0.is_empty()).then_some(Self {
+            levels,
+            emphasis,
+            body,
+            rival,
+            all_below,
+            above,
+        })
     }
 
-    let column = |name: &Cell| -> Vec<&str> {
-        let cells = body.iter().filter_map(|row| row.at(name.columns.start));
-        cells.map(|cell| &*cell.text).collect()
-    };
-    let has_labels = |name: &Cell| {
-        let texts = column(name);
-        texts
+    fn names(&self) -> &Row {
+        &self.levels[self.levels.len() - 1]
+    }
+
+    /// The rows that it would name, as far as that is certain.
+    fn below(&self) -> &Body<'a> {
+        if self.body.0.is_empty() {
+            &self.all_below
+        } else {
+            &self.body
+        }
+    }
+
+    fn contrast(&self) -> usize {
+        self.below().contrast(self.names())
+    }
+
+    /// The possible head directly below it.
+    fn close_rival(&self) -> Option<&Row> {
+        self.rival.filter(|_| self.body.0.is_empty())
+    }
+
+    fn emphasized_basis(&self) -> Option<Basis> {
+        let names = self.names();
+        let is_emphasized = |row: &Row| self.emphasis.is_some_and(|emphasis| emphasis.is_on(row));
+        let is_detail = self.close_rival().is_some_and(is_emphasized);
+        let is_data = self.levels.len() == 1
+            && self.below().has_numbers(names)
+            && (words::is_total(names.first())
+                || (self.above.loose_rows > 0 && !names.is_head && !self.above.gap));
+        (!is_detail && !is_data).then_some(Basis::Emphasis)
+    }
+
+    fn plain_basis(&self, expects_head: bool) -> Option<Basis> {
+        let (names, body) = (self.names(), self.below());
+        let is_first = self.above.loose_rows == 0;
+        if self.levels.len() > 1 {
+            return (!self.all_below.has_values(&self.levels[0])
+                || evidence::has_years(&self.levels[0]))
+            .then_some(Basis::Content);
+        }
+        if body.has_values(names) {
+            let lacks_corner = names.columns().start > body.0[0].columns().start;
+            return (is_first && lacks_corner && !labels::is_field(names)).then_some(Basis::Place);
+        }
+        if let Some(rival) = self.close_rival() {
+            return self.basis_against(rival);
+        }
+
+        let (contrast, known) = (self.contrast(), known_names(names));
+        let has_labels = labels::are_set_off(names, body) || labels::run_down(names, body);
+        if has_labels
+            && (names.cells.len() == 2
+                || labels::has_pairs(names)
+                || labels::may_alternate(names, body))
+        {
+            return None;
+        }
+        let is_shaded = names.is_shaded() && !body.0.iter().take(2).any(|row| row.is_shaded());
+        let has_known_names =
+            known > usize::from(words::is_name(names.first())) && !labels::has_worded_pairs(names);
+        let is_evident = if labels::may_alternate(names, body) {
+            expects_head && contrast > 0 && !labels::has_worded_pairs(names)
+        } else if contrast > 0 {
+            contrast > 1 || known > 0 || expects_head || body.0.len() > 2
+        } else {
+            !body.repeats(names)
+                && has_known_names
+                && (expects_head || is_mostly_names(names) || names.cells.len() == 2)
+        };
+        let is_narrow = body
+            .0
             .iter()
-            .all(|text| text.len() <= LABEL_BYTES && !has_digit(text))
-            && texts.iter().collect::<BTreeSet<_>>().len() == texts.len()
-    };
-    let has_one_unit = |name: &Cell| {
-        let texts = column(name);
-        let pairs = texts.windows(2);
-        let alike = pairs
-            .filter(|pair| has_digit(pair[0]) && unit(pair[0]) == unit(pair[1]))
-            .count();
-        alike > 0 && 3 * alike >= 2 * (texts.len() - 1)
-    };
-    let width = body
-        .iter()
-        .map(|row| row.cells.len())
-        .fold(names.cells.len(), usize::max);
-    width.is_multiple_of(2)
-        && names.cells.iter().step_by(2).all(has_labels)
-        && !names.cells.iter().any(has_one_unit)
-}
+            .all(|row| row.cells.len() > names.cells.len() + 1);
+        let follows_data = !is_first && !self.above.gap && known < 2;
+        if (is_evident || is_shaded) && !is_narrow && !follows_data && !has_placeholder(names) {
+            return Some(Basis::Content);
+        }
+        let is_detail = self.rival.is_some() && body.0.len() <= DETAIL_ROWS;
+        let is_form = labels::has_pairs(names) && names.cells.len() > 2;
+        (is_first && !is_detail && !is_form).then_some(Basis::Place)
+    }
 
-fn names_column(text: &str) -> bool {
-    let text = text.to_lowercase();
-    COLUMN_NAMES.split(' ').any(|ending| text.ends_with(ending))
-}
+    /// Of two rows of words above numbers, the first may be details, or the second may be data.
+    fn basis_against(&self, rival: &Row) -> Option<Basis> {
+        let names = self.names();
+        let (known, rival_known) = (known_names(names), known_names(rival));
+        let has_pairs = labels::has_pairs(names);
+        let is_detail = rival.is_head
+            || rival.is_bold()
+            || names.cells.len() < rival.cells.len()
+            || (has_pairs && rival_known > 0)
+            || (known == 0 && is_mostly_names(rival));
+        if is_detail {
+            None
+        } else if is_mostly_names(names) && rival_known == 0 && !has_pairs {
+            Some(Basis::Content)
+        } else {
+            Some(Basis::Place)
+        }
+    }
 
-fn names_field(text: &str) -> bool {
-    FIELD_NAMES
-        .split(' ')
-        .any(|name| text.eq_ignore_ascii_case(name))
-}
+    /// Judges bold or marked rows below another head.
+    fn after_emphasized(self, head: &Head) -> Verdict {
+        let (names, body) = (self.names(), self.below());
+        let follows_break = self.above.gap || self.above.title;
+        if self.above.head && !follows_break {
+            return Verdict::Data;
+        }
+        if names.is_head || head.shares_names(&self.levels[0]) || self.has_groups() {
+            return self.accept(Basis::Emphasis);
+        }
+        if body.has_numbers(names) {
+            let is_scale = evidence::is_scale(names);
+            return match (is_scale, follows_break) {
+                (true, true) if words::is_name(names.first()) => self.accept(Basis::Emphasis),
+                (true, true) => Verdict::Suspect,
+                (true, false) if names.cells.len() > 3 => Verdict::Suspect,
+                _ => Verdict::Data,
+            };
+        }
+        if has_placeholder(names) || body.repeats(names) {
+            return Verdict::Data;
+        }
+        if follows_break || known_names(names) > 0 || self.contrast() > 0 {
+            self.accept(Basis::Emphasis)
+        } else {
+            Verdict::Suspect
+        }
+    }
 
-fn is_bold(row: &Row) -> bool {
-    row.cells.len() > 1 && row.cells.iter().all(|cell| cell.is_bold)
-}
+    /// Judges plain rows below another head.
+    fn after_plain(self, head: &Head) -> Verdict {
+        let (names, body) = (self.names(), self.below());
+        let Above { gap, title, .. } = self.above;
+        if head.basis != Basis::Place && head.shares_names(&self.levels[0]) {
+            let has_values = body.has_values(names) && !evidence::is_scale(names);
+            return if has_values || self.above.head {
+                Verdict::Suspect
+            } else {
+                self.accept(Basis::Content)
+            };
+        }
+        if body.has_values(&self.levels[0]) || has_placeholder(names) || body.repeats(names) {
+            let is_scale = gap && evidence::is_scale(names) && words::is_name(names.first());
+            return if is_scale {
+                Verdict::Suspect
+            } else {
+                Verdict::Data
+            };
+        }
+        let contrast = self.contrast();
+        let is_known = is_mostly_names(names) || evidence::has_years(names) || self.has_groups();
+        if is_known && (contrast > 0 || gap || title) {
+            return self.accept(Basis::Content);
+        }
+        match head.basis {
+            Basis::Place => Verdict::Data,
+            Basis::Content if contrast > 0 && gap && title => self.accept(Basis::Content),
+            Basis::Content if contrast > 0 && gap => self.accept(Basis::Place),
+            Basis::Content if gap && head.numeric.is_empty() => Verdict::Suspect,
+            _ if contrast + usize::from(gap || title) + known_names(names) > 1 && contrast > 0 => {
+                Verdict::Suspect
+            }
+            _ => Verdict::Data,
+        }
+    }
 
-fn has_digit(text: &str) -> bool {
-    text.contains(|c: char| c.is_ascii_digit())
-}
+    fn has_groups(&self) -> bool {
+        matches!(&self.levels[..], [upper, lower, ..] if levels::subdivides(upper, lower) && !self.all_below.has_numbers(upper))
+    }
 
-fn is_number(text: &str) -> bool {
-    has_digit(text) && matches!(&*unit(text), "" | "%")
-}
-
-/// What is left of a text without its numbers.
-fn unit(text: &str) -> String {
-    text.trim_start_matches(['-', '+', '−'])
-        .replace(|c: char| c.is_ascii_digit() || ".,' ".contains(c), "")
+    fn accept(self, basis: Basis) -> Verdict {
+        let (top, body) = (&self.levels[0], self.below());
+        let has_label = body.0[0].first() == top.first()
+            || (self.emphasis.is_none() && labels::are_set_off(top, body))
+            || (self.levels.len() == 1 && labels::run_down(top, body) && self.emphasis.is_none());
+        let cells = body.0.iter().take(3).flat_map(|row| &row.cells);
+        let numeric = cells
+            .filter(|cell| words::is_quantity(&cell.text) && body.is_numeric(cell))
+            .map(|cell| cell.columns.start)
+            .collect();
+        // Of two full bold rows above words, the second may be the first record.
+        let may_hold_data = matches!(&self.levels[..], [upper, lower]
+            if upper.columns() == lower.columns()
+                && upper.cells.len() == lower.cells.len()
+                && upper.first() != lower.first()
+                && !lower.is_head
+                && known_names(lower) + self.contrast() == 0);
+        Verdict::Head(Head {
+            is_doubtful: basis == Basis::Place
+                || may_hold_data
+                || levels::lacks_groups(&self.levels),
+            levels: self.levels,
+            basis,
+            has_label,
+            numeric,
+        })
+    }
 }

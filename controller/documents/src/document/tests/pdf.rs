@@ -323,6 +323,6 @@ fn a_tight_head_of_two_rows_is_no_fraction() {
         + "70 700 52 14 re 70 686 26 14 re 96 686 26 14 re 70 672 26 14 re 96 672 26 14 re S";
     assert_eq!(
         lines(Format::Pdf, file(&[&page], "")),
-        ["dose", "noon: 5; dusk: 7"]
+        ["dose|noon: 5; dusk: 7"]
     );
 }

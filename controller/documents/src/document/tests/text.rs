@@ -34,7 +34,7 @@ fn markdown_keeps_what_its_author_typed() {
     );
     assert_eq!(
         lines(Format::Markdown, "|a|b|\n|-|-|\n|1|2|3|"),
-        ["a: 1; b: 2; #3: 3"]
+        ["a: 1; b: 2; #3: 3", "!table_heads 1"]
     );
 }
 
@@ -86,7 +86,7 @@ fn merged_cells_keep_their_columns_and_a_form_gets_no_head() {
     let form = "<table><tr><td>姓名<td>李明<td>性别<td>男<tr><td>职业<td><td>年龄<td>45";
     assert_eq!(
         lines(Format::Html, form),
-        ["姓名; 李明; 性别; 男", "职业; ; 年龄; 45"]
+        ["姓名: 李明; 性别: 男", "职业; ; 年龄; 45"]
     );
 }
 
@@ -97,9 +97,8 @@ fn a_csv_may_have_a_title_any_encoding_and_faulty_rows() {
     assert_eq!(
         lines(Format::Csv, file),
         [
-            "药品价格表",
-            "药品: 甲药; 单价: 1,5",
-            "乙药;2;5",
+            "药品价格表|药品: 甲药; 单价: 1,5",
+            "药品价格表|乙药;2;5",
             "!ragged_rows 1"
         ]
     );
@@ -145,7 +144,7 @@ fn one_patient_never_becomes_the_label_of_another() {
         ),
         ("kg,10,20\nA,1,2\nB,3,4", "B; 3; 4|!table_heads 1"),
         ("name,allergy\nLee,none\n", "name: Lee; allergy: none"),
-        ("姓名,张三,性别,男\n年龄,45,床号,12\n", "年龄; 45; 床号; 12"),
+        ("姓名,张三,性别,男\n年龄,45,床号,12\n", "年龄: 45; 床号: 12"),
     ] {
         let read = lines(Format::Csv, csv).join("|");
         assert!(read.ends_with(last), "{read}");

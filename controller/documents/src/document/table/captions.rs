@@ -1,0 +1,197 @@
+//! Makes the titles, the unit and the section rows of a table the heading of its rows.
+//!
+//! A caption that outlives its rows states something false, so in doubt an earlier one ends.
+
+use super::{Cell, Row, words};
+use crate::document::outline::Block;
+
+/// Lower levels are for what stands above a table.
+const FIRST_LEVEL: usize = 10;
+
+/// More rows of one cell than these are a list.
+const TITLES: usize = 3;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Captions {
+    titles: Vec<Cell>,
+    pub unit: Option<String>,
+    /// Outermost first.
+    sections: Vec<Cell>,
+    /// How many sections the table has had, and whether one has had a total.
+    section_count: usize,
+    has_totals: bool,
+    /// Whether its section rows look like any other row with one cell, as they must in CSV.
+    has_plain_sections: bool,
+    /// What the outline has been given.
+    shown: Vec<String>,
+}
+
+impl Captions {
+    /// Takes the rows of one cell above a table. They replace all earlier titles.
+    pub fn begin_table(&mut self, cells: Vec<Cell>, blocks: &mut Vec<Block>) {
+        let is_title = |cell: &Cell| {
+            words::is_title(&cell.text)
+                || !(words::is_prose(&cell.text)
+                    || has_value(&cell.text)
+                    || !cell.text.contains(char::is_alphanumeric))
+        };
+        let is_list = cells.iter().filter(|cell| is_title(cell)).count() > TITLES;
+        let mut titles = Vec::new();
+        self.sections.clear();
+        (self.section_count, self.has_totals, self.has_plain_sections) = (0, false, false);
+        for cell in cells {
+            if words::is_unit(&cell.text) {
+                self.unit = Some(cell.text);
+            } else if is_title(&cell) && titles.len() < TITLES && (!is_list || cell.is_bold) {
+                titles.push(cell);
+                self.titles.clone_from(&titles);
+            } else {
+                self.show(blocks);
+                blocks.push(Block::Text(cell.text));
+            }
+        }
+        self.show(blocks);
+    }
+
+    /// Forgets all that the previous table had.
+    pub fn end_table(&mut self) {
+        *self = Self {
+            shown: std::mem::take(&mut self.shown),
+            ..Self::default()
+        };
+    }
+
+    /// Takes the rows of one cell within a table, above `rows`. `is_first` says that no data is above them.
+    pub fn begin_sections(
+        &mut self,
+        cells: Vec<Cell>,
+        rows: &[Row],
+        is_first: bool,
+        blocks: &mut Vec<Block>,
+    ) {
+        let next = &rows[0].cells[0];
+        if is_first && let [only] = &cells[..] {
+            self.has_plain_sections = !is_set_off(only, next) && has_more_sections(rows);
+        }
+        let mut is_nested = false;
+        for cell in cells {
+            let is_section = is_set_off(&cell, next)
+                || (self.has_plain_sections && !words::are_alike(&cell.text, &next.text));
+            if words::is_unit(&cell.text) && has_value(&cell.text) {
+                self.unit = Some(cell.text);
+            } else if is_section && !words::is_prose(&cell.text) && self.sections.len() <= TITLES {
+                // The first section may have stood above the head.
+                if !is_first && self.section_count == 0 {
+                    self.titles.pop_if(|title| look(title) == look(&cell));
+                }
+                if !is_nested {
+                    let peer = self
+                        .sections
+                        .iter()
+                        .position(|open| look(open) == look(&cell));
+                    self.sections.truncate(peer.unwrap_or(0));
+                }
+                self.sections.push(cell);
+                self.section_count += 1;
+                is_nested = self.sections.len() < TITLES;
+            } else {
+                // A heading that is too long to keep still ends the section before it.
+                if is_section && cell.is_bold {
+                    self.end_sections(blocks);
+                }
+                blocks.push(Block::Text(cell.text));
+            }
+            self.show(blocks);
+        }
+    }
+
+    /// The total of a whole table is not part of its last section.
+    pub fn note_row(&mut self, row: &Row, blocks: &mut Vec<Block>) {
+        if self.sections.is_empty() || !words::is_total(row.first()) {
+            return;
+        }
+        let label = row.first().to_lowercase();
+        let is_partial = label.contains("小计") || label.starts_with("sub");
+        let is_grand = label.contains("总计") || label.starts_with("grand");
+        if is_grand || (!is_partial && !self.has_totals && self.section_count > 1) {
+            self.end_sections(blocks);
+        }
+        self.has_totals |= !is_partial;
+    }
+
+    pub fn end_sections(&mut self, blocks: &mut Vec<Block>) {
+        self.sections.clear();
+        self.show(blocks);
+    }
+
+    /// Gives the outline what has changed.
+    pub fn show(&mut self, blocks: &mut Vec<Block>) {
+        let titles = self.titles.iter().map(|cell| &cell.text);
+        let sections = self.sections.iter().map(|cell| &cell.text);
+        let wanted = titles.chain(&self.unit).chain(sections).cloned().collect();
+        self.replace(wanted, blocks);
+    }
+
+    /// Ends the captions in the outline, but remembers them for the next page.
+    pub fn hide(&mut self, blocks: &mut Vec<Block>) {
+        self.replace(Vec::new(), blocks);
+    }
+
+    fn replace(&mut self, wanted: Vec<String>, blocks: &mut Vec<Block>) {
+        let kept = wanted
+            .iter()
+            .zip(&self.shown)
+            .take_while(|(new, old)| new == old)
+            .count();
+        if kept == wanted.len() && kept < self.shown.len() {
+            blocks.push(Block::Caption(FIRST_LEVEL + kept, String::new()));
+        }
+        for (index, text) in wanted.iter().enumerate().skip(kept) {
+            blocks.push(Block::Caption(FIRST_LEVEL + index, text.clone()));
+        }
+        self.shown = wanted;
+    }
+}
+
+/// Whether a row of one cell differs from a record that only lacks its values.
+pub(super) fn is_set_off(cell: &Cell, label: &Cell) -> bool {
+    cell.columns.len() > label.columns.len()
+        || (cell.is_bold && !label.is_bold)
+        || (cell.is_shaded && !label.is_shaded)
+        || cell.text.ends_with([':', '：'])
+        || is_numbered(&cell.text) && !is_numbered(&label.text)
+}
+
+/// Whether later rows of one cell each stand alone above records.
+fn has_more_sections(rows: &[Row]) -> bool {
+    let widths: Vec<_> = rows
+        .iter()
+        .map(|row| row.cells.len())
+        .filter(|width| *width > 0)
+        .collect();
+    let body = &widths[..widths.iter().rposition(|width| *width > 1).unwrap_or(0)];
+    body.contains(&1) && !body.windows(2).any(|pair| pair == [1, 1])
+}
+
+/// What the sections of one level have in common.
+fn look(cell: &Cell) -> [bool; 5] {
+    let is_bracketed = cell.text.starts_with(['(', '（']);
+    [
+        cell.is_bold,
+        cell.is_shaded,
+        cell.columns.len() > 1,
+        is_numbered(&cell.text),
+        is_bracketed,
+    ]
+}
+
+/// As in `二、贷款` or `（二）贷款`.
+fn is_numbered(text: &str) -> bool {
+    let text = text.trim_start_matches(['(', '（']);
+    let rest = text.trim_start_matches(|c| "一二三四五六七八九十".contains(c));
+    rest.len() < text.len() && rest.starts_with(['、', ')', '）'])
+}
+
+fn has_value(text: &str) -> bool {
+    words::has_colon(text.trim_end_matches([':', '：']))
+}

@@ -1,0 +1,151 @@
+//! Tells what kind of text a cell has: a number, a name, a unit or a total, in English and Chinese.
+//!
+//! The lists only add to the evidence of a table's layout. A word that they lack causes a warning at worst.
+
+use std::collections::HashSet;
+use std::sync::LazyLock;
+
+/// The longest text that is looked up, in bytes.
+const WORD_BYTES: usize = 48;
+
+/// Endings that often name a column or a form's field, and hardly ever fill one in.
+const NAMES: &str = "名称 姓名 户名 品名 药名 内容 说明 描述 备注 摘要 问题 答案 回答 定义 含义 要求 结果 剂量 用法 用量 规格 \
+    金额 余额 限额 价格 单价 数量 费用 利率 费率 比例 占比 期限 日期 时间 电话 手机 邮箱 地址 职务 职责 职业 职称 岗位 类型 类别 \
+    种类 状态 等级 级别 序号 编号 账号 卡号 单号 工号 床号 号码 代码 编码 住院号 门诊号 项目 科目 指标 单位 范围 上限 下限 标准 \
+    性别 年龄 体重 身高 民族 籍贯 学历 血型 科室 部门 机构 病区 诊断 标本 过敏史 适应症 禁忌 有效期 厂家 产地 币种 开户行 药品 \
+    产品 患者 客户 医生 医师 负责人 联系人 经办人 制表人 审核人 申请人 制表 审核 复核 方式 途径 频次 收入 支出 年份 月份 地区 \
+    name value description meaning question answer note notes remark remarks comment comments result dose dosage \
+    amount balance price cost fee rate quantity qty count date time year month id code number type category status \
+    item unit range limit title address phone email country city region department account currency customer product \
+    drug patient sex gender age weight height ward bed diagnosis allergy doctor specimen strength route owner role";
+
+/// What people write in place of a number, or tick on a form. These never name a column alone.
+const VALUES: &str = "- -- --- – — —— / \\ ? . .. ... … * x × √ ✓ n/a na n.a. nd nil null nan none unknown pending tbd \
+    negative positive normal avoid contraindicated free waived 无 暂无 未测 未查 未检出 未知 不详 待定 待查 阴性 阳性 禁用 慎用 \
+    忌用 停用 遵医嘱 不适用 不推荐 酌减 免费 免收 面议 同上";
+
+const UNITS: &str = "% ‰ g kg mg μg ug ml l mmol/l mg/l g/l mg/kg mmhg cm mm m h min days years usd eur cny rmb $ € ¥ \
+    元 万元 亿元 千元 百万元 美元 克 毫克 千克 毫升 天 岁 人 次 个 笔 户 例";
+
+static NAME_SET: LazyLock<HashSet<&str>> = LazyLock::new(|| NAMES.split(' ').collect());
+
+/// Whether a text states the unit of a table's numbers, such as `单位：万元` or `(in thousands)`.
+pub fn is_unit(text: &str) -> bool {
+    let text = text.to_lowercase().replace('：', ":").replace(" :", ":");
+    let labels = [
+        "单位:",
+        "金额单位",
+        "货币单位",
+        "计量单位",
+        "unit:",
+        "units:",
+    ];
+    let scales = ["in thousands", "in millions", "in billions", "'000", "’000"];
+    let mut phrases = text.split([' ', '\t', '\u{3000}', '(', '（', '，']);
+    text.chars().count() <= 80
+        && (phrases.any(|phrase| labels.iter().any(|label| phrase.starts_with(label)))
+            || (scales.iter().any(|scale| text.contains(scale)) && !text.ends_with('.')))
+}
+
+/// Whether a paragraph is the title of the table below it, such as `Table 2: Doses` or `贷款余额表`.
+pub fn is_title(text: &str) -> bool {
+    let text = text.trim().to_lowercase();
+    let rest = ["table", "附表", "续表", "表"]
+        .iter()
+        .find_map(|word| text.strip_prefix(word));
+    let is_numbered = rest.is_some_and(|rest| {
+        let number: String = rest.trim_start().chars().take(3).collect();
+        number.contains(char::is_numeric)
+            || number.starts_with(|c| "一二三四五六七八九十".contains(c))
+    });
+    let is_named = text.ends_with('表') && !text.ends_with("下表") && !text.contains('，');
+    (is_numbered || is_named) && !is_prose(&text)
+}
+
+/// Whether a text is a sentence or a note, or too long for a heading.
+pub(super) fn is_prose(text: &str) -> bool {
+    let notes = ["注：", "注:", "备注", "说明：", "Note", "Source", "*"];
+    text.chars().count() > 100
+        || text.contains('。')
+        || notes.iter().any(|note| text.starts_with(note))
+}
+
+/// Whether a text is a usual name of a column or a field.
+pub(super) fn is_name(text: &str) -> bool {
+    if text.len() > WORD_BYTES {
+        return false;
+    }
+    let name = text
+        .split(['(', '（'])
+        .next()
+        .unwrap_or(text)
+        .to_lowercase();
+    if name.is_ascii() {
+        let last = name.trim_end().rsplit([' ', '_']).next();
+        return last.is_some_and(|word| NAME_SET.contains(word));
+    }
+    // Chinese forms stretch short labels with spaces.
+    let name = name.replace(' ', "");
+    let mut endings = name.char_indices().rev().skip(1).take(2);
+    endings.any(|(at, _)| NAME_SET.contains(&name[at..]))
+}
+
+/// Whether a word stands in for a number.
+pub(super) fn is_placeholder(text: &str) -> bool {
+    is_among(VALUES, text)
+}
+
+/// Whether a text gives the unit of the name above it.
+pub(super) fn is_measure(text: &str) -> bool {
+    (text.starts_with(['(', '（', '[']) && !is_number(text)) || is_among(UNITS, text)
+}
+
+pub(super) fn is_total(text: &str) -> bool {
+    let text = text.to_lowercase().replace(' ', "");
+    ["合计", "总计", "小计", "共计", "total"]
+        .iter()
+        .any(|word| text.contains(word))
+}
+
+pub(super) fn is_year(text: &str) -> bool {
+    matches!(text.parse(), Ok(1900..=2100))
+}
+
+pub(super) fn has_digit(text: &str) -> bool {
+    text.bytes().any(|byte| byte.is_ascii_digit())
+}
+
+/// Whether a text is one number, without a unit of letters.
+pub(super) fn is_number(text: &str) -> bool {
+    has_digit(text) && shape(text).all(|c| "%()$€£¥￥*".contains(c))
+}
+
+/// Whether a text begins with a number, as `5 mg`, `<0.1` and dates do.
+pub(super) fn is_quantity(text: &str) -> bool {
+    text.chars()
+        .find(|c| c.is_alphanumeric())
+        .is_some_and(|c| c.is_ascii_digit())
+}
+
+/// Whether two texts differ only in their numbers, as `5 mg` and `20 mg` do.
+pub(super) fn are_alike(one: &str, other: &str) -> bool {
+    has_digit(one) && has_digit(other) && shape(one).eq(shape(other))
+}
+
+/// Whether a text has a label of its own, as in `Ward: 3`. The colons of `08:30` and of links are none.
+pub(super) fn has_colon(text: &str) -> bool {
+    text.split_once([':', '：'])
+        .is_some_and(|(label, rest)| !is_quantity(label) && !rest.starts_with('/'))
+}
+
+/// What is left of a text without its numbers.
+fn shape(text: &str) -> impl Iterator<Item = char> {
+    let unsigned = text.trim_start_matches(['-', '+', '−', '–']);
+    unsigned
+        .chars()
+        .filter(|c| !c.is_ascii_digit() && !".,' ".contains(*c))
+}
+
+fn is_among(list: &str, text: &str) -> bool {
+    text.len() <= WORD_BYTES && list.split(' ').any(|word| word.eq_ignore_ascii_case(text))
+}
