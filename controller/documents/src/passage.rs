@@ -10,7 +10,7 @@ use crate::document::Paragraph;
 pub type Passage = Paragraph;
 
 /// The most characters of headings that are repeated with each passage.
-const HEADING_CHARS: usize = 120;
+pub(crate) const HEADING_CHARS: usize = 120;
 
 /// No token is assumed to have more bytes. This spares counting those of very long texts.
 const TOKEN_BYTES: usize = 16;

@@ -1,9 +1,10 @@
 //! Turns the blocks that every format is read into, into paragraphs with their headings and pages.
 
 use super::{Error, Paragraph, TEXT_BYTES, script};
+use crate::passage;
 
 /// A longer "heading" is a paragraph in a heading's style. Passages would keep only its end.
-const HEADING_CHARS: usize = 100;
+pub(super) const HEADING_CHARS: usize = 100;
 
 /// Added to a caption's level, which puts it below every heading.
 const CAPTION_LEVEL: usize = 1 << 16;
@@ -11,14 +12,18 @@ const CAPTION_LEVEL: usize = 1 << 16;
 pub(super) enum Block {
     /// With its level, from 1.
     Heading(usize, String),
+    /// Ends the headings of this level and of deeper ones.
+    EndHeading(usize),
     /// A temporary heading for the rows of a table, such as its title, its unit or a section's name.
     /// Captions have their own levels, from 1, and stand below the current headings.
     Caption(usize, String),
     /// Ends all captions. The headings above them stay.
     EndCaptions,
     Text(String),
-    /// Begins a page or a slide, which has headings of its own.
+    /// Begins a slide or a scan, which has headings of its own.
     Page(u32),
+    /// Begins a page below the current headings.
+    NextPage(u32),
 }
 
 #[derive(Default)]
@@ -36,7 +41,7 @@ pub(super) struct Outline {
 pub(super) fn flatten(blocks: &[Block]) -> String {
     let texts = blocks.iter().filter_map(|block| match block {
         Block::Heading(_, text) | Block::Caption(_, text) | Block::Text(text) => Some(text),
-        Block::EndCaptions | Block::Page(_) => None,
+        Block::EndHeading(_) | Block::EndCaptions | Block::Page(_) | Block::NextPage(_) => None,
     });
     let words: Vec<_> = texts.flat_map(|text| text.split_whitespace()).collect();
     words.join(" ")
@@ -54,9 +59,15 @@ impl Outline {
                 self.end_headings(CAPTION_LEVEL + level)?;
                 self.push(Block::Heading(CAPTION_LEVEL + level, text))
             }
+            Block::EndHeading(level) => self.end_headings(level),
             Block::EndCaptions => self.end_headings(CAPTION_LEVEL),
             Block::Page(page) => {
                 self.end_headings(0)?;
+                self.push(Block::NextPage(page))
+            }
+            Block::NextPage(page) => {
+                // A heading at the foot of a page is also found on that page.
+                self.repeat_bare_heading()?;
                 self.page = Some(page);
                 Ok(())
             }
@@ -73,6 +84,14 @@ impl Outline {
             return Ok(());
         }
         self.end_headings(level)?;
+        // Passages keep only the end of long headings.
+        let outer = self
+            .headings
+            .iter()
+            .map(|(_, text)| text.chars().count() + 3);
+        if outer.sum::<usize>() + text.chars().count() > passage::HEADING_CHARS {
+            self.repeat_bare_heading()?;
+        }
         self.headings.push((level, text.replace('\n', " ")));
         self.has_body = false;
         Ok(())
@@ -86,6 +105,15 @@ impl Outline {
             self.paragraph(text)?;
         }
         self.headings.retain(|(outer, _)| *outer < level);
+        Ok(())
+    }
+
+    /// Writes the last heading as a paragraph too, if nothing has followed it.
+    fn repeat_bare_heading(&mut self) -> Result<(), Error> {
+        if let Some((level, text)) = self.headings.pop_if(|_| !self.has_body) {
+            self.paragraph(text.clone())?;
+            self.headings.push((level, text));
+        }
         Ok(())
     }
 

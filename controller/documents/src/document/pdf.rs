@@ -1,24 +1,36 @@
 //! Reads PDFs. hayro interprets the file; the modules here turn what it draws back into text.
 //!
 //! A PDF has no paragraphs, tables or superscripts, only glyphs and lines at positions. `canvas` records
-//! them, `marks` applies the lines that change a text, `notes` finds footnotes, `spans` joins glyphs,
-//! `grid` and `aligned` find tables, and `columns` and `layout` the order of reading. Positions are in
-//! points, from the top left. `paint` makes the picture of a scanned page, if `complete` finds
-//! all of its data.
+//! them, `watermark` sets aside what is no content, `marks` applies the lines that change a text, `notes`
+//! finds footnotes, `spans` joins glyphs, `grid`, `figures` and `aligned` find tables, and `columns` and
+//! `layout` the order of reading. `story` then joins the pages, with their `headings`. Positions are in
+//! points, from the top left. `paint` makes the picture of a scanned page, if `complete` finds all of its
+//! data.
 
 mod aligned;
 mod canvas;
+mod caption;
 mod columns;
 mod complete;
+mod figures;
 mod fonts;
 mod forms;
+mod fragment;
+mod gbk;
 mod grid;
+mod headings;
 mod layout;
 mod marks;
 mod notes;
 mod paint;
+mod rules;
 mod spans;
+mod story;
+mod ticks;
+mod value;
 mod vertical;
+mod watermark;
+mod weight;
 
 use hayro_interpret::InterpreterCache;
 use hayro_interpret::hayro_syntax::object::{Array, Dict};
@@ -28,12 +40,14 @@ use hayro_interpret::kurbo::Rect;
 use super::gaps::{Gap, Gaps};
 use super::outline::Block;
 use super::symbols::UNKNOWN;
-use super::table::{Context, Table};
 use super::{Error, Scans, damaged};
 use crate::image::Picture;
-use canvas::Drawing;
+pub(super) use canvas::Drawing;
 use fonts::Fonts;
-use layout::Part;
+use headings::Bookmarks;
+pub(super) use spans::Glyph;
+use spans::Piece;
+use story::{Page, Part, Role};
 
 /// A scanner's stamp, or a page number and a running title, has fewer characters.
 const STAMP_CHARS: usize = 40;
@@ -42,14 +56,14 @@ const STAMP_CHARS: usize = 40;
 /// archive or a fax server, or the entries in a form.
 const LONG_STAMP_CHARS: usize = 400;
 
-/// The share of a page, at its top and at its bottom, that running titles are in.
-const MARGIN: f64 = 0.085;
-
-/// The last table, for as long as the next page may continue it.
-struct OpenTable {
-    context: Context,
-    area: Rect,
-    columns: usize,
+/// The pages that have been read. Any format that places its characters on pages can use it.
+#[derive(Default)]
+pub(super) struct Pages {
+    pages: Vec<Page>,
+    bookmarks: Bookmarks,
+    characters: usize,
+    /// The text on each page that is only a scan.
+    stamps: Vec<String>,
 }
 
 /// What tells a scanned page from a typed one.
@@ -71,45 +85,61 @@ pub(super) fn read(
     let pdf = open(file, gaps)?;
     let cache = InterpreterCache::new();
     let mut fonts = Fonts::new(&pdf);
-    let mut blocks = Vec::new();
-    let mut open_table = None;
-    let mut characters = 0;
-    let mut stamps = Vec::new();
+    let mut pages = Pages {
+        bookmarks: Bookmarks::of(&pdf),
+        ..Pages::default()
+    };
     for (number, page) in (1..).zip(pdf.pages().iter()) {
         gaps.page = Some(number);
-        blocks.push(Block::Page(number));
         let drawing = canvas::draw(page, &cache, &mut fonts, gaps);
-        let mut text: String = drawing
-            .glyphs
-            .iter()
-            .map(|glyph| glyph.c)
-            .filter(|c| *c != ' ')
-            .collect();
-        characters += text.chars().count();
-        count_characters(&text, gaps);
-        let look = Look::of(&drawing, &text);
-        match look.gap() {
-            Some(gap) if scans == Scans::List && look.suits_model(gap) => scanned.push(number),
-            Some(gap) => {
-                gaps.add(gap, 1);
-                if look.is_only_scan(gap) {
-                    text.retain(char::is_alphabetic);
-                    stamps.push(text);
-                }
-            }
-            None => {}
+        if pages.push(drawing, scans, gaps) {
+            scanned.push(number);
         }
-        write_page(drawing, &mut open_table, &mut blocks, gaps)?;
     }
 
-    if characters == 0 && gaps.count(Gap::DamagedPages) > 0 {
+    let Pages {
+        characters, stamps, ..
+    } = &pages;
+    if *characters == 0 && gaps.count(Gap::DamagedPages) > 0 {
         Err(damaged("PDF", "none of its pages can be read"))
     } else if stamps.len() == pdf.pages().len() && stamps.iter().all(|stamp| *stamp == stamps[0]) {
         Err(Error::Scanned)
-    } else if 2 * gaps.count(Gap::Unmapped) > characters {
+    } else if 2 * gaps.count(Gap::Unmapped) > *characters {
         Err(Error::Unmapped)
     } else {
-        Ok(blocks)
+        pages.finish(gaps)
+    }
+}
+
+impl Pages {
+    /// Reads the next page, and returns whether a vision model has to read it too.
+    pub fn push(&mut self, drawing: Drawing, scans: Scans, gaps: &mut Gaps) -> bool {
+        let characters = drawing.glyphs.iter().map(|glyph| glyph.c);
+        let mut text: String = characters.filter(|c| *c != ' ').collect();
+        self.characters += text.chars().count();
+        count_characters(&text, gaps);
+
+        let look = Look::of(&drawing, &text);
+        let is_listed = scans == Scans::List && look.gap().is_some_and(|gap| look.suits_model(gap));
+        if let Some(gap) = look.gap().filter(|_| !is_listed) {
+            gaps.add(gap, 1);
+            if look.is_only_scan(gap) {
+                text.retain(char::is_alphabetic);
+                self.stamps.push(text);
+            }
+        }
+        // What a scan continues or begins is unknown here.
+        let is_scan = look.pictured > 0.5 && look.gap().is_some_and(|gap| look.suits_model(gap));
+        let stands_alone = is_scan || is_slide(drawing.page);
+        self.pages.push(Page {
+            stands_alone,
+            ..read_page(drawing, gaps)
+        });
+        is_listed
+    }
+
+    pub fn finish(self, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+        story::write(self.pages, &self.bookmarks, gaps)
     }
 }
 
@@ -201,76 +231,42 @@ impl Look {
     }
 }
 
-fn write_page(
-    mut drawing: Drawing,
-    open: &mut Option<OpenTable>,
-    blocks: &mut Vec<Block>,
-    gaps: &mut Gaps,
-) -> Result<(), Error> {
-    let body = drawing.page.inflate(0.0, -MARGIN * drawing.page.height());
+/// Slides have the shape of a screen, which no paper has.
+fn is_slide(page: Rect) -> bool {
+    let screens = [4.0 / 3.0, 16.0 / 10.0, 16.0 / 9.0];
+    screens
+        .iter()
+        .any(|ratio| (page.width() / page.height() - ratio).abs() < 0.01)
+}
+
+fn read_page(mut drawing: Drawing, gaps: &mut Gaps) -> Page {
+    let mut page = Page {
+        area: drawing.page,
+        ..Page::default()
+    };
+    let watermarks = watermark::take(&mut drawing.glyphs);
     vertical::turn(&mut drawing.glyphs);
-    let mut is_first = true;
     for (layer, (mut glyphs, rules)) in drawing.into_layers().into_iter().enumerate() {
+        if layer == 0 {
+            page.area = canvas::upright(glyphs[0].degrees).transform_rect_bbox(page.area);
+        }
         marks::apply(&mut glyphs, &rules, gaps);
         notes::link(&mut glyphs, gaps);
         let mut pieces = grid::take_tables(&mut glyphs, &rules, gaps);
         pieces.extend(spans::join(glyphs));
-        for (area, part) in layout::arrange(pieces, gaps) {
-            match part {
-                Part::Text(text) => {
-                    if layer == 0 && area.overlaps(body) && !is_page_note(&text) {
-                        *open = None;
-                    }
-                    blocks.push(Block::Text(text));
-                }
-                Part::Table(table) => {
-                    // It continues a table only at the top of a page or of a column.
-                    *open = Some(write_table(
-                        table,
-                        area,
-                        open.take()
-                            .filter(|open| is_first || area.x0 > open.area.x1),
-                        blocks,
-                        gaps,
-                    )?);
-                    is_first = false;
-                }
-            }
-        }
+        let role = if layer == 0 { Role::Body } else { Role::Aside };
+        let pieces = layout::arrange(pieces, &rules, gaps);
+        page.parts
+            .extend(pieces.into_iter().map(|piece| Part::new(piece, role)));
     }
-    Ok(())
-}
-
-fn write_table(
-    mut table: Table,
-    area: Rect,
-    previous: Option<OpenTable>,
-    blocks: &mut Vec<Block>,
-    gaps: &mut Gaps,
-) -> Result<OpenTable, Error> {
-    let columns = table
-        .rows
-        .iter()
-        .flat_map(|row| &row.cells)
-        .map(|cell| cell.columns.end)
-        .max()
-        .unwrap_or(0);
-    if let Some(previous) = previous
-        && previous.columns == columns
-        && (previous.area.width() / area.width() - 1.0).abs() < 0.2
-    {
-        table.context = previous.context;
+    for text in watermarks {
+        page.parts.push(Part::new(
+            Piece {
+                text,
+                ..Piece::default()
+            },
+            Role::Aside,
+        ));
     }
-    Ok(OpenTable {
-        context: table.write(blocks, gaps)?,
-        area,
-        columns,
-    })
-}
-
-/// Such as "Page 2 of 9" or "续表".
-fn is_page_note(text: &str) -> bool {
-    let text = text.to_lowercase();
-    let mut words = text.split(|c: char| !c.is_alphabetic() || "第页共续".contains(c));
-    words.all(|word| matches!(word, "" | "page" | "of" | "continued")) || text.starts_with("续表")
+    page
 }

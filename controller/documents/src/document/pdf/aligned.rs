@@ -2,8 +2,6 @@
 
 use std::ops::Range;
 
-use hayro_interpret::kurbo::Rect;
-
 use super::layout::{Strip, occupy};
 use super::spans::{self, Piece};
 use crate::document::gaps::{Gap, Gaps};
@@ -13,7 +11,7 @@ use crate::document::table::{Cell, Row, Table};
 pub(super) const ROW_GAP: f64 = 2.6;
 
 /// If the first strips are a table, removes them and returns it.
-pub(super) fn take_table(strips: &mut Vec<Strip>, gaps: &mut Gaps) -> Option<(Rect, Table)> {
+pub(super) fn take_table(strips: &mut Vec<Strip>, gaps: &mut Gaps) -> Option<Piece> {
     split_tight_cells(strips);
     let count = extent(strips)?;
     // Texts side by side right below it may be a row that was missed, or a note in the margin.
@@ -32,6 +30,7 @@ pub(super) fn take_table(strips: &mut Vec<Strip>, gaps: &mut Gaps) -> Option<(Re
     let columns = columns(&strips);
     let row_gap = row_gap(&strips);
 
+    let Piece { size, order, .. } = strips[0].pieces[0];
     let mut table = Table::default();
     let mut bottom = area.y0;
     for strip in strips {
@@ -63,7 +62,13 @@ pub(super) fn take_table(strips: &mut Vec<Strip>, gaps: &mut Gaps) -> Option<(Re
             _ => table.rows.push(Row::new(cells)),
         }
     }
-    Some((area, table))
+    Some(Piece {
+        area,
+        size,
+        order,
+        table: Some(table.into()),
+        ..Piece::default()
+    })
 }
 
 /// A table is drawn cell by cell, so the later lines of a cell come before the end of its row.

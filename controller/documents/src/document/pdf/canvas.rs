@@ -17,9 +17,10 @@ use hayro_interpret::{
 };
 
 use super::fonts::{self, Fonts};
-use super::forms;
-use super::grid::Rules;
+use super::rules::Rules;
 use super::spans::Glyph;
+use super::ticks::{self, Sign};
+use super::{forms, gbk};
 use crate::document::gaps::{Gap, Gaps};
 
 /// The size of a font in the coordinates of its glyphs.
@@ -28,13 +29,18 @@ const EM: f64 = 1000.0;
 /// A filled shape that is thinner than this is a line.
 const THIN: f64 = 3.2;
 
+/// Ink that leaves more of white paper's brightness than this is pale.
+const PALE: f32 = 0.58;
+
 #[derive(Default)]
-pub(super) struct Drawing {
+pub(in crate::document) struct Drawing {
     pub page: Rect,
     pub glyphs: Vec<Glyph>,
     /// Horizontal and vertical ones.
     pub lines: Vec<Rect>,
     pub pictures: Vec<Rect>,
+    /// The areas that are filled with a colour.
+    pub shades: Vec<Rect>,
     pub curves: usize,
     /// Whether it has the invisible text that OCR adds to a scan.
     pub is_recognized: bool,
@@ -44,8 +50,9 @@ struct Canvas<'a, 'pdf> {
     drawing: Drawing,
     fonts: &'a mut Fonts<'pdf>,
     clips: Vec<Rect>,
-    /// The depth of groups, whose content may be translucent.
-    groups: usize,
+    /// The opacity of each open group, including that of the groups around it.
+    groups: Vec<f32>,
+    signs: Vec<Sign>,
     /// Where white text can be seen.
     coloured: Vec<Rect>,
     /// Opaque rectangles, each with the number of glyphs that were drawn before it.
@@ -70,7 +77,8 @@ pub(super) fn draw<'a>(
         },
         fonts,
         clips: Vec::new(),
-        groups: 0,
+        groups: Vec::new(),
+        signs: Vec::new(),
         coloured: Vec::new(),
         covers: Vec::new(),
         sections: Vec::new(),
@@ -112,6 +120,8 @@ pub(super) fn draw<'a>(
             .count(),
     );
     drawing.glyphs.retain(|glyph| !glyph.is_hidden);
+    gbk::decode(&mut drawing.glyphs, canvas.fonts);
+    ticks::write(&canvas.signs, &mut drawing.glyphs, &mut drawing.lines);
     drawing
 }
 
@@ -132,7 +142,7 @@ fn lacks_content(page: &Page<'_>) -> bool {
 impl Drawing {
     /// Separates the glyphs by the direction of their text, the main one first. A slanted watermark then
     /// cannot get between the words below it.
-    pub fn into_layers(self) -> Vec<(Vec<Glyph>, Rules)> {
+    pub(super) fn into_layers(self) -> Vec<(Vec<Glyph>, Rules)> {
         let mut by_angle: BTreeMap<i16, Vec<Glyph>> = BTreeMap::new();
         for glyph in self.glyphs {
             by_angle.entry(glyph.degrees).or_default().push(glyph);
@@ -140,9 +150,11 @@ impl Drawing {
         let mut layers = Vec::new();
         for (degrees, glyphs) in by_angle {
             let lines = self.lines.iter().filter(|_| degrees % 90 == 0);
+            let turned = |area: &Rect| upright(degrees).transform_rect_bbox(*area);
+            let shades = self.shades.iter().filter(|_| degrees % 90 == 0);
             layers.push((
                 glyphs,
-                Rules::new(lines.map(|line| upright(degrees).transform_rect_bbox(*line))),
+                Rules::new(lines.map(turned), shades.map(turned).collect()),
             ));
         }
         layers.sort_by_key(|(glyphs, _)| (glyphs[0].degrees % 90 != 0, Reverse(glyphs.len())));
@@ -212,6 +224,11 @@ impl<'a> Device<'a> for Canvas<'_, '_> {
         let frame = Frame::of(run, props.transform);
         let colour = colour(&props.paint);
         let is_invisible = matches!(mode, DrawMode::Invisible) || colour[3] == 0;
+        let is_bold = self.fonts.is_bold(&font, run) || matches!(mode, DrawMode::Stroke(_));
+        let opacity = f32::from(colour[3]) / 255.0 * self.groups.last().unwrap_or(&1.0);
+        // White text is meant for a dark background.
+        let is_pale =
+            !is_invisible && !is_white(colour) && 1.0 - opacity * (1.0 - brightness(colour)) > PALE;
         let clip = self.clip();
         let mut text = String::new();
         for drawn in run.glyphs() {
@@ -229,7 +246,9 @@ impl<'a> Device<'a> for Canvas<'_, '_> {
             let is_clipped = glyph.degrees == 0 && !(clip.y0..=clip.y1).contains(&glyph.centre.y);
             glyph.is_hidden = is_invisible || is_blank || is_clipped;
             glyph.is_invisible = is_invisible;
-            glyph.is_bold = font.is_bold || matches!(mode, DrawMode::Stroke(_));
+            glyph.is_bold = is_bold;
+            glyph.is_pale = is_pale;
+            glyph.code = drawn.char_code().try_into().unwrap_or(0);
 
             text.clear();
             self.fonts.write(&font, drawn, &mut text);
@@ -246,14 +265,21 @@ impl<'a> Device<'a> for Canvas<'_, '_> {
         }
         self.add_lines(&path, matches!(mode, DrawMode::Fill(_)));
         let is_stroke = matches!(mode, DrawMode::Stroke(_));
+        if !is_white(colour) {
+            let signs = path
+                .subpaths()
+                .filter_map(|part| Sign::of(part, !is_stroke));
+            self.signs.extend(signs);
+        }
         if is_stroke || area.size().min_side() < THIN {
             return;
         }
         if !is_white(colour) {
             self.coloured.push(area);
+            self.drawing.shades.push(area);
         }
         let is_opaque = colour[3] == u8::MAX
-            && self.groups == 0
+            && self.groups.is_empty()
             && props.blend_mode == BlendMode::Normal
             && props.soft_mask.is_none();
         let is_rectangle =
@@ -283,12 +309,13 @@ impl<'a> Device<'a> for Canvas<'_, '_> {
         self.clips.pop();
     }
 
-    fn push_transparency_group(&mut self, _: f32, _: Option<SoftMask<'a>>, _: BlendMode) {
-        self.groups += 1;
+    fn push_transparency_group(&mut self, opacity: f32, _: Option<SoftMask<'a>>, _: BlendMode) {
+        self.groups
+            .push(opacity * self.groups.last().unwrap_or(&1.0));
     }
 
     fn pop_transparency_group(&mut self) {
-        self.groups = self.groups.saturating_sub(1);
+        self.groups.pop();
     }
 
     fn begin_marked_content(&mut self, _: &[u8], properties: Option<&Dict<'_>>) {
@@ -400,7 +427,7 @@ impl Frame {
 }
 
 /// Turns the page so that text in this direction runs from left to right.
-fn upright(degrees: i16) -> Affine {
+pub(super) fn upright(degrees: i16) -> Affine {
     Affine::rotate(-f64::from(degrees).to_radians())
 }
 
@@ -410,6 +437,10 @@ fn colour(paint: &Paint<'_>) -> [u8; 4] {
         Paint::Color(colour) => colour.to_rgba().to_rgba8(),
         Paint::Pattern(_) => [128; 4],
     }
+}
+
+fn brightness([red, green, blue, _]: [u8; 4]) -> f32 {
+    (0.3 * f32::from(red) + 0.59 * f32::from(green) + 0.11 * f32::from(blue)) / 255.0
 }
 
 fn is_white(colour: [u8; 4]) -> bool {

@@ -7,14 +7,19 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use hayro_interpret::font::{FontData, Glyph, OutlineGlyph};
+use hayro_interpret::font::{FontData, Glyph, GlyphRun, OutlineGlyph};
 use hayro_interpret::hayro_cmap::{BfString, CMap, CMapName, CidFamily, load_embedded};
 use hayro_interpret::hayro_syntax::Pdf;
 use hayro_interpret::hayro_syntax::object::{self, Array, Dict, Name, Stream};
 use icu_normalizer::ComposingNormalizerBorrowed;
 use skrifa::{FontRef, MetadataProvider};
 
+use super::gbk;
+use super::weight::Weights;
 use crate::document::symbols::{self, SymbolFont, UNKNOWN};
+
+/// Parts of the names of bold fonts. Chinese documents use SimHei in place of bold.
+const BOLD: [&str; 5] = ["Bold", "bold", "Black", "Heavy", "SimHei"];
 
 pub(super) struct Fonts<'a> {
     pdf: &'a Pdf,
@@ -22,11 +27,13 @@ pub(super) struct Fonts<'a> {
     known: HashMap<(u128, String), Rc<Font>>,
     /// The descriptions of all fonts with codes of several bytes.
     composite: OnceCell<Vec<Dict<'a>>>,
+    has_gbk: OnceCell<bool>,
+    weights: Weights,
 }
 
 #[derive(Default)]
 pub(super) struct Font {
-    pub is_bold: bool,
+    is_bold: bool,
     name: String,
     symbols: Option<SymbolFont>,
     program: Option<FontData>,
@@ -51,6 +58,8 @@ impl<'a> Fonts<'a> {
             pdf,
             known: HashMap::new(),
             composite: OnceCell::new(),
+            has_gbk: OnceCell::new(),
+            weights: Weights::default(),
         }
     }
 
@@ -66,7 +75,7 @@ impl<'a> Fonts<'a> {
             .entry((data.cache_key, data.postscript_name.unwrap_or_default()));
         let font = entry.or_insert_with_key(|(_, name)| {
             Rc::new(Font {
-                is_bold: name.contains("Bold") || data.weight >= Some(600),
+                is_bold: BOLD.iter().any(|word| name.contains(word)) || data.weight >= Some(600),
                 name: name.clone(),
                 symbols: SymbolFont::named(name),
                 program: Some(data.data),
@@ -74,6 +83,23 @@ impl<'a> Fonts<'a> {
             })
         });
         font.clone()
+    }
+
+    pub fn is_bold(&mut self, font: &Font, run: &GlyphRun<'_, '_>) -> bool {
+        match font.program {
+            Some(_) => font.is_bold,
+            None => self.weights.is_bold(run),
+        }
+    }
+
+    /// Whether any font is probably used with GBK.
+    pub fn has_gbk(&self) -> bool {
+        *self.has_gbk.get_or_init(|| {
+            let objects = self.pdf.objects().into_iter();
+            objects
+                .filter_map(|object| object.into_dict())
+                .any(|font| gbk::is_font(&font))
+        })
     }
 
     /// Appends the characters of a glyph.

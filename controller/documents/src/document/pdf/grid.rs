@@ -1,32 +1,20 @@
-//! Finds tables by their borders. Where a border is missing, cells are merged.
+//! Finds tables by their borders. Where a border is missing, cells are merged, unless their texts show
+//! otherwise (`implied`). A table of figures with only a few borders is left to `figures`.
+
+mod cells;
+mod implied;
 
 use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
 
+use super::figures;
+use super::rules::{Rule, Rules, SLACK};
 use super::spans::{self, Glyph, Piece};
 use crate::document::gaps::{Gap, Gaps};
-use crate::document::table::{Cell, Row, Table};
-
-/// Lines that are closer than this touch, or are one border.
-const SLACK: f64 = 3.0;
 
 /// A page with more lines in one direction shows a drawing. Comparing them would take too long.
 const RULES: usize = 2000;
-
-/// A straight line, `at` a height or a distance from the left.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Rule {
-    pub at: f64,
-    pub from: f64,
-    pub to: f64,
-}
-
-#[derive(Default)]
-pub(super) struct Rules {
-    pub horizontal: Vec<Rule>,
-    vertical: Vec<Rule>,
-}
 
 /// Lines that touch each other, and the edges of the columns and rows that they form.
 struct Grid {
@@ -39,7 +27,10 @@ struct Grid {
 struct Field {
     rows: Range<usize>,
     columns: Range<usize>,
-    glyphs: Vec<Glyph>,
+    /// Its text, from the top.
+    lines: Vec<Piece>,
+    /// How many of its lines have numbers side by side.
+    crowded: usize,
 }
 
 /// Returns the tables, and removes their glyphs.
@@ -57,81 +48,8 @@ pub(super) fn take_tables(glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gap
     grids.sort_by(|a, b| a.area().area().total_cmp(&b.area().area()));
     grids
         .into_iter()
-        .filter_map(|grid| grid.take(glyphs))
+        .flat_map(|grid| grid.take(glyphs, rules, gaps))
         .collect()
-}
-
-impl Rules {
-    pub fn new(lines: impl Iterator<Item = Rect>) -> Self {
-        let mut rules = Self::default();
-        for line in lines {
-            if line.width() > line.height() {
-                rules.horizontal.push(Rule {
-                    at: line.center().y,
-                    from: line.x0,
-                    to: line.x1,
-                });
-            } else {
-                rules.vertical.push(Rule {
-                    at: line.center().x,
-                    from: line.y0,
-                    to: line.y1,
-                });
-            }
-        }
-        Self {
-            horizontal: merged(rules.horizontal),
-            vertical: merged(rules.vertical),
-        }
-    }
-
-    /// Whether a horizontal line touches a vertical one, as in a table.
-    pub fn is_border(&self, rule: &Rule) -> bool {
-        self.vertical.iter().any(|down| down.meets(rule))
-    }
-
-    fn connected(&self) -> Vec<Self> {
-        let (mut horizontal, mut vertical) = (self.horizontal.clone(), self.vertical.clone());
-        let mut groups = Vec::new();
-        while let Some(first) = vertical.pop() {
-            let mut group = Self::default();
-            let mut reached = vec![first];
-            while let Some(down) = reached.pop() {
-                group.vertical.push(down);
-                for across in horizontal.extract_if(.., |across| across.meets(&down)) {
-                    group.horizontal.push(across);
-                    reached.extend(vertical.extract_if(.., |down| down.meets(&across)));
-                }
-            }
-            groups.push(group);
-        }
-        groups
-    }
-}
-
-/// Joins lines that continue each other.
-fn merged(mut rules: Vec<Rule>) -> Vec<Rule> {
-    rules.sort_by(|a, b| a.at.total_cmp(&b.at));
-    for level in rules.chunk_by_mut(|a, b| b.at - a.at < 0.6) {
-        level.sort_by(|a, b| a.from.total_cmp(&b.from));
-    }
-    rules.dedup_by(|next, kept| {
-        let continues =
-            (next.at - kept.at).abs() < 0.6 && (kept.from..kept.to + 2.0).contains(&next.from);
-        if continues {
-            kept.to = kept.to.max(next.to);
-        }
-        continues
-    });
-    rules.retain(|rule| rule.to - rule.from > 2.0);
-    rules
-}
-
-impl Rule {
-    fn meets(&self, other: &Self) -> bool {
-        let reaches = |rule: &Self, at| (rule.from - SLACK..rule.to + SLACK).contains(&at);
-        reaches(self, other.at) && reaches(other, self.at)
-    }
 }
 
 impl Grid {
@@ -178,85 +96,46 @@ impl Grid {
         )
     }
 
-    fn take(mut self, glyphs: &mut Vec<Glyph>) -> Option<Piece> {
+    fn take(mut self, glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gaps) -> Vec<Piece> {
         let area = self.area();
-        let inside: Vec<_> = glyphs
-            .extract_if(.., |glyph| {
-                area.contains((glyph.middle(), glyph.y - 0.3 * glyph.size))
-            })
-            .collect();
-        let &Glyph { size, order, .. } = inside.first()?;
-        self.add_missing_rows(&inside);
-
-        let mut table = Table {
-            rows: vec![Row::default(); self.ys.len() - 1],
-            ..Table::default()
-        };
-        for field in self.fields(&inside) {
-            let lines = spans::lines(spans::join(field.glyphs));
-            let is_bold = lines.iter().all(|line| line.is_bold);
-            let paragraphs = spans::paragraphs(lines, self.xs[field.columns.end]);
-            let texts: Vec<_> = paragraphs
-                .into_iter()
-                .map(|paragraph| paragraph.text)
-                .collect();
-            let cell = Cell {
-                is_bold,
-                ..Cell::new(field.columns.start, field.columns.len(), &texts.join(" "))
-            };
-            table.rows[field.rows]
-                .iter_mut()
-                .for_each(|row| row.cells.push(cell.clone()));
+        let is_inside =
+            |glyph: &mut Glyph| area.contains((glyph.middle(), glyph.y - 0.3 * glyph.size));
+        let inside: Vec<_> = glyphs.extract_if(.., is_inside).collect();
+        if inside.is_empty() {
+            return Vec::new();
         }
-        for row in &mut table.rows {
-            row.cells.sort_by_key(|cell| cell.columns.start);
+        let mut fields = self.fields(&inside);
+        if self.add_missing_columns(&fields, &inside) {
+            fields = self.fields(&inside);
         }
-        Some(Piece {
-            area,
-            size,
-            order,
-            table: Some(table),
-            ..Piece::default()
-        })
-    }
 
-    /// Statements often have no borders between their rows. Where a cell holds a number on each of
-    /// several lines, and the row's first cell has the same lines, each begins a row.
-    fn add_missing_rows(&mut self, glyphs: &[Glyph]) {
-        let area = self.area();
-        for fields in self
-            .fields(glyphs)
-            .chunk_by(|a, b| a.rows.start == b.rows.start)
+        if self.add_missing_heads(&fields) {
+            fields = self.fields(&inside);
+        }
+
+        let crowded: usize = fields.iter().map(|field| field.crowded).sum();
+        let is_crowded = crowded > 2 && 2 * crowded >= self.ys.len();
+        if is_crowded
+            || fields
+                .iter()
+                .any(|field| implied::is_column(field, self.ys.len()))
         {
-            let columns: Vec<_> = fields
-                .iter()
-                .map(|field| spans::lines(spans::join(field.glyphs.clone())))
-                .collect();
-            let begins_row = |line: &Piece| {
-                line.text
-                    .trim_start_matches(['-', '−', '+', '¥', '$'])
-                    .starts_with(|c: char| c.is_ascii_digit())
-                    && columns[0]
-                        .iter()
-                        .any(|first| (first.area.y1 - line.area.y1).abs() < 1.0)
-            };
-            let numbers = columns[1..]
-                .iter()
-                .filter(|lines| lines.iter().all(begins_row))
-                .max_by_key(|lines| lines.len());
-            // Two lines may be one value that was wrapped, unless every cell has two.
-            let numbers = numbers
-                .filter(|lines| lines.len() > 2 || columns.iter().all(|other| other.len() != 1));
-            for line in numbers.into_iter().flatten().skip(1) {
-                self.ys.push(line.area.y0);
-                self.rules.horizontal.push(Rule {
-                    at: line.area.y0,
-                    from: area.x0,
-                    to: area.x1,
-                });
+            let mut pieces = spans::join(inside.clone());
+            let mut doubts = Gaps::default();
+            figures::gather(&mut pieces, rules, &mut doubts);
+            let left_over = pieces.iter().filter(|piece| piece.table.is_none()).count();
+            let is_read = left_over < pieces.len() && left_over <= self.xs.len();
+            if (is_read && doubts.count(Gap::Layout) > 0) || (!is_read && is_crowded) {
+                gaps.add_page(Gap::Layout);
+            }
+            if is_read {
+                return pieces;
             }
         }
-        self.ys.sort_by(f64::total_cmp);
+        if self.add_missing_rows(&fields) {
+            fields = self.fields(&inside);
+        }
+        self.tables(fields, &rules.shades, gaps)
     }
 
     fn fields(&self, glyphs: &[Glyph]) -> Vec<Field> {
@@ -287,7 +166,8 @@ impl Grid {
                     None => fields.push(Field {
                         rows: row..row + 1,
                         columns: start..end,
-                        glyphs: Vec::new(),
+                        lines: Vec::new(),
+                        crowded: 0,
                     }),
                 }
                 owners.resize(row * width + end, owner);
@@ -297,10 +177,16 @@ impl Grid {
         // A word or number that sticks out of its cell stays whole.
         let touches =
             |a: &Glyph, b: &Glyph| a.c != ' ' && a.y == b.y && (b.x0 - a.x1).abs() < 0.03 * a.size;
+        let mut contents = vec![Vec::new(); fields.len()];
         for word in glyphs.chunk_by(touches) {
             let column = self.xs[1..width].partition_point(|x| *x <= word[0].middle());
             let row = self.ys[1..height].partition_point(|y| *y <= word[0].y - 0.3 * word[0].size);
-            fields[owners[row * width + column]].glyphs.extend(word);
+            contents[owners[row * width + column]].extend(word);
+        }
+        for (field, glyphs) in fields.iter_mut().zip(contents) {
+            let pieces = spans::join(glyphs);
+            field.crowded = figures::crowded_lines(&pieces);
+            field.lines = spans::lines(pieces);
         }
         fields
     }

@@ -7,15 +7,10 @@ use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
 
+use super::rules::Rules;
 use super::spans::{self, Piece};
-use super::{aligned, columns};
+use super::{aligned, columns, figures};
 use crate::document::gaps::{Gap, Gaps};
-use crate::document::table::Table;
-
-pub(super) enum Part {
-    Text(String),
-    Table(Table),
-}
 
 /// Pieces whose heights overlap.
 pub(super) struct Strip {
@@ -23,7 +18,9 @@ pub(super) struct Strip {
     pub pieces: Vec<Piece>,
 }
 
-pub(super) fn arrange(pieces: Vec<Piece>, gaps: &mut Gaps) -> Vec<(Rect, Part)> {
+/// Returns paragraphs and tables.
+pub(super) fn arrange(mut pieces: Vec<Piece>, rules: &Rules, gaps: &mut Gaps) -> Vec<Piece> {
+    figures::gather(&mut pieces, rules, gaps);
     let mut strips = strips(pieces);
     let mut parts = Vec::new();
     let mut prose = Vec::new();
@@ -32,26 +29,26 @@ pub(super) fn arrange(pieces: Vec<Piece>, gaps: &mut Gaps) -> Vec<(Rect, Part)> 
             end_prose(&mut prose, &mut parts);
             let pieces = strips.drain(..count).flat_map(|strip| strip.pieces);
             let (left, right) = pieces.partition(|piece| piece.area.x0 < gutter);
-            parts.extend(arrange(left, gaps));
-            parts.extend(arrange(right, gaps));
+            parts.extend(arrange(left, rules, gaps));
+            parts.extend(arrange(right, rules, gaps));
         } else if prose
             .last()
             .is_some_and(|above| is_justified(&strips[0], above))
         {
             prose.extend(spans::lines(strips.remove(0).pieces));
         } else if !is_running_title(&strips)
-            && let Some((area, table)) = aligned::take_table(&mut strips, gaps)
+            && let Some(table) = aligned::take_table(&mut strips, gaps)
         {
             end_prose(&mut prose, &mut parts);
-            parts.push((area, Part::Table(table)));
+            parts.push(table);
         } else {
             if is_mixed(&strips) {
                 gaps.add_page(Gap::Layout);
             }
             for piece in strips.remove(0).pieces {
-                if let Some(table) = piece.table {
+                if piece.table.is_some() {
                     end_prose(&mut prose, &mut parts);
-                    parts.push((piece.area, Part::Table(table)));
+                    parts.push(piece);
                 } else {
                     prose.push(piece);
                 }
@@ -63,9 +60,12 @@ pub(super) fn arrange(pieces: Vec<Piece>, gaps: &mut Gaps) -> Vec<(Rect, Part)> 
 }
 
 /// Adds pieces to the horizontal ranges that have text.
-pub(super) fn occupy(columns: &[Range<f64>], pieces: &[Piece]) -> Vec<Range<f64>> {
+pub(super) fn occupy<'a>(
+    columns: &[Range<f64>],
+    pieces: impl IntoIterator<Item = &'a Piece>,
+) -> Vec<Range<f64>> {
     let mut columns = columns.to_vec();
-    columns.extend(pieces.iter().map(|piece| piece.area.x0..piece.area.x1));
+    columns.extend(pieces.into_iter().map(|piece| piece.area.x0..piece.area.x1));
     columns.sort_by(|a, b| a.start.total_cmp(&b.start));
     columns.dedup_by(|next, kept| {
         let overlaps = next.start < kept.end + 1.0;
@@ -95,7 +95,7 @@ fn strips(mut pieces: Vec<Piece>) -> Vec<Strip> {
     strips
 }
 
-fn end_prose(prose: &mut Vec<Piece>, parts: &mut Vec<(Rect, Part)>) {
+fn end_prose(prose: &mut Vec<Piece>, parts: &mut Vec<Piece>) {
     let lines = spans::lines(std::mem::take(prose));
     // The longest line shows where the margin is, unless all are as short as the items of a list.
     let left = lines
@@ -107,11 +107,7 @@ fn end_prose(prose: &mut Vec<Piece>, parts: &mut Vec<(Rect, Part)>) {
         .iter()
         .map(|line| line.area.x1)
         .fold(left + 12.0 * size, f64::max);
-    parts.extend(
-        spans::paragraphs(lines, right)
-            .into_iter()
-            .map(|paragraph| (paragraph.area, Part::Text(paragraph.text))),
-    );
+    parts.extend(spans::paragraphs(lines, right));
 }
 
 /// In a narrow column, the spaces of a justified line can be as wide as the gaps of a table.

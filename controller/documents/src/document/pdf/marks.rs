@@ -1,7 +1,7 @@
 //! Applies what a page says by drawing alone: bold by printing twice, fraction bars, and strokes
 //! through text.
 
-use super::grid::{Rule, Rules};
+use super::rules::{Rule, Rules};
 use super::spans::{self, Glyph};
 use crate::document::equation;
 use crate::document::gaps::{Gap, Gaps};

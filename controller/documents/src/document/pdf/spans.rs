@@ -2,16 +2,14 @@
 //!
 //! Distances are in multiples of the font's size.
 
-use std::ops::Range;
-
 use hayro_interpret::kurbo::{Point, Rect};
 
+use super::fragment::Fragment;
 use crate::document::script::Script;
-use crate::document::table::Table;
 
 /// A wider gap is a space, and a gap between columns.
 const SPACE: f64 = 0.14;
-const GUTTER: f64 = 0.8;
+pub(super) const GUTTER: f64 = 0.8;
 
 /// Typesetters leave up to this much between Chinese and other text, where nobody typed a space.
 const CHINESE_GLUE: f64 = 0.45;
@@ -21,7 +19,7 @@ const SAME_LINE: f64 = 0.62;
 
 /// One character. Its position is on the page turned by `degrees`, so that its text is upright.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Glyph {
+pub(in crate::document) struct Glyph {
     pub c: char,
     pub x0: f64,
     pub x1: f64,
@@ -32,13 +30,17 @@ pub(super) struct Glyph {
     /// On the page as it is.
     pub centre: Point,
     pub order: usize,
+    /// In its font, if that is one byte.
+    pub code: u8,
     pub is_bold: bool,
+    /// Drawn in a light or translucent ink, as watermarks are.
+    pub is_pale: bool,
     /// Drawn without ink.
     pub is_invisible: bool,
     pub is_hidden: bool,
 }
 
-/// Text on one line, or a whole table with a grid.
+/// Text on one line, a paragraph, or a whole table.
 #[derive(Debug, Default)]
 pub(super) struct Piece {
     pub area: Rect,
@@ -47,35 +49,50 @@ pub(super) struct Piece {
     /// When it was drawn.
     pub order: usize,
     pub is_bold: bool,
-    pub table: Option<Table>,
-    /// Where its glyphs are apart without a space: the place in the text, and on the page.
-    pub gaps: Vec<(usize, Range<f64>)>,
+    pub table: Option<Fragment>,
+    /// Between the words of a span.
+    pub gaps: Vec<Gap>,
+    /// What the last line of a paragraph leaves of its width, in multiples of its size.
+    pub room: f64,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Gap {
+    /// Where the next word begins in the text.
+    pub at: usize,
+    pub x0: f64,
+    pub x1: f64,
+    /// Whether a space was drawn in it.
+    pub is_typed: bool,
 }
 
 impl Piece {
-    /// If one of its gaps ends at `x`, removes and returns what follows.
+    /// If one of its gaps ends at `x` and has no space, removes and returns what follows.
     pub fn split_off(&mut self, x: f64) -> Option<Self> {
         let index = self
             .gaps
             .iter()
-            .position(|(_, gap)| (gap.end - x).abs() < 0.3)?;
+            .position(|gap| !gap.is_typed && (gap.x1 - x).abs() < 0.3)?;
         let later = self.gaps.split_off(index + 1);
-        let (at, gap) = self.gaps.pop()?;
+        let gap = self.gaps.pop()?;
         let rest = Self {
             area: Rect {
-                x0: gap.end,
+                x0: gap.x1,
                 ..self.area
             },
-            text: self.text.split_off(at),
+            text: self.text.split_off(gap.at),
             gaps: later
                 .into_iter()
-                .map(|(place, gap)| (place - at, gap))
+                .map(|other| Gap {
+                    at: other.at - gap.at,
+                    ..other
+                })
                 .collect(),
             table: None,
             ..*self
         };
         self.text.truncate(self.text.trim_end().len());
-        self.area.x1 = gap.start;
+        self.area.x1 = gap.x0;
         Some(rest)
     }
 }
@@ -99,7 +116,7 @@ impl Glyph {
         })
     }
 
-    fn is_followed_by(&self, next: &Self) -> bool {
+    pub fn is_followed_by(&self, next: &Self) -> bool {
         let size = self.size.max(next.size);
         // A subscript can be right below a superscript.
         let is_stacked =
@@ -175,6 +192,7 @@ fn piece(span: &[Glyph]) -> Option<Piece> {
     // The last glyph that was neither raised nor lowered.
     let mut base = largest;
     let mut previous: Option<&Glyph> = None;
+    let mut last_inked: Option<&Glyph> = None;
     for glyph in span {
         let is_apart = previous.is_some_and(|previous| {
             let least = if is_chinese(previous.c) || is_chinese(glyph.c) {
@@ -189,12 +207,17 @@ fn piece(span: &[Glyph]) -> Option<Piece> {
         }
         if glyph.c != ' ' {
             let script = script(glyph, base);
-            if let Some(previous) = previous
-                && previous.c != ' '
+            let is_typed = previous.is_some_and(|previous| previous.c == ' ');
+            if let Some(last) = last_inked.replace(glyph)
                 && script == Script::Normal
-                && glyph.x0 - previous.x1 > SPACE * glyph.size
+                && (is_typed || glyph.x0 - last.x1 > SPACE * glyph.size)
             {
-                gaps.push((text.len(), previous.x1..glyph.x0));
+                gaps.push(Gap {
+                    at: text.len(),
+                    x0: last.x1,
+                    x1: glyph.x0,
+                    is_typed,
+                });
             }
             script.write(glyph.c.encode_utf8(&mut [0; 4]), &mut text);
             if script == Script::Normal && glyph.c.is_alphanumeric() {
@@ -215,8 +238,9 @@ fn piece(span: &[Glyph]) -> Option<Piece> {
         text: text.trim_end_matches(' ').to_owned(),
         size: base.size,
         order: first.order,
-        is_bold: inked().all(|glyph| glyph.is_bold),
-        table: None,
+        // Signs and digits often come from another font.
+        is_bold: 5 * inked().filter(|glyph| glyph.is_bold).count() > 4 * inked().count(),
+        ..Piece::default()
     })
 }
 
@@ -283,12 +307,31 @@ pub(super) fn paragraphs(lines: Vec<Piece>, right: f64) -> Vec<Piece> {
             Some(open) if is_wrapped(open, above, &line, right) => {
                 append(&mut open.text, &line.text);
                 open.area = open.area.union(area);
+                open.is_bold &= line.is_bold;
             }
             _ => paragraphs.push(line),
         }
         above = area;
+        if let Some(open) = paragraphs.last_mut() {
+            open.room = (right - area.x1) / open.size;
+        }
     }
     paragraphs
+}
+
+/// Whether a paragraph that ends a page goes on with the first of the next.
+pub(super) fn runs_on(open: &Piece, next: &Piece) -> bool {
+    let most_room = if open.text.ends_with(is_chinese) {
+        2.0
+    } else {
+        5.0
+    };
+    let end = open.text.trim_end_matches(['”', '"', ')', '）']);
+    (open.size / next.size - 1.0).abs() < 0.12
+        && !end.ends_with(['。', '.', '！', '!', '？', '?', '：', ':', '；', ';'])
+        && !begins_item(&next.text)
+        && (open.room < most_room
+            || (open.area.width() > 12.0 * open.size && next.text.starts_with(char::is_lowercase)))
 }
 
 fn is_wrapped(open: &Piece, above: Rect, line: &Piece, right: f64) -> bool {
