@@ -57,7 +57,7 @@ export function uploads(state, store, ended) {
     "div",
     { class: "card drop" },
     h("b", null, t("Drop files here")),
-    muted(t("PDF, Word, Excel, PowerPoint, CSV, HTML, Markdown or text")),
+    muted(t("PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, HTML, Markdown or text")),
     filePicker(t("Choose files"), take, { multiple: true }),
   );
   zone.ondragover =

@@ -211,8 +211,8 @@ export default {
   "Only the new secret will work.": "此后只有新 Secret 有效。",
   "Operations": "允许的操作",
   "Overview": "概览",
-  "PDF, Word, Excel, PowerPoint, CSV, HTML, Markdown or text":
-    "PDF、Word、Excel、PowerPoint、CSV、HTML、Markdown 或纯文本",
+  "PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, HTML, Markdown or text":
+    "PDF、OFD、Word、Excel、PowerPoint、邮件、CSV、JSON、HTML、Markdown 或纯文本",
   "Path": "路径",
   "Placed on {0} of agent {1}. Candidates: {2}. Cached prompt tokens: {3}.":
     "调度到节点代理 {1} 上的 {0}。候选 worker {2} 个，提示词命中缓存 {3} 个 token。",

@@ -45,6 +45,30 @@ def field(levels: int) -> bytes:
     return pdf(TEXT, f"<</Subtype/Widget/FT/Tx/Rect[90 696 200 712]{parents}>>")
 
 
+def ofd(objects: str) -> bytes:
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w") as archive:
+        archive.writestr("OFD.xml", "<OFD><DocBody><DocRoot>d</DocRoot></DocBody></OFD>")
+        archive.writestr("d", "<Document><Pages><Page BaseLoc='p'/></Pages></Document>")
+        archive.writestr("p", f"<Page>{objects}</Page>")
+    return file.getvalue()
+
+
+def multipart(boundary: str, parts: list[str]) -> str:
+    body = "".join(f"--{boundary}\n{part}\n" for part in parts)
+    return f"MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary={boundary}\n\n{body}--{boundary}--\n"
+
+
+def nested_parts(levels: int) -> str:
+    return multipart(f"b{levels}x", [nested_parts(levels - 1)]) if levels else "\na"
+
+
+def formatted_cell(code: str) -> bytes:
+    styles = f"<Styles><Style ID='Default'><NumberFormat Format='{code}'/></Style></Styles>"
+    sheet = "<Worksheet><Table><Row><Cell><Data Type='Number'>1</Data></Cell></Row></Table></Worksheet>"
+    return f"<Workbook xmlns='urn:schemas-microsoft-com:office:spreadsheet'>{styles}{sheet}</Workbook>".encode()
+
+
 class Readers(Cluster):
     OPTIONS = ""
 
@@ -65,6 +89,41 @@ class Readers(Cluster):
     def test_nesting_of_html(self) -> None:
         fits, over = (self.read("a.html", b"<html><body>" + b"<span>" * (n - 2) + b"a") for n in self.sizes())
         self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
+
+    def test_nesting_of_word_and_excel_xml(self) -> None:
+        bodies = ("<b>" * n + "</b>" * n for n in self.sizes())
+        fits, over = (self.read("a.doc", f"<wordDocument><body>{b}</body></wordDocument>".encode()) for b in bodies)
+        self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
+
+    def test_nesting_of_json(self) -> None:
+        fits, over = (self.read("a.json", b"[" * n + b"1" + b"]" * n) for n in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
+
+    def test_nesting_of_the_parts_of_an_email(self) -> None:
+        fits, over = (self.read("a.eml", nested_parts(n).encode()) for n in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
+
+    def test_nesting_of_attachments(self) -> None:
+        forward = b"Subject: a\nContent-Type: message/rfc822\n\n"
+        fits, over = (self.read("a.eml", forward * n + b"Subject: b\n\nc") for n in self.sizes())
+        self.check_only(over, fits, "embedded files")
+
+    def test_attached_files_of_an_email(self) -> None:
+        file = "Content-Disposition: attachment\n\na"
+        fits, over = (self.read("a.eml", multipart("b", [file] * n).encode()) for n in self.sizes())
+        self.check_only(over, fits, "embedded files")
+
+    def test_nesting_of_ofd_objects(self) -> None:
+        fits, over = (self.read("a.ofd", ofd("<Layer>" * (n - 1) + "</Layer>" * (n - 1))) for n in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
+
+    def test_objects_and_characters_of_an_ofd_page(self) -> None:
+        fits, over = (self.read("a.ofd", ofd("<a/>" * n)) for n in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0]:,} objects")
+
+    def test_characters_of_a_number_format(self) -> None:
+        fits, over = (self.read("a.xls", formatted_cell("0".ljust(n, "-"))) for n in self.sizes())
+        self.check_only(over, fits, "number format")
 
     def test_columns_of_a_table(self) -> None:
         for name, start, between in (("a.csv", b"", b","), ("a.html", b"<table><td>", b"<td>")):

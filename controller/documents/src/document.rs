@@ -20,15 +20,22 @@
 //!
 //! The text of PDFium and pdf_oxide also loses superscripts and columns.
 
+mod batches;
 mod colour;
 mod docx;
 mod drawing;
 mod equation;
+mod flat;
 mod format;
 mod gaps;
 mod html;
+mod json;
+mod mail;
 mod markdown;
+mod nested;
+mod number_format;
 mod numerals;
+mod ofd;
 mod outline;
 mod package;
 mod pdf;
@@ -36,6 +43,7 @@ mod plain;
 mod pptx;
 pub mod scan;
 mod script;
+mod sheet;
 mod symbols;
 mod table;
 #[cfg(test)]
@@ -49,7 +57,7 @@ use crate::image;
 pub use format::Format;
 use gaps::Gaps;
 pub use gaps::Warning;
-use outline::Outline;
+use outline::{Block, Outline};
 
 /// The most text of a document. Compressed formats can hold far more than their size.
 pub(crate) const TEXT_BYTES: usize = 64 << 20;
@@ -79,7 +87,7 @@ pub enum Scans {
 pub struct Paragraph {
     /// The headings above it, outermost first, as in `Dosage > Children`. May be empty.
     pub heading: String,
-    /// Counts from 1. Only PDFs, presentations and images have pages.
+    /// Counts from 1. Only PDFs, OFD files, presentations and images have pages.
     pub page: Option<u32>,
     pub text: String,
     /// The vision model that has read it from a scan.
@@ -112,9 +120,15 @@ pub enum Error {
     #[error(transparent)]
     Scaling(#[from] izar_vision::Error),
     #[error(
-        "the file is {0}; a knowledge base takes PDF, Word, Excel, PowerPoint, CSV, HTML, Markdown and text"
+        "the file is {0}; a knowledge base takes PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, HTML, Markdown and text"
     )]
     Unsupported(&'static str),
+    #[error(
+        "the email is encrypted or wrapped in a signature; open it in a mail program, and print it to a PDF"
+    )]
+    SealedMail,
+    #[error("the file is an OpenDocument saved as plain XML; save it as DOCX, XLSX or PPTX")]
+    FlatOpenDocument,
     #[error(
         "reading .doc, .ppt, .rtf, WPS and OpenDocument files needs LibreOffice; install it on every controller, or save the file as DOCX, PPTX or PDF"
     )]
@@ -131,39 +145,14 @@ pub enum Error {
 /// leaves a doubt.
 pub fn read(named: Format, scans: Scans, file: &[u8]) -> Result<Content, Error> {
     let mut scanned = Vec::new();
-    let mut outline = Outline::default();
     let mut gaps = Gaps::default();
-    let blocks = match Format::of_binary(file)? {
-        Some(Format::Pdf) => pdf::read(file, scans, &mut scanned, &mut gaps)?,
-        Some(Format::Image) if scans == Scans::Omit => return Err(Error::Picture),
-        Some(Format::Image) => {
-            scanned.extend(1..=image::count_pages(file)?);
-            Vec::new()
-        }
-        Some(Format::Docx) => docx::read(file, &mut gaps)?,
-        Some(Format::Xlsx) => xlsx::read(file, &mut gaps)?,
-        Some(Format::Pptx) => pptx::read(file, &mut gaps)?,
-        Some(Format::Xls) => xls::read(file, &mut gaps)?,
-        Some(_) => return Err(Error::NeedsLibreOffice),
-        None => {
-            let text = plain::decode(named, file, &mut gaps)?;
-            match Format::of_text(named, &text)? {
-                Format::Html => html::read(&text, &mut gaps)?,
-                Format::Markdown => html::read(&markdown::to_html(&text), &mut gaps)?,
-                format => plain::read(format, &text, &mut gaps)?,
-            }
-        }
-    };
-    for block in blocks {
-        outline.push(block)?;
-    }
-
+    let blocks = blocks(named, scans, file, &mut scanned, &mut gaps)?;
     if scanned.len() > scan::PAGES {
         return Err(Error::TooLarge("2,000 scanned pages"));
     }
 
     let content = Content {
-        paragraphs: outline.finish()?,
+        paragraphs: paragraphs(blocks)?,
         warnings: gaps.into_warnings(),
         scans: scanned,
     };
@@ -189,6 +178,56 @@ impl Content {
             Some(warning) => Error::OnlyGaps(warning.message.clone()),
         })
     }
+}
+
+fn blocks(
+    named: Format,
+    scans: Scans,
+    file: &[u8],
+    scanned: &mut Vec<u32>,
+    gaps: &mut Gaps,
+) -> Result<Vec<Block>, Error> {
+    match Format::of_binary(file)? {
+        Some(Format::Pdf) => pdf::read(file, scans, scanned, gaps),
+        Some(Format::Image) if scans == Scans::Omit => Err(Error::Picture),
+        Some(Format::Image) => {
+            scanned.extend(1..=image::count_pages(file)?);
+            Ok(Vec::new())
+        }
+        Some(Format::Docx) => docx::read(file, gaps),
+        Some(Format::Xlsx) => xlsx::read(file, gaps),
+        Some(Format::Pptx) => pptx::read(file, gaps),
+        Some(Format::Xls) => xls::read(file, gaps),
+        Some(Format::Ofd) => ofd::read(file, gaps),
+        Some(Format::Mail) => mail::read(file, gaps),
+        Some(Format::Msg) => mail::outlook::read(file, gaps),
+        Some(_) => Err(Error::NeedsLibreOffice),
+        None if named == Format::Mail && mail::has_sender_or_subject(file) => {
+            mail::read(file, gaps)
+        }
+        None => text_blocks(named, &plain::decode(named, file, gaps)?, gaps),
+    }
+}
+
+fn text_blocks(named: Format, text: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+    match Format::of_text(named, text)? {
+        // It was saved in UTF-16.
+        _ if mail::is_mime(text.as_bytes()) => mail::read(text.as_bytes(), gaps),
+        Format::Html => html::read(text, gaps),
+        Format::Markdown => html::read(&markdown::to_html(text), gaps),
+        Format::Json => json::read(text),
+        Format::Text | Format::Csv if json::is_evident(text) => json::read(text),
+        Format::OfficeXml => flat::read(text, gaps),
+        format => plain::read(format, text, gaps),
+    }
+}
+
+fn paragraphs(blocks: Vec<Block>) -> Result<Vec<Paragraph>, Error> {
+    let mut outline = Outline::default();
+    for block in blocks {
+        outline.push(block)?;
+    }
+    outline.finish()
 }
 
 fn damaged(format: &'static str, reason: impl ToString) -> Error {

@@ -14,8 +14,8 @@ const FONTS: &str = "/L<</Subtype/Type1/BaseFont/Courier>>\
     /U<</Subtype/Type0/BaseFont/Song/Encoding/Identity-H/DescendantFonts[<</Subtype/CIDFontType0\
     /CIDSystemInfo<</Registry(Adobe)/Ordering(Identity)/Supplement 2>>>>]>>";
 
-/// The first line is the file's name, which suggests HTML, Markdown, CSV, RTF or text. `scan` stands for
-/// a vision model's answer, which a scanned page can dictate.
+/// The first line is the file's name, which suggests HTML, Markdown, CSV, JSON, an email, RTF or text.
+/// `scan` stands for a vision model's answer, which a scanned page can dictate.
 ///
 /// Unless the name begins with `raw`, the file is made valid UTF-8. Most mutations would make it invalid,
 /// and guessing an encoding is slow.

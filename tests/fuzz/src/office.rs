@@ -1,4 +1,5 @@
-//! DOCX, XLSX, PPTX and ODS files, with their equations, drawings and charts.
+//! DOCX, XLSX, PPTX and ODS files, with their equations, drawings and charts, and also OFD files
+//! and Word and Excel XML.
 //!
 //! The input is the XML, and it is zipped here. Mutations of an archive would only fail its checksums.
 
@@ -15,12 +16,17 @@ use crate::{documents, first_line, parts};
 const PARTS: usize = 12;
 
 /// Each part is a line with its path, and then its XML. Every part links to every other one, and the
-/// last step of a path is both the id and the kind of its link.
+/// last step of a path is both the id and the kind of its link. The path `flat` stands for a file
+/// that is only XML.
 pub fn office(input: &[u8]) {
     let mut entries = BTreeMap::new();
     for (path, xml) in parts(input).map(first_line).take(PARTS) {
         let path = String::from_utf8_lossy(path).into_owned();
         entries.insert(path, close_tags(&String::from_utf8_lossy(xml)));
+    }
+    if let Some(xml) = entries.get("flat") {
+        documents::read(Format::Doc, xml.as_bytes());
+        return;
     }
     add_links(&mut entries);
     if let Ok(file) = archive(entries) {

@@ -11,7 +11,7 @@ use super::package::{Links, Package, Xml, parse};
 use super::script::{Look, Script};
 use super::symbols::{self, SymbolFont};
 use super::table::{Cell, Row, Table};
-use super::{Error, equation, numerals, xlsx};
+use super::{Error, equation, number_format, numerals};
 
 /// A smaller picture is taken for a logo or a seal: 50 cm², at 360,000 units to a centimetre.
 const PICTURE_AREA: f64 = 50.0 * 360_000.0 * 360_000.0;
@@ -239,9 +239,7 @@ fn points(list: Option<Node<'_, '_>>) -> BTreeMap<usize, String> {
     let format = list.and_then(|list| list.below("formatCode")?.text());
     let point = |node: Node<'_, '_>| {
         let text = node.child("v")?.text()?;
-        let shown = format.map_or(text.to_owned(), |format| {
-            xlsx::show_number(text, format, false)
-        });
+        let shown = format.map_or(text.to_owned(), |format| number_format::show(text, format));
         Some((node.number("idx")?, shown))
     };
     // Of several levels of categories, the first is the finest.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::gaps::Gaps;
 use super::package::Package;
-use super::{Error, Scans, damaged, plain};
+use super::{Error, Scans, damaged, flat, mail, ofd, plain};
 use crate::image;
 
 const COMPOUND_FILE: &[u8] = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1";
@@ -19,8 +19,8 @@ const ARCHIVES: [&[u8]; 4] = [b"\x1f\x8b", b"Rar!\x1a", b"7z\xbc\xaf", b"\xfd7zX
 /// How much of a file a first look takes in.
 const START_BYTES: usize = 4096;
 
-/// Office files begin with one of these entries.
-const OFFICE_ENTRIES: [&str; 7] = [
+/// Office and OFD files begin with one of these entries.
+const OFFICE_ENTRIES: [&str; 9] = [
     "[Content_Types]",
     "_rels",
     "docProps",
@@ -28,6 +28,8 @@ const OFFICE_ENTRIES: [&str; 7] = [
     "word",
     "xl",
     "ppt",
+    "OFD.xml",
+    "Doc_",
 ];
 
 /// The kinds of documents.
@@ -51,6 +53,15 @@ pub enum Format {
     Ppt,
     /// A photo or a scan. Only its content shows that.
     Image,
+    /// Also JSON Lines.
+    Json,
+    /// An email in MIME, a mailbox of them, or a web archive.
+    Mail,
+    /// An email as Outlook saves it.
+    Msg,
+    Ofd,
+    /// An Office file that is saved as one XML file. Only its content shows that.
+    OfficeXml,
 }
 
 impl Format {
@@ -69,6 +80,10 @@ impl Format {
             "doc" | "rtf" | "wps" | "odt" => Self::Doc,
             "xls" | "xlsb" | "et" | "ods" => Self::Xls,
             "ppt" | "pps" | "dps" | "odp" => Self::Ppt,
+            "json" | "jsonl" | "ndjson" => Self::Json,
+            "eml" | "mbox" | "mht" | "mhtml" => Self::Mail,
+            "msg" => Self::Msg,
+            "ofd" => Self::Ofd,
             _ => return None,
         })
     }
@@ -123,6 +138,8 @@ impl Format {
             Ok(Some(Self::Doc))
         } else if ARCHIVES.iter().any(|mark| file.starts_with(mark)) {
             Err(Error::Unsupported("a compressed archive"))
+        } else if mail::is_mime(file) {
+            Ok(Some(Self::Mail))
         } else {
             match image::Format::of(file) {
                 Ok(_) => Ok(Some(Self::Image)),
@@ -137,34 +154,23 @@ impl Format {
         let head = text[..text.floor_char_boundary(2048)].to_ascii_lowercase();
         let has_tag =
             |tags: &[&str]| head.starts_with('<') && tags.iter().any(|tag| head.contains(tag));
-        if has_tag(&[
-            "<?mso-application",
-            "<workbook",
-            "<w:worddocument xmlns",
-            "<office:document",
-        ]) {
-            return Err(Error::Unsupported("an office document saved as plain XML"));
-        }
-        let has_header = |name| {
-            head.lines()
-                .take_while(|line| !line.is_empty())
-                .any(|line| line.starts_with(name))
-        };
-        if has_header("mime-version:") && has_header("content-type: multipart/") {
-            return Err(Error::Unsupported("an email or a web archive (MHTML)"));
+        if has_tag(&["<office:document"]) {
+            return Err(Error::FlatOpenDocument);
         }
         Ok(match named {
+            _ if flat::is_office(text) => Self::OfficeXml,
             _ if has_tag(&["<!doctype html", "<html"]) => Self::Html,
             Self::Markdown | Self::Html => named,
             _ if has_tag(&["<table", "<body", "<div", "<p>", "<h1"]) => Self::Html,
-            Self::Csv | Self::Xls | Self::Xlsx => Self::Csv,
             // Nothing exports plain text under these names, but a failed download leaves some.
-            Self::Pdf | Self::Docx | Self::Pptx if !text.is_empty() => {
+            Self::Pdf | Self::Ofd | Self::Docx | Self::Pptx if !text.is_empty() => {
                 return Err(damaged(
                     named.noun(),
                     "it holds plain text; if that is right, name it .txt",
                 ));
             }
+            Self::Json => Self::Json,
+            Self::Csv | Self::Xls | Self::Xlsx => Self::Csv,
             _ => Self::Text,
         })
     }
@@ -178,6 +184,10 @@ impl Format {
             Self::Pptx | Self::Ppt => "presentation",
             Self::Doc => "Word file",
             Self::Image => "image",
+            Self::Json => "JSON",
+            Self::Mail | Self::Msg => "email",
+            Self::Ofd => "OFD",
+            Self::OfficeXml => "Office XML",
         }
     }
 }
@@ -209,6 +219,9 @@ fn open_document(file: &[u8]) -> Option<Format> {
 
 fn zipped(file: &[u8]) -> Result<Format, Error> {
     let package = Package::open(file)?;
+    if package.has(ofd::ROOT) {
+        return Ok(Format::Ofd);
+    }
     let main = package.main()?;
     match main.split('/').next() {
         Some("word") => Ok(Format::Docx),
@@ -230,6 +243,7 @@ fn compound(file: &[u8]) -> Result<Format, Error> {
         ("Workbook", Format::Xls),
         ("Book", Format::Xls),
         ("PowerPoint Document", Format::Ppt),
+        (mail::outlook::PROPERTIES, Format::Msg),
     ];
     let found = known.into_iter().find(|(name, _)| streams.exists(name));
     found

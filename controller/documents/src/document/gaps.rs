@@ -21,6 +21,7 @@ pub struct Warning {
 pub(super) enum Gap {
     DamagedPages,
     DamagedScans,
+    DamagedParts,
     UnreadPages,
     ScannedPages,
     Unmapped,
@@ -32,6 +33,7 @@ pub(super) enum Gap {
     RaggedRows,
     Formulas,
     CellFormats,
+    NumberFormats,
     Objects,
     Pictures,
     Comments,
@@ -45,6 +47,8 @@ pub(super) enum Gap {
 pub(super) struct Gaps {
     /// The page that is being read.
     pub page: Option<u32>,
+    /// How many files are around the one that is being read.
+    pub depth: usize,
     found: BTreeMap<Gap, (usize, BTreeSet<u32>)>,
 }
 
@@ -66,6 +70,13 @@ impl Gaps {
     /// Counts the characters of a text that is left out, or in doubt.
     pub fn omit(&mut self, gap: Gap, text: &str) {
         self.add(gap, text.chars().filter(|c| !c.is_whitespace()).count());
+    }
+
+    /// Adds the gaps of a file within this one, whose pages are not this one's.
+    pub fn absorb(&mut self, inner: Self) {
+        for (gap, (count, _)) in inner.found {
+            self.add(gap, count);
+        }
     }
 
     pub fn count(&self, gap: Gap) -> usize {
@@ -107,6 +118,11 @@ impl Gap {
                 "damaged_scans",
                 "scanned pages that cannot be decoded",
                 "they are left out, so scan them again",
+            ),
+            Self::DamagedParts => (
+                "damaged_parts",
+                "parts of an email that are damaged or cut off",
+                "text may be missing, so save the email again",
             ),
             Self::UnreadPages => (
                 "unread_pages",
@@ -168,6 +184,11 @@ impl Gap {
                 "cell_formats",
                 "sheets read without their formats",
                 "percentages appear as fractions, and hidden and struck-out cells are included, so save the file as XLSX",
+            ),
+            Self::NumberFormats => (
+                "number_formats",
+                "cells whose number format is not understood",
+                "they are stored as plain values, without the format's unit or scale, so use a simpler format",
             ),
             Self::Objects => (
                 "embedded_objects",

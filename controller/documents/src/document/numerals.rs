@@ -1,6 +1,7 @@
-//! Writes the automatic numbers of lists and notes.
+//! Writes the automatic numbers of lists and notes, and amounts in Chinese.
 
 const DIGITS: &str = "零一二三四五六七八九";
+pub(super) const FINANCIAL_DIGITS: &str = "零壹贰叁肆伍陆柒捌玖";
 
 /// `style` has a name from Word or from CSS. Other styles, and numbers beyond a style's range, get
 /// Arabic digits.
@@ -33,9 +34,7 @@ pub(super) fn write(number: i64, style: &str) -> String {
             let skipped = usize::from((10..20).contains(&n));
             chinese(n, DIGITS, "十百千").chars().skip(skipped).collect()
         }
-        "chineseLegalSimplified" | "simp-chinese-formal" => {
-            chinese(n, "零壹贰叁肆伍陆柒捌玖", "拾佰仟")
-        }
+        "chineseLegalSimplified" | "simp-chinese-formal" => chinese(n, FINANCIAL_DIGITS, "拾佰仟"),
         "ideographDigital" | "cjk-decimal" => {
             let digit = |byte: u8| DIGITS.chars().nth(usize::from(byte - b'0'));
             n.to_string()
@@ -51,6 +50,27 @@ pub(super) fn write(number: i64, style: &str) -> String {
         "decimalEnclosedFullstop" => format!("{n}."),
         _ => n.to_string(),
     }
+}
+
+/// Such as 壹万零伍拾. Returns `None` from 10^16 on, which has no usual name.
+pub(super) fn amount(number: u64, is_financial: bool) -> Option<String> {
+    let (unit, name) = match number {
+        0 => return Some("零".to_owned()),
+        1..10_000 if is_financial => {
+            return Some(chinese(number as usize, FINANCIAL_DIGITS, "拾佰仟"));
+        }
+        1..10_000 => return Some(chinese(number as usize, DIGITS, "十百千")),
+        10_000..100_000_000 => (10_000, "万"),
+        100_000_000..10_000_000_000_000_000 => (100_000_000, "亿"),
+        _ => return None,
+    };
+    let mut text = amount(number / unit, is_financial)? + name;
+    let rest = number % unit;
+    if rest > 0 {
+        text += if rest < unit / 10 { "零" } else { "" };
+        text += &amount(rest, is_financial)?;
+    }
+    Some(text)
 }
 
 fn roman(mut n: usize) -> String {

@@ -1,4 +1,4 @@
-//! Opens DOCX, XLSX and PPTX files: ZIP archives of XML parts that link to each other.
+//! Opens DOCX, XLSX, PPTX and OFD files: ZIP archives of XML parts that link to each other.
 //!
 //! Names are compared without their namespaces, which differ between the strict and the transitional
 //! standard. Links that leave the archive are never followed.
@@ -16,7 +16,9 @@ use super::{Error, damaged};
 /// The most XML that is unpacked from one file. Its tree takes up to ten times as much memory.
 const XML_BYTES: u64 = 160 << 20;
 
-const KIND: &str = "DOCX, XLSX or PPTX";
+const TOO_LARGE: Error = Error::TooLarge("160 MiB of XML when it is unpacked");
+
+const KIND: &str = "DOCX, XLSX, PPTX or OFD";
 
 pub(super) struct Package<'a> {
     archive: RefCell<ZipArchive<Cursor<&'a [u8]>>>,
@@ -102,13 +104,12 @@ impl<'a> Package<'a> {
             .of_kind("officeDocument")
             .chain(usual)
             .find(|path| self.entries.contains_key(*path));
-        match main {
-            Some(path) => Ok(path.to_owned()),
-            None if self.entries.contains_key("ofd.xml") => {
-                Err(Error::Unsupported("an OFD document"))
-            }
-            None => Err(Error::Unsupported("a ZIP archive")),
-        }
+        main.map(str::to_owned)
+            .ok_or(Error::Unsupported("a ZIP archive"))
+    }
+
+    pub fn has(&self, path: &str) -> bool {
+        self.entries.contains_key(path)
     }
 
     pub fn bytes(&self, path: &str) -> Result<Vec<u8>, Error> {
@@ -120,19 +121,32 @@ impl<'a> Package<'a> {
         let entry = archive
             .by_index(*index)
             .map_err(|error| damaged(KIND, error))?;
-        let mut bytes = Vec::new();
+        // The stated size may be false, but it usually saves unpacking.
+        if entry.size() > self.bytes_left.get() {
+            return Err(TOO_LARGE);
+        }
+        let mut bytes = Vec::with_capacity(entry.size() as usize);
         entry
             .take(self.bytes_left.get() + 1)
             .read_to_end(&mut bytes)
             .map_err(|error| damaged(KIND, error))?;
         let left = self.bytes_left.get().checked_sub(bytes.len() as u64);
-        self.bytes_left
-            .set(left.ok_or(Error::TooLarge("160 MiB of XML when it is unpacked"))?);
+        self.bytes_left.set(left.ok_or(TOO_LARGE)?);
         Ok(bytes)
     }
 
     pub fn part(&self, path: &str) -> Result<String, Error> {
-        match encoding_rs::UTF_8.decode(&self.bytes(path)?) {
+        let bytes = match String::from_utf8(self.bytes(path)?) {
+            Ok(mut text) => {
+                if text.starts_with('\u{feff}') {
+                    text.remove(0);
+                }
+                return Ok(text);
+            }
+            Err(error) => error.into_bytes(),
+        };
+        // It takes UTF-16 by its byte order mark.
+        match encoding_rs::UTF_8.decode(&bytes) {
             (text, _, false) => Ok(text.into_owned()),
             _ => Err(damaged(KIND, "its XML is neither UTF-8 nor UTF-16")),
         }
@@ -188,11 +202,20 @@ impl Links {
     }
 }
 
+/// Refuses XML that is too large for one file.
+pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
+    if bytes as u64 > XML_BYTES {
+        return Err(TOO_LARGE);
+    }
+    Ok(())
+}
+
 pub(super) fn parse(xml: &str) -> Result<Document<'_>, Error> {
     Document::parse(xml).map_err(|error| damaged(KIND, error))
 }
 
-fn resolve(folder: &str, target: &str) -> String {
+/// The path that a link from a part in `folder` leads to.
+pub(super) fn resolve(folder: &str, target: &str) -> String {
     let folder = if target.starts_with('/') { "" } else { folder };
     let mut path = Vec::new();
     for step in folder.split('/').chain(target.split(['/', '\\'])) {

@@ -1,8 +1,12 @@
 //! Documents that are written here, and what must be read from them.
 
+mod exports;
+mod mail;
+mod ofd;
 mod office;
 mod pdf;
 mod scan;
+mod sheets;
 mod text;
 
 use rand::prelude::*;

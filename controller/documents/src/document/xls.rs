@@ -1,15 +1,15 @@
 //! Reads the values of XLS, XLSB and ODS files. Their formats are lost, so the reader process prefers to
 //! have LibreOffice turn them into XLSX.
 
-use std::collections::BTreeSet;
 use std::io::Cursor;
 
 use calamine::{Data, Reader, SheetType, SheetVisible, Sheets, Xls, XlsError};
 
 use super::gaps::{Gap, Gaps};
 use super::outline::Block;
-use super::table::Cell;
-use super::{Error, damaged, xlsx};
+use super::sheet::{Margins, Sheet, Workbook};
+use super::table::{Cell, Row};
+use super::{Error, damaged, number_format};
 
 pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
     let unreadable = |error| damaged("spreadsheet", error);
@@ -18,45 +18,45 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         Err(XlsError::Password) => return Err(Error::Password("spreadsheet")),
         Err(_) => calamine::open_workbook_auto_from_rs(Cursor::new(file)).map_err(unreadable)?,
     };
-    let mut blocks = Vec::new();
-    let mut sheets = workbook.sheets_metadata().to_vec();
-    sheets.retain(|sheet| sheet.typ == SheetType::WorkSheet);
-    for sheet in sheets {
-        let range = workbook.worksheet_range(&sheet.name).map_err(unreadable)?;
-        let (top, left) = range.start().unwrap_or_default();
-        let mut cells = xlsx::Cells::new();
-        for (row, column, value) in range.used_cells() {
-            let (row, column) = (top + row as u32, left + column as u32);
-            if sheet.visible == SheetVisible::Visible {
-                cells
-                    .entry(row)
-                    .or_default()
-                    .insert(column, Cell::new(column as usize, 1, &show(value)));
-            } else {
+    let mut read = Workbook::default();
+    let mut entries = workbook.sheets_metadata().to_vec();
+    entries.retain(|entry| entry.typ == SheetType::WorkSheet);
+    for entry in entries {
+        let range = workbook.worksheet_range(&entry.name).map_err(unreadable)?;
+        if entry.visible != SheetVisible::Visible {
+            for (_, _, value) in range.used_cells() {
                 gaps.omit(Gap::Hidden, &show(value));
             }
-        }
-        if cells.is_empty() {
             continue;
         }
-        let merged = match &workbook {
-            Sheets::Xls(workbook) => workbook
-                .merge_cells_by_sheet_name(&sheet.name)
-                .map_err(|error| unreadable(error.into()))?,
-            _ => Vec::new(),
-        };
-        gaps.add(Gap::CellFormats, 1);
-        blocks.push(Block::Heading(1, sheet.name));
-        xlsx::table(cells, &merged, &BTreeSet::new()).write(&mut blocks, gaps)?;
+
+        let mut sheet = Sheet::new();
+        if let Sheets::Xls(workbook) = &workbook {
+            let merged = workbook.merge_cells_by_sheet_name(&entry.name);
+            for area in merged.map_err(|error| unreadable(error.into()))? {
+                sheet.merge(area);
+            }
+        }
+        let (top, left) = range.start().unwrap_or_default();
+        for (index, values) in (top..).zip(range.rows()) {
+            let filled = (left as usize..)
+                .zip(values)
+                .filter(|(_, value)| **value != Data::Empty);
+            let cells = filled.map(|(column, value)| Cell::new(column, 1, &show(value)));
+            sheet.push(index, Row::new(cells.collect()), false, gaps)?;
+        }
+        let content = sheet.finish(gaps)?;
+        gaps.add(Gap::CellFormats, (!content.is_empty()).into());
+        read.add(&entry.name, Margins::default(), content)?;
     }
-    Ok(blocks)
+    Ok(read.blocks)
 }
 
 fn show(value: &Data) -> String {
     match value {
-        Data::Float(number) => xlsx::show_number(&number.to_string(), "", false),
+        Data::Float(number) => number_format::show(&number.to_string(), ""),
         Data::DateTime(time) if time.is_duration() || time.as_f64() < 1.0 => {
-            xlsx::show_number(&time.as_f64().to_string(), "[h]:mm:ss", false)
+            number_format::show(&time.as_f64().to_string(), "[h]:mm:ss")
         }
         Data::DateTime(time) => {
             let (year, month, day, hour, minute, second, _) = time.to_ymd_hms_milli();

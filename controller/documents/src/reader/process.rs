@@ -78,6 +78,10 @@ fn convert(conversion: &Conversion, file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
     } = conversion;
     confine::for_conversion(installation, scratch);
     let format = Format::of_binary(&file)?.unwrap_or_default();
+    // Outlook saves emails in the container of Office 97.
+    if format == Format::Msg {
+        return Ok(file);
+    }
     match office::convert(installation, scratch, format, &file) {
         // Its values can still be read, with a warning.
         Err(_) if format == Format::Xls => Ok(file),

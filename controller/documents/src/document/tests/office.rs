@@ -174,22 +174,6 @@ fn a_slide_is_read_under_its_title() {
 }
 
 #[test]
-fn a_number_format_never_changes_a_number() {
-    for (stored, format, shown) in [
-        ("-12.5", "0.00;[Red]0.00", "-12.50"),
-        ("1.005", "0.00", "1.01"),
-        ("5.5", "G/通用格式", "5.5"),
-        ("123456", "0!.0,\"万\"", "12.3万"),
-        ("6222021234567890123", "General", "6222021234567890123"),
-    ] {
-        assert_eq!(
-            crate::document::xlsx::show_number(stored, format, false),
-            shown
-        );
-    }
-}
-
-#[test]
 fn white_text_is_left_out_only_where_its_background_is_known_to_be_white() {
     let (hidden, shown, doubtful) = (
         &["a", "!hidden_text 1"][..],
