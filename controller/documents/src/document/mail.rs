@@ -5,11 +5,11 @@
 
 mod letter;
 pub(super) mod outlook;
+mod rtf;
 
 use std::borrow::Cow;
 
 use mail_parser::decoders::base64::base64_decode;
-use mail_parser::decoders::quoted_printable::quoted_printable_decode;
 use mail_parser::{Address, Message, MessageParser, MessagePart, MimeHeaders, PartType};
 
 use super::gaps::{Gap, Gaps};
@@ -236,13 +236,26 @@ fn parameter<'a>(part: &'a MessagePart<'_>, name: &str) -> Option<&'a str> {
     part.content_type()?.attribute(name)
 }
 
-/// Parses the headers of a part again, after decoding them: they may be in the encoding of its text.
+/// The headers of a part. If they are not UTF-8, they are taken to be in the encoding of its text.
 fn headers(message: &Message<'_>, part: &MessagePart<'_>) -> Option<Message<'static>> {
     let range = part.offset_header as usize..part.offset_body as usize;
     let raw = message.raw_message.get(range)?;
+    let parsed = MessageParser::new().parse_headers(raw)?;
+    let people = addresses(parsed.from()) + &addresses(parsed.to()) + &addresses(parsed.cc());
+    let texts = [parsed.subject(), parsed.attachment_name(), Some(&people)];
+    if !texts
+        .iter()
+        .flatten()
+        .any(|text| text.contains(char::REPLACEMENT_CHARACTER))
+    {
+        return Some(parsed.into_owned());
+    }
     let decoded = encoding::decode_declared(raw, parameter(part, "charset")).ok()?;
-    let headers = MessageParser::new().parse_headers(&decoded.text)?;
-    Some(headers.into_owned())
+    Some(
+        MessageParser::new()
+            .parse_headers(&decoded.text)?
+            .into_owned(),
+    )
 }
 
 /// The bytes of a part, without their transfer encoding.
@@ -253,12 +266,35 @@ fn content<'a>(message: &'a Message<'_>, part: &'a MessagePart<'_>) -> Option<Co
     let range = part.offset_body as usize..part.offset_end as usize;
     let raw = message.raw_message.get(range)?;
     let transfer = part.content_transfer_encoding().unwrap_or("");
-    match &*transfer.to_ascii_lowercase() {
-        "base64" => base64_decode(raw).map(Cow::from),
-        "quoted-printable" => quoted_printable_decode(raw).map(Cow::from),
-        "" | "7bit" | "8bit" | "binary" => Some(raw.into()),
-        _ => None,
+    // Some programs misspell it, as in `8-bit`.
+    match transfer.to_ascii_lowercase() {
+        name if name.contains("base64") => base64_decode(raw).map(Cow::from),
+        name if name.contains("quoted") => Some(unquote(raw).into()),
+        name if name.contains("uue") => None,
+        _ => Some(raw.into()),
     }
+}
+
+/// Decodes quoted-printable. Like mail programs, and unlike mail-parser, it keeps a stray `=`.
+fn unquote(mut rest: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let digit = |at: Option<&u8>| char::from(*at?).to_digit(16);
+    while let Some(&byte) = rest.split_off_first() {
+        if byte != b'=' {
+            bytes.push(byte);
+        } else if let Some((high, low)) = digit(rest.first()).zip(digit(rest.get(1))) {
+            bytes.push((high * 16 + low) as u8);
+            rest = &rest[2..];
+        } else {
+            // At the end of a line, it joins the next one.
+            match rest.iter().position(|byte| !b" \t\r".contains(byte)) {
+                Some(end) if rest[end] == b'\n' => rest = &rest[end + 1..],
+                Some(_) => bytes.push(byte),
+                None => break,
+            }
+        }
+    }
+    bytes
 }
 
 fn addresses(list: Option<&Address<'_>>) -> String {

@@ -1,14 +1,16 @@
 //! Reads emails as Outlook saves them (MSG): a compound file with a stream for each property.
 //!
-//! The text is taken from its HTML form if there is one, and else from its plain form. The form in RTF is
-//! not read. Source: Microsoft's [MS-OXMSG].
+//! The text is taken from its HTML form if there is one, and else from its plain form.
+//! Source: Microsoft's [MS-OXMSG].
 
+use std::collections::HashSet;
 use std::io::{Cursor, Read};
 
 use cfb::CompoundFile;
 use mail_parser::DateTime;
 
 use super::letter::{self, Letter};
+use super::rtf;
 use crate::document::gaps::{Gap, Gaps};
 use crate::document::outline::Block;
 use crate::document::{Error, Format, damaged, html, nested, plain};
@@ -19,6 +21,7 @@ pub const PROPERTIES: &str = "__properties_version1.0";
 /// A stream's name ends with the id of its property and the code of its type.
 const STREAM: &str = "__substg1.0_";
 
+const CLASS: &str = "001A";
 const SUBJECT: &str = "0037";
 const DETAILS: [(&str, &str); 3] = [("From", "0C1A"), ("To", "0E04"), ("Cc", "0E03")];
 const PLAIN_BODY: &str = "1000";
@@ -44,20 +47,16 @@ pub fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
 
 impl Storage<'_> {
     fn message(&mut self, folder: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+        if self.text(folder, CLASS, gaps).as_deref() == Some("IPM.Note.SMIME") {
+            return Err(Error::SealedMail);
+        }
         let mut letter = Letter::default();
         letter.subject = self.text(folder, SUBJECT, gaps).unwrap_or_default();
         for (name, id) in DETAILS {
             letter.detail(name, &self.text(folder, id, gaps).unwrap_or_default());
         }
         letter.detail("Date", &self.date(folder).unwrap_or_default());
-
-        if let Some(page) = self.text(folder, HTML_BODY, gaps) {
-            letter.add_body(html::read(&page, gaps)?)?;
-        } else if let Some(text) = self.text(folder, PLAIN_BODY, gaps) {
-            letter.add_body(plain::read(Format::Text, &text, gaps)?)?;
-        } else if self.binary(folder, RTF_BODY, gaps).is_some() {
-            gaps.add(Gap::Objects, 1);
-        }
+        letter.add_body(self.body(folder, gaps)?)?;
 
         let entries = self.0.read_storage(format!("{folder}/"));
         let attachments: Vec<_> = entries
@@ -71,6 +70,24 @@ impl Storage<'_> {
         let mut blocks = Vec::new();
         letter.write(&mut blocks)?;
         Ok(blocks)
+    }
+
+    fn body(&mut self, folder: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+        if let Some(page) = self.text(folder, HTML_BODY, gaps) {
+            return html::read(&page, gaps);
+        }
+        let text = self.text(folder, PLAIN_BODY, gaps);
+        let wrapped = self.binary(folder, RTF_BODY, gaps);
+        let page = wrapped.as_deref().and_then(rtf::html);
+        match (page, text) {
+            (Some(page), None) => html::read(&page, gaps),
+            (Some(page), Some(text)) if has_letters_of(&page, &text) => html::read(&page, gaps),
+            (_, Some(text)) => plain::read(Format::Text, &text, gaps),
+            (None, None) => {
+                gaps.add(Gap::Objects, wrapped.is_some().into());
+                Ok(Vec::new())
+            }
+        }
     }
 
     fn attachment(
@@ -136,4 +153,11 @@ impl Storage<'_> {
         gaps.add(Gap::DamagedParts, result.is_err().into());
         result.ok().map(|_| bytes)
     }
+}
+
+/// RTF mixes code pages, so its text is checked against the plain form, which has only one.
+fn has_letters_of(page: &str, text: &str) -> bool {
+    let present: HashSet<char> = page.chars().collect();
+    let mut letters = text.chars().filter(|c| c.is_alphabetic() && !c.is_ascii());
+    letters.all(|c| present.contains(&c))
 }

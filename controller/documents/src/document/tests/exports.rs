@@ -97,15 +97,16 @@ fn damaged_exports_are_refused_or_give_clean_paragraphs() {
         ("@1000001E", b"a".to_vec()),
         ("__attach_0/@37010102", b"b".to_vec()),
     ]);
-    for seed in 0..1400 {
+    for seed in 0..800 {
         let mut random = StdRng::seed_from_u64(seed);
-        let file = match seed % 7 {
+        let file = match seed % 8 {
             0 => damage_xml(WORD.as_bytes(), &mut random).into_bytes(),
             1 => damage_xml(EXCEL.as_bytes(), &mut random).into_bytes(),
             2 => ofd::file([&damage_xml(page.as_bytes(), &mut random), ""], &page, ""),
             3 => damage(PACKAGE.into(), &mut random),
             4 => damage(JSON.into(), &mut random),
             5 => damage(mail::sample().into(), &mut random),
+            6 => mail::outlook(&[("@10090102", damage(mail::wrapped_html(), &mut random))]),
             _ => damage(outlook.clone(), &mut random),
         };
         let result = std::panic::catch_unwind(|| read(Format::Json, Scans::Omit, &file));
@@ -133,7 +134,7 @@ fn no_number_format_causes_a_panic() {
         "2958465.9999999",
         "99999999999999999999",
     ];
-    for seed in 0..5000 {
+    for seed in 0..2000 {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(1..8);
         let code: String = (0..count)

@@ -28,7 +28,7 @@ fn multipart(kind: &str, parts: &[&str]) -> String {
 
 /// An email with both forms of its text, and three attachments.
 pub fn sample() -> String {
-    let html = "Content-Type: text/html\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n<s>2</s>5 =\r\nmg";
+    let html = "Content-Type: text/html\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n<s>2</s>=35 =\r\nmg";
     let body = multipart("alternative", &["\r\n25 mg", html]);
     let table = encoded(
         "text/csv; name*=utf-8''%E8%A1%A8.csv",
@@ -194,4 +194,42 @@ fn an_email_from_outlook_is_read_like_any_other() {
             "!embedded_objects 1",
         ]
     );
+}
+
+/// Compressed RTF with HTML in it. It begins with a reference to the first six bytes of the prelude.
+pub fn wrapped_html() -> Vec<u8> {
+    let rtf =
+        br"\ansicpg1252\fromhtml1{\fonttbl{\f1\fcharset134 a;}}{\*\htmltag1 <s>}2{\*\htmltag2 </s>}
+\htmlrtf{\f1 x\htmlrtf0 5\'ba\'c1\u20811?\htmlrtf}\htmlrtf0}";
+    let mut items: Vec<_> = rtf.iter().map(|byte| vec![*byte]).collect();
+    items.insert(0, vec![0, 4]);
+    items.push((((207 + 6 + rtf.len()) << 4) as u16).to_be_bytes().into());
+    let mut stream = b"........LZFu....".to_vec();
+    for run in items.chunks(8) {
+        stream.push(
+            run.iter()
+                .rev()
+                .fold(0, |flags, item| flags << 1 | (item.len() as u8 - 1)),
+        );
+        stream.extend(run.concat());
+    }
+    stream
+}
+
+#[test]
+fn the_html_within_outlooks_rtf_is_read_if_it_agrees_with_the_plain_text() {
+    let read = |plain: &str| {
+        let streams = [("@10090102", wrapped_html()), ("@1000001E", plain.into())];
+        lines(Format::Msg, outlook(&streams))
+    };
+    assert_eq!(read("25毫克"), ["5毫克", "!struck_text 1"]);
+    assert_eq!(read("25微克"), ["25微克"]);
+}
+
+#[test]
+fn sloppy_encodings_are_read_as_mail_programs_read_them() {
+    let file = b"Subject: =?iso-8859-1?Q?Fr\xf6sche?=\nContent-Transfer-Encoding: 8-bit\n\na=1";
+    assert_eq!(lines(Format::Text, file), ["Frösche|a=1"]);
+    let file = "Subject: a\nContent-Transfer-Encoding: quoted-printable\n\nx=y =C2=B5g\n";
+    assert_eq!(lines(Format::Text, file)[0], "a|x=y µg");
 }
