@@ -96,9 +96,14 @@ impl<'a> Fonts<'a> {
     pub fn has_gbk(&self) -> bool {
         *self.has_gbk.get_or_init(|| {
             let objects = self.pdf.objects().into_iter();
-            objects
+            let inline = self.pdf.pages().iter().flat_map(|page| {
+                let fonts = &page.resources().fonts;
+                fonts.keys().filter_map(|name| fonts.get(name))
+            });
+            let mut fonts = objects
                 .filter_map(|object| object.into_dict())
-                .any(|font| gbk::is_font(&font))
+                .chain(inline);
+            fonts.any(|font| gbk::is_font(&font))
         })
     }
 

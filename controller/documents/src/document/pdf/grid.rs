@@ -3,12 +3,13 @@
 
 mod cells;
 mod implied;
+mod stacked;
 
 use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
 
-use super::figures;
+use super::figures::{self, Trial};
 use super::rules::{Rule, Rules, SLACK};
 use super::spans::{self, Glyph, Piece};
 use crate::document::gaps::{Gap, Gaps};
@@ -39,11 +40,8 @@ pub(super) fn take_tables(glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gap
         gaps.add_page(Gap::Layout);
         return Vec::new();
     }
-    let mut grids: Vec<_> = rules
-        .connected()
-        .into_iter()
-        .filter_map(Grid::new)
-        .collect();
+    let grids = rules.connected().into_iter().filter_map(Grid::new);
+    let mut grids = stacked::join(grids.collect(), glyphs);
     // A table within another one takes its glyphs first.
     grids.sort_by(|a, b| a.area().area().total_cmp(&b.area().area()));
     grids
@@ -97,45 +95,70 @@ impl Grid {
     }
 
     fn take(mut self, glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gaps) -> Vec<Piece> {
-        let area = self.area();
-        let is_inside =
-            |glyph: &mut Glyph| area.contains((glyph.middle(), glyph.y - 0.3 * glyph.size));
-        let inside: Vec<_> = glyphs.extract_if(.., is_inside).collect();
-        if inside.is_empty() {
-            return Vec::new();
+        if let Some(table) = self.take_with_body(glyphs, rules, gaps) {
+            return vec![table];
         }
+        let area = self.area();
+        let mut inside: Vec<_> = glyphs.extract_if(.., |glyph| glyph.is_in(area)).collect();
         let mut fields = self.fields(&inside);
-        if self.add_missing_columns(&fields, &inside) {
+        let mut pieces = self.take_boxed(&fields, &mut inside, rules, gaps);
+        if !pieces.is_empty() || self.add_missing_columns(&fields, &inside) {
             fields = self.fields(&inside);
         }
-
         if self.add_missing_heads(&fields) {
             fields = self.fields(&inside);
         }
 
         let crowded: usize = fields.iter().map(|field| field.crowded).sum();
-        let is_crowded = crowded > 2 && 2 * crowded >= self.ys.len();
-        if is_crowded
-            || fields
+        let has_columns = fields
+            .iter()
+            .any(|field| implied::is_column(field, self.ys.len()));
+        if has_columns || (crowded > 1 && 2 * crowded >= self.ys.len()) {
+            let trial = Trial::of(inside.clone(), rules);
+            let texts = trial
+                .pieces
                 .iter()
-                .any(|field| implied::is_column(field, self.ys.len()))
-        {
-            let mut pieces = spans::join(inside.clone());
-            let mut doubts = Gaps::default();
-            figures::gather(&mut pieces, rules, &mut doubts);
-            let left_over = pieces.iter().filter(|piece| piece.table.is_none()).count();
-            let is_read = left_over < pieces.len() && left_over <= self.xs.len();
-            if (is_read && doubts.count(Gap::Layout) > 0) || (!is_read && is_crowded) {
-                gaps.add_page(Gap::Layout);
-            }
-            if is_read {
+                .filter(|piece| piece.table.is_none())
+                .count();
+            if texts < trial.pieces.len() && texts <= self.xs.len() {
+                pieces.extend(trial.accept(gaps));
                 return pieces;
             }
+        }
+        if crowded > 2 {
+            gaps.add_page(Gap::Layout);
         }
         if self.add_missing_rows(&fields) {
             fields = self.fields(&inside);
         }
-        self.tables(fields, &rules.shades, gaps)
+        pieces.extend(self.tables(fields, &rules.shades, gaps));
+        pieces
+    }
+
+    /// A form may have a whole table, with its head but without borders, in one of its rows.
+    fn take_boxed(
+        &self,
+        fields: &[Field],
+        glyphs: &mut Vec<Glyph>,
+        rules: &Rules,
+        gaps: &mut Gaps,
+    ) -> Vec<Piece> {
+        let is_box = |field: &&Field| field.columns.len() + 1 == self.xs.len() && field.crowded > 1;
+        let mut pieces = Vec::new();
+        for field in fields.iter().filter(is_box) {
+            let area = Rect {
+                y0: self.ys[field.rows.start],
+                y1: self.ys[field.rows.end],
+                ..self.area()
+            };
+            let trial = Trial::of(glyphs_in(area, glyphs), rules);
+            let mut tables = trial.pieces.iter().filter_map(|piece| piece.table.as_ref());
+            if tables.any(|fragment| fragment.table.rows[0].is_head) {
+                glyphs.retain(|glyph| !glyph.is_in(area));
+                pieces.extend(trial.accept(gaps));
+            }
+        }
+        pieces
     }
 
     fn fields(&self, glyphs: &[Glyph]) -> Vec<Field> {
@@ -190,4 +213,12 @@ impl Grid {
         }
         fields
     }
+}
+
+fn glyphs_in(area: Rect, glyphs: &[Glyph]) -> Vec<Glyph> {
+    glyphs
+        .iter()
+        .filter(|glyph| glyph.is_in(area))
+        .copied()
+        .collect()
 }

@@ -22,9 +22,9 @@ const PLAIN_BYTES: usize = 75;
 
 const CHINESE_DIGITS: &str = "〇零一二三四五六七八九十百";
 
-/// For each title, the level and, if it is stated directly, the index of the page of each bookmark.
+/// The level of each bookmark, by its title and, if that is stated directly, the index of its page.
 #[derive(Default)]
-pub(super) struct Bookmarks(HashMap<String, Vec<(usize, Option<usize>)>>);
+pub(super) struct Bookmarks(HashMap<(String, Option<usize>), usize>);
 
 /// The ways to number a heading, in the order in which they are usually nested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -132,11 +132,7 @@ impl Bookmarks {
             }
             if let Some(title) = item.get("Title").map(forms::text) {
                 let page = target(&item).and_then(|page| pages.get(&page).copied());
-                bookmarks
-                    .0
-                    .entry(letters(&title))
-                    .or_default()
-                    .push((level, page));
+                bookmarks.0.insert((letters(&title), page), level);
             }
         }
         bookmarks
@@ -146,10 +142,8 @@ impl Bookmarks {
         if self.0.is_empty() || text.len() > 4 * HEADING_CHARS {
             return None;
         }
-        let mut found = self.0.get(&letters(text))?.iter();
-        found
-            .find(|(_, target)| target.is_none_or(|target| target == page))
-            .map(|(level, _)| *level)
+        let find = |page| self.0.get(&(letters(text), page)).copied();
+        find(Some(page)).or_else(|| find(None))
     }
 }
 
@@ -234,21 +228,23 @@ fn is_heading(parts: &[Part], index: usize, style: &Style, body: &Style) -> bool
     if is_sentence || caption::is_title(text) || caption::is_figure(text) || table::is_unit(text) {
         return false;
     }
-    if style.size > LARGER * body.size {
-        return true;
-    }
-
     // Lines of one kind that follow each other are a list, or a table of contents.
-    let neighbours = [index.checked_sub(1), Some(index + 1)].map(|at| parts.get(at?));
-    let is_listed = neighbours.iter().flatten().any(|other| {
+    let is_like = |other: &&Part| {
         let theirs = Style::of(&other.piece);
         other.is_text() && theirs.numbering == style.numbering && theirs.looks_like(style)
-    });
-    if is_listed || style.size < 0.93 * body.size || (has_value && style.numbering.is_none()) {
+    };
+    let before = parts[..index].iter().rev().take(2).take_while(is_like);
+    let alike = before
+        .chain(parts[index + 1..].iter().take(2).take_while(is_like))
+        .count();
+    if style.size > LARGER * body.size {
+        return alike < 2;
+    }
+    if alike > 0 || style.size < 0.93 * body.size || (has_value && style.numbering.is_none()) {
         return false;
     }
-    let is_above_table = neighbours[1]
-        .is_some_and(|next| next.piece.table.is_some() || next.role == Role::Caption(2));
+    let is_table = |next: &Part| next.piece.table.is_some() || next.role == Role::Caption(2);
+    let is_above_table = parts.get(index + 1).is_some_and(is_table);
     let is_short = text.len() <= PLAIN_BYTES
         && !has_value
         && !text.contains('，')

@@ -9,6 +9,7 @@ use hayro_interpret::kurbo::Rect;
 
 use super::rules::Rules;
 use super::spans::{self, Piece};
+use super::value::Kind;
 use super::{aligned, columns, figures};
 use crate::document::gaps::{Gap, Gaps};
 
@@ -24,6 +25,7 @@ pub(super) fn arrange(mut pieces: Vec<Piece>, rules: &Rules, gaps: &mut Gaps) ->
     let mut strips = strips(pieces);
     let mut parts = Vec::new();
     let mut prose = Vec::new();
+    let mut follows_figures = false;
     while !strips.is_empty() {
         if let Some((count, gutter)) = columns::find(&strips, gaps) {
             end_prose(&mut prose, &mut parts);
@@ -42,9 +44,11 @@ pub(super) fn arrange(mut pieces: Vec<Piece>, rules: &Rules, gaps: &mut Gaps) ->
             end_prose(&mut prose, &mut parts);
             parts.push(table);
         } else {
-            if is_mixed(&strips) {
+            let has_figures = has_figures(&strips[0]);
+            if is_mixed(&strips) || (has_figures && follows_figures) {
                 gaps.add_page(Gap::Layout);
             }
+            follows_figures = has_figures;
             for piece in strips.remove(0).pieces {
                 if piece.table.is_some() {
                     end_prose(&mut prose, &mut parts);
@@ -132,6 +136,12 @@ fn is_mixed(strips: &[Strip]) -> bool {
         .count()
         > 1
         && aligned::is_drawn_within(second, &strips[..1])
+}
+
+/// Whether a strip has numbers side by side, like the row of a table.
+fn has_figures(strip: &Strip) -> bool {
+    let is_number = |piece: &&Piece| Kind::of(&piece.text) == Kind::Number;
+    strip.pieces.len() > 2 && strip.pieces.iter().filter(is_number).count() > 1
 }
 
 /// A title and a page number above columns of prose look like the head of a table.

@@ -102,6 +102,10 @@ impl Glyph {
         self.x0.midpoint(self.x1)
     }
 
+    pub fn is_in(&self, area: Rect) -> bool {
+        area.contains((self.middle(), self.y - 0.3 * self.size))
+    }
+
     /// Shares its place among the characters of a text.
     pub fn spread(self, text: &str) -> impl Iterator<Item = Self> {
         let width = (self.x1 - self.x0) / text.chars().count() as f64;
@@ -326,10 +330,13 @@ pub(super) fn runs_on(open: &Piece, next: &Piece) -> bool {
     } else {
         5.0
     };
+    let last_sentence = open.text.rsplit(['。', '.']).next().unwrap_or("");
+    let is_form = last_sentence.matches(['：', ':']).count() > 1;
     let end = open.text.trim_end_matches(['”', '"', ')', '）']);
     (open.size / next.size - 1.0).abs() < 0.12
         && !end.ends_with(['。', '.', '！', '!', '？', '?', '：', ':', '；', ';'])
         && !begins_item(&next.text)
+        && !is_form
         && (open.room < most_room
             || (open.area.width() > 12.0 * open.size && next.text.starts_with(char::is_lowercase)))
 }

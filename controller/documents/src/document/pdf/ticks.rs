@@ -37,6 +37,8 @@ impl Sign {
         let points: Vec<Point> = path.iter().filter_map(PathEl::end_point).collect();
         let is_square =
             SIDE.contains(&area.width()) && (area.width() / area.height() - 1.0).abs() < 0.2;
+        // Larger circles are the nodes of a diagram.
+        let least_share = if area.width() < 12.0 { 0.75 } else { 0.9 };
         let kind = match points[..] {
             _ if is_filled => Kind::Blot,
             [_, _] => Kind::Slash,
@@ -49,7 +51,7 @@ impl Sign {
             {
                 Kind::Tick
             }
-            _ if is_square && path.area().abs() > 0.75 * area.area() => Kind::Frame,
+            _ if is_square && path.area().abs() > least_share * area.area() => Kind::Frame,
             _ => return None,
         };
         Some(Self { area, kind })
@@ -77,11 +79,11 @@ pub(super) fn write(signs: &[Sign], glyphs: &mut Vec<Glyph>, lines: &mut Vec<Rec
                 && other.area != *area
                 && other.area.overlaps(area.inflate(1.0, 1.0))
         };
-        let inside = glyphs
-            .iter()
-            .position(|glyph| glyph.c != ' ' && area.contains(glyph.centre));
+        let is_inside = |glyph: &Glyph| glyph.c != ' ' && area.contains(glyph.centre);
+        let inside = glyphs.iter().position(is_inside);
+        let has_words = inside != glyphs.iter().rposition(is_inside);
         let c = match inside.map(|index| glyphs[index].c) {
-            _ if frames.contains(area) || signs.iter().any(touches) => continue,
+            _ if has_words || frames.contains(area) || signs.iter().any(touches) => continue,
             None => mark(signs, *area).unwrap_or('☐'),
             Some('✓' | '✔' | '√') => '☑',
             Some('x' | 'X' | '×' | '✗' | '✘') => '☒',

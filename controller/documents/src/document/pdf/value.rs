@@ -23,7 +23,8 @@ impl Kind {
         let number = text.trim_start_matches(|c| "-–−+±<>≤≥~*([.$¥￥€£ ".contains(c));
         if !number.starts_with(|c: char| c.is_ascii_digit()) {
             let word = text.trim_matches(['(', ')']);
-            let is_missing = !word.contains(char::is_alphanumeric)
+            let is_missing = !word
+                .contains(|c: char| c.is_alphanumeric() || "%‰$¥￥€£°".contains(c))
                 || MISSING.iter().any(|one| word.eq_ignore_ascii_case(one));
             return if is_missing {
                 Self::Missing

@@ -1,7 +1,7 @@
 //! Takes watermarks out of a page, so that they cannot join the words and numbers below them.
 //!
 //! A watermark is pale, and it is drawn in one go, before or after the content. Pale text that is neither
-//! tiled nor drawn across other text stays where it is.
+//! tiled, huge nor drawn across other text stays where it is.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,9 @@ const TILE_BYTES: usize = 5;
 
 /// The most different texts of a tiled watermark, including those that the page's edge cuts.
 const TEXTS: usize = 32;
+
+/// Pale text of this size is a watermark, wherever it is.
+const HUGE: f64 = 40.0;
 
 /// Removes the watermarks, and returns each of their texts once.
 pub(super) fn take(glyphs: &mut Vec<Glyph>) -> Vec<String> {
@@ -40,7 +43,7 @@ pub(super) fn take(glyphs: &mut Vec<Glyph>) -> Vec<String> {
             && lines
                 .iter()
                 .any(|line| (line.area.y0 - lines[0].area.y0).abs() > line.size);
-        if is_tiled || (distinct.len() <= TEXTS && run.iter().any(|glyph| crosses(glyph, &dark))) {
+        if is_tiled || (distinct.len() <= TEXTS && (run[0].size >= HUGE || crosses(run, &dark))) {
             let is_cut = |text: &String| {
                 distinct
                     .iter()
@@ -54,16 +57,19 @@ pub(super) fn take(glyphs: &mut Vec<Glyph>) -> Vec<String> {
     texts.into_iter().collect()
 }
 
-/// Whether a glyph is drawn over another, and is not its shadow. `dark` is sorted from the top.
-fn crosses(glyph: &Glyph, dark: &[Glyph]) -> bool {
-    let reach = 0.5 * glyph.size;
-    let start = dark.partition_point(|other| other.centre.y < glyph.centre.y - reach);
-    let level = dark[start..]
-        .iter()
-        .take_while(|other| other.centre.y < glyph.centre.y + reach);
-    let below =
-        level.filter(|other| (other.centre.x - glyph.centre.x).abs() < 0.4 * (glyph.x1 - glyph.x0));
-    glyph.c != ' '
-        && below.clone().next().is_some()
-        && below.clone().all(|other| other.c != glyph.c)
+/// Whether a run is drawn over other text, and is not its shadow. `dark` is sorted from the top.
+fn crosses(run: &[Glyph], dark: &[Glyph]) -> bool {
+    let (mut crossing, mut twins) = (0, 0);
+    for glyph in run.iter().filter(|glyph| glyph.c != ' ') {
+        let reach = 0.5 * glyph.size;
+        let [start, end] = [-reach, reach]
+            .map(|offset| dark.partition_point(|other| other.centre.y < glyph.centre.y + offset));
+        let is_below =
+            |other: &&Glyph| (other.centre.x - glyph.centre.x).abs() < 0.5 * (glyph.x1 - glyph.x0);
+        let below = || dark[start..end].iter().filter(is_below);
+        crossing += usize::from(below().next().is_some());
+        twins += usize::from(below().any(|other| other.c == glyph.c));
+    }
+    let inked = run.iter().filter(|glyph| glyph.c != ' ').count();
+    crossing > 0 && 5 * twins < 4 * inked
 }

@@ -1,10 +1,13 @@
 //! PDFs, from the operators of their pages.
 
+mod pages;
+mod tables;
+
 use super::{Format, lines, refusal};
 
 pub const SCAN: &str = "q 595 0 0 842 0 0 cm BI /W 1 /H 1 /BPC 8 /CS /G ID x EI Q ";
 
-/// The font `L` is Courier, `C` is Chinese, and `U` does not say what it shows.
+/// The font `L` is Courier, `B` is bold, `G` takes GBK, `C` is Chinese, and `U` does not say what it shows.
 pub fn file(pages: &[&str], annotations: &str) -> Vec<u8> {
     let composite = |encoding, ordering| {
         format!(
@@ -13,7 +16,8 @@ pub fn file(pages: &[&str], annotations: &str) -> Vec<u8> {
         )
     };
     let fonts = format!(
-        "/L<</Subtype/Type1/BaseFont/Courier>>/C{}/U{}",
+        "/L<</Subtype/Type1/BaseFont/Courier>>/B<</Subtype/Type1/BaseFont/Helvetica-Bold>>\
+        /G<</Subtype/TrueType/BaseFont/#CB#CE#CC#E5/Encoding/WinAnsiEncoding>>/C{}/U{}",
         composite("UniGB-UCS2-H", "GB1"),
         composite("Identity-H", "Identity")
     );

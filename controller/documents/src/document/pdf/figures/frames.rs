@@ -10,12 +10,18 @@ use super::super::spans::Piece;
 const WIDTH: f64 = 100.0;
 const REACH: f64 = 40.0;
 
+/// A page with more long rules shows a drawing.
+const RULES: usize = 300;
+
 /// Returns the areas between rules of one length that no text and no longer rule runs out of.
 pub(super) fn find(pieces: &[Piece], rules: &[Rule]) -> Vec<Rect> {
     let mut long: Vec<_> = rules
         .iter()
         .filter(|rule| rule.to - rule.from > WIDTH)
         .collect();
+    if long.len() > RULES {
+        return Vec::new();
+    }
     let ends = |rule: &Rule| [rule.from, rule.to].map(|x| (x / SLACK).round() as i64);
     long.sort_by(|a, b| ends(a).cmp(&ends(b)).then(a.at.total_cmp(&b.at)));
 

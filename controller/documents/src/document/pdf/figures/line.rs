@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::super::rules::Rule;
-use super::super::spans::{GUTTER, Piece};
+use super::super::spans::{GUTTER, Piece, is_chinese};
 use super::super::value::{self, Kind};
 
 /// Pieces on one baseline.
@@ -75,6 +75,7 @@ impl<'a> Line<'a> {
         Self {
             is_data: value::are_values(cells)
                 && !is_dates
+                && !are_details(&chunks)
                 && pieces.iter().all(|piece| piece.table.is_none()),
             chunks,
             top: area.y0,
@@ -137,7 +138,11 @@ impl<'a> Chunk<'a> {
 
     /// A sign far from its number does not widen the number's column.
     fn join(mut self, next: Self) -> Self {
-        let place = if self.kind.has_digits() { &self } else { &next }.range();
+        let place = match (self.kind.has_digits(), is_currency(&self.text)) {
+            (true, _) => self.range(),
+            (_, true) => next.range(),
+            _ => self.x0..next.x1,
+        };
         self.words.extend(next.words);
         for word in &mut self.words {
             word.x0 = word.x0.max(place.start).min(place.end);
@@ -172,6 +177,15 @@ impl<'a> Chunk<'a> {
         ]
         .map(|offset| offset.abs() / self.piece.size)
     }
+}
+
+/// Whether most chunks have labels of their own, as the details above a report do.
+pub(super) fn are_details(chunks: &[Chunk<'_>]) -> bool {
+    let is_labelled =
+        |chunk: &&Chunk<'_>| chunk.kind == Kind::Text && chunk.text.contains([':', '：']);
+    let labels = chunks.iter().filter(is_labelled).count();
+    let has_value = |chunk: &Chunk<'_>| !chunk.text.ends_with([':', '：']);
+    labels > 1 && 2 * labels >= chunks.len() && chunks.iter().filter(is_labelled).any(has_value)
 }
 
 fn words(piece: &Piece) -> Vec<Word<'_>> {
@@ -217,9 +231,13 @@ fn are_apart(left: &Word<'_>, right: &Word<'_>, size: f64) -> bool {
         && (is_currency(after) || (Kind::of(after).has_digits() && !is_thousands && !is_addition))
 }
 
-/// Accounts put a currency at the left of its column, and other signs beyond the digits.
+/// Accounts put a currency at the left of its column, and other signs beyond the digits. Chinese spaces
+/// out names of two characters.
 fn belong_together(left: &Chunk<'_>, right: &Chunk<'_>) -> bool {
-    (is_currency(&left.text) && right.kind != Kind::Text)
+    let is_single =
+        |chunk: &Chunk<'_>| chunk.text.chars().count() == 1 && chunk.text.starts_with(is_chinese);
+    (is_single(left) && is_single(right) && right.x0 - left.x1 < 1.6 * left.piece.size)
+        || (is_currency(&left.text) && right.kind != Kind::Text)
         || (left.kind == Kind::Number
             && matches!(&*right.text, "%" | ")")
             && right.x0 - left.x1 < left.piece.size)

@@ -165,7 +165,10 @@ impl Head<'_> {
         {
             return group;
         }
-        if let Some(group) = self.repeated(line, index) {
+        if let Some(group) = self
+            .repeated(line, index)
+            .or_else(|| self.tiled(line, index))
+        {
             return group;
         }
         if is_stacked || (is_within && own.len() == 1 && below.columns.len() == 1) {
@@ -260,14 +263,10 @@ impl Head<'_> {
 
     /// Where the names below repeat, as in "before, after, before, after", each round is a group.
     fn repeated(&self, line: &[Chunk<'_>], index: usize) -> Option<Range<usize>> {
-        let lowest = |column: usize| {
-            let name = self
-                .names
-                .iter()
-                .find(|name| name.columns.contains(&column));
-            name.map(|name| &name.chunk.text)
-        };
-        let texts: Vec<_> = (0..self.places.len()).map(lowest).collect();
+        let mut texts = vec![None::<String>; self.places.len()];
+        for name in self.names.iter().filter(|name| name.columns.len() == 1) {
+            *texts[name.columns.start].get_or_insert_default() += &name.chunk.text;
+        }
         let column = self.columns.nearest(&line[index]);
         let length = (1..texts.len()).find(|length| {
             let others = [column.checked_sub(*length), Some(column + length)];
@@ -297,6 +296,22 @@ impl Head<'_> {
             && line.len() > 1
             && !line.iter().enumerate().any(is_rival);
         is_group.then_some(group)
+    }
+
+    /// Different names above the middle one of every three or five columns are those of groups.
+    fn tiled(&self, line: &[Chunk<'_>], index: usize) -> Option<Range<usize>> {
+        let middles: Vec<_> = line
+            .iter()
+            .map(|chunk| self.columns.nearest(chunk))
+            .collect();
+        let width = middles.get(1)?.checked_sub(middles[0])?;
+        let half = width / 2;
+        let are_groups = matches!(width, 3 | 5)
+            && middles[0] > half
+            && middles[middles.len() - 1] + half + 1 == self.places.len()
+            && middles.windows(2).all(|pair| pair[0] + width == pair[1])
+            && line[0].text != line[1].text;
+        are_groups.then(|| middles[index] - half..middles[index] + half + 1)
     }
 
     fn finish(self) -> Names {

@@ -1,0 +1,157 @@
+//! Headings, sentences and watermarks across the pages of a PDF, and what is drawn in place of text.
+
+use super::{Format, chinese, file, lines, table, text};
+use crate::document::{Scans, read};
+
+const BODY: &str = "Take it with food, and never more than once a day.";
+
+fn styled(font: &str, y: usize, words: &str) -> String {
+    format!("BT /{font} Tf 70 {y} Td ({words}) Tj ET ")
+}
+
+/// Each paragraph with its page and its heading.
+fn cited(file: &[u8]) -> Vec<String> {
+    let paragraphs = read(Format::Pdf, Scans::Omit, file).unwrap().paragraphs;
+    let cite = |one: &crate::document::Paragraph| {
+        format!("{} {}|{}", one.page.unwrap(), one.heading, one.text)
+    };
+    paragraphs.iter().map(cite).collect()
+}
+
+/// Changes a part of a file. The reader then finds the objects without their index.
+fn edited(file: Vec<u8>, old: &str, new: &str) -> Vec<u8> {
+    String::from_utf8(file)
+        .unwrap()
+        .replace(old, new)
+        .into_bytes()
+}
+
+#[test]
+fn headings_go_on_over_pages_but_not_over_slides() {
+    let first =
+        styled("L 16", 400, "Zinc") + &styled("B 10", 370, "Children") + &text(70, 350, BODY);
+    let second = text(70, 390, BODY) + &styled("L 16", 360, "Iron") + &text(70, 330, BODY);
+    let file = file(&[&first, &second], "");
+    let expected =
+        |carried| ["1 Zinc > Children", carried, "2 Iron"].map(|place| format!("{place}|{BODY}"));
+    assert_eq!(cited(&file), expected("2 Zinc > Children"));
+    assert_eq!(
+        cited(&edited(file, "0 0 595 842", "0 0 960 540")),
+        expected("2 ")
+    );
+}
+
+#[test]
+fn a_bookmark_shows_a_heading_even_if_its_links_form_a_cycle() {
+    let page = text(70, 700, "Zinc") + &text(70, 670, BODY);
+    let file = edited(
+        file(&[&page], ""),
+        "/Type/Catalog",
+        "/Type/Catalog/Outlines<</First 9 0 R>>",
+    );
+    let file = edited(
+        file,
+        "xref\n0",
+        "9 0 obj\n<</Title(Zinc)/Dest[3 0 R/Fit]/Next 9 0 R>>\nendobj\nxref\n0",
+    );
+    assert_eq!(cited(&file), [format!("1 Zinc|{BODY}")]);
+}
+
+#[test]
+fn a_numbered_paragraph_ends_the_heading_before_it_and_a_list_has_none() {
+    let page = [
+        "一、甲药",
+        "每日一次，每次两片，饭后服用，不得嚼碎。",
+        "二、乙药每日两次。",
+        "（一）身份证",
+        "（二）户口本",
+        "以上缺一不可。",
+    ];
+    let drawn: String = (0..6)
+        .map(|row| chinese(700 - 30 * row, page[row]))
+        .collect();
+    let read = lines(Format::Pdf, file(&[&drawn], ""));
+    assert_eq!(read[0], format!("{}|{}", page[0], page[1]));
+    assert_eq!(read[1..], page[2..]);
+}
+
+#[test]
+fn a_running_title_is_no_heading() {
+    let page = |y| styled("B 10", 800, "Ward rules") + &text(70, y, BODY);
+    let first = styled("B 10", 700, "Zinc") + &page(670);
+    let read = cited(&file(&[&first, &page(700)], ""));
+    assert_eq!(read[3], format!("2 Zinc|{BODY}"));
+}
+
+#[test]
+fn a_sentence_over_a_page_break_is_whole_on_both_pages() {
+    let first = chinese(100, "饭后服用。孕妇及哺乳期妇女任何时候均不") + &text(150, 40, "1");
+    let second = chinese(760, "可以服用本品。儿童减半。") + &text(150, 40, "2");
+    let expected = [
+        "1 |饭后服用。孕妇及哺乳期妇女任何时候均不可以服用本品。",
+        "1 |1",
+        "2 |孕妇及哺乳期妇女任何时候均不可以服用本品。儿童减半。",
+        "2 |2",
+    ];
+    assert_eq!(cited(&file(&[&first, &second], "")), expected);
+
+    // This page ends long before its foot.
+    let first = chinese(700, "孕妇及哺乳期妇女的用药须知和注意事项");
+    assert_eq!(
+        cited(&file(&[&first, &second], ""))[1],
+        "2 |可以服用本品。儿童减半。"
+    );
+}
+
+#[test]
+fn a_watermark_stays_apart_but_pale_values_stay_in_their_cells() {
+    let rows = ["loan sum rate", "car 800 3.8", "house 1200 3.1"]
+        .map(|row| row.split(' ').map(String::from).collect::<Vec<_>>());
+    let records = [
+        "loan: car; sum: 800; rate: 3.8",
+        "loan: house; sum: 1200; rate: 3.1",
+    ];
+    let tiles: String = [(172, 687), (172, 500), (400, 687), (400, 500)]
+        .map(|(x, y)| text(x, y, "004217"))
+        .concat();
+    for watermark in [tiles, text(160, 688, "004217")] {
+        let page = format!("{} .8 g {watermark}", table(&rows, true));
+        assert_eq!(
+            lines(Format::Pdf, file(&[&page], "")),
+            [records[0], records[1], "004217"]
+        );
+    }
+    let page = table(&rows, true).replace("(800) Tj", ".8 g (800) Tj 0 g");
+    assert_eq!(lines(Format::Pdf, file(&[&page], "")), records);
+}
+
+#[test]
+fn drawn_boxes_show_which_answer_is_ticked() {
+    let boxes = text(83, 700, "yes") + &text(133, 700, "no") + "70 699 9 9 re 120 699 9 9 re S ";
+    for (mark, expected) in [
+        ("", "☐ yes ☐ no"),
+        ("71 704 m 74 700 l 79 709 l S", "☑ yes ☐ no"),
+        ("121 700 m 128 707 l 121 707 m 128 700 l S", "☐ yes ☒ no"),
+        ("122 701 5 5 re f", "☐ yes ☑ no"),
+    ] {
+        assert_eq!(
+            lines(Format::Pdf, file(&[&(boxes.clone() + mark)], "")),
+            [expected]
+        );
+    }
+}
+
+#[test]
+fn gbk_in_a_simple_font_is_decoded_or_counted() {
+    let gbk = "BT /G 10 Tf 70 700 Td <c3bfc8d5cfdeb6eeceaa3530d4aa> Tj ET ".to_owned();
+    let file = file(&[&(gbk + &text(70, 670, BODY))], "");
+    assert_eq!(lines(Format::Pdf, &file)[0], "每日限额为50元");
+
+    let page = "BT /G 10 Tf 70 700 Td <c3bfc8d5cfdeb6eeceaacee5d4aaa1a3> Tj ET ".to_owned()
+        + &text(70, 670, BODY);
+    let unnamed = edited(super::file(&[&page], ""), "#CB#CE#CC#E5", "Font00000001");
+    assert_eq!(
+        lines(Format::Pdf, unnamed).last().unwrap(),
+        "!unmapped_characters 16"
+    );
+}
